@@ -236,21 +236,12 @@ fn an_impossible_resume_is_refused() {
     refused(in_memory.dir, &["--resume", results.to_str().unwrap()], "in memory only");
 }
 
-/// Runs `harness recover` in `dir` and returns its exit code and output.
-fn recover(dir: &Path, options: &[&str]) -> (i32, String) {
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_harness"));
-    let output = command.arg("recover").args(options).current_dir(dir).output().unwrap();
-    let text = [output.stdout, output.stderr].concat();
-    (output.status.code().unwrap(), String::from_utf8(text).unwrap())
-}
-
 #[test]
 fn a_new_cluster_resumes_from_one_survivor() {
     let mut running = start(&on_disk(&["--rounds", "30"]));
     await_rounds(&mut running, 3);
-    let (code, text) = recover(Path::new("."), &["--from", running.results().to_str().unwrap()]);
-    assert_eq!(code, 2, "{text}");
-    assert!(text.contains("), and a majority is available (5 of 5)"), "{text}");
+    let refused = run(&["--resume", running.results().to_str().unwrap(), "--accept-loss"]);
+    assert!(refused.code() == 2 && refused.text().contains("in use by another run"), "{}", refused.text());
     running.signal(Signal::INT);
     let stopped = running.wait();
     let old = newest_results(stopped.dir.path()).unwrap();
@@ -260,27 +251,20 @@ fn a_new_cluster_resumes_from_one_survivor() {
     for node in [1, 2, 4] {
         std::fs::remove_file(old.join(format!("store/node-{node}.redb"))).unwrap();
     }
-    let dir = stopped.dir.path();
-    let from = ["--from", old.to_str().unwrap()];
-    let (code, text) = recover(dir, &from);
-    assert_eq!(code, 0, "{text}");
-    assert!(text.contains("node 1: missing") && text.contains("not in this node's log are lost"), "{text}");
-    assert!(!dir.join("new").exists());
-    let told = text;
-    // Given a folder, recovery picks the most up-to-date store; a specific store can also be named.
-    let survivor = old.join("store/node-5.redb");
-    let (code, text) = recover(dir, &["--from", survivor.to_str().unwrap()]);
-    assert_eq!(code, 0, "{text}");
-    assert!(text.contains("node 5 has checkpoint"), "{text}");
-    let (code, text) = recover(dir, &["--from", old.join("store/node-1.redb").to_str().unwrap()]);
-    assert_eq!(code, 2, "{text}");
-    assert!(text.contains("neither a store (node-N.redb) nor a folder"), "{text}");
-    let (code, text) = recover(dir, &[&from[..], &["--to", "new"]].concat());
-    assert_eq!(code, 2, "without --accept-loss: {text}");
-    let (code, text) = recover(dir, &[&from[..], &["--accept-loss", "--to", "new"]].concat());
-    assert_eq!(code, 0, "{text}");
+    // Damage a fourth store. Its log is intact, so only a verification of its chunks shows that.
+    let chunks = old.join("store/node-3.chunks");
+    let inverted: Vec<u8> = std::fs::read(&chunks).unwrap().iter().map(|byte| !byte).collect();
+    std::fs::write(&chunks, inverted).unwrap();
+    let resume = ["--resume", old.to_str().unwrap()];
+    let refused = run(&resume);
+    assert!(refused.code() == 2 && refused.text().contains("with --accept-loss"), "{}", refused.text());
 
-    let resumed = start_in(stopped.dir, &["--resume", old.to_str().unwrap(), "--store", "new"]).wait();
+    let resumed = start_in(stopped.dir, &[&resume[..], &["--accept-loss"]].concat()).wait();
+    let told = resumed.text();
+    for expected in ["node 1: missing", "node 5: has checkpoint", "never reached that node are lost"] {
+        assert!(told.contains(expected), "{told}");
+    }
+    assert!(!told.contains("node 3: has checkpoint"), "{told}");
     assert_eq!(resumed.code(), 0, "{}", resumed.text());
     let restored = &resumed.events("restored")[0];
     let digest = restored["digest"].as_str().unwrap();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-
+use futures_util::future::{BoxFuture, LocalBoxFuture, OptionFuture};
 use replication::node::{Disk, LearningPlane, Network, QuicNetwork, Starting};
 use replication::transport::identity;
 use replication::{
@@ -52,8 +52,8 @@ pub(crate) struct Daemon {
     pub(crate) bootstrap: Bootstrap,
     /// The IP address and ports to bind, if they differ from this host's address in the cluster file.
     pub(crate) bind: Option<Address>,
-    /// The address of the HTTP interface that local programs use.
-    pub(crate) listen: Endpoint,
+    /// The address of the HTTP interface that local programs use. `None` during `recover`.
+    pub(crate) listen: Option<Endpoint>,
     /// An optional second address that serves the read-only status routes without authentication.
     pub(crate) monitor: Option<SocketAddr>,
     /// How long the trainers on this host may take to save when the daemon is stopped.
@@ -66,6 +66,9 @@ pub(crate) struct Running {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) log: Log,
 }
+
+/// An application that runs alongside the daemon. It is boxed, so that the daemon is compiled only once.
+pub(crate) type Application<'a> = Box<dyn FnOnce(Running) -> LocalBoxFuture<'a, anyhow::Result<()>> + 'a>;
 
 /// Returns the path of the database file of `node` in `store_dir`.
 pub(crate) fn store_file(store_dir: &Path, node: NodeId) -> PathBuf {
@@ -95,9 +98,9 @@ impl Daemon {
     /// application fails.
     pub(crate) async fn run(
         &self,
-        stop: impl Future<Output = ()> + Send,
-        print: impl Fn(String),
-        application: impl AsyncFnOnce(Running) -> anyhow::Result<()>,
+        stop: BoxFuture<'_, ()>,
+        print: fn(String),
+        application: Application<'_>,
     ) -> anyhow::Result<()> {
         // Pass log lines through a queue, so that a blocked standard output does not block the store's tasks.
         let (lines, mut queued) = mpsc::channel(QUEUED_LINES);
@@ -108,7 +111,7 @@ impl Daemon {
                 biased;
                 Some(line) = queued.recv() => print(line),
                 ended = &mut serving => {
-                    std::iter::from_fn(|| queued.try_recv().ok()).for_each(&print);
+                    std::iter::from_fn(|| queued.try_recv().ok()).for_each(print);
                     return ended;
                 }
             }
@@ -117,17 +120,19 @@ impl Daemon {
 
     async fn serve(
         &self,
-        stop: impl Future<Output = ()> + Send,
+        stop: BoxFuture<'_, ()>,
         log: Log,
-        application: impl AsyncFnOnce(Running) -> anyhow::Result<()>,
+        application: Application<'_>,
     ) -> anyhow::Result<()> {
-        let listener = self.listen.bind().await?;
+        let listener = OptionFuture::from(self.listen.as_ref().map(Endpoint::bind)).await.transpose()?;
         let (starting, cluster, readiness) = self.bind(log.clone()).await?;
         let mut tasks = JoinSet::new();
         if let Some(address) = self.monitor {
             tasks.spawn(Endpoint::Tcp(address).bind().await?.serve(http::monitoring(cluster.clone())));
         }
-        tasks.spawn(listener.serve(http::daemon(readiness.clone(), cluster.clone())));
+        if let Some(listener) = listener {
+            tasks.spawn(listener.serve(http::daemon(readiness.clone(), cluster.clone())));
+        }
         let (resolver, surveyor, mut monitor) = (cluster.clone(), cluster.clone(), JoinSet::new());
         tasks.spawn(async move { match resolver.resolve_names().await {} });
         monitor.spawn(async move { surveyor.monitor().await });
@@ -137,7 +142,9 @@ impl Daemon {
             self.file.roster.hosts.len(),
             self.file.store
         ));
-        log(format!("jobs of this host use {}", self.listen));
+        if let Some(listen) = &self.listen {
+            log(format!("jobs of this host use {listen}"));
+        }
 
         let mut ending = Box::pin(async {
             let is_fenced = tokio::select! {
@@ -265,7 +272,7 @@ fn with_remedy(state: &AdmissionState) -> String {
             };
             format!(
                 "Nothing was deleted. {first} continue from the remaining stores, which may lack the newest checkpoints, \
-                 keep the empty hosts running and restart {host} once with `serve --recover` and its usual options"
+                 keep the empty hosts running, stop {host} and run `checkpoint-store recover` there"
             )
         }
         AdmissionState::OtherCluster { recovered: true, .. } => {

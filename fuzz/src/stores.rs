@@ -43,7 +43,7 @@ pub(crate) fn storage(mut bytes: &[u8]) -> bool {
     rows > 0 && block_on(survives(batch))
 }
 
-/// Recovers a new cluster from a storage with these rows, as `harness recover` does, and reads the result
+/// Recovers a new cluster from a storage with these rows, as `--accept-loss` does, and reads the result
 /// back.
 async fn survives(rows: Batch) -> bool {
     let empty = || Storage::inline_on(InMemoryBackend::new()).expect("a storage in memory");

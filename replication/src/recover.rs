@@ -6,6 +6,7 @@
 //! does not contact other nodes and cannot detect such a loss, so the caller must accept the risk.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
@@ -18,6 +19,53 @@ use crate::raft;
 use crate::records::{self, Slots};
 use crate::refill::Salvaged;
 use crate::storage::{Batch, Storage, StorageError};
+
+/// A node's database file, and the node and cluster that it belongs to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoreFile {
+    pub path: PathBuf,
+    pub node: NodeId,
+    pub cluster: String,
+}
+
+/// Builds a new cluster from the store `source` of a stopped node, and returns the state that it starts with.
+/// Every chunk is verified first, which blocks. Returns `None` if `source` never belonged to a cluster.
+///
+/// `targets` are the stores of the new cluster:
+/// - If there are none, nothing is written.
+/// - If `source` is the only one, it becomes a cluster of one node in place. Nodes of the old cluster are shut
+///   out if they contact it later. This needs a Raft log.
+/// - Otherwise they must not exist yet, and each gets a copy of the state. `source` is not changed.
+///
+/// # Errors
+/// [`StorageError`]: a store is in use, belongs to another node, is invalid, or cannot be written.
+pub async fn recover(source: &StoreFile, targets: &[StoreFile]) -> Result<Option<Survivor>, StorageError> {
+    let in_place = targets == std::slice::from_ref(source);
+    let storage = if in_place { Storage::open(&source.path)? } else { Storage::inspect(&source.path)? };
+    storage.identify(source.node, &source.cluster).await?;
+    let blobs = Blobs::open(storage.clone()).inspect(Blobs::verify)?;
+    let survivor = Survivor::of(&storage, blobs.clone()).await?;
+    match &survivor {
+        None => {}
+        Some(Survivor::Raft(survivor)) if in_place => {
+            // Mark the blobs as referenced. Otherwise they would be garbage-collected once `survivor` is dropped.
+            survivor.records().for_each(|record| blobs.refer(record.id, record.digest));
+            storage.write(admission::next_generation(&storage, survivor.alone(&storage, source.node)?)?);
+            storage.flush().await?;
+        }
+        Some(_) if in_place => return Err(storage.damaged("it has no Raft log".into())),
+        Some(survivor) => {
+            for StoreFile { path, node, cluster } in targets {
+                let target = Storage::open(path)?;
+                target.identify(*node, cluster).await?;
+                survivor.seed(&target, *node).await?;
+                target.close().await;
+            }
+        }
+    }
+    storage.close().await;
+    Ok(survivor)
+}
 
 /// The state of a cluster as found in the storage of one surviving node.
 #[derive(Debug, Clone)]
@@ -58,26 +106,22 @@ impl Survivor {
         Self::of(storage, Blobs::open(storage.clone()).inspect(Blobs::verify)?).await
     }
 
+    /// Reads the store at `path` like [`read_verified`](Self::read_verified), without changing its files.
+    ///
+    /// # Errors
+    /// [`StorageError`]: the store is in use, or its content is invalid.
+    pub async fn inspect(path: &Path) -> Result<Option<Self>, StorageError> {
+        let storage = Storage::inspect(path)?;
+        let survivor = Self::read_verified(&storage).await;
+        storage.close().await;
+        survivor
+    }
+
     async fn of(storage: &Storage, blobs: Blobs) -> Result<Option<Self>, StorageError> {
         if let Some(survivor) = raft::RaftSurvivor::read(storage, &blobs).await? {
             return Ok(Some(Self::Raft(survivor)));
         }
         Ok(Replica::read(storage, &blobs)?.map(Self::Replica))
-    }
-
-    /// Converts the Raft store of `node`, in place, into a new single-node cluster. Nodes of the old cluster
-    /// are shut out if they contact it later. Returns false and changes nothing if `storage` holds no Raft
-    /// log.
-    ///
-    /// # Errors
-    /// [`StorageError`]: the content is invalid, or cannot be written.
-    pub async fn continue_alone(storage: &Storage, node: NodeId) -> Result<bool, StorageError> {
-        let blobs = Blobs::open(storage.clone()).inspect(Blobs::verify)?;
-        let Some(survivor) = raft::RaftSurvivor::read(storage, &blobs).await? else { return Ok(false) };
-        // Mark the blobs as referenced. Otherwise they would be garbage-collected once `survivor` is dropped.
-        survivor.records().for_each(|record| blobs.refer(record.id, record.digest));
-        storage.write(admission::next_generation(storage, survivor.alone(storage, node)?)?);
-        storage.flush().await.map(|()| true)
     }
 
     /// Returns how up to date this survivor is, for choosing among the survivors of one cluster: greater is

@@ -57,7 +57,7 @@ pub(super) struct FlowerArgs {
     ///
     /// Such a machine stores no checkpoints and needs no cluster file.
     #[arg(long, value_name = "FILE", requires = "apps", conflicts_with_all =
-        ["cluster", "node", "listen", "monitor", "bind", "advertise", "bootstrap", "recover", "no_train", "run_config", "Settings"])]
+        ["cluster", "node", "listen", "monitor", "bind", "advertise", "bootstrap", "no_train", "run_config", "Settings"])]
     pub(super) trainer: Option<PathBuf>,
     #[command(flatten)]
     settings: Settings,

@@ -121,10 +121,11 @@ enum Command {
     ///
     /// All hosts must be reachable. Afterwards, old copies of the cluster file no longer work.
     RotateSecret(Connection),
-    /// Rebuild the cluster from this host, after permanently losing most hosts.
+    /// Rebuild the cluster from this host, after permanently losing most hosts or their disks.
     ///
-    /// Stop this host's daemon first. The result is a cluster of one host, which `member add` can grow again.
-    /// Nothing is changed without --accept-loss.
+    /// Stop this host's daemon first. If most hosts are running with empty stores, they are refilled. Otherwise
+    /// the result is a cluster of one host, which `member add` can grow again. Nothing is changed without
+    /// --accept-loss.
     Recover(recover::RecoverArgs),
     #[command(name = run::KEEPER_COMMAND, hide = true)]
     Keeper {
@@ -190,7 +191,7 @@ impl Command {
             Self::Member(command) => block_on(command.run()),
             Self::Trainer(command) => block_on(command.run()),
             Self::RotateSecret(connection) => block_on(operate::rotate_secret(connection.client())),
-            Self::Recover(args) => block_on(args.run()),
+            Self::Recover(args) => serve::block_on(args.run()),
         }
         .map(|()| 0)
     }

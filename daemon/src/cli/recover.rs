@@ -1,16 +1,21 @@
-//! `recover`: forms a single-host cluster from the store of a surviving host.
+//! `recover`: rebuilds the cluster from the store of a surviving host.
+
+use std::cell::Cell;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use replication::{Storage, StorageError, Survivor};
+use futures_util::FutureExt as _;
+use replication::recover::{StoreFile, recover};
+use replication::{Bootstrap, StorageError, Survivor};
+use tokio::time::sleep;
 
 use super::serve::HostArgs;
-use super::{say, say_table};
+use super::{say, say_table, stop_signal};
 use crate::BadInput;
-use crate::cluster::ClusterFile;
-use crate::cluster::network::running_peers;
-use crate::daemon::store_file;
-use crate::http::size;
+use crate::client::RETRY_INTERVAL;
+use crate::cluster::{ClusterFile, Health, running_peers};
+use crate::daemon::{Daemon, Running, store_file};
+use crate::http::{list, size};
 use crate::jobs::{Catalog, Stored};
 
 #[derive(Debug, Args)]
@@ -27,69 +32,98 @@ pub(super) struct RecoverArgs {
 
 impl RecoverArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let file_path = self.host.file_path();
-        let mut file = ClusterFile::read(&file_path)?;
+        let file = ClusterFile::read(&self.host.file_path())?;
         let node = self.host.own_host(&file.roster)?.node;
-        let path = store_file(&self.host.store_dir(), node);
+        let daemon = self.host.daemon(file, node)?;
+        let (file, path) = (&daemon.file, store_file(&daemon.store_dir, node));
         if !path.exists() {
             bail!(BadInput(format!(
                 "{} does not exist; run this on a host whose store is intact",
                 path.display()
             )));
         }
-        let stopped = |opened| match opened {
+        let store = StoreFile { path, node, cluster: file.id.clone() };
+        let survivor = match recover(&store, &[]).await {
             Err(StorageError::InUse { .. }) => {
-                Err(BadInput("this host's daemon is running; stop it first".into()).into())
+                bail!(BadInput("this host's daemon is running; stop it first".into()))
             }
-            opened => anyhow::Ok(opened?),
+            found => {
+                found?.with_context(|| format!("{} is empty; use another host", store.path.display()))?
+            }
         };
-        let inspected = stopped(Storage::inspect(&path))?;
-        let running: Vec<String> =
-            running_peers(&file, node).await?.iter().map(ToString::to_string).collect();
-        if 2 * (running.len() + 1) > file.roster.hosts.iter().filter(|host| !host.joining).count()
-            && !running.is_empty()
-        {
+        let peers = running_peers(file, node).await?;
+        let voters = file.roster.hosts.iter().filter(|host| !host.joining).count();
+        let is_majority = |peers: usize| peers > 0 && 2 * (peers + 1) > voters;
+        let intact: Vec<_> = peers.iter().filter(|peer| peer.has_store).map(|peer| peer.node).collect();
+        if is_majority(intact.len()) {
             bail!(BadInput(format!(
-                "other hosts are running (nodes: {}), and are a majority with this one; start this host again. If they have lost their \
-                 stores, use `serve --recover`",
-                running.join(", ")
+                "other hosts are running (nodes: {}), and are a majority with this one; start this host again",
+                list(intact)
             )));
         }
-        let survivor = Survivor::read_verified(&inspected)
-            .await?
-            .with_context(|| format!("{} is empty; use another host", path.display()))?;
-        inspected.close().await;
-        if self.accept_loss {
-            let storage = stopped(Storage::open(&path))?;
-            storage.identify(node, &file.id).await?;
-            // Check that the cluster file is writable before changing the store.
-            file.write(&file_path, true).with_context(|| format!("cannot write {}", file_path.display()))?;
-            if !Survivor::continue_alone(&storage, node).await? {
-                bail!(BadInput(format!("{} has no Raft log; use another host", path.display())));
+        show(&store, survivor);
+        let keeps_hosts = is_majority(peers.len());
+        match (self.accept_loss, keeps_hosts) {
+            (false, false) => {
+                say("Nothing was changed. If the other hosts are permanently lost, repeat this with\n\
+                                   --accept-loss on the survivor with the highest rounds.")
             }
-            storage.close().await;
-            file.roster = file.roster.recovered(node);
-            file.write(&file_path, true).with_context(|| format!("cannot write {}", file_path.display()))?;
-        }
-        let row = |catalog: Catalog| {
-            let newest = catalog.newest()?;
-            Some([catalog.job.to_string(), newest.round.to_string(), size(newest.content.bytes)])
-        };
-        let (term, index) = survivor.position();
-        say(format_args!("node {node} has the log up to term {term}, index {index}"));
-        say_table(["JOB", "ROUND", "SIZE"], Catalog::all(survivor.records()).into_iter().filter_map(row));
-        for catalog in Catalog::all(survivor.lacking()) {
-            if let Some(Stored { round, .. }) = catalog.newest() {
-                say(format_args!("job {} loses round {round}: this host has no intact copy", catalog.job));
+            (false, true) => {
+                say("Nothing was changed. Repeat this with --accept-loss to refill the running hosts\n\
+                                  that have lost their stores.")
             }
+            (true, false) => continue_alone(daemon, store).await?,
+            (true, true) => refill_peers(daemon).await?,
         }
-        say(if self.accept_loss {
-            "This host is now a cluster of its own, and the other hosts are fenced.\n\
-             Start it with `checkpoint-store serve`, then add hosts with `member add`."
-        } else {
-            "Nothing was changed. If the other hosts are permanently lost, repeat this with\n\
-             --accept-loss on the survivor with the highest rounds."
-        });
         Ok(())
     }
+}
+
+/// Prints the checkpoints that a recovery keeps, and those that it is known to lose.
+fn show(store: &StoreFile, survivor: Survivor) {
+    let row = |catalog: Catalog| {
+        let newest = catalog.newest()?;
+        Some([catalog.job.to_string(), newest.round.to_string(), size(newest.content.bytes)])
+    };
+    let (term, index) = survivor.position();
+    say(format_args!("node {} has the log up to term {term}, index {index}", store.node));
+    say_table(["JOB", "ROUND", "SIZE"], Catalog::all(survivor.records()).into_iter().filter_map(row));
+    for catalog in Catalog::all(survivor.lacking()) {
+        if let Some(Stored { round, .. }) = catalog.newest() {
+            say(format_args!("job {} loses round {round}: this host has no intact copy", catalog.job));
+        }
+    }
+}
+
+/// Makes this host a cluster of its own.
+async fn continue_alone(Daemon { mut file, file_path, .. }: Daemon, store: StoreFile) -> anyhow::Result<()> {
+    let context = || format!("cannot write {}", file_path.display());
+    // Check that the cluster file is writable before changing the store.
+    file.write(&file_path, true).with_context(context)?;
+    recover(&store, std::slice::from_ref(&store)).await?;
+    file.roster = file.roster.recovered(store.node);
+    file.write(&file_path, true).with_context(context)?;
+    say("This host is now a cluster of its own, and the other hosts are fenced.\n\
+         Start it with `checkpoint-store serve`, then add hosts with `member add`.");
+    Ok(())
+}
+
+/// Forms a new cluster with the running hosts, from the newest state of their stores and this host's. Runs the
+/// daemon until they are refilled, because they may need this host's checkpoints.
+async fn refill_peers(daemon: Daemon) -> anyhow::Result<()> {
+    let is_refilled = Cell::new(false);
+    let wait = async |Running { cluster, .. }| {
+        while cluster.status().await.health == Health::Unavailable {
+            sleep(RETRY_INTERVAL).await;
+        }
+        is_refilled.set(true);
+        Ok(())
+    };
+    let (daemon, stop) = (Daemon { bootstrap: Bootstrap::Recover, ..daemon }, stop_signal()?.map(drop));
+    daemon.run(stop.boxed(), say, Box::new(|running| Box::pin(wait(running)))).await?;
+    if !is_refilled.get() {
+        bail!("stopped before a majority of the hosts was refilled; repeat the command");
+    }
+    say("The cluster is recovered. Start this host with `checkpoint-store serve`.");
+    Ok(())
 }

@@ -5,8 +5,9 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use futures_util::FutureExt as _;
 use replication::{Bootstrap, NodeId};
@@ -18,7 +19,7 @@ use super::{say, stop_signal};
 use crate::BadInput;
 use crate::cluster::network::{is_local, resolve};
 use crate::cluster::{Address, ClusterFile, Host, MAX_TRAINERS, Roster, TrainerFile, Trainers};
-use crate::daemon::{Daemon, REJOIN, store_file};
+use crate::daemon::{Daemon, REJOIN};
 use crate::flower::trainer::Trainer;
 use crate::flower::{App, Apps};
 use crate::http::{DEFAULT_PORT, Endpoint};
@@ -79,7 +80,7 @@ impl ClusterArgs {
     }
 }
 
-/// Where a host keeps its files, and which node it is.
+/// Where a host keeps its files, which node it is, and which address it binds.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct HostArgs {
     /// The file with the cluster's hosts and secret [default: cluster.toml].
@@ -96,14 +97,37 @@ pub(super) struct HostArgs {
     /// searched for an address that belongs to this host.
     #[arg(long, value_name = "N")]
     node: Option<u64>,
+    /// The local address to bind, if other hosts reach this host through NAT or a forwarded port.
+    #[arg(long, value_name = "IP[:PORT]")]
+    bind: Option<Address>,
 }
 
 impl HostArgs {
+    /// Returns the configuration of a daemon that runs as `node` and serves no HTTP requests.
+    pub(super) fn daemon(&self, file: ClusterFile, node: NodeId) -> Result<Daemon, BadInput> {
+        if let Some(bind) = self.bind.as_ref().filter(|bind| !bind.ip().is_some_and(is_local)) {
+            return Err(BadInput(format!(
+                "--bind {bind}: not an IP address of this host; use one, or 0.0.0.0 or ::"
+            )));
+        }
+        Ok(Daemon {
+            file,
+            file_path: self.file_path(),
+            node,
+            store_dir: self.store_dir(),
+            bootstrap: Bootstrap::Unanimous,
+            bind: self.bind.clone(),
+            listen: None,
+            monitor: None,
+            grace: Duration::ZERO,
+        })
+    }
+
     pub(super) fn file_path(&self) -> PathBuf {
         self.cluster.clone().unwrap_or_else(|| CLUSTER_FILE.into())
     }
 
-    pub(super) fn store_dir(&self) -> PathBuf {
+    fn store_dir(&self) -> PathBuf {
         self.store.clone().unwrap_or_else(|| self.file_path().with_file_name("store"))
     }
 
@@ -157,9 +181,6 @@ pub(super) struct ServeArgs {
     /// How long this host's trainers may take to save and stop after the daemon gets SIGTERM.
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     grace: u32,
-    /// The local address to bind, if other hosts reach this host through NAT or a forwarded port.
-    #[arg(long, value_name = "IP[:PORT]")]
-    bind: Option<Address>,
     /// Set the address at which other hosts will reach this host. Only for a cluster of one host.
     ///
     /// A host that starts without a cluster file has a loopback address. Give it a reachable address with
@@ -171,12 +192,6 @@ pub(super) struct ServeArgs {
     /// Pass this flag once, on one host, and only if the missing hosts have no checkpoints.
     #[arg(long)]
     bootstrap: bool,
-    /// Rebuild the cluster from the remaining disks, after too many hosts have lost their data.
-    ///
-    /// Start the hosts that lost their data as usual. Then pass this flag once, on one host whose data is
-    /// intact. Checkpoints that were only on the lost disks are gone.
-    #[arg(long, conflicts_with = "bootstrap")]
-    recover: bool,
     #[command(flatten)]
     flower: FlowerArgs,
 }
@@ -194,7 +209,6 @@ impl ServeArgs {
             return self.flower.apps(&dir)?.map_or(Ok(()), |app| block_on(train(app, file.clone())));
         }
         let (daemon, writes_file) = self.prepare()?;
-        check(&daemon)?;
         block_on(serve(&daemon, writes_file, self.flower.apps(&daemon.store_dir)?))
     }
 
@@ -202,7 +216,7 @@ impl ServeArgs {
     /// cluster with only this host. Returns the daemon's configuration, and whether the cluster file must be
     /// written.
     fn prepare(&self) -> anyhow::Result<(Daemon, bool)> {
-        let (file_path, store_dir) = (self.host.file_path(), self.host.store_dir());
+        let file_path = self.host.file_path();
         // Create a new cluster only if the cluster file cannot be missing by mistake, that is, if neither the
         // options nor an existing store refer to a cluster. Otherwise this host could form a separate cluster
         // by accident.
@@ -220,20 +234,20 @@ impl ServeArgs {
         let (node, loopback) = (own.node, own.address.ip().filter(|ip| ip.is_ipv4() && ip.is_loopback()));
         // Nodes that share a machine each use their own loopback address.
         let default = SocketAddr::new(loopback.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), DEFAULT_PORT);
+        let listen = self.listen.clone().unwrap_or(Endpoint::Tcp(default));
+        if let Endpoint::Tcp(address) = listen
+            && !address.ip().is_loopback()
+        {
+            bail!(BadInput(format!(
+                "--listen {address}: anyone on the network could replace checkpoints; use a loopback address, and --monitor for the status"
+            )));
+        }
         let daemon = Daemon {
-            bootstrap: match (self.recover, self.bootstrap) {
-                (true, _) => Bootstrap::Recover,
-                (_, true) => Bootstrap::Majority,
-                _ => Bootstrap::Unanimous,
-            },
-            bind: self.bind.clone(),
-            listen: self.listen.clone().unwrap_or(Endpoint::Tcp(default)),
+            bootstrap: if self.bootstrap { Bootstrap::Majority } else { Bootstrap::Unanimous },
+            listen: Some(listen),
             monitor: self.monitor,
-            grace: std::time::Duration::from_secs(self.grace.into()),
-            file,
-            file_path,
-            node,
-            store_dir,
+            grace: Duration::from_secs(self.grace.into()),
+            ..self.host.daemon(file, node)?
         };
         Ok((daemon, is_new || moves))
     }
@@ -301,28 +315,6 @@ impl ServeArgs {
     }
 }
 
-fn check(daemon: &Daemon) -> Result<(), BadInput> {
-    let Daemon { store_dir, bootstrap, .. } = daemon;
-    let wrong = match (&daemon.listen, &daemon.bind) {
-        (Endpoint::Tcp(address), _) if !address.ip().is_loopback() => {
-            format!(
-                "--listen {address}: anyone on the network could replace checkpoints; use a loopback address, and --monitor for the status"
-            )
-        }
-        (_, Some(bind)) if !bind.ip().is_some_and(is_local) => {
-            format!("--bind {bind}: not an IP address of this host; use one, or 0.0.0.0 or ::")
-        }
-        _ if *bootstrap == Bootstrap::Recover && !store_file(store_dir, daemon.node).exists() => {
-            format!(
-                "--recover: there is no store in {}; use it on a host with an intact store",
-                store_dir.display()
-            )
-        }
-        _ => return Ok(()),
-    };
-    Err(BadInput(wrong))
-}
-
 fn create_store_dir(dir: &Path) -> Result<(), BadInput> {
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| {
         BadInput(format!(
@@ -352,8 +344,7 @@ async fn serve(daemon: &Daemon, writes_file: bool, app: Option<Apps<App>>) -> an
         ));
     }
     let runtime = OnceLock::new();
-    let application = async |running| Box::pin(run_beside(running, app, &runtime)).await;
-    daemon.run(stop, say, application).await?;
+    daemon.run(Box::pin(stop), say, Box::new(|running| Box::pin(run_beside(running, app, &runtime)))).await?;
     let failure = runtime.get().and_then(|runtime| runtime.failure());
     failure.map_or(Ok(()), |reason| Err(anyhow!("the ServerApp failed permanently: {reason}")))
 }
@@ -368,7 +359,8 @@ async fn train(app: Apps<App>, file: PathBuf) -> anyhow::Result<()> {
     Box::pin(trainer.run(stop, Arc::new(say))).await
 }
 
-fn block_on(serving: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+/// Runs `serving` on the daemon's runtime, with its log.
+pub(super) fn block_on(serving: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     let filter = std::env::var("RUST_LOG").ok().and_then(|levels| levels.parse::<Targets>().ok());
     let filter = filter.unwrap_or_else(|| DEFAULT_LOG.parse().expect("the default filter is valid"));
     let format = tracing_subscriber::fmt::layer().with_ansi(false).with_target(false).without_time();
@@ -377,6 +369,6 @@ fn block_on(serving: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result
     let runtime = runtime.context("cannot start the runtime")?;
     let outcome = runtime.block_on(serving);
     // Limit the wait, because a blocking DNS lookup may still be running.
-    runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+    runtime.shutdown_timeout(Duration::from_secs(1));
     outcome
 }

@@ -2,26 +2,20 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use replication::NodeId;
 use replication::node::Addresses;
-use replication::transport::Transport as _;
-use replication::transport::identity::Plane;
-use replication::transport::quic::{QuicConfig, QuicTransport};
 use tokio::time::timeout;
 
-use super::{Address, Cluster, ClusterFile, Host, Ports, Roster};
+use super::{Address, Cluster, Host, Ports, Roster};
 use crate::{Error, lock};
 
 /// How often the name of a disconnected host is resolved again. This leaves time for one attempt to connect
 /// to the previous address, which takes up to 2 s.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
-
-/// How long [`running_peers`] waits for answers.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Resolves a host name to its IP addresses. If `host` is already an IP address, returns that address.
 /// Blocks.
@@ -61,29 +55,6 @@ pub(crate) fn bind_addresses(roster: &Roster, host: &Host, bind: Option<&Address
         bind.and_then(Address::ip).or(advertised).unwrap_or_else(any_interface),
         bind.map_or(ports, |bind| bind.ports(ports)),
     )
-}
-
-/// Returns the other hosts that are running, by connecting to each with the identity of `node`. The daemon of
-/// `node` itself must be stopped.
-pub(crate) async fn running_peers(file: &ClusterFile, node: NodeId) -> anyhow::Result<Vec<NodeId>> {
-    let roster = &file.roster;
-    let peer = |host: &Host| {
-        Some((
-            host.node,
-            SocketAddr::new(
-                *resolve(host.address.host()).first()?,
-                host.address.ports(roster.ports).learning,
-            ),
-        ))
-    };
-    let identity = file.secrets.identity(node, roster)?;
-    let config = QuicConfig::new(identity, Plane::Learning, SocketAddr::new(any_interface(), 0));
-    let transport =
-        QuicTransport::bind(QuicConfig { peers: roster.hosts.iter().filter_map(peer).collect(), ..config })?;
-    let _ = timeout(PROBE_TIMEOUT, transport.ready(&transport.peers())).await;
-    let connected = transport.connected().borrow().clone();
-    transport.close().await;
-    Ok(connected)
 }
 
 impl Cluster {

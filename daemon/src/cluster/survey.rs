@@ -1,19 +1,22 @@
 //! Polls the status of all hosts, and logs changes for the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all};
 use replication::admission::ClusterId;
+use replication::transport::Transport as _;
 use replication::transport::identity::Plane;
-use replication::transport::quic::ConnectFailure;
+use replication::transport::quic::{ConnectFailure, QuicConfig, QuicTransport};
 use replication::{NodeId, Timers};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::health::Quorum;
+use super::network::{any_interface, resolve};
 use super::{
-    Cluster, Health, Host, HostStatus, REQUEST_TAG, Request, Role, Roster, Status, StoreOptions,
+    Cluster, ClusterFile, Health, Host, HostStatus, REQUEST_TAG, Request, Role, Roster, Status, StoreOptions,
     TrainerStatus, Trainers,
 };
 use crate::jobs::Catalog;
@@ -32,6 +35,9 @@ const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a problem must last before it is logged. This hides the brief problems during start-up and
 /// elections.
 const LOG_AFTER: Duration = Duration::from_secs(2);
+
+/// How long [`running_peers`] waits for connections, and then for answers.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const OTHER_CLUSTER: &str = "its store belongs to a different cluster; stop the host whose checkpoints you do not want, move its store away and start it again";
 
@@ -53,6 +59,43 @@ pub(super) struct Report {
     /// The numbers of the trainers that are connected to the host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     trainers: Vec<u32>,
+}
+
+/// Another host whose daemon is running.
+pub(crate) struct RunningPeer {
+    pub(crate) node: NodeId,
+    /// False if the host reports that it still waits to be admitted, for example because its store is empty.
+    pub(crate) has_store: bool,
+}
+
+/// Returns the other hosts that are running, by connecting to each with the identity of `node`. The daemon of
+/// `node` itself must be stopped.
+pub(crate) async fn running_peers(file: &ClusterFile, node: NodeId) -> anyhow::Result<Vec<RunningPeer>> {
+    let roster = &file.roster;
+    let peer = |host: &Host| {
+        Some((
+            host.node,
+            SocketAddr::new(
+                *resolve(host.address.host()).first()?,
+                host.address.ports(roster.ports).learning,
+            ),
+        ))
+    };
+    let identity = file.secrets.identity(node, roster)?;
+    let config = QuicConfig::new(identity, Plane::Learning, SocketAddr::new(any_interface(), 0));
+    let transport =
+        QuicTransport::bind(QuicConfig { peers: roster.hosts.iter().filter_map(peer).collect(), ..config })?;
+    let _ = timeout(PROBE_TIMEOUT, transport.ready(&transport.peers())).await;
+    let connected = transport.connected().borrow().clone();
+    let ask = async |node| {
+        let sent = rpc::send(&*transport, node, rpc::encode(REQUEST_TAG, &Request::Survey(roster.clone())));
+        let report =
+            timeout(PROBE_TIMEOUT, sent).await.ok().and_then(|reply| rpc::typed::<Report>(reply.ok()?).ok());
+        RunningPeer { node, has_store: report.is_none_or(|report| report.cluster.is_some()) }
+    };
+    let peers = join_all(connected.into_iter().map(ask)).await;
+    transport.close().await;
+    Ok(peers)
 }
 
 impl Cluster {

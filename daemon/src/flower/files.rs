@@ -121,7 +121,6 @@ pub(super) fn inputs(dir: &Path, mut listed: Vec<PathBuf>, outputs: &str) -> Fin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::StoreOptions;
 
     #[test]
     fn credentials_stores_and_environments_are_no_part_of_an_app() {
@@ -132,7 +131,7 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "").unwrap();
         }
-        let cluster = ClusterFile::new(vec!["10.0.0.1".parse().unwrap()], StoreOptions::default()).unwrap();
+        let cluster = ClusterFile::new(vec!["10.0.0.1".parse().unwrap()]).unwrap();
         cluster.write(&dir.path().join("data/cluster.toml.old"), false).unwrap();
         TrainerFile::issue(&cluster, 1).unwrap().write(&dir.path().join("pi.toml"), false).unwrap();
         let listed = list(dir.path(), |_| false).unwrap();

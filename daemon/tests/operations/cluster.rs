@@ -140,16 +140,21 @@ fn two_wiped_hosts_name_the_recovery_command_and_wait_for_it() {
         hosts.ok(host, "rm -r store");
         hosts.start(host, &format!("--node {host}"));
     }
-    reads(&hosts, 1, "503", "restart node 3 once with `serve --recover`");
+    reads(&hosts, 1, "503", "stop node 3 and run `checkpoint-store recover` there");
     // A host that waits can be stopped cleanly.
     hosts.stop(1);
     hosts.start(1, "--node 1");
 
     hosts.daemons.remove(&3);
-    hosts.start(3, "--recover");
+    hosts.exits(3, "checkpoint-store recover", 0, "Repeat this with --accept-loss to refill");
+    reads(&hosts, 1, "503", "too few stores are intact");
+    hosts.exits(3, "timeout 60 checkpoint-store recover --accept-loss", 0, "The cluster is recovered");
+    hosts.start(3, "");
     (1..=2).for_each(|host| reads(&hosts, host, "200", "round 11"));
+    hosts.ok(3, "checkpoint-store status --wait 60");
     hosts.daemons.remove(&3);
     put(&hosts, 1, 12);
+    hosts.exits(3, "checkpoint-store recover --accept-loss", 2, "are a majority with this one");
 }
 
 /// The test's store file has format 1. Revision 3f31e44 wrote it.
@@ -213,7 +218,7 @@ fn a_cloned_disk_is_named_and_does_not_displace_its_original() {
         )),
         "{log}"
     );
-    assert!((1..=3).all(|host| !hosts.read(host, "serve.log").contains("--recover")));
+    assert!((1..=3).all(|host| !hosts.read(host, "serve.log").contains("recover")));
     hosts.ok(3, "checkpoint-store put --job a --round 2 cluster.toml");
 }
 

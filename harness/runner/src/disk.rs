@@ -285,7 +285,7 @@ fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>,
         let wrong = format!(
             "the store of node {node} is missing: a node that lost its votes must not rejoin with the same id"
         );
-        return refuse(wrong, "restore the file, or see `harness recover`");
+        return refuse(wrong, "restore the file, or use --resume with --accept-loss");
     }
     Ok(Some(label))
 }

@@ -41,6 +41,7 @@ pub mod progress;
 mod randomness;
 pub mod reach;
 pub mod record;
+pub mod recovery;
 pub mod resources;
 pub mod resume;
 pub mod run;

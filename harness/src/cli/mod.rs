@@ -105,13 +105,6 @@ pub enum Command {
     #[command(after_help = short_help::ELECTION.footer())]
     #[command(after_long_help = short_help::ELECTION.examples())]
     Election(Box<ElectionArgs>),
-    /// Rebuild a cluster from a surviving store after losing the majority.
-    ///
-    /// Use this when too few nodes are left to elect an aggregator. By default, the command only shows what
-    /// the surviving node's store contains. With --accept-loss and --to DIR, it creates the stores of a new
-    /// cluster from that state; continue with `harness run --resume RESULTS_DIR --store DIR`. Acknowledged
-    /// writes that never reached the surviving node are lost.
-    Recover(RecoverArgs),
     /// Export the latest checkpoint as .npz or .safetensors.
     ///
     /// Reads the model from the results folder of a run, from a node's store on disk, or from a running
@@ -312,22 +305,6 @@ pub struct ExportArgs {
     /// Name of the job to export, if the source holds several jobs.
     #[arg(long, value_name = "NAME")]
     pub job: Option<String>,
-}
-
-/// Options of `harness recover`.
-#[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub struct RecoverArgs {
-    /// The surviving node's store (node-N.redb). Given a folder of stores or a results folder, the most
-    /// up-to-date store in it is used.
-    #[arg(long, value_name = "DIR|FILE")]
-    pub from: PathBuf,
-    /// Create the new cluster's stores, and accept that acknowledged writes are lost if they never reached
-    /// the surviving node.
-    #[arg(long, requires = "to")]
-    pub accept_loss: bool,
-    /// New folder for the stores of the new cluster.
-    #[arg(long, value_name = "DIR", requires = "accept_loss")]
-    pub to: Option<PathBuf>,
 }
 
 /// Options of `harness doctor`.

@@ -221,9 +221,15 @@ pub struct RunArgs {
 
     /// Resume a stopped or killed run from its last acknowledged checkpoint. The run must have used
     /// --durability disk. The original run's options are reused; you can add only --out, --json, --quiet,
-    /// --fault and --store (for stores from `harness recover`).
+    /// --fault, --accept-loss and --store (if the stores were moved).
     #[arg(long, value_name = "RESULTS_DIR", help_heading = "Job")]
     pub resume: Option<PathBuf>,
+
+    /// With --resume, continue although stores are lost or damaged. Every node gets a copy of the most up-to-date
+    /// remaining store; to choose another one, move the others away. Acknowledged writes that never reached that
+    /// store are lost. The old stores are not changed.
+    #[arg(long, requires = "resume", help_heading = "Job")]
+    pub accept_loss: bool,
 
     /// Run with the settings in this file: the manifest.json from the results of an earlier run, or an edited
     /// copy. You can add only --seed, --network, --store, --out, --json and --quiet.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use checkpoint_store::flower::MODEL_FILE;
 use checkpoint_store::jobs::Catalog;
 use futures_util::TryStreamExt as _;
-use replication::{CheckpointId, PinnedBlob, Slot, Storage, StorageError, Survivor};
+use replication::{CheckpointId, PinnedBlob, Slot, StorageError, Survivor};
 use runner::http::client;
 use schema::exit::{Exit, Usage};
 use schema::results::MODEL;
@@ -94,7 +94,7 @@ async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(Strin
     let mut newest = None;
     let mut unread = None;
     for file in files {
-        match read(&file).await {
+        match Survivor::inspect(&file).await {
             Ok(Some(survivor)) if newest.as_ref().is_none_or(|(seen, _)| survivor.position() > *seen) => {
                 newest = Some((survivor.position(), survivor));
             }
@@ -163,13 +163,6 @@ fn stores(from: &Path) -> Vec<PathBuf> {
     let mut found: Vec<PathBuf> = files(from).chain(files(&from.join("store"))).filter(is_store).collect();
     found.sort();
     found
-}
-
-async fn read(file: &Path) -> Result<Option<Survivor>, StorageError> {
-    let storage = Storage::inspect(file)?;
-    let survivor = Survivor::read(&storage).await;
-    storage.close().await;
-    survivor
 }
 
 /// Downloads a job's newest checkpoint from a daemon.

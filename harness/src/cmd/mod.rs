@@ -15,7 +15,6 @@ mod kv;
 mod leaderboard;
 mod map;
 mod node;
-mod recover;
 mod report;
 mod run;
 mod terminal;
@@ -39,7 +38,6 @@ pub fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Map(args) => map::run(&args),
         Command::Election(args) => election::run(&args),
         Command::Export(args) => export::run(&args),
-        Command::Recover(args) => recover::run(&args),
         Command::Node => node::run(),
         Command::Agent => agent::run(),
         Command::Doctor(args) => doctor::run(&args),

@@ -6,11 +6,12 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use runner::progress::Progress;
 use runner::record::Outcome;
+use runner::recovery::recover_stores;
 use runner::resume::Earlier;
 use runner::run::{Setup, Stop};
 use runner::{simulation, workload};
 use schema::exit::{Exit, print_error};
-use schema::plan::{PlacementKind, Trial};
+use schema::plan::{Durability, PlacementKind, Trial};
 use schema::shell;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -25,7 +26,15 @@ pub(super) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
     let (trial, earlier) = match (&args.resume, &args.plan) {
         (Some(dir), _) => {
             let earlier = Earlier::read(dir, args.store_dir.as_deref())?;
-            (args.amend(earlier.trial.clone(), &words)?, Some(earlier))
+            let mut trial = args.amend(earlier.trial.clone(), &words)?;
+            if args.accept_loss
+                && let Durability::Disk { dir: Some(stores) } = &mut trial.durability
+            {
+                let recovered = block_on(recover_stores(stores))?;
+                eprint!("{}", recovered.report);
+                *stores = recovered.dir;
+            }
+            (trial, Some(earlier))
         }
         (None, Some(file)) => (args.amend(Trial::read(file)?, &words)?, None),
         (None, None) => {

@@ -10,12 +10,13 @@ use serde::{Deserialize, Serialize};
 use crate::cli::{Arity, Known};
 
 /// Options that an experiment file cannot set, with the reason.
-const RESERVED: [(&str, &str); 6] = [
+const RESERVED: [(&str, &str); 7] = [
     ("seed", "each trial's seed is derived from the experiment's `seed`"),
     ("out", "it is an option of `harness experiment run`"),
     ("json", "trials print nothing"),
     ("quiet", "trials print nothing"),
     ("resume", "each trial is a new run"),
+    ("accept-loss", "each trial is a new run"),
     ("store", "each trial has stores of its own"),
 ];
 

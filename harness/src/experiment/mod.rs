@@ -71,7 +71,7 @@ impl Experiment {
     ///
     /// # Errors
     /// Fails if there are too many trials or if cells are invalid (lists the first ten errors).
-    pub fn resolve(mut definition: Definition, folder: &Path) -> Result<Self, Usage> {
+    pub fn resolve(definition: Definition, folder: &Path) -> Result<Self, Usage> {
         let known = run_options();
         let trials = cells::count(&definition).and_then(|cells| cells.checked_mul(definition.repetitions));
         let trials = trials.filter(|trials| *trials <= MAX_TRIALS).ok_or_else(|| {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
-use replication::{Storage, StorageError, Survivor};
+use replication::{StorageError, Survivor};
 
 use super::directory::{Checkpoint, Job};
 use crate::BadInput;
@@ -48,9 +48,9 @@ impl Origin {
         let found = path.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
         let mut files: Vec<PathBuf> = found.chain(path.is_file().then(|| path.into())).collect();
         files.retain(|file| file.extension().is_some_and(|extension| extension == "redb"));
-        let storage = match &files[..] {
+        let survivor = match &files[..] {
             [] => bail!(refuse("there is no node-N.redb; name a host's store folder")),
-            [file] => match Storage::inspect(file) {
+            [file] => match Survivor::inspect(file).await {
                 Err(StorageError::InUse { .. }) => {
                     bail!(refuse("its daemon is running; stop it, or leave out --store"))
                 }
@@ -58,9 +58,7 @@ impl Origin {
             },
             _ => bail!(refuse("there are several stores; name one of the files node-N.redb")),
         };
-        let survivor = Survivor::read_verified(&storage).await;
-        storage.close().await;
-        let survivor = survivor?.ok_or_else(|| refuse("the store is empty; use that of another host"))?;
+        let survivor = survivor.ok_or_else(|| refuse("the store is empty; use that of another host"))?;
         // Include the records without data, so that the rounds that this store lacks are reported. If a newest
         // checkpoint is missing, its catalog may no longer list the older one that the store has kept instead.
         let mut catalogs: BTreeMap<_, _> = Catalog::all(survivor.records())
