@@ -176,4 +176,4 @@ pub use store::{
 pub use supervisor::Supervisor;
 pub use suspicion::Suspicion;
 pub use timers::Timers;
-pub use transfer::{BlobRef, Courier, swarm};
+pub use transfer::{Announcement, BlobRef, Courier, swarm};

@@ -116,6 +116,7 @@ struct Shared {
     /// Wakes the task that syncs and collects garbage.
     upkeep: Notify,
     repairs: watch::Sender<Repairs>,
+    announced: Mutex<Vec<Digest>>,
 }
 
 impl fmt::Debug for Blobs {
@@ -175,6 +176,11 @@ impl Blobs {
 
     fn index(&self) -> MutexGuard<'_, Index> {
         self.0.index.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the blobs that a courier is sending to all nodes; see [`Courier::announce`](crate::Courier::announce).
+    pub(crate) fn announced(&self) -> MutexGuard<'_, Vec<Digest>> {
+        self.0.announced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Applies `change` to the index and queues the resulting database writes. Both happen under one lock, so

@@ -1,9 +1,9 @@
 //! Transfers blobs that are not checkpoints, such as model parameters, between nodes on the learning plane.
 //! Applications do this through a [`Courier`].
 //!
-//! A courier shares its node's chunk store with the backend, so it never fetches chunks that the node already
-//! has as part of a checkpoint. For example, to receive a model that was just checkpointed, a replica only
-//! needs to fetch the list of chunks (the manifest).
+//! A courier shares its node's chunk store with the backend, so a node receives each chunk once, whether it
+//! is part of a message or of a checkpoint. After a courier has sent a model, a `put` of that model finds the
+//! chunks on the replicas. After a `put`, a replica only needs to fetch the list of chunks (the manifest).
 
 use std::fmt;
 use std::path::PathBuf;
@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use super::protocol::Pull;
 use super::pull::PullError;
-use super::swarm::{Classes, Swarm, Transfer};
-use super::{HEDGE_AFTER, Transfers, processing_time};
+use super::swarm::Transfer;
+use super::{Classes, HEDGE_AFTER, Transfers, processing_time};
 use crate::blobs::{Blobs, PinnedBlob, offload};
-use crate::checkpoint::{Digest, NodeId, Slot};
+use crate::checkpoint::{Blob, Digest, NodeId, Slot};
 use crate::config::{Compression, Exchange};
 use crate::error::StoreError;
 use crate::event::Silent;
@@ -46,16 +46,31 @@ impl From<&PinnedBlob> for BlobRef {
     }
 }
 
+/// See [`Courier::announce`]. Dropping it ends the announcement.
+#[derive(Debug)]
+pub struct Announcement {
+    blobs: Blobs,
+    digest: Digest,
+}
+
+impl Drop for Announcement {
+    fn drop(&mut self) {
+        let mut announced = self.blobs.announced();
+        if let Some(at) = announced.iter().position(|digest| *digest == self.digest) {
+            announced.swap_remove(at);
+        }
+    }
+}
+
 /// Transfers an application's own blobs, which are not checkpoints, to and from this node.
 ///
-/// The application must pass every request for which [`takes`](Self::takes) returns true to `handle`, and
-/// must run [`maintain`](Self::maintain). [`Node::courier`](crate::Node::courier) creates a courier that
-/// shares its chunks with the node's store.
+/// The application must pass every request for which [`takes`](Self::takes) returns true to `handle`. If
+/// peers [`fetch`](Self::fetch) blobs from this node, it must also run [`maintain`](Self::maintain).
 pub struct Courier {
     transfers: Arc<Transfers>,
     /// The transfer state of the node's store, and the slot whose checkpoints share chunks with the
     /// application's blobs. Together they let a fetch wait for a checkpoint that is still arriving, and reuse
-    /// its chunks. `None` on a host without a store.
+    /// its chunks. Set by [`Node::courier`](crate::Node::courier).
     store: Option<(Arc<Transfers>, Slot)>,
 }
 
@@ -72,6 +87,14 @@ impl Drop for Courier {
 }
 
 impl Courier {
+    /// Creates a courier among the peers of `transport`, which keeps its blobs in `blobs`. Pass the chunk store
+    /// of this node's checkpoint store, so that they share their chunks.
+    #[must_use]
+    pub fn new(transport: Arc<dyn Transport>, blobs: Blobs, exchange: Exchange) -> Self {
+        let transfers = Transfers { blobs, ..Transfers::new(transport, CLASSES, Arc::new(Silent), exchange) };
+        Self { transfers: Arc::new(transfers), store: None }
+    }
+
     pub(crate) fn beside(store: Arc<Transfers>, slot: Slot, transport: Arc<dyn Transport>) -> Self {
         let transfers = Transfers {
             blobs: store.blobs.clone(),
@@ -136,8 +159,42 @@ impl Courier {
     #[must_use]
     pub fn spread(&self, blob: &PinnedBlob, receivers: Vec<NodeId>) -> Option<Transfer> {
         let transfers = &self.transfers;
-        (transfers.exchange != Exchange::Star && Swarm::pays_for(blob.size(), receivers.len()))
-            .then(|| transfers.start_swarm(transfers.outgoing(blob.clone(), None), receivers))
+        self.is_swarm_worthwhile(blob.size(), receivers.len())
+            .then(|| transfers.start_transfer(transfers.outgoing(blob.clone(), None), receivers))
+    }
+
+    /// Returns whether swarms are enabled, and deliver `bytes` to this many `receivers` faster than direct
+    /// transfers.
+    #[must_use]
+    pub fn is_swarm_worthwhile(&self, bytes: u64, receivers: usize) -> bool {
+        self.transfers.is_swarm_worthwhile(bytes, receivers)
+    }
+
+    /// Starts to send `receivers` the chunks of `blob` that they lack, in a swarm if that is worthwhile. After
+    /// [`Transfer::reached`], a receiver gets the blob from [`received`](Self::received).
+    ///
+    /// Returns `None` if the blob fits into one chunk, or this node's disk has no room for it. The caller then
+    /// attaches the blob to its own message, which saves a round trip, and the receiver
+    /// [imports](Blobs::import) it.
+    pub async fn send(&self, blob: &Blob, receivers: Vec<NodeId>) -> Option<Transfer> {
+        blob.manifest()?;
+        let blob = self.blobs().import(blob).await.ok()?;
+        Some(self.transfers.start_transfer(self.transfers.outgoing(blob, None), receivers))
+    }
+
+    /// Returns the blob `digest` if it has arrived. From now on, only its handles and checkpoints keep it.
+    #[must_use]
+    pub fn received(&self, digest: Digest) -> Option<PinnedBlob> {
+        self.blobs().get(digest).inspect(PinnedBlob::unstage)
+    }
+
+    /// Announces that the blob `digest` is being sent to all nodes, so that a `put` can run at the same time.
+    /// While the result exists, a store that shares this courier's chunk store waits for the bytes to reach
+    /// its replicas, and sends them only to those that do not get them in time.
+    #[must_use]
+    pub fn announce(&self, digest: Digest) -> Announcement {
+        self.blobs().announced().push(digest);
+        Announcement { blobs: self.blobs().clone(), digest }
     }
 
     /// Fetches a blob from `peer`, and returns a handle that keeps it in the chunk store. Only the chunks
@@ -154,7 +211,7 @@ impl Courier {
         base: Option<&PinnedBlob>,
     ) -> Result<PinnedBlob, StoreError> {
         let pulled = async {
-            if let Some(blob) = self.blobs().get(digest) {
+            if let Some(blob) = self.received(digest) {
                 return Ok(blob);
             }
             self.await_checkpoint().await;

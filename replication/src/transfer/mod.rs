@@ -30,17 +30,17 @@ pub mod swarm;
 mod turns;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
-pub use self::courier::{BlobRef, Courier};
+pub use self::courier::{Announcement, BlobRef, Courier};
 pub(crate) use self::distribution::{Distribution, Known};
 pub(crate) use self::pull::PullError;
 use self::rate::Rates;
-use self::swarm::{BlobSink, Classes, Relay, Transfer};
+use self::swarm::{Relay, Transfer};
 use crate::blobs::{Blobs, PinnedBlob, Root};
 use crate::changes::Changes;
 use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, NodeId, Record, Slot};
@@ -113,6 +113,15 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The traffic classes with which the messages of a transfer are sent.
+#[derive(Debug, Clone, Copy)]
+struct Classes {
+    /// The class of queries about the state of a transfer.
+    control: Class,
+    /// The class of messages that carry manifests and chunks.
+    bulk: Class,
+}
+
 /// Sends and receives blobs for one node. A node has separate instances for the replication plane and the
 /// learning plane.
 pub(crate) struct Transfers {
@@ -123,9 +132,6 @@ pub(crate) struct Transfers {
     observer: Arc<dyn Observer>,
     exchange: Exchange,
     compression: Compression,
-    /// Takes each completely received blob. Set only for a [`swarm::Swarm`], which has no checkpoint store to
-    /// keep its blobs.
-    keeper: OnceLock<Box<dyn BlobSink>>,
     /// Whether a leader relies on this node to keep the blobs that it has acknowledged. That is so under
     /// backends with a log, which commit a record only after its bytes were acknowledged.
     makes_promises: bool,
@@ -187,7 +193,6 @@ impl Transfers {
             observer,
             exchange,
             compression: Compression::Off,
-            keeper: OnceLock::new(),
             makes_promises: false,
             led_epoch: Mutex::default(),
             rates: Mutex::default(),

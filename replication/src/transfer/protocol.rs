@@ -284,9 +284,6 @@ impl Transfers {
         let Subject { digest, write, .. } = subject;
         let root = self.verify_root(from, digest, request.into_body());
         let root = root.ok_or_else(|| Refusal(format!("bytes do not match digest {digest}")))?;
-        if self.is_kept(digest) {
-            return Ok(response(&Holding::Stored));
-        }
         if write.is_some_and(|write| self.blobs.is_obsolete(write, digest)) {
             return Ok(response(&Holding::Nothing));
         }
@@ -361,15 +358,11 @@ impl Transfers {
 
     async fn on_missing(&self, from: NodeId, subject: Subject) -> Result<Frame, Refusal> {
         let Some(incoming) = self.blobs.incoming(subject.digest) else {
-            return Ok(response(if self.is_kept(subject.digest) {
-                &Holding::Stored
-            } else {
-                &Holding::Nothing
-            }));
+            return Ok(response(&Holding::Nothing));
         };
         self.keep_for(from, subject.write, &incoming);
         if !incoming.missing().is_empty() {
-            self.relay.at_rest(self, subject.digest).await;
+            self.relay.wait_until_idle(self, subject.digest).await;
         }
         self.holding(&incoming, subject).await
     }
@@ -389,41 +382,28 @@ impl Transfers {
         }
     }
 
-    /// Marks the received blob as complete and flushes it to disk. If this node has a `BlobSink`, passes the
-    /// blob to that sink instead. Returns false if chunks are still missing.
+    /// Marks the received blob as complete and flushes it to disk. Returns false if chunks are still missing.
     async fn finish(&self, incoming: &Incoming) -> Result<bool, Refusal> {
-        let Some(blob) = incoming.complete().await.map_err(not_stored)? else { return Ok(false) };
-        if let Some((keeper, bytes)) = self.keeper.get().zip(blob.in_memory()) {
-            keeper.keep(bytes);
-            blob.unstage();
-        }
+        let Some(_blob) = incoming.complete().await.map_err(not_stored)? else { return Ok(false) };
         self.blobs.flush().await.map(|()| true).map_err(not_stored)
-    }
-
-    fn is_kept(&self, digest: Digest) -> bool {
-        self.keeper.get().is_some_and(|keeper| keeper.holds(digest))
     }
 
     async fn on_piece(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         let piece: Piece = wire::decode(&request.head)?;
-        let (digest, body, patience) = (piece.digest, request.into_body(), self.relay.patience(from));
-        let Some(incoming) = self.blobs.incoming(digest) else {
-            return self
-                .is_kept(digest)
-                .then(|| response(&true))
-                .ok_or_else(|| refusal("the blob was not offered"));
-        };
+        let (digest, body, ack_deadline) = (piece.digest, request.into_body(), self.relay.ack_deadline(from));
+        let incoming = self.blobs.incoming(digest).ok_or_else(|| refusal("the blob was not offered"))?;
         let chunks = self.unpack(from, &incoming, piece.clone(), body.clone()).await.map_err(refusal)?;
         // The sender's request times out after twice the stall timeout. Wait at most half of that for the
         // piece to be relayed, so that the response still arrives in time.
-        let patience = patience.min(stall_timeout(incoming.manifest().map_or(0, |manifest| manifest.size())));
+        let ack_deadline =
+            ack_deadline.min(stall_timeout(incoming.manifest().map_or(0, |manifest| manifest.size())));
         let relayed = self.relay.pass_on(self, piece, body);
         self.relay.arrived(digest);
         incoming.store(chunks).await.map_err(not_stored)?;
         let is_stored = self.finish(&incoming).await?;
         // Respond only after the piece has been relayed, so that the sender does not send faster than this
         // node can relay. The timeout limits the wait if all other receivers are far slower.
-        let _ = tokio::time::timeout(patience, relayed).await;
+        let _ = tokio::time::timeout(ack_deadline, relayed).await;
         Ok(response(&is_stored))
     }
 

@@ -12,11 +12,9 @@
 //! relay. At the end, the sender directly sends any chunks that a node still lacks because a relay failed or
 //! was too slow.
 //!
-//! Stores use swarm transfers for checkpoints. Applications can use them without a store through [`Swarm`],
-//! as the federated job does to send the global model parameters to its workers.
+//! Stores use swarm transfers for checkpoints, and a [`Courier`](super::Courier) for an application's blobs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -31,12 +29,11 @@ use super::push::Outgoing;
 use super::turns::Turns;
 use super::{Transfers, locked, stall_timeout};
 use crate::blobs::PinnedBlob;
-use crate::checkpoint::{Blob, Checkpoint, Digest, NodeId};
+use crate::checkpoint::{Checkpoint, Digest, NodeId};
 use crate::config::Exchange;
-use crate::event::Silent;
 use crate::limit::Limit;
 use crate::store::Carrier;
-use crate::transport::{Class, Frame, Refusal, Transport};
+use crate::transport::Frame;
 use crate::wire;
 
 /// Minimum blob size for a swarm. Smaller blobs are sent to each node directly, which is faster than an extra
@@ -87,78 +84,7 @@ const PACES_REMEMBERED: Limit<usize> = Limit::new("remembered paces", 16, 1);
 /// Pause before an unreachable node is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Consumes the blobs that a [`Swarm`] receives.
-pub trait BlobSink: Send + Sync {
-    /// Returns whether this node already has the blob, so that it need not be sent.
-    fn holds(&self, digest: Digest) -> bool;
-
-    /// Takes a complete, verified blob. This method may be called more than once for the same blob.
-    fn keep(&self, blob: Blob);
-}
-
-/// The traffic classes with which the messages of a transfer are sent.
-#[derive(Debug, Clone, Copy)]
-pub struct Classes {
-    /// The class of queries about the state of a transfer.
-    pub control: Class,
-    /// The class of messages that carry manifests and chunks.
-    pub bulk: Class,
-}
-
-/// Sends and receives blobs in swarm transfers, in which the receivers relay chunks to each other. It needs
-/// no checkpoint store: received blobs go to a [`BlobSink`].
-pub struct Swarm(Arc<Transfers>);
-
-impl fmt::Debug for Swarm {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Swarm").field("transport", &self.0.transport).finish_non_exhaustive()
-    }
-}
-
-impl Swarm {
-    /// Creates a swarm among the peers of `transport`. The caller must pass every request for which
-    /// [`takes`](Self::takes) returns true to [`handle`](Self::handle).
-    #[must_use]
-    pub fn new(
-        transport: Arc<dyn Transport>,
-        classes: Classes,
-        exchange: Exchange,
-        keeper: impl BlobSink + 'static,
-    ) -> Self {
-        let transfers = Transfers::new(transport, classes, Arc::new(Silent), exchange);
-        transfers.keeper.get_or_init(|| Box::new(keeper));
-        Self(Arc::new(transfers))
-    }
-
-    /// Returns whether a swarm delivers `bytes` to this many `receivers` faster than direct transfers.
-    #[must_use]
-    pub fn pays_for(bytes: u64, receivers: usize) -> bool {
-        bytes >= LEAST_BYTES as u64 && receivers >= LEAST_RECEIVERS
-    }
-
-    /// Returns whether a request belongs to a swarm.
-    #[must_use]
-    pub fn takes(request: &Frame) -> bool {
-        matches!(request.tag, wire::BLOB_OFFER | wire::BLOB_PIECE | wire::BLOB_MISSING)
-    }
-
-    /// Answers a request of another node.
-    ///
-    /// # Errors
-    /// The request is invalid.
-    pub async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        self.0.handle(from, request).await
-    }
-
-    /// Sends `blob` to all `receivers` that lack it.
-    #[must_use]
-    pub fn send(&self, blob: &Blob, receivers: Vec<NodeId>) -> Transfer {
-        let Some(blob) = self.0.blobs.insert(blob) else { unreachable!("this chunk store has no disk") };
-        self.0.start_swarm(self.0.outgoing(blob, None), receivers)
-    }
-}
-
-/// A running swarm transfer. Dropping it cancels the transfer; receivers keep the chunks that have arrived.
+/// A running transfer to several receivers. Dropping it cancels the transfer; receivers keep the chunks that have arrived.
 #[derive(Debug)]
 pub struct Transfer {
     digest: Digest,
@@ -187,8 +113,14 @@ impl Drop for Transfer {
 }
 
 impl Transfers {
-    /// Starts a swarm transfer for a checkpoint that this node writes, if swarms are enabled and faster than
-    /// direct transfers. In that case it returns `Carrier::Caller`, which tells the backend to wait for the
+    /// Returns whether swarms are enabled, and deliver `bytes` to this many `receivers` faster than direct
+    /// transfers.
+    pub(super) fn is_swarm_worthwhile(&self, bytes: u64, receivers: usize) -> bool {
+        self.exchange != Exchange::Star && bytes >= LEAST_BYTES as u64 && receivers >= LEAST_RECEIVERS
+    }
+
+    /// Starts a swarm transfer for a checkpoint that this node writes, if that is worthwhile and no courier
+    /// has announced the blob. In either case it returns `Carrier::Caller`, which tells the backend to wait for the
     /// bytes to reach the replicas instead of sending them itself. Otherwise it returns `carrier` unchanged.
     pub(crate) fn spread(
         self: &Arc<Self>,
@@ -197,10 +129,10 @@ impl Transfers {
         receivers: Vec<NodeId>,
     ) -> Carrier {
         let (id, blob) = (checkpoint.id(), checkpoint.blob());
-        if carrier == Carrier::Caller
-            || self.exchange == Exchange::Star
-            || !Swarm::pays_for(blob.size(), receivers.len())
-        {
+        if self.blobs.announced().contains(&blob.digest()) {
+            return Carrier::Caller;
+        }
+        if carrier == Carrier::Caller || !self.is_swarm_worthwhile(blob.size(), receivers.len()) {
             return carrier;
         }
         let mut spreading = locked(&self.spreading);
@@ -211,27 +143,29 @@ impl Transfers {
         let transfers = spreading.entry(id.slot).or_default();
         // A write that timed out is retried, so its swarm may be running already.
         if transfers.iter().all(|transfer| transfer.digest != blob.digest()) {
-            transfers.push_back(self.start_swarm(self.outgoing(blob.clone(), Some(id)), receivers));
+            transfers.push_back(self.start_transfer(self.outgoing(blob.clone(), Some(id)), receivers));
             transfers.drain(..transfers.len().saturating_sub(MAX_TRANSFERS.get()));
         }
         Carrier::Caller
     }
 
-    pub(super) fn start_swarm(self: &Arc<Self>, outgoing: Outgoing, receivers: Vec<NodeId>) -> Transfer {
+    /// Sends `outgoing` to `receivers` in the background: in a swarm if that is worthwhile, or else to each
+    /// one directly.
+    pub(super) fn start_transfer(self: &Arc<Self>, outgoing: Outgoing, receivers: Vec<NodeId>) -> Transfer {
         let (digest, (reached, watching)) = (outgoing.blob.digest(), watch::channel(BTreeSet::new()));
         let idle = stall_timeout(outgoing.blob.size()) * receivers.len() as u32;
         let transfers = self.clone();
         let task = self.relay.spawn(async move {
             tokio::select! {
                 biased;
-                _ = transfers.timers.transfer(None, idle, transfers.swarm(&outgoing, &receivers, reached)) => {}
+                _ = transfers.timers.transfer(None, idle, transfers.send_to_all(&outgoing, &receivers, reached)) => {}
                 () = transfers.obsolete(&outgoing) => {}
             }
         });
         Transfer { digest, reached: watching, task }
     }
 
-    async fn swarm(
+    async fn send_to_all(
         self: &Arc<Self>,
         outgoing: &Outgoing,
         receivers: &[NodeId],
@@ -260,21 +194,26 @@ impl Transfers {
                             .await;
                     let _place = places.acquire().await;
                     let lanes = if outgoing.blob.size() < PIPELINED_BYTES.get() { 1 } else { 2 };
-                    join_all((0..lanes).map(|_| self.give(receiver, outgoing, turns))).await;
+                    join_all((0..lanes).map(|_| self.send_turns(receiver, outgoing, turns))).await;
                 }
                 _ => {}
             }
             self.push(receiver, outgoing, true, RETRY_PAUSE).await;
         };
+        let is_swarm = self.is_swarm_worthwhile(outgoing.blob.size(), receivers.len());
         let served = receivers.iter().map(async |receiver| {
-            serve(*receiver).await;
+            if is_swarm {
+                serve(*receiver).await;
+            } else {
+                self.push(*receiver, outgoing, false, RETRY_PAUSE).await;
+            }
             reached.send_modify(|reached| reached.extend([receiver]));
         });
         join_all(served).await;
     }
 
     /// Sends pieces to `receiver`, one after the other, until none is left for it.
-    async fn give(&self, receiver: NodeId, outgoing: &Outgoing, turns: &Mutex<Turns<'_>>) {
+    async fn send_turns(&self, receiver: NodeId, outgoing: &Outgoing, turns: &Mutex<Turns<'_>>) {
         loop {
             let Some(turn) = locked(turns).next(receiver) else { return };
             let to = (receiver, turn.relay_to.clone());
@@ -352,7 +291,7 @@ impl Relay {
 
     /// Returns how long the response to the piece just received from `sender` may wait for the piece to be
     /// relayed.
-    pub(super) fn patience(&self, sender: NodeId) -> Duration {
+    pub(super) fn ack_deadline(&self, sender: NodeId) -> Duration {
         let took = locked(&self.answered).get(&sender).map(Instant::elapsed).unwrap_or_default();
         MAX_TURN.max(took * MAX_RELAY_SLOWDOWN)
     }
@@ -367,7 +306,7 @@ impl Relay {
     }
 
     /// Waits until the blob `digest` is complete, or no more pieces of it arrive.
-    pub(super) async fn at_rest(&self, transfers: &Transfers, digest: Digest) {
+    pub(super) async fn wait_until_idle(&self, transfers: &Transfers, digest: Digest) {
         let pace = || {
             let paces = locked(&self.paces);
             paces

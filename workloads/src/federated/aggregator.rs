@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join};
 use replication::transport::Class;
-use replication::{Carrier, Epoch, HeldCheckpoint, Metadata, NodeId, Phase, StoreError, Timers};
+use replication::{Epoch, HeldCheckpoint, Metadata, NodeId, Phase, StoreError, Timers};
 use tokio::time::Instant;
 
 use super::checkpoint::{self, Writer};
@@ -170,7 +170,7 @@ impl Leadership<'_> {
                 self.global = outcome.parameters.clone();
                 // Give the new global parameters to this node's worker too. It needs them if another node
                 // becomes the aggregator for the next round.
-                self.aggregator.worker.keep(self.global.clone());
+                self.aggregator.worker.keep(self.global.clone()).await;
                 fitted = Some(outcome);
             }
             let storing = self.store_averaged(position.round, fitted.as_ref(), &mut written);
@@ -266,11 +266,12 @@ impl Leadership<'_> {
             return Ok(());
         }
         let writer = Writer { store: self.aggregator.store.as_ref(), events: &self.aggregator.events };
-        let reaches_all = self.aggregator.reuses() && self.config().fraction_train >= 1.0;
-        let carrier = if reaches_all { Carrier::Caller } else { Carrier::Store };
+        // Unless workers are sampled, the instructions bring these parameters to every node.
+        let _announcement = (self.config().fraction_train >= 1.0)
+            .then(|| self.aggregator.courier.announce(self.global.digest()));
         loop {
             let at = (self.epoch, round, phase);
-            let put = writer.put_global(profile, at, &self.global, metadata.clone(), carrier);
+            let put = writer.put_global(profile, at, &self.global, metadata.clone());
             match put.await {
                 Ok(held) => {
                     *written = Some(held);

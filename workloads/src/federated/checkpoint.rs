@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use replication::transport::head;
 use replication::{
-    Blob, Carrier, Checkpoint, CheckpointId, CheckpointStore, Digest, EPOCH_BOUND_KEY, Epoch, HeldCheckpoint,
+    Blob, Checkpoint, CheckpointId, CheckpointStore, Digest, EPOCH_BOUND_KEY, Epoch, HeldCheckpoint,
     Metadata, Phase, Slot, StoreError,
 };
 use serde::{Deserialize, Serialize};
@@ -23,14 +23,10 @@ pub(crate) struct Writer<'a> {
 
 impl Writer<'_> {
     /// Writes one checkpoint, and emits an event with the duration of the write or with its error.
-    pub(crate) async fn put(
-        &self,
-        checkpoint: Checkpoint,
-        carrier: Carrier,
-    ) -> Result<HeldCheckpoint, StoreError> {
+    pub(crate) async fn put(&self, checkpoint: Checkpoint) -> Result<HeldCheckpoint, StoreError> {
         let (id, bytes) = (checkpoint.id(), checkpoint.parameters().len() as u64);
         let begun = tokio::time::Instant::now();
-        match self.store.put_carried(checkpoint, carrier).await {
+        match self.store.put(checkpoint).await {
             Ok(receipt) => {
                 let put_ns = begun.elapsed().as_nanos() as u64;
                 let replication::Receipt { digest, guarantee, replicas, .. } = receipt;
@@ -52,22 +48,21 @@ impl Writer<'_> {
         (epoch, round, phase): (Epoch, u64, Phase),
         parameters: &Blob,
         mut metadata: Metadata,
-        carrier: Carrier,
     ) -> Result<HeldCheckpoint, StoreError> {
         let id = |slot| CheckpointId { epoch, round, phase, slot };
         if profile != Profile::Prototype {
             let checkpoint = Checkpoint::of_blob(id(Slot::Global), parameters.clone(), metadata);
-            return self.put(checkpoint, carrier).await;
+            return self.put(checkpoint).await;
         }
         let mut index = Index { digest: parameters.digest(), parts: Vec::new() };
         for (part, tensor) in tensors(parameters.bytes()) {
             let checkpoint = Checkpoint::new(id(Slot::Part(part)), tensor, Metadata::new());
             index.parts.push(checkpoint.id());
-            self.put(checkpoint, carrier).await?;
+            self.put(checkpoint).await?;
         }
         metadata.insert(EPOCH_BOUND_KEY.into(), String::new());
         // Write the index of the tensors last, because it marks the checkpoint of this phase as complete.
-        self.put(Checkpoint::new(id(Slot::Global), head::encode(&index), metadata), carrier).await
+        self.put(Checkpoint::new(id(Slot::Global), head::encode(&index), metadata)).await
     }
 }
 

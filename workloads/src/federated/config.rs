@@ -113,7 +113,7 @@ pub struct Config {
     /// them.
     pub resend: bool,
     /// Whether to avoid sending the global parameters to a node twice, once for training and once for
-    /// replication. If set, a node passes the copy that it received as a worker to its own store. Has no
+    /// replication. If set, the copy that a node receives as a worker goes into its store's chunk store. Has no
     /// effect if the store replicates parameters inside its log entries, or with profile `prototype`.
     pub reuse: bool,
     /// Whether the store is used only to elect the aggregator. No checkpoints are written, so a new
@@ -162,8 +162,8 @@ impl Config {
         self.parameter_bytes as usize / size_of::<f32>()
     }
 
-    /// Returns whether a worker passes the global parameters that it receives to `store`, which then need not
-    /// download them. This requires [`Config::reuse`] and a store that supports it. Profile `prototype` never
+    /// Returns whether the global parameters that a worker receives go into the chunk store of `store`, which
+    /// then need not download them. This requires [`Config::reuse`] and a store that supports it. Profile `prototype` never
     /// does so, because it is the baseline that the other profiles are compared with.
     pub(crate) fn reuses(&self, store: &dyn CheckpointStore) -> bool {
         self.reuse

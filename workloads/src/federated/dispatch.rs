@@ -3,13 +3,12 @@
 //! Writing checkpoints and choosing the next round are left to `aggregator`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt};
-use replication::swarm::{Swarm, Transfer};
+use replication::swarm::Transfer;
 use replication::transport::{Class, Frame, TransportError};
 use replication::{Blob, NodeId, Timers};
 use serde::de::DeserializeOwned;
@@ -170,9 +169,10 @@ impl Leadership<'_> {
     /// each other (swarm exchange), they share the averaging afterwards; see the module `slices`.
     async fn collect(&self, round: u64, workers: Vec<NodeId>) -> Collected {
         let mut deadline = self.deadline();
-        let in_slices = self.swarm_for(workers.len()).is_some();
-        let spreading = self.spread(&workers);
-        let transfer = spreading.as_ref();
+        let Aggregator { config, courier, .. } = self.aggregator;
+        let in_slices = !config.resend && courier.is_swarm_worthwhile(config.parameter_bytes, workers.len());
+        let sending = self.send_global(&workers).await;
+        let transfer = sending.as_ref();
         let mut missing: BTreeSet<NodeId> = workers.iter().copied().collect();
         let mut asked: FuturesUnordered<_> = workers
             .into_iter()
@@ -206,9 +206,9 @@ impl Leadership<'_> {
             }
         }
         drop(asked);
-        // Stop the swarm transfer of the global parameters: workers that missed the deadline no longer need
+        // Stop the transfer of the global parameters: workers that missed the deadline no longer need
         // them.
-        drop(spreading);
+        drop(sending);
         for worker in missing {
             let reason = "no result before the round's deadline".to_owned();
             self.emit(Event::WorkerFailed { epoch: self.epoch, round, worker, reason });
@@ -227,21 +227,16 @@ impl Leadership<'_> {
         collected
     }
 
-    /// Returns the swarm, in which workers relay parameters to each other, if it should be used for this
-    /// parameter size and number of workers.
-    fn swarm_for(&self, workers: usize) -> Option<&Arc<Swarm>> {
-        let Aggregator { config, swarm, .. } = self.aggregator;
-        swarm.as_ref().filter(|_| !config.resend && Swarm::pays_for(config.parameter_bytes, workers))
-    }
-
-    /// Starts a swarm transfer, in which workers relay the global parameters to each other. It goes to those
-    /// `workers` that may lack the parameters. Returns `None` if the swarm is not used.
-    fn spread(&self, workers: &[NodeId]) -> Option<Transfer> {
-        let has = self.has();
-        let may_lack =
-            |worker: &&NodeId| **worker != self.epoch.node && has.get(worker) != Some(&self.global.digest());
-        let lacking: Vec<NodeId> = workers.iter().filter(may_lack).copied().collect();
-        Some(self.swarm_for(lacking.len())?.send(&self.global, lacking))
+    /// Starts to send the global parameters to those `workers` that may lack them. Returns `None` if the
+    /// parameters are to be attached to the instructions instead.
+    async fn send_global(&self, workers: &[NodeId]) -> Option<Transfer> {
+        if self.config().resend {
+            return None;
+        }
+        let may_lack = |worker: &&NodeId| {
+            **worker != self.epoch.node && self.has().get(worker) != Some(&self.global.digest())
+        };
+        self.aggregator.courier.send(&self.global, workers.iter().filter(may_lack).copied().collect()).await
     }
 
     /// Waits until `worker` has received the global parameters or is unreachable.
@@ -284,7 +279,7 @@ impl Leadership<'_> {
         Ok((result, Some(update)))
     }
 
-    /// Sends an instruction to `worker` and returns the result. If a swarm `transfer` is delivering the
+    /// Sends an instruction to `worker` and returns the result. If a `transfer` is delivering the
     /// parameters, first waits for it to reach the worker. If the worker may already have the parameters, the
     /// instruction carries only their digest, and is sent again with the parameters if the worker lacks them.
     async fn instruct<T: DeserializeOwned + LocalAnswer>(
@@ -348,7 +343,7 @@ impl Leadership<'_> {
         // that round anyway.
         let workers = self.config().sample(round + 1, workers);
         let mut deadline = self.deadline();
-        let transfer = self.spread(&workers);
+        let transfer = self.send_global(&workers).await;
         let transfer = transfer.as_ref();
         let mut results: FuturesUnordered<_> = workers
             .into_iter()

@@ -5,9 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use replication::swarm::Swarm;
 use replication::transport::Transport;
-use replication::{AnyStore, Blob, Digest, Epoch, NodeId, StoreError};
+use replication::{AnyStore, Blob, Courier, Digest, Epoch, NodeId, StoreError};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -55,9 +54,7 @@ pub(crate) struct Aggregator {
     pub(crate) config: Config,
     pub(crate) store: AnyStore,
     pub(crate) learning: Arc<dyn Transport>,
-    /// Lets workers relay large parameters to each other. If `None`, parameters travel directly between the
-    /// aggregator and each worker.
-    pub(crate) swarm: Option<Arc<Swarm>>,
+    pub(crate) courier: Arc<Courier>,
     pub(crate) worker: Arc<Worker>,
     pub(crate) registrations: watch::Sender<Registrations>,
     pub(crate) initial: Initial,
@@ -65,8 +62,7 @@ pub(crate) struct Aggregator {
 }
 
 impl Aggregator {
-    /// Returns whether workers pass the global parameters that they receive to their own stores, so that the
-    /// store need not send them again.
+    /// Returns whether the courier shares its chunks with the store, which then need not send them again.
     pub(super) fn reuses(&self) -> bool {
         self.config.reuses(self.store.as_ref())
     }

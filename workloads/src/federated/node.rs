@@ -5,9 +5,8 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use replication::swarm::{Classes, Swarm};
-use replication::transport::{Class, Transport};
-use replication::{AnyStore, Blob, Epoch, Exchange, NodeId};
+use replication::transport::Transport;
+use replication::{AnyStore, Blob, Blobs, Courier, Epoch, Exchange, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -17,7 +16,7 @@ use super::initial::Initial;
 use super::leadership::{Aggregator, Stopped};
 use super::learner::Learner;
 use super::registrations::{Failover, Predecessors, Registrations};
-use super::worker::{FromSwarm, Inbox, Worker};
+use super::worker::{Inbox, Worker};
 
 /// What a node needs to take part in a job.
 pub struct Participant {
@@ -61,19 +60,19 @@ pub struct JobError {
 /// instructions.
 pub async fn run(mut participant: Participant) -> Result<(), JobError> {
     let initial = Blob::new(std::mem::take(&mut participant.initial));
-    let worker = Arc::new(Worker::new(&participant, initial.clone()));
-    let Participant { config, store, learning, exchange, events, .. } = participant;
+    // Without reuse, the store must not find the parameters that the courier has delivered.
+    let is_shared = participant.config.reuses(participant.store.as_ref());
+    let blobs = if is_shared { participant.store.blobs().clone() } else { Blobs::default() };
+    let courier = Arc::new(Courier::new(participant.learning.clone(), blobs, participant.exchange));
+    let worker = Arc::new(Worker::new(&participant, courier.clone()));
+    worker.keep(initial.clone()).await;
+    let Participant { config, store, learning, events, .. } = participant;
     let initial = Initial::new(&config, initial);
-    let classes = Classes { control: Class::LearningControl, bulk: Class::LearningBulk };
-    // Create the swarm even if this node never starts a swarm transfer: it may have to receive a transfer
-    // from another aggregator.
-    let swarm = Arc::new(Swarm::new(learning.clone(), classes, exchange, FromSwarm(Arc::downgrade(&worker))));
     let node = learning.local();
     let registrations = watch::Sender::new(Registrations::default());
     let predecessors = Arc::new(Mutex::new(Predecessors::default()));
     learning.serve(Arc::new(Inbox {
         worker: worker.clone(),
-        swarm: swarm.clone(),
         registrations: registrations.clone(),
         predecessors: predecessors.clone(),
     }));
@@ -81,7 +80,7 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
         config,
         store: store.clone(),
         learning: learning.clone(),
-        swarm: (exchange != Exchange::Star).then_some(swarm),
+        courier,
         worker: worker.clone(),
         registrations,
         initial,

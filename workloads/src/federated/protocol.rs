@@ -2,8 +2,9 @@
 //! *fit* means to train.
 //!
 //! Every instruction carries the epoch of its aggregator, so that workers refuse a stale aggregator and
-//! cancel work of an old epoch. Both sides name parameters by digest; the parameters themselves travel in the
-//! body of a frame, and only if the receiver may not have them. The aggregator fetches a worker's update when
+//! cancel work of an old epoch. Both sides name parameters by digest; the parameters themselves are sent only
+//! if the receiver may not have them: large ones by the courier, and small ones in the body of the instruction.
+//! The aggregator fetches a worker's update when
 //! it is ready to receive it, which limits concurrent uploads.
 
 use std::ops::Range;

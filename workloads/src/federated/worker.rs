@@ -5,15 +5,15 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use replication::swarm::{BlobSink, Swarm};
 use replication::transport::{Class, Frame, Handler, Refusal, Transport};
 use replication::{
-    AnyStore, Blob, Carrier, Checkpoint, CheckpointId, Digest, Epoch, Metadata, NodeId, Phase, Slot, Timers,
+    AnyStore, Blob, Checkpoint, CheckpointId, Courier, Digest, Epoch, Metadata, NodeId, Phase, PinnedBlob,
+    Slot, Timers,
 };
 use tokio::sync::watch;
 
@@ -26,7 +26,6 @@ use super::policy::Fitness;
 use super::probe::Probes;
 use super::protocol::{self, Answer, FitResult, Instruction, Missing, SliceOrder};
 use super::registrations::{Predecessors, Registrations};
-use super::resume;
 use super::train::Evaluation;
 
 /// Number of versions of the global parameters that a worker keeps in memory: one to train from and one to
@@ -54,9 +53,18 @@ const EPOCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// One version of the global parameters.
+struct Global {
+    blob: Blob,
+    /// Keeps the parameters in the chunk store, so that neither the courier nor the store receives them again.
+    /// `None` if the disk had no room for them.
+    _pinned: Option<PinnedBlob>,
+}
+
+#[derive(Default)]
 struct State {
     /// Global parameters, newest last.
-    parameters: VecDeque<Blob>,
+    parameters: VecDeque<Global>,
     /// The last update that this worker trained, with its round and the digest of the global parameters that
     /// it was trained from.
     update: Option<(u64, Digest, Arc<FinishedUpdate>)>,
@@ -99,9 +107,7 @@ pub(crate) struct Worker {
     /// The checkpoint profile, which decides what this worker writes to the store. `None` for a stateless
     /// job, which writes nothing.
     writes: Option<Profile>,
-    /// Whether this worker passes the global parameters that it receives to its store, which then need not
-    /// download them.
-    reuse: bool,
+    courier: Arc<Courier>,
     learning: Arc<dyn Transport>,
     score: u32,
     events: Events,
@@ -143,28 +149,20 @@ impl Worker {
         *self.instructions.0.borrow() > 0
     }
 
-    pub(crate) fn new(participant: &Participant, initial: Blob) -> Self {
+    pub(crate) fn new(participant: &Participant, courier: Arc<Courier>) -> Self {
         let Participant { config, store, learning, learner, score, events, .. } = participant;
-        let reuse = config.reuses(store.as_ref());
-        if reuse && resume::writes_at(config.profile, Phase::ConfigureFit) {
-            store.provide(initial.clone());
-        }
         Self {
             node: learning.local(),
             learner: learner.clone(),
             store: store.clone(),
             writes: Some(config.profile).filter(|_| !config.stateless),
-            reuse,
+            courier,
             learning: learning.clone(),
             score: *score,
             events: events.clone(),
             probes: Probes::new(learning.clone()),
             epoch: watch::Sender::new(Epoch::default()),
-            state: Mutex::new(State {
-                parameters: VecDeque::from([initial]),
-                update: None,
-                asked_store: false,
-            }),
+            state: Mutex::default(),
             working: tokio::sync::Mutex::new(()),
             instructions: Instructions::default(),
         }
@@ -226,33 +224,34 @@ impl Worker {
         }
     }
 
-    /// Returns the global parameters with the digest `wanted`, from memory or else from the bytes `sent` with
-    /// the instruction. Returns `None` if neither has them, and fails if `sent` has a different digest.
-    fn parameters(&self, wanted: Digest, sent: Bytes) -> Result<Option<Bytes>, Refusal> {
+    /// Returns the global parameters with the digest `wanted`: from memory, from the bytes `sent` with the
+    /// instruction, or from the courier. Returns `None` if none has them, and fails if `sent` has a different
+    /// digest.
+    async fn parameters(&self, wanted: Digest, sent: Bytes) -> Result<Option<Bytes>, Refusal> {
+        let received = self.courier.received(wanted);
         if let Some(kept) = self.kept(wanted) {
             return Ok(Some(kept.bytes().clone()));
         }
-        if sent.is_empty() {
-            return Ok(None);
-        }
-        let blob = Blob::verified(wanted, sent.clone());
-        self.keep(blob.ok_or_else(|| Refusal(format!("the parameters do not match digest {wanted}")))?);
-        Ok(Some(sent))
+        let blob = match &received {
+            _ if !sent.is_empty() => Blob::verified(wanted, sent)
+                .ok_or_else(|| Refusal(format!("the parameters do not match digest {wanted}")))?,
+            Some(pinned) if let Ok(blob) = pinned.load().await => blob,
+            _ => return Ok(None),
+        };
+        self.keep(blob.clone()).await;
+        Ok(Some(blob.bytes().clone()))
     }
 
     /// Returns the global parameters with this digest, if they are still in memory.
     pub(super) fn kept(&self, digest: Digest) -> Option<Blob> {
-        self.state().parameters.iter().find(|kept| kept.digest() == digest).cloned()
+        self.state().parameters.iter().map(|kept| &kept.blob).find(|blob| blob.digest() == digest).cloned()
     }
 
-    /// Caches the global parameters in memory. If reuse is enabled, also passes them to the local store,
-    /// which then need not download them again.
-    pub(super) fn keep(&self, parameters: Blob) {
-        if self.reuse {
-            self.store.provide(parameters.clone());
-        }
+    /// Keeps the global parameters in memory and in the courier's chunk store.
+    pub(super) async fn keep(&self, blob: Blob) {
+        let pinned = self.courier.blobs().import(&blob).await.ok();
         let mut state = self.state();
-        state.parameters.push_back(parameters);
+        state.parameters.push_back(Global { blob, _pinned: pinned });
         if state.parameters.len() > KEPT_PARAMETERS {
             state.parameters.pop_front();
         }
@@ -261,7 +260,7 @@ impl Worker {
     /// Drops the global parameters that are older than the ones with this digest.
     pub(super) fn forget_before(&self, digest: Digest) {
         let mut state = self.state();
-        let at = state.parameters.iter().position(|kept| kept.digest() == digest).unwrap_or(0);
+        let at = state.parameters.iter().position(|kept| kept.blob.digest() == digest).unwrap_or(0);
         state.parameters.drain(..at);
     }
 
@@ -288,10 +287,10 @@ impl Worker {
         if current > epoch {
             return Ok(Answer::Stale(current));
         }
-        let Some(parameters) = self.parameters(parameters, sent)? else {
+        let number = self.instructions.start();
+        let Some(parameters) = self.parameters(parameters, sent).await? else {
             return Ok(Answer::ParametersMissing);
         };
-        let number = self.instructions.start();
         let mut newer = self.epoch.subscribe();
         let dropped = tokio::select! {
             biased;
@@ -371,7 +370,7 @@ impl Worker {
         let metadata = finished.metadata(instruction.parameters);
         let checkpoint = Checkpoint::of_blob(id, finished.parameters.clone(), metadata);
         // A failure is reported as an event; the round does not depend on this write.
-        let _ = self.writer().put(checkpoint, Carrier::Store).await;
+        let _ = self.writer().put(checkpoint).await;
     }
 
     /// Reads the last update that this worker wrote to the store, possibly before a restart.
@@ -397,7 +396,7 @@ impl Worker {
         for (part, tensor) in tensors(parameters) {
             let id = self.own_slot(instruction, Phase::ConfigureFit, part);
             // A failure is reported as an event; the round does not depend on this write.
-            let _ = self.writer().put(Checkpoint::new(id, tensor, [].into()), Carrier::Store).await;
+            let _ = self.writer().put(Checkpoint::new(id, tensor, [].into())).await;
         }
     }
 
@@ -428,7 +427,7 @@ impl Worker {
 
     /// Rejects a range that is empty or exceeds the global parameters.
     fn check_slice(&self, slice: &Range<u64>) -> Result<(), Refusal> {
-        let bytes = self.state().parameters.back().map_or(0, |global| global.bytes().len());
+        let bytes = self.state().parameters.back().map_or(0, |global| global.blob.bytes().len());
         if slice.start < slice.end && slice.end <= (bytes / size_of::<f32>()) as u64 {
             Ok(())
         } else {
@@ -450,22 +449,6 @@ impl Worker {
     }
 }
 
-/// Receives the global parameters that other nodes relay to this node (a swarm transfer), and passes them to
-/// the worker.
-pub(crate) struct FromSwarm(pub(crate) Weak<Worker>);
-
-impl BlobSink for FromSwarm {
-    fn holds(&self, digest: Digest) -> bool {
-        self.0.upgrade().is_some_and(|worker| worker.kept(digest).is_some())
-    }
-
-    fn keep(&self, parameters: Blob) {
-        if let Some(worker) = self.0.upgrade() {
-            worker.keep(parameters);
-        }
-    }
-}
-
 /// Refuses a message of `epoch` unless it comes from the aggregator of that epoch.
 fn check_sender(epoch: Epoch, from: NodeId) -> Result<(), Refusal> {
     if epoch.node == from {
@@ -478,7 +461,6 @@ fn check_sender(epoch: Epoch, from: NodeId) -> Result<(), Refusal> {
 /// Handles incoming requests on the learning plane, for both the worker and the aggregator role.
 pub(crate) struct Inbox {
     pub(crate) worker: Arc<Worker>,
-    pub(crate) swarm: Arc<Swarm>,
     pub(crate) registrations: watch::Sender<Registrations>,
     pub(crate) predecessors: Arc<Mutex<Predecessors>>,
 }
@@ -486,8 +468,8 @@ pub(crate) struct Inbox {
 #[async_trait]
 impl Handler for Inbox {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        if Swarm::takes(&request) {
-            return self.swarm.handle(from, request).await;
+        if Courier::takes(&request) {
+            return self.worker.courier.handle(from, request).await;
         }
         match request.tag {
             protocol::JOIN => {
