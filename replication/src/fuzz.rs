@@ -44,6 +44,7 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
         wire::BLOB_AWAIT => stable(frame, again::<Await>),
         wire::BLOB_PULL => stable(frame, again::<Pull>),
         wire::BLOB_ABANDONED => stable(frame, again::<Vec<Promise>>),
+        wire::BLOB_AHEAD => stable(frame, again::<crate::transfer::ahead::Batch>),
         wire::LOCAL_EPOCH => stable(frame, again::<Epoch>),
         wire::LOCAL_READ => stable(frame, again::<Query>),
 

@@ -33,6 +33,7 @@ pub(crate) const BLOB_AWAIT: u8 = 18;
 pub(crate) const BLOB_PIECE: u8 = 19;
 pub(crate) const BLOB_MISSING: u8 = 20;
 pub(crate) const BLOB_ABANDONED: u8 = 21;
+pub(crate) const BLOB_AHEAD: u8 = 22;
 
 /// A starting node asks whether the receiver's store is empty or belongs to a cluster. It also asks for the
 /// latest state of its own store that the receiver has seen, to find out whether that store was restored from

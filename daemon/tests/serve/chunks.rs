@@ -6,9 +6,9 @@ use bytes::Bytes;
 use checkpoint_store::Error;
 use checkpoint_store::jobs::Fence;
 use checkpoint_store::jobs::{JobName, Stored};
-use replication::NodeId;
 use replication::conformance::{parameters, simulate};
-use tokio::time::{sleep, timeout};
+use replication::{NodeId, Upload};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, STORES, job, latest, value};
 
@@ -62,6 +62,58 @@ fn only_changed_chunks_are_sent() {
         assert!(changed < SIZE / 20, "{changed}");
         let same = cost(&cluster, 4, &second).await;
         assert!(same < SIZE / 1000, "{same}");
+    });
+}
+
+/// Uploads `bytes` to `node` at the speed of a link with 1 Gbit/s.
+async fn upload_to(cluster: &Cluster, node: NodeId, bytes: &[u8]) -> Upload {
+    cluster.set_link(2, Some(125 * EIGHT_MBIT_PER_S));
+    let jobs = cluster.ready(node).await;
+    let mut upload = jobs.replicate_ahead(jobs.store().blobs().upload_file());
+    for part in bytes.chunks(125_000) {
+        sleep(Duration::from_millis(1)).await;
+        upload.write(part).await.unwrap();
+    }
+    upload
+}
+
+#[test]
+fn chunks_are_replicated_while_the_upload_arrives() {
+    for to_leader in [true, false] {
+        simulate(1, async {
+            let (cluster, bytes) = (Cluster::running("raft").await, parameters(1, 4 * SIZE));
+            let leader = cluster.leader().await;
+            let node = if to_leader { leader } else { cluster.others(leader)[0] };
+            let put = async {
+                let begun = Instant::now();
+                let upload = upload_to(&cluster, node, &bytes).await;
+                let (uploading, blob) = (begun.elapsed(), upload.finish().await?);
+                let stored =
+                    cluster.ready(node).await.commit(&job(), None, Fence::Unleased, &blob, None).await;
+                // Sending the chunks afterwards would take at least as long as the upload.
+                assert!(begun.elapsed() < uploading * 3 / 2, "{:?} for {uploading:?}", begun.elapsed());
+                stored
+            };
+            let sent = cost_of(&cluster, put, &bytes).await;
+            assert!(sent < bytes.len() + bytes.len() / 100, "{sent}");
+        });
+    }
+}
+
+#[test]
+fn the_replicas_drop_the_chunks_of_an_abandoned_upload() {
+    simulate(1, async {
+        let cluster = Cluster::running("raft").await;
+        let leader = cluster.leader().await;
+        let stored = || {
+            let of = |node| cluster.jobs(node).unwrap().store().blobs().total_bytes();
+            cluster.others(leader).into_iter().map(of).collect::<Vec<_>>()
+        };
+        let before = stored();
+        let upload = upload_to(&cluster, leader, &parameters(1, SIZE)).await;
+        assert!(stored().iter().all(|bytes| *bytes > SIZE as u64 / 2), "{:?}", stored());
+        drop(upload);
+        cluster.until("the chunks to be dropped", async || (stored() == before).then_some(())).await;
     });
 }
 

@@ -6,6 +6,7 @@
 //!   upload   imports a file or a folder as a stream
 //!   index    blobs, chunks and their references (no I/O)
 //!   promises blobs that a leader relies on (no I/O)
+//!   ahead    chunks that arrived before their manifest (no I/O)
 //!   space    free ranges of the chunk file (no I/O)
 //!   chunker  chunk boundaries (no I/O)
 //!   layout   positions of tensors in a file (no I/O)
@@ -22,6 +23,7 @@
 //! 2. A manifest's row follows the rows of its chunks, and precedes any row of a backend that relies on it.
 //! 3. A range of the chunk file is reused only after the removal of its row is durable.
 
+mod ahead;
 mod chunker;
 mod index;
 mod layout;
@@ -316,13 +318,42 @@ impl Blobs {
                 let blobs = self.clone();
                 let begin = move || {
                     let incoming = blobs.begin(manifest.clone());
-                    let due = blobs.index().due_for_check(&manifest, MAX_RECHECKED_BYTES.get());
+                    let due =
+                        blobs.update(|index, _| index.due_for_check(&manifest, MAX_RECHECKED_BYTES.get()));
                     due.iter().for_each(|chunk| drop(blobs.read_chunk(chunk)));
                     incoming
                 };
                 Some(offload(true, begin).await)
             }
         }
+    }
+
+    /// Verifies and stores chunks whose manifest has not arrived yet. They are dropped unless it arrives soon.
+    pub(crate) async fn store_ahead(&self, chunks: Vec<(Chunk, Bytes)>) -> Result<(), &'static str> {
+        let blobs = self.clone();
+        let store = move |(chunk, bytes): (Chunk, Bytes)| {
+            if !chunk.matches(&bytes) {
+                return Err("a chunk does not match its digest");
+            }
+            if !blobs.is_on_disk() || !blobs.update(|index, now| index.keep_ahead(chunk, now)) {
+                return Err("this node has no room for chunks that are sent ahead");
+            }
+            blobs.write_chunk(chunk, &bytes).map_err(|_| {
+                blobs.drop_partial();
+                "this node cannot write to its disk"
+            })
+        };
+        self.offload_write(move || chunks.into_iter().try_for_each(store)).await
+    }
+
+    /// Reads `chunks` for a peer that will verify them. Returns `None` if one cannot be read.
+    pub(crate) async fn read_unverified(&self, chunks: Vec<Chunk>) -> Option<Vec<Bytes>> {
+        let blobs = self.clone();
+        offload(true, move || chunks.iter().map(|chunk| blobs.read_chunk_if(chunk, |_| true)).collect()).await
+    }
+
+    pub(crate) fn keeps_checkpoints_on_disk(&self) -> bool {
+        self.index().keeps_checkpoints_on_disk()
     }
 
     /// Pins the blob `digest` even if some of its chunks are missing. Returns `None` if this node has neither

@@ -6,6 +6,8 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::TryStreamExt as _;
+use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::task::JoinSet;
 
 use super::chunker::Chunker;
 use super::{Blobs, PinnedBlob, offload};
@@ -16,7 +18,7 @@ use crate::checkpoint::{
 use crate::storage::StorageError;
 
 /// Number of bytes that an upload buffers before it cuts them into chunks, hashes them and writes them.
-const BATCH_BYTES: usize = 2 * 1024 * 1024;
+const BATCH_BYTES: usize = 1024 * 1024;
 
 /// Files of a folder that are smaller than this share chunks, because every chunk takes whole pages of the
 /// disk.
@@ -53,7 +55,11 @@ pub enum UploadError {
 /// only a few MiB in memory. Dropping the upload frees the data written so far.
 ///
 /// If a call fails or is cancelled, the upload cannot continue and must be dropped.
-pub struct Upload(Arc<Mutex<State>>);
+pub struct Upload {
+    state: Arc<Mutex<State>>,
+    /// The task that sends the new chunks to other nodes, if there is one.
+    forwarding: JoinSet<()>,
+}
 
 impl fmt::Debug for Upload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -78,6 +84,8 @@ struct State {
     files: Option<Vec<FileEntry>>,
     paths: Paths,
     manifest_bytes: usize,
+    /// Takes each chunk that the chunk store did not have before, once it is written.
+    new_chunks: Option<UnboundedSender<Chunk>>,
 }
 
 impl Drop for State {
@@ -92,7 +100,7 @@ fn locked(state: &Mutex<State>) -> MutexGuard<'_, State> {
 
 impl Upload {
     pub(super) fn new(blobs: Blobs, is_folder: bool) -> Self {
-        Self(Arc::new(Mutex::new(State {
+        let state = State {
             blobs,
             chunker: Chunker::default(),
             buffer: Vec::new(),
@@ -103,7 +111,20 @@ impl Upload {
             files: is_folder.then(Vec::new),
             paths: Paths::default(),
             manifest_bytes: ENTRY_BYTES,
-        })))
+            new_chunks: None,
+        };
+        Self { state: Arc::new(Mutex::new(state)), forwarding: JoinSet::new() }
+    }
+
+    /// Runs `forward` on the chunks that this upload adds to the chunk store. [`finish`](Self::finish) waits for
+    /// it, and dropping the upload cancels it.
+    pub(crate) fn forward_new_chunks<F>(&mut self, forward: impl FnOnce(UnboundedReceiver<Chunk>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        locked(&self.state).new_chunks = Some(sender);
+        self.forwarding.spawn(forward(receiver));
     }
 
     /// Ends the current file of a folder and starts the one at `path`, which is relative and uses `/`.
@@ -126,16 +147,16 @@ impl Upload {
     /// # Panics
     /// If this is the upload of a single file.
     pub async fn next_entry(&mut self, entry: FileEntry) -> Result<(), UploadError> {
-        locked(&self.0).paths.insert(&entry)?;
+        locked(&self.state).paths.insert(&entry)?;
         let path = &entry.path.clone();
         let target_bytes = match &entry.kind {
             FileKind::Symlink(target) | FileKind::HardLink(target) => target.len(),
             _ => 0,
         };
-        if !locked(&self.0).pack_small_file() {
+        if !locked(&self.state).pack_small_file() {
             self.end_chunk().await?;
         }
-        let mut state = locked(&self.0);
+        let mut state = locked(&self.state);
         let Some(files) = &mut state.files else { panic!("next_file requires a folder upload") };
         files.push(FileEntry { bytes: 0, ..entry });
         state.chunker = Chunker::default();
@@ -151,7 +172,7 @@ impl Upload {
     /// If this is a folder and its current entry is not a regular file.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), UploadError> {
         for bytes in bytes.chunks(BATCH_BYTES) {
-            if locked(&self.0).append(bytes)? >= BATCH_BYTES {
+            if locked(&self.state).append(bytes)? >= BATCH_BYTES {
                 self.blocking(|state| state.cut(false)).await?;
             }
         }
@@ -176,7 +197,7 @@ impl Upload {
     ) -> Result<(), UploadError> {
         self.next_file(path).await?;
         self.end_chunk().await?;
-        if !locked(&self.0).reuse(source, &range)? {
+        if !locked(&self.state).reuse(source, &range)? {
             let mut parts = pin!(source.read(range));
             while let Some(bytes) = parts.try_next().await.map_err(|_| UploadError::DamagedSource)? {
                 self.write(&bytes).await?;
@@ -187,7 +208,7 @@ impl Upload {
 
     async fn end_chunk(&self) -> Result<(), UploadError> {
         let is_cut = |state: &State| state.buffer.len() == state.cut;
-        if is_cut(&locked(&self.0)) { Ok(()) } else { self.blocking(|state| state.cut(true)).await }
+        if is_cut(&locked(&self.state)) { Ok(()) } else { self.blocking(|state| state.cut(true)).await }
     }
 
     /// Completes the upload and returns its blob. The blob is kept while the returned handle exists or a
@@ -195,12 +216,17 @@ impl Upload {
     ///
     /// # Errors
     /// See [`UploadError`].
-    pub async fn finish(self) -> Result<PinnedBlob, UploadError> {
-        self.blocking(State::finish).await
+    pub async fn finish(mut self) -> Result<PinnedBlob, UploadError> {
+        let blob = self.blocking(State::finish).await?;
+        locked(&self.state).new_chunks = None;
+        if self.forwarding.join_next().await.is_some() {
+            locked(&self.state).blobs.index().uploaded = Some(blob.digest());
+        }
+        Ok(blob)
     }
 
     async fn blocking<T: Send + 'static>(&self, work: fn(&mut State) -> T) -> T {
-        let (state, writes_to) = (self.0.clone(), locked(&self.0).chunk_store());
+        let (state, writes_to) = (self.state.clone(), locked(&self.state).chunk_store());
         let work = move || work(&mut locked(&state));
         match writes_to {
             Some(blobs) => blobs.offload_write(work).await,
@@ -302,8 +328,13 @@ impl State {
         self.chunks.push(chunk);
         self.cut += length;
         if self.blobs.is_on_disk() {
+            let is_new = self.blobs.index().offset_of(&chunk).is_none();
             self.blobs.index().retain_chunks(&[chunk]);
             self.blobs.write_chunk(chunk, bytes)?;
+            if let Some(new_chunks) = self.new_chunks.as_ref().filter(|_| is_new) {
+                // Fails if the forwarding has stopped, which does not affect the upload.
+                let _ = new_chunks.send(chunk);
+            }
         }
         Ok(())
     }
@@ -314,6 +345,8 @@ impl State {
             Blob::new(self.take_buffer())
         } else {
             self.cut(true)?;
+            // Let the forwarding end while this node syncs its own chunks.
+            self.new_chunks = None;
             let manifest = Arc::new(Manifest::new(self.files.take(), self.chunks.clone()));
             if self.blobs.is_on_disk() {
                 return Ok(self.blobs.begin(manifest).finish()?);

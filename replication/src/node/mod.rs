@@ -15,7 +15,7 @@ use futures_util::future::BoxFuture;
 pub use self::network::{Addresses, Faults, LearningPlane, Network, Planes, QuicNetwork};
 use crate::admission::{Bootstrap, ClusterId, admit, cluster_of, ping};
 use crate::backend::{StoreConfig, open};
-use crate::blobs::PinnedBlob;
+use crate::blobs::{PinnedBlob, Upload};
 use crate::checkpoint::{NodeId, Record, Slot};
 use crate::config::{ConfigError, Site};
 use crate::error::StoreError;
@@ -221,6 +221,18 @@ impl Node {
             self.store.blobs().require_space(record.bytes)?;
             self.transfers.fetch(record, replicas).await
         })
+    }
+
+    /// Makes `upload` send its chunks to the replicas while it is still running, so that its commit has little
+    /// left to transfer. Replicas drop the chunks after a minute if no commit follows.
+    #[must_use]
+    pub fn replicate_ahead(&self, mut upload: Upload) -> Upload {
+        let leader = self.store.aggregator().borrow().map(|epoch| epoch.node);
+        let mut chain = self.store.receivers();
+        chain.retain(|node| self.planes.replication.connected().borrow().contains(node));
+        chain.sort_by_key(|node| Some(*node) != leader);
+        self.transfers.send_ahead(&mut upload, chain);
+        upload
     }
 
     /// Returns a [`Courier`], which transfers the application's own blobs over the learning plane. The

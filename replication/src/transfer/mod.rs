@@ -6,6 +6,7 @@
 //!   swarm         sends a blob to many peers, which relay it to each other
 //!   pull          fetches a blob from any node that has it
 //!   distribution  sends a write until a quorum has it
+//!   ahead         sends the chunks of an upload to the replicas before its write
 //!   courier       transfers an application's own blobs, on the learning plane
 //!   codec         encodes chunks for the wire: raw, or as a compressed delta (no I/O)
 //!   rate          estimates the speed of the link to each peer (no I/O)
@@ -19,6 +20,7 @@
 //!
 //! This module is independent of the backends and does not track which checkpoints are acknowledged.
 
+pub(crate) mod ahead;
 mod codec;
 mod courier;
 mod distribution;
@@ -150,6 +152,7 @@ pub(crate) struct Transfers {
     /// The blob that each peer is pulling, and until when it is kept for that peer.
     leases: Mutex<BTreeMap<NodeId, (PinnedBlob, Instant)>>,
     relay: Relay,
+    ahead_backoff: Mutex<ahead::Backoff>,
     /// For each slot, the swarm transfers that distribute this node's writes, oldest first.
     spreading: Mutex<BTreeMap<Slot, VecDeque<Transfer>>>,
 }
@@ -202,6 +205,7 @@ impl Transfers {
             changes: Changes::default(),
             leases: Mutex::default(),
             relay: Relay::default(),
+            ahead_backoff: Mutex::default(),
             spreading: Mutex::default(),
         }
     }

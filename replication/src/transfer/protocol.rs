@@ -8,6 +8,7 @@
 //! | `BLOB_AWAIT` | [`Await`] | | empty, once the blob is stored |
 //! | `BLOB_PULL` | [`Pull`] | | [`Pulled`], with the root or chunks as body |
 //! | `BLOB_ABANDONED` | a list of [`Promise`] | | for each, whether the leader has abandoned its write |
+//! | `BLOB_AHEAD` | [`Batch`](super::ahead::Batch) | its chunks | empty, once the rest of the chain has them |
 //!
 //! The root is a small blob's bytes or a large blob's manifest, and a piece is a batch of chunks. On a node
 //! with a disk, "stored" means that the blob has been flushed to that disk. Under a backend with a log, it also
@@ -240,7 +241,7 @@ impl Piece {
     }
 }
 
-fn refusal(error: impl ToString) -> Refusal {
+pub(super) fn refusal(error: impl ToString) -> Refusal {
     Refusal(error.to_string())
 }
 
@@ -259,7 +260,7 @@ fn response(head: &impl Serialize) -> Frame {
 impl Transfers {
     /// Whether a request with this tag is for [`handle`](Self::handle).
     pub(crate) fn takes(tag: u8) -> bool {
-        (wire::BLOB_OFFER..=wire::BLOB_ABANDONED).contains(&tag)
+        (wire::BLOB_OFFER..=wire::BLOB_AHEAD).contains(&tag)
     }
 
     pub(crate) async fn handle(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
@@ -271,6 +272,7 @@ impl Transfers {
             wire::BLOB_AWAIT => self.on_await(from, wire::decode(&request.head)?).await,
             wire::BLOB_PULL => self.on_pull(from, wire::decode(&request.head)?).await,
             wire::BLOB_ABANDONED => Ok(self.on_abandoned(wire::decode(&request.head)?)),
+            wire::BLOB_AHEAD => self.on_ahead(request).await,
             unknown => Err(Refusal(format!("unknown message {unknown}"))),
         };
         if matches!(tag, wire::BLOB_OFFER | wire::BLOB_PIECE) {

@@ -18,7 +18,7 @@ use crate::checkpoint::NodeId;
 
 /// Links slower than this (200 Mbit/s) get compressed data. Compression pays off there, because even one core
 /// of a single-board computer compresses at about 400 Mbit/s.
-const SLOW_BYTES_PER_S: f64 = 25e6;
+pub(super) const SLOW_BYTES_PER_S: f64 = 25e6;
 
 /// Minimum size of a request that is used to estimate bandwidth. The duration of a smaller request mostly
 /// reflects the round-trip time.

@@ -278,7 +278,7 @@ impl Relay {
     }
 
     /// Runs `task` in the background. Returns `None` and drops the task if the relay is closed.
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Option<AbortHandle> {
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Option<AbortHandle> {
         let mut background = locked(&self.background);
         let running = background.as_mut()?;
         while running.try_join_next().is_some() {}
