@@ -18,7 +18,7 @@ jobs:
           - { target: aarch64, runner: ubuntu-24.04-arm }
     # Native runners, so that each wheel is tested on its own architecture.
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - uses: PyO3/maturin-action@v1
@@ -27,16 +27,22 @@ jobs:
           target: ${{ matrix.target }}
           # Runs with glibc 2.28 or newer: Debian 10, Ubuntu 20.04, RHEL 8.
           manylinux: "2_28"
-          args: --release --out dist
+          args: --release --out ../dist
+      - uses: PyO3/maturin-action@v1
+        with:
+          working-directory: harness
+          target: ${{ matrix.target }}
+          manylinux: "2_28"
+          args: --release --out ../dist
       # The oldest supported version.
       - uses: actions/setup-python@v5
         with:
           python-version: "3.10"
-      - run: scripts/check-wheel python/dist/*.whl
+      - run: scripts/check-wheel dist
       - uses: actions/upload-artifact@v4
         with:
           name: wheel-${{ matrix.target }}
-          path: python/dist/*.whl
+          path: dist/*.whl
           if-no-files-found: error
 
   attach:
