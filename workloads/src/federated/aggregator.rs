@@ -10,20 +10,18 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join};
 use replication::transport::Class;
-use replication::{Epoch, HeldCheckpoint, Metadata, NodeId, Phase, StoreError, Timers};
+use replication::{CheckpointId, Epoch, HeldCheckpoint, Metadata, NodeId, Phase, Slot, StoreError, Timers};
 use tokio::time::Instant;
 
 use super::checkpoint::{self, Writer};
-use super::dispatch::Fitted;
+use super::dispatch::{Evaluated, Fitted};
 use super::event::Event;
 use super::leadership::{Aggregator, Leadership, RETRY_PAUSE, START_GRACE, Stopped};
 use super::policy::Fitness;
 use super::probe::{self, REACH_TIMEOUT};
 use super::protocol;
-use super::registrations::Failover;
-use super::registrations::Registrations;
+use super::registrations::{Failover, Registrations};
 use super::resume::{self, Position, Step};
-use super::train::Evaluation;
 
 /// How long to wait for the successor to acknowledge the announcement of a leadership transfer.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -174,7 +172,7 @@ impl Leadership<'_> {
                 fitted = Some(outcome);
             }
             let storing = self.store_averaged(position.round, fitted.as_ref(), &mut written);
-            let (workers, evaluation) = if self.aggregator.reuses() && self.config().fraction_train < 1.0 {
+            let evaluated = if self.aggregator.reuses() && self.config().fraction_train < 1.0 {
                 // Evaluate first. The evaluation sends the parameters to the sampled workers, so the store
                 // only has to send them to the remaining replicas.
                 let evaluated = self.evaluate(position.round).await;
@@ -189,7 +187,7 @@ impl Leadership<'_> {
                 self.evaluate(position.round).await
             };
             let fitness = fitted.as_ref().map(|fitted| fitted.fitness.clone()).unwrap_or_default();
-            self.finished(position.round, begun, fitted, workers, evaluation);
+            self.finished(position.round, begun, fitted, evaluated);
             if position.round < self.config().rounds {
                 self.transfer_leadership_if_due(position.round, fitness).await?;
             }
@@ -270,8 +268,8 @@ impl Leadership<'_> {
         let _announcement = (self.config().fraction_train >= 1.0)
             .then(|| self.aggregator.courier.announce(self.global.digest()));
         loop {
-            let at = (self.epoch, round, phase);
-            let put = writer.put_global(profile, at, &self.global, metadata.clone());
+            let id = CheckpointId { epoch: self.epoch, round, phase, slot: Slot::Global };
+            let put = writer.put_global(profile, id, &self.global, metadata.clone());
             match put.await {
                 Ok(held) => {
                     *written = Some(held);
@@ -287,14 +285,8 @@ impl Leadership<'_> {
         }
     }
 
-    fn finished(
-        &self,
-        round: u64,
-        begun: Instant,
-        fitted: Option<Fitted>,
-        evaluate_workers: u32,
-        evaluation: Evaluation,
-    ) {
+    fn finished(&self, round: u64, begun: Instant, fitted: Option<Fitted>, evaluated: Evaluated) {
+        let Evaluated { workers: evaluate_workers, total: evaluation } = evaluated;
         let examples = evaluation.examples;
         let mean = |sum: f64| (examples > 0).then(|| sum / examples as f64);
         self.emit(Event::RoundFinished {

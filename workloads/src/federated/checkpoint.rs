@@ -5,8 +5,8 @@
 use bytes::Bytes;
 use replication::transport::head;
 use replication::{
-    Blob, Checkpoint, CheckpointId, CheckpointStore, Digest, EPOCH_BOUND_KEY, Epoch, HeldCheckpoint,
-    Metadata, Phase, Slot, StoreError,
+    Blob, Checkpoint, CheckpointId, CheckpointStore, Digest, EPOCH_BOUND_KEY, HeldCheckpoint, Metadata, Slot,
+    StoreError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -45,24 +45,24 @@ impl Writer<'_> {
     pub(crate) async fn put_global(
         &self,
         profile: Profile,
-        (epoch, round, phase): (Epoch, u64, Phase),
+        id: CheckpointId,
         parameters: &Blob,
         mut metadata: Metadata,
     ) -> Result<HeldCheckpoint, StoreError> {
-        let id = |slot| CheckpointId { epoch, round, phase, slot };
         if profile != Profile::Prototype {
-            let checkpoint = Checkpoint::of_blob(id(Slot::Global), parameters.clone(), metadata);
+            let checkpoint = Checkpoint::of_blob(id, parameters.clone(), metadata);
             return self.put(checkpoint).await;
         }
         let mut index = Index { digest: parameters.digest(), parts: Vec::new() };
         for (part, tensor) in tensors(parameters.bytes()) {
-            let checkpoint = Checkpoint::new(id(Slot::Part(part)), tensor, Metadata::new());
+            let checkpoint =
+                Checkpoint::new(CheckpointId { slot: Slot::Part(part), ..id }, tensor, Metadata::new());
             index.parts.push(checkpoint.id());
             self.put(checkpoint).await?;
         }
         metadata.insert(EPOCH_BOUND_KEY.into(), String::new());
         // Write the index of the tensors last, because it marks the checkpoint of this phase as complete.
-        self.put(Checkpoint::new(id(Slot::Global), head::encode(&index), metadata)).await
+        self.put(Checkpoint::new(id, head::encode(&index), metadata)).await
     }
 }
 

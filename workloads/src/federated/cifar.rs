@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use flate2::read::GzDecoder;
 
-use super::data::{DataError, Examples, PIXELS, Split};
+use super::data::{DataError, Examples, FILE_BYTES, FILE_RECORDS, PIXELS, RECORD_BYTES, Split};
 use super::pickled::Head;
 use super::shard::ShardId;
 
@@ -34,9 +34,6 @@ const META: &str = "batches.meta.txt";
 pub const SHARD_FILE: &str = "shard.json";
 /// Maximum size of [`SHARD_FILE`].
 const MAX_SHARD_FILE_BYTES: u64 = 4096;
-const RECORD_BYTES: usize = 1 + PIXELS;
-pub(super) const FILE_RECORDS: u32 = 10_000;
-pub(super) const FILE_BYTES: u64 = FILE_RECORDS as u64 * RECORD_BYTES as u64;
 /// Minimum size of a file of the Python version.
 const MIN_PYTHON_BYTES: u64 = FILE_RECORDS as u64 * (2 + PIXELS as u64);
 /// Buffer size for sequential reads.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt};
 use replication::swarm::Transfer;
-use replication::transport::{Class, Frame, TransportError};
+use replication::transport::{Class, Refusal, TransportError};
 use replication::{Blob, NodeId, Timers};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -19,10 +19,9 @@ use super::event::Event;
 use super::leadership::{Aggregator, Leadership, RETRY_PAUSE, Stopped};
 use super::model;
 use super::policy::Fitness;
-use super::protocol::{self, Answer, Contribution, FitResult, Instruction, Missing, Why};
+use super::protocol::{self, Answer, Cause, Contribution, FitResult, Instruction, Missing};
 use super::slices;
 use super::train::Evaluation;
-use super::worker::Worker;
 
 /// How many times the aggregator attempts a round that fails because workers refuse to train, before it gives
 /// up.
@@ -51,12 +50,18 @@ impl From<TransportError> for Failure {
     }
 }
 
+impl From<Refusal> for Failure {
+    fn from(Refusal(reason): Refusal) -> Self {
+        Self::Refused(reason)
+    }
+}
+
 impl From<Missing> for Failure {
-    fn from(Missing { why, reason, .. }: Missing) -> Self {
-        match why {
-            Why::Unusable => Self::Unable(reason),
-            Why::Refused => Self::Refused(reason),
-            Why::Unreachable | Why::Late => Self::Lost(reason),
+    fn from(Missing { cause, reason, .. }: Missing) -> Self {
+        match cause {
+            Cause::Unusable => Self::Unable(reason),
+            Cause::Refused => Self::Refused(reason),
+            Cause::Unreachable | Cause::Late => Self::Lost(reason),
         }
     }
 }
@@ -86,6 +91,15 @@ pub(super) struct Fitted {
     /// Mean training loss, or `None` if the engine does not train.
     pub(super) loss: Option<f64>,
     pub(super) fitness: BTreeMap<NodeId, Fitness>,
+}
+
+/// The result of the evaluation phase of a round.
+#[derive(Default)]
+pub(super) struct Evaluated {
+    /// Number of workers that responded before the deadline.
+    pub(super) workers: u32,
+    /// The sum of their results.
+    pub(super) total: Evaluation,
 }
 
 /// The deadline of one phase of a round.
@@ -150,14 +164,14 @@ impl Leadership<'_> {
             }
             if let Some(reason) = refused {
                 if asked - unable < enough {
-                    let words =
+                    let problem =
                         format!("round {round}: {unable} of {asked} workers cannot train, {enough} required");
-                    return Err(Stopped::JobFailed(format!("{words}; last error: {reason}")));
+                    return Err(Stopped::JobFailed(format!("{problem}; last error: {reason}")));
                 }
                 failures += 1;
                 if failures == FIT_ATTEMPTS {
-                    let words = format!("round {round} failed on the workers {FIT_ATTEMPTS} times");
-                    return Err(Stopped::Failed(format!("{words}; last error: {reason}")));
+                    let problem = format!("round {round} failed on the workers {FIT_ATTEMPTS} times");
+                    return Err(Stopped::Failed(format!("{problem}; last error: {reason}")));
                 }
             }
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -193,10 +207,8 @@ impl Leadership<'_> {
             let added = fitted.and_then(|(result, update)| {
                 collected.fitness.insert(worker, result.fitness);
                 if let Some(update) = update {
-                    let unable = |error: &dyn std::fmt::Display| Failure::Unable(error.to_string());
-                    let update = model::decode_sized(&update, self.config().parameters());
-                    let update = update.map_err(|error| unable(&error))?;
-                    average.add(&update, result.examples).map_err(|error| unable(&error))?;
+                    slices::add_encoded(&mut average, &update, self.config().parameters(), result.examples)
+                        .map_err(Failure::Unable)?;
                 }
                 Ok(result)
             });
@@ -215,8 +227,8 @@ impl Leadership<'_> {
         }
         collected.average = if in_slices {
             let mut results = std::mem::take(&mut collected.results);
-            let leave_out = |missing: Missing| fail(&mut collected, missing.worker, missing.into());
-            let average = self.average_in_slices(&mut results, leave_out).await;
+            let on_excluded = |missing: Missing| fail(&mut collected, missing.worker, missing.into());
+            let average = self.average_in_slices(&mut results, on_excluded).await;
             collected.results = results;
             average
         } else {
@@ -234,7 +246,7 @@ impl Leadership<'_> {
             return None;
         }
         let may_lack = |worker: &&NodeId| {
-            **worker != self.epoch.node && self.has().get(worker) != Some(&self.global.digest())
+            **worker != self.epoch.node && self.delivered().get(worker) != Some(&self.global.digest())
         };
         self.aggregator.courier.send(&self.global, workers.iter().filter(may_lack).copied().collect()).await
     }
@@ -270,8 +282,7 @@ impl Leadership<'_> {
             let _permit = self.uploads.acquire().await.map_err(|error| Failure::Lost(error.to_string()))?;
             let update = Contribution { worker, update: result.update, examples: result.examples };
             let all = 0..self.config().parameters() as u64;
-            let fetched = slices::fetch(&self.aggregator.learning, update, &all).await;
-            fetched.map_err(|(why, reason)| Failure::from(Missing { worker, why, reason }))?
+            slices::fetch(&self.aggregator.learning, update, &all).await?
         };
         if Blob::verified(result.update, update.clone()).is_none() {
             return Err(Failure::Refused(format!("the update does not match digest {}", result.update)));
@@ -282,7 +293,7 @@ impl Leadership<'_> {
     /// Sends an instruction to `worker` and returns the result. If a `transfer` is delivering the
     /// parameters, first waits for it to reach the worker. If the worker may already have the parameters, the
     /// instruction carries only their digest, and is sent again with the parameters if the worker lacks them.
-    async fn instruct<T: DeserializeOwned + LocalAnswer>(
+    async fn instruct<T: DeserializeOwned>(
         &self,
         worker: NodeId,
         tag: u8,
@@ -290,55 +301,45 @@ impl Leadership<'_> {
         transfer: Option<&Transfer>,
     ) -> Result<T, Failure> {
         let instruction = Instruction { epoch: self.epoch, round, parameters: self.global.digest() };
-        if worker == self.epoch.node {
-            let answer = T::local(&self.aggregator.worker, instruction, self.global.bytes().clone()).await;
-            let done = Self::done(answer.map_err(Failure::Refused)?)?;
-            return done.ok_or_else(|| Failure::Refused("parameters missing".into()));
-        }
-        let known = self.has().get(&worker).copied();
-        let mut send = self.config().resend || known.is_some_and(|known| known != self.global.digest());
-        if let Some(transfer) = transfer.filter(|_| known != Some(self.global.digest())) {
-            self.reached(worker, transfer).await;
-            send = false;
+        let (is_local, known) = (worker == self.epoch.node, self.delivered().get(&worker).copied());
+        let mut attach = is_local || self.config().resend;
+        match transfer {
+            _ if attach || known == Some(self.global.digest()) => {}
+            Some(transfer) => self.reached(worker, transfer).await,
+            None => attach = known.is_some(),
         }
         loop {
             let frame = protocol::frame(tag, &instruction);
-            let (class, frame) = if send {
+            let (class, frame) = if attach {
                 (Class::LearningBulk, frame.with_segment(self.global.bytes().clone()))
             } else {
                 (Class::LearningControl, frame)
             };
-            let response = self.aggregator.learning.request(worker, class, frame).await;
-            let response: Frame = response.map_err(Failure::from)?;
-            let answer = protocol::head(&response).map_err(|refusal| Failure::Refused(refusal.0))?;
-            match Self::done(answer)? {
-                Some(done) => {
-                    self.has().insert(worker, self.global.digest());
+            let response = if is_local {
+                self.aggregator.worker.on_instruction(worker, frame).await?
+            } else {
+                self.aggregator.learning.request(worker, class, frame).await?
+            };
+            match protocol::head(&response)? {
+                Answer::Done(done) => {
+                    self.delivered().insert(worker, self.global.digest());
                     return Ok(done);
                 }
-                None if send => {
+                Answer::ParametersMissing if attach => {
                     return Err(Failure::Refused(
                         "the worker did not keep the parameters it was sent".into(),
                     ));
                 }
-                None => send = true,
+                Answer::ParametersMissing => attach = true,
+                Answer::Stale(epoch) => return Err(Failure::Lost(format!("the worker is in epoch {epoch}"))),
+                Answer::Failed(reason) => return Err(Failure::Unable(reason)),
             }
         }
     }
 
-    fn done<T>(answer: Answer<T>) -> Result<Option<T>, Failure> {
-        match answer {
-            Answer::Done(done) => Ok(Some(done)),
-            Answer::ParametersMissing => Ok(None),
-            Answer::Stale(epoch) => Err(Failure::Lost(format!("the worker is in epoch {epoch}"))),
-            Answer::Failed(reason) => Err(Failure::Unable(reason)),
-        }
-    }
-
-    /// Runs the evaluation phase. Returns the number of workers that responded before the deadline and the
-    /// sum of their results.
-    pub(super) async fn evaluate(&self, round: u64) -> (u32, Evaluation) {
-        let Ok(workers) = self.workers(0).await else { return (0, Evaluation::default()) };
+    /// Runs the evaluation phase.
+    pub(super) async fn evaluate(&self, round: u64) -> Evaluated {
+        let Ok(workers) = self.workers(0).await else { return Evaluated::default() };
         // Evaluate on the workers that are sampled for the next round, because they need these parameters for
         // that round anyway.
         let workers = self.config().sample(round + 1, workers);
@@ -368,39 +369,6 @@ impl Leadership<'_> {
                 }
             }
         }
-        (count, total)
-    }
-}
-
-/// The result type of an instruction (fit or evaluate). The trait lets the aggregator run that instruction on
-/// its own node's worker by a direct call instead of a network request.
-#[async_trait::async_trait]
-trait LocalAnswer: Sized {
-    async fn local(
-        worker: &Worker,
-        instruction: Instruction,
-        parameters: Bytes,
-    ) -> Result<Answer<Self>, String>;
-}
-
-#[async_trait::async_trait]
-impl LocalAnswer for FitResult {
-    async fn local(
-        worker: &Worker,
-        instruction: Instruction,
-        parameters: Bytes,
-    ) -> Result<Answer<Self>, String> {
-        worker.on_fit(instruction, parameters).await.map_err(|refusal| refusal.0)
-    }
-}
-
-#[async_trait::async_trait]
-impl LocalAnswer for Evaluation {
-    async fn local(
-        worker: &Worker,
-        instruction: Instruction,
-        parameters: Bytes,
-    ) -> Result<Answer<Self>, String> {
-        worker.on_evaluate(instruction, parameters).await.map_err(|refusal| refusal.0)
+        Evaluated { workers: count, total }
     }
 }

@@ -140,8 +140,9 @@ impl Engine for BuiltinEngine {
 
 #[cfg(test)]
 mod tests {
-    use super::super::data::{Source, Split};
+    use super::super::data::Split;
     use super::super::model;
+    use super::super::source::Source;
     use super::*;
 
     #[test]

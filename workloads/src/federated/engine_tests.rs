@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use super::super::config::Training;
-use super::super::data::{Examples, Source, Split};
+use super::super::data::{Examples, Split};
 use super::super::model::{self, PARAMETERS};
+use super::super::source::Source;
 use super::super::train::{BatchOrder, Cancel};
 use super::*;
 

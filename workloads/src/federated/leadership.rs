@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use replication::transport::Transport;
@@ -16,6 +16,7 @@ use super::initial::Initial;
 use super::policy::SuccessorSelector;
 use super::registrations::Registrations;
 use super::worker::Worker;
+use crate::lock;
 
 /// Maximum concurrent downloads of updates. More would overflow the aggregator's receive buffer.
 const UPLOADS_AT_ONCE: usize = 2;
@@ -86,7 +87,7 @@ pub(super) struct Leadership<'a> {
     pub(super) selector: SuccessorSelector,
     /// The digest of the parameters that each worker is known to have. A worker that is not listed may
     /// already have the current parameters, so the aggregator first sends it only their digest.
-    pub(super) has: Mutex<BTreeMap<NodeId, Digest>>,
+    pub(super) delivered: Mutex<BTreeMap<NodeId, Digest>>,
 }
 
 impl<'a> Leadership<'a> {
@@ -113,7 +114,7 @@ impl<'a> Leadership<'a> {
             assembled: AtomicBool::new(false),
             begun: Instant::now(),
             selector: SuccessorSelector::new(aggregator.config.policy, epoch.node),
-            has: Mutex::default(),
+            delivered: Mutex::default(),
         }
     }
 
@@ -125,8 +126,8 @@ impl<'a> Leadership<'a> {
         (self.aggregator.events)(event);
     }
 
-    pub(super) fn has(&self) -> MutexGuard<'_, BTreeMap<NodeId, Digest>> {
-        self.has.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn delivered(&self) -> MutexGuard<'_, BTreeMap<NodeId, Digest>> {
+        lock(&self.delivered)
     }
 
     /// Waits until at least `enough` workers are registered and connected, and returns them.

@@ -7,10 +7,11 @@ use bytes::Bytes;
 use replication::NodeId;
 
 use super::config::{Config, Partition, Training};
-use super::data::{DataError, Examples, Source, Split};
+use super::data::{DataError, Examples, Split};
 use super::learner::{Learner, LearnerError, Update};
 use super::model;
 use super::shard::{self, Pool, ShardError, ShardId, ShardPlan};
+use super::source::Source;
 use super::train::{BatchOrder, Cancel, EngineError, Evaluation};
 use super::trainer::Trainer;
 

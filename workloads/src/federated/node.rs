@@ -2,47 +2,20 @@
 //! worker.
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use bytes::Bytes;
-use replication::transport::Transport;
-use replication::{AnyStore, Blob, Blobs, Courier, Epoch, Exchange, NodeId};
+use replication::{Blob, Blobs, Courier, Epoch, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::config::{Config, Policy};
-use super::event::{Event, Events};
+use super::config::Policy;
+use super::event::Event;
 use super::initial::Initial;
 use super::leadership::{Aggregator, Stopped};
-use super::learner::Learner;
+use super::participant::Participant;
 use super::registrations::{Failover, Predecessors, Registrations};
 use super::worker::{Inbox, Worker};
-
-/// What a node needs to take part in a job.
-pub struct Participant {
-    /// The job, the same on every node.
-    pub config: Config,
-    pub store: AnyStore,
-    /// This node's transport on the learning plane.
-    pub learning: Arc<dyn Transport>,
-    /// How the aggregator distributes large parameters: directly to each worker, or with workers relaying
-    /// them to each other.
-    pub exchange: Exchange,
-    /// Trains and evaluates the model on this node's data.
-    pub learner: Arc<dyn Learner>,
-    /// The initial model, encoded; the same on every node.
-    pub initial: Bytes,
-    /// How suitable this node is as the aggregator; higher is better. [`Policy::Suitability`] compares these
-    /// scores.
-    pub score: u32,
-    pub events: Events,
-}
-
-impl std::fmt::Debug for Participant {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Participant").field("learning", &self.learning).finish_non_exhaustive()
-    }
-}
+use crate::lock;
 
 /// This node can no longer act as the aggregator. Another node may still be able to.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -103,7 +76,7 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
         let leading = async {
             match current {
                 Some(epoch) if epoch.node == node => {
-                    let failover = locked(&predecessors).fail_over(Instant::now());
+                    let failover = lock(&predecessors).fail_over(Instant::now());
                     lead(&aggregator, epoch, &failover).await
                 }
                 Some(epoch) => {
@@ -122,7 +95,7 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
             () = &mut probing => {}
         }
         if let Some(epoch) = current {
-            locked(&predecessors).replaced(epoch.node, Instant::now());
+            lock(&predecessors).replaced(epoch.node, Instant::now());
             if epoch.node == node {
                 events(Event::Deposed { epoch });
             }
@@ -147,8 +120,4 @@ async fn lead(aggregator: &Aggregator, epoch: Epoch, failover: &Failover) -> Res
             Err(reason)
         }
     }
-}
-
-fn locked(predecessors: &Mutex<Predecessors>) -> MutexGuard<'_, Predecessors> {
-    predecessors.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,8 +6,7 @@
 
 use std::io::{self, Read};
 
-use super::cifar::FILE_RECORDS;
-use super::data::PIXELS;
+use super::data::{FILE_RECORDS, PIXELS};
 
 /// Bytes of a file's images, which are contiguous.
 const IMAGES_BYTES: u32 = FILE_RECORDS * PIXELS as u32;

@@ -5,7 +5,7 @@
 //! is, and the latency policy would transfer leadership for no reason.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -14,6 +14,7 @@ use replication::{NodeId, Timers};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::protocol;
+use crate::lock;
 
 /// Interval of probes to each peer.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -97,6 +98,6 @@ impl Probes {
     }
 
     fn samples(&self) -> MutexGuard<'_, BTreeMap<NodeId, VecDeque<Duration>>> {
-        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.samples)
     }
 }

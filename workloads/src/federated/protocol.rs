@@ -98,13 +98,19 @@ pub(crate) struct Contribution {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Missing {
     pub(crate) worker: NodeId,
-    pub(crate) why: Why,
+    pub(crate) cause: Cause,
     pub(crate) reason: String,
+}
+
+impl Missing {
+    pub(crate) fn new(worker: NodeId, cause: Cause, reason: impl ToString) -> Self {
+        Self { worker, cause, reason: reason.to_string() }
+    }
 }
 
 /// Why an update is missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Why {
+pub(crate) enum Cause {
     /// The worker that produced the update is down or unreachable.
     Unreachable,
     Late,

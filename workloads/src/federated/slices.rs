@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -28,8 +28,9 @@ use replication::{NodeId, Timers};
 use super::average::Average;
 use super::leadership::{Leadership, RETRY_PAUSE};
 use super::model;
-use super::protocol::{self, Contribution, FitResult, Missing, SliceOrder, Why};
+use super::protocol::{self, Cause, Contribution, FitResult, Missing, SliceOrder};
 use super::worker::Worker;
+use crate::lock;
 
 /// Target number of slices per worker. More slices adapt better to link speeds but need more messages.
 const SLICES_PER_WORKER: usize = 32;
@@ -57,22 +58,41 @@ pub(super) async fn fetch(
     learning: &Arc<dyn Transport>,
     Contribution { worker, update, .. }: Contribution,
     slice: &Range<u64>,
-) -> Result<Bytes, (Why, String)> {
+) -> Result<Bytes, Missing> {
     let request = protocol::frame(protocol::FETCH_UPDATE, &(update, slice));
     let timers = Timers::new(learning.clone());
-    let mut failure = (Why::Unreachable, String::new());
+    let mut failure = Missing::new(worker, Cause::Unreachable, "");
     for _ in 0..FETCH_ATTEMPTS {
         let response = learning.request(worker, Class::LearningBulk, request.clone());
         match timers.transfer(Some(worker), FETCH_TIMEOUT, response).await {
             Ok(Ok(response)) => return Ok(response.into_body()),
             // Retry a refusal too, because the request may have been corrupted in transit.
-            Ok(Err(TransportError::Refused { reason, .. })) => failure = (Why::Refused, reason),
-            Ok(Err(error)) => failure = (Why::Unreachable, error.to_string()),
-            Err(_) => return Err((Why::Late, format!("its update made no progress for {FETCH_TIMEOUT:?}"))),
+            Ok(Err(TransportError::Refused { reason, .. })) => {
+                failure = Missing::new(worker, Cause::Refused, reason)
+            }
+            Ok(Err(error)) => failure = Missing::new(worker, Cause::Unreachable, error),
+            Err(_) => {
+                return Err(Missing::new(
+                    worker,
+                    Cause::Late,
+                    format!("its update made no progress for {FETCH_TIMEOUT:?}"),
+                ));
+            }
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
     Err(failure)
+}
+
+/// Decodes an update of `parameters` values, and adds it to `average` with the weight `examples`.
+pub(super) fn add_encoded(
+    average: &mut Average,
+    update: &[u8],
+    parameters: usize,
+    examples: u64,
+) -> Result<(), String> {
+    let update = model::decode_sized(update, parameters).map_err(|error| error.to_string())?;
+    average.add(&update, examples).map_err(|error| error.to_string())
 }
 
 impl Worker {
@@ -87,29 +107,22 @@ impl Worker {
         let in_order: Vec<Contribution> = after.iter().chain(before).copied().collect();
         let mut fetched = stream::iter(in_order)
             .map(|of| async move {
-                let own = (of.worker == self.node()).then(|| self.update_slice(of.update, slice));
-                (
-                    of,
-                    match own {
-                        Some(own) => own.map_err(|reason| (Why::Refused, reason)),
-                        None => fetch(self.learning(), of, slice).await,
-                    },
-                )
+                if of.worker != self.node() {
+                    return (of, fetch(self.learning(), of, slice).await);
+                }
+                let own = self.update_slice(of.update, slice);
+                (of, own.map_err(|reason| Missing::new(of.worker, Cause::Refused, reason)))
             })
             .buffer_unordered(FETCHES_AT_ONCE);
         let parameters = (slice.end - slice.start) as usize;
         let (mut average, mut missing) = (Average::new(parameters), Vec::new());
         while let Some((of, bytes)) = fetched.next().await {
             let added = bytes.and_then(|bytes| {
-                let unusable = |error: &dyn std::fmt::Display| (Why::Unusable, error.to_string());
-                let update = model::decode_sized(&bytes, parameters).map_err(|error| unusable(&error))?;
-                average.add(&update, of.examples).map_err(|error| unusable(&error))
+                let added = add_encoded(&mut average, &bytes, parameters, of.examples);
+                added.map_err(|reason| Missing::new(of.worker, Cause::Unusable, reason))
             });
-            if let Err((why, reason)) = added {
-                missing.push(Missing { worker: of.worker, why, reason });
-            }
+            missing.extend(added.err());
         }
-
         if !missing.is_empty() {
             return Err(missing);
         }
@@ -131,22 +144,22 @@ type Missed = BTreeMap<NodeId, Missing>;
 /// could not fetch. A report is ignored if the reporting worker's own link is the likely cause. This applies
 /// if a supposedly unreachable worker answers the aggregator (it is in `reachable`), or if the reporting
 /// worker timed out on most updates.
-fn left_out(
+fn excluded(
     missed: &BTreeMap<NodeId, Missed>,
     updates: usize,
     reachable: &BTreeSet<NodeId>,
 ) -> BTreeMap<NodeId, Missing> {
-    let mut left_out = BTreeMap::new();
+    let mut excluded = BTreeMap::new();
     for missing in missed.values() {
-        let late = missing.values().filter(|missing| missing.why == Why::Late).count();
-        let counts = |missing: &&Missing| match missing.why {
-            Why::Refused | Why::Unusable => true,
-            Why::Unreachable => !reachable.contains(&missing.worker),
-            Why::Late => 2 * late <= updates,
+        let late = missing.values().filter(|missing| missing.cause == Cause::Late).count();
+        let counts = |missing: &&Missing| match missing.cause {
+            Cause::Refused | Cause::Unusable => true,
+            Cause::Unreachable => !reachable.contains(&missing.worker),
+            Cause::Late => 2 * late <= updates,
         };
-        left_out.extend(missing.values().filter(counts).map(|missing| (missing.worker, missing.clone())));
+        excluded.extend(missing.values().filter(counts).map(|missing| (missing.worker, missing.clone())));
     }
-    left_out
+    excluded
 }
 
 /// The progress of averaging in slices: which slices are still to be assigned, which are done, and what
@@ -163,24 +176,24 @@ struct Progress {
 
 impl Leadership<'_> {
     /// Averages the updates of `results` in slices. Removes unavailable updates from `results` and reports
-    /// each to `leave_out`. Returns the encoded parameters, or `None` if too few updates remain.
+    /// each to `on_excluded`. Returns the encoded parameters, or `None` if too few updates remain.
     pub(super) async fn average_in_slices(
         &self,
         results: &mut BTreeMap<NodeId, FitResult>,
 
-        mut leave_out: impl FnMut(Missing),
+        mut on_excluded: impl FnMut(Missing),
     ) -> Option<Bytes> {
-        let mut able: BTreeSet<NodeId> =
+        let mut averagers: BTreeSet<NodeId> =
             results.keys().copied().filter(|node| *node != self.epoch.node).collect();
-        let slices = slices(self.config().parameters(), able.len());
+        let slices = slices(self.config().parameters(), averagers.len());
         let averaged = BytesMut::zeroed(self.config().parameters() * size_of::<f32>());
         let progress =
             Mutex::new(Progress { waiting: slices.clone().into(), averaged, ..Progress::default() });
-        let progress = || progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let progress = || lock(&progress);
         while results.len() >= self.config().min_fit_clients as usize {
             // If no worker is left to average slices, the aggregator averages them itself.
             let own = BTreeSet::from([self.epoch.node]);
-            let asked = if able.is_empty() { &own } else { &able };
+            let asked = if averagers.is_empty() { &own } else { &averagers };
             let updates: Vec<Contribution> = results
                 .iter()
                 .map(|(worker, result)| Contribution {
@@ -217,19 +230,19 @@ impl Leadership<'_> {
             if progress().done == slices.len() {
                 return Some(std::mem::take(&mut progress().averaged).freeze());
             }
-            let out = if able.is_empty() {
+            let out = if averagers.is_empty() {
                 missed.into_values().flatten().collect()
             } else {
                 let missing = missed.values().flat_map(BTreeMap::values);
-                let unreachable = missing.filter(|missing| missing.why == Why::Unreachable);
+                let unreachable = missing.filter(|missing| missing.cause == Cause::Unreachable);
                 let reachable = self.reachable(unreachable.map(|missing| missing.worker).collect()).await;
-                let out = left_out(&missed, results.len(), &reachable);
+                let out = excluded(&missed, results.len(), &reachable);
                 // Assign no more slices to a worker that failed or whose own update was excluded. Also drop a
                 // worker that could not fetch an update that stays included, because it would fail again.
-                let blames = |missing: &Missed| {
+                let is_explained = |missing: &Missed| {
                     !missing.is_empty() && missing.keys().all(|worker| out.contains_key(worker))
                 };
-                able.retain(|node| !out.contains_key(node) && missed.get(node).is_none_or(blames));
+                averagers.retain(|node| !out.contains_key(node) && missed.get(node).is_none_or(is_explained));
                 out
             };
             if !out.is_empty() {
@@ -237,7 +250,7 @@ impl Leadership<'_> {
                 let mut progress = progress();
                 (progress.waiting, progress.done) = (slices.clone().into(), 0);
             }
-            out.into_values().for_each(&mut leave_out);
+            out.into_values().for_each(&mut on_excluded);
         }
         None
     }
@@ -284,8 +297,8 @@ impl Leadership<'_> {
 mod tests {
     use super::*;
 
-    fn missing(worker: u64, why: Why) -> Missing {
-        Missing { worker: NodeId(worker), why, reason: "words".into() }
+    fn missing(worker: u64, cause: Cause) -> Missing {
+        Missing::new(NodeId(worker), cause, "a reason")
     }
 
     /// Returns which updates of nodes 1 to 5 are excluded, given these reports. The aggregator can reach
@@ -296,7 +309,7 @@ mod tests {
         };
         let missed = missed.iter().map(|(by, missing)| (NodeId(*by), by_worker(missing))).collect();
         let reachable = (1..=3).map(NodeId).collect();
-        left_out(&missed, 5, &reachable).into_keys().map(|node| node.0).collect()
+        excluded(&missed, 5, &reachable).into_keys().map(|node| node.0).collect()
     }
 
     #[test]
@@ -313,15 +326,18 @@ mod tests {
 
     #[test]
     fn an_unavailable_update_is_excluded() {
-        assert_eq!(out(&[(1, vec![missing(4, Why::Unreachable)])]), [4]);
-        assert_eq!(out(&[(1, vec![missing(2, Why::Refused)]), (2, vec![missing(3, Why::Unusable)])]), [2, 3]);
+        assert_eq!(out(&[(1, vec![missing(4, Cause::Unreachable)])]), [4]);
+        assert_eq!(
+            out(&[(1, vec![missing(2, Cause::Refused)]), (2, vec![missing(3, Cause::Unusable)])]),
+            [2, 3]
+        );
     }
 
     #[test]
     fn reports_from_a_worker_with_a_faulty_link_are_ignored() {
-        assert!(out(&[(1, vec![missing(2, Why::Unreachable)])]).is_empty(), "the aggregator reaches it");
-        let all_but_itself = (2..=5).map(|worker| missing(worker, Why::Late)).collect();
-        assert_eq!(out(&[(1, all_but_itself), (2, vec![missing(5, Why::Late)])]), [5]);
+        assert!(out(&[(1, vec![missing(2, Cause::Unreachable)])]).is_empty(), "the aggregator reaches it");
+        let all_but_itself = (2..=5).map(|worker| missing(worker, Cause::Late)).collect();
+        assert_eq!(out(&[(1, all_but_itself), (2, vec![missing(5, Cause::Late)])]), [5]);
         assert!(out(&[(1, vec![])]).is_empty());
     }
 }

@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 
 use rand::{Rng, RngExt};
 
-use super::cifar::{FILE_RECORDS, FILES, FOLDER};
-use super::data::{DataError, PIXELS, Split};
+use super::cifar::{FILES, FOLDER};
+use super::data::{DataError, FILE_RECORDS, PIXELS, Split};
 use super::seed::generator;
 
 /// Side of an image, in pixels.
@@ -153,7 +153,7 @@ fn write_file(path: &Path, seed: u64, split: Split, first: u32) -> std::io::Resu
 
 #[cfg(test)]
 mod tests {
-    use super::super::data::Source;
+    use super::super::source::Source;
     use super::*;
 
     #[test]

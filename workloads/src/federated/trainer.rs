@@ -13,25 +13,12 @@ use super::model;
 use super::train::{BatchOrder, Cancel, Engine, EngineError, Evaluation, FitOutcome};
 
 /// Niceness of the training thread: the lowest priority.
-#[cfg(target_os = "linux")]
 const NICENESS: libc::c_int = 19;
 
 /// Capacity of the queue of jobs. Further callers wait.
 const QUEUE: usize = 4;
 
-type Answer<T> = oneshot::Sender<Result<T, EngineError>>;
-
-enum Job {
-    Fit(Work, BatchOrder, Training, Answer<FitOutcome>),
-    Evaluate(Work, Answer<Evaluation>),
-}
-
-/// The inputs that both training and evaluation need.
-struct Work {
-    parameters: Bytes,
-    examples: Arc<Examples>,
-    cancel: Cancel,
-}
+type Job = Box<dyn FnOnce(&mut dyn Engine) + Send>;
 
 /// Runs an engine on a dedicated thread. After the trainer is dropped, the thread exits as soon as its jobs
 /// are finished or cancelled.
@@ -59,16 +46,18 @@ impl Trainer {
     where
         F: FnOnce() -> Result<Box<dyn Engine>, EngineError> + Send + 'static,
     {
-        let (jobs, queue) = mpsc::channel(QUEUE);
+        let (jobs, mut queue) = mpsc::channel::<Job>(QUEUE);
         let (ready, opened) = oneshot::channel();
         let thread = move || {
             // Lower the priority first, so that any threads the engine starts inherit it.
             match lower_priority().map_err(EngineError::Thread).and_then(|()| open()) {
-                Ok(engine) => {
+                Ok(mut engine) => {
                     // Ignore the error if the caller has stopped waiting. The job queue is then closed too,
-                    // so `run` returns at once.
+                    // so the loop ends at once.
                     let _ = ready.send(Ok(engine.name().to_owned()));
-                    run(engine, queue);
+                    while let Some(job) = queue.blocking_recv() {
+                        job(engine.as_mut());
+                    }
                 }
                 Err(error) => drop(ready.send(Err(error))),
             }
@@ -95,8 +84,10 @@ impl Trainer {
         training: Training,
         cancel: &Cancel,
     ) -> Result<FitOutcome, EngineError> {
-        self.submit(parameters, examples, cancel, |work, answer| Job::Fit(work, order, training, answer))
-            .await
+        self.submit(parameters, cancel, move |engine, parameters, cancel| {
+            engine.fit(parameters, &examples, &order, training, cancel)
+        })
+        .await
     }
 
     /// Runs [`Engine::evaluate`] on encoded parameters. Dropping the future cancels the job.
@@ -109,21 +100,32 @@ impl Trainer {
         examples: Arc<Examples>,
         cancel: &Cancel,
     ) -> Result<Evaluation, EngineError> {
-        self.submit(parameters, examples, cancel, Job::Evaluate).await
+        self.submit(parameters, cancel, move |engine, parameters, cancel| {
+            engine.evaluate(parameters, &examples, cancel)
+        })
+        .await
     }
 
-    async fn submit<T>(
+    /// Decodes the parameters and runs `compute` on the training thread, unless the job is cancelled while it
+    /// is queued.
+    async fn submit<T: Send + 'static>(
         &self,
         parameters: Bytes,
-        examples: Arc<Examples>,
         cancel: &Cancel,
-        job: impl FnOnce(Work, Answer<T>) -> Job,
+        compute: impl FnOnce(&mut dyn Engine, &[f32], &Cancel) -> Result<T, EngineError> + Send + 'static,
     ) -> Result<T, EngineError> {
         let own = CancelOnDrop(cancel.child());
-        let (answer, answered) = oneshot::channel();
-        let work = Work { parameters, examples, cancel: own.0.clone() };
-        self.jobs.send(job(work, answer)).await.map_err(|_| EngineError::Stopped)?;
-        answered.await.map_err(|_| EngineError::Stopped)?
+        let (cancel, (reply, result)) = (own.0.clone(), oneshot::channel());
+        let work = move |engine: &mut dyn Engine| {
+            if cancel.is_cancelled() {
+                return Err(EngineError::Cancelled);
+            }
+            compute(engine, &model::decode(&parameters)?, &cancel)
+        };
+        // The result is discarded if its caller is gone.
+        let job: Job = Box::new(move |engine| drop(reply.send(work(engine))));
+        self.jobs.send(job).await.map_err(|_| EngineError::Stopped)?;
+        result.await.map_err(|_| EngineError::Stopped)?
     }
 }
 
@@ -136,48 +138,11 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// Runs jobs until the [`Trainer`] is dropped. Discards a result if its caller is gone.
-fn run(mut engine: Box<dyn Engine>, mut queue: mpsc::Receiver<Job>) {
-    while let Some(job) = queue.blocking_recv() {
-        match job {
-            Job::Fit(work, order, training, answer) => {
-                let Work { examples, cancel, .. } = &work;
-                let fit = |parameters: &[f32]| engine.fit(parameters, examples, &order, training, cancel);
-                let _ = answer.send(with_parameters(&work, fit));
-            }
-            Job::Evaluate(work, answer) => {
-                let Work { examples, cancel, .. } = &work;
-                let evaluate = |parameters: &[f32]| engine.evaluate(parameters, examples, cancel);
-                let _ = answer.send(with_parameters(&work, evaluate));
-            }
-        }
-    }
-}
-
-/// Decodes the parameters and runs `compute`, unless the job was cancelled while it was queued.
-fn with_parameters<T>(
-    work: &Work,
-    compute: impl FnOnce(&[f32]) -> Result<T, EngineError>,
-) -> Result<T, EngineError> {
-    if work.cancel.is_cancelled() {
-        return Err(EngineError::Cancelled);
-    }
-    compute(&model::decode(&work.parameters)?)
-}
-
 /// Gives the calling thread the lowest priority.
-#[cfg(target_os = "linux")]
 fn lower_priority() -> std::io::Result<()> {
     // SAFETY: the call takes numbers only. On Linux niceness is per thread, and 0 means the calling thread.
     let status = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS) };
     if status == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
-}
-
-/// Does nothing. Outside Linux, niceness applies to the whole process, so lowering the priority would slow
-/// consensus and networking too.
-#[cfg(not(target_os = "linux"))]
-fn lower_priority() -> std::io::Result<()> {
-    Ok(())
 }
 
 #[cfg(test)]

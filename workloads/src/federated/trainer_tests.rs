@@ -3,7 +3,8 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::super::data::{Source, Split};
+use super::super::data::Split;
+use super::super::source::Source;
 use super::*;
 
 const TRAINING: Training = Training { local_epochs: 1, batch_size: 32, lr: 0.001, momentum: 0.9 };

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -21,12 +21,12 @@ use super::checkpoint::{Writer, tensors};
 use super::config::Profile;
 use super::event::{Event, Events};
 use super::learner::Learner;
-use super::node::Participant;
+use super::participant::Participant;
 use super::policy::Fitness;
 use super::probe::Probes;
 use super::protocol::{self, Answer, FitResult, Instruction, Missing, SliceOrder};
 use super::registrations::{Predecessors, Registrations};
-use super::train::Evaluation;
+use crate::lock;
 
 /// Number of versions of the global parameters that a worker keeps in memory: one to train from and one to
 /// evaluate.
@@ -45,7 +45,8 @@ const LOSS: &str = "train_loss";
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Initial and maximum backoff between registration attempts.
-const JOIN_RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+const MIN_JOIN_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_JOIN_BACKOFF: Duration = Duration::from_millis(500);
 
 /// How long a worker delays an instruction from an epoch that its store has not reported yet. The instruction
 /// may simply have arrived before the result of the election.
@@ -65,38 +66,38 @@ struct Global {
 struct State {
     /// Global parameters, newest last.
     parameters: VecDeque<Global>,
-    /// The last update that this worker trained, with its round and the digest of the global parameters that
-    /// it was trained from.
-    update: Option<(u64, Digest, Arc<FinishedUpdate>)>,
+    /// The last update that this worker trained.
+    update: Option<Arc<FinishedUpdate>>,
     /// Whether this worker has already looked in the store for an update that it wrote before a restart.
     asked_store: bool,
 }
 
 #[derive(Debug)]
 struct FinishedUpdate {
+    round: u64,
+    /// The digest of the global parameters that the update was trained from.
+    start: Digest,
     parameters: Blob,
     examples: u64,
     loss: Option<f64>,
 }
 
 impl FinishedUpdate {
-    /// Returns the metadata to checkpoint with this update. `start` is the digest of the global parameters
-    /// that the update was trained from.
-    fn metadata(&self, start: Digest) -> Metadata {
-        let required = [(START, start.to_hex()), (EXAMPLES, self.examples.to_string())];
+    /// Returns the metadata to checkpoint with this update.
+    fn metadata(&self) -> Metadata {
+        let required = [(START, self.start.to_hex()), (EXAMPLES, self.examples.to_string())];
         let loss = self.loss.map(|loss| (LOSS, loss.to_string()));
         required.into_iter().chain(loss).map(|(key, value)| (key.to_owned(), value)).collect()
     }
 
-    /// Restores an update from its checkpoint. Returns the round, the digest of the global parameters that it
-    /// was trained from, and the update. Returns `None` if the metadata is incomplete.
-    fn recovered(checkpoint: Checkpoint) -> Option<(u64, Digest, Arc<Self>)> {
+    /// Restores an update from its checkpoint. Returns `None` if the metadata is incomplete.
+    fn recovered(checkpoint: Checkpoint) -> Option<Arc<Self>> {
         let metadata = checkpoint.metadata();
         let start = Digest::from_hex(metadata.get(START)?)?;
         let examples = metadata.get(EXAMPLES)?.parse().ok()?;
         let loss = metadata.get(LOSS).map(|loss| loss.parse()).transpose().ok()?;
         let round = checkpoint.id().round;
-        Some((round, start, Arc::new(Self { parameters: checkpoint.into_blob(), examples, loss })))
+        Some(Arc::new(Self { round, start, parameters: checkpoint.into_blob(), examples, loss }))
     }
 }
 
@@ -177,7 +178,7 @@ impl Worker {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Measures round-trip times to the peers until the future is dropped.
@@ -203,7 +204,7 @@ impl Worker {
     /// Registers with the aggregator of `epoch`, and again after every reconnect.
     pub(crate) async fn join(&self, epoch: Epoch) {
         let learning = self.learning.as_ref();
-        let mut pause = JOIN_RETRY.0;
+        let mut pause = MIN_JOIN_BACKOFF;
         let mut connected = learning.connected();
         loop {
             if connected.wait_for(|peers| peers.contains(&epoch.node)).await.is_err() {
@@ -216,10 +217,10 @@ impl Worker {
                 if connected.wait_for(|peers| !peers.contains(&epoch.node)).await.is_err() {
                     return;
                 }
-                pause = JOIN_RETRY.0;
+                pause = MIN_JOIN_BACKOFF;
             } else {
                 tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(JOIN_RETRY.1);
+                pause = (pause * 2).min(MAX_JOIN_BACKOFF);
             }
         }
     }
@@ -317,7 +318,7 @@ impl Worker {
         if self.writes == Some(Profile::Prototype) {
             self.write_received(instruction, &parameters).await;
         }
-        let known = |of: &(u64, Digest, _)| (of.0, of.1) == (round, start);
+        let known = |update: &Arc<FinishedUpdate>| update.round == round && update.start == start;
         if self.writes == Some(Profile::Workers) && !std::mem::replace(&mut self.state().asked_store, true) {
             let recovered = self.recover().await;
             if recovered.as_ref().is_some_and(known) {
@@ -327,7 +328,7 @@ impl Worker {
         }
         let finished = self.state().update.clone().filter(known);
         let finished = match finished {
-            Some((_, _, finished)) => finished,
+            Some(finished) => finished,
             None => {
                 (self.events)(Event::FitStarted { epoch, round });
                 // Free the previous round's update, which is no longer needed.
@@ -338,8 +339,8 @@ impl Worker {
                 let (examples, loss) = (update.examples, update.loss);
                 (self.events)(Event::FitFinished { epoch, round, examples, loss, train_ns });
                 let parameters = Blob::new(update.parameters);
-                let finished = Arc::new(FinishedUpdate { parameters, examples, loss });
-                self.state().update = Some((round, start, finished.clone()));
+                let finished = Arc::new(FinishedUpdate { round, start, parameters, examples, loss });
+                self.state().update = Some(finished.clone());
                 finished
             }
         };
@@ -367,14 +368,13 @@ impl Worker {
     /// `workers`).
     async fn write_own(&self, instruction: Instruction, finished: &FinishedUpdate) {
         let id = self.own_slot(instruction, Phase::AggregateFit, OWN_UPDATE);
-        let metadata = finished.metadata(instruction.parameters);
-        let checkpoint = Checkpoint::of_blob(id, finished.parameters.clone(), metadata);
+        let checkpoint = Checkpoint::of_blob(id, finished.parameters.clone(), finished.metadata());
         // A failure is reported as an event; the round does not depend on this write.
         let _ = self.writer().put(checkpoint).await;
     }
 
     /// Reads the last update that this worker wrote to the store, possibly before a restart.
-    async fn recover(&self) -> Option<(u64, Digest, Arc<FinishedUpdate>)> {
+    async fn recover(&self) -> Option<Arc<FinishedUpdate>> {
         let own = Slot::Worker { node: self.node, part: OWN_UPDATE };
         let read = tokio::time::timeout(RECOVERY_TIMEOUT, self.store.newest(own)).await;
         match read {
@@ -400,28 +400,24 @@ impl Worker {
         }
     }
 
-    pub(crate) async fn on_fit(
-        &self,
-        instruction: Instruction,
-        sent: Bytes,
-    ) -> Result<Answer<FitResult>, Refusal> {
-        self.execute(instruction, sent, async |parameters| self.fit(instruction, parameters).await).await
-    }
-
-    pub(crate) async fn on_evaluate(
-        &self,
-        instruction: Instruction,
-        sent: Bytes,
-    ) -> Result<Answer<Evaluation>, Refusal> {
+    /// Answers a request to train or to evaluate.
+    pub(crate) async fn on_instruction(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        let instruction: Instruction = protocol::head(&request)?;
+        check_sender(instruction.epoch, from)?;
+        let (tag, sent) = (request.tag, request.into_body());
+        if tag == protocol::FIT {
+            let fit = async |parameters| self.fit(instruction, parameters).await;
+            return Ok(protocol::frame(tag, &self.execute(instruction, sent, fit).await?));
+        }
         let evaluate =
             async |parameters| self.learner.evaluate(parameters).await.map_err(|error| error.to_string());
-        self.execute(instruction, sent, evaluate).await
+        Ok(protocol::frame(tag, &self.execute(instruction, sent, evaluate).await?))
     }
 
     /// Returns the parameters of the last update if they have this digest.
     pub(crate) fn update(&self, digest: Digest) -> Option<Blob> {
         let state = self.state();
-        let (_, _, finished) = state.update.as_ref()?;
+        let finished = state.update.as_ref()?;
         (finished.parameters.digest() == digest).then(|| finished.parameters.clone())
     }
 
@@ -482,22 +478,10 @@ impl Handler for Inbox {
                     Err(Refusal(format!("this node is not the aggregator of epoch {epoch}")))
                 }
             }
-            protocol::FIT => {
-                let instruction: Instruction = protocol::head(&request)?;
-                check_sender(instruction.epoch, from)?;
-                let answer = self.worker.on_fit(instruction, request.into_body()).await?;
-                Ok(protocol::frame(protocol::FIT, &answer))
-            }
-            protocol::EVALUATE => {
-                let instruction: Instruction = protocol::head(&request)?;
-                check_sender(instruction.epoch, from)?;
-                let answer = self.worker.on_evaluate(instruction, request.into_body()).await?;
-                Ok(protocol::frame(protocol::EVALUATE, &answer))
-            }
+            protocol::FIT | protocol::EVALUATE => self.worker.on_instruction(from, request).await,
             protocol::TRANSFER_LEADERSHIP => {
                 let finished_round: u64 = protocol::head(&request)?;
-                let mut predecessors = self.predecessors.lock().unwrap_or_else(PoisonError::into_inner);
-                predecessors.announce_transfer(from, finished_round);
+                lock(&self.predecessors).announce_transfer(from, finished_round);
                 Ok(Frame::default())
             }
             protocol::PROBE => Ok(Frame::default()),

@@ -1,10 +1,12 @@
 //! The history of a benchmark: every operation of every client, with its times and outcome. It is the input
 //! to all consistency checks.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+
+use crate::lock;
 
 /// The type of a client operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -79,13 +81,13 @@ pub struct Log(Arc<Mutex<Vec<Operation>>>);
 impl Log {
     /// Adds a completed operation.
     pub fn add(&self, operation: Operation) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(operation);
+        lock(&self.0).push(operation);
     }
 
     /// Removes and returns the operations added since the last call.
     #[must_use]
     pub fn take(&self) -> Vec<Operation> {
-        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *lock(&self.0))
     }
 
     /// Starts tracking `operation`. It is added to the log when the returned guard is dropped, so cancelled

@@ -181,9 +181,9 @@ mod tests {
         // come `None` for the last batch, the entry count, and the length and bytes of the key and the value.
         let at = [0, 1, 1, b'k', 1, b'v'].len();
         assert_eq!(bytes[..=at], [0, 1, 1, b'k', 1, b'v', 2]);
-        for wrong in [0, 3] {
+        for invalid in [0, 3] {
             let mut bytes = bytes.to_vec();
-            bytes[at] = wrong;
+            bytes[at] = invalid;
             let checkpoint = Checkpoint::new(id(EPOCH, 1, Slot::Global), bytes.into(), Metadata::new());
             assert!(Snapshot::of(&checkpoint).unwrap_err().0.contains("counters"));
         }

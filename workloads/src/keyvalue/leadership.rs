@@ -14,7 +14,8 @@ use super::journal::SnapshotPolicy;
 use super::message::{Change, Command, Effect, Freshness, Response};
 use super::meter::OperationKind;
 use super::replica::{SinceSnapshot, may_diverge};
-use super::server::{PAUSE, Shared, lock, look_up, unavailable};
+use super::shared::{Leadership, PAUSE, Read, Shared, Write, look_up, unavailable};
+use crate::lock;
 
 pub(super) const MAX_BATCH_COMMANDS: usize = 1024;
 /// Size in bytes at which a batch is full.
@@ -29,29 +30,6 @@ const FEW_COMMANDS: usize = 8;
 const MAX_BATCH_WAIT: Duration = Duration::from_millis(10);
 /// Maximum number of reads served by one leadership confirmation.
 const MAX_READS: usize = 1024;
-
-/// The queues of the leader during one epoch.
-#[derive(Clone)]
-pub(super) struct Leadership {
-    pub(super) writes: mpsc::Sender<Write>,
-    pub(super) reads: mpsc::Sender<Read>,
-}
-
-pub(super) struct Write {
-    pub(super) command: Command,
-    pub(super) reply: oneshot::Sender<Response>,
-}
-
-pub(super) struct Read {
-    pub(super) query: Query,
-    pub(super) freshness: Freshness,
-    pub(super) reply: oneshot::Sender<Response>,
-}
-
-pub(super) enum Query {
-    Key(String),
-    After(Option<String>),
-}
 
 impl Shared {
     /// Serves as the leader of `epoch` until the store refuses a batch or a confirmation.

@@ -74,14 +74,14 @@ impl Load {
     /// # Errors
     /// Returns the first setting that is out of range.
     pub fn validate(&self) -> Result<(), OutOfRange> {
-        let between = |what, given: u64, least: u64, most: u64| {
-            let wrong =
-                || OutOfRange { what, range: format!("from {least} to {most}"), given: given.to_string() };
-            if (least..=most).contains(&given) { Ok(()) } else { Err(wrong()) }
+        let between = |what, given: u64, min: u64, max: u64| {
+            let error =
+                || OutOfRange { what, range: format!("from {min} to {max}"), given: given.to_string() };
+            if (min..=max).contains(&given) { Ok(()) } else { Err(error()) }
         };
         let share = |what, given: f64| {
-            let wrong = || OutOfRange { what, range: "from 0 to 1".into(), given: given.to_string() };
-            if (0.0..=1.0).contains(&given) { Ok(()) } else { Err(wrong()) }
+            let error = || OutOfRange { what, range: "from 0 to 1".into(), given: given.to_string() };
+            if (0.0..=1.0).contains(&given) { Ok(()) } else { Err(error()) }
         };
         between("clients", self.clients.into(), 0, MAX_CLIENTS.into())?;
         between("entries", self.entries.into(), 1, MAX_ENTRIES.into())?;
@@ -180,8 +180,10 @@ pub trait KeyValueStore {
     fn get(&mut self, key: &str) -> impl Future<Output = Result<Option<bytes::Bytes>, Ended>> + Send;
     fn set(&mut self, key: &str, value: bytes::Bytes) -> impl Future<Output = Result<(), Ended>> + Send;
     fn delete(&mut self, key: &str) -> impl Future<Output = Result<(), Ended>> + Send;
-    /// Returns the node contacted last and the number of requests sent so far.
-    fn trace(&self) -> (u64, u64);
+    /// Returns the id of the node that was contacted last.
+    fn last_node(&self) -> u64;
+    /// Returns the number of requests sent so far.
+    fn requests(&self) -> u64;
 }
 
 impl KeyValueStore for Client {
@@ -197,8 +199,12 @@ impl KeyValueStore for Client {
         Self::delete(self, key).await.map(drop).map_err(|error| ended(&error))
     }
 
-    fn trace(&self) -> (u64, u64) {
-        (self.at().0, self.tally().attempts)
+    fn last_node(&self) -> u64 {
+        self.at().0
+    }
+
+    fn requests(&self) -> u64 {
+        self.tally().attempts
     }
 }
 
@@ -287,7 +293,7 @@ impl<D: KeyValueStore> Runner<D> {
 
     async fn operate(&mut self, stage: Stage, kind: Kind, number_of_key: u32, intended: Option<u64>) {
         let name = key(number_of_key);
-        let before = self.store.trace().1;
+        let before = self.store.requests();
         let start_ns = (self.clock)();
         self.written += u64::from(kind == Kind::Set);
         let written = ((u64::from(self.client) + 1) << 40) | self.written;
@@ -313,10 +319,10 @@ impl<D: KeyValueStore> Runner<D> {
             Kind::Set => self.store.set(&name, value(written, self.load.value_bytes as usize)).await,
             Kind::Delete => self.store.delete(&name).await,
         };
-        let (node, attempts) = self.store.trace();
         operation.end_ns = (self.clock)();
         operation.ended = ended.err().unwrap_or(Ended::Ok);
-        (operation.node, operation.attempts) = (node, attempts - before);
+        operation.node = self.store.last_node();
+        operation.attempts = self.store.requests() - before;
     }
 }
 
@@ -393,8 +399,12 @@ mod tests {
             self.get(key).await.map(drop)
         }
 
-        fn trace(&self) -> (u64, u64) {
-            (1, 0)
+        fn last_node(&self) -> u64 {
+            1
+        }
+
+        fn requests(&self) -> u64 {
+            0
         }
     }
 
@@ -425,11 +435,11 @@ mod tests {
     #[test]
     fn settings_out_of_range_are_named() {
         assert_eq!(load().validate(), Ok(()));
-        let wrong = |load: Load| load.validate().unwrap_err().to_string();
-        assert_eq!(wrong(Load { clients: 1025, ..load() }), "clients must be from 0 to 1024, not 1025");
-        assert_eq!(wrong(Load { value_bytes: 3, ..load() }), "value-size must be from 16 to 65536, not 3");
-        assert!(wrong(Load { read_ratio: 0.95, ..load() }).contains("together"));
-        assert!(wrong(Load { rate: Some(f64::NAN), ..load() }).starts_with("rate must be above 0"));
-        assert!(wrong(Load { keys: Keys::Zipf { exponent: 11.0 }, ..load() }).contains("zipf"));
+        let error = |load: Load| load.validate().unwrap_err().to_string();
+        assert_eq!(error(Load { clients: 1025, ..load() }), "clients must be from 0 to 1024, not 1025");
+        assert_eq!(error(Load { value_bytes: 3, ..load() }), "value-size must be from 16 to 65536, not 3");
+        assert!(error(Load { read_ratio: 0.95, ..load() }).contains("together"));
+        assert!(error(Load { rate: Some(f64::NAN), ..load() }).starts_with("rate must be above 0"));
+        assert!(error(Load { keys: Keys::Zipf { exponent: 11.0 }, ..load() }).contains("zipf"));
     }
 }

@@ -53,6 +53,7 @@ pub mod meter;
 mod rates;
 pub mod replica;
 pub mod server;
+mod shared;
 
 pub use client::{Client, ClientError, Delivery};
 pub use message::{Freshness, MAX_KEY_BYTES, MAX_VALUE_BYTES};

@@ -10,53 +10,35 @@
 //! When the leader steps down, its queued requests fail with an unknown outcome, and clients retry them at
 //! the new leader with the same serial number. The server is independent of the transport and the backend.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use replication::transport::{Frame, Handler, Refusal};
-use replication::{AnyStore, Epoch, NodeId, Outcome, StoreError};
+use replication::{AnyStore, Epoch, NodeId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-pub(super) use super::leadership::Query;
-use super::leadership::{Leadership, Read, Write};
 use super::machine::Machine;
-use super::message::{Command, Freshness, PAGE_BYTES, Request, Response, Status, check_key, decode, encode};
+use super::message::{Command, Freshness, Request, Response, Status, check_key, decode, encode};
 use super::meter::{Meter, OperationKind};
 use super::rates::{Bucket, Rates};
 use super::replica::{Replica, ReplicaError};
+pub use super::shared::Admission;
+use super::shared::{PAUSE, Query, Read, Shared, Write, look_up, unavailable};
+use crate::lock;
 
 /// How often a follower polls its store for new batches.
 pub const REFRESH: Duration = Duration::from_millis(20);
-/// Pause before a retry.
-pub(super) const PAUSE: Duration = Duration::from_millis(20);
 
 /// How long a new leader waits for an unavailable batch before it continues without it.
 const MISSING_BATCH_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The channel on which to respond to a [`Request::AddNode`].
-pub type Admission = oneshot::Sender<Response>;
 
 /// The key-value server of one node. Clones share the same server.
 ///
 /// Register it as the [`Handler`] of a transport to accept requests, and keep [`Server::run`] running.
 #[derive(Clone)]
 pub struct Server(Arc<Shared>);
-
-pub(super) struct Shared {
-    node: NodeId,
-    pub(super) store: AnyStore,
-    /// The response to [`Request::Configuration`].
-    configuration: String,
-    /// Receives [`Request::AddNode`] requests.
-    admissions: Option<mpsc::Sender<Admission>>,
-    meter: Option<Arc<dyn Meter>>,
-    pub(super) replica: Mutex<Replica>,
-    pub(super) leadership: Mutex<Option<Leadership>>,
-    pub(super) rates: Mutex<Rates>,
-    left: watch::Sender<bool>,
-}
 
 /// Optional parts of a server.
 #[derive(Default)]
@@ -165,10 +147,6 @@ impl Handler for Server {
     }
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Shared {
     async fn answer(&self, request: Request) -> Response {
         match request {
@@ -230,12 +208,6 @@ impl Shared {
         self.answered(OperationKind::Read, begun, &response);
         lock(&self.rates).note(Instant::now(), |bucket| bucket.reads += 1);
         response
-    }
-
-    pub(super) fn measured(&self, operation: OperationKind, begun: Instant, done: bool) {
-        if let Some(meter) = &self.meter {
-            meter.measured(operation, begun.elapsed(), done);
-        }
     }
 
     /// Reports an operation to the meter. Redirected operations are skipped, since the leader reports them.
@@ -342,29 +314,6 @@ impl Shared {
                     return sleep(PAUSE).await;
                 }
             }
-        }
-    }
-}
-
-pub(super) fn unavailable(error: &StoreError) -> Response {
-    Response::Unavailable { maybe: error.outcome() == Outcome::Unknown, reason: error.to_string() }
-}
-
-pub(super) fn look_up(machine: &Machine, query: &Query) -> Response {
-    let index = machine.index();
-    match query {
-        Query::Key(key) => Response::Value { value: machine.get(key).cloned(), index },
-        Query::After(after) => {
-            let mut rest = machine.entries_after(after.as_deref());
-            let (mut entries, mut bytes) = (Vec::new(), 0);
-            for (key, value) in rest.by_ref() {
-                bytes += key.len() + value.len();
-                entries.push((key.clone(), value.clone()));
-                if bytes >= PAGE_BYTES {
-                    break;
-                }
-            }
-            Response::Page { entries, more: rest.next().is_some(), index }
         }
     }
 }

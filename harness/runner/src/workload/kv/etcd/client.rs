@@ -163,8 +163,12 @@ impl KeyValueStore for EtcdClient {
         self.write("KV/DeleteRange", message).await
     }
 
-    fn trace(&self) -> (u64, u64) {
-        (self.members[self.at].0.0, self.asked)
+    fn last_node(&self) -> u64 {
+        self.members[self.at].0.0
+    }
+
+    fn requests(&self) -> u64 {
+        self.asked
     }
 }
 
