@@ -14,12 +14,13 @@ use replication::{
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::cluster::network::bind_addresses;
-use crate::cluster::{Address, Cluster, ClusterFile, Local, Log};
+use crate::cluster::{Address, Cluster, ClusterFile, Local, Log, Status};
 use crate::http::{self, Endpoint};
 use crate::jobs::{self, Jobs, Readiness};
+use crate::view::StatusLog;
 
 /// The daemon's settings for the learning plane. The request size limit is chosen for Flower messages, which
 /// are the largest requests. Their model arrays are transferred separately and do not count.
@@ -135,7 +136,10 @@ impl Daemon {
         }
         let (resolver, surveyor, mut monitor) = (cluster.clone(), cluster.clone(), JoinSet::new());
         tasks.spawn(async move { match resolver.resolve_names().await {} });
-        monitor.spawn(async move { surveyor.monitor().await });
+        let (mut status_log, print) = (StatusLog::default(), log.clone());
+        let observe =
+            move |status: &Status| status_log.update(status, Instant::now()).into_iter().for_each(&*print);
+        monitor.spawn(async move { surveyor.monitor(observe).await });
         log(format!(
             "node {} in a cluster of {}: {}",
             self.node,

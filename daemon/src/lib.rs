@@ -6,6 +6,7 @@
 //!   daemon    one host, from start to stop     http      the local API and the status page
 //!   jobs      checkpoints and leases           cluster   the cluster file, membership, secrets, health
 //!   flower    runs a Flower app on the hosts    folder    checkpoints on a local disk, and as tar
+//!   view      what operators see of hosts and jobs
 //! ```
 //!
 //! Replication itself is in the crate `replication`. The daemon always uses Raft, but `jobs` and `flower` run on
@@ -23,6 +24,7 @@ mod folder;
 pub mod http;
 pub mod jobs;
 mod rpc;
+mod view;
 
 pub use error::{BadInput, Error};
 

@@ -9,13 +9,14 @@ use axum::http::Method;
 use clap::Args;
 use serde_json::json;
 
-use super::{Connection, PATIENCE, progress_bar, say, say_json, say_table, stop_signal};
+use super::{Connection, PATIENCE, progress_bar, say, say_json, stop_signal};
 use crate::BadInput;
 use crate::client::{Client, NoAnswer, Put, code_of, patiently};
 use crate::cluster::{Role, Status};
 use crate::folder::Exclude;
-use crate::http::{CheckpointInfo, Code, size};
+use crate::http::{CheckpointInfo, Code};
 use crate::jobs::{JobName, MAX_RETAINED, MAX_ROUND, Mode, Retention};
+use crate::view::{Table, size};
 
 /// The environment variables through which `run` passes the job name, the lease token and its folder to its
 /// command.
@@ -116,10 +117,10 @@ impl LsArgs {
         let header = ["JOB", "ROUND", "SIZE", "KIND", "METRIC", "PINNED", "DIGEST", "COPIES"];
         let rows = listed.into_iter().map(row);
         if self.job.is_some() {
-            say_table(header, rows);
+            say(Table::new(header, rows));
         } else {
             let ([header @ .., _], rows) = (header, rows.map(|[row @ .., _]| row));
-            say_table(header, rows);
+            say(Table::new(header, rows));
         }
         Ok(())
     }

@@ -9,16 +9,16 @@ use axum::http::Method;
 use clap::{ArgGroup, Args, Subcommand};
 use tokio::sync::watch;
 
-use super::{Connection, PATIENCE, say, say_table};
+use super::{Connection, PATIENCE, say};
 use crate::BadInput;
-use crate::client::patiently;
-use crate::cluster::{ClusterFile, Status, TrainerFile, TrainerStatus, Trainers};
+use crate::cluster::{ClusterFile, TrainerFile, Trainers};
 use crate::daemon::Running;
 use crate::flower::{
     App, Apps, Bystander, Dispatcher, Environment, Loaded, Options, Participants, RunConfig, Runtime,
     Settings,
 };
 use crate::jobs::JobName;
+use crate::view;
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Flower", group = ArgGroup::new("apps").args(["flower", "accept_runs"]))]
@@ -203,12 +203,7 @@ impl TrainerCommand {
         };
         let out = match self {
             Self::List(connection) => {
-                let Status { trainers, .. } = connection.client().get("/v1/status").await?;
-                let row = |TrainerStatus { number, online }| {
-                    let state = if online { "online" } else { "offline" };
-                    [number.to_string(), Trainers::node(number).to_string(), state.into()]
-                };
-                say_table(["TRAINER", "FLOWER NODE ID", "STATE"], trainers.into_iter().map(row));
+                say(view::trainers(&connection.client().get("/v1/status").await?));
                 return Ok(());
             }
             Self::Remove { number, connection } => {

@@ -9,11 +9,12 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::checkpoints::JobArgs;
-use super::{Connection, PATIENCE, say, say_json, say_table};
+use super::{Connection, PATIENCE, say, say_json};
 use crate::BadInput;
 use crate::client::{Client, RETRY_INTERVAL, patiently};
-use crate::http::{CheckpointInfo, age, list};
-use crate::jobs::{JobName, JobState, JobStatus, Machine};
+use crate::http::CheckpointInfo;
+use crate::jobs::{JobName, JobState, JobStatus};
+use crate::view::{self, list};
 
 pub(super) async fn statuses(client: &Client) -> anyhow::Result<Vec<JobStatus>> {
     patiently(PATIENCE, async || client.get("/v1/status/jobs").await).await
@@ -43,30 +44,9 @@ impl JobsArgs {
             say("no jobs");
             return Ok(());
         }
-        let row = |status: &JobStatus| {
-            [
-                status.job.to_string(),
-                status.state.to_string(),
-                list(status.host),
-                list(&status.standbys),
-                list(status.round),
-                list(status.checkpoint_age_s.map(age)),
-                status.restarts.to_string(),
-            ]
-        };
-        say_table(["JOB", "STATE", "NODE", "STANDBYS", "ROUND", "STORED", "RESTARTS"], jobs.iter().map(row));
-        if jobs.iter().any(|status| !status.machines.is_empty()) {
-            let machines = jobs.iter().flat_map(|status| {
-                status.machines.iter().map(|Machine { name, state, reason }| {
-                    [status.job.to_string(), name.clone(), state.to_string(), list(reason)]
-                })
-            });
-            say("");
-            say_table(["JOB", "MACHINE", "STATE", "REASON"], machines);
-        }
-        let errors = jobs.iter().filter_map(|status| Some((&status.job, status.last_error.as_ref()?)));
-        for (index, (job, error)) in errors.enumerate() {
-            say(format_args!("{}last error of {job}: {error}", if index == 0 { "\n" } else { "" }));
+        say(view::jobs(&jobs));
+        if let Some(machines) = view::machines(&jobs) {
+            say(format_args!("\n{machines}"));
         }
         Ok(())
     }

@@ -7,10 +7,11 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Connection, EXIT_FAILED, EXIT_UNAVAILABLE, PATIENCE, say, say_json, say_table};
+use super::{Connection, EXIT_FAILED, EXIT_UNAVAILABLE, PATIENCE, say, say_json};
 use crate::client::{Client, RETRY_INTERVAL, patiently};
-use crate::cluster::{Address, Health, Host, HostStatus, Status, Trainers};
-use crate::http::{NewMember, size};
+use crate::cluster::{Address, Health, Host, Status, Trainers};
+use crate::http::NewMember;
+use crate::view::{self, Table};
 
 /// How long `status` waits for a daemon that accepts the connection but hangs.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -25,23 +26,6 @@ pub(super) struct StatusArgs {
     wait: u32,
     #[command(flatten)]
     connection: Connection,
-}
-
-/// Formats the ROUND column of `host`. If the cluster has one job, the column shows the host's newest round.
-/// With several jobs, it shows for how many of them the host is up to date.
-fn rounds(host: &HostStatus, status: &Status) -> String {
-    let mut newest = std::collections::BTreeMap::new();
-    for (job, round) in status.hosts.iter().flat_map(|host| &host.rounds) {
-        newest.entry(job).and_modify(|newest| *newest = round.max(*newest)).or_insert(round);
-    }
-    match host.rounds.values().next() {
-        None => "-".into(),
-        Some(round) if newest.len() == 1 => round.to_string(),
-        Some(_) => {
-            let current = host.rounds.iter().filter(|(job, round)| newest.get(job) == Some(round)).count();
-            format!("{current}/{} jobs", newest.len())
-        }
-    }
 }
 
 impl StatusArgs {
@@ -59,37 +43,9 @@ impl StatusArgs {
         if self.json {
             say_json(&status)?;
         } else {
-            let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
-            let row = |host: &HostStatus| {
-                let state = match (&host.problem, host.reachable) {
-                    (None, _) if host.missing_bytes > Some(0) => "catching up",
-                    (None, _) => "ok",
-                    (Some(_), true) => "not ready",
-                    (Some(_), false) => "unreachable",
-                };
-                [
-                    format!("{}{}", host.node, if host.node == status.node { "*" } else { "" }),
-                    host.address.to_string(),
-                    host.role.to_string(),
-                    state.into(),
-                    or_dash(host.round_trip_us.map(|us| format!("{:.1} ms", us as f64 / 1000.0))),
-                    or_dash(host.version.clone()),
-                    rounds(host, &status),
-                    or_dash(host.free_disk_bytes.map(size)),
-                ]
-            };
-            say_table(
-                ["NODE", "ADDRESS", "ROLE", "STATE", "RTT", "VERSION", "ROUND", "FREE"],
-                status.hosts.iter().map(row),
-            );
-            say("");
-            for HostStatus { node, problem, warning, .. } in &status.hosts {
-                problem
-                    .as_ref()
-                    .or(warning.as_ref())
-                    .inspect(|trouble| say(format_args!("node {node}: {trouble}")));
-            }
-            say(&status.verdict);
+            let mut hosts = view::hosts(&status);
+            hosts.notes.push(status.verdict.clone());
+            say(hosts);
         }
         Ok(match status.health {
             Health::Healthy if self.wait == 0 || status.is_settled() => 0,
@@ -138,10 +94,10 @@ impl MemberCommand {
                     let replaces = replaces.map(|old| format!(", replaces node {old}")).unwrap_or_default();
                     [node.to_string(), address.to_string(), format!("{state}{replaces}")]
                 };
-                say_table(
+                say(Table::new(
                     ["NODE", "ADDRESS", "STATE"],
                     connection.client().get::<Vec<Host>>("/v1/members").await?.into_iter().map(row),
-                );
+                ));
                 Ok(())
             }
             Self::Add { address, connection } => {

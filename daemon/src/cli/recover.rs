@@ -10,13 +10,13 @@ use replication::{Bootstrap, StorageError, Survivor};
 use tokio::time::sleep;
 
 use super::serve::HostArgs;
-use super::{say, say_table, stop_signal};
+use super::{say, stop_signal};
 use crate::BadInput;
 use crate::client::RETRY_INTERVAL;
 use crate::cluster::{ClusterFile, Health, running_peers};
 use crate::daemon::{Daemon, Running, store_file};
-use crate::http::{list, size};
 use crate::jobs::{Catalog, Stored};
+use crate::view::{Table, list, size};
 
 #[derive(Debug, Args)]
 pub(super) struct RecoverArgs {
@@ -87,7 +87,7 @@ fn show(store: &StoreFile, survivor: Survivor) {
     };
     let (term, index) = survivor.position();
     say(format_args!("node {} has the log up to term {term}, index {index}", store.node));
-    say_table(["JOB", "ROUND", "SIZE"], Catalog::all(survivor.records()).into_iter().filter_map(row));
+    say(Table::new(["JOB", "ROUND", "SIZE"], Catalog::all(survivor.records()).into_iter().filter_map(row)));
     for catalog in Catalog::all(survivor.lacking()) {
         if let Some(Stored { round, .. }) = catalog.newest() {
             say(format_args!("job {} loses round {round}: this host has no intact copy", catalog.job));

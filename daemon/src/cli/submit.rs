@@ -16,8 +16,9 @@ use crate::client::{Client, RETRY_INTERVAL, code_of, patiently};
 use crate::flower::package::Package;
 use crate::flower::{Inputs, Options, RunConfig, Settings};
 use crate::folder::{Exclude, Source};
-use crate::http::{Code, list, size};
+use crate::http::Code;
 use crate::jobs::{JobName, JobState, JobStatus, MAX_NAME_BYTES, MachineState, Standing};
+use crate::view::{list, size};
 
 /// How long the command waits for the machines to import the app. The run does not depend on it.
 const START_TIMEOUT: Duration = Duration::from_secs(120);

@@ -1,4 +1,4 @@
-//! Polls the status of all hosts, and logs changes for the operator.
+//! Polls the status of all hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::health::Quorum;
 use super::network::{any_interface, resolve};
 use super::{
-    Cluster, ClusterFile, Health, Host, HostStatus, REQUEST_TAG, Request, Role, Roster, Status, StoreOptions,
+    Cluster, ClusterFile, Host, HostStatus, REQUEST_TAG, Request, Role, Roster, Status, StoreOptions,
     TrainerStatus, Trainers,
 };
 use crate::jobs::Catalog;
@@ -32,10 +32,6 @@ const HEALTHY_INTERVAL: Duration = Duration::from_secs(60);
 /// [`UNHEALTHY_INTERVAL`].
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a problem must last before it is logged. This hides the brief problems during start-up and
-/// elections.
-const LOG_AFTER: Duration = Duration::from_secs(2);
-
 /// How long [`running_peers`] waits for connections, and then for answers.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -254,13 +250,13 @@ impl Cluster {
         Status { trainers, ..status }
     }
 
-    /// Polls the hosts in a loop, and logs when this host becomes ready, when redundancy is lost or restored,
-    /// and why a host does not work. Returns only if this host must shut down, with the reason.
-    pub(crate) async fn monitor(&self) -> String {
+    /// Polls the hosts in a loop, and passes each status to `observe`. Returns only if this host must shut down,
+    /// with the reason.
+    pub(crate) async fn monitor(&self, mut observe: impl FnMut(&Status)) -> String {
         let (mut learning, mut replication) =
             (self.planes.learning.connected(), self.planes.replication.connected());
         let (mut file, mut readiness) = (self.file.subscribe(), self.local.jobs.subscribe());
-        let (mut journal, mut changed_at) = (Journal::default(), Instant::now());
+        let mut changed_at = Instant::now();
         loop {
             let mut epochs = self.jobs().ok().map(|jobs| jobs.store().aggregator());
             epochs.iter_mut().for_each(|epochs| epochs.mark_unchanged());
@@ -268,7 +264,7 @@ impl Cluster {
             if let Some(reason) = self.original() {
                 return format!("{reason}, {CLONED}");
             }
-            journal.update(&status, Instant::now()).into_iter().for_each(&*self.local.log);
+            observe(&status);
             // Stop if most hosts belong to a different cluster than this host. This happens when this host
             // lost its store, restarted with an old single-host cluster file, and formed a cluster of its
             // own.
@@ -300,57 +296,5 @@ impl Cluster {
             }
             changed_at = Instant::now();
         }
-    }
-}
-
-/// Tracks what has been logged, so that only changes are reported.
-#[derive(Default)]
-struct Journal {
-    is_ready: bool,
-    /// The cluster's health and its one-line summary, as last logged.
-    verdict: Option<(Health, String)>,
-    unhealthy_since: Option<Instant>,
-    /// For each host with a problem: when the problem started, and the last message that was logged about it.
-    problems: BTreeMap<NodeId, (Instant, Option<String>)>,
-}
-
-impl Journal {
-    /// Returns whether the cluster is healthy, or has been unhealthy for at least `LOG_AFTER`.
-    fn is_lasting(&self, now: Instant) -> bool {
-        self.unhealthy_since.is_none_or(|since| now - since >= LOG_AFTER)
-    }
-
-    /// Records `status`, and returns log lines for whatever has changed since the last call.
-    fn update(&mut self, status: &Status, now: Instant) -> Vec<String> {
-        let mut lines = Vec::new();
-        let peers = || status.hosts.iter().filter(|host| host.node != status.node);
-        let trouble = |host: &HostStatus| host.problem.clone().or_else(|| host.warning.clone());
-        self.problems.retain(|node, _| peers().any(|host| host.node == *node && trouble(host).is_some()));
-        for (host, trouble) in peers().filter_map(|host| Some((host, trouble(host)?))) {
-            let (since, logged) = self.problems.entry(host.node).or_insert((now, None));
-            if now - *since >= LOG_AFTER && logged.replace(trouble.clone()).as_ref() != Some(&trouble) {
-                lines.push(format!("node {} ({}): {trouble}", host.node, host.address));
-            }
-        }
-        let is_joining =
-            status.hosts.iter().any(|host| host.node == status.node && host.role == Role::Joining);
-        if !self.is_ready && status.obstacle().is_none() && !is_joining {
-            self.is_ready = true;
-            lines.push("ready for jobs".into());
-        }
-        self.unhealthy_since =
-            (status.health != Health::Healthy).then(|| self.unhealthy_since.unwrap_or(now));
-
-        let verdict = (status.health, status.verdict.clone());
-        if self.is_ready && self.is_lasting(now) && self.verdict.as_ref() != Some(&verdict) {
-            let was_healthy = self.verdict.replace(verdict).map(|(health, _)| health == Health::Healthy);
-            let event = match (was_healthy, status.health) {
-                (Some(true), Health::Degraded | Health::Unavailable) => "redundancy lost, ",
-                (Some(false), Health::Healthy) => "redundancy restored, ",
-                _ => "",
-            };
-            lines.push(format!("{event}{}", status.verdict));
-        }
-        lines
     }
 }

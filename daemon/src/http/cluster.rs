@@ -18,8 +18,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::extract::{Empty, Json, Path, Problem, Query};
-use super::page;
-use crate::Error;
+use super::page::{self, Overview};
 use crate::cluster::{
     Address, Cluster, Health, Host, HostStatus, Operation, Role, Status, TrainerStatus, Trainers,
 };
@@ -138,11 +137,11 @@ async fn rotate_secret(State(cluster): Shared, _: Json<Empty>) -> Result<StatusC
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Returns the cluster's status, the state of its jobs, and their checkpoints.
-async fn overview(cluster: &Cluster) -> (Status, Result<Vec<JobStatus>, Error>, Result<Vec<Catalog>, Error>) {
-    tokio::join!(cluster.status(), async { cluster.jobs()?.statuses().await }, async {
-        cluster.jobs()?.list().await
-    })
+async fn overview(cluster: &Cluster) -> Overview {
+    let (jobs, catalogs) =
+        (async { cluster.jobs()?.statuses().await }, async { cluster.jobs()?.list().await });
+    let (status, jobs, catalogs) = tokio::join!(cluster.status(), jobs, catalogs);
+    Overview { status, jobs, catalogs }
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -177,10 +176,10 @@ async fn status_page(
     State(cluster): Shared,
     Query(PageQuery { job }): Query<PageQuery>,
 ) -> impl IntoResponse {
-    let (status, states, jobs) = overview(&cluster).await;
-    let plotted = plotted(&cluster, jobs.as_deref().unwrap_or_default(), job).await;
+    let overview = overview(&cluster).await;
+    let plotted = plotted(&cluster, overview.catalogs.as_deref().unwrap_or_default(), job).await;
     let policy = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'";
-    ([(header::CONTENT_SECURITY_POLICY, policy)], Html(page::render(&status, &states, &jobs, &plotted)))
+    ([(header::CONTENT_SECURITY_POLICY, policy)], Html(page::render(&overview, &plotted)))
 }
 
 /// One sample of a metric: its label, and its value if the value is known.
@@ -189,8 +188,8 @@ type Sample = ([(&'static str, String); 1], Option<u64>);
 /// Metrics in the OpenMetrics text format.
 #[utoipa::path(get, path = "/metrics", responses((status = 200, content(("application/openmetrics-text")))))]
 async fn metrics(State(cluster): Shared) -> impl IntoResponse {
-    let (status, states, jobs) = overview(&cluster).await;
-    let (states, jobs) = (states.unwrap_or_default(), jobs.unwrap_or_default());
+    let Overview { status, jobs, catalogs } = overview(&cluster).await;
+    let (states, jobs) = (jobs.unwrap_or_default(), catalogs.unwrap_or_default());
     let mut registry = Registry::with_prefix("checkpoint_store");
     let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     for (name, help, value) in [

@@ -41,7 +41,6 @@ use utoipa::openapi::{Info, OpenApi, Paths};
 pub(crate) use self::cluster::{ClusterInfo, NewMember};
 pub(crate) use self::extract::{Code, Problem};
 pub(crate) use self::jobs::{CheckpointInfo, FileInfo};
-pub(crate) use self::page::{age, list, size};
 pub use self::server::Endpoint;
 
 use crate::cluster::Cluster;

@@ -93,7 +93,12 @@ fn a_leader_with_a_full_disk_is_reported_and_replaced() {
     wait_for("a put beyond the leader's disk", || {
         (hosts.run(2, "checkpoint-store put --job a two").0 == 0).then_some(())
     });
-    hosts.exits(2, "checkpoint-store status", 1, "node 1: the disk of store/node-1.redb is full");
+    hosts.exits(
+        2,
+        "checkpoint-store status",
+        1,
+        &format!("node 1 ({}1): the disk of store/node-1.redb is full", hosts.network),
+    );
     assert!(hosts.http(1, "GET", "/health").starts_with("HTTP/1.1 503"));
 }
 

@@ -16,8 +16,8 @@ pub(super) use self::restore::RestoreArgs;
 use super::{Connection, progress_bar, say};
 use crate::BadInput;
 use crate::client::NoAnswer;
-use crate::http::size;
 use crate::jobs::JobName;
+use crate::view::size;
 
 /// How often a job is listed again because it dropped its newest checkpoint before the download began.
 const MAX_LISTINGS: usize = 10;

@@ -34,8 +34,9 @@ use super::progress_bar;
 use crate::BadInput;
 use crate::client::{Claim, Client, NoAnswer, Put, RETRY_INTERVAL, code_of, patiently};
 use crate::folder::Exclude;
-use crate::http::{CheckpointInfo, ClusterInfo, Code, FileInfo, size};
+use crate::http::{CheckpointInfo, ClusterInfo, Code, FileInfo};
 use crate::jobs::{JobName, JobState, JobStatus, LeaseState, Terms};
+use crate::view::size;
 
 /// The user's command creates this file to signal that its folder holds a complete checkpoint. `run` stores the
 /// folder and then removes the file. The name may end with `-` and the fencing token.

@@ -1,0 +1,145 @@
+//! The state of the cluster and its jobs as an operator reads it. The commands `status` and `jobs`, the status
+//! page and the daemon's log all show these tables and lines. This module does no I/O.
+
+mod log;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use comfy_table::{ContentArrangement, presets};
+
+pub(crate) use self::log::StatusLog;
+use crate::cluster::{HostStatus, Status};
+use crate::jobs::{JobStatus, Machine};
+
+/// Formats a size in decimal units, such as kB or MB.
+pub(crate) fn size(bytes: u64) -> String {
+    indicatif::DecimalBytes(bytes).to_string()
+}
+
+/// Formats how long ago something happened.
+fn age(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s ago"),
+        120..7200 => format!("{} min ago", seconds / 60),
+        7200..172_800 => format!("{} h ago", seconds / 3600),
+        _ => format!("{} days ago", seconds / 86_400),
+    }
+}
+
+/// Formats `items` for a cell of a table, which shows a dash if there are none.
+pub(crate) fn list(items: impl IntoIterator<Item: ToString>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    if items.is_empty() { "-".into() } else { items.join(", ") }
+}
+
+/// A table of text. `Display` formats it for a terminal.
+pub(crate) struct Table {
+    pub(crate) header: Vec<&'static str>,
+    pub(crate) rows: Vec<Vec<String>>,
+    /// Lines that follow the table, for what is too long for a cell.
+    pub(crate) notes: Vec<String>,
+}
+
+impl Table {
+    pub(crate) fn new<const N: usize>(
+        header: [&'static str; N],
+        rows: impl IntoIterator<Item = [String; N]>,
+    ) -> Self {
+        Self { header: header.into(), rows: rows.into_iter().map(Vec::from).collect(), notes: Vec::new() }
+    }
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut table = comfy_table::Table::new();
+        table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+        table.set_header(self.header.iter().map(|title| title.to_uppercase())).add_rows(&self.rows);
+        table.column_iter_mut().for_each(|column| _ = column.set_padding((0, 2)));
+        f.write_str(&table.trim_fmt())?;
+        if !self.notes.is_empty() {
+            write!(f, "\n\n{}", self.notes.join("\n"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Says what is wrong with `host`, if anything, and how to fix it.
+fn host_note(host: &HostStatus) -> Option<String> {
+    let trouble = host.problem.as_ref().or(host.warning.as_ref())?;
+    Some(format!("node {} ({}): {trouble}", host.node, host.address))
+}
+
+/// The hosts of a cluster. An asterisk marks the one whose view this is.
+pub(crate) fn hosts(status: &Status) -> Table {
+    let mut newest = BTreeMap::new();
+    for (job, round) in status.hosts.iter().flat_map(|host| &host.rounds) {
+        newest.entry(job).and_modify(|newest| *newest = round.max(*newest)).or_insert(round);
+    }
+    let row = |host: &HostStatus| {
+        let state = match (&host.problem, host.reachable) {
+            (None, _) if host.missing_bytes > Some(0) => "catching up",
+            (None, _) => "ok",
+            (Some(_), true) => "not ready",
+            (Some(_), false) => "unreachable",
+        };
+        // With several jobs, show for how many of them the host is up to date, instead of its newest round.
+        let round = if newest.len() > 1 && !host.rounds.is_empty() {
+            let current = host.rounds.iter().filter(|(job, round)| newest.get(job) == Some(round)).count();
+            format!("{current}/{} jobs", newest.len())
+        } else {
+            list(host.rounds.values())
+        };
+        [
+            format!("{}{}", host.node, if host.node == status.node { "*" } else { "" }),
+            host.address.to_string(),
+            host.role.to_string(),
+            state.into(),
+            list(host.round_trip_us.map(|us| format!("{:.1} ms", us as f64 / 1000.0))),
+            list(&host.version),
+            round,
+            list(host.free_disk_bytes.map(size)),
+        ]
+    };
+    let header = ["Node", "Address", "Role", "State", "RTT", "Version", "Round", "Free"];
+    let notes = status.hosts.iter().filter_map(host_note).collect();
+    Table { notes, ..Table::new(header, status.hosts.iter().map(row)) }
+}
+
+/// The machines that only train a Flower app.
+pub(crate) fn trainers(status: &Status) -> Table {
+    let state = |online| if online { "online" } else { "offline" }.to_owned();
+    Table::new(
+        ["Trainer", "State"],
+        status.trainers.iter().map(|one| [one.number.to_string(), state(one.online)]),
+    )
+}
+
+/// The state of each job.
+pub(crate) fn jobs(jobs: &[JobStatus]) -> Table {
+    let row = |status: &JobStatus| {
+        [
+            status.job.to_string(),
+            status.state.to_string(),
+            list(status.host),
+            list(&status.standbys),
+            list(status.round),
+            list(status.checkpoint_age_s.map(age)),
+            status.restarts.to_string(),
+        ]
+    };
+    let note =
+        |status: &JobStatus| Some(format!("last error of {}: {}", status.job, status.last_error.as_ref()?));
+    let header = ["Job", "State", "Node", "Standbys", "Round", "Stored", "Restarts"];
+    Table { notes: jobs.iter().filter_map(note).collect(), ..Table::new(header, jobs.iter().map(row)) }
+}
+
+/// The machines that train for the running Flower apps, if there are any.
+pub(crate) fn machines(jobs: &[JobStatus]) -> Option<Table> {
+    let rows = jobs.iter().flat_map(|status| {
+        status.machines.iter().map(|Machine { name, state, reason }| {
+            [status.job.to_string(), name.clone(), state.to_string(), list(reason)]
+        })
+    });
+    Some(Table::new(["Job", "Machine", "State", "Reason"], rows)).filter(|table| !table.rows.is_empty())
+}
