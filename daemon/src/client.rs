@@ -22,12 +22,15 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
+use crate::BadInput;
 use crate::folder::{self, Checksummed, Exclude, OWN_FILES, PIECE_BYTES, Source};
 use crate::http::{CheckpointInfo, Code, Endpoint, JSON, Problem, TAR, archive};
-use crate::jobs::{JobName, LeaseState, Terms};
+use crate::jobs::{JobName, JobStatus, LeaseState, Terms};
 
 /// Pause before a request is repeated.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a command waits for a cluster that is starting or electing a leader.
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a daemon may take from its start until it listens.
 const DAEMON_START: Duration = Duration::from_secs(5);
 
@@ -41,32 +44,11 @@ pub(crate) fn code_of(error: &anyhow::Error) -> Option<Code> {
     error.downcast_ref::<Problem>().map(|problem| problem.error)
 }
 
-/// Repeats `attempt` while the cluster is unavailable, until `patience` has passed since the first failure. Also
-/// waits briefly for a daemon that is just starting.
-pub(crate) async fn patiently<T>(
-    patience: Duration,
-    attempt: impl AsyncFn() -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let mut failed_at = None;
-    loop {
-        let error = match attempt().await {
-            Err(error) => error,
-            done => return done,
-        };
-        let limit = match code_of(&error) {
-            Some(Code::Unavailable | Code::NotReady) => patience,
-            _ if error.is::<NoAnswer>() => patience.min(DAEMON_START),
-            _ => Duration::ZERO,
-        };
-        if failed_at.get_or_insert_with(Instant::now).elapsed() >= limit {
-            return Err(error);
-        }
-        sleep(RETRY_INTERVAL).await;
-    }
-}
-
 #[derive(Debug, Clone)]
-pub(crate) struct Client(pub(crate) Endpoint);
+pub(crate) struct Client {
+    pub(crate) endpoint: Endpoint,
+    retry_timeout: Duration,
+}
 
 /// The options for storing a checkpoint.
 #[derive(Debug, Clone, Copy, Default)]
@@ -78,8 +60,38 @@ pub(crate) struct Put {
 }
 
 impl Client {
+    /// Creates a client that sends each request once.
+    pub(crate) fn new(endpoint: Endpoint) -> Self {
+        Self { endpoint, retry_timeout: Duration::ZERO }
+    }
+
+    /// Returns a client that repeats a request while the cluster is unavailable, until `retry_timeout` has
+    /// passed since the first failure. It also waits briefly for a daemon that is just starting.
+    pub(crate) fn retrying(&self, retry_timeout: Duration) -> Self {
+        Self { endpoint: self.endpoint.clone(), retry_timeout }
+    }
+
+    async fn retry<T>(&self, attempt: impl AsyncFn() -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let mut failed_at = None;
+        loop {
+            let error = match attempt().await {
+                Err(error) => error,
+                done => return done,
+            };
+            let limit = match code_of(&error) {
+                Some(Code::Unavailable | Code::NotReady) => self.retry_timeout,
+                _ if error.is::<NoAnswer>() => self.retry_timeout.min(DAEMON_START),
+                _ => Duration::ZERO,
+            };
+            if failed_at.get_or_insert_with(Instant::now).elapsed() >= limit {
+                return Err(error);
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     pub(crate) fn broke_off(&self, error: impl std::fmt::Display) -> NoAnswer {
-        NoAnswer(format!("the daemon at {} stopped answering ({error}); see its log", self.0))
+        NoAnswer(format!("the daemon at {} stopped answering ({error}); see its log", self.endpoint))
     }
 
     async fn send(
@@ -89,12 +101,12 @@ impl Client {
         content_type: &str,
         body: Body,
     ) -> anyhow::Result<Response<Incoming>> {
-        let socket = self.0.connect().await.map_err(|error| {
+        let socket = self.endpoint.connect().await.map_err(|error| {
             let remedy = match error.kind() {
                 io::ErrorKind::PermissionDenied => "run this as the daemon's user, or as root",
                 _ => "start `checkpoint-store serve` on this host, or set --url",
             };
-            NoAnswer(format!("no daemon answers at {} ({error}); {remedy}", self.0))
+            NoAnswer(format!("no daemon answers at {} ({error}); {remedy}", self.endpoint))
         })?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
         // The connection task exits when the response is dropped.
@@ -106,14 +118,24 @@ impl Client {
         if response.status().is_success() {
             return Ok(response);
         }
-        Err(self.parse::<Problem>(response).await?.into())
+        Err(self.parse::<Problem>(&self.body(response).await?)?.into())
     }
 
-    async fn parse<T: DeserializeOwned>(&self, response: Response<Incoming>) -> anyhow::Result<T> {
-        let body = response.into_body().collect().await.map_err(|error| self.broke_off(error))?.to_bytes();
-        serde_json::from_slice(if body.is_empty() { b"null" } else { &body }).with_context(|| {
-            format!("{} does not answer like a checkpoint-store of this version; check --url", self.0)
+    async fn body(&self, response: Response<Incoming>) -> anyhow::Result<Bytes> {
+        Ok(response.into_body().collect().await.map_err(|error| self.broke_off(error))?.to_bytes())
+    }
+
+    fn parse<T: DeserializeOwned>(&self, body: &[u8]) -> anyhow::Result<T> {
+        serde_json::from_slice(if body.is_empty() { b"null" } else { body }).with_context(|| {
+            format!("{} does not answer like a checkpoint-store of this version; check --url", self.endpoint)
         })
+    }
+
+    async fn exchange(&self, method: Method, path: &str, json: Bytes) -> anyhow::Result<Bytes> {
+        self.retry(async || {
+            self.body(self.send(method.clone(), path, JSON, json.clone().into()).await?).await
+        })
+        .await
     }
 
     pub(crate) async fn call<T: DeserializeOwned>(
@@ -122,11 +144,23 @@ impl Client {
         path: &str,
         body: &impl Serialize,
     ) -> anyhow::Result<T> {
-        self.parse(self.send(method, path, JSON, serde_json::to_vec(body)?.into()).await?).await
+        self.parse(&self.exchange(method, path, serde_json::to_vec(body)?.into()).await?)
     }
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        self.parse(self.send(Method::GET, path, JSON, Body::empty()).await?).await
+        self.parse(&self.exchange(Method::GET, path, Bytes::new()).await?)
+    }
+
+    /// Returns the status of every job. Waits for a leader with a quorum, so the result is not stale.
+    pub(crate) async fn jobs(&self) -> anyhow::Result<Vec<JobStatus>> {
+        self.retrying(RETRY_TIMEOUT).get("/v1/status/jobs").await
+    }
+
+    /// Returns the status of `job`, or [`BadInput`] if there is no such job.
+    pub(crate) async fn job(&self, job: &JobName) -> anyhow::Result<JobStatus> {
+        let found = self.jobs().await?.into_iter().find(|status| status.job == *job);
+        Ok(found
+            .ok_or_else(|| BadInput(format!("there is no job {job}; `checkpoint-store jobs` lists them")))?)
     }
 
     /// Requests the lease of `job`. Dropping the returned claim withdraws the request or releases the lease.
@@ -142,20 +176,18 @@ impl Client {
         Ok(Claim { body: response.into_body(), buffer: Vec::new() })
     }
 
-    /// Stores the file or folder at `path`, and repeats the request while the cluster is unavailable, for up
-    /// to `patience`. The folder is scanned only once, so that every attempt sends the same checkpoint even
-    /// if a log grows. Under a lease, returns `None` if the daemon keeps the checkpoint until it has a quorum.
+    /// Stores the file or folder at `path`. The folder is scanned only once, so that every attempt sends the
+    /// same checkpoint even if a log grows. Under a lease, returns `None` if the daemon keeps the checkpoint
+    /// until it has a quorum.
     pub(crate) async fn put(
         &self,
         job: &JobName,
         path: &Path,
         exclude: &Exclude,
         put: Put,
-        patience: Duration,
         bar: &ProgressBar,
     ) -> anyhow::Result<Option<CheckpointInfo>> {
-        let source = Arc::new(Source::scan(path, exclude)?);
-        patiently(patience, async || self.upload(job, source.clone(), put, bar).await).await
+        self.upload(job, Arc::new(Source::scan(path, exclude)?), put, bar).await
     }
 
     pub(crate) async fn upload(
@@ -185,6 +217,18 @@ impl Client {
         source: Arc<Source>,
         bar: &ProgressBar,
     ) -> anyhow::Result<T> {
+        self.parse(
+            &self.retry(async || self.stream_source(method.clone(), path, source.clone(), bar).await).await?,
+        )
+    }
+
+    async fn stream_source(
+        &self,
+        method: Method,
+        path: &str,
+        source: Arc<Source>,
+        bar: &ProgressBar,
+    ) -> anyhow::Result<Bytes> {
         bar.reset();
         bar.set_length(source.bytes());
         let content_type = if source.is_folder { TAR } else { "application/octet-stream" };
@@ -206,7 +250,7 @@ impl Client {
         let response = self.send(method, path, content_type, Body::from_stream(pieces.chain(end))).await;
         match failure.try_recv() {
             Ok(error) => Err(error),
-            Err(_) => self.parse(response?).await,
+            Err(_) => self.body(response?).await,
         }
     }
 
@@ -221,10 +265,8 @@ impl Client {
     ) -> anyhow::Result<Download> {
         let round = round.map_or("latest".into(), |round| round.to_string());
         let lease = lease.map(|token| format!("&lease={token}")).unwrap_or_default();
-        let query = format!("?without_replay={}{lease}", !with_replay);
-        let response = self
-            .send(Method::GET, &format!("/v1/jobs/{job}/checkpoints/{round}{query}"), JSON, Body::empty())
-            .await?;
+        let path = format!("/v1/jobs/{job}/checkpoints/{round}?without_replay={}{lease}", !with_replay);
+        let response = self.retry(async || self.send(Method::GET, &path, JSON, Body::empty()).await).await?;
         let text =
             |name| response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         Ok(Download {

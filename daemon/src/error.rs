@@ -92,3 +92,10 @@ impl From<StoreError> for Error {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BadInput(pub String);
+
+const MAX_ERROR_CHARS: usize = 600;
+
+/// Makes a trainer's error message fit for a record and for an operator's terminal: one short line.
+pub(crate) fn error_line(error: &str) -> String {
+    error.trim().chars().take(MAX_ERROR_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}

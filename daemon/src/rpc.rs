@@ -1,11 +1,12 @@
 //! Requests between daemons, on the learning plane. They are encoded as JSON, so that a new release can add
 //! fields and still talk to hosts that run the previous release.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use replication::transport::{Class, Frame, Refusal, Transport};
-use replication::{Epoch, Node, NodeId};
+use replication::{Epoch, Node, NodeId, Timers};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -15,6 +16,8 @@ use crate::Error;
 
 /// How long a request waits for a reachable leader. This is longer than an election normally takes.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a connected host may take to answer a request that needs no other host.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before a request is sent to the same leader again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -47,6 +50,18 @@ pub(crate) async fn send(transport: &dyn Transport, to: NodeId, request: Frame) 
     let response = transport.request(to, Class::LearningControl, request).await;
     let response = response.map_err(|error| Error::Unavailable(error.to_string()))?;
     decode(response).map_err(|Refusal(reason)| Error::Unavailable(reason))
+}
+
+/// Like [`send`], but fails if there is no response within `limit`. The limit is extended on links with long
+/// round trips.
+pub(crate) async fn ask(
+    transport: &Arc<dyn Transport>,
+    to: NodeId,
+    request: Frame,
+    limit: Duration,
+) -> Reply {
+    let response = Timers::new(transport.clone()).reply(limit, send(&**transport, to, request)).await;
+    response.map_err(|_| Error::Unavailable(format!("node {to} does not answer")))??
 }
 
 /// Sends `request` to the leader. Retries after a failover, so the request must be idempotent. Calls `local`

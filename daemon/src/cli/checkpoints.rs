@@ -9,9 +9,9 @@ use axum::http::Method;
 use clap::Args;
 use serde_json::json;
 
-use super::{Connection, PATIENCE, progress_bar, say, say_json, stop_signal};
+use super::{Connection, print_json, print_line, progress_bar, stop_signal};
 use crate::BadInput;
-use crate::client::{Client, NoAnswer, Put, code_of, patiently};
+use crate::client::{Client, NoAnswer, Put, RETRY_TIMEOUT, code_of};
 use crate::cluster::{Role, Status};
 use crate::folder::Exclude;
 use crate::http::{CheckpointInfo, Code};
@@ -44,7 +44,7 @@ impl JobArgs {
         body: &impl serde::Serialize,
     ) -> anyhow::Result<T> {
         let (client, path) = (self.connection.client(), format!("/v1/jobs/{}{path}", self.job));
-        patiently(PATIENCE, async || client.call(method.clone(), &path, body).await).await
+        client.retrying(RETRY_TIMEOUT).call(method, &path, body).await
     }
 
     /// Returns the lease token from the environment, if `run` started this process for the same job.
@@ -90,16 +90,15 @@ impl LsArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let of_job = |job| format!("/v1/jobs/{job}/checkpoints?replicas=true");
         let path = self.job.as_ref().map_or("/v1/jobs".into(), of_job);
-        let listed: Vec<CheckpointInfo> =
-            patiently(PATIENCE, async || self.connection.client().get(&path).await).await?;
+        let listed: Vec<CheckpointInfo> = self.connection.client().retrying(RETRY_TIMEOUT).get(&path).await?;
         warn_if_stale(&self.connection.client()).await;
         if let Some(job) = self.job.as_ref().filter(|_| listed.is_empty()) {
-            super::jobs::status_of(&self.connection.client(), job).await?;
+            self.connection.client().job(job).await?;
         }
         if self.json {
-            return say_json(&listed);
+            return print_json(&listed);
         } else if listed.is_empty() {
-            say("no checkpoints");
+            print_line("no checkpoints");
             return Ok(());
         }
         let row = |info: CheckpointInfo| {
@@ -117,10 +116,10 @@ impl LsArgs {
         let header = ["JOB", "ROUND", "SIZE", "KIND", "METRIC", "PINNED", "DIGEST", "COPIES"];
         let rows = listed.into_iter().map(row);
         if self.job.is_some() {
-            say(Table::new(header, rows));
+            print_line(Table::new(header, rows));
         } else {
             let ([header @ .., _], rows) = (header, rows.map(|[row @ .., _]| row));
-            say(Table::new(header, rows));
+            print_line(Table::new(header, rows));
         }
         Ok(())
     }
@@ -148,8 +147,7 @@ impl GetArgs {
         } else if !parent.is_dir() {
             bail!(BadInput(format!("{} is not a folder; create it first", parent.display())));
         }
-        let download =
-            patiently(PATIENCE, async || client.open(job, self.round, self.job.lease(), false).await).await?;
+        let download = client.retrying(RETRY_TIMEOUT).open(job, self.round, self.job.lease(), false).await?;
         if is_empty_folder && !download.is_folder {
             bail!(BadInput(format!("the checkpoint is a file, and {shown} is a folder; name a new file")));
         }
@@ -161,7 +159,7 @@ impl GetArgs {
         };
         bar.finish_and_clear();
         std::fs::rename(staged, &path).with_context(|| format!("cannot write {shown}"))?;
-        say(format_args!("wrote round {round} of job {job} to {shown}"));
+        print_line(format_args!("wrote round {round} of job {job} to {shown}"));
         Ok(())
     }
 }
@@ -212,8 +210,8 @@ impl PutArgs {
         // process when the grace period ends.
         let _ignored = put.lease.map(|_| stop_signal()).transpose()?;
         // With a lease, retry without a time limit: `run` stops this process if the lease is lost.
-        let patience = if put.lease.is_some() { std::time::Duration::MAX } else { PATIENCE };
-        let stored = client.put(job, &self.path, &exclude, put, patience, &bar).await;
+        let retry_timeout = if put.lease.is_some() { std::time::Duration::MAX } else { RETRY_TIMEOUT };
+        let stored = client.retrying(retry_timeout).put(job, &self.path, &exclude, put, &bar).await;
         bar.finish_and_clear();
         let is_fatal = |error: &anyhow::Error| {
             error.is::<NoAnswer>() || matches!(code_of(error), Some(Code::BadRequest | Code::LeaseLost))
@@ -231,7 +229,7 @@ impl PutArgs {
             (Err(error), _) => return Err(error),
         };
         let hosts = if replicas.len() == 1 { "1 host".into() } else { format!("{} hosts", replicas.len()) };
-        say(format_args!("stored round {round} of job {job}: {} on {hosts}", size(bytes)));
+        print_line(format_args!("stored round {round} of job {job}: {} on {hosts}", size(bytes)));
         Ok(())
     }
 }
@@ -249,14 +247,14 @@ impl RoundArgs {
         self.job
             .call::<Vec<CheckpointInfo>>(Method::POST, "/rollback", &json!({ "round": self.round }))
             .await?;
-        say(format_args!("job {} is rolled back to round {}", self.job.job, self.round));
+        print_line(format_args!("job {} is rolled back to round {}", self.job.job, self.round));
         Ok(())
     }
 
     pub(super) async fn pin(self, pinned: bool) -> anyhow::Result<()> {
         let (method, done) = if pinned { (Method::PUT, "pinned") } else { (Method::DELETE, "unpinned") };
         self.job.call::<()>(method, &format!("/checkpoints/{}/pin", self.round), &()).await?;
-        say(format_args!("{done} round {} of job {}", self.round, self.job.job));
+        print_line(format_args!("{done} round {} of job {}", self.round, self.job.job));
         Ok(())
     }
 }
@@ -289,7 +287,10 @@ impl RetainArgs {
         }
         let order = if mode == Mode::Min { "lowest" } else { "highest" };
         let best = if best > 0 { format!(", the {best} with the {order} metric,") } else { String::new() };
-        say(format_args!("job {} keeps its last {last}{best} and its pinned checkpoints", self.job.job));
+        print_line(format_args!(
+            "job {} keeps its last {last}{best} and its pinned checkpoints",
+            self.job.job
+        ));
         Ok(())
     }
 }

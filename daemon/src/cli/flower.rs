@@ -9,8 +9,9 @@ use axum::http::Method;
 use clap::{ArgGroup, Args, Subcommand};
 use tokio::sync::watch;
 
-use super::{Connection, PATIENCE, say};
+use super::{Connection, print_line};
 use crate::BadInput;
+use crate::client::RETRY_TIMEOUT;
 use crate::cluster::{ClusterFile, TrainerFile, Trainers};
 use crate::daemon::Running;
 use crate::flower::{
@@ -199,16 +200,16 @@ impl TrainerCommand {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let change = async |connection: Connection, method: Method, number: u32| {
             let (client, path) = (connection.client(), format!("/v1/trainers/{number}"));
-            patiently(PATIENCE, async || client.call::<Trainers>(method.clone(), &path, &()).await).await
+            client.retrying(RETRY_TIMEOUT).call::<Trainers>(method, &path, &()).await
         };
         let out = match self {
             Self::List(connection) => {
-                say(view::trainers(&connection.client().get("/v1/status").await?));
+                print_line(view::trainers(&connection.client().get("/v1/status").await?));
                 return Ok(());
             }
             Self::Remove { number, connection } => {
                 change(connection, Method::DELETE, number).await?;
-                say(format_args!("removed trainer {number}"));
+                print_line(format_args!("removed trainer {number}"));
                 return Ok(());
             }
             Self::Add { issue, connection } => {
@@ -232,7 +233,7 @@ impl TrainerCommand {
             }
         };
         let out = out.display();
-        say(format_args!(
+        print_line(format_args!(
             "{out}: move it to the trainer, and start `checkpoint-store serve --trainer {out}` with --flower APP_DIR or --accept-runs"
         ));
         Ok(())

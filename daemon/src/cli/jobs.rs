@@ -9,22 +9,12 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::checkpoints::JobArgs;
-use super::{Connection, PATIENCE, say, say_json};
+use super::{Connection, print_json, print_line};
 use crate::BadInput;
-use crate::client::{Client, RETRY_INTERVAL, patiently};
+use crate::client::RETRY_INTERVAL;
 use crate::http::CheckpointInfo;
-use crate::jobs::{JobName, JobState, JobStatus};
+use crate::jobs::{JobState, JobStatus};
 use crate::view::{self, list};
-
-pub(super) async fn statuses(client: &Client) -> anyhow::Result<Vec<JobStatus>> {
-    patiently(PATIENCE, async || client.get("/v1/status/jobs").await).await
-}
-
-/// Returns the status of `job`, or [`BadInput`] if there is no such job.
-pub(super) async fn status_of(client: &Client, job: &JobName) -> anyhow::Result<JobStatus> {
-    let found = statuses(client).await?.into_iter().find(|status| status.job == *job);
-    Ok(found.ok_or_else(|| BadInput(format!("there is no job {job}; `checkpoint-store jobs` lists them")))?)
-}
 
 #[derive(Debug, Args)]
 pub(super) struct JobsArgs {
@@ -37,16 +27,16 @@ pub(super) struct JobsArgs {
 
 impl JobsArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let jobs = statuses(&self.connection.client()).await?;
+        let jobs = self.connection.client().jobs().await?;
         if self.json {
-            return say_json(&jobs);
+            return print_json(&jobs);
         } else if jobs.is_empty() {
-            say("no jobs");
+            print_line("no jobs");
             return Ok(());
         }
-        say(view::jobs(&jobs));
+        print_line(view::jobs(&jobs));
         if let Some(machines) = view::machines(&jobs) {
-            say(format_args!("\n{machines}"));
+            print_line(format_args!("\n{machines}"));
         }
         Ok(())
     }
@@ -67,18 +57,22 @@ pub(super) struct StopArgs {
 impl StopArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let (client, job) = (self.job.connection.client(), &self.job.job);
-        status_of(&client, job).await?;
+        client.job(job).await?;
         self.job.call::<()>(Method::POST, "/stop", &json!({ "force": self.force })).await?;
         let deadline = Instant::now() + Duration::from_secs(self.wait.into());
         loop {
-            let JobStatus { state, host, round, .. } = status_of(&client, job).await?;
+            let JobStatus { state, host, round, .. } = client.job(job).await?;
             let at = round.map_or("without a checkpoint".into(), |round| format!("at round {round}"));
             match host {
-                None if state == JobState::Finished => say(format_args!("job {job} has finished {at}")),
-                None => say(format_args!(
+                None if state == JobState::Finished => {
+                    print_line(format_args!("job {job} has finished {at}"))
+                }
+                None => print_line(format_args!(
                     "job {job} is stopped {at}; `checkpoint-store resume --job {job}` continues it"
                 )),
-                Some(host) if self.wait == 0 => say(format_args!("asked the trainer on node {host} to stop")),
+                Some(host) if self.wait == 0 => {
+                    print_line(format_args!("asked the trainer on node {host} to stop"))
+                }
                 Some(host) if Instant::now() >= deadline => bail!(
                     "the trainer on node {host} has not stopped yet; wait longer, or end its lease with --force"
                 ),
@@ -104,21 +98,21 @@ pub(super) struct ResumeArgs {
 impl ResumeArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let (client, job) = (self.job.connection.client(), &self.job.job);
-        let before = status_of(&client, job).await?;
+        let before = client.job(job).await?;
         if self.accept_changes {
             self.job.call::<()>(Method::DELETE, "/inputs", &()).await?;
         }
         self.job.call::<()>(Method::POST, "/resume", &json!({})).await?;
         let from = before.round.map_or("from the start".into(), |round| format!("from round {round}"));
         match before.host {
-            Some(host) => say(format_args!("job {job} is running on node {host}")),
-            None if status_of(&client, job).await?.state == JobState::Queued => {
-                say(format_args!("job {job} is queued, and continues {from} when it is its turn"))
+            Some(host) => print_line(format_args!("job {job} is running on node {host}")),
+            None if client.job(job).await?.state == JobState::Queued => {
+                print_line(format_args!("job {job} is queued, and continues {from} when it is its turn"))
             }
             None if before.standbys.is_empty() => {
-                say(format_args!("job {job} continues {from} once a trainer is ready"))
+                print_line(format_args!("job {job} continues {from} once a trainer is ready"))
             }
-            None => say(format_args!("job {job} continues {from}")),
+            None => print_line(format_args!("job {job} continues {from}")),
         }
         Ok(())
     }
@@ -132,7 +126,7 @@ pub(super) async fn finish(args: JobArgs) -> anyhow::Result<()> {
     };
     super::run::wait_for_markers(token).await;
     let (client, path) = (args.connection.client(), format!("/v1/jobs/{}/finish?lease={token}", args.job));
-    patiently(Duration::MAX, async || client.call(Method::POST, &path, &json!({})).await).await
+    client.retrying(Duration::MAX).call(Method::POST, &path, &json!({})).await
 }
 
 #[derive(Debug, Args)]
@@ -146,7 +140,7 @@ pub(super) struct RmArgs {
 
 impl RmArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let (job, status) = (&self.job.job, status_of(&self.job.connection.client(), &self.job.job).await?);
+        let (job, status) = (&self.job.job, self.job.connection.client().job(&self.job.job).await?);
         let rounds: Vec<CheckpointInfo> = self.job.call(Method::GET, "/checkpoints", &()).await?;
         let pinned: Vec<u64> = rounds.iter().filter(|info| info.pinned).map(|info| info.round).collect();
         let trainers: Vec<_> = status.host.iter().chain(&status.standbys).collect();
@@ -159,7 +153,10 @@ impl RmArgs {
             bail!("job {job} has pinned rounds ({}); `unpin` them first, or use --force", list(pinned));
         }
         self.job.call::<()>(Method::DELETE, "", &()).await?;
-        say(format_args!("deleted job {job} (rounds: {})", list(rounds.iter().map(|info| info.round))));
+        print_line(format_args!(
+            "deleted job {job} (rounds: {})",
+            list(rounds.iter().map(|info| info.round))
+        ));
         Ok(())
     }
 }

@@ -7,10 +7,8 @@ use anyhow::bail;
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
-use super::PATIENCE;
 use super::checkpoints::JobArgs;
-use super::jobs::status_of;
-use crate::client::{Client, code_of, patiently};
+use crate::client::{Client, RETRY_TIMEOUT, code_of};
 use crate::http::Code;
 use crate::jobs::{JobName, JobState, LogPart};
 
@@ -40,14 +38,14 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
         // Read the state first, so that the lines are complete if the job has ended.
         let status = match follow {
             false => None,
-            true => match status_of(client, job).await {
+            true => match client.job(job).await {
                 Err(error) if code_of(&error) == Some(Code::Unavailable) => None,
                 status => Some(status?),
             },
         };
-        let (path, patience) =
-            (format!("/v1/jobs/{job}/log?from={next}"), if follow { Duration::MAX } else { PATIENCE });
-        let part: LogPart = patiently(patience, async || client.get(&path).await).await?;
+        let (path, retry_timeout) =
+            (format!("/v1/jobs/{job}/log?from={next}"), if follow { Duration::MAX } else { RETRY_TIMEOUT });
+        let part: LogPart = client.retrying(retry_timeout).get(&path).await?;
         // Without the leader, lines could look dropped that are only out of reach.
         if part.is_current || !follow {
             let text: String = part.lines.iter().flat_map(|line| [line, "\n"]).collect();
@@ -59,7 +57,7 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
         }
         if !follow {
             if part.lines.is_empty() {
-                status_of(client, job).await?;
+                client.job(job).await?;
                 warn(&format!("job {job} has no log; only the output of a Flower ServerApp is stored"));
             } else if !part.is_current {
                 warn("no leader answers, so the newest lines may be missing");

@@ -13,19 +13,16 @@ mod submit;
 
 use std::io::Write as _;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand};
+use futures_util::future::LocalBoxFuture;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::BadInput;
 use crate::client::{Client, NoAnswer, code_of};
 use crate::http::{Code, Endpoint};
-
-/// How long a command waits for a cluster that is starting or electing a leader.
-const PATIENCE: Duration = Duration::from_secs(15);
 
 const EXIT_FAILED: u8 = 1;
 const EXIT_BAD_INPUT: u8 = 2;
@@ -142,7 +139,7 @@ struct Connection {
 
 impl Connection {
     fn client(&self) -> Client {
-        Client(self.url.clone())
+        Client::new(self.url.clone())
     }
 }
 
@@ -165,40 +162,41 @@ impl Cli {
 
 impl Command {
     fn run(self) -> anyhow::Result<u8> {
-        match self {
-            Self::Status(args) => return block_on(args.run()),
-            Self::Run(args) => return block_on(args.run()),
-            Self::Serve(args) => args.run(),
-            Self::Cluster(args) => args.run(),
-            Self::Ls(args) => block_on(args.run()),
-            Self::Get(args) => block_on(args.run()),
-            Self::Put(args) => block_on(args.run()),
-            Self::Rollback(args) => block_on(args.rollback()),
-            Self::Pin(args) => block_on(args.pin(true)),
-            Self::Unpin(args) => block_on(args.pin(false)),
-            Self::Retain(args) => block_on(args.run()),
-            Self::Rm(args) => block_on(args.run()),
-            Self::Jobs(args) => block_on(args.run()),
-            Self::Logs(args) => block_on(args.run()),
-            Self::Stop(args) => block_on(args.run()),
-            Self::Resume(args) => block_on(args.run()),
-            Self::Submit(args) => block_on(args.run()),
-            Self::Finish(args) => block_on(jobs::finish(args)),
-            Self::Keeper { command } => block_on(run::keep(command)),
-            Self::Backup(args) => block_on(args.run()),
-            Self::Restore(args) => block_on(args.run()),
-            Self::Member(command) => block_on(command.run()),
-            Self::Trainer(command) => block_on(command.run()),
-            Self::RotateSecret(connection) => block_on(operate::rotate_secret(connection.client())),
-            Self::Recover(args) => serve::block_on(args.run()),
-        }
-        .map(|()| 0)
+        // Box the subcommands, so that the runtime's code is not compiled again for each of them.
+        let command: LocalBoxFuture<'_, anyhow::Result<()>> = match self {
+            Self::Serve(args) => return args.run().map(|()| 0),
+            Self::Cluster(args) => return args.run().map(|()| 0),
+            Self::Recover(args) => return serve::block_on(Box::pin(args.run())).map(|()| 0),
+            Self::Status(args) => return block_on(Box::pin(args.run())),
+            Self::Run(args) => return block_on(Box::pin(args.run())),
+            Self::Ls(args) => Box::pin(args.run()),
+            Self::Get(args) => Box::pin(args.run()),
+            Self::Put(args) => Box::pin(args.run()),
+            Self::Rollback(args) => Box::pin(args.rollback()),
+            Self::Pin(args) => Box::pin(args.pin(true)),
+            Self::Unpin(args) => Box::pin(args.pin(false)),
+            Self::Retain(args) => Box::pin(args.run()),
+            Self::Rm(args) => Box::pin(args.run()),
+            Self::Jobs(args) => Box::pin(args.run()),
+            Self::Logs(args) => Box::pin(args.run()),
+            Self::Stop(args) => Box::pin(args.run()),
+            Self::Resume(args) => Box::pin(args.run()),
+            Self::Submit(args) => Box::pin(args.run()),
+            Self::Finish(args) => Box::pin(jobs::finish(args)),
+            Self::Keeper { command } => Box::pin(run::keep(command)),
+            Self::Backup(args) => Box::pin(args.run()),
+            Self::Restore(args) => Box::pin(args.run()),
+            Self::Member(command) => Box::pin(command.run()),
+            Self::Trainer(command) => Box::pin(command.run()),
+            Self::RotateSecret(connection) => Box::pin(operate::rotate_secret(connection.client())),
+        };
+        block_on(command).map(|()| 0)
     }
 }
 
 /// Runs a subcommand on the main thread. Returns without waiting for background threads that are still
 /// reading or writing a file, so that an interrupted subcommand exits at once.
-fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+fn block_on<T>(command: LocalBoxFuture<'_, anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     let outcome = runtime.block_on(command);
@@ -218,12 +216,12 @@ fn stop_signal() -> anyhow::Result<impl Future<Output = u8>> {
 }
 
 /// Prints a line. Ignores a closed standard output.
-fn say(line: impl std::fmt::Display) {
+fn print_line(line: impl std::fmt::Display) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-fn say_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
-    say(serde_json::to_string_pretty(value)?);
+fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
+    print_line(serde_json::to_string_pretty(value)?);
     Ok(())
 }
 

@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Connection, EXIT_FAILED, EXIT_UNAVAILABLE, PATIENCE, say, say_json};
-use crate::client::{Client, RETRY_INTERVAL, patiently};
+use super::{Connection, EXIT_FAILED, EXIT_UNAVAILABLE, print_json, print_line};
+use crate::client::{Client, RETRY_INTERVAL, RETRY_TIMEOUT};
 use crate::cluster::{Address, Health, Host, Status, Trainers};
 use crate::http::NewMember;
 use crate::view::{self, Table};
@@ -41,11 +41,11 @@ impl StatusArgs {
             sleep(RETRY_INTERVAL).await;
         };
         if self.json {
-            say_json(&status)?;
+            print_json(&status)?;
         } else {
             let mut hosts = view::hosts(&status);
             hosts.notes.push(status.verdict.clone());
-            say(hosts);
+            print_line(hosts);
         }
         Ok(match status.health {
             Health::Healthy if self.wait == 0 || status.is_settled() => 0,
@@ -94,7 +94,7 @@ impl MemberCommand {
                     let replaces = replaces.map(|old| format!(", replaces node {old}")).unwrap_or_default();
                     [node.to_string(), address.to_string(), format!("{state}{replaces}")]
                 };
-                say(Table::new(
+                print_line(Table::new(
                     ["NODE", "ADDRESS", "STATE"],
                     connection.client().get::<Vec<Host>>("/v1/members").await?.into_iter().map(row),
                 ));
@@ -108,9 +108,8 @@ impl MemberCommand {
             }
             Self::Remove { node, connection } => {
                 let (client, path) = (connection.client(), format!("/v1/members/{node}"));
-                patiently(PATIENCE, async || client.call::<Vec<Host>>(Method::DELETE, &path, &()).await)
-                    .await?;
-                say(format_args!(
+                client.retrying(RETRY_TIMEOUT).call::<Vec<Host>>(Method::DELETE, &path, &()).await?;
+                print_line(format_args!(
                     "removed node {node}; it still knows the secret until `checkpoint-store rotate-secret`"
                 ));
                 Ok(())
@@ -120,26 +119,28 @@ impl MemberCommand {
 }
 
 async fn add(client: Client, new: NewMember) -> anyhow::Result<()> {
-    let hosts: Vec<Host> =
-        patiently(PATIENCE, async || client.call(Method::POST, "/v1/members", &new).await).await?;
+    let hosts: Vec<Host> = client.retrying(RETRY_TIMEOUT).call(Method::POST, "/v1/members", &new).await?;
     if let Some(Host { node, address, .. }) = hosts.iter().rfind(|host| host.address == new.address) {
-        say(format_args!("added node {node} ({address}): copy this host's cluster file to it, and start it"));
+        print_line(format_args!(
+            "added node {node} ({address}): copy this host's cluster file to it, and start it"
+        ));
         if let Some(old) = new.replaces {
-            say(format_args!(
+            print_line(format_args!(
                 "If it is the machine of node {old}, stop it and move its store folder away first."
             ));
-            say(format_args!("Node {old} is removed once node {node} has caught up."));
+            print_line(format_args!("Node {old} is removed once node {node} has caught up."));
         }
     }
     Ok(())
 }
 
 pub(super) async fn rotate_secret(client: Client) -> anyhow::Result<()> {
-    patiently(PATIENCE, async || client.call::<()>(Method::POST, "/v1/secret/rotate", &json!({})).await)
-        .await?;
-    say("every host has the new secret in its cluster file; older copies no longer work");
+    client.retrying(RETRY_TIMEOUT).call::<()>(Method::POST, "/v1/secret/rotate", &json!({})).await?;
+    print_line("every host has the new secret in its cluster file; older copies no longer work");
     if !client.get::<Trainers>("/v1/trainers").await?.numbers.is_empty() {
-        say("Trainers cannot reconnect until each has a new file from `checkpoint-store trainer renew N`.");
+        print_line(
+            "Trainers cannot reconnect until each has a new file from `checkpoint-store trainer renew N`.",
+        );
     }
     Ok(())
 }

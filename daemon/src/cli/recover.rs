@@ -10,7 +10,7 @@ use replication::{Bootstrap, StorageError, Survivor};
 use tokio::time::sleep;
 
 use super::serve::HostArgs;
-use super::{say, stop_signal};
+use super::{print_line, stop_signal};
 use crate::BadInput;
 use crate::client::RETRY_INTERVAL;
 use crate::cluster::{ClusterFile, Health, running_peers};
@@ -64,14 +64,14 @@ impl RecoverArgs {
         show(&store, survivor);
         let keeps_hosts = is_majority(peers.len());
         match (self.accept_loss, keeps_hosts) {
-            (false, false) => {
-                say("Nothing was changed. If the other hosts are permanently lost, repeat this with\n\
-                                   --accept-loss on the survivor with the highest rounds.")
-            }
-            (false, true) => {
-                say("Nothing was changed. Repeat this with --accept-loss to refill the running hosts\n\
-                                  that have lost their stores.")
-            }
+            (false, false) => print_line(
+                "Nothing was changed. If the other hosts are permanently lost, repeat this with\n\
+                                   --accept-loss on the survivor with the highest rounds.",
+            ),
+            (false, true) => print_line(
+                "Nothing was changed. Repeat this with --accept-loss to refill the running hosts\n\
+                                  that have lost their stores.",
+            ),
             (true, false) => continue_alone(daemon, store).await?,
             (true, true) => refill_peers(daemon).await?,
         }
@@ -86,11 +86,14 @@ fn show(store: &StoreFile, survivor: Survivor) {
         Some([catalog.job.to_string(), newest.round.to_string(), size(newest.content.bytes)])
     };
     let (term, index) = survivor.position();
-    say(format_args!("node {} has the log up to term {term}, index {index}", store.node));
-    say(Table::new(["JOB", "ROUND", "SIZE"], Catalog::all(survivor.records()).into_iter().filter_map(row)));
+    print_line(format_args!("node {} has the log up to term {term}, index {index}", store.node));
+    print_line(Table::new(
+        ["JOB", "ROUND", "SIZE"],
+        Catalog::all(survivor.records()).into_iter().filter_map(row),
+    ));
     for catalog in Catalog::all(survivor.lacking()) {
         if let Some(Stored { round, .. }) = catalog.newest() {
-            say(format_args!("job {} loses round {round}: this host has no intact copy", catalog.job));
+            print_line(format_args!("job {} loses round {round}: this host has no intact copy", catalog.job));
         }
     }
 }
@@ -103,8 +106,10 @@ async fn continue_alone(Daemon { mut file, file_path, .. }: Daemon, store: Store
     recover(&store, std::slice::from_ref(&store)).await?;
     file.roster = file.roster.recovered(store.node);
     file.write(&file_path, true).with_context(context)?;
-    say("This host is now a cluster of its own, and the other hosts are fenced.\n\
-         Start it with `checkpoint-store serve`, then add hosts with `member add`.");
+    print_line(
+        "This host is now a cluster of its own, and the other hosts are fenced.\n\
+         Start it with `checkpoint-store serve`, then add hosts with `member add`.",
+    );
     Ok(())
 }
 
@@ -120,10 +125,10 @@ async fn refill_peers(daemon: Daemon) -> anyhow::Result<()> {
         Ok(())
     };
     let (daemon, stop) = (Daemon { bootstrap: Bootstrap::Recover, ..daemon }, stop_signal()?.map(drop));
-    daemon.run(stop.boxed(), say, Box::new(|running| Box::pin(wait(running)))).await?;
+    daemon.run(stop.boxed(), print_line, Box::new(|running| Box::pin(wait(running)))).await?;
     if !is_refilled.get() {
         bail!("stopped before a majority of the hosts was refilled; repeat the command");
     }
-    say("The cluster is recovered. Start this host with `checkpoint-store serve`.");
+    print_line("The cluster is recovered. Start this host with `checkpoint-store serve`.");
     Ok(())
 }

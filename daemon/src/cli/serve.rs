@@ -10,12 +10,13 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
 use replication::{Bootstrap, NodeId};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 use super::flower::{FlowerArgs, run_beside, trainer_file_name};
-use super::{say, stop_signal};
+use super::{print_line, stop_signal};
 use crate::BadInput;
 use crate::cluster::network::{is_local, resolve};
 use crate::cluster::{Address, ClusterFile, Host, MAX_TRAINERS, Roster, TrainerFile, Trainers};
@@ -66,13 +67,13 @@ impl ClusterArgs {
         file.write(&self.out, false).map_err(|error| {
             BadInput(format!("--out {out}: cannot be written ({error}); name another file"))
         })?;
-        say(format_args!(
+        print_line(format_args!(
             "{out}: copy it to every host, then start `checkpoint-store serve --cluster {out}` on each"
         ));
         for (number, path) in (1..).zip(trainer_files) {
             let (issued, shown) = (TrainerFile::issue(&file, number)?, path.display());
             issued.write(&path, false).with_context(|| format!("cannot write {shown}"))?;
-            say(format_args!(
+            print_line(format_args!(
                 "{shown}: move it to trainer {number}, for `serve --flower APP_DIR --trainer {shown}`"
             ));
         }
@@ -206,10 +207,13 @@ impl ServeArgs {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         if let Some(file) = &self.flower.trainer {
             let dir = self.host.store.clone().unwrap_or_else(|| file.with_extension("state"));
-            return self.flower.apps(&dir)?.map_or(Ok(()), |app| block_on(train(app, file.clone())));
+            return self
+                .flower
+                .apps(&dir)?
+                .map_or(Ok(()), |app| block_on(Box::pin(train(app, file.clone()))));
         }
         let (daemon, writes_file) = self.prepare()?;
-        block_on(serve(&daemon, writes_file, self.flower.apps(&daemon.store_dir)?))
+        block_on(Box::pin(serve(&daemon, writes_file, self.flower.apps(&daemon.store_dir)?)))
     }
 
     /// Reads the cluster file and checks the options against it. If there is no file, configures a new
@@ -257,7 +261,7 @@ impl ServeArgs {
         let is_advertised = |host: &&Host| Some(&host.address) == self.advertise.as_ref();
         let Some(own) = roster.hosts.iter().rfind(is_advertised) else { return self.host.own_host(roster) };
         let (node, address, stored) = (own.node, &own.address, self.host.stored_nodes());
-        let wrong = match (self.host.node, stored.first()) {
+        let problem = match (self.host.node, stored.first()) {
             (Some(other), _) if other != node.0 => {
                 format!("not of --node {other}; leave out one of the options")
             }
@@ -270,7 +274,7 @@ impl ServeArgs {
             }
             _ => return Ok(own),
         };
-        Err(BadInput(format!("--advertise {address} is the address of node {node}, {wrong}")))
+        Err(BadInput(format!("--advertise {address} is the address of node {node}, {problem}")))
     }
 
     /// Returns the steps that give this host a new `address` in a cluster of several hosts.
@@ -310,7 +314,7 @@ impl ServeArgs {
         let roster = &mut file.roster;
         roster.hosts.iter_mut().for_each(|only| only.address = address.clone());
         roster.version += 1;
-        roster.check().map_err(|wrong| BadInput(format!("--advertise: {wrong}")))?;
+        roster.check().map_err(|problem| BadInput(format!("--advertise: {problem}")))?;
         Ok(true)
     }
 }
@@ -339,12 +343,14 @@ async fn serve(daemon: &Daemon, writes_file: bool, app: Option<Apps<App>>) -> an
         daemon.file.write(&daemon.file_path, true).map_err(|error| {
             BadInput(format!("{path} cannot be written ({error}); start in a writable folder"))
         })?;
-        say(format_args!(
+        print_line(format_args!(
             "wrote {path}: a single-host cluster; add hosts with `checkpoint-store member add`"
         ));
     }
     let runtime = OnceLock::new();
-    daemon.run(Box::pin(stop), say, Box::new(|running| Box::pin(run_beside(running, app, &runtime)))).await?;
+    daemon
+        .run(Box::pin(stop), print_line, Box::new(|running| Box::pin(run_beside(running, app, &runtime))))
+        .await?;
     let failure = runtime.get().and_then(|runtime| runtime.failure());
     failure.map_or(Ok(()), |reason| Err(anyhow!("the ServerApp failed permanently: {reason}")))
 }
@@ -356,11 +362,11 @@ async fn train(app: Apps<App>, file: PathBuf) -> anyhow::Result<()> {
         () = &mut stop => return Ok(()),
     };
     create_store_dir(&dir)?;
-    Box::pin(trainer.run(stop, Arc::new(say))).await
+    Box::pin(trainer.run(stop, Arc::new(print_line))).await
 }
 
 /// Runs `serving` on the daemon's runtime, with its log.
-pub(super) fn block_on(serving: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+pub(super) fn block_on(serving: LocalBoxFuture<'_, anyhow::Result<()>>) -> anyhow::Result<()> {
     let filter = std::env::var("RUST_LOG").ok().and_then(|levels| levels.parse::<Targets>().ok());
     let filter = filter.unwrap_or_else(|| DEFAULT_LOG.parse().expect("the default filter is valid"));
     let format = tracing_subscriber::fmt::layer().with_ansi(false).with_target(false).without_time();

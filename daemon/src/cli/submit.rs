@@ -9,15 +9,14 @@ use axum::http::Method;
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
-use super::jobs::{status_of, statuses};
-use super::{Connection, PATIENCE, logs, progress_bar, say};
+use super::{Connection, logs, print_line, progress_bar};
 use crate::BadInput;
-use crate::client::{Client, RETRY_INTERVAL, code_of, patiently};
+use crate::client::{Client, RETRY_INTERVAL, RETRY_TIMEOUT, code_of};
 use crate::flower::package::Package;
 use crate::flower::{Inputs, Options, RunConfig, Settings};
 use crate::folder::{Exclude, Source};
 use crate::http::Code;
-use crate::jobs::{JobName, JobState, JobStatus, MAX_NAME_BYTES, MachineState, Standing};
+use crate::jobs::{JobName, JobState, JobStatus, MAX_NAME_BYTES, MachineState, RunFailure, Standing};
 use crate::view::{list, size};
 
 /// How long the command waits for the machines to import the app. The run does not depend on it.
@@ -62,12 +61,12 @@ impl SubmitArgs {
         }
         let source = Arc::new(Source::scan(package.path(), &Exclude::default())?);
         let job = self.queue(&client, &package, &source).await?;
-        say(format_args!("submitted job {job}: {} files, {}", package.files, size(source.bytes())));
+        print_line(format_args!("submitted job {job}: {} files, {}", package.files, size(source.bytes())));
         report_start(&client, &job).await?;
         if self.follow {
             return logs::print(&client, &job, true).await;
         }
-        say(format_args!("`checkpoint-store logs --job {job} --follow` shows its output"));
+        print_line(format_args!("`checkpoint-store logs --job {job} --follow` shows its output"));
         Ok(())
     }
 
@@ -82,13 +81,10 @@ impl SubmitArgs {
         let (id, bar) = (u64::from_le_bytes(std::array::from_fn(|index| random[index])), progress_bar());
         let send = async |job: &JobName, replaces: bool| {
             let path = format!("/v1/jobs/{job}/app?id={id}&replaces={replaces}");
-            patiently(PATIENCE, async || {
-                client.send_source::<()>(Method::PUT, &path, source.clone(), &bar).await
-            })
-            .await
+            client.retrying(RETRY_TIMEOUT).send_source::<()>(Method::PUT, &path, source.clone(), &bar).await
         };
         if let Some(job) = &self.job {
-            let existing = statuses(client).await?.into_iter().find(|status| status.job == *job);
+            let existing = client.jobs().await?.into_iter().find(|status| status.job == *job);
             if let Some(status) = &existing {
                 self.check_changes(client, status, package).await?;
             }
@@ -96,7 +92,7 @@ impl SubmitArgs {
         }
         let mut refused = None;
         loop {
-            let job = free_name(&package.project.code.job, &statuses(client).await?);
+            let job = free_name(&package.project.code.job, &client.jobs().await?);
             match send(&job, false).await {
                 // Somebody else has taken the name meanwhile.
                 Err(error) if code_of(&error) == Some(Code::Refused) && refused.as_ref() != Some(&job) => {
@@ -120,7 +116,7 @@ impl SubmitArgs {
         }
         let (job, Some(round)) = (&status.job, status.round) else { return Ok(()) };
         let path = format!("/v1/jobs/{job}/inputs");
-        let inputs: Option<Inputs> = patiently(PATIENCE, async || client.get(&path).await).await?;
+        let inputs: Option<Inputs> = client.retrying(RETRY_TIMEOUT).get(&path).await?;
         let changes = match inputs {
             Some(inputs) => inputs.changes(None, &package.project),
             None => Some("what it was started with is unknown".into()),
@@ -130,15 +126,17 @@ impl SubmitArgs {
                 "job {job} has reached round {round}, but {changes}. To continue it, add --accept-changes. For a new \
                  run, leave out --job or name another"
             ))),
-            Some(changes) => say(format_args!("job {job} continues after round {round}, although {changes}")),
-            None => say(format_args!("job {job} continues after round {round}")),
+            Some(changes) => {
+                print_line(format_args!("job {job} continues after round {round}, although {changes}"))
+            }
+            None => print_line(format_args!("job {job} continues after round {round}")),
         }
         Ok(())
     }
 }
 
 async fn standings(client: &Client) -> anyhow::Result<Vec<Standing>> {
-    patiently(PATIENCE, async || client.get("/v1/runs/hosts").await).await
+    client.retrying(RETRY_TIMEOUT).get("/v1/runs/hosts").await
 }
 
 /// Returns `project`, or `project-N` with the lowest N from 2 that no job has.
@@ -155,7 +153,7 @@ fn free_name(project: &JobName, jobs: &[JobStatus]) -> JobName {
 async fn report_start(client: &Client, job: &JobName) -> anyhow::Result<()> {
     let deadline = Instant::now() + START_TIMEOUT;
     let status = loop {
-        let status = status_of(client, job).await?;
+        let status = client.job(job).await?;
         let is_loading = status.machines.iter().any(|machine| machine.state == MachineState::Loading);
         match status.state {
             JobState::Waiting if Instant::now() < deadline => {}
@@ -173,19 +171,19 @@ async fn report_start(client: &Client, job: &JobName) -> anyhow::Result<()> {
             status.last_error.unwrap_or_default()
         ),
         (JobState::Queued, _) => {
-            say("it is queued behind other runs; see `checkpoint-store jobs`");
+            print_line("it is queued behind other runs; see `checkpoint-store jobs`");
             return Ok(());
         }
-        (_, Some(host)) => say(format_args!("node {host} runs its ServerApp")),
-        (state, None) => say(format_args!("it is {state}")),
+        (_, Some(host)) => print_line(format_args!("node {host} runs its ServerApp")),
+        (state, None) => print_line(format_args!("it is {state}")),
     }
     for Standing { node, failure, .. } in standings(client).await? {
-        if let Some((_, reason)) = failure.filter(|(run, _)| run.job == *job) {
-            say(format_args!("warning: node {node} cannot run the ServerApp: {reason}"));
+        if let Some(RunFailure { reason, .. }) = failure.filter(|failure| failure.run.job == *job) {
+            print_line(format_args!("warning: node {node} cannot run the ServerApp: {reason}"));
         }
     }
     for machine in status.machines.iter().filter(|machine| machine.reason.is_some()) {
-        say(format_args!("warning: {} does not train: {}", machine.name, list(&machine.reason)));
+        print_line(format_args!("warning: {} does not train: {}", machine.name, list(&machine.reason)));
     }
     Ok(())
 }

@@ -107,7 +107,7 @@ impl TryFrom<String> for Address {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        text.parse().map_err(|wrong| format!("{text:?}: {wrong}"))
+        text.parse().map_err(|problem| format!("{text:?}: {problem}"))
     }
 }
 

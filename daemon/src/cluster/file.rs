@@ -36,13 +36,13 @@ impl TryFrom<String> for Secret {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        let wrong = "the secret must have 64 hexadecimal digits";
+        let problem = "the secret must have 64 hexadecimal digits";
         if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(wrong);
+            return Err(problem);
         }
         let mut bytes = [0; 32];
         for (place, byte) in bytes.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&text[2 * place..2 * place + 2], 16).map_err(|_| wrong)?;
+            *byte = u8::from_str_radix(&text[2 * place..2 * place + 2], 16).map_err(|_| problem)?;
         }
         Ok(Self(bytes))
     }
@@ -129,7 +129,7 @@ impl ClusterFile {
                 "copy it from another host. For a new cluster, run `checkpoint-store cluster ADDRESS...`, and start without old stores";
             BadInput(format!("{} cannot be read ({error}); {remedy}", path.display()))
         })?;
-        Self::parse(&text).map_err(|wrong| BadInput(format!("{}: {wrong}", path.display())))
+        Self::parse(&text).map_err(|problem| BadInput(format!("{}: {problem}", path.display())))
     }
 
     /// Parses the TOML text of a cluster file.
@@ -244,7 +244,7 @@ mod tests {
             file.roster.with_trainer(1).unwrap().with_trainer(2).unwrap().without_trainer(1).unwrap();
         assert_eq!(ClusterFile::parse(&file.text()), Ok(file.clone()));
         assert!(!format!("{:?}", file.secrets).contains("171"));
-        for (was, is, wrong) in [
+        for (was, is, problem) in [
             ("pi-2", "[fd00::3]:7001", "uses a port of node 3"),
             ("abababab", "abababxx", "line 4: the secret must have 64 hexadecimal digits"),
             ("abababab", "ababab\"ab", "line 4"),
@@ -258,7 +258,7 @@ mod tests {
             ("heartbeat_ms = 50", "backend = 'gossip'", "unknown field `backend`"),
         ] {
             let message = ClusterFile::parse(&file.text().replacen(was, is, 1)).unwrap_err();
-            assert!(message.contains(wrong) && !message.contains("abab"), "{message}");
+            assert!(message.contains(problem) && !message.contains("abab"), "{message}");
         }
     }
 }

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all};
+use replication::NodeId;
 use replication::admission::ClusterId;
 use replication::transport::Transport as _;
 use replication::transport::identity::Plane;
 use replication::transport::quic::{ConnectFailure, QuicConfig, QuicTransport};
-use replication::{NodeId, Timers};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -22,9 +22,6 @@ use super::{
 use crate::jobs::Catalog;
 use crate::rpc;
 
-/// How long a connected host may take to answer a status poll. The timeout is extended on links with long
-/// round-trip times.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between status polls of a healthy cluster. A lost connection or a leader change triggers a poll
 /// earlier.
 const HEALTHY_INTERVAL: Duration = Duration::from_secs(60);
@@ -149,10 +146,9 @@ impl Cluster {
         if peer == self.local.node {
             return Some(self.report());
         }
-        let transport = &self.planes.learning;
-        let sent = rpc::send(&**transport, peer, rpc::encode(REQUEST_TAG, &Request::Survey(self.roster())));
-        let reply = Timers::new(transport.clone()).reply(REPLY_TIMEOUT, sent).await.ok()?.ok()?;
-        let report: Report = rpc::typed(reply).ok()?;
+        let request = rpc::encode(REQUEST_TAG, &Request::Survey(self.roster()));
+        let report: Report =
+            rpc::typed(rpc::ask(&self.planes.learning, peer, request, rpc::REPLY_TIMEOUT).await).ok()?;
         self.adopt_from_poll(report.roster.clone()).await.ok().map(|()| report)
     }
 

@@ -109,6 +109,18 @@ fn pairs(mut text: &str) -> Result<Table, String> {
     lines.parse().map_err(|error: toml::de::Error| error.message().to_owned())
 }
 
+/// How many changes a message names.
+const MAX_NAMED: usize = 8;
+
+/// Joins descriptions of changes into one phrase. Returns `None` if there are none.
+pub(super) fn summarize(mut changes: Vec<String>) -> Option<String> {
+    if changes.len() > MAX_NAMED {
+        let others = changes.split_off(MAX_NAMED).len();
+        changes.push(format!("and {others} more"));
+    }
+    (!changes.is_empty()).then(|| changes.join(", "))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

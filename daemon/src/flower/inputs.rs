@@ -10,15 +10,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::app::Project;
-use super::config::RunConfig;
+use super::config::{RunConfig, summarize};
 use super::files::{Fingerprints, MAX_FINGERPRINTED, is_code, is_source};
+use super::host::Host;
+use super::machines::Presences;
 use super::name_of;
 use super::protocol::{Presence, Request};
-use super::session::{Host, Presences};
 use crate::Error;
-
-/// How many changes a message names.
-const MAX_NAMED: usize = 8;
 
 /// The run config and the files with which a job was started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,14 +68,6 @@ fn changed(old: &Fingerprints, new: &Fingerprints, selects: impl Fn(&str) -> boo
     });
     let removed = old.keys().filter(|path| is_code(path) && !new.contains_key(*path));
     edited.chain(removed.map(|path| format!("{path} is gone"))).collect()
-}
-
-pub(super) fn summarize(mut changes: Vec<String>) -> Option<String> {
-    if changes.len() > MAX_NAMED {
-        let others = changes.split_off(MAX_NAMED).len();
-        changes.push(format!("and {others} more"));
-    }
-    (!changes.is_empty()).then(|| changes.join(", "))
 }
 
 /// Returns what the job was started with, if that is known.

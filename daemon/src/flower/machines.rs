@@ -11,6 +11,10 @@ use super::protocol::{DECLINES, Presence};
 use crate::jobs::{Machine, MachineState};
 use crate::lock;
 
+/// For each node, whether its ClientApp is ready, or the error if the node did not answer. A node has no
+/// entry until the first request to it completes.
+pub(super) type Presences = BTreeMap<NodeId, Result<Presence, String>>;
+
 /// The nodes that have been asked to train, and have not replied yet.
 #[derive(Debug, Default)]
 pub(super) struct Training(Mutex<BTreeMap<NodeId, Arc<()>>>);
@@ -22,11 +26,7 @@ impl Training {
     }
 
     /// Describes the nodes in `presences` that are meant to train.
-    pub(super) fn describe(
-        &self,
-        presences: &BTreeMap<NodeId, Result<Presence, String>>,
-        contacts: &Contacts,
-    ) -> Vec<Machine> {
+    pub(super) fn describe(&self, presences: &Presences, contacts: &Contacts) -> Vec<Machine> {
         let requests = lock(&self.0);
         let describe = |(node, presence): (&NodeId, &Result<Presence, String>)| {
             let is_training = requests.get(node).is_some_and(|count| Arc::strong_count(count) > 1);

@@ -15,6 +15,7 @@
 //!   output    copies what the ServerApp prints                        machines  their states, for operators
 //!   app       an app in a folder, with its config and files           inputs    what a job was started with
 //!   runs      runs submitted apps in turn                             package   packs and installs them
+//!   host      what the sessions on one host share
 //! ```
 //!
 //! This module only transports messages and checkpoints. The Python package `checkpoint_store.flower`
@@ -25,6 +26,7 @@ mod archive;
 mod config;
 mod delivery;
 mod files;
+mod host;
 mod inputs;
 mod machines;
 mod output;
@@ -50,12 +52,12 @@ use tokio::time::Instant;
 
 pub use self::app::{App, Environment, Options};
 pub use self::config::RunConfig;
+use self::host::Host;
 pub(crate) use self::inputs::Inputs;
 pub use self::package::extract_bundle;
 use self::process::{Process, Role};
 pub(crate) use self::runs::{Bystander, Dispatcher};
 use self::server::Server;
-use self::session::Host;
 pub use self::settings::{Replay, Settings};
 use self::worker::Worker;
 use crate::cluster::{Directory, Log, Trainers};

@@ -98,9 +98,9 @@ impl Process {
 
     /// `app` is the app's folder, its job and the overrides of its run config.
     async fn launch(environment: &Environment, role: Role, app: &[OsString]) -> Result<Self, BadInput> {
-        let refuse = |wrong: &dyn std::fmt::Display| {
+        let refuse = |problem: &dyn std::fmt::Display| {
             let remedy = "install the package checkpoint-store[flower] there, or name another one";
-            BadInput(format!("--python {}: {wrong}; {remedy}", environment.python.display()))
+            BadInput(format!("--python {}: {problem}; {remedy}", environment.python.display()))
         };
         let (mut group, socket, output) = spawn(environment, role, app).map_err(|error| refuse(&error))?;
         let (reader, writer) = socket.into_split();

@@ -19,7 +19,7 @@ use super::protocol::{DECLINES, Presence, REQUEST_TAG, Request};
 use super::worker::{Worker, fetch};
 use super::{Loaded, Participants};
 use crate::cluster::{Log, Trainers};
-use crate::jobs::{Jobs, Run, hopeless};
+use crate::jobs::{Jobs, Run, RunFailure, hopeless};
 use crate::{Error, rpc};
 
 /// How often a host looks at the queue. That causes no traffic on a replica.
@@ -208,7 +208,10 @@ async fn next_run(jobs: &Jobs, known: Option<&Run>) -> Option<Run> {
 
 /// Tells the other hosts why this one cannot run `run`, and ends the run once none of them can.
 async fn give_up(jobs: &Jobs, run: &Run, reason: String) -> Infallible {
-    jobs.accept_runs(Some((run.clone(), reason.lines().next().unwrap_or_default().into())));
+    jobs.accept_runs(Some(RunFailure {
+        run: run.clone(),
+        reason: reason.lines().next().unwrap_or_default().into(),
+    }));
     loop {
         if let Some(reasons) = hopeless(&jobs.standings().await, run) {
             // If this fails, the next pass repeats it.

@@ -11,9 +11,10 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::host::Host;
 use super::process::{Process, Role};
 use super::protocol::Request;
-use super::session::{self, Ending, Failures, Host};
+use super::session::{self, Ending, FailureCount, Failures};
 use super::{Event, inputs};
 use crate::BadInput;
 use crate::jobs::{JobName, JobState, LeaseClaim, LeaseState, Release, Terms};
@@ -213,8 +214,8 @@ impl Server {
                 *has_run |= !watchers.borrow().is_empty();
                 let _ = watchers.wait_for(Vec::is_empty).await;
                 let start_up = (self.started + START_UP).saturating_duration_since(Instant::now());
-                let patience = FOLLOWER_CLAIM_DELAY.max(if *has_run { Duration::ZERO } else { start_up });
-                if timeout(patience, watchers.wait_for(|tokens| !tokens.is_empty())).await.is_err() {
+                let claim_delay = FOLLOWER_CLAIM_DELAY.max(if *has_run { Duration::ZERO } else { start_up });
+                if timeout(claim_delay, watchers.wait_for(|tokens| !tokens.is_empty())).await.is_err() {
                     return;
                 }
             }
@@ -290,14 +291,14 @@ fn conclude(
         }
         Ending::Unfit(reason) => (reason.clone(), format!("this host cannot run the ServerApp: {reason}")),
         Ending::Failed { reason, details } => match failures.record(&reason) {
-            (identical, all) if identical >= MAX_IDENTICAL_FAILURES || all >= MAX_FAILURES => {
+            FailureCount { identical, all } if identical >= MAX_IDENTICAL_FAILURES || all >= MAX_FAILURES => {
                 let remedy = format!("Correct the cause, then run `checkpoint-store resume --job {job}`");
                 return (
                     Some(Release::Failed(format!("it failed {all} times in a row: {reason}. {remedy}"))),
                     true,
                 );
             }
-            (1, _) => {
+            FailureCount { identical: 1, .. } => {
                 (reason.clone(), format!("the ServerApp failed and will be restarted: {reason}\n{details}"))
             }
             _ => (reason, "the ServerApp failed again with the same error and will be restarted".into()),

@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use replication::swarm::Transfer;
-use replication::{BlobRef, Courier, Digest, NodeId, PinnedBlob, Timers};
-use serde::de::DeserializeOwned;
-
+use replication::{BlobRef, NodeId, PinnedBlob, Timers};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -18,16 +16,17 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::archive::Archive;
 use super::delivery::{Absence, Contacts};
-use super::machines::Training;
+use super::host::{Host, KEPT_MESSAGES};
+use super::machines::{Presences, Training};
 use super::output::Output;
 use super::process::{Process, Reader, Writer, is_closed};
-use super::protocol::{DECLINES, FromPython, Letter, Outgoing, Presence, REQUEST_TAG, Request, ToPython};
+use super::protocol::{DECLINES, FromPython, Letter, Outgoing, Presence, Request, ToPython};
 use super::sharing::Sharing;
-use super::worker::{Worker, fetch};
-use super::{App, Event, Observer, Participants, inputs, name_of};
-use crate::cluster::{Directory, Log, Trainers};
-use crate::jobs::{Fence, Jobs, Release};
-use crate::{Error, lock, rpc};
+use super::worker::fetch;
+use super::{Event, Participants, inputs, name_of};
+use crate::cluster::{Directory, Trainers};
+use crate::jobs::{Fence, Release};
+use crate::{Error, lock};
 
 /// Before a session starts the ServerApp, it asks each node whether its ClientApp is ready, and waits this
 /// long for the answers. The timeout is extended on links with long round-trip times.
@@ -49,53 +48,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const QUEUED_REPLIES: usize = 64;
 /// How long a run whose ClientApps are all broken may hold up the queue. Each machine tries again in this time.
 const BROKEN_TIMEOUT: Duration = Duration::from_secs(35);
-/// A node may fetch the model arrays of this many of its most recent messages. It needs two: the current
-/// message, and the previous one as the base for delta compression.
-const KEPT_MESSAGES: usize = 2;
-
-/// The state that all runs of the ServerApp on this host share.
-pub(super) struct Host {
-    pub(super) app: App,
-    pub(super) jobs: Arc<Jobs>,
-    pub(super) courier: Arc<Courier>,
-    pub(super) worker: Arc<Worker>,
-    pub(super) participants: watch::Receiver<Participants>,
-    pub(super) log: Log,
-    pub(super) observer: Observer,
-    /// For each node, the digests of the arrays in its most recent messages, oldest first. A training-only
-    /// machine may fetch only these. Other hosts learn them from the server; see [`super::sharing`].
-    pub(super) sent: Mutex<BTreeMap<NodeId, VecDeque<Digest>>>,
-}
-
-impl Host {
-    /// Sends `request` to the worker of `node`.
-    pub(super) async fn ask<T: DeserializeOwned>(&self, node: NodeId, request: Request) -> Result<T, Error> {
-        let own = self.jobs.node();
-        rpc::typed(if node == own.id() {
-            self.worker.answer(node, request).await
-        } else {
-            rpc::send(&*own.planes.learning, node, rpc::encode(REQUEST_TAG, &request)).await?
-        })
-    }
-
-    pub(super) fn record_sent(&self, node: NodeId, digest: Digest) {
-        let mut sent = lock(&self.sent);
-        let digests = sent.entry(node).or_default();
-        digests.retain(|other| *other != digest);
-        digests.push_back(digest);
-        digests.drain(..digests.len().saturating_sub(KEPT_MESSAGES));
-    }
-
-    /// Returns the digests of the arrays that `node` may read: none once it was removed.
-    pub(super) fn sent_to(&self, node: NodeId) -> VecDeque<Digest> {
-        let is_member = self.participants.borrow().nodes.contains(&node);
-        lock(&self.sent).get(&node).filter(|_| is_member).cloned().unwrap_or_default()
-    }
-
-    pub(super) fn has_sent(&self, node: NodeId, digest: Digest) -> bool {
-        self.sent_to(node).contains(&digest)
-    }
-}
 
 /// Why a session has ended.
 pub(super) enum Ending {
@@ -132,6 +84,12 @@ pub(super) struct Failures {
     reasons: Vec<String>,
 }
 
+pub(super) struct FailureCount {
+    /// The failures with the same reason as the last one.
+    pub(super) identical: usize,
+    pub(super) all: usize,
+}
+
 impl Failures {
     /// Records that the newest checkpoint is of `round`. Clears the failures if the round has changed.
     fn reached(&mut self, round: Option<u64>) {
@@ -140,17 +98,15 @@ impl Failures {
         }
     }
 
-    /// Records a failure. Returns the number of failures with the same reason, and the total number of
-    /// failures.
-    pub(super) fn record(&mut self, reason: &str) -> (usize, usize) {
+    /// Records a failure.
+    pub(super) fn record(&mut self, reason: &str) -> FailureCount {
         self.reasons.push(reason.into());
-        (self.reasons.iter().filter(|other| *other == reason).count(), self.reasons.len())
+        FailureCount {
+            identical: self.reasons.iter().filter(|other| *other == reason).count(),
+            all: self.reasons.len(),
+        }
     }
 }
-
-/// For each node, whether its ClientApp is ready, or the error if the node did not answer. A node has no
-/// entry until the first request to it completes.
-pub(super) type Presences = BTreeMap<NodeId, Result<Presence, String>>;
 
 /// If a ClientApp is broken and no other is ready or loading, returns its error.
 fn why_none_trains(presences: &Presences) -> Option<String> {
@@ -161,6 +117,14 @@ fn why_none_trains(presences: &Presences) -> Option<String> {
     answers.find_map(
         |presence| if let Presence::Broken(reason) = presence { Some(reason.clone()) } else { None },
     )
+}
+
+#[derive(Clone, PartialEq, Eq)]
+struct Nodes {
+    /// The nodes that train or are expected to train.
+    trainers: Vec<NodeId>,
+    /// Those of them that accept messages now.
+    ready: Vec<NodeId>,
 }
 
 struct Session {
@@ -264,7 +228,7 @@ impl Session {
         self.output.close(&self.host.jobs, self.host.app.job(), self.token, reason).await;
     }
 
-    async fn tell(&self, message: ToPython, files: Option<PinnedBlob>) {
+    async fn send(&self, message: ToPython, files: Option<PinnedBlob>) {
         // Ignore the error: sending fails only when the session is shutting down.
         let _ = self.to_python.send((message, files)).await;
     }
@@ -364,9 +328,7 @@ impl Session {
         self.presences.send_modify(|presences| drop(presences.insert(node, now)));
     }
 
-    /// Returns two lists: the nodes that train or are expected to train, and the subset that accepts messages
-    /// now.
-    fn nodes(&self) -> (Vec<NodeId>, Vec<NodeId>) {
+    fn nodes(&self) -> Nodes {
         let (presences, mut trainers) =
             (self.presences.borrow(), self.host.participants.borrow().nodes.clone());
         trainers.retain(|node| match presences.get(node) {
@@ -381,7 +343,7 @@ impl Session {
             .copied()
             .filter(|node| presences.get(node) == Some(&Ok(Presence::Ready)))
             .collect();
-        (trainers, ready)
+        Nodes { trainers, ready }
     }
 
     /// Waits for the nodes to answer before the ServerApp starts. Otherwise the first round would have too
@@ -437,7 +399,7 @@ impl Session {
 
     /// Retries a request to the store while the store is unavailable or a disk is full. There is no time
     /// limit, because the whole session is cancelled if the lease is lost.
-    async fn patiently<T, F: Future<Output = Result<T, Error>>>(
+    async fn retry<T, F: Future<Output = Result<T, Error>>>(
         &self,
         request: impl Fn() -> F,
     ) -> Result<T, Error> {
@@ -465,7 +427,7 @@ impl Session {
         if let Err(ending) = self.gather(start_up).await {
             return Ok(ending);
         }
-        let checkpoint = match self.patiently(|| jobs.open(job, None, Some(self.token))).await {
+        let checkpoint = match self.retry(|| jobs.open(job, None, Some(self.token))).await {
             Err(Error::NoCheckpoint(_)) => None,
             opened => Some(opened?),
         };
@@ -484,7 +446,7 @@ impl Session {
         let stored = archive.sizes();
         let small: Vec<String> = stored.keys().filter(|path| path.contains(".json")).cloned().collect();
         let small = archive.select(self.host.courier.blobs(), &small).await?;
-        let inputs = match self.patiently(|| inputs::admit(&self.host, self.token, resumes)).await? {
+        let inputs = match self.retry(|| inputs::admit(&self.host, self.token, resumes)).await? {
             Ok(inputs) => inputs,
             Err(refusal) => return Ok(Ending::Hopeless(refusal)),
         };
@@ -493,8 +455,8 @@ impl Session {
             inputs::compare_machines(&self.host, self.token, inputs, self.presences.subscribe(), &warn);
         let mut presences = self.presences.subscribe();
         let mut nodes = self.nodes();
-        let (trainers, ready) = nodes.clone();
-        self.tell(
+        let Nodes { trainers, ready } = nodes.clone();
+        self.send(
             ToPython::Start {
                 stored,
                 token: self.token,
@@ -508,9 +470,11 @@ impl Session {
         .await;
         let updates = async {
             while presences.changed().await.is_ok() {
-                let (trainers, ready) = self.nodes();
-                if std::mem::replace(&mut nodes, (trainers.clone(), ready.clone())) != nodes {
-                    self.tell(ToPython::Nodes { trainers, ready }, None).await;
+                let Nodes { trainers, ready } = self.nodes();
+                if std::mem::replace(&mut nodes, Nodes { trainers: trainers.clone(), ready: ready.clone() })
+                    != nodes
+                {
+                    self.send(ToPython::Nodes { trainers, ready }, None).await;
                 }
             }
             std::future::pending().await
@@ -526,10 +490,10 @@ impl Session {
     /// Returns the files of the checkpoint `newest`, which is that of `round`, and of its base.
     async fn open_archive(&self, round: u64, newest: &PinnedBlob) -> Result<Archive, Error> {
         let (jobs, job, token) = (&self.host.jobs, self.host.app.job(), Some(self.token));
-        let Some(base) = self.patiently(|| jobs.catalog(job, token)).await?.base_of(round) else {
+        let Some(base) = self.retry(|| jobs.catalog(job, token)).await?.base_of(round) else {
             return Ok(Archive::new(newest, None));
         };
-        match self.patiently(|| jobs.open(job, Some(base), token)).await {
+        match self.retry(|| jobs.open(job, Some(base), token)).await {
             // The job can resume without the base. Python reports the rounds that the replay lacks.
             Err(Error::Lost(_)) => Ok(Archive::new(newest, None)),
             opened => Ok(Archive::new(newest, Some(&opened?.1))),
@@ -566,23 +530,23 @@ impl Session {
                         .for_each(|delivery| delivery.abort());
                 }
                 (FromPython::Load { paths }, _) => {
-                    self.tell(ToPython::Loaded, Some(archive.select(blobs, &paths).await?)).await;
+                    self.send(ToPython::Loaded, Some(archive.select(blobs, &paths).await?)).await;
                 }
                 (FromPython::Save { round, keep, forget }, Some(new)) => {
                     let folder;
                     (folder, archive) = archive.extend(blobs, &new, &keep, &forget).await?;
-                    self.patiently(|| jobs.commit(job, Some(round), Fence::Lease(self.token), &folder, None))
+                    self.retry(|| jobs.commit(job, Some(round), Fence::Lease(self.token), &folder, None))
                         .await?;
                     failures.reached(Some(round));
                     let room_bytes = archive.room_bytes(*lock(&self.free_bytes));
-                    self.tell(ToPython::Saved { room_bytes }, None).await;
+                    self.send(ToPython::Saved { room_bytes }, None).await;
                 }
                 (FromPython::Metrics { round, source, values }, _) => {
                     self.output.journal.measure(round, source, &values);
                 }
                 (FromPython::Finished, _) => {
                     self.close_log("the ServerApp has finished").await;
-                    self.patiently(|| jobs.release(job, self.token, Release::Finished)).await?;
+                    self.retry(|| jobs.release(job, self.token, Release::Finished)).await?;
                     return Ok(Ending::Finished);
                 }
                 (FromPython::Failed { reason, details }, _) => return Ok(Ending::Failed { reason, details }),
@@ -606,10 +570,10 @@ impl Session {
             Ok((reply.header, fetch(&self.host.courier, node, reply.arrays, arrays.as_ref()).await?))
         };
         match self.contacts.persist(node, attempt).await {
-            Ok((header, arrays)) => self.tell(ToPython::Reply { id, header }, arrays).await,
+            Ok((header, arrays)) => self.send(ToPython::Reply { id, header }, arrays).await,
             Err(error) => {
                 let (is_crash, reason) = (matches!(error, Error::Refused(_)), error.to_string());
-                self.tell(ToPython::NoReply { id, reason, is_crash }, None).await;
+                self.send(ToPython::NoReply { id, reason, is_crash }, None).await;
             }
         }
     }
@@ -638,7 +602,7 @@ impl Outbox {
         self.arrays.drain(..self.arrays.len().saturating_sub(KEPT_MESSAGES));
         // Only hosts relay the arrays to each other. Trainers have no connections to other trainers, and
         // hosts do not accept relayed chunks from trainers.
-        let (own, ready) = (session.host.jobs.node().id(), session.nodes().1);
+        let (own, ready) = (session.host.jobs.node().id(), session.nodes().ready);
         let is_relay = |node: &NodeId| *node != own && Trainers::number(*node).is_none();
         let mut relays: Vec<NodeId> = ready
             .into_iter()
@@ -710,7 +674,8 @@ mod tests {
         let mut failures = Failures::default();
         let counts = [(None, "a"), (None, "b"), (None, "a"), (Some(1), "a")].map(|(round, reason)| {
             failures.reached(round);
-            failures.record(reason)
+            let FailureCount { identical, all } = failures.record(reason);
+            (identical, all)
         });
         assert_eq!(counts, [(1, 1), (1, 2), (2, 3), (1, 1)]);
     }

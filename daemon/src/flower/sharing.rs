@@ -22,9 +22,9 @@ use replication::{BlobRef, NodeId};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
+use super::host::Host;
 use super::name_of;
 use super::protocol::Request;
-use super::session::Host;
 use crate::lock;
 
 /// Smaller arrays are not worth the two extra round trips.

@@ -14,8 +14,8 @@ use replication::{BlobRef, Courier, NodeId, PinnedBlob};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use super::config::summarize;
 use super::files::is_source;
-use super::inputs::summarize;
 use super::process::{Process, Role, is_closed};
 use super::protocol::{Code, FromPython, Letter, MAX_ARRAY_BYTES, Presence, REQUEST_TAG, Request, ToPython};
 use super::{App, Event, Observer, RunConfig, name_of};

@@ -95,7 +95,7 @@ pub(crate) struct NewMember {
 }
 
 /// Add a host. It becomes a voter once it is running and has caught up.
-#[utoipa::path(post, path = "/v1/members", request_body = NewMember, responses((status = 200, body = [Host]), (status = "default", body = Problem)))]
+#[utoipa::path(post, path = "/v1/members", request_body = NewMember, responses((status = 200, body = [Host])))]
 async fn add_member(
     State(cluster): Shared,
     Json(NewMember { address, replaces }): Json<NewMember>,
@@ -104,7 +104,7 @@ async fn add_member(
 }
 
 /// Remove a host, unless the remaining hosts would have no quorum.
-#[utoipa::path(delete, path = "/v1/members/{node}", params(("node" = u64, Path)), responses((status = 200, body = [Host]), (status = "default", body = Problem)))]
+#[utoipa::path(delete, path = "/v1/members/{node}", params(("node" = u64, Path)), responses((status = 200, body = [Host])))]
 async fn remove_member(State(cluster): Shared, Path(node): Path<NodeId>) -> Result<Json<Vec<Host>>, Problem> {
     Ok(Json(cluster.operate(Operation::Remove(node)).await?.hosts))
 }
@@ -119,19 +119,19 @@ async fn trainers(State(cluster): Shared) -> Json<Trainers> {
 ///
 /// `number` must be one more than the field `last` of `GET /v1/trainers`. This route does not issue the
 /// trainer's credential. The command `checkpoint-store trainer` does that, from the cluster file.
-#[utoipa::path(put, path = "/v1/trainers/{number}", params(("number" = u32, Path)), responses((status = 200, body = Trainers), (status = "default", body = Problem)))]
+#[utoipa::path(put, path = "/v1/trainers/{number}", params(("number" = u32, Path)), responses((status = 200, body = Trainers)))]
 async fn add_trainer(State(cluster): Shared, Path(number): Path<u32>) -> Result<Json<Trainers>, Problem> {
     Ok(Json(cluster.operate(Operation::AddTrainer(number)).await?.trainers))
 }
 
 /// Disconnect a trainer, and refuse its credential from now on.
-#[utoipa::path(delete, path = "/v1/trainers/{number}", params(("number" = u32, Path)), responses((status = 200, body = Trainers), (status = "default", body = Problem)))]
+#[utoipa::path(delete, path = "/v1/trainers/{number}", params(("number" = u32, Path)), responses((status = 200, body = Trainers)))]
 async fn remove_trainer(State(cluster): Shared, Path(number): Path<u32>) -> Result<Json<Trainers>, Problem> {
     Ok(Json(cluster.operate(Operation::RemoveTrainer(number)).await?.trainers))
 }
 
 /// Replace the cluster's secret on all hosts. Every host must be reachable.
-#[utoipa::path(post, path = "/v1/secret/rotate", request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
+#[utoipa::path(post, path = "/v1/secret/rotate", request_body = Empty, responses((status = 204)))]
 async fn rotate_secret(State(cluster): Shared, _: Json<Empty>) -> Result<StatusCode, Problem> {
     cluster.operate(Operation::RotateSecret).await?;
     Ok(StatusCode::NO_CONTENT)

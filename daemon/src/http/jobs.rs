@@ -142,7 +142,7 @@ struct Follow {
 }
 
 /// Get the cluster's current leader.
-#[utoipa::path(get, path = "/v1/leader", params(Follow), responses((status = 200, body = LeaderInfo), (status = "default", body = Problem)))]
+#[utoipa::path(get, path = "/v1/leader", params(Follow), responses((status = 200, body = LeaderInfo)))]
 async fn leader(
     Ready(jobs): Ready,
     Extension(streams): Extension<Streams>,
@@ -170,7 +170,7 @@ async fn leader(
 }
 
 /// Make this node the leader.
-#[utoipa::path(post, path = "/v1/leader/claim", request_body = Empty, responses((status = 200, body = LeaderInfo), (status = "default", body = Problem)))]
+#[utoipa::path(post, path = "/v1/leader/claim", request_body = Empty, responses((status = 200, body = LeaderInfo)))]
 async fn claim_leadership(Ready(jobs): Ready, _: Json<Empty>) -> Answer<LeaderInfo> {
     Ok(Json(LeaderInfo::new(&jobs, Some(jobs.lead().await?))))
 }
@@ -183,7 +183,7 @@ struct StepDown {
 }
 
 /// Transfer leadership to another node. Send this request to the current leader.
-#[utoipa::path(post, path = "/v1/leader/step-down", request_body = StepDown, responses((status = 200, body = LeaderInfo), (status = "default", body = Problem)))]
+#[utoipa::path(post, path = "/v1/leader/step-down", request_body = StepDown, responses((status = 200, body = LeaderInfo)))]
 async fn step_down(Ready(jobs): Ready, Json(StepDown { to }): Json<StepDown>) -> Answer<LeaderInfo> {
     let epoch = jobs.step_down(to.map(NodeId)).await.map_err(|error| Problem::of(&jobs, error))?;
     Ok(Json(LeaderInfo::new(&jobs, Some(epoch))))
@@ -197,13 +197,13 @@ struct TransferProgress {
 /// Get a counter that changes while this node sends or receives checkpoint data, or its slow disk writes it.
 ///
 /// A client can poll it to tell a slow upload from a stuck one.
-#[utoipa::path(get, path = "/v1/progress", responses((status = 200, body = TransferProgress), (status = "default", body = Problem)))]
+#[utoipa::path(get, path = "/v1/progress", responses((status = 200, body = TransferProgress)))]
 async fn transfer_progress(Ready(jobs): Ready) -> Json<TransferProgress> {
     Json(TransferProgress { progress: jobs.node().progress() })
 }
 
 /// List the newest checkpoint of every job.
-#[utoipa::path(get, path = "/v1/jobs", responses((status = 200, body = [CheckpointInfo]), (status = "default", body = Problem)))]
+#[utoipa::path(get, path = "/v1/jobs", responses((status = 200, body = [CheckpointInfo])))]
 async fn list(Ready(jobs): Ready) -> Answer<Vec<CheckpointInfo>> {
     let newest = |catalog: &Catalog| Some(CheckpointInfo::new(&catalog.job, catalog.newest()?));
     Ok(Json(jobs.list().await?.iter().filter_map(newest).collect()))
@@ -216,7 +216,7 @@ pub(super) struct OfJob {
 }
 
 /// Delete a job's checkpoints and end its lease. The name may be used again.
-#[utoipa::path(delete, path = "/v1/jobs/{job}", params(OfJob), responses((status = 204), (status = "default", body = Problem)))]
+#[utoipa::path(delete, path = "/v1/jobs/{job}", params(OfJob), responses((status = 204)))]
 async fn delete(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Result<StatusCode, Problem> {
     jobs.change(&job, Change::Delete).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -249,7 +249,7 @@ fn duration(field: &str, seconds: Option<f64>) -> Result<Option<Duration>, Probl
 ///
 /// A host serves at most 256 such streams, and answers further requests with the error `refused`.
 #[utoipa::path(post, path = "/v1/jobs/{job}/lease", params(OfJob), request_body = LeaseRequest,
-    responses((status = 200, body = LeaseState, content_type = "application/x-ndjson"), (status = "default", body = Problem)))]
+    responses((status = 200, body = LeaseState, content_type = "application/x-ndjson")))]
 async fn lease(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
@@ -296,7 +296,7 @@ struct ProgressReport {
 
 /// Report that the lease holder is making progress, which restarts the lease's progress timeout, or that it
 /// could not save.
-#[utoipa::path(post, path = "/v1/jobs/{job}/progress", params(OfJob, LeaseQuery), request_body = ProgressReport, responses((status = 204), (status = "default", body = Problem)))]
+#[utoipa::path(post, path = "/v1/jobs/{job}/progress", params(OfJob, LeaseQuery), request_body = ProgressReport, responses((status = 204)))]
 async fn progress(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
@@ -325,7 +325,7 @@ struct Finisher {
 /// Mark a job as finished. It gets no new lease until it is resumed, rolled back or deleted.
 ///
 /// The error is `refused` if the last save has failed.
-#[utoipa::path(post, path = "/v1/jobs/{job}/finish", params(OfJob, Finisher), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
+#[utoipa::path(post, path = "/v1/jobs/{job}/finish", params(OfJob, Finisher), request_body = Empty, responses((status = 204)))]
 async fn finish(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
@@ -349,7 +349,7 @@ struct ReleaseRequest {
 /// End a lease without finishing the job, so that a standby can continue.
 ///
 /// A trainer that only closes its connection counts as failed.
-#[utoipa::path(post, path = "/v1/jobs/{job}/release", params(OfJob, LeaseQuery), request_body = ReleaseRequest, responses((status = 204), (status = "default", body = Problem)))]
+#[utoipa::path(post, path = "/v1/jobs/{job}/release", params(OfJob, LeaseQuery), request_body = ReleaseRequest, responses((status = 204)))]
 async fn release(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
@@ -361,7 +361,7 @@ async fn release(
 }
 
 /// List the state of every job.
-#[utoipa::path(get, path = "/v1/status/jobs", responses((status = 200, body = [JobStatus]), (status = "default", body = Problem)))]
+#[utoipa::path(get, path = "/v1/status/jobs", responses((status = 200, body = [JobStatus])))]
 async fn statuses(Ready(jobs): Ready) -> Answer<Vec<JobStatus>> {
     Ok(Json(jobs.statuses().await?))
 }
@@ -376,7 +376,7 @@ struct LogQuery {
 }
 
 /// Read the output of a job's Flower ServerApp, as one log across failovers.
-#[utoipa::path(get, path = "/v1/jobs/{job}/log", params(OfJob, LogQuery), responses((status = 200, body = LogPart), (status = "default", body = Problem)))]
+#[utoipa::path(get, path = "/v1/jobs/{job}/log", params(OfJob, LogQuery), responses((status = 200, body = LogPart)))]
 async fn log(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
@@ -394,7 +394,7 @@ struct StopRequest {
 }
 
 /// Stop a job: ask its trainer to save and release the lease, and grant no new lease until the job is resumed.
-#[utoipa::path(post, path = "/v1/jobs/{job}/stop", params(OfJob), request_body = StopRequest, responses((status = 204), (status = "default", body = Problem)))]
+#[utoipa::path(post, path = "/v1/jobs/{job}/stop", params(OfJob), request_body = StopRequest, responses((status = 204)))]
 async fn stop(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
@@ -405,7 +405,7 @@ async fn stop(
 }
 
 /// Let a stopped, failed or finished job run again, from its newest checkpoint.
-#[utoipa::path(post, path = "/v1/jobs/{job}/resume", params(OfJob), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
+#[utoipa::path(post, path = "/v1/jobs/{job}/resume", params(OfJob), request_body = Empty, responses((status = 204)))]
 async fn resume(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
@@ -416,13 +416,13 @@ async fn resume(
 }
 
 /// Get a job's retention policy, which selects the checkpoints to keep.
-#[utoipa::path(get, path = "/v1/jobs/{job}/retention", params(OfJob), responses((status = 200, body = Retention), (status = "default", body = Problem)))]
+#[utoipa::path(get, path = "/v1/jobs/{job}/retention", params(OfJob), responses((status = 200, body = Retention)))]
 async fn retention(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Answer<Retention> {
     Ok(Json(jobs.catalog(&job, None).await?.retention))
 }
 
 /// Set a job's retention policy. Checkpoints that the new policy does not keep are deleted at once.
-#[utoipa::path(put, path = "/v1/jobs/{job}/retention", params(OfJob), request_body = Retention, responses((status = 200, body = Retention), (status = "default", body = Problem)))]
+#[utoipa::path(put, path = "/v1/jobs/{job}/retention", params(OfJob), request_body = Retention, responses((status = 200, body = Retention)))]
 async fn set_retention(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
@@ -440,7 +440,7 @@ struct Rollback {
 
 /// Drop the checkpoints after a round, and end the lease, so that the job resumes from that round.
 #[utoipa::path(post, path = "/v1/jobs/{job}/rollback", params(OfJob), request_body = Rollback,
-    responses((status = 200, description = "The remaining checkpoints.", body = [CheckpointInfo]), (status = "default", body = Problem)))]
+    responses((status = 200, description = "The remaining checkpoints.", body = [CheckpointInfo])))]
 async fn rollback(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
@@ -471,7 +471,7 @@ struct Lister {
 }
 
 /// List the retained checkpoints of a job, newest first.
-#[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints", params(OfJob, Lister), responses((status = 200, body = [CheckpointInfo]), (status = "default", body = Problem)))]
+#[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints", params(OfJob, Lister), responses((status = 200, body = [CheckpointInfo])))]
 async fn history(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
@@ -520,7 +520,7 @@ struct OfNumber {
 }
 
 /// Pin a checkpoint, so that the job's retention policy does not delete it.
-#[utoipa::path(put, path = "/v1/jobs/{job}/checkpoints/{round}/pin", params(OfNumber), responses((status = 204), (status = "default", body = Problem)))]
+#[utoipa::path(put, path = "/v1/jobs/{job}/checkpoints/{round}/pin", params(OfNumber), responses((status = 204)))]
 async fn pin(
     Ready(jobs): Ready,
     Path(OfNumber { job, round }): Path<OfNumber>,
@@ -530,7 +530,7 @@ async fn pin(
 }
 
 /// Unpin a checkpoint. It is deleted at once unless the job's retention policy keeps it.
-#[utoipa::path(delete, path = "/v1/jobs/{job}/checkpoints/{round}/pin", params(OfNumber), responses((status = 204), (status = "default", body = Problem)))]
+#[utoipa::path(delete, path = "/v1/jobs/{job}/checkpoints/{round}/pin", params(OfNumber), responses((status = 204)))]
 async fn unpin(
     Ready(jobs): Ready,
     Path(OfNumber { job, round }): Path<OfNumber>,
@@ -547,7 +547,7 @@ pub(crate) struct FileInfo {
 }
 
 /// List the regular files of a checkpoint that is a folder.
-#[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints/{round}/files", params(OfRound, Reader), responses((status = 200, body = [FileInfo]), (status = "default", body = Problem)))]
+#[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints/{round}/files", params(OfRound, Reader), responses((status = 200, body = [FileInfo])))]
 async fn files(
     Ready(jobs): Ready,
     Path(selected): Path<OfRound>,
@@ -583,8 +583,7 @@ struct Downloader {
 #[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints/{round}", params(OfRound, Downloader), responses(
     (status = 200, content(("application/octet-stream"), ("application/x-tar")),
         headers(("checkpoint-round" = u64), ("checkpoint-epoch" = String), ("checkpoint-digest" = String))),
-    (status = 206, content(("application/octet-stream"))),
-    (status = "default", body = Problem)))]
+    (status = 206, content(("application/octet-stream")))))]
 async fn download(
     Ready(jobs): Ready,
     Path(selected): Path<OfRound>,
@@ -604,7 +603,7 @@ async fn download(
 
 /// Download one file from a checkpoint that is a folder. The `Range` header is supported.
 #[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints/{round}/files/{*path}", params(OfRound, ("path" = String, Path), Reader), responses(
-    (status = 200, content(("application/octet-stream"))), (status = 206, content(("application/octet-stream"))), (status = "default", body = Problem)))]
+    (status = 200, content(("application/octet-stream"))), (status = 206, content(("application/octet-stream")))))]
 async fn download_file(
     Ready(jobs): Ready,
     Path((job, round, path)): Path<(JobName, String, String)>,
@@ -732,7 +731,7 @@ impl Writer {
 /// uploaded again, which changes nothing, so a retry is safe.
 #[utoipa::path(put, path = "/v1/jobs/{job}/checkpoints/{round}", params(OfRound, Writer),
     request_body(content(("application/octet-stream"), ("application/x-tar"))),
-    responses((status = 200, body = CheckpointInfo), (status = 202, description = "Deferred: not replicated yet."), (status = "default", body = Problem)))]
+    responses((status = 200, body = CheckpointInfo), (status = 202, description = "Deferred: not replicated yet.")))]
 async fn upload(
     ready: Result<Ready, Problem>,
     selected: Result<Path<OfRound>, Problem>,

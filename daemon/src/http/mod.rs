@@ -36,7 +36,8 @@ use axum::routing::get;
 use futures_util::{StreamExt as _, stream};
 
 use tokio::time::timeout;
-use utoipa::openapi::{Info, OpenApi, Paths};
+use utoipa::openapi::{ComponentsBuilder, Info, OpenApi, Paths};
+use utoipa::{PartialSchema as _, ToSchema as _};
 
 pub(crate) use self::cluster::{ClusterInfo, NewMember};
 pub(crate) use self::extract::{Code, Problem};
@@ -60,6 +61,9 @@ pub fn openapi() -> serde_json::Value {
     info.description =
         Some("Replicated checkpoints of training jobs. Every host serves this to its own processes.".into());
     let mut document = OpenApi::new(info, Paths::new());
+    let mut schemas = vec![(Problem::name().into(), Problem::schema())];
+    Problem::schemas(&mut schemas);
+    document.components = Some(ComponentsBuilder::new().schemas_from_iter(schemas).build());
     document.merge(jobs::routes().into_openapi());
     document.merge(runs::routes().into_openapi());
     document.merge(cluster::read_only_routes().into_openapi());
@@ -69,10 +73,13 @@ pub fn openapi() -> serde_json::Value {
     let paths = std::mem::take(&mut document.paths.paths).into_iter();
     document.paths.paths = paths.map(|(path, item)| (path.replace("{*", "{"), item)).collect();
     let mut document = serde_json::json!(document);
-    // Add a default description to each response that has none. OpenAPI 3.1 requires one, but utoipa 6.0.0
-    // does not supply it.
-    for operation in members(&mut document["paths"]).flat_map(|(_, item)| members(item)) {
-        for (status, response) in members(&mut operation.1["responses"]) {
+    for (_, operation) in members(&mut document["paths"]).flat_map(|(_, item)| members(item)) {
+        // Every route answers errors in the same format.
+        operation["responses"]["default"]["content"][JSON]["schema"]["$ref"] =
+            "#/components/schemas/Problem".into();
+        // Add a default description to each response that has none. OpenAPI 3.1 requires one, but utoipa 6.0.0
+        // does not supply it.
+        for (status, response) in members(&mut operation["responses"]) {
             if response.get("description").is_none() {
                 let status = status.parse().ok().and_then(|status: StatusCode| status.canonical_reason());
                 response["description"] = status.unwrap_or("The request failed.").into();

@@ -38,7 +38,7 @@ struct Submission {
 ///
 /// This executes code, so only root and the daemon's user may do it.
 #[utoipa::path(put, path = "/v1/jobs/{job}/app", params(OfJob, Submission), request_body(content(("application/x-tar"))),
-    responses((status = 204), (status = "default", body = Problem)))]
+    responses((status = 204)))]
 async fn submit(
     ready: Result<Ready, Problem>,
     Path(OfJob { job }): Path<OfJob>,
@@ -76,19 +76,19 @@ async fn submit(
 }
 
 /// List the reachable hosts, and whether they run submitted apps.
-#[utoipa::path(get, path = "/v1/runs/hosts", responses((status = 200, body = [Standing]), (status = "default", body = Problem)))]
+#[utoipa::path(get, path = "/v1/runs/hosts", responses((status = 200, body = [Standing])))]
 async fn standings(Ready(jobs): Ready) -> Json<Vec<Standing>> {
     Json(jobs.standings().await)
 }
 
 /// Get the run config and the fingerprints of the files with which a Flower job was started, or null.
-#[utoipa::path(get, path = "/v1/jobs/{job}/inputs", params(OfJob), responses((status = 200, content(("application/json"))), (status = "default", body = Problem)))]
+#[utoipa::path(get, path = "/v1/jobs/{job}/inputs", params(OfJob), responses((status = 200, content(("application/json")))))]
 async fn inputs(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Result<impl IntoResponse, Problem> {
     Ok(([(header::CONTENT_TYPE, JSON)], jobs.inputs(&job).await?.unwrap_or_else(|| "null".into())))
 }
 
 /// Let a Flower job that is not running resume with another run config or other files.
-#[utoipa::path(delete, path = "/v1/jobs/{job}/inputs", params(OfJob), responses((status = 204), (status = "default", body = Problem)))]
+#[utoipa::path(delete, path = "/v1/jobs/{job}/inputs", params(OfJob), responses((status = 204)))]
 async fn forget_inputs(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Result<StatusCode, Problem> {
     jobs.forget_inputs(&job).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -236,12 +236,12 @@ mod tests {
         (at, task)
     }
 
-    async fn told(at: std::net::SocketAddr, sent: &str) -> String {
+    async fn response_to(at: std::net::SocketAddr, sent: &str) -> String {
         let mut stream = TcpStream::connect(at).await.unwrap();
         stream.write_all(sent.as_bytes()).await.unwrap();
-        let mut told = String::new();
-        timeout(Duration::from_secs(60), stream.read_to_string(&mut told)).await.unwrap().unwrap();
-        told
+        let mut response = String::new();
+        timeout(Duration::from_secs(60), stream.read_to_string(&mut response)).await.unwrap().unwrap();
+        response
     }
 
     #[tokio::test]
@@ -249,7 +249,8 @@ mod tests {
         let (at, _serving) = serving().await;
         let head = "POST / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 4\r\n";
         let (half, whole) = (format!("{head}\r\nab"), format!("{head}\r\nabcd"));
-        let (slow, stuck, quick) = tokio::join!(told(at, head), told(at, &half), told(at, &whole),);
+        let (slow, stuck, quick) =
+            tokio::join!(response_to(at, head), response_to(at, &half), response_to(at, &whole),);
         assert!(!slow.contains("200"), "{slow}");
         assert!(stuck.starts_with("HTTP/1.1 408"), "{stuck}");
         assert!(quick.starts_with("HTTP/1.1 200") && quick.ends_with("abcd"), "{quick}");

@@ -10,15 +10,13 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::JobName;
-use super::lease::{Claim, Claims, LeaseState, Release, error_line};
+use super::lease::{Claim, Claims, LeaseState, RELEASED, Release};
 use super::machines::Lister;
+use crate::error::error_line;
 use crate::{Error, lock};
 
 /// Prefix of the reason given when a lease ends because of its progress timeout.
 pub(crate) const NO_PROGRESS: &str = "the trainer made no progress";
-
-/// The reason given when a lease ends because its holder has released it.
-pub(crate) const RELEASED: &str = "it was released";
 
 /// Prefix of the reason given when a lease ends because its host has a problem.
 const CANNOT_STORE: &str = "this host cannot store checkpoints";

@@ -2,18 +2,14 @@
 //! example if every copy is damaged, so neither a job's catalog nor the number of running hosts says that.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::{Digest, Node, NodeId, Timers};
+use replication::{Digest, Node, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::leader::Leader;
 use super::{Catalog, JobName, REQUEST_TAG, Request, Stored};
 use crate::{Error, rpc};
-
-/// How long a connected host may take to answer. The timeout is extended on links with long round trips.
-pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The intact copies of one retained checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,8 +83,7 @@ impl Census {
             if host == node.id() || digests.is_empty() {
                 return Some(intact(node, &digests));
             }
-            let sent = rpc::send(&**transport, host, request.clone());
-            rpc::typed(Timers::new(transport.clone()).reply(REPLY_TIMEOUT, sent).await.ok()?.ok()?).ok()
+            rpc::typed(rpc::ask(transport, host, request.clone(), rpc::REPLY_TIMEOUT).await).ok()
         };
         let mut hosts = node.planes.replication.peers();
         hosts.push(node.id());

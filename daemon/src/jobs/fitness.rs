@@ -85,7 +85,7 @@ impl fmt::Display for Problem {
 #[derive(Debug, Default)]
 pub(super) struct Fitness {
     /// The disk's problem, and since when it has had one.
-    disk: Option<(String, Instant)>,
+    disk: Option<DiskTrouble>,
     survey: Option<Survey>,
     /// Since when each peer has answered only on the learning plane.
     no_replication: BTreeMap<NodeId, Instant>,
@@ -97,6 +97,12 @@ pub(super) struct Fitness {
     problem: Option<Problem>,
     /// The last time that this host had a problem.
     troubled_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct DiskTrouble {
+    reason: String,
+    since: Instant,
 }
 
 impl Fitness {
@@ -115,9 +121,9 @@ impl Fitness {
     /// Decides on the host's problem, from the last survey, the disk's trouble, and whether the store
     /// considers this host the leader.
     pub(super) fn update(&mut self, disk: Option<String>, leads: bool, now: Instant) {
-        let since = self.disk.as_ref().map_or(now, |(_, since)| *since);
-        (self.disk, self.leads) = (disk.map(|trouble| (trouble, since)), leads);
-        let disk = self.disk.as_ref().map(|(trouble, _)| Problem::Disk(trouble.clone()));
+        let since = self.disk.as_ref().map_or(now, |trouble| trouble.since);
+        (self.disk, self.leads) = (disk.map(|reason| DiskTrouble { reason, since }), leads);
+        let disk = self.disk.as_ref().map(|trouble| Problem::Disk(trouble.reason.clone()));
         self.problem = disk.or_else(|| self.blocked_port());
         if self.problem.is_some() {
             self.troubled_at = Some(now);
@@ -215,7 +221,7 @@ impl Fitness {
         // A cluster's only host keeps them, because no trainer elsewhere could take over.
         self.contacts().next()?;
         self.problem().filter(|problem| match problem {
-            Problem::Disk(_) => self.disk.as_ref().is_some_and(|(_, since)| now - *since >= DISK_GRACE),
+            Problem::Disk(_) => self.disk.as_ref().is_some_and(|trouble| now - trouble.since >= DISK_GRACE),
             Problem::CutFromLeader(_) | Problem::NoLearning => true,
             Problem::NoReplication => false,
         })

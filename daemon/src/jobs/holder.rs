@@ -9,8 +9,8 @@ use replication::PinnedBlob;
 use tokio::time::{Instant, sleep};
 
 use super::claims::{Held, Upload};
-use super::lease::error_line;
 use super::{CLAIM_INTERVAL, Fence, JobName, Jobs, LeaseState, Release, Request, Stored};
+use crate::error::error_line;
 use crate::{Error, lock};
 
 impl Held {

@@ -34,12 +34,26 @@ struct Job {
     app: Register<Attachment>,
     inputs: Register<Attachment>,
     /// The last error that a holder's host has reported, with the token of that lease.
-    error: Mutex<Option<(u64, String)>>,
+    error: Mutex<Option<LeaseError>>,
+}
+
+struct LeaseError {
+    token: u64,
+    message: String,
+}
+
+/// A host's list of lease claims, and when it arrived.
+struct Report {
+    claims: Claims,
+    arrived: Instant,
 }
 
 impl Job {
     fn error_of(&self, lease: &Lease) -> Option<String> {
-        lock(&self.error).clone().filter(|(token, _)| *token == lease.token).map(|(_, error)| error)
+        lock(&self.error)
+            .as_ref()
+            .filter(|error| error.token == lease.token)
+            .map(|error| error.message.clone())
     }
 }
 
@@ -53,8 +67,8 @@ pub(super) struct Leader {
     outage: Arc<Mutex<Outage>>,
     observer: Observer,
     jobs: Mutex<BTreeMap<JobName, Arc<Job>>>,
-    /// The latest list of lease claims from each host, and when it arrived.
-    hosts: Mutex<BTreeMap<NodeId, (Claims, Instant)>>,
+    /// The latest report of each host.
+    hosts: Mutex<BTreeMap<NodeId, Report>>,
     submitting: tokio::sync::Mutex<()>,
 }
 
@@ -146,7 +160,7 @@ impl Leader {
 
     /// Returns the live trainers that wait for the lease of `job`.
     fn claimants(&self, job: &JobName) -> Vec<Holder> {
-        let of_host = |(node, (report, _)): (&NodeId, &(Claims, Instant))| {
+        let of_host = |(node, Report { claims: report, .. }): (&NodeId, &Report)| {
             let claims = report.claims.iter().filter(|claim| claim.job == *job && claim.token.is_none());
             claims.map(|claim| claim.holder(*node)).collect::<Vec<_>>()
         };
@@ -160,8 +174,9 @@ impl Leader {
     pub(super) fn standing_by(&self, job: &JobName) -> Vec<NodeId> {
         let connected = self.node.planes.replication.connected().borrow().clone();
         let is_up = |node: &NodeId| *node == self.node.id() || connected.contains(node);
-        let stands_by =
-            |(node, (report, _)): (&NodeId, &(Claims, _))| report.standing_by.contains(job).then_some(*node);
+        let stands_by = |(node, Report { claims: report, .. }): (&NodeId, &Report)| {
+            report.standing_by.contains(job).then_some(*node)
+        };
         lock(&self.hosts).iter().filter_map(stands_by).filter(is_up).collect()
     }
 
@@ -204,7 +219,7 @@ impl Leader {
         if current.submission.as_ref().is_some_and(|submission| submission.id == id) {
             let is_incomplete = |lease: &Lease| lease.job.is_none() || !lease.may_run();
             return self
-                .update_lease(&job, |lease| is_incomplete(lease).then(|| lease.submit(name)))
+                .update_lease(&job, &|lease| is_incomplete(lease).then(|| lease.submit(name)))
                 .await
                 .map(drop);
         } else if !replaces && (lease.job.is_some() || job.catalog.read().await?.newest().is_some()) {
@@ -212,20 +227,20 @@ impl Leader {
         }
         self.authorize(&job, from, None).await?;
         let others = queue::submissions(&self.node.store.list().await?);
-        let position = others.iter().map(|(other, ..)| other.position + 1).max().unwrap_or(0);
+        let position = others.iter().map(|other| other.submission.position + 1).max().unwrap_or(0);
         self.detach(&job.inputs).await?;
         let submission = Some(Submission { job: name.clone(), id, position });
         writer
             .write(Attachment { version: current.version + 1, content: Some(content), submission }, blob)
             .await?;
-        self.update_lease(&job, |lease| Some(lease.submit(name))).await?;
+        self.update_lease(&job, &|lease| Some(lease.submit(name))).await?;
         tracing::info!(job = %name, "submitted");
         Ok(())
     }
 
     pub(super) async fn abandon(&self, name: &JobName, attempt: u64, error: &str) -> Result<(), Error> {
         let abandon = |lease: &Lease| lease.abandon(attempt, error, self.is_held(lease));
-        self.update_lease(&self.job(name), abandon).await.map(drop)
+        self.update_lease(&self.job(name), &abandon).await.map(drop)
     }
 
     pub(super) async fn attempt(&self, name: &JobName) -> Result<u64, Error> {
@@ -275,7 +290,7 @@ impl Leader {
         // Keep the history locked until the lease has ended, so that its holder cannot write again.
         let mut writer = job.history.writer().await;
         history::clear(&self.node, &mut writer).await?;
-        self.update_lease(job, Lease::delete).await.map(drop)
+        self.update_lease(job, &Lease::delete).await.map(drop)
     }
 
     /// Returns the current catalog of a job. If the caller passes its lease `token`, waits for any write in
@@ -364,7 +379,7 @@ impl Leader {
             };
             match change {
                 Change::Put { .. } => self.authorize(&job, from, token).await?,
-                Change::Rollback { .. } => drop(self.update_lease(&job, Lease::revoke).await?),
+                Change::Rollback { .. } => drop(self.update_lease(&job, &Lease::revoke).await?),
                 Change::Delete => self.delete_history_and_lease(&job).await?,
                 Change::Pin { .. } | Change::Retain(_) => {}
             }
@@ -408,7 +423,7 @@ impl Leader {
     async fn update_lease(
         &self,
         job: &Job,
-        change: impl FnOnce(&Lease) -> Option<Lease>,
+        change: &(dyn Fn(&Lease) -> Option<Lease> + Sync),
     ) -> Result<Lease, Error> {
         let mut writer = job.lease.writer().await;
         let Some(next) = change(&writer.read().await?) else { return writer.confirm().await };
@@ -427,7 +442,7 @@ impl Leader {
         let released = |lease: &Lease| {
             lease.is_held_by(from, token).then(|| lease.release(&release, job.error_of(lease)))
         };
-        let lease = self.update_lease(&job, released).await?;
+        let lease = self.update_lease(&job, &released).await?;
         if release == Release::Finished && lease.status != Status::Finished {
             return Err(Error::LeaseLost);
         }
@@ -437,7 +452,7 @@ impl Leader {
 
     pub(super) async fn control(&self, name: &JobName, control: Control) -> Result<(), Error> {
         let change = |lease: &Lease| lease.control(name, control, self.is_held(lease));
-        let lease = self.update_lease(&self.job(name), change).await?;
+        let lease = self.update_lease(&self.job(name), &change).await?;
         if control == Control::Finish && lease.status != Status::Finished {
             return Err(Error::Refused(format!(
                 "job {name} is not stopped; stop it first, or pass the lease's token"
@@ -452,8 +467,9 @@ impl Leader {
 
     /// Returns whether the host of `holder` has reported that the claim has ended.
     fn has_withdrawn(&self, holder: Holder) -> bool {
-        let lacks_claim =
-            |(report, _): &(Claims, _)| report.claims.iter().all(|claim| claim.id != holder.claim);
+        let lacks_claim = |Report { claims: report, .. }: &Report| {
+            report.claims.iter().all(|claim| claim.id != holder.claim)
+        };
         lock(&self.hosts).get(&holder.node).is_some_and(lacks_claim)
     }
 
@@ -470,7 +486,7 @@ impl Leader {
         let limit = self
             .lease_timeout
             .max(MIN_LEASE_ROUND_TRIPS * round_trip.map_or(Duration::ZERO, |(_, time)| time));
-        let reported = lock(&self.hosts).get(&holder.node).map(|(_, at)| *at);
+        let reported = lock(&self.hosts).get(&holder.node).map(|report| report.arrived);
         match (reported, holder.timeout_ms.map(Duration::from_millis)) {
             (_, Some(own)) => reported.unwrap_or(self.since).elapsed() < limit.max(own),
             (Some(at), None) => at.elapsed() < limit,
@@ -493,19 +509,19 @@ impl Leader {
     /// claims whose outcome is not known yet.
     pub(super) async fn claims(self: Arc<Self>, from: NodeId, report: Claims) -> BTreeMap<u64, LeaseState> {
         for claim in report.claims.iter().chain(&report.ended) {
-            if let Some(error) = claim.token.zip(claim.error.clone()) {
-                *lock(&self.job(&claim.job).error) = Some(error);
+            if let Some((token, message)) = claim.token.zip(claim.error.clone()) {
+                *lock(&self.job(&claim.job).error) = Some(LeaseError { token, message });
             }
         }
         {
             let mut hosts = lock(&self.hosts);
-            let is_newer = |(known, _): &(Claims, _)| {
+            let is_newer = |Report { claims: known, .. }: &Report| {
                 known.process == report.process && known.sequence > report.sequence
             };
             if hosts.get(&from).is_some_and(is_newer) {
                 return BTreeMap::new();
             }
-            hosts.insert(from, (report.clone(), Instant::now()));
+            hosts.insert(from, Report { claims: report.clone(), arrived: Instant::now() });
         }
         let decide = |claim: Claim| {
             let (leader, id) = (self.clone(), claim.id);
@@ -524,7 +540,8 @@ impl Leader {
         let answers: BTreeMap<_, _> =
             join_all(report.claims.into_iter().map(decide)).await.into_iter().flatten().collect();
         // A new holder may release its lease before its host reports again, and must not look like a standby then.
-        for claim in lock(&self.hosts).get_mut(&from).into_iter().flat_map(|(report, _)| &mut report.claims) {
+        for claim in lock(&self.hosts).get_mut(&from).into_iter().flat_map(|report| &mut report.claims.claims)
+        {
             if let Some(LeaseState::Held { token, .. }) = answers.get(&claim.id) {
                 claim.token = Some(*token);
             }

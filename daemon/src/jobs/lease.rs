@@ -14,10 +14,13 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::register::Versioned;
-use super::{JobName, Machine, RELEASED};
+use super::{JobName, Machine};
+use crate::error::error_line;
+
+/// The reason given when a lease ends because its holder has released it.
+pub(crate) const RELEASED: &str = "it was released";
 
 const LEASE_KEY: &str = "lease";
-const MAX_ERROR_CHARS: usize = 600;
 
 /// The state of a training process's request for a job's lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -161,11 +164,6 @@ pub enum Control {
     Resume,
     /// Marks a stopped job whose trainer has ended as finished.
     Finish,
-}
-
-/// Makes a trainer's error message fit for a record and for an operator's terminal: one short line.
-pub(super) fn error_line(error: &str) -> String {
-    error.trim().chars().take(MAX_ERROR_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 /// A training process's request for a lease.

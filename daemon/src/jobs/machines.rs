@@ -4,12 +4,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use replication::{NodeId, Timers};
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::lease::error_line;
 use super::{JobName, Jobs, REQUEST_TAG, Request};
+use crate::error::error_line;
 use crate::{Error, rpc};
 
 /// How long the holder's host may take to list its machines. The jobs' status is useful without them.
@@ -105,8 +105,7 @@ impl Jobs {
         if host == self.node.id() {
             return Some(self.own_machines(job));
         }
-        let (transport, request) = (&self.node.planes.learning, Request::Machines { job: job.clone() });
-        let sent = rpc::send(&**transport, host, rpc::encode(REQUEST_TAG, &request));
-        rpc::typed(Timers::new(transport.clone()).reply(LIST_TIMEOUT, sent).await.ok()?.ok()?).ok()
+        let request = rpc::encode(REQUEST_TAG, &Request::Machines { job: job.clone() });
+        rpc::typed(rpc::ask(&self.node.planes.learning, host, request, LIST_TIMEOUT).await).ok()
     }
 }

@@ -56,9 +56,9 @@ use tokio::time::{Instant, sleep, timeout};
 pub use self::catalog::{
     BASE_FILE, Catalog, Change, Content, MAX_RETAINED, MAX_ROUND, Mode, REPLAY_FOLDER, Retention, Stored,
 };
+pub(crate) use self::claims::NO_PROGRESS;
 pub use self::claims::{Activity, LeaseClaim, Standby, Terms};
 use self::claims::{LocalClaims, Upload};
-pub(crate) use self::claims::{NO_PROGRESS, RELEASED};
 use self::copies::Census;
 pub use self::copies::Copies;
 use self::fitness::Fitness;
@@ -67,12 +67,13 @@ pub use self::history::{
 };
 use self::leader::Leader;
 use self::lease::Claims;
+pub(crate) use self::lease::RELEASED;
 pub use self::lease::{Control, JobState, JobStatus, LeaseState, Release};
 pub use self::machines::{Machine, MachineState};
 pub use self::name::{JobName, MAX_NAME_BYTES};
 use self::outage::Outage;
 pub(crate) use self::queue::hopeless;
-pub use self::queue::{Run, Standing};
+pub use self::queue::{Run, RunFailure, Standing};
 pub use self::readiness::Readiness;
 use self::register::Versioned as _;
 pub use self::runs::MAX_APP_BYTES;
@@ -436,22 +437,31 @@ impl Jobs {
     }
 
     async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {
+        rpc::typed(self.forward(request).await)
+    }
+
+    /// Has the leader answer `request`. Unlike its caller, this is compiled only once.
+    async fn forward(&self, request: Request) -> Reply {
         let local = || Box::pin(self.answer(self.node.id(), request.clone()));
-        rpc::typed(rpc::call_leader(&self.node, rpc::encode(REQUEST_TAG, &request), local).await)
+        rpc::call_leader(&self.node, rpc::encode(REQUEST_TAG, &request), local).await
     }
 
     /// Sends `request` to the leader without retrying. Returns `None` if there is no leader, or if a remote
     /// leader fails to answer or returns an error.
     async fn try_call<T: DeserializeOwned>(&self, request: Request) -> Option<Result<T, Error>> {
+        self.try_forward(request).await.map(rpc::typed)
+    }
+
+    async fn try_forward(&self, request: Request) -> Option<Reply> {
         let mut epochs = self.store().aggregator();
         let epoch = self.leader()?;
         if epoch.node == self.node.id() {
-            return Some(rpc::typed(Box::pin(self.answer(epoch.node, request)).await));
+            return Some(Box::pin(self.answer(epoch.node, request)).await);
         }
         let sent = rpc::send(&*self.node.planes.learning, epoch.node, rpc::encode(REQUEST_TAG, &request));
         tokio::select! {
             biased;
-            reply = sent => rpc::typed(reply.ok()?).ok().map(Ok),
+            reply = sent => reply.ok().filter(Result::is_ok),
             _ = epochs.wait_for(|now| *now != Some(epoch)) => None,
         }
     }
@@ -497,8 +507,7 @@ impl Jobs {
     /// trainers are alive.
     pub async fn statuses(&self) -> Result<Vec<JobStatus>, Error> {
         let timers = Timers::new(self.node.planes.learning.clone());
-        let answer =
-            timers.reply(copies::REPLY_TIMEOUT, self.try_call(Request::Statuses)).await.ok().flatten();
+        let answer = timers.reply(rpc::REPLY_TIMEOUT, self.try_call(Request::Statuses)).await.ok().flatten();
         answer.unwrap_or_else(|| {
             Err(Error::Unavailable(
                 "the state of the jobs is unknown, because no leader answers; see `checkpoint-store status`"
@@ -725,7 +734,7 @@ impl Jobs {
     /// failed, and returns `None` if no leader answers in time.
     pub async fn copies(&self) -> Option<Vec<Copies>> {
         let timers = Timers::new(self.node.planes.learning.clone());
-        timers.reply(3 * copies::REPLY_TIMEOUT, self.try_call(Request::Copies)).await.ok()??.ok()
+        timers.reply(3 * rpc::REPLY_TIMEOUT, self.try_call(Request::Copies)).await.ok()??.ok()
     }
 
     /// Returns the least free space, in bytes, on the disks of this host and of the hosts that answer in time.
@@ -733,7 +742,7 @@ impl Jobs {
         let (transport, peers) = (&*self.node.planes.learning, self.connected().borrow().clone());
         let ask = async |peer| {
             let answer = rpc::send(transport, peer, rpc::encode(REQUEST_TAG, &Request::FreeBytes));
-            rpc::typed::<Option<u64>>(timeout(copies::REPLY_TIMEOUT, answer).await.ok()?.ok()?).ok()?
+            rpc::typed::<Option<u64>>(timeout(rpc::REPLY_TIMEOUT, answer).await.ok()?.ok()?).ok()?
         };
         let others = futures_util::future::join_all(peers.into_iter().map(ask)).await;
         others.into_iter().chain([self.node.free_disk_bytes()]).flatten().min()

@@ -88,14 +88,23 @@ pub struct Standing {
     /// Whether it was started with `--accept-runs`.
     pub accepts_runs: bool,
     /// The run that it has given up, and why.
-    #[schema(value_type = Option<Vec<Object>>)]
-    pub failure: Option<(Run, String)>,
+    #[schema(value_type = Option<Object>)]
+    pub failure: Option<RunFailure>,
+}
+
+/// A run that a host has given up.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunFailure {
+    /// The run.
+    pub run: Run,
+    /// Why the host cannot run it.
+    pub reason: String,
 }
 
 impl Standing {
     /// Returns why this host cannot run `run`, if it has tried.
     pub(crate) fn failure_of(&self, run: &Run) -> Option<&str> {
-        self.failure.as_ref().filter(|(failed, _)| failed == run).map(|(_, reason)| reason.as_str())
+        self.failure.as_ref().filter(|failure| failure.run == *run).map(|failure| failure.reason.as_str())
     }
 }
 
@@ -111,25 +120,34 @@ pub(crate) fn hopeless(standings: &[Standing], run: &Run) -> Option<String> {
     Some(nodes_by_reason.into_iter().map(describe).collect::<Vec<_>>().join("; "))
 }
 
-/// Returns the submissions in `records`, which are ordered oldest first, each with its app and its job's lease.
-pub(super) fn submissions(records: &[Record]) -> Vec<(Submission, Content, Lease)> {
+/// A submission with its app and its job's lease.
+pub(super) struct Submitted {
+    pub(super) submission: Submission,
+    app: Content,
+    lease: Lease,
+}
+
+/// Returns the submissions in `records`, which are ordered oldest first.
+pub(super) fn submissions(records: &[Record]) -> Vec<Submitted> {
     let newest: BTreeMap<Slot, &Record> = records.iter().map(|record| (record.id.slot, record)).collect();
     let with_lease = |Attachment { content, submission, .. }| {
         let submission: Submission = submission?;
         let lease = newest.get(&submission.job.lease_slot()).and_then(|record| Lease::of(record));
-        Some((submission, content?, lease.unwrap_or_default()))
+        Some(Submitted { submission, app: content?, lease: lease.unwrap_or_default() })
     };
     newest.values().filter_map(|record| Attachment::of(record)).filter_map(with_lease).collect()
 }
 
 /// Returns the runs that have to run, in order. A run that has started stays ahead of all that have not, so a
 /// resumed job does not interrupt it.
-pub(super) fn queue(mut submissions: Vec<(Submission, Content, Lease)>) -> Vec<Run> {
-    submissions.retain(|(.., lease)| lease.may_run());
-    submissions.sort_by_key(|(submission, _, lease)| (lease.status == Status::Free, submission.position));
-    let run = |(Submission { job, .. }, Content { digest, bytes, .. }, lease): (_, _, Lease)| Run {
-        job,
-        app: BlobRef { digest, bytes },
+pub(super) fn queue(mut submissions: Vec<Submitted>) -> Vec<Run> {
+    submissions.retain(|submitted| submitted.lease.may_run());
+    submissions.sort_by_key(|Submitted { submission, lease, .. }| {
+        (lease.status == Status::Free, submission.position)
+    });
+    let run = |Submitted { submission, app, lease }| Run {
+        job: submission.job,
+        app: BlobRef { digest: app.digest, bytes: app.bytes },
         attempt: lease.attempt,
     };
     submissions.into_iter().map(run).collect()
@@ -140,9 +158,13 @@ mod tests {
     use super::super::lease::{Control, Release};
     use super::*;
 
-    fn submitted(job: &str, position: u64, lease: Lease) -> (Submission, Content, Lease) {
+    fn submitted(job: &str, position: u64, lease: Lease) -> Submitted {
         let content = Content { digest: Digest::of(b""), bytes: 0, is_folder: true };
-        (Submission { job: job.parse().unwrap(), id: 0, position }, content, lease)
+        Submitted {
+            submission: Submission { job: job.parse().unwrap(), id: 0, position },
+            app: content,
+            lease,
+        }
     }
 
     #[test]
@@ -171,7 +193,8 @@ mod tests {
         let host = |node, accepts_runs, attempt: Option<u64>| Standing {
             node: NodeId(node),
             accepts_runs,
-            failure: attempt.map(|attempt| (Run { attempt, ..run.clone() }, "no torch".into())),
+            failure: attempt
+                .map(|attempt| RunFailure { run: Run { attempt, ..run.clone() }, reason: "no torch".into() }),
         };
         let mut hosts = [host(1, true, Some(0)), host(2, false, None), host(3, true, Some(9))];
         assert_eq!(hopeless(&hosts, &run), None);

@@ -1,20 +1,16 @@
 //! A host's requests about submitted apps and about what a job was started with. [`queue`](super::queue) has
 //! the rules.
 
-use std::time::Duration;
-
 use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
-use replication::{BlobRef, NodeId, PinnedBlob, Timers};
+use replication::{BlobRef, NodeId, PinnedBlob};
 
-use super::queue::{self, Kind, Run, Standing};
+use super::queue::{self, Kind, Run, RunFailure, Standing};
 use super::{Content, JobName, Jobs, REQUEST_TAG, Request, fetch};
 use crate::{Error, lock, rpc};
 
 /// The maximum size of a submitted app. Every machine stores a copy and unpacks it.
 pub const MAX_APP_BYTES: u64 = 1_000_000_000;
-/// How long a host may take to say whether it runs submitted apps.
-const STANDING_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Jobs {
     /// Queues the folder `app` as `job`. A repeated request with the same `id` has no further effect. If
@@ -54,7 +50,7 @@ impl Jobs {
     }
 
     /// Records that this host runs submitted apps, and which run it has given up.
-    pub(crate) fn accept_runs(&self, failure: Option<(Run, String)>) {
+    pub(crate) fn accept_runs(&self, failure: Option<RunFailure>) {
         *lock(&self.standing) = Standing { node: self.node.id(), accepts_runs: true, failure };
     }
 
@@ -62,8 +58,8 @@ impl Jobs {
     pub async fn standings(&self) -> Vec<Standing> {
         let transport = &self.node.planes.learning;
         let ask = async |host: NodeId| {
-            let sent = rpc::send(&**transport, host, rpc::encode(REQUEST_TAG, &Request::Standing));
-            rpc::typed(Timers::new(transport.clone()).reply(STANDING_TIMEOUT, sent).await.ok()?.ok()?).ok()
+            let request = rpc::encode(REQUEST_TAG, &Request::Standing);
+            rpc::typed(rpc::ask(transport, host, request, rpc::REPLY_TIMEOUT).await).ok()
         };
         let peers = self.connected().borrow().clone();
         let mut all: Vec<Standing> =

@@ -9,7 +9,7 @@ use std::fmt;
 use comfy_table::{ContentArrangement, presets};
 
 pub(crate) use self::log::StatusLog;
-use crate::cluster::{HostStatus, Status};
+use crate::cluster::{HostStatus, Status, TrainerStatus, Trainers};
 use crate::jobs::{JobStatus, Machine};
 
 /// Formats a size in decimal units, such as kB or MB.
@@ -108,11 +108,11 @@ pub(crate) fn hosts(status: &Status) -> Table {
 
 /// The machines that only train a Flower app.
 pub(crate) fn trainers(status: &Status) -> Table {
-    let state = |online| if online { "online" } else { "offline" }.to_owned();
-    Table::new(
-        ["Trainer", "State"],
-        status.trainers.iter().map(|one| [one.number.to_string(), state(one.online)]),
-    )
+    let row = |&TrainerStatus { number, online }| {
+        let state = if online { "online" } else { "offline" };
+        [number.to_string(), Trainers::node(number).to_string(), state.into()]
+    };
+    Table::new(["Trainer", "Flower node ID", "State"], status.trainers.iter().map(row))
 }
 
 /// The state of each job.

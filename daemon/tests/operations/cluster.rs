@@ -276,7 +276,7 @@ fn a_leader_with_a_frozen_file_system_gives_up_leadership_and_its_lease() {
     assert!(hosts.http(1, "GET", "/health").starts_with("HTTP/1.1 503"));
     wait_for("the end of the lease", || hosts.read(1, "run.log").contains(trouble).then_some(()));
     hosts.ok(2, "checkpoint-store put --job b cluster.toml");
-    hosts.exits(2, "checkpoint-store status", 1, &format!("node 1: {trouble}"));
+    hosts.exits(2, "checkpoint-store status", 1, &format!("node 1 ({}1): {trouble}", hosts.network));
 
     hosts.ok(1, "fsfreeze --unfreeze store");
     hosts.logs(1, "this host can store checkpoints again");

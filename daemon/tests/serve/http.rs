@@ -49,7 +49,7 @@ fn request(method: &str, path: &str, body: &str) -> Request<Body> {
     request.header(header::CONTENT_TYPE, JSON).body(Body::from(body.to_owned())).unwrap()
 }
 
-async fn told(jobs: &Arc<Jobs>, method: &str, path: &str, body: &str) -> (u16, Value) {
+async fn call_json(jobs: &Arc<Jobs>, method: &str, path: &str, body: &str) -> (u16, Value) {
     let (status, _, bytes) = send(jobs, request(method, path, body)).await;
     (status.as_u16(), serde_json::from_slice(&bytes).unwrap_or(Value::Null))
 }
@@ -57,30 +57,30 @@ async fn told(jobs: &Arc<Jobs>, method: &str, path: &str, body: &str) -> (u16, V
 #[tokio::test(start_paused = true)]
 async fn a_job_writes_on_the_leader_and_is_read_on_every_host() {
     let [one, two, _] = nodes().await;
-    let (_, leader) = told(&one, "GET", "/v1/leader", "").await;
+    let (_, leader) = call_json(&one, "GET", "/v1/leader", "").await;
     assert_eq!((&leader["node"], &leader["here"]), (&1.into(), &true.into()), "{leader}");
     let epoch = leader["epoch"].as_str().unwrap();
     let path = |round: u64, epoch: &str| format!("/v1/jobs/plates/checkpoints/{round}?epoch={epoch}");
-    assert_eq!(told(&two, "GET", "/v1/jobs/plates/checkpoints/latest", "").await.0, 404);
-    let (status, stored) = told(&one, "PUT", &path(4, epoch), "weights").await;
+    assert_eq!(call_json(&two, "GET", "/v1/jobs/plates/checkpoints/latest", "").await.0, 404);
+    let (status, stored) = call_json(&one, "PUT", &path(4, epoch), "weights").await;
     assert_eq!((status, &stored["round"], &stored["bytes"]), (200, &4.into(), &7.into()), "{stored}");
     let (_, headers, bytes) = send(&two, request("GET", "/v1/jobs/plates/checkpoints/latest", "")).await;
     assert_eq!((&bytes[..], headers["checkpoint-round"].to_str().unwrap()), (&b"weights"[..], "4"));
-    let (status, refused) = told(&one, "PUT", &path(3, epoch), "older").await;
+    let (status, refused) = call_json(&one, "PUT", &path(3, epoch), "older").await;
     assert_eq!((status, &refused["error"], &refused["newest"]), (409, &"old_round".into(), &4.into()));
 
-    let (status, leader) = told(&two, "POST", "/v1/leader/claim", "{}").await;
+    let (status, leader) = call_json(&two, "POST", "/v1/leader/claim", "{}").await;
     assert_eq!((status, &leader["node"], &leader["here"]), (200, &2.into(), &true.into()));
     replication::conformance::until("node 1 to follow", || one.leader() == two.leader()).await;
-    let (status, refused) = told(&one, "PUT", &path(5, epoch), "older").await;
+    let (status, refused) = call_json(&one, "PUT", &path(5, epoch), "older").await;
     assert_eq!((status, &refused["leader"]["node"]), (409, &2.into()), "{refused}");
 
-    assert_eq!(told(&two, "GET", "/v1/jobs", "").await.1[0]["job"], "plates");
-    assert_eq!(told(&one, "DELETE", "/v1/jobs/plates", "").await.0, 204);
-    assert_eq!(told(&two, "GET", "/v1/jobs", "").await, (200, json!([])));
-    let (status, leader) = told(&two, "POST", "/v1/leader/step-down", r#"{"to": 3}"#).await;
+    assert_eq!(call_json(&two, "GET", "/v1/jobs", "").await.1[0]["job"], "plates");
+    assert_eq!(call_json(&one, "DELETE", "/v1/jobs/plates", "").await.0, 204);
+    assert_eq!(call_json(&two, "GET", "/v1/jobs", "").await, (200, json!([])));
+    let (status, leader) = call_json(&two, "POST", "/v1/leader/step-down", r#"{"to": 3}"#).await;
     assert_eq!((status, &leader["node"], &leader["here"]), (200, &3.into(), &false.into()));
-    assert_eq!(told(&one, "GET", "/v1/openapi.json", "").await.0, 200);
+    assert_eq!(call_json(&one, "GET", "/v1/openapi.json", "").await.0, 200);
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,7 +113,7 @@ async fn bad_input_is_refused_with_a_reason() {
         ("POST", "/v1/leader/claim", r#"{"to": 1}"#, 400, "unknown field"),
         ("POST", "/v1/leader/step-down", r#"{"to": "x"}"#, 400, "cannot parse the body"),
     ] {
-        let (code, body) = told(&one, method, path, body).await;
+        let (code, body) = call_json(&one, method, path, body).await;
         assert_eq!((code, &body["error"]), (status, &"bad_request".into()), "{method} {path}: {body}");
         assert!(body["reason"].as_str().unwrap().contains(reason), "{method} {path}: {body}");
     }
@@ -191,7 +191,7 @@ async fn ranges_and_earlier_rounds_of_a_large_file_are_served() {
     for (round, content) in [(1, content.clone()), (2, Bytes::new())] {
         assert_eq!(send(&one, upload(&one, round, "text/plain", content.into())).await.0, StatusCode::OK);
     }
-    let (_, history) = told(&two, "GET", "/v1/jobs/a/checkpoints", "").await;
+    let (_, history) = call_json(&two, "GET", "/v1/jobs/a/checkpoints", "").await;
     assert_eq!((&history[0]["bytes"], &history[1]["bytes"]), (&0.into(), &1_000_000.into()), "{history}");
     for (range, status, part) in [
         ("bytes=100000-700000", 206, 100_000..700_001),
@@ -206,7 +206,7 @@ async fn ranges_and_earlier_rounds_of_a_large_file_are_served() {
         assert_eq!(code.as_u16(), status, "{range}");
         assert!(status == 416 || bytes == content[part], "{range}");
     }
-    assert_eq!(told(&two, "GET", "/v1/jobs/a/checkpoints/3", "").await.0, 404);
+    assert_eq!(call_json(&two, "GET", "/v1/jobs/a/checkpoints/3", "").await.0, 404);
 }
 
 #[tokio::test]
@@ -218,7 +218,7 @@ async fn a_folder_is_read_whole_or_by_file() {
         tar(&[("./", Directory, b""), ("./empty", Regular, b""), ("shards/1 of 2.bin", Regular, &weights)]);
     let (status, _, first) = send(&one, upload(&one, 1, TAR, archive.into())).await;
     assert_eq!(status, StatusCode::OK, "{first:?}");
-    let (_, files) = told(&two, "GET", &format!("{LATEST}/files"), "").await;
+    let (_, files) = call_json(&two, "GET", &format!("{LATEST}/files"), "").await;
     assert_eq!(
         files,
         json!([{"path": "empty", "bytes": 0}, {"path": "shards/1 of 2.bin", "bytes": 700_000}])
@@ -226,7 +226,7 @@ async fn a_folder_is_read_whole_or_by_file() {
     assert!(
         send(&two, request("GET", &format!("{LATEST}/files/shards/1%20of%202.bin"), "")).await.2 == weights
     );
-    assert_eq!(told(&two, "GET", &format!("{LATEST}/files/shards"), "").await.0, 404);
+    assert_eq!(call_json(&two, "GET", &format!("{LATEST}/files/shards"), "").await.0, 404);
     let (_, headers, archive) = send(&two, request("GET", LATEST, "")).await;
     assert_eq!(headers["content-length"], archive.len().to_string());
     assert_eq!(send(&one, upload(&one, 1, TAR, archive.into())).await.2, first, "it is the same checkpoint");
@@ -255,6 +255,6 @@ async fn a_bad_or_incomplete_upload_stores_nothing() {
         let (status, _, reason) = send(&one, upload).await;
         assert_eq!(status, StatusCode::BAD_REQUEST, "case {case}: {reason:?}");
     }
-    assert_eq!(told(&one, "GET", LATEST, "").await.0, 404);
+    assert_eq!(call_json(&one, "GET", LATEST, "").await.0, 404);
     assert_eq!(one.store().blobs().total_bytes(), 0);
 }

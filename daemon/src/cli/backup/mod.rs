@@ -13,7 +13,7 @@ use clap::Args;
 use self::directory::{Checkpoint, Directory, Job};
 use self::origin::Origin;
 pub(super) use self::restore::RestoreArgs;
-use super::{Connection, progress_bar, say};
+use super::{Connection, print_line, progress_bar};
 use crate::BadInput;
 use crate::client::NoAnswer;
 use crate::jobs::JobName;
@@ -78,7 +78,7 @@ impl BackupArgs {
         }
         ensure!(failed.is_empty(), "the backup of these jobs is incomplete: {}", failed.join(", "));
         if directory.manifest.jobs.is_empty() {
-            say("no checkpoints");
+            print_line("no checkpoints");
         }
         Ok(())
     }
@@ -97,7 +97,7 @@ impl BackupArgs {
                 None if job.checkpoints.is_empty() => return directory.commit(name, None).map(|()| true),
                 Some(old) if job.checkpoints.is_empty() => {
                     let kept = rounds(&old.checkpoints);
-                    say(format_args!(
+                    print_line(format_args!(
                         "job {name}: no longer exists; keeping {kept} until you pass --forget {name}"
                     ));
                     return Ok(true);
@@ -138,7 +138,7 @@ impl BackupArgs {
             job.checkpoints.splice(..0, newer);
             let summary = format!("job {name}: {}; copied {}", rounds(&job.checkpoints), size(copied_bytes));
             directory.commit(name, Some(job))?;
-            say(summary);
+            print_line(summary);
             return Ok(is_complete);
         }
         bail!("it drops its checkpoints faster than they can be requested; keep more with `retain --last`")

@@ -8,8 +8,7 @@ use replication::{StorageError, Survivor};
 
 use super::directory::{Checkpoint, Job};
 use crate::BadInput;
-use crate::cli::PATIENCE;
-use crate::client::{Client, Download, code_of, patiently};
+use crate::client::{Client, Download, RETRY_TIMEOUT, code_of};
 use crate::http::{CheckpointInfo, ClusterInfo, Code};
 use crate::jobs::{Catalog, JobName, JobState, JobStatus};
 
@@ -20,14 +19,13 @@ pub(super) enum Origin {
 
 /// Returns the status of every job. Fails unless a leader with a quorum answers, so the result is not stale.
 pub(super) async fn statuses(client: &Client) -> anyhow::Result<BTreeMap<JobName, JobStatus>> {
-    let statuses: Vec<JobStatus> = patiently(PATIENCE, async || client.get("/v1/status/jobs").await).await?;
-    Ok(statuses.into_iter().map(|status| (status.job.clone(), status)).collect())
+    Ok(client.jobs().await?.into_iter().map(|status| (status.job.clone(), status)).collect())
 }
 
 /// Returns the retained checkpoints of `job`, newest first.
 pub(super) async fn checkpoints(client: &Client, job: &JobName) -> anyhow::Result<Vec<Checkpoint>> {
     let path = format!("/v1/jobs/{job}/checkpoints");
-    let listed: Vec<CheckpointInfo> = patiently(PATIENCE, async || client.get(&path).await).await?;
+    let listed: Vec<CheckpointInfo> = client.retrying(RETRY_TIMEOUT).get(&path).await?;
     Ok(listed.into_iter().map(Checkpoint::from).collect())
 }
 
@@ -93,7 +91,7 @@ impl Origin {
                 Job {
                     state: status.as_ref().map_or(JobState::Waiting, JobStatus::lasting_state),
                     lineage: status.and_then(|status| Some(format!("{id}-{}", status.lineage?))),
-                    retention: patiently(PATIENCE, async || client.get(&path).await).await?,
+                    retention: client.retrying(RETRY_TIMEOUT).get(&path).await?,
                     checkpoints: checkpoints(client, job).await?,
                 }
             }
@@ -121,9 +119,7 @@ impl Origin {
     ) -> anyhow::Result<Option<Download>> {
         match self {
             Self::Cluster { client, .. } => {
-                match patiently(PATIENCE, async || client.open(job, Some(checkpoint.round), None, true).await)
-                    .await
-                {
+                match client.retrying(RETRY_TIMEOUT).open(job, Some(checkpoint.round), None, true).await {
                     Err(error) if code_of(&error) == Some(Code::NoCheckpoint) => Ok(None),
                     opened => Ok(Some(opened?).filter(|download| download.digest == checkpoint.digest)),
                 }

@@ -12,8 +12,8 @@ use super::directory::{Checkpoint, Directory, Job};
 use super::origin::{checkpoints, statuses};
 use super::rounds;
 use crate::BadInput;
-use crate::cli::{Connection, PATIENCE, progress_bar, say};
-use crate::client::{Client, Put, patiently};
+use crate::cli::{Connection, print_line, progress_bar};
+use crate::client::{Client, Put, RETRY_TIMEOUT};
 use crate::jobs::{JobName, JobState};
 
 #[derive(Debug, Args)]
@@ -86,7 +86,7 @@ impl RestoreArgs {
             match states.get(name).map(|status| &status.state) {
                 // An interrupted restore leaves the job stopped, so any other state is the job's own.
                 Some(state) if is_complete && *state != JobState::Stopped => {
-                    say(format_args!("job {name}: already restored, and {state}"));
+                    print_line(format_args!("job {name}: already restored, and {state}"));
                 }
                 Some(JobState::Running) => {
                     bail!(BadInput(format!(
@@ -105,7 +105,10 @@ impl RestoreArgs {
                 JobState::Waiting => String::new(),
                 state => format!("; it is {state} until `checkpoint-store resume --job {name}`"),
             };
-            say(format_args!("job {name}: restored {}{state}", rounds(&checkpoints(&client, name).await?)));
+            print_line(format_args!(
+                "job {name}: restored {}{state}",
+                rounds(&checkpoints(&client, name).await?)
+            ));
         }
         Ok(())
     }
@@ -121,7 +124,7 @@ async fn restore(
 ) -> anyhow::Result<()> {
     let call = async |method: Method, path: &str, body: Value| {
         let path = format!("/v1/jobs/{name}/{path}");
-        patiently(PATIENCE, async || client.call::<Value>(method.clone(), &path, &body).await).await.map(drop)
+        client.retrying(RETRY_TIMEOUT).call::<Value>(method, &path, &body).await.map(drop)
     };
     // The job stays stopped if the restore is interrupted, so that no trainer resumes from an older round.
     call(Method::POST, "stop", json!({})).await?;
@@ -132,7 +135,7 @@ async fn restore(
         if Some(round) > newest {
             let (source, bar) = (Arc::new(directory.source(name, checkpoint)?), progress_bar());
             let put = Put { round: Some(round), metric, ..Put::default() };
-            patiently(PATIENCE, async || client.upload(name, source.clone(), put, &bar).await).await?;
+            client.retrying(RETRY_TIMEOUT).upload(name, source.clone(), put, &bar).await?;
         }
         if pinned {
             call(Method::PUT, &format!("checkpoints/{round}/pin"), Value::Null).await?;

@@ -32,7 +32,7 @@ use self::workdir::{Lock, Owner, Workdir};
 use super::checkpoints::{DEFERRED, DIR_VARIABLE, JOB_VARIABLE, JobArgs, LEASE_VARIABLE, report_failed_put};
 use super::progress_bar;
 use crate::BadInput;
-use crate::client::{Claim, Client, NoAnswer, Put, RETRY_INTERVAL, code_of, patiently};
+use crate::client::{Claim, Client, NoAnswer, Put, RETRY_INTERVAL, code_of};
 use crate::folder::Exclude;
 use crate::http::{CheckpointInfo, ClusterInfo, Code, FileInfo};
 use crate::jobs::{JobName, JobState, JobStatus, LeaseState, Terms};
@@ -177,7 +177,7 @@ impl Runner {
         body: serde_json::Value,
     ) -> anyhow::Result<T> {
         let path = format!("/v1/jobs/{}/{path}", self.job());
-        patiently(Duration::MAX, async || self.client.call(method.clone(), &path, &body).await).await
+        self.client.retrying(Duration::MAX).call(method, &path, &body).await
     }
 
     /// Takes the folder for this `run`, and kills what an earlier one has left running.
@@ -204,8 +204,7 @@ impl Runner {
     /// Checks that the folder may hold this job's checkpoints, and returns its rightful owner. That is so if it
     /// has done so before in this cluster, or if the store has all its files.
     async fn check_owner(&self) -> anyhow::Result<Owner> {
-        let ClusterInfo { id } =
-            patiently(Duration::MAX, async || self.client.get("/v1/cluster").await).await?;
+        let ClusterInfo { id } = self.client.retrying(Duration::MAX).get("/v1/cluster").await?;
         let (owner, previous) = (Owner { job: self.job().clone(), cluster: id }, self.dir.owner());
         if previous.as_ref() == Some(&owner) {
             return Ok(owner);
@@ -473,11 +472,8 @@ impl Runner {
         token: u64,
         parent: &Path,
     ) -> anyhow::Result<(tempfile::TempDir, PathBuf)> {
-        let open = || {
-            patiently(Duration::MAX, async || {
-                self.client.open(self.job(), Some(round), Some(token), true).await
-            })
-        };
+        let client = self.client.retrying(Duration::MAX);
+        let open = || client.open(self.job(), Some(round), Some(token), true);
         match open().await?.stage_in(parent, &progress_bar()).await {
             // The daemon aborts a download when it finds a damaged chunk. The next request then either gets the
             // repaired round, or says that it is lost.
@@ -488,7 +484,7 @@ impl Runner {
 
     fn environment(&self, token: u64, round: Option<u64>) -> [(&'static str, OsString); 8] {
         [
-            ("CHECKPOINT_STORE_URL", self.client.0.to_string().into()),
+            ("CHECKPOINT_STORE_URL", self.client.endpoint.to_string().into()),
             (JOB_VARIABLE, self.job().to_string().into()),
             (LEASE_VARIABLE, token.to_string().into()),
             (DIR_VARIABLE, self.dir.path.clone().into()),
@@ -577,7 +573,11 @@ impl Runner {
 
     async fn store(&self, token: u64) -> anyhow::Result<()> {
         let (put, bar) = (Put { lease: Some(token), ..Put::default() }, indicatif::ProgressBar::hidden());
-        match self.client.put(self.job(), &self.dir.path, &self.dir.exclude, put, Duration::MAX, &bar).await?
+        match self
+            .client
+            .retrying(Duration::MAX)
+            .put(self.job(), &self.dir.path, &self.dir.exclude, put, &bar)
+            .await?
         {
             Some(CheckpointInfo { round, bytes, .. }) => {
                 log(format_args!("stored round {round} ({})", size(bytes)))

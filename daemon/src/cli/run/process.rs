@@ -192,13 +192,13 @@ pub(in crate::cli) async fn keep(command: Vec<OsString>) -> anyhow::Result<()> {
     let main = Pid::from_child(&main.with_context(|| format!("cannot start {}", command[0].display()))?);
 
     // `parting` is the signal for the processes that the command has left, and `told` are those that got it.
-    let (mut has_exited, mut is_killing, mut parting, mut told) = (false, false, None, HashSet::new());
+    let (mut has_exited, mut is_killing, mut parting, mut signalled) = (false, false, None, HashSet::new());
     loop {
         tokio::select! {
             _ = exits.recv() => {}
             () = sleep(KILL_INTERVAL), if is_killing => {}
             byte = socket.read_u8(), if !is_killing => match byte.map(|byte| Signal::from_named_raw(byte.into())) {
-                Ok(signal) if has_exited => (parting, told) = (signal, HashSet::new()),
+                Ok(signal) if has_exited => (parting, signalled) = (signal, HashSet::new()),
                 // Like a terminal. A shell waits for its command to die of SIGINT before it reacts.
                 Ok(Some(Signal::INT)) => _ = kill_process_group(main, Signal::INT),
                 Ok(Some(signal)) => send(main, signal),
@@ -221,7 +221,7 @@ pub(in crate::cli) async fn keep(command: Vec<OsString>) -> anyhow::Result<()> {
             children().into_iter().for_each(|child| send(child, Signal::KILL));
         } else if let Some(signal) = parting {
             let has_it = |child| signal == Signal::INT && process::getpgid(Some(child)) == Ok(main);
-            let new = children().into_iter().filter(|child| told.insert(*child) && !has_it(*child));
+            let new = children().into_iter().filter(|child| signalled.insert(*child) && !has_it(*child));
             new.for_each(|child| send(child, signal));
         }
     }

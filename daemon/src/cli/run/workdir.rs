@@ -50,12 +50,17 @@ impl Lock {
     }
 }
 
+struct Rename {
+    from: PathBuf,
+    to: PathBuf,
+}
+
 /// The renames that replace a folder's content. They can be undone, because nothing is deleted.
 struct Swap<'a> {
     workdir: &'a Workdir,
     staged: &'a Path,
     aside: PathBuf,
-    renames: Vec<(PathBuf, PathBuf)>,
+    renames: Vec<Rename>,
     /// The folders that their owner may not write to, and so cannot rename or change, with their modes.
     read_only: Vec<(PathBuf, u32)>,
     /// The stored times of the folders that stay in place.
@@ -185,16 +190,20 @@ impl Swap<'_> {
                 self.plan(&path)?;
                 staying.push(entry.file_name());
             } else if is_same(&entry.path(), &self.staged.join(&path)) {
-                self.renames.push((entry.path(), root.join(STAGING).join(self.renames.len().to_string())));
+                self.renames.push(Rename {
+                    from: entry.path(),
+                    to: root.join(STAGING).join(self.renames.len().to_string()),
+                });
             } else {
-                self.renames.push((entry.path(), self.aside.join(path)));
+                self.renames.push(Rename { from: entry.path(), to: self.aside.join(path) });
             }
         }
         let new = self.staged.join(relative);
         for entry in new.is_dir().then(|| new.read_dir()).transpose()?.into_iter().flatten() {
             let entry = entry?;
             if !staying.contains(&entry.file_name()) {
-                self.renames.push((entry.path(), root.join(relative).join(entry.file_name())));
+                self.renames
+                    .push(Rename { from: entry.path(), to: root.join(relative).join(entry.file_name()) });
             }
         }
         Ok(())
@@ -208,13 +217,13 @@ impl Swap<'_> {
             }
         };
         set_modes(OWNER_WRITE);
-        for (done, (from, to)) in self.renames.iter().enumerate() {
+        for (done, Rename { from, to }) in self.renames.iter().enumerate() {
             let renamed = to.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::rename(from, to));
             if let Err(error) = renamed {
-                self.renames[..done].iter().rev().for_each(|(from, to)| _ = fs::rename(to, from));
+                self.renames[..done].iter().rev().for_each(|Rename { from, to }| _ = fs::rename(to, from));
                 set_modes(0);
                 // Remove the folders that were created for the renames, so that they do not count as moved aside.
-                let parents = self.renames[..=done].iter().flat_map(|(_, to)| to.ancestors().skip(1));
+                let parents = self.renames[..=done].iter().flat_map(|rename| rename.to.ancestors().skip(1));
                 let mut created: Vec<_> =
                     parents.filter(|parent| parent.starts_with(&self.workdir.aside)).collect();
                 created.sort();

@@ -24,10 +24,10 @@ pub(super) use self::journal::Batch;
 pub use self::journal::Journal;
 use self::segment::Segment;
 pub use self::segment::{Failover, MAX_LOG_BYTES, MAX_POINTS, MAX_SERIES, Metrics, Series, Source};
-use super::copies::REPLY_TIMEOUT;
 use super::register::{Versioned, Writer};
 use super::{Content, JobName, Jobs, Request, fetch};
 use crate::Error;
+use crate::rpc::REPLY_TIMEOUT;
 
 /// The metadata key of the [`Index`], as JSON. Its number is the version of the segments' format.
 const INDEX_KEY: &str = "history-1";
@@ -53,6 +53,20 @@ struct Author {
     replaces: Option<NodeId>,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Extent {
+    bytes: u64,
+    /// The number of the line that follows the segment.
+    end_line: u64,
+}
+
+/// An [`Index`] as a reader has found it.
+struct Snapshot {
+    index: Index,
+    /// Whether it is from the leader.
+    is_current: bool,
+}
+
 /// Lists the segments of a history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Index {
@@ -61,8 +75,8 @@ pub(super) struct Index {
     /// mistakes the lines of a new job for ones that it has seen.
     first_line: u64,
     next_line: u64,
-    /// For each segment, oldest first: its size in bytes, and the number of the line that follows it.
-    segments: Vec<(u64, u64)>,
+    /// The size and the end of each segment, oldest first.
+    segments: Vec<Extent>,
     /// The digest of each segment. A record omits them here, because it has them anyway.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     digests: Vec<Digest>,
@@ -149,7 +163,8 @@ pub(super) async fn append(
     let mut index = writer.read().await?;
     let Some(mut segment) = index.admit(author, token, batch, unix_s) else { return Ok(()) };
     let mut encoded = segment.encode();
-    while let Some((bytes, _)) = index.segments.pop_if(|(bytes, _)| *bytes < 2 * encoded.len() as u64)
+    while let Some(Extent { bytes, .. }) =
+        index.segments.pop_if(|older| older.bytes < 2 * encoded.len() as u64)
         && let Some(digest) = index.digests.pop()
     {
         let mut older = match load(node, job, digest, bytes).await {
@@ -163,7 +178,7 @@ pub(super) async fn append(
     let mut upload = node.store.blobs().upload_file();
     upload.write(&encoded).await?;
     let blob = upload.finish().await?;
-    index.segments.push((blob.size(), index.next_line));
+    index.segments.push(Extent { bytes: blob.size(), end_line: index.next_line });
     index.digests.push(blob.digest());
     Ok(writer.write(index, blob).await.map(drop)?)
 }
@@ -251,39 +266,41 @@ impl Jobs {
         }
     }
 
-    /// Returns the index of the history of `job`, and whether it is from the leader.
-    async fn history_index(&self, job: &JobName) -> (Index, bool) {
+    /// Returns the index of the history of `job`, from the leader if that answers.
+    async fn history_index(&self, job: &JobName) -> Snapshot {
         let timers = Timers::new(self.node.planes.learning.clone());
         let asked = timers.reply(REPLY_TIMEOUT, self.try_call(Request::History { job: job.clone() }));
         if let Ok(Some(Ok(index))) = Box::pin(asked).await {
-            return (index, true);
+            return Snapshot { index, is_current: true };
         }
         let (records, slot) = (self.store().known(), job.history_slot());
-        (records.iter().rfind(|record| record.id.slot == slot).and_then(Index::of).unwrap_or_default(), false)
+        let index = records.iter().rfind(|record| record.id.slot == slot).and_then(Index::of);
+        Snapshot { index: index.unwrap_or_default(), is_current: false }
     }
 
     /// Merges the segments that have lines from number `from` on, or all segments if that is `None`.
-    async fn history(&self, job: &JobName, from: Option<u64>) -> Result<(Segment, Index, bool), Error> {
-        let (mut index, mut is_current) = self.history_index(job).await;
+    async fn history(&self, job: &JobName, from: Option<u64>) -> Result<(Segment, Snapshot), Error> {
+        let Snapshot { mut index, mut is_current } = self.history_index(job).await;
         'read: loop {
             let mut all = Segment::default();
             let segments = index.digests.iter().zip(&index.segments);
-            for (digest, (bytes, _)) in segments.filter(|(_, (_, end))| Some(*end) > from) {
+            for (digest, Extent { bytes, .. }) in segments.filter(|(_, extent)| Some(extent.end_line) > from)
+            {
                 match Box::pin(load(&self.node, job, *digest, *bytes)).await {
                     Ok(segment) => all.extend(segment),
                     // The segment is not lost if a newer one has absorbed it in the meantime.
                     Err(StoreError::Missing { .. }) => {
                         let newer = self.history_index(job).await;
-                        if !newer.0.digests.contains(digest) {
-                            (index, is_current) = newer;
+                        if !newer.index.digests.contains(digest) {
+                            Snapshot { index, is_current } = newer;
                             continue 'read;
                         }
-                        is_current &= newer.1;
+                        is_current &= newer.is_current;
                     }
                     Err(error) => return Err(error.into()),
                 }
             }
-            return Ok((all, index, is_current));
+            return Ok((all, Snapshot { index, is_current }));
         }
     }
 
@@ -292,7 +309,7 @@ impl Jobs {
     /// # Errors
     /// [`Error::Unavailable`].
     pub async fn log(&self, job: &JobName, from: u64) -> Result<LogPart, Error> {
-        let (all, index, is_current) = self.history(job, Some(from)).await?;
+        let (all, Snapshot { index, is_current }) = self.history(job, Some(from)).await?;
         let lines = all.lines.render(from.max(index.first_line)..index.next_line);
         Ok(LogPart { lines, next: from.max(index.next_line), is_current })
     }
