@@ -10,7 +10,8 @@ use futures_util::future::{BoxFuture, LocalBoxFuture, OptionFuture};
 use replication::node::{Disk, LearningPlane, Network, QuicNetwork, Starting};
 use replication::transport::identity;
 use replication::{
-    AdmissionState, Bootstrap, Node, NodeConfig, NodeId, Observer, Settings, StoreConfig, StoreEvent,
+    AdmissionState, Bootstrap, CheckpointStoreExt as _, Node, NodeConfig, NodeId, Observer, Settings,
+    StoreConfig, StoreEvent,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;

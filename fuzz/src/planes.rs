@@ -1,7 +1,9 @@
 //! Targets for frames and for the messages between nodes.
 
 use bytes::Bytes;
-use replication::fuzz::{gossip_message, gossip_value, greeting};
+use protocols::gossip::fuzz::{gossip_message, gossip_value};
+use protocols::{backup, gossip, ledger, local, raft};
+use replication::fuzz::{again, greeting, stable};
 use replication::transport::Frame;
 use replication::transport::frame::{
     Decoder, HEADER_BYTES, MAX_UNPROVEN_BYTES, encode, encoded_len, refusal, refusal_text,
@@ -70,7 +72,9 @@ pub(crate) fn replication(bytes: &[u8]) -> bool {
     let (head, body) = rest.split_at(length.min(rest.len()));
     let frame = Frame::new(selector & !ANSWER, head.to_vec());
     let frame = if body.is_empty() { frame } else { frame.with_segment(body.to_vec().into()) };
-    let read = if selector & ANSWER == 0 { replication::fuzz::request } else { replication::fuzz::response };
+    let decoders: &[Decoder] = if selector & ANSWER == 0 { &REQUESTS } else { &RESPONSES };
+    // Each decoder refuses the tags of the others.
+    let read = |frame: &Frame| decoders.iter().find_map(|decode| decode(frame).ok()).ok_or(());
     read(&frame).is_ok()
 }
 
@@ -153,3 +157,25 @@ fn checkpoint(bytes: &[u8]) -> Checkpoint {
     let id = CheckpointId { epoch: EPOCH, round: 1, phase: Phase::AggregateFit, slot: Slot::Global };
     Checkpoint::new(id, bytes.to_vec().into(), Metadata::new())
 }
+
+type Decoder = fn(&Frame) -> Result<(), Refusal>;
+
+const REQUESTS: [Decoder; 6] = [
+    replication::fuzz::request,
+    raft::fuzz::request,
+    gossip::fuzz::request,
+    backup::fuzz::request,
+    ledger::fuzz::request,
+    |frame| match frame.tag {
+        local::EPOCH => stable(frame, again::<replication::Epoch>),
+        unknown => Err(Refusal(format!("unknown message {unknown}"))),
+    },
+];
+
+const RESPONSES: [Decoder; 5] = [
+    replication::fuzz::response,
+    raft::fuzz::response,
+    gossip::fuzz::response,
+    backup::fuzz::response,
+    ledger::fuzz::response,
+];

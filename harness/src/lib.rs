@@ -17,3 +17,6 @@ pub mod experiment;
 pub mod map;
 pub mod preflight;
 pub mod watch;
+
+// Registers the backends.
+use protocols as _;

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
+use replication::Store;
 use replication::conformance::parameters;
-use replication::raft::RaftStore;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::{CheckpointStore, CheckpointStoreExt, Epoch, NodeId, Payload, Silent, Site};
+use replication::{CheckpointStoreExt, Epoch, NodeId, Payload, Silent, Site};
 use tokio::runtime::{Builder, Runtime};
 
 /// Cluster sizes. All nodes vote.
@@ -24,10 +24,10 @@ const SIZES: [(&str, usize); 3] = [("1kB", 1_024), ("248kB", 248_024), ("10MB", 
 /// A cluster and its leader.
 struct Cluster {
     runtime: Runtime,
-    leader: Arc<RaftStore>,
+    leader: Arc<Store>,
     epoch: Epoch,
     round: u64,
-    _stores: Vec<Arc<RaftStore>>,
+    _stores: Vec<Arc<Store>>,
 }
 
 impl Cluster {
@@ -42,7 +42,7 @@ impl Cluster {
             for node in &voters {
                 let config = common::raft(voters.clone(), payload);
                 let site = Site::new(network.join(*node), Arc::new(Silent));
-                stores.push(RaftStore::open(config, site).await.expect("a store"));
+                stores.push(Store::open(config, site).await.expect("a store"));
             }
             let epoch = stores[0].await_aggregator().await.expect("a leader");
             let leader = stores[epoch.node.0 as usize - 1].clone();

@@ -16,15 +16,14 @@ use std::time::{Duration, Instant};
 
 use common::{ELECTION_TIMEOUT, HEARTBEAT_MS, PUT_TIMEOUT_MS};
 use criterion::Criterion;
-use replication::backup::Backup;
+use protocols::gossip::{Detector, Thousandths};
+use protocols::{Backup, Gossip};
 use replication::conformance::parameters;
-use replication::gossip::{Detector, Gossip};
 use replication::transport::Transport as _;
 use replication::transport::identity::{Authority, Plane};
 use replication::transport::quic::{QuicConfig, QuicTransport};
 use replication::{
-    AnyStore, CheckpointStoreExt, Epoch, NodeId, Payload, Scheme, Settings, Silent, Site, Storage,
-    StoreConfig, open,
+    AnyStore, CheckpointStoreExt, Epoch, NodeId, Payload, Settings, Silent, Site, Storage, StoreConfig, open,
 };
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -42,16 +41,16 @@ fn raft(payload: Payload) -> StoreConfig {
 }
 
 fn backends() -> [(&'static str, StoreConfig); 4] {
-    let settings = Settings::new(Scheme::Gossip(Gossip {
+    let settings = Settings::new(Gossip {
         replicas: 2,
         fan_out: 2,
-        suspicion_milli: 15_000,
+        suspicion: Thousandths(15_000),
         detector: Detector::Swim,
-    }))
+    })
     .with_heartbeat_ms(HEARTBEAT_MS);
     let gossip =
         StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed: 1, ..StoreConfig::new(settings, nodes()) };
-    let settings = Settings::new(Scheme::Backup(Backup { backups: 1 }))
+    let settings = Settings::new(Backup { backups: 1 })
         .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(HEARTBEAT_MS);
     let backup =

@@ -5,7 +5,7 @@ mod inputs;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use inputs::{CHECKPOINT_BYTES, MAX_BODY_BYTES, id};
-use replication::bench::Proposal;
+use protocols::raft::bench::Proposal;
 use replication::transport::Class;
 use replication::transport::frame::{self, Decoder, Status};
 use replication::{Checkpoint, Metadata};

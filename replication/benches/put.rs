@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 use criterion::Criterion;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, ServerConfig};
+use replication::Store;
 use replication::conformance::parameters;
-use replication::raft::RaftStore;
 use replication::transport::identity::{Authority, Plane};
 use replication::transport::quic::{QuicConfig, QuicTransport};
 use replication::transport::{Lane, Transport as _};
-use replication::{CheckpointStore as _, CheckpointStoreExt as _, Epoch, NodeId, Payload, Silent, Site};
+use replication::{CheckpointStoreExt as _, Epoch, NodeId, Payload, Silent, Site};
 use tokio::runtime::Runtime;
 
 const NODES: u64 = 10;
@@ -28,9 +28,9 @@ const INTERLEAVED_SAMPLES: usize = 100;
 /// Ten Raft nodes over QUIC.
 struct RaftCluster {
     epoch: Epoch,
-    leader: Arc<RaftStore>,
+    leader: Arc<Store>,
     round: u64,
-    _rest: Vec<(Arc<QuicTransport>, Arc<RaftStore>)>,
+    _rest: Vec<(Arc<QuicTransport>, Arc<Store>)>,
 }
 
 impl RaftCluster {
@@ -53,7 +53,7 @@ impl RaftCluster {
             quic.set_peers(addresses.clone()).expect("peers");
             let config = common::raft(voters.clone(), payload);
             let store =
-                RaftStore::open(config, Site::new(quic.clone(), Arc::new(Silent))).await.expect("a store");
+                Store::open(config, Site::new(quic.clone(), Arc::new(Silent))).await.expect("a store");
             nodes.push((quic.clone(), store));
         }
         for (quic, _) in &nodes {

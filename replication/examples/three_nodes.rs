@@ -8,10 +8,11 @@ use std::error::Error;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use protocols::Raft;
 use replication::node::{Network, QuicNetwork};
 use replication::transport::identity::Authority;
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStoreExt as _, Metadata, Node, NodeConfig, NodeId, Scheme, Settings,
+    Checkpoint, CheckpointId, CheckpointStoreExt as _, Metadata, Node, NodeConfig, NodeId, Settings,
     StoreConfig,
 };
 
@@ -23,7 +24,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// Runs `node`, which writes a checkpoint every second while it is the aggregator.
 pub(crate) async fn run(node: NodeId) -> Result<(), Box<dyn Error>> {
     let hosts = BTreeMap::from([1, 2, 3].map(|n: u8| (NodeId(n.into()), IpAddr::from([127, 0, 0, n]))));
-    let raft = StoreConfig::new(Settings::new(Scheme::Raft), hosts.keys().copied());
+    let raft = StoreConfig::new(Settings::new(Raft), hosts.keys().copied());
 
     // Any process that knows this secret can join the cluster. Use a random one in production.
     let identity = Authority::shared("three-nodes", &[7; 32])?.issue(node)?;

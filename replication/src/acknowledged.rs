@@ -13,7 +13,7 @@ use crate::error::StoreError;
 
 /// The result of checking a record against the ordering rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Admission {
+pub enum Admission {
     /// The record is newer than every acknowledged checkpoint of its slot.
     New,
     /// The record is already acknowledged, with the same digest.
@@ -27,7 +27,7 @@ impl Admission {
     ///
     /// # Errors
     /// [`StoreError::Superseded`].
-    pub(crate) fn into_result(self, id: CheckpointId) -> Result<(), StoreError> {
+    pub fn into_result(self, id: CheckpointId) -> Result<(), StoreError> {
         match self {
             Self::New | Self::Repeat => Ok(()),
             Self::Superseded(latest) => Err(StoreError::Superseded { id, latest }),
@@ -41,9 +41,10 @@ impl Admission {
 ///
 /// # Errors
 /// [`StoreError::Fenced`] or [`StoreError::NotAggregator`].
-pub(crate) fn may_write(
+pub fn may_write(
     id: CheckpointId,
-    (from, local): (NodeId, NodeId),
+    from: NodeId,
+    local: NodeId,
     current: Option<Epoch>,
 ) -> Result<(), StoreError> {
     if current != Some(id.epoch) {
@@ -87,7 +88,7 @@ pub(crate) fn discard_before(records: &mut VecDeque<Record>, at: usize, retained
 
 /// The newest acknowledged checkpoints of every slot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Acknowledged {
+pub struct Acknowledged {
     retained: usize,
     /// The retained checkpoints of each slot, oldest first.
     slots: BTreeMap<Slot, VecDeque<Record>>,
@@ -95,27 +96,27 @@ pub(crate) struct Acknowledged {
 
 impl Acknowledged {
     /// Creates an empty set that keeps the newest `retained` checkpoints of each slot.
-    pub(crate) fn new(retained: usize) -> Self {
+    pub fn new(retained: usize) -> Self {
         Self { retained: retained.max(1), slots: BTreeMap::new() }
     }
 
     /// Restores the set from the saved checkpoints of each slot (see [`row`](Self::row)).
-    pub(crate) fn of_rows(retained: usize, rows: impl IntoIterator<Item = (Slot, VecDeque<Record>)>) -> Self {
+    pub fn of_rows(retained: usize, rows: impl IntoIterator<Item = (Slot, VecDeque<Record>)>) -> Self {
         Self { slots: rows.into_iter().collect(), ..Self::new(retained) }
     }
 
     /// Returns the retained checkpoints of a slot, oldest first.
-    pub(crate) fn row(&self, slot: Slot) -> Option<&VecDeque<Record>> {
+    pub fn row(&self, slot: Slot) -> Option<&VecDeque<Record>> {
         self.slots.get(&slot)
     }
 
     /// Returns the slots that have checkpoints, in order.
-    pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> {
+    pub fn slots(&self) -> impl Iterator<Item = Slot> {
         self.slots.keys().copied()
     }
 
     /// Checks `record` against the ordering rules without changing anything.
-    pub(crate) fn admit(&self, record: &Record) -> Admission {
+    pub fn admit(&self, record: &Record) -> Admission {
         let Some(slot) = self.slots.get(&record.id.slot) else { return Admission::New };
         if slot.iter().any(|known| known.id == record.id && known.digest == record.digest) {
             return Admission::Repeat;
@@ -137,17 +138,17 @@ impl Acknowledged {
             && (now > before || (now == before && !id.slot.is_state() && id.epoch > newest.epoch))
     }
 
-    pub(crate) fn newest_first(&self, slot: Slot) -> impl Iterator<Item = &Record> {
+    pub fn newest_first(&self, slot: Slot) -> impl Iterator<Item = &Record> {
         self.slots.get(&slot).into_iter().flatten().rev()
     }
 
-    pub(crate) fn newest(&self, slot: Slot) -> Option<&Record> {
+    pub fn newest(&self, slot: Slot) -> Option<&Record> {
         self.slots.get(&slot)?.back()
     }
 
     /// Acknowledges `record` if the ordering rules allow it. Returns the result of that check, and the
     /// digests that no retained checkpoint refers to any more, so that the caller can free their bytes.
-    pub(crate) fn insert(&mut self, record: Record) -> (Admission, Vec<Digest>) {
+    pub fn insert(&mut self, record: Record) -> (Admission, Vec<Digest>) {
         let admission = self.admit(&record);
         if admission != Admission::New {
             return (admission, Vec::new());
@@ -165,7 +166,7 @@ impl Acknowledged {
 
     /// Discards checkpoints older than `id`, keeping `retained` (counting `id`) plus all newer ones. Returns
     /// the digests that no retained checkpoint refers to any more.
-    pub(crate) fn replace_older(&mut self, id: CheckpointId, retained: usize) -> Vec<Digest> {
+    pub fn replace_older(&mut self, id: CheckpointId, retained: usize) -> Vec<Digest> {
         let Some(slot) = self.slots.get_mut(&id.slot) else { return Vec::new() };
         let older = slot.partition_point(|known| known.id < id);
         let discarded = discard_before(slot, older, retained);
@@ -176,7 +177,7 @@ impl Acknowledged {
     /// checkpoints of earlier epochs would cause the ordering rules to refuse `record`, they are dropped
     /// first, because the new aggregator does not build on them. Returns the same as
     /// [`Acknowledged::insert`].
-    pub(crate) fn overrule(&mut self, record: Record, epoch: Epoch) -> (Admission, Vec<Digest>) {
+    pub fn overrule(&mut self, record: Record, epoch: Epoch) -> (Admission, Vec<Digest>) {
         let mut dropped = Vec::new();
         if let Some(slot) = self.slots.get_mut(&record.id.slot) {
             // A late copy of an inherited checkpoint is refused below, so it must not displace its own bytes.
@@ -217,16 +218,16 @@ impl Acknowledged {
     }
 
     /// Returns whether any retained checkpoint has this digest.
-    pub(crate) fn refers_to(&self, digest: Digest) -> bool {
+    pub fn refers_to(&self, digest: Digest) -> bool {
         self.records().any(|record| record.digest == digest)
     }
 
     /// Returns the newest checkpoint of [`Slot::Global`].
-    pub(crate) fn latest(&self) -> Option<&Record> {
+    pub fn latest(&self) -> Option<&Record> {
         self.newest(Slot::Global)
     }
 
-    pub(crate) fn select(&self, query: Query) -> Option<&Record> {
+    pub fn select(&self, query: Query) -> Option<&Record> {
         match query {
             Query::Newest(slot) => self.newest(slot),
             Query::Named(id) => self.find(id),
@@ -234,12 +235,12 @@ impl Acknowledged {
     }
 
     /// Looks up a retained checkpoint by id.
-    pub(crate) fn find(&self, id: CheckpointId) -> Option<&Record> {
+    pub fn find(&self, id: CheckpointId) -> Option<&Record> {
         self.slots.get(&id.slot)?.iter().find(|record| record.id == id)
     }
 
     /// Returns all retained checkpoints, grouped by slot, oldest first.
-    pub(crate) fn records(&self) -> impl Iterator<Item = &Record> {
+    pub fn records(&self) -> impl Iterator<Item = &Record> {
         self.slots.values().flatten()
     }
 }

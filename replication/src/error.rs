@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId};
-use crate::storage::StorageError;
 
 /// Whether a failed [`put`](crate::CheckpointStore::put) may have taken effect. See [`StoreError::outcome`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,6 +106,11 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    /// Returns [`Unavailable`](Self::Unavailable) with this reason.
+    pub fn unavailable(reason: impl ToString) -> Self {
+        Self::Unavailable { reason: reason.to_string() }
+    }
+
     /// Returns whether a write that failed with this error may have taken effect.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
@@ -121,17 +125,6 @@ impl StoreError {
             Self::Unavailable { .. } | Self::Missing { .. } | Self::DiskFull { .. } | Self::Closed { .. } => {
                 Outcome::Unknown
             }
-        }
-    }
-}
-
-/// Converts a disk error into the error of the write that could not be flushed. Such a write is never
-/// acknowledged.
-impl From<StorageError> for StoreError {
-    fn from(error: StorageError) -> Self {
-        match error {
-            StorageError::Full { .. } => Self::DiskFull { reason: error.to_string() },
-            _ => Self::Closed { reason: error.to_string() },
         }
     }
 }

@@ -168,7 +168,7 @@ impl Observer for Silent {
 ///
 /// The observer learns of the change before any subscriber does. Otherwise a new aggregator could record its
 /// first steps before its own election.
-pub(crate) fn publish_epoch(
+pub fn publish_epoch(
     aggregator: &watch::Sender<Option<Epoch>>,
     observer: &dyn Observer,
     epoch: Option<Epoch>,

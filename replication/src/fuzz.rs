@@ -6,15 +6,14 @@
 
 use crate::acknowledged::Query;
 use crate::blobs::Promise;
-use crate::checkpoint::{Epoch, Manifest, Record};
+use crate::checkpoint::{Manifest, Record};
 use crate::error::StoreError;
 use crate::store::Receipt;
 use crate::transfer::protocol::{Await, Holding, Piece, Pull, Pulled, Subject};
 use crate::transport::{Frame, Refusal};
-use crate::{admission, backup, gossip, ledger, members, raft, wire};
+use crate::{admission, members, wire};
 
 pub use crate::blobs::fuzz_layout as layout;
-pub use crate::gossip::fuzz::{gossip_message, gossip_value};
 pub use crate::transport::quic::greeting;
 pub use crate::wire::{again, stable};
 
@@ -28,7 +27,7 @@ fn manifest(encoded: bytes::Bytes) {
     }
 }
 
-/// Decodes a request of the replication plane according to its tag.
+/// Decodes a request that every protocol shares, according to its tag.
 ///
 /// # Errors
 /// Returns the reason why a node would refuse the request.
@@ -45,15 +44,10 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
         wire::BLOB_PULL => stable(frame, again::<Pull>),
         wire::BLOB_ABANDONED => stable(frame, again::<Vec<Promise>>),
         wire::BLOB_AHEAD => stable(frame, again::<crate::transfer::ahead::Batch>),
-        wire::LOCAL_EPOCH => stable(frame, again::<Epoch>),
-        wire::LOCAL_READ => stable(frame, again::<Query>),
+        wire::READ => stable(frame, again::<Query>),
 
-        wire::MEMBERSHIP => stable(frame, again::<members::Request>).or_else(|_| raft::fuzz::request(frame)),
-        1..=10 => raft::fuzz::request(frame),
+        wire::MEMBERSHIP => stable(frame, again::<members::Request>),
         24..=25 => admission::decode(frame, true),
-        wire::GOSSIP_MESSAGE..=wire::GOSSIP_PING_FOR => gossip::fuzz::request(frame),
-        48..=57 => backup::fuzz::request(frame),
-        64..=67 => ledger::fuzz::request(frame),
         unknown => Err(Refusal(format!("unknown message {unknown}"))),
     }
 }
@@ -65,18 +59,14 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
 pub fn response(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
         wire::FORWARD_PUT => stable(frame, again::<Result<Receipt, StoreError>>),
-        wire::LOCAL_READ | wire::READ | wire::BACKUP_READ => stable(frame, again::<Option<Record>>),
+        wire::READ => stable(frame, again::<Option<Record>>),
         wire::RECORDS => wire::decode::<Vec<Record>>(&frame.clone().into_body()).map(drop),
         wire::BLOB_OFFER | wire::BLOB_MISSING => stable(frame, again::<Holding>),
         wire::BLOB_PIECE => stable(frame, again::<bool>),
         wire::BLOB_PULL => stable(frame, again::<Pulled>),
         wire::BLOB_ABANDONED => stable(frame, again::<Vec<bool>>),
-        wire::MEMBERSHIP => stable(frame, again::<members::Answer>).or_else(|_| raft::fuzz::response(frame)),
-        1..=10 => raft::fuzz::response(frame),
+        wire::MEMBERSHIP => stable(frame, again::<members::Answer>),
         24..=25 => admission::decode(frame, false),
-        wire::GOSSIP_MESSAGE..=wire::GOSSIP_PING_FOR => gossip::fuzz::response(frame),
-        48..=57 => backup::fuzz::response(frame),
-        64..=67 => ledger::fuzz::response(frame),
         unknown => Err(Refusal(format!("responses to message {unknown} are not decoded"))),
     }
 }

@@ -19,7 +19,7 @@
 //! use replication::node::{Network, Planes};
 //! use replication::transport::channel::{ChannelNetwork, LinkSpec};
 //! use replication::{
-//!     Checkpoint, CheckpointId, CheckpointStoreExt as _, Metadata, Node, NodeConfig, NodeId, Scheme,
+//!     Checkpoint, CheckpointId, CheckpointStoreExt as _, Metadata, Node, NodeConfig, NodeId,
 //!     Settings, StoreConfig,
 //! };
 //!
@@ -28,7 +28,7 @@
 //!     // Start three nodes. Each has one network for the application and one for the store.
 //!     let ids = [1, 2, 3].map(NodeId);
 //!     let [app_net, store_net] = [1, 2].map(|seed| ChannelNetwork::new(seed, LinkSpec::default(), ids));
-//!     let raft = StoreConfig::new(Settings::new(Scheme::Raft), ids);
+//!     let raft = StoreConfig::new(Settings::new(raft::Raft), ids);
 //!     let mut nodes = BTreeMap::new();
 //!     for id in ids {
 //!         let network = Network::Provided(Planes::new(app_net.join(id), store_net.join(id), None));
@@ -71,93 +71,62 @@
 //!
 //! # Backends
 //!
-//! Select a backend with [`Scheme`].
-//!
-//! | scheme | a write is acknowledged once it is | failover | module |
-//! |---|---|---|---|
-//! | [`Scheme::Raft`] | committed by a majority of all nodes | yes | [`raft`] |
-//! | [`Scheme::RaftSubset`] | committed by a majority of the most suitable nodes | yes | [`raft`] |
-//! | [`Scheme::Gossip`] | on a configured number of replicas | yes | [`gossip`] |
-//! | [`Scheme::Backup`] | on the aggregator and its backups | yes | [`backup`] |
-//! | [`Scheme::Ledger`] | committed by more than two thirds (Byzantine fault tolerant) | yes | [`ledger`] |
-//! | [`Scheme::Local`] | on the aggregator's disk | no | [`local`] |
-//! | [`Scheme::None`] | in the aggregator's memory | no | [`local`] |
+//! A backend is a [`Protocol`] with its [`Options`], in a crate of its own. This project has Raft, gossip,
+//! primary-backup, a Byzantine ledger and two backends without replication. docs/ADD-A-PROTOCOL.md adds another.
 //!
 //! Backends differ in how they behave during a network partition. Check [`CheckpointStore::guarantees`]
-//! instead of relying on a backend's name. For unit tests, [`memory`] provides an in-process store.
+//! instead of relying on a backend's name. For unit tests, [`testkit::memory`] provides an in-process store.
 //!
 //! # Modules
 //!
-//! | topic | modules |
+//! Each layer uses only those above it.
+//!
+//! | layer | content |
 //! |---|---|
-//! | starting and configuring a node | [`node`], [`backend`], [`settings`], [`config`] |
-//! | reading and writing | [`store`], [`checkpoint`], [`blobs`] (streaming), [`event`] |
-//! | failure detection | [`timers`], [`suspicion`], [`liveness`], [`supervisor`] |
-//! | lost disks and disaster recovery | [`admission`], [`recover`] |
-//! | network and disk | [`transport`], [`storage`] |
+//! | [`support`] | small tools |
+//! | [`checkpoint`], [`error`], [`event`] | ids, records and manifests; errors; events |
+//! | [`net`] | transports, identities, the link model, timeouts |
+//! | [`blobs`] | the chunk store, its disk, and transfers |
+//! | [`store`] | [`CheckpointStore`], [`Protocol`], and the one [`Store`] between them |
+//! | [`node`] | starting a node; lost disks and disaster recovery |
+//! | [`testkit`] | the conformance suite, fault schedules, and a store in memory |
 //!
 //! # Feature flags
 //!
 //! - `conformance`: a test suite that checks any [`CheckpointStore`] against the contract. Requires
 //!   `--cfg tokio_unstable`.
-//! - `bench`, `fuzz`: expose internals to this project's benchmarks and fuzz targets.
+//! - `fuzz`: exposes decoders to this project's fuzz targets.
 
-pub mod admission;
-mod archive;
-pub mod backend;
-pub mod backup;
-#[cfg(feature = "bench")]
-#[doc(hidden)]
-pub mod bench;
+pub mod acknowledged;
 pub mod blobs;
-mod changes;
 pub mod checkpoint;
-pub mod config;
-#[cfg(all(feature = "conformance", tokio_unstable))]
-pub mod conformance;
-#[cfg(all(feature = "conformance", not(tokio_unstable)))]
-compile_error!(
-    "the `conformance` feature needs tokio's seeded scheduler: set RUSTFLAGS='--cfg tokio_unstable', \
-     or add to .cargo/config.toml: [build] rustflags = [\"--cfg\", \"tokio_unstable\"]"
-);
-mod acknowledged;
-
-pub mod byzantine;
 pub mod error;
 pub mod event;
-mod forward;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
-pub mod gossip;
-mod handover;
-pub mod ledger;
-mod limit;
-pub mod liveness;
-pub mod local;
-mod members;
-pub mod memory;
+pub mod net;
 pub mod node;
-pub mod raft;
-mod records;
-pub mod recover;
-mod refill;
-pub mod settings;
-pub mod storage;
+pub mod prelude;
 pub mod store;
-pub mod suitability;
-pub mod supervisor;
-pub mod suspicion;
+pub mod support;
+pub mod testkit;
 
-pub mod timers;
-mod transfer;
-pub mod transport;
-mod watchdog;
-mod wire;
-pub mod work;
+// TRANSITIONAL
+pub use blobs::{storage, transfer};
+pub use net::{liveness, timers, transport, wire};
+pub use node::{admission, recover};
+pub use store::{
+    archive, backend, byzantine, config, handover, members, records, refill, settings, suitability, suspicion,
+};
+pub use support::{changes, limit, supervisor, work};
+#[cfg(feature = "conformance")]
+pub use testkit::conformance;
+pub use testkit::memory;
+// END
 
 pub use acknowledged::Query;
 pub use admission::{Bootstrap, admit};
-pub use backend::{BACKENDS, Scheme, Settings, StoreConfig, described, open};
+pub use backend::{AnyOptions, Backend, Options, Settings, StoreConfig, backends, described};
 pub use blobs::{Blobs, PinnedBlob, Upload, UploadError};
 pub use checkpoint::{
     Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, EPOCH_BOUND_KEY, Epoch, FileEntry, FileKind,
@@ -168,10 +137,11 @@ pub use config::{Compression, ConfigError, ElectionTimeout, Exchange, Payload, S
 pub use error::{Outcome, StoreError};
 pub use event::{AdmissionState, Observer, Silent, StoreEvent};
 pub use node::{Node, NodeConfig, NodeError};
-pub use recover::Survivor;
 pub use storage::{Storage, StorageError};
+pub use store::survivor::Survivor;
 pub use store::{
-    AnyStore, Carrier, CheckpointStore, CheckpointStoreExt, Confirmation, Guarantee, Guarantees, Receipt,
+    AnyStore, CheckpointStore, CheckpointStoreExt, Confirmation, Context, Guarantee, Guarantees,
+    MemberChange, Protocol, Receipt, Status, Store, open,
 };
 pub use supervisor::Supervisor;
 pub use suspicion::Suspicion;

@@ -12,16 +12,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use replication::backup::Backup;
+use protocols::gossip::{Detector, Thousandths};
+use protocols::{Backup, Gossip, Ledger, Raft, RaftSubset};
 use replication::conformance::parameters;
-use replication::gossip::{Detector, Gossip};
-use replication::raft::Subset;
 use replication::transport::identity::{Authority, Plane};
 use replication::transport::quic::{QuicConfig, QuicTransport};
 use replication::transport::{DatagramCount, Transport};
 use replication::{
-    AnyStore, Blob, Carrier, Checkpoint, CheckpointId, CheckpointStoreExt, ElectionTimeout, Epoch, Metadata,
-    NodeId, Payload, Phase, Scheme, Settings, Silent, Site, Slot, StoreConfig, open,
+    AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt, Courier, ElectionTimeout, Epoch, Exchange,
+    Metadata, NodeId, Payload, Phase, Settings, Silent, Site, Slot, StoreConfig, open,
 };
 use tokio::time::Instant;
 
@@ -45,8 +44,8 @@ fn nodes() -> BTreeSet<NodeId> {
     (1..=NODES).map(NodeId).collect()
 }
 
-fn raft(scheme: Scheme, payload: Payload) -> StoreConfig {
-    let settings = Settings::new(scheme)
+fn raft(options: impl Into<replication::AnyOptions>, payload: Payload) -> StoreConfig {
+    let settings = Settings::new(options)
         .with_payload(payload)
         .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(HEARTBEAT_MS);
@@ -55,18 +54,18 @@ fn raft(scheme: Scheme, payload: Payload) -> StoreConfig {
 
 /// Returns a gossip configuration that stores each checkpoint on six of the ten nodes.
 fn gossip() -> StoreConfig {
-    let settings = Settings::new(Scheme::Gossip(Gossip {
+    let settings = Settings::new(Gossip {
         replicas: 6,
         fan_out: 2,
-        suspicion_milli: 6000,
+        suspicion: Thousandths(6000),
         detector: Detector::Swim,
-    }))
+    })
     .with_heartbeat_ms(GOSSIP_INTERVAL_MS);
     StoreConfig { min_put_timeout_ms: 10_000, seed: 1, ..StoreConfig::new(settings, nodes()) }
 }
 
 fn backup() -> StoreConfig {
-    let settings = Settings::new(Scheme::Backup(Backup { backups: 2 }))
+    let settings = Settings::new(Backup { backups: 2 })
         .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: 10_000, seed: 1, ..StoreConfig::new(settings, nodes()) }
@@ -74,7 +73,7 @@ fn backup() -> StoreConfig {
 
 fn ledger() -> StoreConfig {
     let settings =
-        Settings::new(Scheme::Ledger).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(HEARTBEAT_MS);
+        Settings::new(Ledger).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: 10_000, ..StoreConfig::new(settings, nodes()) }
 }
 
@@ -86,6 +85,13 @@ struct Node {
 struct Cluster {
     nodes: BTreeMap<NodeId, Node>,
     epoch: Epoch,
+}
+
+/// Who sends the bytes of a checkpoint to its replicas.
+#[derive(Clone, Copy, PartialEq)]
+enum Sender {
+    Store,
+    Courier,
 }
 
 impl Cluster {
@@ -134,20 +140,23 @@ impl Cluster {
     }
 
     /// Puts a checkpoint; returns when `copies` nodes hold it.
-    async fn put(&self, round: u64, carrier: Carrier, copies: usize) {
+    async fn put(&self, round: u64, sender: Sender, copies: usize) {
         let id = CheckpointId { epoch: self.epoch, round, phase: Phase::AggregateFit, slot: Slot::Global };
         let blob = Blob::new(parameters(round, CHECKPOINT_BYTES));
         let checkpoint = Checkpoint::of_blob(id, blob.clone(), Metadata::new());
         let writer = &self.nodes[&self.epoch.node];
-        let writing = writer.store.put_carried(checkpoint, carrier);
+        let courier = Courier::new(writer.transport.clone(), writer.store.blobs().clone(), Exchange::Star);
+        let _announcement = (sender == Sender::Courier).then(|| courier.announce(blob.digest()));
         let carrying = async {
-            if carrier == Carrier::Caller {
+            let mut received = Vec::new();
+            if sender == Sender::Courier {
                 for (_, node) in self.nodes.iter().filter(|(id, _)| **id != self.epoch.node) {
-                    node.store.provide(blob.clone());
+                    received.push(node.store.blobs().import(&blob).await.unwrap());
                 }
             }
+            received
         };
-        let (receipt, ()) = tokio::join!(writing, carrying);
+        let (receipt, _received) = tokio::join!(writer.store.put(checkpoint), carrying);
         receipt.unwrap();
         let holds = |node: &&Node| node.store.held().is_some_and(|held| held.id == id);
         let held = async {
@@ -174,18 +183,18 @@ struct Cost {
     idle_bytes_per_s: f64,
 }
 
-async fn cost(backend: StoreConfig, carrier: Carrier, copies: usize) -> Cost {
+async fn cost(backend: StoreConfig, sender: Sender, copies: usize) -> Cost {
     let cluster = Cluster::start(backend).await;
     // Warms up connections and timers.
     for round in 1..=2 {
-        cluster.put(round, carrier, copies).await;
+        cluster.put(round, sender, copies).await;
     }
     tokio::time::sleep(STRETCH).await;
     let (sent, elapsed) = cluster.sent_during(tokio::time::sleep(IDLE)).await;
     let idle_bytes_per_s = sent.values().sum::<u64>() as f64 / NODES as f64 / elapsed.as_secs_f64();
     let (mut all, mut busiest) = (Vec::new(), 0.0_f64);
     for round in 3..3 + PUTS {
-        let (sent, elapsed) = cluster.sent_during(cluster.put(round, carrier, copies)).await;
+        let (sent, elapsed) = cluster.sent_during(cluster.put(round, sender, copies)).await;
         let idle = idle_bytes_per_s * elapsed.as_secs_f64();
         all.push((sent.values().sum::<u64>() as f64 - idle * NODES as f64) / CHECKPOINT_BYTES as f64);
         let most = sent.values().max().copied().unwrap() as f64 - idle;
@@ -210,39 +219,39 @@ const ALL_NODES: usize = NODES as usize;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_inline() {
-    let cost = cost(raft(Scheme::Raft, Payload::Inline), Carrier::Store, ALL_NODES).await;
+    let cost = cost(raft(Raft, Payload::Inline), Sender::Store, ALL_NODES).await;
     assert!(cost.all <= 1.07 * 9.0, "{} S", cost.all);
     assert!(per_heartbeat(&cost) <= 400.0, "{} B per heartbeat and follower", per_heartbeat(&cost));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_digest_without_reuse() {
-    let cost = cost(raft(Scheme::Raft, Payload::Digest), Carrier::Store, ALL_NODES).await;
+    let cost = cost(raft(Raft, Payload::Digest), Sender::Store, ALL_NODES).await;
     assert!(cost.all <= 1.07 * 9.0, "{} S", cost.all);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_digest_with_reuse() {
-    let cost = cost(raft(Scheme::Raft, Payload::Digest), Carrier::Caller, ALL_NODES).await;
+    let cost = cost(raft(Raft, Payload::Digest), Sender::Courier, ALL_NODES).await;
     assert!(cost.all <= 0.05 * 9.0, "{} S", cost.all);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_subset_inline() {
-    let three = Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 10_000_000_000 });
-    let cost = cost(raft(three, Payload::Inline), Carrier::Store, 3).await;
+    let three = RaftSubset { voters: 3, voter_grace: Duration::from_secs(10) };
+    let cost = cost(raft(three, Payload::Inline), Sender::Store, 3).await;
     assert!(cost.all <= 1.07 * 2.0, "{} S", cost.all);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_to_two() {
-    let cost = cost(backup(), Carrier::Store, 3).await;
+    let cost = cost(backup(), Sender::Store, 3).await;
     assert!(cost.all <= 1.07 * 2.0, "{} S", cost.all);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gossip_without_reuse() {
-    let cost = cost(gossip(), Carrier::Store, ALL_NODES).await;
+    let cost = cost(gossip(), Sender::Store, ALL_NODES).await;
     assert!(cost.all <= 1.12 * 9.0, "{} S", cost.all);
     assert!(cost.busiest <= 3.0, "a node sent {} S", cost.busiest);
     assert!(cost.idle_bytes_per_s <= 8000.0, "{} B/s per node", cost.idle_bytes_per_s);
@@ -250,19 +259,19 @@ async fn gossip_without_reuse() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gossip_with_reuse() {
-    let cost = cost(gossip(), Carrier::Caller, ALL_NODES).await;
+    let cost = cost(gossip(), Sender::Courier, ALL_NODES).await;
     assert!(cost.all <= 0.10 * 9.0, "{} S", cost.all);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ledger_without_reuse() {
-    let cost = cost(ledger(), Carrier::Store, ALL_NODES).await;
+    let cost = cost(ledger(), Sender::Store, ALL_NODES).await;
     assert!(cost.all <= 1.15 * 9.0, "{} S", cost.all);
     assert!(per_heartbeat(&cost) <= 400.0, "{} B per heartbeat and follower", per_heartbeat(&cost));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ledger_with_reuse() {
-    let cost = cost(ledger(), Carrier::Caller, ALL_NODES).await;
+    let cost = cost(ledger(), Sender::Courier, ALL_NODES).await;
     assert!(cost.all <= 0.15 * 9.0, "{} S", cost.all);
 }

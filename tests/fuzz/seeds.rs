@@ -11,17 +11,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use protocols::gossip::{Detector, Thousandths};
+use protocols::{Backup, Gossip, Ledger, Local, Raft, RaftSubset};
 use redb::backends::InMemoryBackend;
-use replication::backup::Backup;
-use replication::gossip::{Detector, Gossip};
-use replication::raft::Subset;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::intercept::{Intercepted, Interceptor};
 use replication::transport::{Class, Frame, Transport, TransportError, frame, head};
 use replication::{
     AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, DEFAULT_RETAINED, ElectionTimeout, Epoch,
-    Exchange, Metadata, NodeId, Payload, Phase, Scheme, Settings, Silent, Site, Slot, Storage, StoreConfig,
-    open,
+    Exchange, Metadata, NodeId, Payload, Phase, Settings, Silent, Site, Slot, Storage, StoreConfig, open,
 };
 use workloads::federated::{
     self, Config, EngineKind, Participant, Partition, Policy, Profile, SizedLearner, Training,
@@ -96,8 +94,8 @@ fn nodes() -> BTreeSet<NodeId> {
 
 const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 300, to_ms: 600 };
 
-fn raft(scheme: Scheme, payload: Payload) -> StoreConfig {
-    let settings = Settings::new(scheme)
+fn raft(options: impl Into<replication::AnyOptions>, payload: Payload) -> StoreConfig {
+    let settings = Settings::new(options)
         .with_payload(payload)
         .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(60);
@@ -107,27 +105,27 @@ fn raft(scheme: Scheme, payload: Payload) -> StoreConfig {
 /// Returns every backend, with a name for its seed files.
 fn backends() -> [(&'static str, StoreConfig); 7] {
     let (nodes, heartbeat_ms, min_put_timeout_ms, retained, seed) = (nodes(), 60, 3000, DEFAULT_RETAINED, 1);
-    let subset = Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 1_000_000_000 });
-    let settings = Settings::new(Scheme::Gossip(Gossip {
+    let subset = RaftSubset { voters: 3, voter_grace: Duration::from_secs(1) };
+    let settings = Settings::new(Gossip {
         replicas: 3,
         fan_out: 2,
-        suspicion_milli: 8000,
+        suspicion: Thousandths(8000),
         detector: Detector::Swim,
-    }))
+    })
     .with_heartbeat_ms(50);
     let gossip =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
-    let settings = Settings::new(Scheme::Backup(Backup { backups: 2 }))
+    let settings = Settings::new(Backup { backups: 2 })
         .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(heartbeat_ms);
     let backup =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
     let settings =
-        Settings::new(Scheme::Ledger).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(heartbeat_ms);
+        Settings::new(Ledger).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(heartbeat_ms);
     let ledger = StoreConfig::new(settings, nodes.clone());
     [
-        ("raft-inline", raft(Scheme::Raft, Payload::Inline)),
-        ("raft-digest", raft(Scheme::Raft, Payload::Digest)),
+        ("raft-inline", raft(Raft, Payload::Inline)),
+        ("raft-digest", raft(Raft, Payload::Digest)),
         ("raft-subset", raft(subset, Payload::Inline)),
         ("gossip", gossip),
         ("backup", backup),
@@ -137,7 +135,7 @@ fn backends() -> [(&'static str, StoreConfig); 7] {
             StoreConfig {
                 min_put_timeout_ms,
                 retained,
-                ..StoreConfig::new(Settings::new(Scheme::Local).with_heartbeat_ms(heartbeat_ms), nodes)
+                ..StoreConfig::new(Settings::new(Local::default()).with_heartbeat_ms(heartbeat_ms), nodes)
             },
         ),
     ]
@@ -295,7 +293,7 @@ async fn job() -> Heard {
     let mut jobs = tokio::task::JoinSet::new();
     for node in nodes() {
         let site = Site::new(replication.join(node), Arc::new(Silent));
-        let store = open(raft(Scheme::Raft, Payload::Inline), site).await.unwrap();
+        let store = open(raft(Raft, Payload::Inline), site).await.unwrap();
         jobs.spawn(federated::run(Participant {
             config: config.clone(),
             store,

@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use protocols::gossip::{Detector, Thousandths};
+use protocols::{Backup, Gossip, Raft};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use replication::backup::Backup;
 use replication::conformance::simulate;
-use replication::gossip::{Detector, Gossip};
 use replication::memory::MemoryCluster;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::intercept::{Intercepted, Interceptor};
 use replication::transport::{Class, Frame, Handler, Transport, TransportError};
-use replication::{AnyStore, ElectionTimeout, NodeId, Payload, Scheme, Silent, Site, StoreConfig, open};
+use replication::{AnyStore, ElectionTimeout, NodeId, Payload, Silent, Site, StoreConfig, open};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use workloads::keyvalue::check::{Verdict, linearizable, staleness};
@@ -52,7 +52,7 @@ fn client_id(client: u64) -> NodeId {
 }
 
 fn raft(seed: u64) -> StoreConfig {
-    let settings = replication::Settings::new(Scheme::Raft)
+    let settings = replication::Settings::new(Raft)
         .with_payload(Payload::Inline)
         .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(100);
@@ -60,18 +60,18 @@ fn raft(seed: u64) -> StoreConfig {
 }
 
 fn gossip(seed: u64) -> StoreConfig {
-    let settings = replication::Settings::new(Scheme::Gossip(Gossip {
+    let settings = replication::Settings::new(Gossip {
         replicas: 3,
         fan_out: 2,
-        suspicion_milli: 6000,
+        suspicion: Thousandths(6000),
         detector: Detector::Swim,
-    }))
+    })
     .with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
 fn backup(seed: u64) -> StoreConfig {
-    let settings = replication::Settings::new(Scheme::Backup(Backup { backups: 2 }))
+    let settings = replication::Settings::new(Backup { backups: 2 })
         .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, nodes()) }

@@ -29,7 +29,7 @@ const CLUSTER_FILE: &str = "cluster.toml";
 /// The log filter that applies if `RUST_LOG` is not set. It hides the transport's warnings about refused
 /// connections, because the daemon logs each such problem once, with a remedy.
 const DEFAULT_LOG: &str =
-    "warn,openraft=off,quinn_udp=off,replication::transport::quic=error,checkpoint_store=info";
+    "warn,openraft=off,quinn_udp=off,replication::net::transport::quic=error,checkpoint_store=info";
 const IO_THREADS: usize = 2;
 
 /// Options of `cluster`.

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use replication::settings::Shared;
-use replication::{Compression, Exchange, Payload, Scheme, Settings};
+use replication::{Compression, Exchange, Payload, Settings};
 use serde::{Deserialize, Serialize};
 
 const NS_PER_MS: u64 = 1_000_000;
@@ -68,7 +68,7 @@ impl StoreOptions {
             fast_failover: self.fast_failover.unwrap_or(false),
             adaptive: self.election_timeout_ms.is_none(),
         };
-        Settings { scheme: Scheme::Raft, shared }
+        Settings { options: raft::Raft.into(), shared }
     }
 }
 

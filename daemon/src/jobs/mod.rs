@@ -45,8 +45,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use replication::transport::{Frame, Handler, Refusal};
 use replication::{
-    AnyStore, BlobRef, CheckpointId, CheckpointStore, Digest, Epoch, Guarantee, HeldCheckpoint, Node, NodeId,
-    PinnedBlob, Query, Receipt, Record, Slot, StoreError, Timers,
+    AnyStore, BlobRef, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Digest, Epoch, Guarantee,
+    HeldCheckpoint, Node, NodeId, PinnedBlob, Query, Receipt, Record, Slot, StoreError, Timers,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -7,8 +7,8 @@
 use std::sync::Mutex;
 
 use replication::{
-    AnyStore, Carrier, Checkpoint, CheckpointId, Digest, Epoch, Metadata, PinnedBlob, Query, Receipt, Record,
-    Slot, StoreError,
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, Epoch, Metadata, PinnedBlob, Query,
+    Receipt, Record, Slot, StoreError,
 };
 
 use crate::{Error, lock};
@@ -144,7 +144,7 @@ impl<V: Versioned> Writer<'_, V> {
         // the write.
         self.writes.unsettled = Some((value.clone(), blob.clone()));
         let metadata = value.metadata(blob.digest());
-        let outcome = store.commit(Checkpoint::pinned(id, blob, metadata), Carrier::Store).await;
+        let outcome = store.commit(Checkpoint::pinned(id, blob, metadata)).await;
         match &outcome {
             Ok(receipt) => (*lock(known), self.writes.receipt) = (Some(value), Some(receipt.clone())),
             Err(StoreError::Unavailable { .. }) => return outcome,

@@ -7,7 +7,7 @@ use checkpoint_store::Error;
 use checkpoint_store::jobs::Fence;
 use checkpoint_store::jobs::{JobName, Stored};
 use replication::conformance::{parameters, simulate};
-use replication::{NodeId, Upload};
+use replication::{CheckpointStoreExt as _, NodeId, Upload};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, STORES, job, latest, value};

@@ -12,13 +12,13 @@ use checkpoint_store::jobs::Fence;
 use checkpoint_store::jobs::{JobName, Jobs, Stored};
 use replication::conformance::parameters;
 use replication::node::{Disk, Network, Planes};
-use replication::settings::{Conditions, GivenOptions, Shared};
+use replication::settings::{Conditions, Shared};
 use replication::storage::SimulatedDisk;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::intercept::Intercepted;
 use replication::transport::{Class, Lane, Transport};
 use replication::{
-    AdmissionState, BACKENDS, Blobs, Bootstrap, Compression, Digest, Epoch, Exchange, MAX_PARAMETER_BYTES,
+    AdmissionState, Backend, Blobs, Bootstrap, Compression, Digest, Epoch, Exchange, MAX_PARAMETER_BYTES,
     Node, NodeConfig, NodeError, NodeId, Observer, Payload, Settings, StoreConfig, StoreEvent,
 };
 use tokio::sync::watch;
@@ -130,7 +130,7 @@ impl Cluster {
         let (name, payload) =
             store.strip_suffix("-inline").map_or((store, Payload::Digest), |name| (name, Payload::Inline));
         let (name, count) = if store == "gossip-2" { ("gossip", count.max(5)) } else { (name, count) };
-        let choice = BACKENDS.iter().find(|choice| choice.description.name == name).unwrap();
+        let choice = Backend::named(name).unwrap();
         let conditions = Conditions {
             nodes: if name == "ledger" { count.max(4) } else { count },
             losses: 1,
@@ -142,8 +142,11 @@ impl Cluster {
             compression: Compression::Auto,
             ..Shared::of(choice.description, &conditions)
         };
-        let given = GivenOptions((store == "gossip-2").then_some(("replicas", 2)).into_iter().collect());
-        let settings = Settings { scheme: (choice.with)(&given, &shared, &conditions), shared };
+        let mut options = (choice.defaults)(&shared, &conditions);
+        if store == "gossip-2" {
+            options = options.with_flag("replicas", "2").unwrap();
+        }
+        let settings = Settings { options, shared };
         let nodes: Vec<NodeId> = (1..=conditions.nodes).map(NodeId).collect();
         let replication = ChannelNetwork::with_limits(
             seed,

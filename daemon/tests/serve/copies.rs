@@ -9,7 +9,8 @@ use checkpoint_store::jobs::{Catalog, Change, Jobs};
 use replication::conformance::{parameters, simulate};
 use replication::storage::DiskFault;
 use replication::{
-    Bootstrap, Checkpoint, CheckpointId, Digest, Metadata, NodeId, RETAIN_KEY, StoreError, Survivor,
+    Bootstrap, Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, Metadata, NodeId, RETAIN_KEY,
+    StoreError, Survivor,
 };
 use tokio::time::{sleep, timeout};
 

@@ -2,7 +2,7 @@
 
 use replication::AdmissionState::{Empty, NoQuorum, OtherCluster, Recovered, Refilling, RolledBack};
 use replication::conformance::simulate;
-use replication::{Bootstrap, NodeId};
+use replication::{Bootstrap, CheckpointStoreExt as _, NodeId};
 
 use crate::cluster::{Cluster, STORES, job, latest};
 

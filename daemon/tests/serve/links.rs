@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use replication::CheckpointStoreExt as _;
 use replication::conformance::{parameters, simulate};
 use tokio::time::{sleep, timeout};
 
@@ -58,7 +59,7 @@ fn a_put_over_a_slow_link_succeeds_at_once_and_sends_nothing_twice() {
             cluster.try_put(2, parameters(2, size)).await.unwrap();
             // Give the replicas that were not needed for the quorum time to finish receiving the checkpoint.
             sleep(Duration::from_secs(600)).await;
-            let needed = size * cluster.ready(cluster.leader().await).await.store().receivers().len();
+            let needed = size * cluster.ready(cluster.leader().await).await.store().status().receivers.len();
             let copies = cluster.bulk_bytes() as f64 / needed as f64;
             assert!((1.0..1.05).contains(&copies), "{store} sent {size} bytes {copies} times");
         });

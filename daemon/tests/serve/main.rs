@@ -20,3 +20,6 @@ mod schedules;
 mod situations;
 mod wear;
 mod writes;
+
+// Registers the backends.
+use protocols as _;

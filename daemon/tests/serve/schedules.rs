@@ -29,7 +29,7 @@ use rand_chacha::ChaCha8Rng;
 use replication::conformance::{parameters, simulate, with_random_limits};
 use replication::storage::DiskFault;
 use replication::swarm::LEAST_BYTES;
-use replication::{Bootstrap, Digest, NodeId};
+use replication::{Bootstrap, CheckpointStoreExt as _, Digest, NodeId};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 

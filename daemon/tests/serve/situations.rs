@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use replication::conformance::{parameters, simulate};
 use replication::transport::Class;
-use replication::{Digest, Epoch, NodeId};
+use replication::{CheckpointStoreExt as _, Digest, Epoch, NodeId};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{BOUND, Cluster, RETRY_PAUSE, job, value};

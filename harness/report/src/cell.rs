@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use replication::BACKENDS;
+use replication::backends;
 use schema::rows::Election;
 use schema::units::exact_ms;
 use schema::{plan, shell};
@@ -256,7 +256,7 @@ pub fn say(cell: &Cell, names: &[&String]) -> String {
 /// Returns a sort key that lists the backends in the same order in every table and legend.
 #[must_use]
 pub fn rank(backend: &str) -> u8 {
-    BACKENDS.iter().position(|known| known.description.name == backend).unwrap_or(BACKENDS.len()) as u8
+    backends().iter().position(|known| known.description.name == backend).unwrap_or(backends().len()) as u8
 }
 
 fn sort_payload(trial: &Trial) -> String {

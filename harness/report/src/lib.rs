@@ -34,6 +34,10 @@ pub mod study;
 pub mod table;
 mod tables;
 
+// Registers the backends.
+#[cfg(test)]
+use protocols as _;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use answer::Answer;

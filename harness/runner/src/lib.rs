@@ -48,3 +48,7 @@ pub mod run;
 pub mod shards;
 pub mod simulation;
 pub mod workload;
+
+// Registers the backends.
+#[cfg(test)]
+use protocols as _;

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use replication::settings::Shared;
-use replication::{Exchange, Payload, Scheme, Settings};
+use replication::{Exchange, Payload, Settings};
 use workloads::federated::{Config, EngineKind, Partition, Policy, Profile, Training};
 use workloads::keyvalue::Freshness;
 use workloads::keyvalue::load::{Keys, Load};
@@ -39,7 +39,7 @@ pub fn plan(nodes: u64) -> Plan {
         fit_ms: 0,
     };
     let backend = Settings {
-        scheme: Scheme::Raft,
+        options: Settings::named("raft", nodes).expect("the test links the protocols").options,
         shared: Shared {
             payload: Payload::Inline,
             exchange: Exchange::default(),

@@ -23,3 +23,7 @@ pub mod rows;
 pub mod shell;
 pub mod stats;
 pub mod units;
+
+// Registers the backends.
+#[cfg(test)]
+use protocols as _;

@@ -5,58 +5,7 @@ use std::time::Duration;
 
 pub use replication::settings::exact_ms;
 
-/// The unit to assume when a duration is written without one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bare {
-    /// `90` means 90 s.
-    Seconds,
-    /// `90` means 90 ms.
-    Milliseconds,
-}
-
-impl Bare {
-    const fn suffix(self) -> &'static str {
-        match self {
-            Self::Seconds => "s",
-            Self::Milliseconds => "ms",
-        }
-    }
-}
-
-/// Longest accepted duration: one day. Anything longer is most likely a typo.
-pub const MAX_DURATION: Duration = Duration::from_secs(24 * 3600);
-
-/// Parses `90`, `1.5s`, `100ms` or `2m`.
-///
-/// # Errors
-/// If the text is not a duration of at most a day. The error lists the valid forms.
-pub fn parse_duration(text: &str, bare: Bare) -> Result<Duration, String> {
-    let text = text.trim();
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = if digits.len() == text.len() { bare.suffix() } else { &text[digits.len()..] };
-    let wrong = || {
-        format!(
-            "not a duration; write for example 90s, 1500ms, 2m or 1h (a bare number means {})",
-            bare.suffix()
-        )
-    };
-    let seconds_per_unit = match unit {
-        "ms" => 0.001,
-        "s" => 1.0,
-        "m" | "min" => 60.0,
-        "h" => 3600.0,
-        _ => return Err(wrong()),
-    };
-    let number: f64 = digits.trim().parse().map_err(|_| wrong())?;
-    let seconds = number * seconds_per_unit;
-    if !seconds.is_finite() || seconds < 0.0 {
-        return Err(wrong());
-    }
-    if seconds > MAX_DURATION.as_secs_f64() {
-        return Err("longer than a day; use at most 24h".into());
-    }
-    Ok(Duration::from_nanos((seconds * 1e9).round() as u64))
-}
+pub use replication::support::duration::{Bare, MAX_DURATION, parse_duration};
 
 /// Parses a range such as `1000-2000ms` or `1s-2s`. A lower bound without a unit uses the unit of the upper
 /// bound.

@@ -5,24 +5,23 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
-use replication::backend::BackendChoice;
-use replication::settings::{Conditions, Description, GivenOptions, Setting, Shared, ValueKind};
-use replication::{BACKENDS, Compression, Exchange, Payload, Settings};
+use replication::settings::{Conditions, Description, Shared};
+use replication::{Backend, Compression, Exchange, Payload, Settings};
 use schema::exit::Usage;
 use schema::link::Link;
 use schema::resources::Override;
-use schema::units::{Bare, nanoseconds, parse_duration};
+use schema::units::nanoseconds;
 use workloads::federated::Policy;
 
 use super::convert::word;
-use super::values::{self, DurationRange, PolicyArg, Span, Thousandths};
+use super::values::{self, DurationRange, PolicyArg, Span};
 
 /// Default of `--survive`. It is the same for all backends, so that they are compared at equal fault
 /// tolerance.
 const USUAL_LOSSES: u64 = 1;
 
 #[derive(Debug, Clone, Copy)]
-pub struct BackendArg(&'static BackendChoice);
+pub struct BackendArg(&'static Backend);
 
 impl BackendArg {
     pub fn description(self) -> &'static Description {
@@ -43,12 +42,12 @@ fn as_help(sentence: &'static str) -> &'static str {
 
 /// Returns a parser for `--backend` that accepts only the backends for which `wanted` returns true.
 pub(super) fn backends(wanted: fn(&Description) -> bool) -> impl TypedValueParser<Value = BackendArg> {
-    let choices = BACKENDS.iter().filter(|choice| wanted(choice.description));
-    let names = choices.map(|BackendChoice { description, .. }| {
+    let choices = replication::backends().iter().filter(|choice| wanted(choice.description));
+    let names = choices.map(|Backend { description, .. }| {
         PossibleValue::new(description.name).help(as_help(description.about))
     });
     PossibleValuesParser::new(names).try_map(|name| {
-        let named = BACKENDS.iter().find(|choice| choice.description.name == name);
+        let named = Backend::named(&name);
         named.map(BackendArg).ok_or("unknown backend")
     })
 }
@@ -169,37 +168,21 @@ pub struct BackendArgs {
 
 /// Options that only some backends have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Own(GivenOptions);
-
-/// Returns each backend-specific option together with its backend.
-fn own_settings() -> impl Iterator<Item = (&'static Description, &'static Setting)> {
-    let descriptions = BACKENDS.iter().map(|choice| choice.description);
-    descriptions.flat_map(|backend| backend.options.iter().map(move |setting| (backend, setting)))
-}
-
-/// Parses the value of a backend-specific option. Backends take every value as a `u64`: a count, a duration
-/// in nanoseconds, a decimal in thousandths, or the index of a word among the allowed words.
-fn read(kind: ValueKind, text: &str) -> Result<u64, String> {
-    match kind {
-        ValueKind::Count => text.parse::<u32>().map(u64::from).map_err(|error| error.to_string()),
-        ValueKind::Duration => parse_duration(text, Bare::Seconds).map(nanoseconds),
-        ValueKind::Thousandths => text.parse::<Thousandths>().map(|milli| milli.0.into()),
-        ValueKind::Word(words) => {
-            let place = words.iter().position(|word| *word == text);
-            place.map(|place| place as u64).ok_or_else(|| format!("use {}", words.join(" or ")))
-        }
-    }
-}
+pub struct Own(BTreeMap<&'static str, String>);
 
 impl Args for Own {
-    fn augment_args(command: Command) -> Command {
-        own_settings().fold(command, |command, (backend, setting)| {
-            let kind = setting.kind;
-            let argument = Arg::new(setting.name).long(setting.name).value_name(setting.value);
-            let argument =
-                argument.value_parser(move |text: &str| read(kind, text)).help(as_help(setting.about));
-            command.arg(argument.help_heading(format!("Backend {}", backend.name)))
-        })
+    fn augment_args(mut command: Command) -> Command {
+        for Backend { description, .. } in replication::backends() {
+            for flag in description.flags {
+                // Several backends may have a flag of the same name.
+                if command.get_arguments().all(|known| known.get_id() != flag.name) {
+                    let argument =
+                        Arg::new(flag.name).long(flag.name).value_name(flag.value).help(as_help(flag.about));
+                    command = command.arg(argument.help_heading(format!("Backend {}", description.name)));
+                }
+            }
+        }
+        command
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -209,10 +192,12 @@ impl Args for Own {
 
 impl FromArgMatches for Own {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let given = |(_, setting): (_, &'static Setting)| {
-            Some((setting.name, *matches.get_one::<u64>(setting.name)?))
-        };
-        Ok(Self(GivenOptions(own_settings().filter_map(given).collect::<BTreeMap<_, _>>())))
+        let flags = replication::backends().iter().flat_map(|backend| backend.description.flags);
+        Ok(Self(
+            flags
+                .filter_map(|flag| Some((flag.name, matches.get_one::<String>(flag.name)?.clone())))
+                .collect(),
+        ))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -228,9 +213,8 @@ impl BackendArgs {
     /// # Errors
     /// Fails if an option does not apply to the backend, or if the backend cannot meet `--survive`.
     pub fn to_plan(&self, nodes: u64, link: &Link, checkpoint_bytes: Option<u64>) -> Result<Settings, Usage> {
-        self.check_own()?;
         self.check_shared()?;
-        let BackendChoice { description: backend, with } = self.backend.0;
+        let Backend { description: backend, defaults, .. } = self.backend.0;
         let conditions = Conditions {
             nodes,
             losses: self.survive.unwrap_or(USUAL_LOSSES),
@@ -274,8 +258,12 @@ impl BackendArgs {
         };
         shared.fast_failover = self.fast_failover;
         shared.adaptive = self.adaptive_timeout
-            || (self.election_timeout.is_none() && !self.own.0.0.contains_key("suspicion"));
-        let settings = Settings { scheme: with(&self.own.0, &shared, &conditions), shared };
+            || (self.election_timeout.is_none() && !self.own.0.contains_key("suspicion"));
+        let mut options = defaults(&shared, &conditions);
+        for (flag, value) in &self.own.0 {
+            options = options.with_flag(flag, value).map_err(|invalid| Usage(invalid.to_string()))?;
+        }
+        let settings = Settings { options, shared };
         self.check_promise(&settings, nodes)?;
         Ok(settings)
     }
@@ -307,25 +295,11 @@ impl BackendArgs {
         why: &str,
         uses: impl Fn(&Description) -> bool,
     ) -> Result<(), Usage> {
-        let all = BACKENDS.iter().map(|choice| choice.description);
+        let all = replication::backends().iter().map(|choice| choice.description);
         let allowed: Vec<_> = all.filter(|backend| uses(backend)).map(|backend| backend.name).collect();
         let wrong = format!("not supported by --backend {}: {why}", self.backend.description().name);
         let remedy = format!("leave it out, or use --backend {}", allowed.join(" or "));
         Err(Usage::option(&format!("--{option}"), value, wrong, remedy))
-    }
-
-    /// Rejects options that belong to other backends.
-    fn check_own(&self) -> Result<(), Usage> {
-        let has = |backend: &Description, name: &str| backend.options.iter().any(|own| own.name == name);
-        for (_, setting) in
-            own_settings().filter(|(_, setting)| !has(self.backend.description(), setting.name))
-        {
-            if let Some(value) = self.own.0.0.get(setting.name) {
-                let value = setting.kind.show(*value);
-                self.refuse(setting.name, &value, setting.elsewhere, |other| has(other, setting.name))?;
-            }
-        }
-        Ok(())
     }
 
     /// Rejects shared options that the chosen backend does not support.
@@ -364,10 +338,8 @@ impl BackendArgs {
 
 #[cfg(test)]
 mod tests {
-    use replication::Scheme;
-    use replication::backup::Backup;
-    use replication::gossip::{Detector, Gossip};
-    use replication::raft::Subset;
+    use protocols::gossip::{Detector, Thousandths};
+    use protocols::{Backup, Gossip, Local, Raft, RaftSubset};
 
     use super::super::convert::tests::{parse, repeated};
     use super::*;
@@ -383,33 +355,25 @@ mod tests {
     #[test]
     fn every_backend_has_defaults_that_fit_it() {
         let raft = plan(&[]);
-        assert_eq!((raft.scheme, raft.shared.payload), (Scheme::Raft, Payload::Digest));
+        assert_eq!((raft.options, raft.shared.payload), (Raft.into(), Payload::Digest));
         assert_eq!(plan(&["--workload", "kv"]).shared.payload, Payload::Inline);
         assert_eq!(
             (raft.shared.election_timeout_hi_ns, raft.shared.heartbeat_ns),
             (2_000_000_000, 100_000_000)
         );
         let subset = plan(&["--backend", "raft-subset"]);
-        assert_eq!(subset.scheme, Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 10_000_000_000 }));
+        assert_eq!(subset.options, RaftSubset { voters: 3, voter_grace: Duration::from_secs(10) }.into());
         assert_eq!(subset.shared.payload, Payload::Digest);
         let gossip = plan(&["--backend", "gossip"]);
         assert_eq!(
-            gossip.scheme,
-            Scheme::Gossip(Gossip {
-                replicas: 6,
-                fan_out: 2,
-                suspicion_milli: 6000,
-                detector: Detector::Swim
-            })
+            gossip.options,
+            Gossip { replicas: 6, fan_out: 2, suspicion: Thousandths(6000), detector: Detector::Swim }.into()
         );
         assert_eq!((gossip.shared.payload, gossip.shared.heartbeat_ns), (Payload::Digest, 250_000_000));
         assert_eq!(gossip.detection_ns().0, 1_500_000_000, "the middle of the election timeout");
         let backup = plan(&["--backend", "backup"]);
-        assert_eq!(
-            (backup.scheme, backup.shared.payload),
-            (Scheme::Backup(Backup { backups: 1 }), Payload::Digest)
-        );
-        assert_eq!(plan(&["--backend", "local"]).scheme, Scheme::Local);
+        assert_eq!((backup.options, backup.shared.payload), (Backup { backups: 1 }.into(), Payload::Digest));
+        assert_eq!(plan(&["--backend", "local"]).options, Local::default().into());
         for backend in ["none", "local", "raft", "raft-subset", "gossip", "backup"] {
             plan(&["--backend", backend, "--nodes", "2"]);
         }
@@ -432,9 +396,9 @@ mod tests {
     #[test]
     fn survive_sets_the_replica_count_or_is_rejected() {
         let subset = plan(&["--backend", "raft-subset", "--survive", "2"]);
-        assert!(matches!(subset.scheme, Scheme::RaftSubset(Subset { voters: 5, .. })), "{subset:?}");
+        assert!(matches!(subset.options.downcast(), Some(RaftSubset { voters: 5, .. })), "{subset:?}");
         let backup = plan(&["--backend", "backup", "--survive", "3"]);
-        assert_eq!(backup.scheme, Scheme::Backup(Backup { backups: 3 }));
+        assert_eq!(backup.options, Backup { backups: 3 }.into());
         for (words, survived) in [
             ("--backend raft-subset --nodes 6 --survive 3", 2),
             ("--backend raft-subset --voters 3 --survive 2", 1),
@@ -481,7 +445,7 @@ mod tests {
         for (words, expected) in [
             (
                 "--voters 3",
-                "--voters 3: not supported by --backend raft: it does not select voters; leave it out, or use --backend \
+                "--voters 3: not supported by --backend raft; leave it out, or use --backend \
                  raft-subset",
             ),
             ("--backend gossip --voter-grace 5", "--voter-grace 5000ms: not supported by --backend gossip:"),

@@ -31,7 +31,7 @@ use replication::NodeId;
 pub use run::RunArgs;
 use runner::workload::kv::prompt::Action;
 use schema::exit::Usage;
-pub use values::{DurationRange, Part, PartitionArg, PolicyArg, Size, Span, Thousandths};
+pub use values::{DurationRange, Part, PartitionArg, PolicyArg, Size, Span};
 pub use watch::WatchArgs;
 pub use workload::{DeliveryArg, FlowerArgs, KeysArg, ReadsArg, ServiceArgs, WorkloadArg, WorkloadArgs};
 

@@ -67,29 +67,6 @@ impl fmt::Display for DurationRange {
     }
 }
 
-/// A decimal number stored as an integer count of thousandths: `6.5` is `Thousandths(6500)`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Thousandths(pub u32);
-
-impl FromStr for Thousandths {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || "not a number of intervals; use for example 6 or 6.5".to_owned();
-        let milli = (text.parse::<f64>().map_err(|_| wrong())? * 1000.0).round();
-        if !(0.0..=f64::from(u32::MAX)).contains(&milli) {
-            return Err(wrong());
-        }
-        Ok(Self(milli as u32))
-    }
-}
-
-impl fmt::Display for Thousandths {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", f64::from(self.0) / 1000.0)
-    }
-}
-
 /// How the aggregator is chosen while there is no failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PolicyArg(pub Policy);

@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
 use comfy_table::{Table, presets};
-use replication::BACKENDS;
 use report::map::{
     BASELINE, Cell, Label, MIN_TRAFFIC_DIFFERENCE, Map, Purpose, Sample, best, percent, show_bytes_or_dash,
     show_ns_or_dash,
@@ -166,7 +165,8 @@ fn candidates(args: &AdviseArgs) -> Result<(Vec<Candidate>, Vec<String>), Usage>
     let heartbeat = [("heartbeat", text(&exact_ms(plan.backend.shared.heartbeat_ns)))];
     let (job, faulty) = (with(job, heartbeat.clone()), with(faulty, heartbeat));
     let survive = text(&args.survive).filter(|_| args.survive > 1);
-    let backends = BACKENDS.iter().map(|entry| entry.description).filter(|backend| backend.elects);
+    let backends =
+        replication::backends().iter().map(|entry| entry.description).filter(|backend| backend.elects);
     let stores = backends
         .map(|backend| (backend.name, [("backend", text(&backend.name)), ("survive", survive.clone())]));
     let weak = ("gossip-2", [("backend", text(&"gossip")), ("replicas", text(&2))]);

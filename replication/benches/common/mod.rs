@@ -6,10 +6,11 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use protocols::Raft;
 use quinn::{Connection, Endpoint};
 use replication::{
-    Checkpoint, CheckpointId, ElectionTimeout, Epoch, Metadata, NodeId, Payload, Phase, Scheme, Settings,
-    Slot, StoreConfig,
+    Checkpoint, CheckpointId, ElectionTimeout, Epoch, Metadata, NodeId, Payload, Phase, Settings, Slot,
+    StoreConfig,
 };
 use tokio::runtime::Runtime;
 
@@ -29,7 +30,7 @@ pub(crate) fn loopback() -> SocketAddr {
 
 /// Returns a Raft configuration in which all `nodes` vote.
 pub(crate) fn raft(nodes: BTreeSet<NodeId>, payload: Payload) -> StoreConfig {
-    let settings = Settings::new(Scheme::Raft)
+    let settings = Settings::new(Raft)
         .with_payload(payload)
         .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(HEARTBEAT_MS);

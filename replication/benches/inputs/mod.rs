@@ -3,7 +3,8 @@
 #![allow(dead_code, reason = "each benchmark uses only some of this module")]
 
 use bytes::Bytes;
-use replication::bench::{Neighbourhood, Proposal};
+use protocols::gossip::bench::Neighbourhood;
+use protocols::raft::bench::Proposal;
 use replication::conformance::parameters;
 use replication::transport::frame::{self, Status};
 use replication::transport::{Class, Frame};

@@ -30,6 +30,8 @@ mod layout;
 mod pinned;
 mod promises;
 mod space;
+pub mod storage;
+pub mod transfer;
 mod upkeep;
 mod upload;
 
@@ -46,9 +48,10 @@ pub(crate) use self::index::FALLBACKS;
 use self::index::{CHUNKS, Content, Damage, Index, MANIFESTS, PLAIN, PROMISES};
 #[cfg(feature = "fuzz")]
 pub use self::layout::fuzz_layout;
-pub use self::pinned::PinnedBlob;
-pub(crate) use self::pinned::{Attempt, Incoming};
-pub(crate) use self::promises::{Promise, Renewal};
+pub(crate) use self::pinned::Incoming;
+pub use self::pinned::{Attempt, PinnedBlob};
+pub(crate) use self::promises::Promise;
+pub use self::promises::Renewal;
 pub(crate) use self::upkeep::Repairs;
 pub use self::upload::{Upload, UploadError};
 use crate::changes::Changes;
@@ -148,7 +151,7 @@ pub(crate) async fn offload<T: Send + 'static>(blocks: bool, work: impl FnOnce()
 impl Blobs {
     /// Opens the chunk store in `storage`. Loads only the index, without reading the chunk file. Blobs that
     /// no checkpoint refers to are deleted later.
-    pub(crate) fn open(storage: Storage) -> Result<Self, StorageError> {
+    pub fn open(storage: Storage) -> Result<Self, StorageError> {
         let mut blobs = Vec::new();
         for table in [PLAIN, MANIFESTS] {
             for (key, bytes) in storage.load(table)? {
@@ -267,7 +270,7 @@ impl Blobs {
 
     /// Like [`import`](Self::import), but never blocks: returns `None` if chunks would have to be written to
     /// disk.
-    pub(crate) fn insert(&self, blob: &Blob) -> Option<PinnedBlob> {
+    pub fn insert(&self, blob: &Blob) -> Option<PinnedBlob> {
         let digest = blob.digest();
         if blob.manifest().is_some() && self.is_on_disk() {
             return self.get(digest);
@@ -289,23 +292,6 @@ impl Blobs {
             self.write_chunk(*chunk, &blob.bytes()[manifest.slice(index)])?;
         }
         incoming.finish()
-    }
-
-    /// Stores a blob that the application has received over its own connections. The blob is kept for a
-    /// while, so that an upcoming write of the same bytes need not transfer them again.
-    pub(crate) fn provide(&self, blob: Blob) {
-        if self.holds(blob.digest()) {
-            return;
-        }
-        match self.insert(&blob) {
-            Some(pinned) => pinned.stage(None),
-            None => {
-                let blobs = self.clone();
-                // An import error can be ignored: the write then transfers the bytes itself, and reports any
-                // error.
-                tokio::spawn(async move { blobs.import(&blob).await.map(|pinned| pinned.stage(None)) });
-            }
-        }
     }
 
     /// Starts or resumes receiving the blob that `root` describes. Chunks that this node already has in other
@@ -480,37 +466,37 @@ impl Blobs {
 
     /// Records that checkpoint `id` refers to the blob `digest`, so that the blob is kept until it is
     /// [released](Self::release). For backends that accept a record only together with its bytes.
-    pub(crate) fn refer(&self, id: CheckpointId, digest: Digest) {
+    pub fn refer(&self, id: CheckpointId, digest: Digest) {
         self.update(|index, now| index.refer(id, digest, now));
     }
 
     /// Like [`refer`](Self::refer), for backends with a log, where a record can arrive before its bytes. The
     /// slot's newest complete checkpoint is kept until a newer one is complete, even if it is released.
-    pub(crate) fn apply(&self, record: &Record) {
+    pub fn apply(&self, record: &Record) {
         self.update(|index, now| index.apply(record, now));
     }
 
     /// Returns the newest [applied](Self::apply) checkpoint of `slot` whose bytes are on this node.
-    pub(crate) fn newest_complete(&self, slot: Slot) -> Option<Record> {
+    pub fn newest_complete(&self, slot: Slot) -> Option<Record> {
         self.index().newest_complete(slot).cloned()
     }
 
     /// Returns the checkpoints that are kept because the bytes of newer ones are missing. At start-up, these
     /// are the rows of the table [`FALLBACKS`].
-    pub(crate) fn fallbacks(&self) -> Vec<Record> {
+    pub fn fallbacks(&self) -> Vec<Record> {
         self.index().fallbacks().cloned().collect()
     }
 
     /// Ends the promises for the applied checkpoint `id`, and for earlier writes of its slot. The caller must
     /// first queue the database row that refers to the checkpoint.
-    pub(crate) fn settle(&self, id: CheckpointId) {
+    pub fn settle(&self, id: CheckpointId) {
         self.update(|index, now| index.end_promises(now, |promises| promises.end_up_to(id)));
         self.0.changes.notify();
     }
 
     /// Ends the promises of the epochs before the one with this `counter`. The caller must have applied an
     /// entry of that epoch, and must first queue the database rows of all applied checkpoints.
-    pub(crate) fn settle_epochs_before(&self, counter: u64) {
+    pub fn settle_epochs_before(&self, counter: u64) {
         self.update(|index, now| index.end_promises(now, |promises| promises.end_epochs_before(counter)));
     }
 
@@ -563,7 +549,7 @@ impl Blobs {
 
     /// Records that no retained checkpoint refers to the blob `digest` any more, so that it can be deleted.
     /// The caller must first queue the removal of all database rows that refer to the blob.
-    pub(crate) fn release(&self, digest: Digest) {
+    pub fn release(&self, digest: Digest) {
         self.update(|index, now| index.release(digest, now));
         self.0.changes.notify();
     }
@@ -586,13 +572,13 @@ impl Blobs {
     }
 
     /// Waits until all bytes of `digest` have arrived, from any source.
-    pub(crate) async fn arrival(&self, digest: Digest) -> PinnedBlob {
+    pub async fn arrival(&self, digest: Digest) -> PinnedBlob {
         self.until(|| self.get(digest)).await
     }
 
     /// Waits until the blobs of all checkpoints and of all writes in progress are durable. The flush starts
     /// when this function is called, not when the future is first polled.
-    pub(crate) fn flush(&self) -> impl Future<Output = Result<(), StorageError>> + Send + use<> {
+    pub fn flush(&self) -> impl Future<Output = Result<(), StorageError>> + Send + use<> {
         let flushed = self.0.storage.as_ref().map(Storage::flush);
         async move {
             match flushed {
@@ -603,12 +589,12 @@ impl Blobs {
     }
 
     /// Starts a flush in the background, for changes that no caller waits for.
-    pub(crate) fn flush_soon(&self) {
+    pub fn flush_soon(&self) {
         self.0.upkeep.notify_one();
     }
 
     /// Backpressure: waits while too many rows are queued for the disk.
-    pub(crate) async fn room(&self) {
+    pub async fn room(&self) {
         if let Some(storage) = &self.0.storage {
             storage.room().await;
         }

@@ -147,7 +147,7 @@ impl PinnedBlob {
     }
 
     /// Returns the blob if it is in memory.
-    pub(crate) fn in_memory(&self) -> Option<Blob> {
+    pub fn in_memory(&self) -> Option<Blob> {
         Some(Blob::already_verified(self.digest(), self.0.manifest.clone(), self.bytes_in_memory()?))
     }
 
@@ -210,12 +210,12 @@ impl PinnedBlob {
 
     /// Keeps the blob until `write` is applied or can no longer commit. Call this before telling a leader
     /// that this node stores the blob. The promise and the blob are durable after the next flush.
-    pub(crate) fn promise(&self, write: CheckpointId) -> Option<Renewal> {
+    pub fn promise(&self, write: CheckpointId) -> Option<Renewal> {
         self.0.blobs.update(|index, _| index.promise(Promise { write, digest: self.digest() }))
     }
 
     /// Makes the leader's own [promise](Self::promise) for one attempt to commit `write`.
-    pub(crate) fn attempt(&self, write: CheckpointId) -> Attempt {
+    pub fn attempt(&self, write: CheckpointId) -> Attempt {
         Attempt { blobs: self.0.blobs.clone(), promise: self.promise(write), is_proposed: false }
     }
 
@@ -233,13 +233,13 @@ impl PinnedBlob {
     }
 
     /// Stops keeping the blob for writes in progress, and so undoes all calls of `stage`.
-    pub(crate) fn unstage(&self) {
+    pub fn unstage(&self) {
         self.0.blobs.update(|index, now| index.unstage(self.digest(), now));
     }
 
     /// Queues the blob for writing, so that it is durable after the next flush. Unlike `stage`, this does not
     /// keep the blob after its last handle is dropped.
-    pub(crate) fn save(&self) {
+    pub fn save(&self) {
         self.0.blobs.update(|index, _| index.save(self.digest()));
     }
 
@@ -258,13 +258,13 @@ impl PinnedBlob {
 /// The leader's attempt to commit a write. Dropping it abandons the write unless it is proposed, so that no
 /// node needs to keep its bytes.
 #[derive(Debug)]
-pub(crate) struct Attempt {
+pub struct Attempt {
     blobs: Blobs,
     /// The promise that this attempt has made. `None` if an earlier attempt made it, which may have been
     /// proposed.
     promise: Option<Renewal>,
     /// Whether the write may be in the log. It can then commit even if its caller stops waiting.
-    pub(crate) is_proposed: bool,
+    pub is_proposed: bool,
 }
 
 impl Drop for Attempt {
@@ -364,7 +364,7 @@ impl Checkpoint<PinnedBlob> {
     }
 
     /// Joins a record with its bytes.
-    pub(crate) fn of_record(record: Record, blob: PinnedBlob) -> Self {
+    pub fn of_record(record: Record, blob: PinnedBlob) -> Self {
         Self::pinned(record.id, blob, record.metadata)
     }
 

@@ -28,7 +28,7 @@ pub(crate) struct Promise {
 /// Identifies the last time that a promise was made. A leader may retry a write that it has abandoned, and
 /// the news of the abandoned attempt must not end the promise for the retry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Renewal(u64);
+pub struct Renewal(u64);
 
 #[derive(Debug)]
 struct Held {

@@ -193,7 +193,7 @@ fn stays_inside(path: &str, target: &str) -> bool {
 }
 
 /// The chunks of a blob in order, and its files if it is a folder.
-pub(crate) struct Manifest {
+pub struct Manifest {
     digest: Digest,
     encoded: Bytes,
     files: Option<Vec<FileEntry>>,
@@ -246,7 +246,7 @@ impl Manifest {
     }
 
     /// Decodes a manifest from a peer or a disk. Returns `None` if it does not match `digest` or is invalid.
-    pub(crate) fn verified(digest: Digest, encoded: Bytes) -> Option<Self> {
+    pub fn verified(digest: Digest, encoded: Bytes) -> Option<Self> {
         (digest_of(&encoded) == digest).then(|| Self::decode(encoded))?
     }
 
@@ -271,7 +271,7 @@ impl Manifest {
         self.digest
     }
 
-    pub(crate) fn encoded(&self) -> &Bytes {
+    pub fn encoded(&self) -> &Bytes {
         &self.encoded
     }
 

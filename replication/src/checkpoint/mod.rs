@@ -10,8 +10,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::manifest::{Anchor, Chunk, MAX_MANIFEST_BYTES, Manifest};
-pub use self::manifest::{FileEntry, FileKind, InvalidPath, MAX_CHUNK_BYTES, Paths};
+pub(crate) use self::manifest::{Anchor, Chunk, MAX_MANIFEST_BYTES};
+pub use self::manifest::{FileEntry, FileKind, InvalidPath, MAX_CHUNK_BYTES, Manifest, Paths};
 use crate::work;
 
 /// The id of a node, which is unique within its cluster.
@@ -153,7 +153,7 @@ impl CheckpointId {
 
 impl CheckpointId {
     /// Returns whether this id has the same round, phase and slot as `earlier`, but a later epoch.
-    pub(crate) fn repeats(self, earlier: Self) -> bool {
+    pub fn repeats(self, earlier: Self) -> bool {
         self.epoch > earlier.epoch && self == Self { epoch: self.epoch, ..earlier }
     }
 }
@@ -256,7 +256,7 @@ impl Blob {
     }
 
     /// Verifies received bytes against `manifest`. Returns `None` if they do not match.
-    pub(crate) fn of_manifest(manifest: Manifest, bytes: Bytes) -> Option<Self> {
+    pub fn of_manifest(manifest: Manifest, bytes: Bytes) -> Option<Self> {
         manifest.matches(&bytes).then(|| Self {
             digest: manifest.digest(),
             manifest: Some(Arc::new(manifest)),
@@ -279,7 +279,7 @@ impl Blob {
         &self.bytes
     }
 
-    pub(crate) fn manifest(&self) -> Option<&Arc<Manifest>> {
+    pub fn manifest(&self) -> Option<&Arc<Manifest>> {
         self.manifest.as_ref()
     }
 }
@@ -313,7 +313,7 @@ pub const RETAIN_KEY: &str = "retain";
 pub const EPOCH_BOUND_KEY: &str = "epoch-bound";
 
 /// Returns the digests that `metadata` lists under [`RETAIN_KEY`].
-pub(crate) fn retained_digests(metadata: &Metadata) -> Option<BTreeSet<Digest>> {
+pub fn retained_digests(metadata: &Metadata) -> Option<BTreeSet<Digest>> {
     Some(metadata.get(RETAIN_KEY)?.split(',').filter_map(Digest::from_hex).collect())
 }
 
@@ -413,4 +413,10 @@ pub struct HeldCheckpoint {
     pub id: CheckpointId,
     /// Digest of the checkpoint's bytes.
     pub digest: Digest,
+}
+
+impl From<&Record> for HeldCheckpoint {
+    fn from(record: &Record) -> Self {
+        Self { id: record.id, digest: record.digest }
+    }
 }

@@ -4,7 +4,9 @@
 //! and opens the store. The daemon, the benchmark and the simulation all start nodes this way; they differ
 //! only in [`Network`] and [`Disk`].
 
+pub mod admission;
 mod network;
+pub mod recover;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -14,7 +16,7 @@ use futures_util::future::BoxFuture;
 
 pub use self::network::{Addresses, Faults, LearningPlane, Network, Planes, QuicNetwork};
 use crate::admission::{Bootstrap, ClusterId, admit, cluster_of, ping};
-use crate::backend::{StoreConfig, open};
+use crate::backend::StoreConfig;
 use crate::blobs::{PinnedBlob, Upload};
 use crate::checkpoint::{NodeId, Record, Slot};
 use crate::config::{ConfigError, Site};
@@ -23,7 +25,7 @@ use crate::event::{Observer, Silent};
 use crate::liveness::LivenessError;
 use crate::settings::InvalidSetting;
 use crate::storage::{SimulatedDisk, Storage, StorageError};
-use crate::store::AnyStore;
+use crate::store::{AnyStore, Store};
 use crate::suitability::Resources;
 use crate::supervisor::Supervisor;
 use crate::transfer::{Courier, Transfers};
@@ -228,7 +230,7 @@ impl Node {
     #[must_use]
     pub fn replicate_ahead(&self, mut upload: Upload) -> Upload {
         let leader = self.store.aggregator().borrow().map(|epoch| epoch.node);
-        let mut chain = self.store.receivers();
+        let mut chain = self.store.status().receivers;
         chain.retain(|node| self.planes.replication.connected().borrow().contains(node));
         chain.sort_by_key(|node| Some(*node) != leader);
         self.transfers.send_ahead(&mut upload, chain);
@@ -283,7 +285,7 @@ impl Node {
     /// them.
     #[must_use]
     pub fn progress(&self) -> u64 {
-        self.store.progress().wrapping_add(self.supervisor.disk().progress)
+        self.transfers.timers().progress(None).wrapping_add(self.supervisor.disk().progress)
     }
 
     /// Returns whether the store of `peer` answers on the replication plane. There is no timeout.
@@ -385,8 +387,8 @@ impl Starting {
         let (storage, supervisor) = (site.storage.clone(), site.supervisor.clone());
         let site = Site { blobs: Some(site.open_blobs().map_err(ConfigError::from)?), ..site };
         let cluster_id = storage.as_ref().map_or(Ok(None), cluster_of).map_err(ConfigError::from)?;
-        let transfers = Transfers::open(&site).map_err(ConfigError::from)?;
-        let store = open(self.config.store, site).await?;
+        let store = Store::open(self.config.store, site).await?;
+        let transfers = store.transfers().clone();
         tracing::info!(node = %self.planes.replication.local(), %store, "store open");
         Ok(Node { planes: self.planes, store, cluster_id, storage, transfers, supervisor })
     }

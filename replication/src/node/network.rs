@@ -320,11 +320,12 @@ impl IdleTimeouts {
 /// Returns how long a peer may be silent before its connections are closed: the longest election timeout, but
 /// at least `LEAST_SILENCE`, and at least `TIMEOUT_PER_NODE` for each node.
 fn silence(store: &Settings, nodes: u64) -> Duration {
-    let suspected_ns = match store.detection_ns() {
-        // The backend has no failure detector, so fall back on the configured election timeout.
-        (_, 0) => store.shared.election_timeout_hi_ns,
-        (_, latest_ns) => latest_ns,
-    };
+    silence_after(store.detection_ns().1, store.shared.election_timeout_hi_ns, nodes)
+}
+
+fn silence_after(detection_ns: u64, election_timeout_ns: u64, nodes: u64) -> Duration {
+    // A backend without a failure detector falls back on the configured election timeout.
+    let suspected_ns = if detection_ns == 0 { election_timeout_ns } else { detection_ns };
     let least = LEAST_SILENCE.max(TIMEOUT_PER_NODE * nodes as u32);
     Duration::from_nanos(suspected_ns).max(least)
 }
@@ -332,19 +333,16 @@ fn silence(store: &Settings, nodes: u64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::Scheme;
 
     #[test]
     fn the_idle_timeout_follows_the_election_timeout() {
-        let silence_ms = |nodes, scheme, election_timeout_ms: u64| {
-            let mut settings = Settings::new(scheme);
-            settings.shared.election_timeout_hi_ns = election_timeout_ms * 1_000_000;
-            silence(&settings, nodes).as_millis()
+        let silence_ms = |nodes, detection_ms: u64| {
+            silence_after(detection_ms * 1_000_000, 2_000_000_000, nodes).as_millis()
         };
-        assert_eq!(silence_ms(5, Scheme::Raft, 2000), 2000);
-        assert_eq!(silence_ms(5, Scheme::Raft, 20_000), 20_000);
-        assert_eq!(silence_ms(5, Scheme::None, 2000), 2000, "a backend without failover");
-        assert_eq!(silence_ms(5, Scheme::Raft, 300), 1000, "at least one second");
-        assert_eq!(silence_ms(100, Scheme::Raft, 2000), 10_000, "at least 100 ms per node");
+        assert_eq!(silence_ms(5, 2000), 2000);
+        assert_eq!(silence_ms(5, 20_000), 20_000);
+        assert_eq!(silence_ms(5, 0), 2000, "a backend without failover");
+        assert_eq!(silence_ms(5, 300), 1000, "at least one second");
+        assert_eq!(silence_ms(100, 2000), 10_000, "at least 100 ms per node");
     }
 }

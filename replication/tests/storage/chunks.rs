@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use replication::conformance::{parameters, until};
 use replication::{
-    Checkpoint, Metadata, NodeId, Payload, PinnedBlob, Query, Slot, StorageError, StoreConfig, StoreError,
-    UploadError,
+    Checkpoint, CheckpointStoreExt as _, Metadata, NodeId, Payload, PinnedBlob, Query, Slot, StorageError,
+    StoreConfig, StoreError, UploadError,
 };
 use tokio::time::sleep;
 
@@ -154,7 +154,7 @@ async fn an_upload_keeps_the_chunks_that_it_shares_with_a_collected_checkpoint()
         };
         let commit = async |round, blob| {
             let checkpoint = Checkpoint::pinned(id(epoch, round), blob, Metadata::new());
-            store.commit(checkpoint, replication::Carrier::Store).await.unwrap()
+            store.commit(checkpoint).await.unwrap()
         };
         group.value = |round| parameters(round % 5, 3_000_000);
         commit(1, upload((group.value)(1)).await.finish().await.unwrap()).await;

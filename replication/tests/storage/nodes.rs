@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use replication::backup::Backup;
-use replication::gossip::{Detector, Gossip};
+use protocols::gossip::{Detector, Thousandths};
+use protocols::{Backup, Gossip, Ledger, Local, Raft};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Checkpoint, ElectionTimeout, Epoch, Metadata, NodeId, Payload, Receipt, Scheme, Settings,
-    Silent, Site, Storage, StoreConfig, StoreError, open,
+    AnyStore, Checkpoint, CheckpointStoreExt as _, ElectionTimeout, Epoch, Metadata, NodeId, Payload,
+    Receipt, Settings, Silent, Site, Storage, StoreConfig, StoreError, open,
 };
 
 use super::disk::Disk;
@@ -28,7 +28,7 @@ pub(crate) fn nodes() -> BTreeSet<NodeId> {
 }
 
 pub(crate) fn local() -> StoreConfig {
-    let settings = Settings::new(Scheme::Local).with_heartbeat_ms(50);
+    let settings = Settings::new(Local::default()).with_heartbeat_ms(50);
     StoreConfig {
         min_put_timeout_ms: PUT_TIMEOUT_MS,
         retained: RETAINED,
@@ -37,7 +37,7 @@ pub(crate) fn local() -> StoreConfig {
 }
 
 pub(crate) fn raft(payload: Payload) -> StoreConfig {
-    let settings = Settings::new(Scheme::Raft)
+    let settings = Settings::new(Raft)
         .with_payload(payload)
         .with_election_timeout(ElectionTimeout { from_ms: 200, to_ms: 400 })
         .with_heartbeat_ms(50);
@@ -51,12 +51,12 @@ pub(crate) fn raft(payload: Payload) -> StoreConfig {
 
 /// Returns a gossip configuration in which two of three nodes hold every acknowledged checkpoint.
 pub(crate) fn gossip() -> StoreConfig {
-    let settings = Settings::new(Scheme::Gossip(Gossip {
+    let settings = Settings::new(Gossip {
         replicas: 2,
         fan_out: 2,
-        suspicion_milli: 4000,
+        suspicion: Thousandths(4000),
         detector: Detector::Swim,
-    }))
+    })
     .with_heartbeat_ms(100);
     StoreConfig {
         min_put_timeout_ms: PUT_TIMEOUT_MS,
@@ -68,7 +68,7 @@ pub(crate) fn gossip() -> StoreConfig {
 
 /// Returns a primary-backup configuration in which two of three nodes hold every acknowledged checkpoint.
 pub(crate) fn backup() -> StoreConfig {
-    let settings = Settings::new(Scheme::Backup(Backup { backups: 1 }))
+    let settings = Settings::new(Backup { backups: 1 })
         .with_election_timeout(ElectionTimeout { from_ms: 200, to_ms: 400 })
         .with_heartbeat_ms(50);
     StoreConfig {
@@ -81,7 +81,7 @@ pub(crate) fn backup() -> StoreConfig {
 
 /// Returns a ledger configuration in which three of four nodes sign every acknowledged checkpoint.
 pub(crate) fn ledger() -> StoreConfig {
-    let settings = Settings::new(Scheme::Ledger)
+    let settings = Settings::new(Ledger)
         .with_election_timeout(ElectionTimeout { from_ms: 200, to_ms: 400 })
         .with_heartbeat_ms(50);
     StoreConfig {

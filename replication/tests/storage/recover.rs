@@ -18,7 +18,7 @@ async fn resumes_from_one(backend: StoreConfig) {
     let survivor = Survivor::read(&storage).await.unwrap().unwrap();
     assert_eq!(survivor.newest().unwrap().id.round, acknowledged);
     assert_eq!(survivor.position(), (epoch.counter, acknowledged));
-    assert!(survivor.lacking().is_empty() && matches!(survivor, Survivor::Replica(_)));
+    assert!(survivor.lacking().is_empty() && survivor.log().is_none());
     let mut fresh = fresh_disks(&backend);
     for (node, disk) in &fresh {
         let storage = Storage::inline_on(disk.clone()).unwrap();

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use protocols::Raft;
+use replication::Store;
+use replication::Survivor;
 use replication::conformance::parameters;
-use replication::raft::RaftStore;
-use replication::recover::Survivor;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Transport, TransportError};
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, ConfigError, Digest, ElectionTimeout,
-    Epoch, Metadata, NodeId, Payload, Phase, Receipt, Scheme, Settings, Silent, Site, Slot, Storage,
-    StorageError, StoreConfig, StoreError,
+    Epoch, Metadata, NodeId, Payload, Phase, Receipt, Settings, Silent, Site, Slot, Storage, StorageError,
+    StoreConfig, StoreError,
 };
 
 use super::disk::Disk;
@@ -31,12 +32,12 @@ pub(crate) fn id(epoch: Epoch, round: u64) -> CheckpointId {
 
 /// One node with its disk.
 pub(crate) struct Member {
-    pub(crate) store: Arc<RaftStore>,
+    pub(crate) store: Arc<Store>,
     disk: Disk,
 }
 
 fn config(nodes: &BTreeSet<NodeId>, payload: Payload) -> StoreConfig {
-    let settings = Settings::new(Scheme::Raft)
+    let settings = Settings::new(Raft)
         .with_payload(payload)
         .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
         .with_heartbeat_ms(60);
@@ -57,7 +58,7 @@ impl Member {
     ) -> Result<Self, ConfigError> {
         let storage = Storage::eager_on(disk.clone())?;
         let site = Site { storage: Some(storage), ..Site::new(network.join(node), Arc::new(Silent)) };
-        Ok(Self { store: RaftStore::open(config, site).await?, disk })
+        Ok(Self { store: Store::open(config, site).await?, disk })
     }
 
     /// Starts node 1 on `disk` as the only member of its cluster.
@@ -226,7 +227,7 @@ async fn disk_and_memory_stay_bounded_over_many_rounds_and_restarts() {
             // With inline payloads, the Raft log also holds checkpoint bytes. It is compacted only when they
             // exceed 8 MiB, so raise the limit accordingly.
             let logged = if payload == Payload::Inline { 9 * 1024 * 1024 } else { 0 };
-            let held = member.store.held_bytes();
+            let held = member.store.blobs().total_bytes();
             assert!(
                 held <= (logged + 2 * RETAINED * CHECKPOINT_BYTES) as u64,
                 "{payload}: {held} bytes in memory"
@@ -328,8 +329,8 @@ async fn a_new_group_resumes_from_one_survivor_when_the_majority_is_gone() {
         let storage = Storage::inline_on(survivor).unwrap();
         let survivor = Survivor::read(&storage).await.unwrap().unwrap();
         assert_eq!(survivor.newest().unwrap().id, id(epoch, 12));
-        let Survivor::Raft(raft) = &survivor else { panic!("{survivor:?}") };
-        assert_eq!((raft.term(), raft.voters().len()), (epoch.counter, 3));
+        let log = survivor.log().unwrap();
+        assert_eq!((log.term, log.voters.len()), (epoch.counter, 3));
         assert!(survivor.lacking().is_empty());
 
         let mut fresh = disks(3);

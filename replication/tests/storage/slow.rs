@@ -8,8 +8,8 @@ use std::time::Duration;
 use replication::conformance::until;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Checkpoint, Epoch, Metadata, NodeId, Observer, Payload, Site, Storage, StoreConfig, StoreEvent,
-    open,
+    AnyStore, Checkpoint, CheckpointStoreExt as _, Epoch, Metadata, NodeId, Observer, Payload, Site, Storage,
+    StoreConfig, StoreEvent, open,
 };
 
 use super::disk::Disk;

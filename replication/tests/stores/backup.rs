@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use replication::backup::{Backup, BackupStore};
+use protocols::Backup;
+use replication::Store;
 use replication::conformance::{parameters, until};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Transport};
 use replication::{
-    Blob, Carrier, Checkpoint, CheckpointId, CheckpointStore, DEFAULT_RETAINED, ElectionTimeout, Epoch,
-    Guarantee, HeldCheckpoint, Metadata, NodeId, Observer, Phase, Scheme, Settings, Site, Slot, StoreConfig,
-    StoreEvent,
+    Blob, Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Courier, DEFAULT_RETAINED,
+    ElectionTimeout, Epoch, Exchange, Guarantee, HeldCheckpoint, Metadata, NodeId, Observer, Phase,
+    PinnedBlob, Receipt, Settings, Site, Slot, StoreConfig, StoreEvent,
 };
 use tokio::sync::watch;
 
@@ -31,7 +32,7 @@ impl Observer for EventLog {
 }
 
 struct Member {
-    store: Arc<BackupStore>,
+    store: Arc<Store>,
     transport: Arc<dyn Transport>,
     events: EventLog,
 }
@@ -51,7 +52,7 @@ impl Cluster {
         let network = ChannelNetwork::new(3, LinkSpec::default(), ids.iter().copied());
         let mut members = BTreeMap::new();
         for node in &ids {
-            let settings = Settings::new(Scheme::Backup(Backup { backups }))
+            let settings = Settings::new(Backup { backups })
                 .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
                 .with_heartbeat_ms(60);
             let config = StoreConfig {
@@ -63,13 +64,27 @@ impl Cluster {
             let transport = network.join(*node);
             let events = EventLog(watch::Sender::new(Vec::new()));
             let site = Site::new(transport.clone(), Arc::new(events.clone()));
-            let store = BackupStore::open(config, site).await.unwrap();
+            let store = Store::open(config, site).await.unwrap();
             members.insert(*node, Member { store, transport, events });
         }
         Self { network, members }
     }
 
-    fn store(&self, node: u64) -> &BackupStore {
+    /// Puts the bytes of `checkpoint` into the chunk store of `node`, as a courier does.
+    async fn receive(&self, node: u64, checkpoint: &Checkpoint) -> PinnedBlob {
+        let copy = Blob::new(Bytes::copy_from_slice(checkpoint.parameters()));
+        self.store(node).blobs().import(&copy).await.unwrap()
+    }
+
+    /// Writes `checkpoint` on node 1, while a courier announces its bytes.
+    async fn put_announced(&self, checkpoint: Checkpoint) -> Result<Receipt, replication::StoreError> {
+        let (transport, store) = (self.members[&NodeId(1)].transport.clone(), self.store(1));
+        let _announcement =
+            Courier::new(transport, store.blobs().clone(), Exchange::Star).announce(checkpoint.digest());
+        store.put(checkpoint).await
+    }
+
+    fn store(&self, node: u64) -> &Store {
         &self.members[&NodeId(node)].store
     }
 
@@ -143,14 +158,14 @@ async fn one_large_checkpoint_is_in_memory_until_the_next_is_acknowledged() {
     cluster.follows(1..=5, first).await;
     for round in 1..=3 {
         cluster.store(1).put(checkpoint(first, round)).await.unwrap();
-        let held = [1, 2, 3, 4, 5].map(|node| cluster.store(node).held_bytes());
+        let held = [1, 2, 3, 4, 5].map(|node| cluster.store(node).blobs().total_bytes());
         assert_eq!(held, [S, S, S, 0, 0], "after round {round}");
     }
     cluster.network.isolate(NodeId(1));
     let last = cluster.store(1).put(checkpoint(first, 4));
     let attempt = tokio::time::timeout(Duration::from_millis(200), last).await;
     assert!(attempt.is_err(), "{attempt:?}");
-    assert_eq!(cluster.store(1).held_bytes(), 2 * S, "the last checkpoint is not replicated yet");
+    assert_eq!(cluster.store(1).blobs().total_bytes(), 2 * S, "the last checkpoint is not replicated yet");
     assert_eq!(cluster.store(1).latest().await.unwrap(), Some(checkpoint(first, 3)));
 }
 
@@ -201,23 +216,20 @@ async fn bytes_from_the_caller_are_sent_again_only_to_nodes_that_lack_them() {
             .find(|(class, _)| *class == Class::Blob)
             .map_or(0, |(_, count)| count.sent_bytes)
     };
-    let give = |node: u64, written: &Checkpoint| {
-        cluster.store(node).provide(Blob::new(Bytes::copy_from_slice(written.parameters())));
-    };
     let first = checkpoint(epoch(1, 1), 1);
-    give(2, &first);
-    let putting = cluster.store(1).put_carried(first.clone(), Carrier::Caller);
-    let giving = async {
+    let _received = cluster.receive(2, &first).await;
+    let putting = cluster.put_announced(first.clone());
+    let arriving = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        give(3, &first);
+        cluster.receive(3, &first).await
     };
-    let (receipt, ()) = tokio::join!(putting, giving);
+    let (receipt, _received) = tokio::join!(putting, arriving);
     assert_eq!(receipt.unwrap().replicas, [1, 2, 3].map(NodeId));
     assert_eq!(bytes_sent(), 0);
 
     let second = checkpoint(epoch(1, 1), 2);
-    give(2, &second);
-    let receipt = cluster.store(1).put_carried(second.clone(), Carrier::Caller).await.unwrap();
+    let _received = cluster.receive(2, &second).await;
+    let receipt = cluster.put_announced(second.clone()).await.unwrap();
     assert_eq!(receipt.replicas, [1, 2, 3].map(NodeId));
     let sent = bytes_sent();
     assert!((CHECKPOINT_BYTES as u64..CHECKPOINT_BYTES as u64 * 11 / 10).contains(&sent), "{sent}");
@@ -234,11 +246,12 @@ async fn a_node_that_replaces_a_backup_has_the_bytes_from_the_caller() {
     let mut connected = cluster.members[&NodeId(1)].transport.connected();
     connected.wait_for(|peers| !peers.contains(&NodeId(3))).await.unwrap();
     let written = checkpoint(epoch(1, 1), 1);
+    let mut received = Vec::new();
     for node in 2..=5 {
-        cluster.store(node).provide(Blob::new(Bytes::copy_from_slice(written.parameters())));
+        received.push(cluster.receive(node, &written).await);
     }
     let begun = tokio::time::Instant::now();
-    let receipt = cluster.store(1).put_carried(written, Carrier::Caller).await.unwrap();
+    let receipt = cluster.put_announced(written).await.unwrap();
     assert_eq!(receipt.replicas, [1, 2, 4].map(NodeId));
     assert!(begun.elapsed() < Duration::from_millis(100), "{:?}", begun.elapsed());
 }

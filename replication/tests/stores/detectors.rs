@@ -6,9 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use replication::gossip::{Detector, Gossip};
+use protocols::Gossip;
+use protocols::gossip::{Detector, Thousandths};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::{AnyStore, NodeId, Scheme, Settings, Silent, Site, StoreConfig, conformance, open};
+use replication::{
+    AnyStore, CheckpointStoreExt as _, NodeId, Settings, Silent, Site, StoreConfig, conformance, open,
+};
 use tokio::time::{Instant, sleep, sleep_until};
 
 const NODES: u64 = 5;
@@ -38,13 +41,9 @@ struct Measured {
 }
 
 fn config(detector: Detector, seed: u64) -> StoreConfig {
-    let settings = Settings::new(Scheme::Gossip(Gossip {
-        replicas: 3,
-        fan_out: 2,
-        suspicion_milli: SUSPICION_MILLI,
-        detector,
-    }))
-    .with_heartbeat_ms(INTERVAL_MS);
+    let settings =
+        Settings::new(Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(SUSPICION_MILLI), detector })
+            .with_heartbeat_ms(INTERVAL_MS);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, (1..=NODES).map(NodeId)) }
 }
 

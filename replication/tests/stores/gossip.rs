@@ -6,13 +6,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use protocols::Gossip;
+use protocols::gossip::{Detector, Thousandths};
+use replication::Store;
 use replication::conformance::{parameters, until};
-use replication::gossip::{Detector, Gossip, GossipStore};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Handler, Refusal, Transport};
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, Digest, EPOCH_BOUND_KEY, Epoch, Metadata,
-    NodeId, Observer, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreError, StoreEvent,
+    NodeId, Observer, Phase, Settings, Site, Slot, StoreConfig, StoreError, StoreEvent,
 };
 use tokio::sync::watch;
 
@@ -37,7 +39,7 @@ impl EventLog {
 }
 
 struct Member {
-    store: Arc<GossipStore>,
+    store: Arc<Store>,
     transport: Arc<dyn Transport>,
     events: EventLog,
 }
@@ -72,7 +74,7 @@ impl Cluster {
             let transport = network.join(node);
             let events = EventLog(watch::Sender::new(Vec::new()));
             let site = Site::new(transport.clone(), Arc::new(events.clone()));
-            let store = GossipStore::open(config.clone(), site).await.unwrap();
+            let store = Store::open(config.clone(), site).await.unwrap();
             members.insert(node, Member { store, transport, events });
         }
         Self { network, members }
@@ -110,19 +112,20 @@ impl Cluster {
 }
 
 fn config(nodes: u64, replicas: u32, seed: u64) -> StoreConfig {
-    let settings = Settings::new(Scheme::Gossip(Gossip {
+    let settings = Settings::new(Gossip {
         replicas,
         fan_out: 2,
-        suspicion_milli: 6000,
+        suspicion: Thousandths(6000),
         detector: Detector::Swim,
-    }))
+    })
     .with_heartbeat_ms(500);
     StoreConfig { min_put_timeout_ms: 10_000, seed, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
 fn changed(mut config: StoreConfig, change: impl FnOnce(&mut Gossip)) -> StoreConfig {
-    let Scheme::Gossip(gossip) = &mut config.settings.scheme else { panic!("not gossip") };
-    change(gossip);
+    let mut gossip = *config.settings.options.downcast::<Gossip>().unwrap();
+    change(&mut gossip);
+    config.settings.options = gossip.into();
     config
 }
 
@@ -166,13 +169,14 @@ async fn one_large_checkpoint_is_in_memory_until_the_next_is_acknowledged() {
         let written = checkpoint(epoch, round);
         writer.put(written.clone()).await.unwrap();
         cluster.all_hold(written.digest()).await;
-        let held: Vec<u64> = cluster.members.values().map(|member| member.store.held_bytes()).collect();
+        let held: Vec<u64> =
+            cluster.members.values().map(|member| member.store.blobs().total_bytes()).collect();
         assert_eq!(held, [S; 5], "after round {round}");
     }
     cluster.network.isolate(epoch.node);
     let attempt = tokio::time::timeout(Duration::from_millis(500), writer.put(checkpoint(epoch, 4))).await;
     assert!(attempt.is_err(), "{attempt:?}");
-    assert_eq!(writer.held_bytes(), 2 * S, "the last checkpoint is not replicated yet");
+    assert_eq!(writer.blobs().total_bytes(), 2 * S, "the last checkpoint is not replicated yet");
     let (_, other) = cluster.members.iter().find(|(node, _)| **node != epoch.node).unwrap();
     let mut aggregator = other.store.aggregator();
     let next = aggregator.wait_for(|now| *now > Some(epoch)).await.unwrap().unwrap();
@@ -469,14 +473,15 @@ async fn a_fetch_ends_when_the_bytes_come_by_other_means() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(slow.store.held(), None);
     let before = slow.received(Class::Blob);
-    slow.store.provide(first.blob().clone());
+    let received = slow.store.blobs().import(first.blob()).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
+    drop(received);
     let after = slow.received(Class::Blob) - before;
     assert!(after < 100_000, "{after} provided bytes were fetched again, more than one chunk");
     let second = checkpoint(epoch, 2);
     writer.put(second.clone()).await.unwrap();
     cluster.all_hold(second.digest()).await;
-    assert_eq!(slow.store.held_bytes(), S, "the first checkpoint is fully released");
+    assert_eq!(slow.store.blobs().total_bytes(), S, "the first checkpoint is fully released");
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use replication::backup::Backup;
+use protocols::gossip::{Detector, Thousandths};
+use protocols::{Backup, Gossip, Ledger, Local};
 use replication::conformance::{parameters, until};
-use replication::gossip::{Detector, Gossip};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Checkpoint, CheckpointId, ConfigError, DEFAULT_RETAINED, ElectionTimeout, Epoch, Guarantee,
-    Metadata, NodeId, Outcome, Phase, Scheme, Settings, Silent, Site, Slot, StoreConfig, StoreError, open,
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, ConfigError, DEFAULT_RETAINED,
+    ElectionTimeout, Epoch, Guarantee, Metadata, NodeId, Outcome, Phase, Settings, Silent, Site, Slot,
+    StoreConfig, StoreError, open,
 };
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -19,25 +20,25 @@ use tokio::time::Instant;
 const CHECKPOINT_BYTES: usize = 248_024;
 
 fn gossip(nodes: u64, replicas: u32) -> StoreConfig {
-    let settings = Settings::new(Scheme::Gossip(Gossip {
+    let settings = Settings::new(Gossip {
         replicas,
         fan_out: 2,
-        suspicion_milli: 6000,
+        suspicion: Thousandths(6000),
         detector: Detector::Swim,
-    }))
+    })
     .with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
 fn backup(nodes: u64, backups: u32) -> StoreConfig {
-    let settings = Settings::new(Scheme::Backup(Backup { backups }))
+    let settings = Settings::new(Backup { backups })
         .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
         .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
 fn ledger(nodes: u64) -> StoreConfig {
-    let settings = Settings::new(Scheme::Ledger)
+    let settings = Settings::new(Ledger)
         .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
         .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
@@ -89,7 +90,7 @@ impl Cluster {
             known.iter().map(|node| node.0).eq(members.iter().copied())
         };
         until(&format!("members {members:?}"), among).await;
-        let watched = || self.stores.values().flat_map(|store| store.suspicions());
+        let watched = || self.stores.values().flat_map(|store| store.status().suspicions);
         until("nodes that have left are not suspected", || watched().all(|of| members.contains(&of.node.0)))
             .await;
     }
@@ -224,7 +225,7 @@ async fn five_become_seven_and_then_four_on_backups() {
 #[tokio::test(start_paused = true)]
 async fn a_store_without_replication_refuses_new_nodes() {
     let mut cluster =
-        Cluster::start(2, StoreConfig::new(Settings::new(Scheme::Local), [1, 2].map(NodeId))).await;
+        Cluster::start(2, StoreConfig::new(Settings::new(Local::default()), [1, 2].map(NodeId))).await;
     cluster.backend.nodes.insert(NodeId(3));
     let site = Site::new(cluster.network.join(NodeId(3)), Arc::new(Silent));
     let refused = open(cluster.backend, Site { joins: true, ..site }).await;

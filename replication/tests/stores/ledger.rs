@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use protocols::Ledger;
 use replication::byzantine::falsify;
 use replication::conformance::{parameters, until};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt, ConfigError, ElectionTimeout, Epoch, Metadata,
-    NodeId, Observer, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent,
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt, ElectionTimeout, Epoch, Metadata, NodeId,
+    Observer, Settings, Site, Slot, StoreConfig, StoreEvent,
 };
 use tokio::sync::watch;
 
@@ -33,7 +34,7 @@ struct Cluster {
 }
 
 fn config(nodes: u64) -> StoreConfig {
-    let settings = Settings::new(Scheme::Ledger)
+    let settings = Settings::new(Ledger)
         .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
         .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
@@ -150,5 +151,5 @@ async fn three_nodes_are_too_few() {
     let network = ChannelNetwork::new(1, LinkSpec::default(), [NodeId(1)]);
     let site = Site::new(network.join(NodeId(1)), Arc::new(EventLog::default()));
     let refused = replication::open(config(3), site).await.err().unwrap();
-    assert!(matches!(refused, ConfigError::OutOfRange { nodes: 3, .. }), "{refused}");
+    assert!(refused.to_string().starts_with("--nodes 3: "), "{refused}");
 }

@@ -10,5 +10,6 @@ mod joining;
 mod ledger;
 mod members;
 mod raft;
+mod settings;
 mod subset;
 mod swarm;

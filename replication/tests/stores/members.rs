@@ -5,19 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use protocols::{Raft, RaftSubset};
+use replication::Store;
 use replication::conformance::{parameters, until};
-use replication::raft::{RaftStore, Subset};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStore, ElectionTimeout, Epoch, Guarantee, Metadata, NodeId, Observer,
-    Outcome, Payload, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreError, StoreEvent,
+    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt as _, ElectionTimeout, Epoch, Guarantee,
+    Metadata, NodeId, Observer, Outcome, Payload, Phase, Settings, Site, Slot, StoreConfig, StoreError,
+    StoreEvent,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 const CHECKPOINT_BYTES: usize = 248_024;
-const SUBSET: Scheme = Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 5_000_000_000 });
+const SUBSET: RaftSubset = RaftSubset { voters: 3, voter_grace: Duration::from_secs(5) };
 
 #[derive(Clone)]
 struct EventLog(watch::Sender<Vec<StoreEvent>>);
@@ -31,14 +33,19 @@ impl Observer for EventLog {
 struct Cluster {
     network: ChannelNetwork,
     config: StoreConfig,
-    stores: BTreeMap<NodeId, Arc<RaftStore>>,
+    stores: BTreeMap<NodeId, Arc<Store>>,
     events: BTreeMap<NodeId, EventLog>,
     round: u64,
 }
 
 impl Cluster {
-    async fn start(nodes: u64, scheme: Scheme, payload: Payload, seed: u64) -> Self {
-        let settings = Settings::new(scheme)
+    async fn start(
+        nodes: u64,
+        options: impl Into<replication::AnyOptions>,
+        payload: Payload,
+        seed: u64,
+    ) -> Self {
+        let settings = Settings::new(options)
             .with_payload(payload)
             .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
             .with_heartbeat_ms(60);
@@ -66,11 +73,11 @@ impl Cluster {
         (site.joins, site.replaces) = (joins, replaces.map(NodeId));
         // Give nodes with higher IDs faster CPUs, so that they rank higher when voters are chosen.
         site.resources.cpu_mb_per_s = 1000 * node.0;
-        self.stores.insert(node, RaftStore::open(config, site).await.unwrap());
+        self.stores.insert(node, Store::open(config, site).await.unwrap());
         self.events.insert(node, events);
     }
 
-    fn store(&self, node: u64) -> &Arc<RaftStore> {
+    fn store(&self, node: u64) -> &Arc<Store> {
         &self.stores[&NodeId(node)]
     }
 
@@ -130,7 +137,7 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn five_become_seven_and_then_four() {
     for payload in [Payload::Inline, Payload::Digest] {
-        let mut cluster = Cluster::start(5, Scheme::Raft, payload, 1).await;
+        let mut cluster = Cluster::start(5, Raft, payload, 1).await;
         // Write more entries than the log retains, so that a joining node needs a snapshot.
         for _ in 0..40 {
             cluster.put().await;
@@ -167,7 +174,7 @@ async fn five_become_seven_and_then_four() {
 
 #[tokio::test(start_paused = true)]
 async fn a_group_outlives_its_initial_members() {
-    let mut cluster = Cluster::start(3, Scheme::Raft, Payload::Digest, 2).await;
+    let mut cluster = Cluster::start(3, Raft, Payload::Digest, 2).await;
     cluster.put().await;
     cluster.open(9, true, None).await;
     cluster.voters([1, 2, 3, 9]).await;
@@ -184,7 +191,7 @@ async fn a_group_outlives_its_initial_members() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_node_replaces_a_crashed_one_but_not_a_live_one() {
-    let mut cluster = Cluster::start(3, Scheme::Raft, Payload::Inline, 3).await;
+    let mut cluster = Cluster::start(3, Raft, Payload::Inline, 3).await;
     cluster.put().await;
     let follower = (1..=3).find(|node| cluster.epoch().unwrap().node.0 != *node).unwrap();
     cluster.open(4, true, Some(follower)).await;
@@ -203,7 +210,7 @@ async fn a_new_node_replaces_a_crashed_one_but_not_a_live_one() {
 
 #[tokio::test(start_paused = true)]
 async fn a_member_that_lost_its_state_cannot_rejoin_under_its_old_id() {
-    let mut cluster = Cluster::start(3, Scheme::Raft, Payload::Inline, 4).await;
+    let mut cluster = Cluster::start(3, Raft, Payload::Inline, 4).await;
     cluster.put().await;
     let leader = cluster.epoch().unwrap().node;
     let follower = (1..=3).find(|node| leader.0 != *node).unwrap();
@@ -214,6 +221,9 @@ async fn a_member_that_lost_its_state_cannot_rejoin_under_its_old_id() {
     cluster.network.cut(leader, NodeId(follower));
     cluster.open(follower, true, None).await;
     cluster.network.repair();
+    // Keep the leader's entries away from it too: in a debug build, openraft 0.10.0-alpha.37 asserts that no
+    // follower's log shrinks.
+    cluster.network.omit(NodeId(follower), false, true);
     let refused = || {
         cluster.events[&leader].0.borrow().iter().any(|event| {
             matches!(event, StoreEvent::Refused { from, reason }
@@ -225,7 +235,7 @@ async fn a_member_that_lost_its_state_cannot_rejoin_under_its_old_id() {
 
 #[tokio::test(start_paused = true)]
 async fn a_join_continues_under_the_next_leader() {
-    let mut cluster = Cluster::start(5, Scheme::Raft, Payload::Inline, 5).await;
+    let mut cluster = Cluster::start(5, Raft, Payload::Inline, 5).await;
     for _ in 0..20 {
         cluster.put().await;
     }
@@ -271,7 +281,7 @@ async fn raft_subset_replaces_a_leaving_voter_and_may_choose_a_new_node() {
 #[tokio::test(start_paused = true)]
 async fn voters_that_leave_together_do_not_transfer_leadership_to_each_other() {
     for seed in 1..=5 {
-        let mut cluster = Cluster::start(7, Scheme::Raft, Payload::Digest, seed).await;
+        let mut cluster = Cluster::start(7, Raft, Payload::Digest, seed).await;
         cluster.put().await;
         let before = cluster.epoch().unwrap();
         let leavers: BTreeSet<u64> = [before.node.0, 1, 2, 7].into();
@@ -289,8 +299,8 @@ async fn voters_that_leave_together_do_not_transfer_leadership_to_each_other() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_needed_for_a_live_majority_cannot_leave() {
-    for (nodes, scheme, dead) in [(5, Scheme::Raft, 2), (3, SUBSET, 1)] {
-        let mut cluster = Cluster::start(nodes, scheme, Payload::Inline, 8).await;
+    for (nodes, options, dead) in [(5, replication::AnyOptions::from(Raft), 2), (3, SUBSET.into(), 1)] {
+        let mut cluster = Cluster::start(nodes, options, Payload::Inline, 8).await;
         cluster.put().await;
         let leader = cluster.epoch().unwrap();
         let followers: Vec<u64> = (1..=nodes).filter(|node| *node != leader.node.0).collect();
@@ -313,7 +323,7 @@ async fn a_node_needed_for_a_live_majority_cannot_leave() {
 
 #[tokio::test(start_paused = true)]
 async fn the_last_node_cannot_leave() {
-    let mut cluster = Cluster::start(2, Scheme::Raft, Payload::Inline, 7).await;
+    let mut cluster = Cluster::start(2, Raft, Payload::Inline, 7).await;
     cluster.put().await;
     let leader = cluster.epoch().unwrap().node.0;
     let other = 3 - leader;

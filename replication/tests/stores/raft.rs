@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use protocols::Raft;
+use protocols::raft::RaftProtocol;
+use replication::Store;
 use replication::conformance::parameters;
-use replication::raft::RaftStore;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Transport, TransportError};
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, DEFAULT_RETAINED, Digest, ElectionTimeout,
-    Epoch, Metadata, NodeId, Observer, Payload, Phase, Query, Scheme, Settings, Site, Slot, StoreConfig,
-    StoreEvent,
+    Epoch, Metadata, NodeId, Observer, Payload, Phase, Query, Settings, Site, Slot, StoreConfig, StoreEvent,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -47,7 +48,7 @@ impl EventLog {
 }
 
 struct Member {
-    store: Arc<RaftStore>,
+    store: Arc<Store>,
     transport: Arc<dyn Transport>,
     events: EventLog,
 }
@@ -64,7 +65,7 @@ impl Cluster {
         let network = ChannelNetwork::new(seed, link, ids.iter().copied());
         let mut members = BTreeMap::new();
         for node in &ids {
-            let settings = Settings::new(Scheme::Raft)
+            let settings = Settings::new(Raft)
                 .with_payload(payload)
                 .with_election_timeout(ELECTION_TIMEOUT)
                 .with_heartbeat_ms(60);
@@ -72,9 +73,8 @@ impl Cluster {
                 StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, ids.clone()) };
             let transport = network.join(*node);
             let events = EventLog::new();
-            let store = RaftStore::open(config, Site::new(transport.clone(), Arc::new(events.clone())))
-                .await
-                .unwrap();
+            let store =
+                Store::open(config, Site::new(transport.clone(), Arc::new(events.clone()))).await.unwrap();
             members.insert(*node, Member { store, transport, events });
         }
         Self { network, members }
@@ -124,12 +124,12 @@ async fn memory_stays_bounded_over_a_thousand_rounds() {
         for (node, member) in &cluster.members {
             // A node may hold only its retained checkpoints, plus checkpoint bytes that it received for
             // writes that are not yet acknowledged.
-            let held = member.store.held_bytes();
+            let held = member.store.blobs().total_bytes();
             assert!(
                 held <= 2 * (DEFAULT_RETAINED * CHECKPOINT_BYTES) as u64,
                 "node {node} holds {held} bytes"
             );
-            let (entries, logged) = member.store.log_size();
+            let (entries, logged) = member.store.protocol::<RaftProtocol>().unwrap().log_size();
             assert!(
                 entries <= 600 && logged <= 16_000_000,
                 "node {node}: {entries} entries of {logged} bytes"
@@ -183,7 +183,7 @@ async fn a_node_that_missed_the_log_catches_up_from_a_snapshot() {
                 break;
             }
         }
-        let (entries, logged) = cluster.leader(epoch).store.log_size();
+        let (entries, logged) = cluster.leader(epoch).store.protocol::<RaftProtocol>().unwrap().log_size();
         assert!(
             entries <= 600 && logged <= 16_000_000,
             "an unreachable node keeps {entries} entries of {logged} bytes in the log"
@@ -405,7 +405,7 @@ async fn a_slow_follower_does_not_make_the_log_grow() {
     for round in 1..=100 {
         cluster.put(epoch, round, parameters(round, 1 << 20)).await;
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let (_, bytes) = cluster.leader(epoch).store.log_size();
+        let (_, bytes) = cluster.leader(epoch).store.protocol::<RaftProtocol>().unwrap().log_size();
         assert!(bytes < 40 << 20, "{bytes} bytes after round {round}");
     }
 }

@@ -5,13 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use protocols::RaftSubset;
+use protocols::raft::RaftProtocol;
+use replication::Store;
 use replication::conformance::parameters;
-use replication::raft::{RaftStore, Subset};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Transport, TransportError};
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStore, ConfigError, Digest, ElectionTimeout, Epoch, Metadata, NodeId,
-    Observer, Payload, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent,
+    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt as _, ConfigError, Digest, ElectionTimeout,
+    Epoch, Metadata, NodeId, Observer, Payload, Phase, Settings, Site, Slot, StoreConfig, StoreEvent,
 };
 use tokio::sync::watch;
 
@@ -30,7 +32,7 @@ impl Observer for EventLog {
 }
 
 struct Member {
-    store: Arc<RaftStore>,
+    store: Arc<Store>,
     transport: Arc<dyn Transport>,
     events: EventLog,
 }
@@ -42,7 +44,7 @@ struct Cluster {
 
 fn config(nodes: u64, voters: u32, payload: Payload, seed: u64) -> StoreConfig {
     let settings =
-        Settings::new(Scheme::RaftSubset(Subset { voters, voter_grace_ns: GRACE.as_nanos() as u64 }))
+        Settings::new(RaftSubset { voters, voter_grace: Duration::from_nanos(GRACE.as_nanos() as u64) })
             .with_payload(payload)
             .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
             .with_heartbeat_ms(60);
@@ -70,13 +72,13 @@ impl Cluster {
             let events = EventLog(watch::Sender::new(Vec::new()));
             let mut site = Site::new(transport.clone(), Arc::new(events.clone()));
             site.resources.cpu_mb_per_s = 1000 * node.0;
-            let store = RaftStore::open(config.clone(), site).await.unwrap();
+            let store = Store::open(config.clone(), site).await.unwrap();
             members.insert(*node, Member { store, transport, events });
         }
         Self { network, members }
     }
 
-    fn store(&self, node: u64) -> &Arc<RaftStore> {
+    fn store(&self, node: u64) -> &Arc<Store> {
         &self.members[&NodeId(node)].store
     }
 
@@ -134,7 +136,7 @@ impl Cluster {
 
     /// Nodes whose newest checkpoint has this digest.
     fn replicas(&self, digest: Digest) -> BTreeSet<NodeId> {
-        let holds = |store: &RaftStore| store.held().is_some_and(|held| held.digest == digest);
+        let holds = |store: &Store| store.held().is_some_and(|held| held.digest == digest);
         self.members.iter().filter(|(_, member)| holds(&member.store)).map(|(node, _)| *node).collect()
     }
 
@@ -175,7 +177,13 @@ async fn the_most_suitable_nodes_vote_and_the_others_only_read() {
         }
         for node in 1..=4 {
             assert_eq!(cluster.store(node).held(), None, "node {node}");
-            assert_eq!((cluster.store(node).held_bytes(), cluster.store(node).log_size()), (0, (0, 0)));
+            assert_eq!(
+                (
+                    cluster.store(node).blobs().total_bytes(),
+                    cluster.store(node).protocol::<RaftProtocol>().unwrap().log_size()
+                ),
+                (0, (0, 0))
+            );
         }
         let guarantees = cluster.store(1).guarantees();
         assert_eq!((guarantees.tolerated_losses, guarantees.fails_over), (1, true));
@@ -336,7 +344,7 @@ async fn the_group_starts_without_nodes_that_never_connect() {
     for node in 1..=3 {
         let transport = network.join(NodeId(node));
         let site = Site::new(transport, Arc::new(replication::Silent));
-        stores.push(RaftStore::open(config.clone(), site).await.unwrap());
+        stores.push(Store::open(config.clone(), site).await.unwrap());
     }
     let mut aggregator = stores[0].aggregator();
     let epoch =
@@ -350,12 +358,12 @@ async fn the_number_of_voters_is_validated() {
     let network = ChannelNetwork::new(1, LinkSpec::default(), (1..=5).map(NodeId));
     let open = |voters| {
         let site = Site::new(network.join(NodeId(1)), Arc::new(replication::Silent));
-        RaftStore::open(config(5, voters, Payload::Inline, 1), site)
+        Store::open(config(5, voters, Payload::Inline, 1), site)
     };
     for voters in [0, 6] {
         let refusal = open(voters).await;
         assert!(
-            matches!(refusal, Err(ConfigError::OutOfRange { what: "voters", count, nodes: 5 }) if count == voters),
+            matches!(refusal, Err(ConfigError::Setting(ref invalid)) if invalid.option == "voters" && invalid.value == voters.to_string()),
             "{refusal:?}"
         );
     }

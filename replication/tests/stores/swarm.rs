@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use replication::backup::Backup;
+use protocols::gossip::{Detector, Thousandths};
+use protocols::{Backup, Gossip, Raft};
 use replication::conformance::{parameters, simulate, until};
-use replication::gossip::{Detector, Gossip};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, FrameCount, Transport};
 use replication::{
     AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt, DEFAULT_RETAINED, Digest, ElectionTimeout,
-    Epoch, Exchange, Metadata, NodeId, Phase, Scheme, Settings, Silent, Site, Slot, StoreConfig, open,
+    Epoch, Exchange, Metadata, NodeId, Phase, Settings, Silent, Site, Slot, StoreConfig, open,
 };
 use tokio::time::Instant;
 
@@ -29,19 +29,19 @@ fn backends() -> [(&'static str, StoreConfig); 3] {
     let nodes: BTreeSet<NodeId> = (1..=NODES).map(NodeId).collect();
     let (min_put_timeout_ms, retained, seed) = (30_000, DEFAULT_RETAINED, 1);
     let settings =
-        Settings::new(Scheme::Raft).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(HEARTBEAT_MS);
+        Settings::new(Raft).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(HEARTBEAT_MS);
     let raft =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
-    let settings = Settings::new(Scheme::Gossip(Gossip {
+    let settings = Settings::new(Gossip {
         replicas: 6,
         fan_out: 2,
-        suspicion_milli: 8000,
+        suspicion: Thousandths(8000),
         detector: Detector::Swim,
-    }))
+    })
     .with_heartbeat_ms(HEARTBEAT_MS);
     let gossip =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
-    let settings = Settings::new(Scheme::Backup(Backup { backups: NODES as u32 - 1 }))
+    let settings = Settings::new(Backup { backups: NODES as u32 - 1 })
         .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(HEARTBEAT_MS);
     let backup = StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes) };
@@ -154,10 +154,10 @@ fn a_crash_or_partition_during_a_transfer_does_not_block_other_nodes() {
 #[test]
 fn a_backup_that_crashes_is_replaced_by_one_that_does_not_wait_for_pieces() {
     let [.., (_, mut backend)] = backends();
-    backend.settings.scheme = Scheme::Backup(Backup { backups: 3 });
+    backend.settings.options = Backup { backups: 3 }.into();
     simulate(3, async {
         let cluster = Cluster::start(&backend, Exchange::Swarm).await;
-        let receiver = cluster.stores[&cluster.epoch.node].receivers()[0];
+        let receiver = cluster.stores[&cluster.epoch.node].status().receivers[0];
         let begun = Instant::now();
         let breaking = async {
             tokio::time::sleep(Duration::from_millis(300)).await;

@@ -10,7 +10,10 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join};
 use replication::transport::Class;
-use replication::{CheckpointId, Epoch, HeldCheckpoint, Metadata, NodeId, Phase, Slot, StoreError, Timers};
+use replication::{
+    CheckpointId, CheckpointStoreExt as _, Epoch, HeldCheckpoint, Metadata, NodeId, Phase, Slot, StoreError,
+    Timers,
+};
 use tokio::time::Instant;
 
 use super::checkpoint::{self, Writer};

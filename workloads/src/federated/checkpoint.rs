@@ -5,8 +5,8 @@
 use bytes::Bytes;
 use replication::transport::head;
 use replication::{
-    Blob, Checkpoint, CheckpointId, CheckpointStore, Digest, EPOCH_BOUND_KEY, HeldCheckpoint, Metadata, Slot,
-    StoreError,
+    Blob, Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Digest, EPOCH_BOUND_KEY,
+    HeldCheckpoint, Metadata, Slot, StoreError,
 };
 use serde::{Deserialize, Serialize};
 

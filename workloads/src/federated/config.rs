@@ -169,6 +169,6 @@ impl Config {
         self.reuse
             && !self.stateless
             && self.profile != Profile::Prototype
-            && store.guarantees().takes_provided
+            && store.guarantees().reuses_chunks
     }
 }

@@ -12,8 +12,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use replication::transport::{Class, Frame, Handler, Refusal, Transport};
 use replication::{
-    AnyStore, Blob, Checkpoint, CheckpointId, Courier, Digest, Epoch, Metadata, NodeId, Phase, PinnedBlob,
-    Slot, Timers,
+    AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt as _, Courier, Digest, Epoch, Metadata,
+    NodeId, Phase, PinnedBlob, Slot, Timers,
 };
 use tokio::sync::watch;
 

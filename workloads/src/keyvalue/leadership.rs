@@ -5,7 +5,9 @@ use std::collections::VecDeque;
 use std::pin::pin;
 use std::time::Duration;
 
-use replication::{AnyStore, Checkpoint, Confirmation, Epoch, Outcome, Receipt, StoreError};
+use replication::{
+    AnyStore, Checkpoint, CheckpointStoreExt as _, Confirmation, Epoch, Outcome, Receipt, StoreError,
+};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

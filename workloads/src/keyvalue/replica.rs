@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use futures_util::future::join_all;
-use replication::{Checkpoint, CheckpointId, CheckpointStore, Epoch, StoreError};
+use replication::{Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Epoch, StoreError};
 
 use super::journal::{Batch, SLOTS, Snapshot, number_of, slot_of};
 use super::machine::Machine;

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use protocols::Raft;
+use replication::testkit::faults::Disk;
 use replication::transport::Transport;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Digest, ElectionTimeout, Exchange, NodeId, Payload, Phase, Scheme, Settings, Silent, Site,
-    Slot, Storage, StoreConfig,
+    AnyStore, CheckpointStoreExt as _, Digest, ElectionTimeout, Exchange, NodeId, Payload, Phase, Settings,
+    Silent, Site, Slot, Storage, StoreConfig,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -19,8 +21,6 @@ use workloads::federated::{
     self, Config, EngineKind, Evaluation, Event, JobError, Learner, LearnerError, Participant, Partition,
     Policy, Profile, SizedLearner, Training, Update, model,
 };
-
-use super::disk::Disk;
 
 /// What the fake learner adds to every parameter in a round.
 const STEP: f32 = 0.5;
@@ -104,11 +104,15 @@ pub(crate) struct Node {
 
 /// Raft with `count` nodes, all of them voters.
 pub(crate) fn raft(count: u64, payload: Payload) -> StoreConfig {
-    raft_among(Scheme::Raft, count, payload)
+    raft_among(Raft, count, payload)
 }
 
-pub(crate) fn raft_among(scheme: Scheme, count: u64, payload: Payload) -> StoreConfig {
-    let settings = Settings::new(scheme)
+pub(crate) fn raft_among(
+    options: impl Into<replication::AnyOptions>,
+    count: u64,
+    payload: Payload,
+) -> StoreConfig {
+    let settings = Settings::new(options)
         .with_payload(payload)
         .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
         .with_heartbeat_ms(60);

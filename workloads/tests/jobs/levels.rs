@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use replication::{NodeId, Payload, Scheme, Settings, Slot, StoreConfig};
+use protocols::Local;
+use replication::{NodeId, Payload, Settings, Slot, StoreConfig};
 use workloads::federated::{Config, Event, Profile};
 
 use super::job::{Job, assert_final_parameters, config, raft, trains_for};
@@ -14,7 +15,7 @@ use super::job::{Job, assert_final_parameters, config, raft, trains_for};
 const LONG: Duration = Duration::from_secs(120);
 
 fn local(count: u64) -> StoreConfig {
-    let settings = Settings::new(Scheme::Local).with_heartbeat_ms(60);
+    let settings = Settings::new(Local::default()).with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 5000, ..StoreConfig::new(settings, (1..=count).map(NodeId)) }
 }
 

@@ -5,8 +5,6 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
-#[path = "../../../replication/tests/simulation/disk.rs"]
-mod disk;
 mod job;
 mod levels;
 mod members;

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use replication::raft::Subset;
-use replication::{NodeId, Payload, Phase, Scheme, Slot};
+use std::time::Duration;
+
+use protocols::{Raft, RaftSubset};
+use replication::{NodeId, Payload, Phase, Slot};
 use workloads::federated::{Config, Event, Profile};
 
 use super::job::{Job, assert_final_parameters, config, raft_among, trains_for};
@@ -27,9 +29,9 @@ fn fit_workers(job: &Job) -> BTreeMap<u64, u32> {
 
 /// The cluster grows from five to seven nodes and shrinks to four, within ten rounds of training. The
 /// aggregator is among the nodes that leave.
-async fn five_become_seven_and_then_four(scheme: Scheme, payload: Payload) {
+async fn five_become_seven_and_then_four(options: impl Into<replication::AnyOptions>, payload: Payload) {
     let config = Config { min_fit_clients: 2, ..config(5, 10, Profile::Once) };
-    let backend = raft_among(scheme, 5, payload);
+    let backend = raft_among(options, 5, payload);
     let mut job = Job::start_on(backend, false, config, 5, |_| trains_for(2)).await;
     for (round, node) in [(2, 6), (3, 7)] {
         round_started(&job, round).await;
@@ -61,19 +63,19 @@ async fn five_become_seven_and_then_four(scheme: Scheme, payload: Payload) {
 
 #[tokio::test(start_paused = true)]
 async fn nodes_join_and_leave_under_training_inline() {
-    five_become_seven_and_then_four(Scheme::Raft, Payload::Inline).await;
+    five_become_seven_and_then_four(Raft, Payload::Inline).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn nodes_join_and_leave_under_training_by_digest() {
-    five_become_seven_and_then_four(Scheme::Raft, Payload::Digest).await;
+    five_become_seven_and_then_four(Raft, Payload::Digest).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn nodes_join_and_leave_under_training_with_a_voter_subset() {
     for payload in [Payload::Inline, Payload::Digest] {
-        let scheme = Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 5_000_000_000 });
-        five_become_seven_and_then_four(scheme, payload).await;
+        let options = RaftSubset { voters: 3, voter_grace: Duration::from_secs(5) };
+        five_become_seven_and_then_four(options, payload).await;
     }
 }
 

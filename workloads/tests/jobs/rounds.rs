@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use replication::{Digest, NodeId, Payload, Phase, Slot};
+use replication::{CheckpointStoreExt as _, Digest, NodeId, Payload, Phase, Slot};
 use workloads::federated::{Config, Event, Profile};
 
 use super::job::{FakeLearner, Job, assert_final_parameters, config, trains_for};

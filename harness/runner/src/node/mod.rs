@@ -17,7 +17,7 @@ use anyhow::Context as _;
 use replication::node::{Disk, Planes};
 use replication::suitability::Resources;
 use replication::work::{self, WorkTime};
-use replication::{NodeConfig, Observer, StoreConfig, StoreError, StoreEvent};
+use replication::{CheckpointStoreExt as _, NodeConfig, Observer, StoreConfig, StoreError, StoreEvent};
 use schema::plan::{CaptureMode, PlacementKind, Plan, WorkloadPlan};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -316,7 +316,7 @@ impl Node {
         let source = Arc::new(move || metrics::Snapshot {
             status: node.status(UNASKED),
             round: round(),
-            suspicions: node.store.suspicions(),
+            suspicions: node.store.status().suspicions,
             connected: [&node.planes.learning, &node.planes.replication]
                 .map(|plane| plane.connected().borrow().len()),
         });

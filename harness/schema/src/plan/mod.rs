@@ -423,7 +423,7 @@ pub fn workers_of(nodes: u64, aggregator_trains: bool) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use replication::Scheme;
+    use protocols::{Local, Memory, Raft};
     use replication::settings::majority_of;
 
     use super::*;
@@ -449,17 +449,20 @@ mod tests {
 
     #[test]
     fn the_recovery_level_follows_from_the_settings() {
-        let level = |scheme, stateless, profile| {
+        let level = |options, stateless, profile| {
             let mut plan = plan(3);
-            plan.backend.scheme = scheme;
+            plan.backend.options = options;
             let job = job(&mut plan);
             (job.stateless, job.profile) = (stateless, profile);
             plan.level()
         };
         let workers = Profile::Workers;
-        assert_eq!([Scheme::None, Scheme::Local].map(|scheme| level(scheme, false, workers)), [0, 1]);
-        assert_eq!(level(Scheme::Raft, true, Profile::Once), 2);
-        assert_eq!([Profile::Paper, workers].map(|profile| level(Scheme::Raft, false, profile)), [3, 4]);
+        assert_eq!(
+            [Memory::default().into(), Local::default().into()].map(|options| level(options, false, workers)),
+            [0, 1]
+        );
+        assert_eq!(level(Raft.into(), true, Profile::Once), 2);
+        assert_eq!([Profile::Paper, workers].map(|profile| level(Raft.into(), false, profile)), [3, 4]);
     }
 
     #[test]

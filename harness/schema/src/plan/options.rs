@@ -119,10 +119,7 @@ impl Options {
             self.add("compression", settings.shared.compression);
         }
         self.add("heartbeat", exact_ms(settings.shared.heartbeat_ns));
-        for (name, value) in settings.rules().options() {
-            let own = backend.options.iter().find(|own| own.name == name);
-            self.maybe(name, own.map(|own| own.kind.show(value)));
-        }
+        settings.options.flags().for_each(|(name, value)| self.add(name, value));
     }
 }
 

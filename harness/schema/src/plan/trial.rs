@@ -216,8 +216,9 @@ impl Trial {
 
 #[cfg(test)]
 mod tests {
-    use replication::gossip::{Detector, Gossip};
-    use replication::{Payload, Scheme, backup::Backup};
+    use protocols::gossip::{Detector, Thousandths};
+    use protocols::{Backup, Gossip, Memory};
+    use replication::Payload;
 
     use super::super::Plan;
     use super::*;
@@ -249,15 +250,11 @@ mod tests {
         let disk = Durability::Disk { dir: None };
         assert_eq!(Trial { durability: disk.clone(), ..restart }.validate(), Ok(()));
         let mut other = Trial { durability: disk, ..trial("kill@node:4,round:3") };
-        other.plan.backend.scheme = Scheme::Gossip(Gossip {
-            replicas: 3,
-            fan_out: 2,
-            suspicion_milli: 6000,
-            detector: Detector::Swim,
-        });
+        other.plan.backend.options =
+            Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(6000), detector: Detector::Swim }.into();
         other.plan.backend.shared.payload = Payload::Digest;
         assert_eq!(other.validate(), Ok(()));
-        other.plan.backend.scheme = Scheme::None;
+        other.plan.backend.options = Memory::default().into();
         let message = other.validate().unwrap_err().to_string();
         assert!(message.starts_with("--durability disk: none keeps its state in memory only;"), "{message}");
         assert!(trial("kill@node:5,round:3").validate().unwrap_err().to_string().contains("no node 5"));
@@ -307,23 +304,18 @@ mod tests {
         let mut shrinks = trial(&["leave@worker,round:1"]);
         job(&mut shrinks.plan).min_fit_clients = 1;
         shrinks.plan.backend.shared.payload = Payload::Digest;
-        for scheme in [
-            Scheme::Gossip(Gossip {
-                replicas: 3,
-                fan_out: 2,
-                suspicion_milli: 6000,
-                detector: Detector::Swim,
-            }),
-            Scheme::Backup(Backup { backups: 2 }),
+        for options in [
+            Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(6000), detector: Detector::Swim }.into(),
+            Backup { backups: 2 }.into(),
         ] {
-            shrinks.plan.backend.scheme = scheme;
+            shrinks.plan.backend.options = options;
             let message = refused(&shrinks);
             assert!(message.contains("it leaves 2 nodes, but a checkpoint needs 3 replicas"), "{message}");
         }
-        shrinks.plan.backend.scheme = Scheme::Backup(Backup { backups: 1 });
+        shrinks.plan.backend.options = Backup { backups: 1 }.into();
         assert_eq!(shrinks.validate(), Ok(()));
         let mut fixed = trial(&["join@round:1"]);
-        fixed.plan.backend.scheme = Scheme::None;
+        fixed.plan.backend.options = Memory::default().into();
         let message = refused(&fixed);
         assert!(
             message.starts_with("--member join@round:1: --backend none has a fixed membership"),

@@ -180,12 +180,13 @@ pub fn validate_nodes(nodes: u64, placement: PlacementKind) -> Result<(), Usage>
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use protocols::gossip::{Detector, Thousandths};
+    use protocols::{Backup, Gossip, RaftSubset};
     use std::net::Ipv4Addr;
 
-    use replication::backup::Backup;
-    use replication::gossip::{Detector, Gossip};
-    use replication::raft::Subset;
-    use replication::{Payload, Scheme};
+    use replication::Payload;
 
     use super::*;
     use workloads::federated::{Partition, Policy};
@@ -255,34 +256,35 @@ mod tests {
 
     #[test]
     fn backends_reject_out_of_range_settings() {
-        let with = |scheme| {
+        let with = |options| {
             refused(move |plan| {
                 plan.backend.shared.payload = Payload::Digest;
-                plan.backend.scheme = scheme;
+                plan.backend.options = options;
             })
         };
-        let subset = |voters| Scheme::RaftSubset(Subset { voters, voter_grace_ns: 10_000_000_000 });
+        let subset = |voters| RaftSubset { voters, voter_grace: Duration::from_secs(10) }.into();
         let gossip = |replicas, fan_out, suspicion_milli| {
-            Scheme::Gossip(Gossip { replicas, fan_out, suspicion_milli, detector: Detector::Swim })
+            Gossip { replicas, fan_out, suspicion: Thousandths(suspicion_milli), detector: Detector::Swim }
+                .into()
         };
-        for (scheme, expected) in [
+        for (options, expected) in [
             (subset(0), "--voters 0: no node would vote; use 1 to 4"),
             (subset(5), "--voters 5: there are only 4 nodes; use 1 to 4"),
             (
-                Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 1_000_000 }),
+                RaftSubset { voters: 3, voter_grace: Duration::from_millis(1) }.into(),
                 "--voter-grace 1ms: one late heartbeat would get a voter replaced; use 200ms or more",
             ),
             (gossip(0, 2, 6000), "--replicas 0:"),
             (gossip(5, 2, 6000), "--replicas 5:"),
             (gossip(3, 4, 6000), "--fan-out 4:"),
             (gossip(3, 2, 1999), "--suspicion 1.999: one late probe"),
-            (Scheme::Backup(Backup { backups: 0 }), "--backups 0:"),
-            (Scheme::Backup(Backup { backups: 4 }), "--backups 4: there are only 4 nodes; use 1 to 3"),
+            (Backup { backups: 0 }.into(), "--backups 0:"),
+            (Backup { backups: 4 }.into(), "--backups 4: there are only 4 nodes; use 1 to 3"),
         ] {
-            let message = with(scheme);
+            let message = with(options);
             assert!(message.starts_with(expected), "{message}");
         }
-        let message = refused(|plan| plan.backend.scheme = gossip(3, 2, 6000));
+        let message = refused(|plan| plan.backend.options = gossip(3, 2, 6000));
         assert!(message.starts_with("--payload inline: gossip does not carry"), "{message}");
     }
 

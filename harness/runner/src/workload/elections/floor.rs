@@ -50,11 +50,11 @@ pub(super) fn floor_ns(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use protocols::gossip::{Detector, Thousandths};
+    use protocols::{Backup, Gossip, Raft, RaftSubset};
     use rand::SeedableRng as _;
-    use replication::Scheme;
-    use replication::backup::Backup;
-    use replication::gossip::{Detector, Gossip};
-    use replication::raft::Subset;
     use replication::settings::Shared;
     use schema::stats::median;
 
@@ -62,9 +62,9 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    fn plan(scheme: Scheme) -> Settings {
+    fn plan(options: impl Into<replication::AnyOptions>) -> Settings {
         Settings {
-            scheme,
+            options: options.into(),
             shared: Shared {
                 election_timeout_lo_ns: 150 * MS,
                 election_timeout_hi_ns: 300 * MS,
@@ -82,7 +82,7 @@ mod tests {
     /// = 173.9 ms. Subtracting the median age of the last heartbeat, 15 ms, gives about 160 ms.
     #[test]
     fn the_median_floor_of_four_survivors_is_about_160_ms() {
-        let plan = plan(Scheme::Raft);
+        let plan = plan(Raft);
         let bound = Bound { eligible: eligible(&plan, &nodes(5), None), told_at_once: false };
         assert_eq!(bound.eligible, 4);
         let mut rng = ChaCha8Rng::seed_from_u64(1);
@@ -96,20 +96,16 @@ mod tests {
 
     #[test]
     fn fewer_survivors_are_eligible_where_fewer_can_win() {
-        let subset = plan(Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 1 }));
+        let subset = plan(RaftSubset { voters: 3, voter_grace: Duration::from_nanos(1) });
         assert_eq!(eligible(&subset, &nodes(9), None), 2);
-        assert_eq!(eligible(&plan(Scheme::Raft), &nodes(5), Some(2)), 2);
-        assert_eq!(eligible(&plan(Scheme::Backup(Backup { backups: 2 })), &nodes(5), None), 1);
+        assert_eq!(eligible(&plan(Raft), &nodes(5), Some(2)), 2);
+        assert_eq!(eligible(&plan(Backup { backups: 2 }), &nodes(5), None), 1);
     }
 
     #[test]
     fn gossip_has_a_fixed_floor_and_fast_failover_has_none() {
-        let gossip = plan(Scheme::Gossip(Gossip {
-            replicas: 3,
-            fan_out: 2,
-            suspicion_milli: 7500,
-            detector: Detector::Swim,
-        }));
+        let gossip =
+            plan(Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(7500), detector: Detector::Swim });
         let mut rng = ChaCha8Rng::seed_from_u64(1);
         let bound = Bound { eligible: 1, told_at_once: false };
         assert_eq!(floor_ns(&gossip, bound, Some(5 * MS), &mut rng), 220 * MS);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use replication::transport::Transport;
-use replication::{AnyStore, Checkpoint, CheckpointId, Metadata, Phase, Slot};
+use replication::{AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Metadata, Phase, Slot};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

@@ -1,7 +1,6 @@
 //! Settings of a key-value run.
 
 use clap::ValueEnum;
-use replication::Scheme;
 use replication::settings::Membership;
 use serde::{Deserialize, Serialize};
 use workloads::keyvalue::Freshness;
@@ -259,9 +258,11 @@ impl WorkloadSettings for KvPlan {
 fn check_survivors(trial: &Trial) -> Result<(), Usage> {
     let members = trial.plan.initial_members();
     let mut backend = trial.plan.backend.clone();
-    if let Some(Peer::Etcd) = trial.plan.peer() {
-        // All etcd members vote, as with `Scheme::Raft`.
-        backend.scheme = Scheme::Raft;
+    if let (Some(Peer::Etcd), Some(raft)) =
+        (trial.plan.peer(), replication::Settings::named("raft", members.len() as u64))
+    {
+        // All etcd members vote, as with `--backend raft`.
+        backend.options = raft.options;
     }
     let mut alive = members.clone();
     for fault in trial.faults.iter().filter(|fault| matches!(fault.kind, Kind::Kill | Kind::PowerOff)) {

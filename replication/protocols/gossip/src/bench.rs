@@ -1,0 +1,118 @@
+//! Benchmark fixture that measures the CPU work of one gossip node in a large cluster. The node parses its
+//! peers' checkpoint announcements and plans what to fetch, but sends no messages.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use replication::Context;
+
+use tokio::runtime::Runtime;
+use tokio::time::Instant;
+
+use super::Gossip;
+use super::announce::{Announcement, metadata_digest};
+use super::config::GossipConfig;
+use super::core::{Core, Peer};
+use super::detector::Detector;
+use super::fetch::{Fetch, Step};
+
+use super::recovery::Recovered;
+use replication::checkpoint::{CheckpointId, DEFAULT_RETAINED, Digest, Epoch, Metadata, NodeId, Phase, Slot};
+use replication::event::Silent;
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::store::config::Site;
+
+const LOCAL: NodeId = NodeId(1);
+const WRITER: NodeId = NodeId(2);
+
+/// Node 1 of a cluster in which all other nodes are connected and announce the same checkpoints.
+pub struct Neighbourhood {
+    core: Arc<Core>,
+    /// The announcements of each peer, as in gossip state.
+    announcements: Vec<(NodeId, Vec<String>)>,
+    _runtime: Runtime,
+}
+
+impl fmt::Debug for Neighbourhood {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Neighbourhood").field("others", &self.announcements.len()).finish_non_exhaustive()
+    }
+}
+
+fn announced(round: u64, digest: Digest, bytes: u64) -> Announcement {
+    let epoch = Epoch { counter: 1, node: WRITER };
+    let id = CheckpointId { epoch, round, phase: Phase::AggregateFit, slot: Slot::Global };
+    Announcement { id, digest, bytes, metadata: metadata_digest(&Metadata::new()) }
+}
+
+impl Neighbourhood {
+    /// Creates node 1 of a cluster of `nodes` nodes. Each peer announces the default number of retained
+    /// checkpoints, each of size `bytes`.
+    ///
+    /// # Panics
+    /// If a Tokio runtime cannot be created.
+    #[must_use]
+    pub fn new(nodes: u64, bytes: u64) -> Self {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+        let Ok(runtime) = runtime else { panic!("no runtime") };
+        let all: BTreeSet<NodeId> = (1..=nodes).map(NodeId).collect();
+        let gossip = Gossip {
+            replicas: nodes as u32 / 2 + 1,
+            fan_out: 2,
+            suspicion: super::Thousandths(8000),
+            detector: Detector::Swim,
+        };
+        let config =
+            GossipConfig { options: gossip, common: replication::store::config::Config::example(nodes) };
+        let core = runtime.block_on(async {
+            let transport = ChannelNetwork::new(1, LinkSpec::default(), [LOCAL, WRITER]).join(LOCAL);
+            let site = Site::new(transport, Arc::new(Silent));
+            let context = Context::detached(config.common.clone(), site).expect("no storage, no error");
+            let recovered = Recovered::read(&config, LOCAL, false, (None, context.blobs())).await;
+            let Ok(recovered) = recovered else { panic!("no storage, no error") };
+            Arc::new(Core::new(config, context, recovered, 1, tokio::sync::mpsc::channel(1).0))
+        });
+        for peer in core.state().peers.values_mut() {
+            *peer = Peer { connected: true, seen: true, ..Peer::default() };
+        }
+        let texts: Vec<String> = (1..=DEFAULT_RETAINED as u64)
+            .map(|round| announced(round, Digest::of(&round.to_le_bytes()), bytes).to_text())
+            .collect();
+        let others = all.into_iter().filter(|node| *node != LOCAL);
+        Self { core, announcements: others.map(|node| (node, texts.clone())).collect(), _runtime: runtime }
+    }
+
+    /// Reads the announcements of all peers. Returns the number of checkpoints that are missing here.
+    #[must_use]
+    pub fn read_announcements(&self) -> usize {
+        for (node, texts) in &self.announcements {
+            let announced = texts.iter().filter_map(|text| Announcement::parse(text)).collect();
+            self.core.learn_all(*node, announced);
+        }
+        self.core.missing().len()
+    }
+
+    /// Returns the node after it has read all announcements. Use this to set up a benchmark of
+    /// [`Self::plan`].
+    #[must_use]
+    pub fn with_announcements(self) -> Self {
+        let _ = self.read_announcements();
+        self
+    }
+
+    /// Chooses a peer to fetch each missing checkpoint from. Returns for how many checkpoints it found a
+    /// peer.
+    #[must_use]
+    pub fn plan(&self) -> usize {
+        let now = Instant::now();
+        let has_source = |announced: &Announcement| {
+            let replicas = self.core.sources(announced);
+            matches!(
+                Fetch::new(announced.writer()).next(&replicas, now, &mut self.core.state().rng),
+                Step::Ask { .. }
+            )
+        };
+        self.core.missing().into_iter().filter(has_source).count()
+    }
+}

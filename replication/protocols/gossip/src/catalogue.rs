@@ -1,0 +1,363 @@
+//! Tracks which checkpoints this node has heard of, which of them it holds, and which nodes have acknowledged
+//! them. This module does no I/O.
+//!
+//! The checkpoints of a slot are sorted by epoch, round and phase, regardless of when this node hears of
+//! them. So a checkpoint of a later epoch supersedes those of earlier epochs, even of the same round. Only
+//! the newest few of each slot are kept. Even with a retention limit of one, the previous checkpoint stays
+//! until the new one is stored and [replaces it](Catalogue::replace_older).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::announce::{Announcement, Order, metadata_digest, order};
+use replication::checkpoint::{CheckpointId, Digest, Metadata, NodeId, Record, Slot, retained_digests};
+
+/// Maximum number of slots that a node tracks. This is enough for every worker to use one slot per tensor of
+/// a large model.
+pub(super) const MAX_SLOTS: usize = 16_384;
+
+/// Minimum number of checkpoints tracked per slot: the stored one, and the one being fetched.
+const LEAST_KNOWN: usize = 2;
+
+/// A checkpoint that this node has heard of, but does not necessarily hold.
+#[derive(Debug, Clone)]
+pub(super) struct Entry {
+    pub(super) announced: Announcement,
+    /// The checkpoint's metadata. `None` until metadata that matches the announced digest has arrived.
+    pub(super) metadata: Option<Metadata>,
+    /// Whether this node has the bytes and the metadata.
+    pub(super) held: bool,
+    /// Nodes that are reported to hold it.
+    pub(super) replicas: BTreeSet<NodeId>,
+    /// Nodes that have acknowledged the checkpoint to its writer. A node acknowledges only if it has not
+    /// promised a later epoch.
+    pub(super) acknowledged: BTreeSet<NodeId>,
+}
+
+impl Entry {
+    /// Returns the digests of the earlier checkpoints to keep along with this checkpoint, if its metadata
+    /// lists any.
+    fn retains(&self) -> Option<BTreeSet<Digest>> {
+        retained_digests(self.metadata.as_ref()?)
+    }
+}
+
+/// The result of [`Catalogue::learn`].
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Learned {
+    /// The checkpoint is new. Contains the digests of evicted checkpoints whose bytes can now be released.
+    New(Vec<Digest>),
+    Known,
+    /// The checkpoint was not recorded: a different one with the same id is known, it is too old to be kept,
+    /// or there are too many slots.
+    Refused,
+}
+
+#[derive(Debug)]
+pub(super) struct Catalogue {
+    retained: usize,
+    slots: BTreeMap<Slot, BTreeMap<Order, Entry>>,
+}
+
+impl Catalogue {
+    pub(super) fn new(retained: usize) -> Self {
+        Self { retained: retained.max(1), slots: BTreeMap::new() }
+    }
+
+    /// Returns how many checkpoints of `slot` are kept. Slots other than the global one keep at least two:
+    /// workers do not retry failed writes, so the newest checkpoint may never reach enough replicas. The
+    /// global slot may keep just one, because its writes are retried until they are acknowledged.
+    fn retained_of(&self, slot: Slot) -> usize {
+        if slot == Slot::Global { self.retained } else { self.retained.max(LEAST_KNOWN) }
+    }
+
+    /// Records that a checkpoint exists and, if `replica` is given, that this peer holds it.
+    pub(super) fn learn(&mut self, announced: Announcement, replica: Option<NodeId>) -> Learned {
+        let slots = self.slots.len();
+        let retained = self.retained_of(announced.id.slot);
+        let most_known = retained.max(LEAST_KNOWN);
+        let known = self.slots.entry(announced.id.slot);
+        if matches!(known, std::collections::btree_map::Entry::Vacant(_)) && slots >= MAX_SLOTS {
+            return Learned::Refused;
+        }
+        let slot = known.or_default();
+        if let Some(entry) = slot.get_mut(&announced.order()) {
+            if entry.announced != announced {
+                return Learned::Refused;
+            }
+            entry.replicas.extend(replica);
+            return Learned::Known;
+        }
+        // The bytes of an announced checkpoint may never arrive. So an announcement never evicts the newest
+        // stored checkpoint, or the earlier checkpoints that its metadata lists as retained.
+        let here = slot.values().rfind(|entry| entry.held);
+        let (listed, here) = (here.and_then(Entry::retains), here.map(|entry| entry.announced.order()));
+        let oldest = slot.first_key_value().map(|(order, _)| *order);
+        let is_oldest = slot.len() >= most_known && oldest.is_some_and(|oldest| announced.order() < oldest);
+        // Refuse a checkpoint if enough newer ones are stored here. Otherwise this node would fetch a
+        // checkpoint again that it has just evicted.
+        let newer_here = slot.range(announced.order()..).filter(|(_, entry)| entry.held).count();
+        if is_oldest || newer_here >= if listed.is_some() { 1 } else { retained } {
+            return Learned::Refused;
+        }
+        let replicas = replica.into_iter().collect();
+        slot.insert(
+            announced.order(),
+            Entry { announced, metadata: None, held: false, replicas, acknowledged: BTreeSet::new() },
+        );
+        let is_listed = |entry: &Entry| {
+            entry.held && listed.as_ref().is_some_and(|listed| listed.contains(&entry.announced.digest))
+        };
+        let mut unlisted = slot.iter().filter(|(_, entry)| !is_listed(entry)).map(|(order, _)| *order);
+        let is_full = unlisted.clone().count() > most_known;
+        let oldest = unlisted.find(|order| Some(*order) != here).filter(|_| is_full);
+        let discarded = oldest.and_then(|oldest| slot.remove(&oldest)).map(|entry| entry.announced.digest);
+        Learned::New(discarded.into_iter().filter(|digest| !self.refers_to(*digest)).collect())
+    }
+
+    /// Records the metadata of a checkpoint. Returns false if the checkpoint is unknown or the metadata does
+    /// not match the announced digest.
+    pub(super) fn describe(&mut self, id: CheckpointId, metadata: Metadata) -> bool {
+        let Some(entry) = self.find_mut(id) else { return false };
+        if entry.metadata.is_none() {
+            if metadata_digest(&metadata) != entry.announced.metadata {
+                return false;
+            }
+            entry.metadata = Some(metadata);
+        }
+        true
+    }
+
+    /// Records that the bytes of `digest` have arrived. Returns the checkpoints that are now held.
+    pub(super) fn arrived(&mut self, digest: Digest, local: NodeId) -> Vec<Announcement> {
+        let mut held = Vec::new();
+        for entry in self.slots.values_mut().flat_map(BTreeMap::values_mut) {
+            if entry.announced.digest == digest && !entry.held && entry.metadata.is_some() {
+                entry.held = true;
+                entry.replicas.insert(local);
+                held.push(entry.announced);
+            }
+        }
+        held
+    }
+
+    /// Evicts the checkpoints older than `id` that exceed the retention limit. Returns the digests that are
+    /// no longer referenced.
+    pub(super) fn replace_older(&mut self, id: CheckpointId) -> Vec<Digest> {
+        let retained = self.retained_of(id.slot);
+        let Some(slot) = self.slots.get_mut(&id.slot) else { return Vec::new() };
+        let mut older: Vec<Order> = slot.range(..order(id)).rev().map(|(order, _)| *order).collect();
+        match slot.get(&order(id)).and_then(Entry::retains) {
+            Some(mut listed) => {
+                older.retain(|order| !(slot[order].held && listed.remove(&slot[order].announced.digest)));
+            }
+            None => drop(older.drain(..older.len().min(retained - 1))),
+        }
+        let discarded = older.iter().rev().filter_map(|order| slot.remove(order));
+        let mut discarded: Vec<Digest> = discarded.map(|entry| entry.announced.digest).collect();
+        discarded.retain(|digest| !self.refers_to(*digest));
+        discarded
+    }
+
+    /// Forgets the checkpoints that are later than `newest` in the same slot, unless this node holds them.
+    pub(super) fn forget_after(&mut self, newest: &Announcement) {
+        if let Some(entries) = self.slots.get_mut(&newest.id.slot) {
+            entries.retain(|order, entry| entry.held || *order <= newest.order());
+        }
+    }
+
+    pub(super) fn not_held_by(&mut self, digest: Digest, node: NodeId) {
+        for entry in self.slots.values_mut().flat_map(BTreeMap::values_mut) {
+            if entry.announced.digest == digest {
+                entry.replicas.remove(&node);
+            }
+        }
+    }
+
+    /// Records that `node` does not know the checkpoint `id`, and so is no replica of it.
+    pub(super) fn unknown_to(&mut self, id: CheckpointId, node: NodeId) {
+        if let Some(entry) = self.find_mut(id) {
+            entry.replicas.remove(&node);
+        }
+    }
+
+    pub(super) fn acknowledged_by(&mut self, id: CheckpointId, digest: Digest, node: NodeId) {
+        if let Some(entry) = self.find_mut(id).filter(|entry| entry.announced.digest == digest) {
+            entry.replicas.insert(node);
+            entry.acknowledged.insert(node);
+        }
+    }
+
+    /// Forgets which other nodes have acknowledged the checkpoints that this node (`local`) wrote as a
+    /// worker. Called after a membership change, because the old acknowledgements may not be a quorum of the
+    /// new members.
+    pub(super) fn forget_acknowledged(&mut self, local: NodeId) {
+        let own = |slot: &Slot| matches!(slot, Slot::Worker { node, .. } if *node == local);
+        let slots = self.slots.iter_mut().filter(|(slot, _)| own(slot));
+        for entry in slots.flat_map(|(_, entries)| entries.values_mut()) {
+            entry.acknowledged.retain(|node| *node == local);
+        }
+    }
+
+    pub(super) fn held_by(&mut self, id: CheckpointId, node: NodeId) {
+        if let Some(entry) = self.find_mut(id) {
+            entry.replicas.insert(node);
+        }
+    }
+
+    /// Returns the nodes that are reported to hold these bytes.
+    pub(super) fn replicas(&self, digest: Digest) -> BTreeSet<NodeId> {
+        let with = self.entries().filter(|entry| entry.announced.digest == digest);
+        with.flat_map(|entry| entry.replicas.iter().copied()).collect()
+    }
+
+    /// Returns whether `limit` entries are enough for [`Self::to_announce`] to list the newest checkpoint of
+    /// every slot.
+    pub(super) fn fits_announcement(&self, limit: usize) -> bool {
+        self.slots.len() + self.retained <= limit
+    }
+
+    pub(super) fn refers_to(&self, digest: Digest) -> bool {
+        self.entries().any(|entry| entry.announced.digest == digest)
+    }
+
+    pub(super) fn find(&self, id: CheckpointId) -> Option<&Entry> {
+        self.slots.get(&id.slot)?.get(&order(id))
+    }
+
+    fn find_mut(&mut self, id: CheckpointId) -> Option<&mut Entry> {
+        self.slots.get_mut(&id.slot)?.get_mut(&order(id))
+    }
+
+    pub(super) fn newest_first(&self, slot: Slot) -> impl Iterator<Item = &Entry> {
+        self.slots.get(&slot).into_iter().flat_map(BTreeMap::values).rev()
+    }
+
+    /// The slots with known checkpoints, in order.
+    pub(super) fn slots(&self) -> impl Iterator<Item = Slot> {
+        self.slots.keys().copied()
+    }
+
+    /// Every known checkpoint, by slot, oldest first.
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.slots.values().flat_map(BTreeMap::values)
+    }
+
+    /// The checkpoints of a slot that this node holds, oldest first.
+    pub(super) fn held(&self, slot: Slot) -> impl Iterator<Item = Record> {
+        let held = self.slots.get(&slot).into_iter().flat_map(BTreeMap::values).filter(|entry| entry.held);
+        held.filter_map(|Entry { announced, metadata, .. }| {
+            let Announcement { id, digest, bytes, .. } = *announced;
+            Some(Record { id, digest, bytes, metadata: metadata.clone()? })
+        })
+    }
+
+    /// The newest global checkpoint that this node holds.
+    pub(super) fn held_global(&self) -> Option<&Entry> {
+        self.newest_first(Slot::Global).find(|entry| entry.held)
+    }
+
+    /// Returns the held checkpoints that this node announces to its peers. These are all global checkpoints,
+    /// followed by the newest one of each part or worker slot, up to `limit` in total. The newest checkpoint
+    /// of each named slot is always included, and does not count towards `limit`.
+    pub(super) fn to_announce(&self, limit: usize) -> Vec<Announcement> {
+        let global = self.newest_first(Slot::Global).filter(|entry| entry.held);
+        let others = self.slots.iter().filter(|(slot, _)| **slot != Slot::Global);
+        let newest = others.filter_map(|(_, entries)| entries.values().rev().find(|entry| entry.held));
+        let (named, mut parts): (Vec<Announcement>, Vec<Announcement>) =
+            newest.map(|entry| entry.announced).partition(|announced| announced.id.slot.is_state());
+        parts.sort_by_key(|announced| std::cmp::Reverse((announced.order(), announced.id.slot)));
+        global.map(|entry| entry.announced).chain(parts).take(limit).chain(named).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use replication::checkpoint::{Epoch, Phase};
+
+    fn announced(counter: u64, round: u64, content: &[u8]) -> Announcement {
+        let epoch = Epoch { counter, node: NodeId(1) };
+        let id = CheckpointId { epoch, round, phase: Phase::AggregateFit, slot: Slot::Global };
+        let metadata = metadata_digest(&Metadata::new());
+        Announcement { id, digest: Digest::of(content), bytes: content.len() as u64, metadata }
+    }
+
+    #[test]
+    fn a_later_epoch_supersedes_checkpoints_of_an_earlier_one() {
+        let mut catalogue = Catalogue::new(4);
+        assert_eq!(catalogue.learn(announced(1, 7, b"old"), None), Learned::New(vec![]));
+        assert_eq!(catalogue.learn(announced(2, 5, b"new"), None), Learned::New(vec![]));
+        assert_eq!(catalogue.learn(announced(1, 6, b"late"), None), Learned::New(vec![]));
+        let rounds: Vec<u64> =
+            catalogue.newest_first(Slot::Global).map(|entry| entry.announced.id.round).collect();
+        assert_eq!(rounds, [5, 7, 6]);
+        assert_eq!(catalogue.learn(announced(1, 7, b"other"), None), Learned::Refused);
+    }
+
+    #[test]
+    fn the_newest_checkpoints_are_kept_and_unreferenced_bytes_are_released() {
+        let mut catalogue = Catalogue::new(2);
+        catalogue.learn(announced(1, 1, b"a"), None);
+        catalogue.learn(announced(1, 2, b"a"), None);
+        assert_eq!(catalogue.learn(announced(1, 3, b"b"), None), Learned::New(vec![]));
+        assert_eq!(catalogue.learn(announced(1, 4, b"b"), None), Learned::New(vec![Digest::of(b"a")]));
+        assert_eq!(catalogue.learn(announced(1, 1, b"a"), None), Learned::Refused);
+    }
+
+    #[test]
+    fn announcements_do_not_evict_the_newest_stored_checkpoint() {
+        let mut catalogue = Catalogue::new(2);
+        let here = announced(1, 1, b"here");
+        catalogue.learn(here, None);
+        assert!(catalogue.describe(here.id, Metadata::new()));
+        catalogue.arrived(here.digest, NodeId(3));
+        for counter in 2..9 {
+            catalogue.learn(announced(counter, 2, &[counter as u8]), None);
+        }
+        assert!(catalogue.refers_to(here.digest));
+        // The stored checkpoint is evicted only once a newer one is stored too.
+        let next = announced(9, 2, b"next");
+        catalogue.learn(next, None);
+        assert!(catalogue.describe(next.id, Metadata::new()));
+        catalogue.arrived(next.digest, NodeId(3));
+        assert_eq!(catalogue.learn(announced(10, 3, b"later"), None), Learned::New(vec![here.digest]));
+    }
+
+    #[test]
+    fn a_single_retained_checkpoint_stays_until_it_is_replaced() {
+        let mut catalogue = Catalogue::new(1);
+        let arrive = |catalogue: &mut Catalogue, announced: Announcement| {
+            catalogue.learn(announced, None);
+            assert!(catalogue.describe(announced.id, Metadata::new()));
+            assert_eq!(catalogue.arrived(announced.digest, NodeId(3)), vec![announced]);
+        };
+        let (first, second) = (announced(1, 1, b"first"), announced(1, 2, b"second"));
+        arrive(&mut catalogue, first);
+        assert_eq!(catalogue.learn(second, None), Learned::New(vec![]), "it may never arrive");
+        arrive(&mut catalogue, second);
+        assert!(catalogue.refers_to(first.digest), "others may lack the second");
+        assert_eq!(catalogue.replace_older(second.id), vec![first.digest]);
+        assert_eq!(catalogue.learn(first, Some(NodeId(2))), Learned::Refused, "it would be fetched again");
+        // A worker's slot keeps both checkpoints, because the second may not have reached enough replicas.
+        let of_worker = |announced: Announcement| {
+            let slot = Slot::Worker { node: NodeId(2), part: 0 };
+            Announcement { id: CheckpointId { slot, ..announced.id }, ..announced }
+        };
+        arrive(&mut catalogue, of_worker(first));
+        arrive(&mut catalogue, of_worker(announced(1, 2, b"another")));
+        assert_eq!(catalogue.replace_older(of_worker(second).id), vec![]);
+        assert!(catalogue.refers_to(first.digest));
+    }
+
+    #[test]
+    fn a_checkpoint_is_held_once_its_bytes_and_its_metadata_are_known() {
+        let mut catalogue = Catalogue::new(2);
+        let one = announced(1, 1, b"a");
+        catalogue.learn(one, Some(NodeId(2)));
+        assert_eq!(catalogue.arrived(one.digest, NodeId(3)), vec![]);
+        let other = Metadata::from([("loss".to_owned(), "0".to_owned())]);
+        assert!(!catalogue.describe(one.id, other) && catalogue.describe(one.id, Metadata::new()));
+        assert_eq!(catalogue.arrived(one.digest, NodeId(3)), vec![one]);
+        assert_eq!(catalogue.replicas(one.digest), BTreeSet::from([NodeId(2), NodeId(3)]));
+    }
+}

@@ -1,0 +1,78 @@
+//! Parameters of the gossip backend.
+
+use std::fmt;
+use std::ops::Deref;
+use std::time::Duration;
+
+use super::Gossip;
+use super::detector::Detector;
+use replication::store::config::Config;
+
+/// The options, and the configuration of the store. The heartbeat interval is used as the probe interval.
+#[derive(Debug, Clone)]
+pub(crate) struct GossipConfig {
+    pub(crate) options: Gossip,
+    pub(crate) common: Config,
+}
+
+impl Deref for GossipConfig {
+    type Target = Config;
+
+    fn deref(&self) -> &Config {
+        &self.common
+    }
+}
+
+/// Returns how many replicas a write needs in a cluster that now has `members` nodes.
+///
+/// Normally this is the configured number, `replicas`. But if `replicas` was a majority of the
+/// `initial_members`, the result grows with the cluster so that it remains a majority.
+#[must_use]
+pub fn replicas_among(replicas: u32, initial_members: usize, members: usize) -> u32 {
+    if replicas as usize > initial_members / 2 { replicas.max(members as u32 / 2 + 1) } else { replicas }
+}
+
+impl GossipConfig {
+    /// The mean time from a crash until the node is declared dead, in milliseconds.
+    #[must_use]
+    pub(super) fn effective_timeout_ms(&self) -> u64 {
+        u64::from(self.options.suspicion.0).saturating_mul(self.heartbeat_ms) / 1000
+    }
+
+    /// Returns whether a write needs a majority of the nodes. If so, any two write or
+    /// election quorums have a node in common.
+    #[must_use]
+    pub(super) fn linear(&self) -> bool {
+        self.options.replicas as usize > self.nodes.len() / 2
+    }
+
+    /// Returns the replicas that a write needs among `members` nodes: never fewer than configured, and a
+    /// majority if the configured number was a majority of the initial members.
+    #[must_use]
+    pub(super) fn replicas_among(&self, members: usize) -> u32 {
+        replicas_among(self.options.replicas, self.nodes.len(), members)
+    }
+
+    pub(super) fn interval(&self) -> Duration {
+        Duration::from_millis(self.heartbeat_ms)
+    }
+
+    pub(super) fn effective_timeout(&self) -> Duration {
+        Duration::from_millis(self.effective_timeout_ms())
+    }
+}
+
+impl fmt::Display for GossipConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Gossip { replicas, detector, .. }, interval_ms) = (self.options, self.heartbeat_ms);
+        let (of, after_ms) = (self.nodes.len(), self.effective_timeout_ms());
+        write!(
+            f,
+            "gossip ({replicas} of {of} replicas, every {interval_ms} ms, suspected after about {after_ms} ms{})",
+            match detector {
+                Detector::Swim => "",
+                Detector::EventuallyPerfect => ", later after each false suspicion",
+            }
+        )
+    }
+}

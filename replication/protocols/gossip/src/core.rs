@@ -1,0 +1,605 @@
+//! The state that all tasks of one gossip node share. A single lock protects it, and tasks can wait for it to
+//! change.
+
+use replication::store::Context;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rand::seq::IndexedRandom;
+use rand_chacha::ChaCha8Rng;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::MAX_ANNOUNCED;
+use super::announce::Announcement;
+use super::catalogue::{Catalogue, Entry, Learned};
+use super::config::GossipConfig;
+use super::detector::{Health, Suspicions};
+use super::election::{Election, Fitness, Followed, Quorum};
+use super::fetch::Uploads;
+use super::messages::{Have, MAX_RUMOUR_METADATA_BYTES, Rumour, RumourResponse, Yield};
+use super::recovery::{Recovered, keep_promises, keep_slot};
+use super::tag;
+use replication::blobs::Blobs;
+use replication::blobs::transfer::swarm;
+use replication::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId, Slot};
+use replication::event::{StoreEvent, publish_epoch};
+use replication::net::transport::{Class, Frame, TransportError};
+use replication::net::wire;
+use replication::store::archive::Archive;
+use replication::store::handover::Handover;
+use replication::store::members::{Members, Place};
+use replication::support::changes::Changes;
+
+/// When two nodes lead at the same time, the pair is remembered so that it is reported only once. This is the
+/// maximum number of remembered pairs.
+const RIVALS_REMEMBERED: usize = 64;
+
+/// Limits the background tasks, most of which send one small message. No probe starts while about this many
+/// tasks are running, and other messages are dropped at about twice as many. Dropping them is safe, because
+/// gossip delivers their content later.
+const MAX_MESSAGES: usize = 256;
+
+/// Number of background tasks allowed per peer on top of [`MAX_MESSAGES`], so that a node of a large cluster
+/// can probe all its peers at once.
+const PROBES_PER_PEER: usize = 4;
+
+/// How long to wait for the reply to a message that carries no checkpoint bytes.
+pub(super) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What this node knows of a peer.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Peer {
+    pub(super) connected: bool,
+    /// Whether the peer was ever connected or has appeared in gossip. Until then, it does not count as alive.
+    pub(super) seen: bool,
+    pub(super) health: Health,
+    /// When it last answered a ping.
+    pub(super) answered_at: Option<Instant>,
+    /// Whether a direct probe of the peer has failed since `answered_at`.
+    pub(super) missed_probe: bool,
+    /// The peer's restart counter, and the last version of its gossip state that was read.
+    pub(super) version: (u64, u64),
+    /// The download progress counter that the peer last reported ([`RumourResponse::pulled`]). If the counter
+    /// changes, the peer is still receiving checkpoint bytes.
+    pub(super) pulled: u8,
+}
+
+impl Peer {
+    pub(super) fn lives(&self) -> bool {
+        self.seen && self.health != Health::Dead
+    }
+
+    fn reachable(&self) -> bool {
+        self.connected && self.lives()
+    }
+
+    /// Returns whether the peer is connected, is not considered dead, and did not miss its last direct probe.
+    pub(super) fn is_direct(&self) -> bool {
+        self.reachable() && !self.missed_probe
+    }
+}
+
+pub(super) struct State {
+    pub(super) election: Election,
+    pub(super) catalogue: Catalogue,
+    pub(super) uploads: Uploads,
+    pub(super) peers: BTreeMap<NodeId, Peer>,
+    pub(super) suspicions: Suspicions,
+    pub(super) suspicions_changed_at: Option<Instant>,
+    /// Whether this node still has to broadcast a suspicion or refutation.
+    pub(super) must_broadcast: bool,
+    pub(super) broadcast_at: Option<Instant>,
+    /// When a direct probe last failed.
+    pub(super) probe_failed_at: Option<Instant>,
+    /// This node's restart counter, and the version of its gossip state.
+    pub(super) version: (u64, u64),
+    /// A hash of the versions of all live members' gossip states. Pings carry it, so that two nodes notice
+    /// when they need to exchange state.
+    pub(super) fingerprint: [u8; 4],
+    /// When this node last learned something that its peers may not know yet.
+    pub(super) news_at: Option<Instant>,
+    pub(super) fitness: BTreeMap<NodeId, Fitness>,
+    pub(super) members: Members,
+    /// While this node is the aggregator: the membership configuration that each peer last confirmed.
+    pub(super) confirmed: BTreeMap<NodeId, Place>,
+    /// The newest configuration that is known to be committed.
+    pub(super) committed: Option<Place>,
+    /// The global checkpoint from which this node resumed as aggregator. The node may not write global
+    /// checkpoints of an earlier round or phase.
+    pub(super) base: Option<CheckpointId>,
+    pub(super) fetching: BTreeSet<Digest>,
+    pub(super) rng: ChaCha8Rng,
+    pub(super) transferring_leadership: Option<Epoch>,
+    suspected: Option<Epoch>,
+    /// Set when the liveness connection reports that the aggregator of this epoch has crashed. The aggregator
+    /// then counts as dead until the given time, regardless of the failure detector.
+    crashed: Option<(Epoch, Instant)>,
+    rivals: BTreeSet<(Epoch, Epoch)>,
+    pub(super) closed: bool,
+}
+
+pub(super) struct Core {
+    pub(super) config: GossipConfig,
+    pub(super) local: NodeId,
+    context: Context,
+    pub(super) archive: Archive,
+    pub(super) blobs: Blobs,
+    /// Stays empty if writes need a majority, because every aggregator then inherits all acknowledged writes.
+    pub(super) handover: Handover,
+    pub(super) changes: Changes,
+    /// Notified when a peer answers a ping. Separate from `changes`, so that an idle node wakes few tasks.
+    pub(super) answers: Changes,
+    /// Wakes the probe task when a node becomes suspected or a suspicion changes.
+    pub(super) suspicions_changed: Notify,
+    /// Queue of the peers to exchange gossip state with, because their state differs from this node's.
+    pub(super) exchanges: mpsc::Sender<NodeId>,
+    pub(super) aggregator: watch::Sender<Option<Epoch>>,
+    state: Mutex<State>,
+    background: Mutex<JoinSet<()>>,
+}
+
+impl State {
+    /// Returns the checkpoints of `slot` that may have been acknowledged, newest first.
+    ///
+    /// If this node is an aggregator that a majority elected, checkpoints of earlier epochs count only if it
+    /// holds them. The node fetched the newest acknowledged checkpoint during its election. So a later
+    /// checkpoint that it lacks was never acknowledged, and may no longer exist on any node.
+    ///
+    /// If writes need less than a majority, all replicas of an acknowledged checkpoint may be gone. The
+    /// aggregator then counts it only while a reachable node holds it, and otherwise accepts the loss.
+    pub(super) fn newest_first(&self, slot: Slot) -> impl Iterator<Item = &Announcement> {
+        let linear = self.election.is_linear();
+        let inherited = self.election.is_aggregator()
+            && !matches!(slot, Slot::Worker { .. })
+            && (!linear || matches!(slot, Slot::Named(_)) || self.catalogue.fits_announcement(MAX_ANNOUNCED));
+        let can_fetch = move |entry: &Entry| !linear && !self.reachable_of(entry.replicas.clone()).is_empty();
+        let since = self.election.current().filter(|_| inherited);
+        let entries = self.catalogue.newest_first(slot);
+        entries
+            .filter(move |entry| entry.held || Some(entry.announced.id.epoch) >= since || can_fetch(entry))
+            .map(|entry| &entry.announced)
+    }
+
+    /// Returns the aggregator if its liveness connection indicates a crash.
+    fn crashed(&self) -> Option<NodeId> {
+        let (epoch, until) = self.crashed?;
+        (self.election.current() == Some(epoch) && Instant::now() < until).then_some(epoch.node)
+    }
+
+    /// The nodes that the failure detector considers alive, including this one.
+    pub(super) fn live(&self, local: NodeId) -> BTreeSet<NodeId> {
+        let crashed = self.crashed();
+        let live = self.peers.iter().filter(|(node, peer)| Some(**node) != crashed && peer.lives());
+        live.map(|(node, _)| *node).chain([local]).collect()
+    }
+
+    /// Returns the live nodes, except those that are [about to be declared dead](Health::Doubted). A node
+    /// uses this stricter view to decide whether to vote for a candidate. Timers expire at slightly different
+    /// times on different nodes, and a candidate should not be refused just because it was the first to
+    /// declare the aggregator dead.
+    pub(super) fn undoubted(&self, local: NodeId) -> BTreeSet<NodeId> {
+        let mut live = self.live(local);
+        live.retain(|node| self.peers.get(node).is_none_or(|peer| peer.health != Health::Doubted));
+        live
+    }
+
+    /// Returns the peers that are connected and not considered dead. Being connected is not enough, because a
+    /// crashed node stays connected for seconds.
+    pub(super) fn reachable(&self) -> BTreeSet<NodeId> {
+        let crashed = self.crashed();
+        let reachable = self.peers.iter().filter(|(node, peer)| Some(**node) != crashed && peer.reachable());
+        reachable.map(|(node, _)| *node).collect()
+    }
+
+    /// Returns those of `nodes` that are connected and not considered dead.
+    pub(super) fn reachable_of(&self, mut nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let crashed = self.crashed();
+        nodes.retain(|node| Some(*node) != crashed && self.peers.get(node).is_some_and(Peer::reachable));
+        nodes
+    }
+
+    pub(super) fn connected(&self) -> BTreeSet<NodeId> {
+        self.peers.iter().filter(|(_, peer)| peer.connected).map(|(node, _)| *node).collect()
+    }
+}
+
+impl Deref for Core {
+    type Target = Context;
+
+    fn deref(&self) -> &Context {
+        &self.context
+    }
+}
+
+impl Core {
+    pub(super) fn new(
+        config: GossipConfig,
+        context: Context,
+        recovered: Recovered,
+        score: u32,
+        exchanges: mpsc::Sender<NodeId>,
+    ) -> Self {
+        let (local, rng) = (context.local(), context.rng());
+        let Recovered { archive, catalogue, promises, members, .. } = recovered;
+        let quorum = if config.linear() {
+            Quorum::Majority
+        } else {
+            Quorum::Replicas(config.options.replicas as usize)
+        };
+        let cluster = (members.len(), quorum);
+        let election = Election::new(local, cluster, config.interval(), promises, Instant::now());
+        let freshest = catalogue.held_global().map(|entry| entry.announced.order());
+        let state = State {
+            election,
+            catalogue,
+            uploads: Uploads::default(),
+            peers: members
+                .nodes()
+                .iter()
+                .filter(|node| **node != local)
+                .map(|node| (*node, Peer::default()))
+                .collect(),
+            suspicions: Suspicions::new(
+                local,
+                config.options.detector,
+                (config.interval(), config.effective_timeout()),
+                Instant::now(),
+            ),
+            suspicions_changed_at: None,
+            must_broadcast: false,
+            broadcast_at: None,
+            probe_failed_at: None,
+            version: (0, 0),
+            fingerprint: [0; 4],
+            news_at: None,
+            fitness: BTreeMap::from([(local, Fitness { freshest, score: Some(score) })]),
+            members,
+            confirmed: BTreeMap::new(),
+            committed: None,
+            base: None,
+            fetching: BTreeSet::new(),
+            rng,
+            transferring_leadership: None,
+            suspected: None,
+            crashed: None,
+            rivals: BTreeSet::new(),
+            closed: false,
+        };
+        Self {
+            config,
+            local,
+            archive,
+            blobs: context.blobs().clone(),
+            context,
+            handover: Handover::default(),
+            changes: Changes::default(),
+            answers: Changes::default(),
+            suspicions_changed: Notify::new(),
+            exchanges,
+            aggregator: watch::Sender::new(None),
+            state: Mutex::new(state),
+            background: Mutex::default(),
+        }
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs `task` in the background until the store closes.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut background = self.background();
+        if !self.state().closed {
+            background.spawn(task);
+        }
+    }
+
+    /// The background tasks, without those that have ended.
+    fn background(&self) -> MutexGuard<'_, JoinSet<()>> {
+        let mut background = self.background.lock().unwrap_or_else(PoisonError::into_inner);
+        while background.try_join_next().is_some() {}
+        background
+    }
+
+    /// Aborts all background tasks.
+    pub(super) fn close(&self) {
+        let mut background = self.background.lock().unwrap_or_else(PoisonError::into_inner);
+        self.state().closed = true;
+        background.abort_all();
+        drop(background);
+        self.changes.notify();
+    }
+
+    fn may_notify(&self) -> bool {
+        let peers = self.state().peers.len();
+        // This limit is higher than the one for probes, so that probes cannot crowd out acknowledgements.
+        self.background().len() < 2 * MAX_MESSAGES + PROBES_PER_PEER * peers
+    }
+
+    pub(super) fn may_probe(&self) -> bool {
+        let peers = self.state().peers.len();
+        self.background().len() < MAX_MESSAGES + PROBES_PER_PEER * peers
+    }
+
+    /// Sends a small message without waiting for the result. The message may be lost, because gossip delivers
+    /// the same information later.
+    pub(super) fn notify(self: &Arc<Self>, peer: NodeId, class: Class, frame: Frame) {
+        if !self.may_notify() {
+            return;
+        }
+        let transport = self.transport.clone();
+        self.spawn(async move {
+            let _ = tokio::time::timeout(MESSAGE_TIMEOUT, transport.request(peer, class, frame)).await;
+        });
+    }
+
+    /// Records that a checkpoint exists, along with its `metadata` and a peer that holds it (`replica`), if
+    /// given. Releases the bytes of any older checkpoint that this evicts.
+    pub(super) fn learn(
+        self: &Arc<Self>,
+        announced: Announcement,
+        metadata: Option<Metadata>,
+        replica: Option<NodeId>,
+    ) -> Learned {
+        if !announced.plausible() {
+            return Learned::Refused;
+        }
+        let learned = {
+            let mut state = self.state();
+            let learned = state.catalogue.learn(announced, replica.filter(|node| *node != self.local));
+            if let (Some(metadata), false) = (metadata, learned == Learned::Refused) {
+                state.catalogue.describe(announced.id, metadata);
+            }
+            if matches!(&learned, Learned::New(released) if !released.is_empty()) {
+                // Update the slot on disk first, so that no stored record refers to the bytes that are
+                // released below.
+                keep_slot(&self.archive, &state.catalogue, announced.id.slot);
+            }
+            learned
+        };
+        if let Learned::New(released) = &learned {
+            released.iter().for_each(|digest| self.blobs.release(*digest));
+        }
+        self.bytes_arrived(announced.digest);
+        self.changes.notify();
+        learned
+    }
+
+    /// If the bytes of `digest` are stored, marks their checkpoints as held and acknowledges them to their
+    /// writers.
+    pub(super) fn bytes_arrived(self: &Arc<Self>, digest: Digest) {
+        let Some(_pinned) = self.blobs.get(digest) else { return };
+        let held = {
+            let mut state = self.state();
+            let held = state.catalogue.arrived(digest, self.local);
+            for announced in &held {
+                self.blobs.refer(announced.id, digest);
+                // Evict older checkpoints, with two exceptions. If this node has promised a later epoch to a
+                // candidate, it keeps them because the candidate may still fetch them. If this node is the
+                // writer, it evicts them only once enough replicas have the new checkpoint.
+                let is_fenced = state.election.fences(announced.id.epoch).is_some();
+                if announced.writer() != self.local && !is_fenced {
+                    self.replace_older(&mut state, announced.id);
+                }
+                keep_slot(&self.archive, &state.catalogue, announced.id.slot);
+            }
+            let freshest = state.catalogue.held_global().map(|entry| entry.announced.order());
+            state.fitness.entry(self.local).or_default().freshest = freshest;
+            held
+        };
+        for announced in held {
+            let Announcement { id, digest, bytes, .. } = announced;
+            self.observer.observe(StoreEvent::Applied { id, digest, bytes });
+            self.acknowledge(&announced);
+        }
+        self.changes.notify();
+    }
+
+    /// Discards the checkpoints that `id` replaces, with their bytes.
+    pub(super) fn replace_older(&self, state: &mut State, id: CheckpointId) {
+        let released = state.catalogue.replace_older(id);
+        if !released.is_empty() {
+            // Update the slot on disk first, so that no stored record refers to the bytes that are released
+            // below.
+            keep_slot(&self.archive, &state.catalogue, id.slot);
+        }
+        released.into_iter().for_each(|digest| self.blobs.release(digest));
+    }
+
+    /// Acknowledges a checkpoint to its writer once it is durable, unless this node has promised a later
+    /// epoch.
+    pub(super) fn acknowledge(self: &Arc<Self>, announced: &Announcement) {
+        let Announcement { id, digest, .. } = *announced;
+        let writer = announced.writer();
+        if writer == self.local || !self.may_notify() {
+            return;
+        }
+        let core = self.clone();
+        self.spawn(async move {
+            if let Err(error) = core.archive.flush().await {
+                tracing::warn!(%error, %id, "not kept");
+                return;
+            }
+            // Acknowledge only if this node has promised no later epoch. If this node makes such a promise
+            // after the check, the write is still safe, because the promise lists this checkpoint for the
+            // candidate to fetch.
+            if core.state().election.fences(id.epoch).is_none() {
+                let members = core.state().members.place();
+                let have = Frame::new(tag::HAVE, wire::encode(&Have { id, digest, members }));
+                let request = core.transport.request(writer, Class::Digest, have);
+                let _ = tokio::time::timeout(MESSAGE_TIMEOUT, request).await;
+            }
+        });
+    }
+
+    /// Queues this node's election promises for writing to disk. They are durable after the next flush.
+    pub(super) fn keep_promises(&self, state: &State) {
+        keep_promises(&self.archive, state.election.promises());
+    }
+
+    pub(super) fn rumour(&self, announced: Announcement, carried: bool) -> Rumour {
+        let metadata = self.state().catalogue.find(announced.id).and_then(|entry| entry.metadata.clone());
+        let small = |metadata: &Metadata| wire::encode(metadata).len() <= MAX_RUMOUR_METADATA_BYTES.get();
+        Rumour { announced, metadata: metadata.filter(small), carried }
+    }
+
+    /// Up to `most` random connected peers that are not in `without`.
+    fn random_peers(&self, most: usize, without: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        let mut state = self.state();
+        let peers: Vec<NodeId> = state.connected().difference(without).copied().collect();
+        peers.sample(&mut state.rng, most).copied().collect()
+    }
+
+    /// Sends a rumour (the announcement of a new checkpoint) to random connected peers that are not in
+    /// `without`.
+    pub(super) fn spread(self: &Arc<Self>, rumour: &Rumour, without: &BTreeSet<NodeId>) {
+        // Normally only `fan_out` peers are told. But if the application itself is sending a large checkpoint
+        // to all nodes (`carried`), the writer tells every peer. A peer that heard of the checkpoint only by
+        // gossip would download bytes that are already on their way to it.
+        let by_writer = rumour.announced.writer() == self.local;
+        let is_large = rumour.announced.bytes >= swarm::LEAST_BYTES as u64;
+        let tells_all = rumour.carried && by_writer && is_large;
+        let fan_out = if tells_all { usize::MAX } else { self.config.options.fan_out as usize };
+        let peers = self.random_peers(fan_out, without);
+        let frame = Frame::new(tag::RUMOUR, wire::encode(rumour));
+        for peer in peers {
+            let (core, frame, epoch) = (self.clone(), frame.clone(), rumour.announced.id.epoch);
+            self.spawn(async move {
+                let request = core.transport.request(peer, Class::Digest, frame);
+                if let Ok(Ok(response)) = tokio::time::timeout(MESSAGE_TIMEOUT, request).await {
+                    core.on_rumour_response(peer, epoch, &response);
+                }
+            });
+        }
+    }
+
+    fn on_rumour_response(&self, from: NodeId, epoch: Epoch, response: &Frame) {
+        let Ok(RumourResponse { fenced_by, pulled }) = wire::decode(&response.head) else { return };
+        if let Some(peer) = self.state().peers.get_mut(&from)
+            && std::mem::replace(&mut peer.pulled, pulled) != pulled
+        {
+            self.timers.record_remote_progress();
+        }
+        if let Some(fenced_by) = fenced_by.filter(|by| *by > epoch) {
+            self.state().election.fenced_by(fenced_by);
+            self.changes.notify();
+        }
+    }
+
+    /// Accepts `epoch` as the current epoch if it is newer, and reports the change of aggregator. Returns
+    /// whether the epoch was accepted.
+    pub(super) fn follow(self: &Arc<Self>, epoch: Epoch) -> bool {
+        let yields = {
+            let mut state = self.state();
+            // Unknown nodes cannot lead.
+            let known = epoch.node == self.local || state.peers.contains_key(&epoch.node);
+            if !known && !state.members.contains(epoch.node) {
+                return false;
+            }
+            let followed = state.election.follow(epoch);
+            let Followed::New { previous } = followed else { return false };
+            // If the new aggregator is already suspected, restart its time to refute the suspicion. Otherwise
+            // nodes that cannot reach each other yet would keep deposing each other.
+            state.suspicions.restart_timer(epoch.node, Instant::now());
+            if epoch.node != self.local {
+                let peer = state.peers.entry(epoch.node).or_default();
+                (peer.seen, peer.health) = (true, Health::Alive);
+            }
+            self.suspicions_changed.notify_one();
+            self.keep_promises(&state);
+            let mine = previous.filter(|previous| previous.node == self.local && epoch.node != self.local);
+            let yields =
+                mine.filter(|mine| state.transferring_leadership != Some(*mine) && !self.config.linear());
+            publish_epoch(&self.aggregator, &*self.observer, Some(epoch), |_| !state.closed);
+            yields
+        };
+        if let Some(yields) = yields {
+            let rivals = Yield { stays: epoch, yields };
+            self.report_rivals(rivals);
+            let connected = self.state().connected();
+            for peer in connected {
+                self.notify(peer, Class::Election, Frame::new(tag::YIELD, wire::encode(&rivals)));
+            }
+        }
+        self.changes.notify();
+        true
+    }
+
+    /// Handles the current epoch that a peer reports. This node adopts the epoch if it is newer and another
+    /// node leads it. If the epoch names this node as the aggregator, it is recorded but not adopted, because
+    /// a node becomes the aggregator only by winning an election.
+    pub(super) fn on_peer_epoch(self: &Arc<Self>, epoch: Epoch) {
+        if epoch.node != self.local {
+            self.follow(epoch);
+        } else if self.state().election.record_follower(epoch) {
+            self.changes.notify();
+        }
+    }
+
+    /// Reports two simultaneous aggregators, once per pair.
+    pub(super) fn report_rivals(&self, Yield { stays, yields }: Yield) {
+        let new = {
+            let mut state = self.state();
+            if state.rivals.len() >= RIVALS_REMEMBERED {
+                state.rivals.pop_first();
+            }
+            state.rivals.insert((stays, yields))
+        };
+        if new {
+            self.observer.observe(StoreEvent::RivalAggregators { stays, yields });
+        }
+    }
+
+    /// If this node is the aggregator, sends its epoch to `peers`.
+    pub(super) fn announce_leadership(self: &Arc<Self>, peers: impl IntoIterator<Item = NodeId>) {
+        let mine = self.state().election.current().filter(|epoch| epoch.node == self.local);
+        if let Some(epoch) = mine {
+            for peer in peers {
+                self.notify(peer, Class::Election, Frame::new(tag::CLAIM, wire::encode(&epoch)));
+            }
+        }
+    }
+
+    /// Emits a `Suspected` event if the current aggregator is considered dead, once per suspicion.
+    pub(super) fn report_suspicion(&self) {
+        let suspected = {
+            let mut state = self.state();
+            let live = state.live(self.local);
+            let gone = state.election.current().filter(|epoch| !live.contains(&epoch.node));
+            let new = gone.is_some() && state.suspected != gone;
+            state.suspected = gone;
+            gone.filter(|_| new)
+        };
+        if suspected.is_some() {
+            let connection_closed = self.state().crashed().is_some();
+            self.observer.observe(StoreEvent::Suspected {
+                epoch: suspected,
+                silence_ns: None,
+                connection_closed,
+            });
+        }
+    }
+
+    /// Called when the liveness connection to the aggregator of `epoch` is lost. Treats the aggregator as
+    /// dead for one detection timeout, which gives the failure detector time to notice the crash too.
+    pub(super) fn on_liveness_end(&self, epoch: Epoch) {
+        self.state().crashed = Some((epoch, Instant::now() + self.config.effective_timeout()));
+        self.report_suspicion();
+        self.changes.notify();
+    }
+
+    /// The newest global checkpoint that this node holds.
+    pub(super) fn global_base(&self) -> Option<CheckpointId> {
+        self.state().catalogue.held_global().map(|entry| entry.announced.id)
+    }
+
+    /// Whether the peer certainly did not receive the request.
+    pub(super) fn not_delivered(error: &TransportError) -> bool {
+        matches!(error, TransportError::Unreachable { .. } | TransportError::Closed)
+    }
+}

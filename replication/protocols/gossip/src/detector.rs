@@ -1,0 +1,331 @@
+//! The state of the failure detector: which nodes are suspected, and since when. This module does no I/O;
+//! [`super::probe`] sends the messages.
+//!
+//! The detector follows SWIM (Das, Gupta and Motivala, 2002). Every node keeps a table with an *incarnation*
+//! number for each node: even means trusted, and odd means suspected. When a probe fails, the prober raises
+//! the target's number to the next odd one. The target refutes the suspicion by raising it again. Tables are
+//! merged by taking the larger number, so they converge in any order.
+//!
+//! Unlike in SWIM, nodes gossip only suspicions, never that a node is dead. Each node declares a suspect dead
+//! by its own timer, and a refutation revives the suspect at any time. If deaths were gossiped, each side of
+//! a healed partition would convince the other that its nodes are dead, including a healthy aggregator.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::election::MAX_COUNTER;
+use super::network::MAX_NODES;
+use replication::checkpoint::NodeId;
+
+/// With [`Detector::EventuallyPerfect`], a peer's timeout grows to at most this multiple of the initial one.
+pub const MAX_TIMEOUT_GROWTH: u32 = 32;
+
+/// The failure detection timeout is divided by this number to get the timeout of a single probe.
+const PROBES_PER_TIMEOUT: u32 = 6;
+
+/// The kind of failure detector. It determines how long a suspected node has to show that it is alive before
+/// it is declared dead.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Detector {
+    /// The timeout is fixed, as in the SWIM protocol.
+    #[default]
+    Swim,
+    /// A peer's timeout grows each time the peer is wrongly declared dead (Chandra and Toueg, "Unreliable
+    /// failure detectors for reliable distributed systems", 1996). If network delays are bounded, such
+    /// mistakes eventually stop, at the price of slower detection.
+    EventuallyPerfect,
+}
+
+/// The incarnation numbers of all nodes that were ever suspected, by ascending id.
+pub(super) type Incarnations = Vec<(NodeId, u64)>;
+
+/// Returns a short hash that two nodes compare to check that their state is equal.
+pub(super) fn fingerprint(words: impl IntoIterator<Item = u64>) -> [u8; 4] {
+    let bytes: Vec<u8> = words.into_iter().flat_map(u64::to_le_bytes).collect();
+    let [a, b, c, d, ..] = *blake3::hash(&bytes).as_bytes();
+    [a, b, c, d]
+}
+
+/// The detector's verdict on a peer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Health {
+    #[default]
+    Alive,
+    /// The peer is suspected, and half of its time to refute the suspicion has passed. If it is the
+    /// aggregator, this node would vote for a successor, but does not start an election yet.
+    Doubted,
+    Dead,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Entry {
+    incarnation: u64,
+    /// When this node learned of this incarnation number. If the number marks a suspicion, the time to refute
+    /// it runs from here.
+    since: Instant,
+    /// How often the node was wrongly declared dead.
+    mistakes: u32,
+}
+
+impl Entry {
+    fn is_suspected(&self) -> bool {
+        self.incarnation % 2 == 1
+    }
+}
+
+/// The result of [`Suspicions::merge`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Merged {
+    pub(super) changed: bool,
+    /// Peers that have become suspected.
+    pub(super) suspected: Vec<NodeId>,
+    /// Whether this node refuted a suspicion of itself.
+    pub(super) refuted: bool,
+}
+
+/// One node's table of suspicions.
+#[derive(Debug)]
+pub(super) struct Suspicions {
+    local: NodeId,
+    detector: Detector,
+    interval: Duration,
+    /// The detection timeout: the intended mean time from a node's crash until it is declared dead.
+    timeout: Duration,
+    entries: BTreeMap<NodeId, Entry>,
+    fingerprint: [u8; 4],
+    /// When [`Self::is_awake`] was last called. A long gap between calls shows that this process was paused.
+    checked_at: Instant,
+    /// When this process last resumed from a pause.
+    resumed_at: Option<Instant>,
+}
+
+impl Suspicions {
+    /// Creates the table of a node that probes once per `interval` and detects a crash after about `timeout`.
+    pub(super) fn new(
+        local: NodeId,
+        detector: Detector,
+        (interval, timeout): (Duration, Duration),
+        now: Instant,
+    ) -> Self {
+        let (entries, fingerprint) = (BTreeMap::new(), fingerprint([]));
+        Self { local, detector, interval, timeout, entries, fingerprint, checked_at: now, resumed_at: None }
+    }
+
+    /// Sets the detection timeout. The caller lengthens it when round trips are slow.
+    pub(super) fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// How long a probe waits for a peer with this round-trip time.
+    pub(super) fn probe_timeout(&self, round_trip: Duration) -> Duration {
+        (self.timeout / PROBES_PER_TIMEOUT).max(round_trip * 2)
+    }
+
+    /// Returns how long a suspected node has to refute the suspicion before it is declared dead.
+    ///
+    /// This is the detection timeout minus the mean time that probing takes to raise the suspicion. One full
+    /// detection timeout is added for each time the node was wrongly declared dead.
+    fn time_to_refute(&self, entry: &Entry) -> Duration {
+        let probing = self.interval * 3 / 4 + self.timeout * 2 / PROBES_PER_TIMEOUT;
+        self.timeout.saturating_sub(probing) + self.timeout * entry.mistakes
+    }
+
+    /// Returns whether this node may suspect its peers. After this process was paused, the result is false
+    /// for one detection timeout, because the peers' silence during the pause is no evidence of failure.
+    /// Pauses are detected from the gaps between calls, so call this at least once per probe interval.
+    pub(super) fn is_awake(&mut self, now: Instant) -> bool {
+        if now.duration_since(self.checked_at) > (self.timeout / 2).max(self.interval * 2) {
+            self.resumed_at = Some(now);
+            let before = self.checked_at;
+            let pending = |node: &&NodeId| self.health(**node, before) != Health::Dead;
+            let pending: Vec<NodeId> = self.entries.keys().filter(pending).copied().collect();
+            pending.into_iter().for_each(|node| self.restart_timer(node, now));
+        }
+        self.checked_at = now;
+        self.resumed_at.is_none_or(|at| now >= at + self.timeout)
+    }
+
+    /// Restarts the timer after which a suspected `node` is declared dead.
+    pub(super) fn restart_timer(&mut self, node: NodeId, now: Instant) {
+        self.entries.entry(node).and_modify(|entry| entry.since = now);
+    }
+
+    /// Resets the lengthened timeout of `node`. Called when the node has restarted, which shows that
+    /// declaring it dead was no mistake.
+    pub(super) fn forget_mistakes(&mut self, node: NodeId) {
+        self.entries.entry(node).and_modify(|entry| entry.mistakes = 0);
+    }
+
+    /// Suspects `node` after a failed probe. Returns false if it is suspected already.
+    pub(super) fn suspect(&mut self, node: NodeId, now: Instant) -> bool {
+        let incarnation = self.entries.get(&node).map_or(0, |entry| entry.incarnation);
+        self.merge(&[(node, incarnation | 1)], now).changed
+    }
+
+    /// Merges the table of a peer, and refutes a suspicion of this node.
+    pub(super) fn merge(&mut self, table: &[(NodeId, u64)], now: Instant) -> Merged {
+        let mut merged = Merged::default();
+        for &(node, mut incarnation) in table {
+            let known = self.entries.get(&node);
+            let is_full = known.is_none() && self.entries.len() >= MAX_NODES;
+            if is_full
+                || incarnation > MAX_COUNTER
+                || incarnation <= known.map_or(0, |entry| entry.incarnation)
+            {
+                continue;
+            }
+            let mut mistakes = known.map_or(0, |entry| entry.mistakes);
+            if self.detector == Detector::EventuallyPerfect && self.health(node, now) == Health::Dead {
+                mistakes = (mistakes + 1).min(MAX_TIMEOUT_GROWTH - 1);
+            }
+            if incarnation % 2 == 1 && node == self.local {
+                incarnation += 1;
+                merged.refuted = true;
+            } else if incarnation % 2 == 1 {
+                merged.suspected.push(node);
+            }
+            self.entries.insert(node, Entry { incarnation, since: now, mistakes });
+            merged.changed = true;
+        }
+        if merged.changed {
+            self.fingerprint = Self::fingerprint_of(&self.table());
+        }
+        merged
+    }
+
+    pub(super) fn table(&self) -> Incarnations {
+        self.entries.iter().map(|(node, entry)| (*node, entry.incarnation)).collect()
+    }
+
+    pub(super) fn fingerprint(&self) -> [u8; 4] {
+        self.fingerprint
+    }
+
+    pub(super) fn fingerprint_of(table: &[(NodeId, u64)]) -> [u8; 4] {
+        fingerprint(table.iter().flat_map(|(node, incarnation)| [node.0, *incarnation]))
+    }
+
+    pub(super) fn is_suspected(&self, node: NodeId) -> bool {
+        self.entries.get(&node).is_some_and(Entry::is_suspected)
+    }
+
+    /// Returns when the suspected node of `entry` becomes [`Health::Doubted`], and when it is declared dead.
+    fn deadlines(&self, entry: &Entry) -> [Instant; 2] {
+        let time = self.time_to_refute(entry);
+        [entry.since + time / 2, entry.since + time]
+    }
+
+    pub(super) fn health(&self, node: NodeId, now: Instant) -> Health {
+        match self.entries.get(&node).filter(|entry| entry.is_suspected()).map(|entry| self.deadlines(entry))
+        {
+            Some([_, dead]) if now >= dead => Health::Dead,
+            Some([doubted, _]) if now >= doubted => Health::Doubted,
+            _ => Health::Alive,
+        }
+    }
+
+    /// Returns the next time at which a suspected node becomes doubted or dead, unless it refutes the
+    /// suspicion.
+    pub(super) fn next_change(&self, now: Instant) -> Option<Instant> {
+        let suspected = self.entries.values().filter(|entry| entry.is_suspected());
+        suspected.flat_map(|entry| self.deadlines(entry)).filter(|at| *at > now).min()
+    }
+
+    /// How long `node` has been suspected, and how long it has to refute; `None` if it is not suspected.
+    pub(super) fn progress(&self, node: NodeId, now: Instant) -> Option<(Duration, Duration)> {
+        let entry = self.entries.get(&node).filter(|entry| entry.is_suspected())?;
+        Some((now.duration_since(entry.since), self.time_to_refute(entry)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PEER: NodeId = NodeId(2);
+
+    fn ms(milliseconds: u64) -> Duration {
+        Duration::from_millis(milliseconds)
+    }
+
+    /// Creates a table in which a suspected node has 1200 - 75 - 400 = 725 ms to refute the suspicion.
+    fn table(local: u64, detector: Detector, now: Instant) -> Suspicions {
+        Suspicions::new(NodeId(local), detector, (ms(100), ms(1200)), now)
+    }
+
+    #[test]
+    fn a_suspect_is_doubted_then_dead_and_a_refutation_revives_it() {
+        let start = Instant::now();
+        let (mut own, mut peer) = (table(1, Detector::Swim, start), table(2, Detector::Swim, start));
+        assert!(own.suspect(PEER, start) && !own.suspect(PEER, start + ms(300)));
+        let health = [300, 400, 724, 725].map(|after| own.health(PEER, start + ms(after)));
+        assert_eq!(health, [Health::Alive, Health::Doubted, Health::Doubted, Health::Dead]);
+        assert_eq!(own.next_change(start + ms(400)), Some(start + ms(725)));
+
+        let (stale, later) = (own.table(), start + ms(60_000));
+        assert!(peer.merge(&stale, later).refuted);
+        own.merge(&peer.table(), later);
+        assert_eq!((own.health(PEER, later), own.fingerprint()), (Health::Alive, peer.fingerprint()));
+        assert_eq!(own.merge(&stale, later), Merged::default());
+    }
+
+    #[test]
+    fn the_verdict_of_another_node_only_starts_the_local_timer() {
+        let start = Instant::now();
+        let (mut isolated, mut own) = (table(3, Detector::Swim, start), table(1, Detector::Swim, start));
+        isolated.suspect(PEER, start);
+        let healed = start + ms(30_000);
+        assert_eq!(isolated.health(PEER, healed), Health::Dead);
+        assert_eq!(own.merge(&isolated.table(), healed).suspected, [PEER]);
+        assert_eq!(own.health(PEER, healed), Health::Alive);
+    }
+
+    #[test]
+    fn only_the_eventually_perfect_detector_waits_longer_after_a_mistake() {
+        for (detector, expected_ms) in [(Detector::Swim, 725), (Detector::EventuallyPerfect, 1925)] {
+            let start = Instant::now();
+            let (mut own, later) = (table(1, detector, start), start + ms(1000));
+            own.suspect(PEER, start);
+            own.merge(&[(PEER, 2)], later);
+            own.suspect(PEER, later);
+            assert_eq!(own.progress(PEER, later), Some((ms(0), ms(expected_ms))));
+            own.forget_mistakes(PEER);
+            assert_eq!(own.progress(PEER, later), Some((ms(0), ms(725))));
+        }
+    }
+
+    #[test]
+    fn a_pause_of_this_process_restarts_pending_timers_only() {
+        let start = Instant::now();
+        let mut own = table(1, Detector::Swim, start);
+        own.suspect(NodeId(3), start);
+        assert!((1..=10).all(|tick| own.is_awake(start + ms(100 * tick))));
+        own.suspect(PEER, start + ms(1000));
+        let resumed = start + ms(9000);
+        assert!(!own.is_awake(resumed));
+        assert_eq!(
+            [own.health(PEER, resumed), own.health(NodeId(3), resumed)],
+            [Health::Alive, Health::Dead]
+        );
+        let awake: Vec<bool> = (1..=12).map(|tick| own.is_awake(resumed + ms(100 * tick))).collect();
+        assert_eq!(awake.iter().position(|awake| *awake), Some(11));
+    }
+
+    #[test]
+    fn the_table_is_bounded() {
+        let now = Instant::now();
+        let mut own = table(1, Detector::Swim, now);
+        assert!(!own.merge(&[(NodeId(1), u64::MAX)], now).changed);
+        let flood: Incarnations = (0..2 * MAX_NODES as u64).map(|node| (NodeId(node), 1)).collect();
+        own.merge(&flood, now);
+        assert_eq!(own.table().len(), MAX_NODES);
+    }
+}

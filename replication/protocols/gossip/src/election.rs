@@ -1,0 +1,630 @@
+//! Leader election: when this node becomes a candidate, which epoch it promises, and which epoch is current.
+//!
+//! A candidate asks its peers to *promise* its epoch, much like requesting votes in Raft. A node that has
+//! promised an epoch accepts no writes of lower epochs.
+//!
+//! By default (`linear`), writes and elections both need a majority. The winner therefore hears of every
+//! acknowledged write from at least one node. If writes need fewer replicas, a candidate needs only as many
+//! promises as a write needs replicas. Each side of a partition that can acknowledge a write can then elect an
+//! aggregator. When the partition heals, the higher epoch stays, and [continues from the newest
+//! checkpoint](replication::store::handover) of both sides.
+//!
+//! This module does no I/O. The caller passes in the live nodes, their fitness, the time and a random
+//! generator, and carries out the decisions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::RngExt;
+use rand_chacha::ChaCha8Rng;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::announce::Order;
+use replication::checkpoint::{Epoch, NodeId};
+
+/// Largest epoch counter accepted from a peer, so that incrementing a counter cannot overflow.
+pub(super) const MAX_COUNTER: u64 = u64::MAX / 2;
+
+/// How many heartbeat intervals a node waits for another candidate to win before it becomes a candidate
+/// itself. After startup, a node also waits at most this long for its peers' suitability scores, which
+/// determine who becomes a candidate first.
+const START_INTERVALS: u32 = 4;
+
+/// How many heartbeat intervals the target of a leadership transfer keeps retrying its election. Retries are
+/// needed because messages can be lost and connections may not be open yet. The old aggregator starts no
+/// election of its own during this time.
+const TRANSFER_INTERVALS: u32 = 8;
+
+/// The criteria by which candidates are ranked.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Fitness {
+    /// Newest global checkpoint that the node holds.
+    pub(super) freshest: Option<Order>,
+    /// The node's suitability score, once it is known.
+    pub(super) score: Option<u32>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Decision {
+    /// Wait until something changes.
+    Idle,
+    /// Decide again at this time.
+    WaitUntil(Instant),
+    StartElection,
+}
+
+/// The result of [`Election::follow`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Followed {
+    /// The epoch was newer, and has replaced `previous` as the current epoch.
+    New {
+        previous: Option<Epoch>,
+    },
+    NotNewer,
+}
+
+/// The election state that is kept on disk, so that a restarted node neither breaks a promise nor reuses an
+/// epoch.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Promises {
+    /// Highest epoch that the node has promised. It accepts no writes of lower epochs.
+    pub(super) promised: Epoch,
+    /// Highest epoch counter that the node has seen.
+    pub(super) counter: u64,
+}
+
+/// How many nodes it takes to elect an aggregator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Quorum {
+    /// A majority of the members, because writes need one too.
+    Majority,
+    /// As many nodes as a write needs, which is less than a majority. Fewer nodes could not work, but their
+    /// epoch would depose a working aggregator when they reconnect.
+    Replicas(usize),
+}
+
+#[derive(Debug)]
+pub(super) struct Election {
+    local: NodeId,
+    /// Number of members.
+    nodes: usize,
+    quorum: Quorum,
+    interval: Duration,
+    started: Instant,
+    promises: Promises,
+    /// Highest epoch that a peer has promised. That peer refuses writes of lower epochs.
+    fenced: Epoch,
+    /// Highest epoch in which a peer believes this node to be the aggregator. After a restart, this can be an
+    /// epoch that this node no longer leads.
+    followed_in: Option<Epoch>,
+    current: Option<Epoch>,
+    /// Set to an epoch when its aggregator has lost contact with the majority and asks to be replaced.
+    resigned: Option<Epoch>,
+    /// Epoch of the aggregator that asked this node to take over, and when the request expires.
+    transfer: Option<(Epoch, Instant)>,
+    /// When this node becomes a candidate if there is still no aggregator.
+    due: Option<Instant>,
+    /// This node does not become a candidate before this time: another candidate is running, or its own last
+    /// election failed.
+    back_off_until: Option<Instant>,
+}
+
+impl Election {
+    /// Creates the election state of node `local` in a cluster of `nodes` members. `promises` is the state
+    /// that the node saved before a restart.
+    pub(super) fn new(
+        local: NodeId,
+        (nodes, quorum): (usize, Quorum),
+        interval: Duration,
+        promises: Promises,
+        now: Instant,
+    ) -> Self {
+        Self {
+            local,
+            nodes,
+            quorum,
+            interval,
+            started: now,
+            promises,
+            fenced: Epoch::default(),
+            followed_in: None,
+            current: None,
+            resigned: None,
+            transfer: None,
+            due: None,
+            back_off_until: None,
+        }
+    }
+
+    /// Sets the interval that all election delays are multiples of. The caller lengthens it when round trips
+    /// are slow.
+    pub(super) fn set_interval(&mut self, interval: Duration) {
+        self.interval = interval;
+    }
+
+    /// Records that a peer follows `epoch`, whose aggregator is this node. Returns whether `epoch` is higher
+    /// than any recorded before.
+    pub(super) fn record_follower(&mut self, epoch: Epoch) -> bool {
+        let news = epoch.counter <= MAX_COUNTER && Some(epoch) > self.followed_in;
+        if news {
+            self.observe(epoch);
+            self.followed_in = Some(epoch);
+        }
+        news
+    }
+
+    pub(super) fn set_resigned(&mut self, epoch: Option<Epoch>) {
+        self.resigned = epoch;
+    }
+
+    /// Whether the current aggregator asks to be replaced.
+    pub(super) fn has_resigned(&self) -> bool {
+        self.resigned.is_some() && self.resigned == self.current
+    }
+
+    /// Whether an election now would be a failover, as opposed to the first election or a leadership transfer
+    /// to this node.
+    pub(super) fn is_failover(&self, now: Instant) -> bool {
+        self.current.is_some() && self.transfer(now).is_none()
+    }
+
+    pub(super) fn set_cluster_size(&mut self, nodes: usize) {
+        self.nodes = nodes;
+    }
+
+    pub(super) fn current(&self) -> Option<Epoch> {
+        self.current
+    }
+
+    pub(super) fn promises(&self) -> Promises {
+        self.promises
+    }
+
+    pub(super) fn promised(&self) -> Epoch {
+        self.promises.promised
+    }
+
+    /// If this node must refuse writes of `epoch` because it has promised a later epoch, returns that later
+    /// epoch.
+    pub(super) fn fences(&self, epoch: Epoch) -> Option<Epoch> {
+        Some(self.promises.promised).filter(|promised| self.outranks(*promised, epoch))
+    }
+
+    /// Returns whether a node that has promised `later` must refuse writes of `epoch`. If writes need a
+    /// majority, only the epochs' counters are compared, not their node ids. At most one candidate can then
+    /// win a counter, so a promise to its losing rival must not block the winner's writes.
+    fn outranks(&self, later: Epoch, epoch: Epoch) -> bool {
+        if self.is_linear() { later.counter > epoch.counter } else { later > epoch }
+    }
+
+    pub(super) fn is_linear(&self) -> bool {
+        self.quorum == Quorum::Majority
+    }
+
+    /// Returns how many nodes must support a candidate, including the candidate.
+    pub(super) fn quorum(&self) -> usize {
+        match self.quorum {
+            Quorum::Majority => self.nodes / 2 + 1,
+            Quorum::Replicas(replicas) => replicas,
+        }
+    }
+
+    pub(super) fn is_aggregator(&self) -> bool {
+        self.current.is_some_and(|epoch| epoch.node == self.local)
+    }
+
+    /// Records an epoch seen at a peer, so that this node's next election uses a higher counter.
+    pub(super) fn observe(&mut self, epoch: Epoch) {
+        self.promises.counter = self.promises.counter.max(epoch.counter.min(MAX_COUNTER));
+    }
+
+    /// Records that a peer has promised `epoch` and refuses writes of earlier epochs.
+    pub(super) fn fenced_by(&mut self, epoch: Epoch) {
+        self.observe(epoch);
+        self.fenced = self.fenced.max(epoch);
+    }
+
+    /// The current epoch, if its aggregator has asked this node to take over.
+    fn transfer(&self, now: Instant) -> Option<Epoch> {
+        let (transfer, until) = self.transfer?;
+        (self.current == Some(transfer) && now < until).then_some(transfer)
+    }
+
+    /// Whether there is no working aggregator, as far as this node can tell.
+    fn leaderless(&self, live: &BTreeSet<NodeId>, fitness: &BTreeMap<NodeId, Fitness>, now: Instant) -> bool {
+        match self.current {
+            None => {
+                let known = |node| fitness.get(node).is_some_and(|fitness: &Fitness| fitness.score.is_some());
+                let waited = now >= self.started + self.interval * START_INTERVALS;
+                live.len() > self.nodes / 2 && (waited || live.iter().all(known))
+            }
+            // This node is the aggregator. If a peer has promised a later epoch, writes in the current epoch
+            // can no longer succeed, so a new election is needed even if that candidate did not win.
+            Some(epoch) if epoch.node == self.local => self.outranks(self.fenced, epoch),
+            // Another node is the aggregator. Replacing it requires a live quorum.
+            Some(epoch) => {
+                // If peers still follow an epoch that this node led before its restart, this node must start
+                // the election. The peers would never start one, because they see that their aggregator is
+                // alive.
+                let ended =
+                    !live.contains(&epoch.node) || self.followed_in > Some(epoch) || self.has_resigned();
+                ended && live.len() >= self.quorum()
+            }
+        }
+    }
+
+    /// Decides whether to start an election. `live` are the live members, including this node.
+    pub(super) fn decide(
+        &mut self,
+        live: &BTreeSet<NodeId>,
+        fitness: &BTreeMap<NodeId, Fitness>,
+        now: Instant,
+        rng: &mut ChaCha8Rng,
+    ) -> Decision {
+        if self.transfer(now).is_some() {
+            // The target of a leadership transfer starts an election at once, unless it is backing off after
+            // a failed one.
+            return self
+                .back_off_until
+                .filter(|until| now < *until)
+                .map_or(Decision::StartElection, Decision::WaitUntil);
+        }
+        if !self.leaderless(live, fitness, now) {
+            self.due = None;
+            let start = self.started + self.interval * START_INTERVALS;
+            let starting = self.current.is_none() && now < start;
+            return if starting { Decision::WaitUntil(start) } else { Decision::Idle };
+        }
+        let due = *self.due.get_or_insert_with(|| {
+            let rank = ranked(live, fitness).iter().position(|node| *node == self.local).unwrap_or(0) as u32;
+            let own = self.current.is_some_and(|epoch| epoch.node == self.local);
+            // Candidates take turns: a node waits two intervals for each node that ranks higher. If this node
+            // is the aggregator, it needs a new epoch only because a peer has promised one to another
+            // candidate. It then waits long enough for that candidate to win.
+            let from = |earliest: Instant| self.back_off_until.map_or(earliest, |until| until.max(earliest));
+            let turn = if own {
+                from(now + self.interval * START_INTERVALS)
+            } else {
+                from(now) + self.interval * 2 * rank
+            };
+            // The first candidate needs no random delay.
+            let spread = if rank == 0 && !own { 0.0 } else { rng.random_range(0.0..1.0) };
+            turn + self.interval.mul_f64(spread)
+        });
+        if now >= due { Decision::StartElection } else { Decision::WaitUntil(due) }
+    }
+
+    /// Starts an election. Returns the new epoch that peers are asked to promise. Also returns the current
+    /// epoch if its aggregator agrees to be replaced, because it is transferring leadership or is this node
+    /// itself.
+    pub(super) fn start(&mut self, now: Instant) -> (Epoch, Option<Epoch>) {
+        let before = self.current.map_or(0, |epoch| epoch.counter);
+        let counter = self.promises.counter.max(self.promises.promised.counter).max(before) + 1;
+        let epoch = Epoch { counter, node: self.local };
+        self.promises = Promises { promised: epoch, counter };
+        (epoch, self.transfer(now).or(self.current.filter(|epoch| epoch.node == self.local)))
+    }
+
+    /// Gives up the election for `epoch`, and goes back to the previously promised epoch, `before`. The node
+    /// tries again after a random pause. The pause is short because most elections fail only while peers have
+    /// yet to notice that the aggregator is gone, which takes them an interval or two.
+    pub(super) fn abandon(&mut self, epoch: Epoch, before: Epoch, now: Instant, rng: &mut ChaCha8Rng) {
+        if self.promises.promised == epoch {
+            self.promises.promised = before;
+        }
+        // Add the pause to any back-off for a rival candidate, so that the two candidates do not collide
+        // again.
+        let from = self.back_off_until.map_or(now, |until| until.max(now));
+        self.back_off(self.interval.mul_f64(rng.random_range(0.25..0.75)), from);
+    }
+
+    /// Returns whether this candidate has won, given that `answered` peers replied and `promises` of them
+    /// promised. The candidate counts itself, and needs both a quorum and a majority of the nodes that
+    /// replied.
+    pub(super) fn wins(&self, promises: usize, answered: usize) -> bool {
+        let (supporters, repliers) = (promises + 1, answered + 1);
+        supporters >= self.quorum() && supporters > repliers / 2
+    }
+
+    /// Promises `epoch` to its candidate. Refuses if this counter or a higher one is promised already, or if
+    /// the current aggregator is alive and did not request the election.
+    pub(super) fn promise(
+        &mut self,
+        epoch: Epoch,
+        transfer: Option<Epoch>,
+        live: &BTreeSet<NodeId>,
+        now: Instant,
+    ) -> bool {
+        let requested = transfer.is_some() && transfer == self.current;
+        let incumbent = self.current.filter(|epoch| live.contains(&epoch.node) && !self.has_resigned());
+        // One promise per counter, like one vote per term: with majority writes, a counter must have only one
+        // aggregator.
+        if epoch.counter <= self.promises.promised.counter
+            || self.current.is_some_and(|current| epoch.counter <= current.counter)
+            || epoch.counter > MAX_COUNTER
+            || (incumbent.is_some_and(|incumbent| incumbent.node != epoch.node) && !requested)
+        {
+            return false;
+        }
+        self.promises.promised = epoch;
+        self.fenced_by(epoch);
+        // Postpone this node's own election, to give the candidate time to win.
+        self.back_off(self.interval * START_INTERVALS, now);
+        true
+    }
+
+    /// Called when a peer refuses this node's candidacy because it has promised `rival`; `current` is the
+    /// epoch that the peer follows. If the rival candidate can still win, postpones this node's next
+    /// election.
+    pub(super) fn defer_to(&mut self, rival: Epoch, current: Option<Epoch>, now: Instant) {
+        self.observe(rival);
+        if rival.counter >= self.promises.promised.counter && current < Some(rival) {
+            self.back_off(self.interval * START_INTERVALS, now);
+        }
+    }
+
+    /// Suppresses elections for `pause`, even if the aggregator appears dead meanwhile.
+    fn back_off(&mut self, pause: Duration, now: Instant) {
+        self.back_off_until = self.back_off_until.max(Some(now + pause));
+        self.due = None;
+    }
+
+    /// Accepts a leadership transfer from the aggregator of `epoch` and ends any back-off. Returns false if
+    /// `epoch` is not the current one.
+    pub(super) fn accept_transfer(&mut self, epoch: Epoch, now: Instant) -> bool {
+        let valid = self.current == Some(epoch);
+        if valid {
+            self.transfer = Some((epoch, now + self.interval * TRANSFER_INTERVALS));
+            self.back_off_until = None;
+        }
+        valid
+    }
+
+    /// Gives the target of this node's leadership transfer time to win its election.
+    pub(super) fn await_successor(&mut self, now: Instant) {
+        self.back_off(self.interval * TRANSFER_INTERVALS, now);
+    }
+
+    /// Makes `epoch` the current epoch if it is newer.
+    pub(super) fn follow(&mut self, epoch: Epoch) -> Followed {
+        self.observe(epoch);
+        if epoch.counter > MAX_COUNTER || self.current.is_some_and(|current| epoch <= current) {
+            return Followed::NotNewer;
+        }
+        if self.fences(epoch).is_none() {
+            self.promises.promised = epoch;
+        }
+        self.due = None;
+        self.back_off_until = None;
+        self.transfer = None;
+        Followed::New { previous: self.current.replace(epoch) }
+    }
+}
+
+/// Sorts the `live` nodes so that the best candidate for aggregator comes first. The node with the newest
+/// checkpoint is best. Ties go to the higher suitability score, then to the lower id.
+pub(super) fn ranked(live: &BTreeSet<NodeId>, fitness: &BTreeMap<NodeId, Fitness>) -> Vec<NodeId> {
+    let mut ranked: Vec<NodeId> = live.iter().copied().collect();
+    ranked.sort_by_key(|node| {
+        let Fitness { freshest, score } = fitness.get(node).copied().unwrap_or_default();
+        (std::cmp::Reverse((freshest, score)), *node)
+    });
+    ranked
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+
+    use super::*;
+    use replication::checkpoint::Phase;
+
+    const INTERVAL: Duration = Duration::from_millis(100);
+
+    fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
+        ids.iter().copied().map(NodeId).collect()
+    }
+
+    fn epoch(counter: u64, node: u64) -> Epoch {
+        Epoch { counter, node: NodeId(node) }
+    }
+
+    fn scores(scores: &[(u64, u32)]) -> BTreeMap<NodeId, Fitness> {
+        let fitness = |score| Fitness { freshest: None, score: Some(score) };
+        scores.iter().map(|(node, score)| (NodeId(*node), fitness(*score))).collect()
+    }
+
+    fn rng() -> ChaCha8Rng {
+        ChaCha8Rng::seed_from_u64(1)
+    }
+
+    #[test]
+    fn nodes_are_ranked_by_newest_checkpoint_then_score_then_id() {
+        let mut fitness = scores(&[(1, 500), (2, 700), (3, 700), (4, 100)]);
+        assert_eq!(ranked(&nodes(&[1, 2, 3, 4]), &fitness), [2, 3, 1, 4].map(NodeId));
+        fitness.get_mut(&NodeId(4)).unwrap().freshest = Some((epoch(1, 1), 3, Phase::AggregateFit));
+        assert_eq!(ranked(&nodes(&[1, 2, 3, 4]), &fitness)[0], NodeId(4));
+    }
+
+    #[test]
+    fn the_fittest_node_starts_an_election_once_a_majority_is_known() {
+        let now = Instant::now();
+        let fitness = scores(&[(1, 500), (2, 400), (3, 300)]);
+        let mut first = Election::new(NodeId(1), (5, Quorum::Majority), INTERVAL, Promises::default(), now);
+        assert_ne!(first.decide(&nodes(&[1, 2]), &fitness, now, &mut rng()), Decision::StartElection);
+        assert_eq!(first.decide(&nodes(&[1, 2, 3]), &fitness, now, &mut rng()), Decision::StartElection);
+        let mut second = Election::new(NodeId(2), (5, Quorum::Majority), INTERVAL, Promises::default(), now);
+        let Decision::WaitUntil(turn) = second.decide(&nodes(&[1, 2, 3]), &fitness, now, &mut rng()) else {
+            panic!("must wait for the fitter node")
+        };
+        assert_eq!(second.decide(&nodes(&[1, 2, 3]), &fitness, turn, &mut rng()), Decision::StartElection);
+    }
+
+    #[test]
+    fn a_live_aggregator_is_replaced_only_at_its_request() {
+        let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
+        let mut election =
+            Election::new(NodeId(2), (3, Quorum::Majority), INTERVAL, Promises::default(), now);
+        election.follow(epoch(1, 1));
+        assert_eq!(election.decide(&all, &scores(&[]), now, &mut rng()), Decision::Idle);
+        assert!(!election.promise(epoch(2, 3), None, &all, now));
+        assert!(
+            !election.promise(epoch(2, 3), Some(epoch(1, 2)), &all, now),
+            "not requested by the current aggregator"
+        );
+        assert!(election.promise(epoch(2, 3), Some(epoch(1, 1)), &all, now));
+        assert!(!election.promise(epoch(2, 2), None, &nodes(&[2, 3]), now), "a higher one is promised");
+        assert!(!election.promise(epoch(2, 4), None, &nodes(&[2, 3]), now), "its counter is promised");
+        assert!(election.promise(epoch(3, 2), None, &nodes(&[2, 3]), now), "the aggregator is gone");
+        assert!(election.accept_transfer(epoch(1, 1), now) && !election.accept_transfer(epoch(1, 3), now));
+        assert_eq!(election.decide(&all, &scores(&[]), now, &mut rng()), Decision::StartElection);
+        let promised = election.promised();
+        assert_eq!(election.start(now), (epoch(4, 2), Some(epoch(1, 1))));
+        election.abandon(epoch(4, 2), promised, now, &mut rng());
+        assert_eq!((election.promised(), election.start(now).0), (promised, epoch(5, 2)));
+    }
+
+    #[test]
+    fn a_transfer_target_retries_its_election_for_a_while() {
+        let (begin, all) = (Instant::now(), nodes(&[1, 2, 3]));
+        let mut election =
+            Election::new(NodeId(2), (3, Quorum::Majority), INTERVAL, Promises::default(), begin);
+        election.follow(epoch(1, 1));
+        assert!(election.accept_transfer(epoch(1, 1), begin));
+        let end = begin + INTERVAL * TRANSFER_INTERVALS;
+        let (mut now, mut elections) = (begin, 0);
+        while now < end {
+            match election.decide(&all, &scores(&[]), now, &mut rng()) {
+                Decision::StartElection => {
+                    let before = election.promised();
+                    let (candidate_epoch, transfer) = election.start(now);
+                    assert_eq!(transfer, Some(epoch(1, 1)));
+                    election.abandon(candidate_epoch, before, now, &mut rng());
+                    elections += 1;
+                }
+                Decision::WaitUntil(until) => now = until,
+                Decision::Idle => panic!("gave up after {elections} elections"),
+            }
+        }
+        // The node retries for eight intervals, and pauses 0.25 to 0.75 intervals between elections.
+        assert!((11..=32).contains(&elections), "{elections}");
+        assert_eq!(election.decide(&all, &scores(&[]), end, &mut rng()), Decision::Idle);
+        assert!(election.accept_transfer(epoch(1, 1), end));
+        election.follow(epoch(2, 3));
+        assert_eq!(election.decide(&all, &scores(&[]), end, &mut rng()), Decision::Idle);
+    }
+
+    #[test]
+    fn a_node_starts_no_election_while_another_candidate_may_win() {
+        let now = Instant::now();
+        let fitness = scores(&[(1, 500), (2, 400), (3, 300)]);
+        let (known, unknown) = (nodes(&[1, 2, 3]), nodes(&[1, 2, 3, 4]));
+        let mut election =
+            Election::new(NodeId(1), (5, Quorum::Majority), INTERVAL, Promises::default(), now);
+        assert!(election.promise(epoch(1, 2), None, &known, now));
+        // Node 4 connects and its score is still unknown. That must not cut the back-off short.
+        let soon = now + INTERVAL;
+        assert_ne!(election.decide(&known, &fitness, soon, &mut rng()), Decision::StartElection);
+        assert_ne!(election.decide(&unknown, &fitness, soon, &mut rng()), Decision::StartElection);
+        let Decision::WaitUntil(turn) = election.decide(&known, &fitness, soon, &mut rng()) else {
+            panic!("must give the candidate time")
+        };
+        assert!(turn >= now + INTERVAL * START_INTERVALS);
+        assert_eq!(election.decide(&known, &fitness, turn, &mut rng()), Decision::StartElection);
+        assert_eq!(election.start(turn).0, epoch(2, 1));
+        election.defer_to(epoch(2, 3), None, turn);
+        election.abandon(epoch(2, 1), epoch(1, 2), turn, &mut rng());
+        let Decision::WaitUntil(later) = election.decide(&known, &fitness, turn, &mut rng()) else {
+            panic!("must give the other candidate time")
+        };
+        assert!(later >= turn + INTERVAL * START_INTERVALS);
+        election.follow(epoch(2, 3));
+        let gone = nodes(&[1, 2, 4]);
+        assert_eq!(
+            election.decide(&gone, &fitness, soon, &mut rng()),
+            Decision::StartElection,
+            "a failed aggregator is replaced at once"
+        );
+    }
+
+    #[test]
+    fn promises_survive_a_restart() {
+        let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
+        let promises = Promises { promised: epoch(4, 3), counter: 6 };
+        let mut election = Election::new(NodeId(1), (3, Quorum::Majority), INTERVAL, promises, now);
+        assert!(!election.promise(epoch(4, 2), None, &all, now));
+        assert!(election.promise(epoch(5, 2), None, &all, now));
+        assert_eq!(election.start(now).0, epoch(7, 1), "no epoch is used twice");
+    }
+
+    #[test]
+    fn a_later_epoch_is_followed_and_an_earlier_one_is_not() {
+        let now = Instant::now();
+        let mut election =
+            Election::new(NodeId(1), (3, Quorum::Majority), INTERVAL, Promises::default(), now);
+        assert_eq!(election.follow(epoch(1, 1)), Followed::New { previous: None });
+        assert_eq!(election.follow(epoch(2, 3)), Followed::New { previous: Some(epoch(1, 1)) });
+        assert_eq!(election.follow(epoch(1, 2)), Followed::NotNewer);
+        assert_eq!(election.promised(), epoch(2, 3));
+        assert_eq!(election.start(now).0, epoch(3, 1));
+    }
+
+    #[test]
+    fn in_linear_mode_a_promise_to_a_losing_candidate_fences_nothing() {
+        let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
+        for (quorum, fence) in [(Quorum::Majority, None), (Quorum::Replicas(1), Some(epoch(1, 3)))] {
+            let mut election = Election::new(NodeId(1), (3, quorum), INTERVAL, Promises::default(), now);
+            assert!(election.promise(epoch(1, 3), None, &all, now));
+            assert_eq!(election.fences(epoch(1, 2)), fence);
+            election.follow(epoch(1, 2));
+            assert_eq!(election.fences(epoch(1, 2)), fence);
+            assert!(!election.promise(epoch(1, 3), None, &nodes(&[1, 3]), now));
+            assert!(election.promise(epoch(2, 3), None, &nodes(&[1, 3]), now));
+            assert_eq!(election.fences(epoch(1, 2)), Some(epoch(2, 3)));
+        }
+    }
+
+    #[test]
+    fn a_candidate_needs_a_quorum_and_a_majority_of_those_that_answered() {
+        let election =
+            |quorum| Election::new(NodeId(1), (5, quorum), INTERVAL, Promises::default(), Instant::now());
+        assert!(election(Quorum::Majority).wins(2, 2) && !election(Quorum::Majority).wins(1, 1));
+        let weak = election(Quorum::Replicas(2));
+        assert!(!weak.wins(0, 0) && weak.wins(1, 1) && !weak.wins(1, 3) && weak.wins(2, 3));
+        assert!(election(Quorum::Replicas(1)).wins(0, 0));
+    }
+
+    #[test]
+    fn an_aggregator_whose_successor_does_not_appear_starts_an_election() {
+        let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
+        let mut election =
+            Election::new(NodeId(1), (3, Quorum::Majority), INTERVAL, Promises::default(), now);
+        election.follow(epoch(1, 1));
+        assert!(election.promise(epoch(2, 3), Some(epoch(1, 1)), &all, now));
+        let Decision::WaitUntil(turn) = election.decide(&all, &scores(&[]), now, &mut rng()) else {
+            panic!("must give the candidate time")
+        };
+        assert_eq!(election.decide(&all, &scores(&[]), turn, &mut rng()), Decision::StartElection);
+        assert_eq!(election.start(now), (epoch(3, 1), Some(epoch(1, 1))));
+    }
+
+    #[test]
+    fn a_restarted_aggregator_that_peers_still_follow_starts_an_election() {
+        let (now, rng) = (Instant::now(), &mut ChaCha8Rng::seed_from_u64(1));
+        let [first, own] = [1, 2].map(|number| Epoch { counter: number, node: NodeId(number) });
+        let mut election = Election::new(
+            NodeId(2),
+            (3, Quorum::Majority),
+            INTERVAL,
+            Promises { promised: own, counter: 2 },
+            now,
+        );
+        election.follow(first);
+        let (live, fitness) = ([1, 2, 3].map(NodeId).into(), BTreeMap::new());
+        assert_eq!(election.decide(&live, &fitness, now, rng), Decision::Idle);
+        election.record_follower(own);
+        let Decision::WaitUntil(turn) = election.decide(&live, &fitness, now, rng) else { panic!("no turn") };
+        assert_eq!(election.decide(&live, &fitness, turn, rng), Decision::StartElection);
+    }
+}

@@ -1,0 +1,393 @@
+//! Checkpoint replication by gossip, configured by [`Gossip`].
+//!
+//! The gossip library chitchat spreads a few small values per node: its suitability as aggregator, its
+//! current epoch, and the ids of the checkpoints that it holds. It is almost silent while nothing changes, so
+//! failures are detected by separate SWIM-style probes. Nodes download the bytes of a checkpoint from any
+//! replica.
+//!
+//! A write is acknowledged once enough nodes hold it. A node counts only if it has not promised a later epoch
+//! to a candidate, which is this backend's equivalent of voting in a later term.
+//!
+//! This module is independent of the workload and of the transport implementation.
+
+mod announce;
+#[cfg(feature = "bench")]
+#[doc(hidden)]
+pub mod bench;
+mod candidate;
+mod catalogue;
+mod config;
+mod core;
+mod detector;
+mod driver;
+mod election;
+mod fetch;
+#[cfg(feature = "fuzz")]
+#[doc(hidden)]
+pub mod fuzz;
+mod inbox;
+mod membership;
+mod messages;
+mod network;
+mod probe;
+mod pull;
+mod recovery;
+mod refill;
+mod settings;
+mod tag;
+mod writer;
+
+use replication::net::transport::Refusal;
+use replication::store::config::Config;
+use replication::store::members::{Answer, Request};
+use replication::store::{Context, Protocol, Status};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+use self::announce::Announcement;
+use self::config::GossipConfig;
+pub use self::config::replicas_among;
+use self::core::{Core, MESSAGE_TIMEOUT};
+pub use self::detector::{Detector, MAX_TIMEOUT_GROWTH};
+use self::messages::LeadershipTransfer;
+pub use self::settings::{Gossip, Thousandths};
+use replication::acknowledged::Query;
+use replication::blobs::PinnedBlob;
+use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
+use replication::error::StoreError;
+use replication::net::liveness::Follower;
+use replication::net::transport::{Class, Frame, TransportError};
+use replication::net::wire;
+use replication::store::config::ConfigError;
+use replication::store::suspicion::Suspicion;
+use replication::store::{Guarantee, Guarantees, Receipt};
+use replication::support::limit::Limit;
+
+/// Maximum number of checkpoints that a node announces in its gossip state. The newest checkpoint of each
+/// named job is announced in addition.
+const MAX_ANNOUNCED: usize = 64;
+
+/// A leadership transfer times out after twice the failure detection timeout plus this duration.
+const LEADERSHIP_TRANSFER_GRACE: Duration = Duration::from_secs(2);
+
+/// Capacity of the queue of peers with which this node still has to exchange gossip state.
+const MAX_EXCHANGES: Limit<usize> = Limit::new("queued exchanges", 16, 2);
+
+/// The gossip protocol on one node.
+struct GossipProtocol {
+    core: Arc<Core>,
+    inbox: inbox::Inbox,
+}
+
+impl fmt::Display for GossipProtocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.core.config.fmt(f)
+    }
+}
+
+impl GossipProtocol {
+    async fn start(options: Gossip, context: Context) -> Result<Arc<dyn Protocol>, ConfigError> {
+        let Context { transfers, supervisor, resources, storage, liveness, joins, .. } = context.clone();
+        let (local, config) =
+            (context.local(), GossipConfig { options, common: Config::clone(&context.config) });
+        let addresses = network::Addresses::new(&config.nodes);
+        addresses.learn(local);
+        let recovered =
+            recovery::Recovered::read(&config, local, joins, (storage, transfers.blobs())).await?;
+        let id = network::Addresses::id(local, recovered.life);
+        let chitchat = driver::chitchat_config(id);
+        let (to_exchange, exchanges) = mpsc::channel(MAX_EXCHANGES.get());
+        let score = resources.score();
+        let core = Arc::new(Core::new(config, context.clone(), recovered, score, to_exchange));
+        let (bridge, ends) = network::Bridge::new(addresses.clone());
+        let inbox = inbox::Inbox { core: core.clone(), bridge: bridge.clone() };
+        let handle = network::start(chitchat, driver::first_values(score), bridge.clone(), ends, &context)
+            .await
+            .map_err(|reason| ConfigError::Library { library: "chitchat", reason })?;
+        let terminated = handle.termination_watcher();
+        let (closing, gossiping) = (core.clone(), supervisor.clone());
+        context.spawn(async move {
+            if let Err(error) = terminated.await
+                && !closing.is_closed()
+            {
+                supervisor.fail(&format!("chitchat has stopped: {error}"));
+            }
+        });
+        let driver = driver::Driver {
+            core: core.clone(),
+            handle,
+            bridge,
+            addresses,
+            places: BTreeMap::new(),
+            exchanges,
+        };
+        context.spawn(gossiping.clone().supervise("gossip", driver.run()));
+        context.spawn(gossiping.supervise("gossip probes", probe::run(core.clone())));
+        if core.config.linear() {
+            context.spawn(probe::check_quorum(core.clone()));
+        } else {
+            let core = core.clone();
+            context.spawn(async move {
+                core.handover
+                    .run(
+                        core.aggregator.subscribe(),
+                        (&*core.transport, &core.transfers),
+                        &writer::Writer(&core),
+                    )
+                    .await;
+            });
+        }
+        context.spawn(candidate::run(core.clone()));
+        context.spawn(membership::run(core.clone()));
+        context.spawn(candidate::watch_liveness(core.clone(), Follower::new(liveness, local)));
+        Ok(Arc::new(Self { core, inbox }))
+    }
+
+    async fn with_bytes(&self, announced: &Announcement) -> Option<Checkpoint<PinnedBlob>> {
+        let parameters = self.core.bytes(announced).await?;
+        let metadata = self.core.state().catalogue.find(announced.id)?.metadata.clone()?;
+        Some(Checkpoint::pinned(announced.id, parameters, metadata))
+    }
+
+    async fn open_newest(&self, slot: Slot) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        let deadline = self.read_deadline();
+        loop {
+            let known: Vec<Announcement> = self.core.state().newest_first(slot).copied().collect();
+            for announced in &known {
+                if let Some(checkpoint) = self.with_bytes(announced).await {
+                    let mut state = self.core.state();
+                    if slot == Slot::Global && state.election.is_aggregator() {
+                        state.base = state.base.max(Some(announced.id));
+                    }
+                    return Ok(Some(checkpoint));
+                }
+            }
+            let Some(newest) = known.first() else { return Ok(None) };
+            self.pause_until(deadline, newest).await?;
+        }
+    }
+
+    async fn open_named(&self, id: CheckpointId) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        let deadline = self.read_deadline();
+        loop {
+            let known = self.core.state().catalogue.find(id).map(|entry| entry.announced);
+            let Some(announced) = known else { return Ok(None) };
+            if let Some(checkpoint) = self.with_bytes(&announced).await {
+                return Ok(Some(checkpoint));
+            }
+            self.pause_until(deadline, &announced).await?;
+        }
+    }
+
+    fn read_deadline(&self) -> Instant {
+        Instant::now() + Duration::from_millis(self.core.config.min_put_timeout_ms)
+    }
+
+    /// Pauses before a read is retried, because a replica may reconnect or become known meanwhile. Returns an
+    /// error if `deadline` has passed.
+    async fn pause_until(&self, deadline: Instant, wanted: &Announcement) -> Result<(), StoreError> {
+        if Instant::now() >= deadline || self.core.state().closed {
+            return Err(if self.replicas_may_be_unreachable() {
+                let reason = "too many nodes are unreachable: all replicas may be among them".into();
+                StoreError::Unavailable { reason }
+            } else {
+                StoreError::Missing { digest: wanted.digest }
+            });
+        }
+        tokio::time::sleep(self.core.config.interval()).await;
+        Ok(())
+    }
+
+    /// Returns whether so many members are down that they could include all replicas of an acknowledged
+    /// checkpoint. A failed read then reports the checkpoint as unavailable rather than missing. Always false
+    /// if writes need less than a majority, because that configuration accepts the loss of checkpoints.
+    fn replicas_may_be_unreachable(&self) -> bool {
+        let state = self.core.state();
+        let away = state.members.len() - state.live_members(self.core.local).len();
+        self.core.config.linear() && away as u32 >= state.replicas(&self.core.config)
+    }
+
+    /// Returns the nodes to offer leadership to: `to` if it is given, otherwise all reachable members, best
+    /// candidate first.
+    fn successors(&self, to: Option<NodeId>) -> Vec<NodeId> {
+        let state = self.core.state();
+        let others = || state.members.nodes().iter().copied().filter(|node| *node != self.core.local);
+        match to {
+            Some(to) => others().filter(|other| *other == to).collect(),
+            None => election::ranked(&state.reachable_of(others().collect()), &state.fitness),
+        }
+    }
+
+    async fn await_successor(&self, epoch: Epoch, successors: &[NodeId]) -> Result<Epoch, StoreError> {
+        let unavailable = |reason: String| StoreError::Unavailable { reason };
+        let mut aggregator = self.leader();
+        let timeout = self.core.timers.reply_timeout(self.core.config.effective_timeout()) * 2
+            + LEADERSHIP_TRANSFER_GRACE;
+        let next = tokio::select! {
+            biased;
+            next = aggregator.wait_for(|now| *now > Some(epoch)) => {
+                *next.map_err(|_| StoreError::Closed { reason: "a leadership transfer was interrupted".into() })?
+            }
+            reason = self.ask_to_lead(epoch, successors) => return Err(unavailable(reason)),
+            () = tokio::time::sleep(timeout) => {
+                return Err(unavailable(format!("no new aggregator was elected within {timeout:?}")));
+            }
+        };
+        // The new epoch may be this node's own: it starts another election if the successor does not win in
+        // time.
+        let other = next.filter(|next| next.node != self.core.local);
+        other.ok_or_else(|| unavailable("no other node took over".into()))
+    }
+
+    /// Asks each of `successors` in turn to take over leadership. Returns the last error if all refuse or are
+    /// unreachable. If one accepts, this future stays pending forever, while the caller waits for the new
+    /// epoch.
+    async fn ask_to_lead(&self, epoch: Epoch, successors: &[NodeId]) -> String {
+        let members = self.core.state().members.clone();
+        let order =
+            Frame::new(tag::TRANSFER_LEADERSHIP, wire::encode(&LeadershipTransfer { epoch, members }));
+        let mut reason = String::new();
+        for to in successors {
+            reason = self.ask_one_to_lead(*to, &order).await.to_string();
+        }
+        reason
+    }
+
+    async fn ask_one_to_lead(&self, to: NodeId, order: &Frame) -> TransportError {
+        loop {
+            let request = self.core.transport.request(to, Class::Election, order.clone());
+            let error = match tokio::time::timeout(MESSAGE_TIMEOUT, request).await {
+                Ok(Ok(_)) => return std::future::pending().await,
+                Ok(Err(error)) => Some(error),
+                Err(_) => None,
+            };
+            // A broken connection does not mean that the node is dead, so retry for as long as the failure
+            // detector considers the node alive.
+            let breaks = |error: &TransportError| {
+                matches!(error, TransportError::Unreachable { .. } | TransportError::Interrupted { .. })
+            };
+            let lives = self.core.state().live(self.core.local).contains(&to);
+            if let Some(error) = error.filter(|error| !(lives && breaks(error))) {
+                return error;
+            }
+            tokio::time::sleep(self.core.config.interval() / 2).await;
+        }
+    }
+
+    fn suspicions(&self) -> Vec<Suspicion> {
+        let state = self.core.state();
+        let live = state.live(self.core.local);
+        let of = |(node, peer): (&NodeId, &core::Peer)| {
+            // Skip nodes that have left or were never seen, because their silence is not a failure.
+            if !state.members.contains(*node) || !peer.seen {
+                return None;
+            }
+            let (suspected_for, timeout) =
+                state.suspicions.progress(*node, Instant::now()).unwrap_or_default();
+            let suspicion = Suspicion::of(*node, suspected_for, timeout);
+            Some(if live.contains(node) { suspicion } else { suspicion.suspected() })
+        };
+        state.peers.iter().filter_map(of).collect()
+    }
+}
+
+#[async_trait]
+impl Protocol for GossipProtocol {
+    fn leader(&self) -> watch::Receiver<Option<Epoch>> {
+        self.core.aggregator.subscribe()
+    }
+
+    async fn propose(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
+        self.core.put(checkpoint).await
+    }
+
+    async fn read(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        match query {
+            Query::Newest(slot) => self.open_newest(slot).await,
+            Query::Named(id) => self.open_named(id).await,
+        }
+    }
+
+    fn records(&self) -> Vec<Record> {
+        let state = self.core.state();
+        let record = |&Announcement { id, digest, bytes, .. }: &Announcement| {
+            Some(Record { id, digest, bytes, metadata: state.catalogue.find(id)?.metadata.clone()? })
+        };
+        let mut records: Vec<Record> =
+            state.catalogue.slots().flat_map(|slot| state.newest_first(slot)).filter_map(record).collect();
+        records.sort_by_key(|record| (record.id.slot, record.id));
+        records
+    }
+
+    fn status(&self) -> Status {
+        let held = self.core.state().catalogue.held_global().map(|entry| entry.announced);
+        let candidates = self.core.candidates();
+        Status {
+            held: held.map(|Announcement { id, digest, .. }| HeldCheckpoint { id, digest }),
+            knows_all_records: true,
+            receivers: candidates.clone(),
+            candidates,
+            suspicions: self.suspicions(),
+        }
+    }
+
+    async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        self.inbox.handle(from, request).await
+    }
+
+    async fn transfer_leadership(&self, epoch: Epoch, to: Option<NodeId>) -> Result<Epoch, StoreError> {
+        let successors = self.successors(to);
+        if successors.is_empty() {
+            return Err(StoreError::Unavailable { reason: "no member can take over".into() });
+        }
+        {
+            let mut state = self.core.state();
+            state.transferring_leadership = Some(epoch);
+            state.election.await_successor(Instant::now());
+        }
+        let outcome = self.await_successor(epoch, &successors).await;
+        if outcome.is_err() {
+            self.core.state().transferring_leadership = None;
+        }
+        outcome
+    }
+
+    async fn change_members(&self, epoch: Epoch, node: NodeId, request: Request) -> Answer {
+        self.core.change_members(epoch, node, request).await
+    }
+
+    async fn join_request(&self) -> Option<Request> {
+        let state = self.core.state();
+        let holds = state.catalogue.held_global().map(|entry| entry.announced.id);
+        Request::to_join(state.members.nodes(), self.core.local, self.core.replaces, holds)
+    }
+
+    fn guarantees(&self) -> Guarantees {
+        let (replicas, of) = {
+            let state = self.core.state();
+            (state.replicas(&self.core.config), state.members.len() as u32)
+        };
+        let linear = self.core.config.linear();
+        Guarantees {
+            acknowledged: Guarantee::Replicas { replicas },
+            tolerated_losses: (replicas - 1).min(of.saturating_sub(replicas)),
+            linear,
+            minority_refuses: linear,
+            fails_over: of > 2,
+            survives_full_restart: self.core.archive.is_durable(),
+            reuses_chunks: true,
+            in_order: false,
+        }
+    }
+
+    async fn close(&self) {
+        self.core.close();
+        self.core.aggregator.send_replace(None);
+    }
+}

@@ -1,0 +1,192 @@
+//! Gossip options and defaults.
+
+use std::sync::Arc;
+
+use replication::store::config::{Config, Opening};
+use replication::store::refill::Refill;
+use replication::store::settings::Flag;
+use replication::{Context, Options, Protocol};
+use serde::{Deserialize, Serialize};
+
+use super::config::GossipConfig;
+use super::{Detector, GossipProtocol, replicas_among};
+use replication::store::settings::Conditions;
+use replication::store::settings::{
+    Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, Shared, exact_ms,
+    majority_of,
+};
+
+/// Lower bound of `--suspicion`, in thousandths of the heartbeat interval. With a shorter detection time, one
+/// late probe would get a node declared dead.
+const MIN_SUSPICION_MILLI: u32 = 2000;
+
+/// Returns the default of `--suspicion`: the middle of the election timeout range, in thousandths of the
+/// heartbeat interval. Returns 0 if the interval is zero.
+fn middle_milli(shared: &Shared) -> u32 {
+    let doubled = u128::from(shared.election_timeout_lo_ns) + u128::from(shared.election_timeout_hi_ns);
+    let milli = (doubled * 1000).checked_div(2 * u128::from(shared.heartbeat_ns)).unwrap_or(0);
+    u32::try_from(milli).unwrap_or(u32::MAX)
+}
+
+/// A decimal number that is stored exactly, in thousandths: `Thousandths(6500)` is written as `6.5`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "f64", into = "f64")]
+pub struct Thousandths(pub u32);
+
+impl From<Thousandths> for f64 {
+    fn from(number: Thousandths) -> Self {
+        Self::from(number.0) / 1000.0
+    }
+}
+
+impl TryFrom<f64> for Thousandths {
+    type Error = &'static str;
+
+    fn try_from(number: f64) -> Result<Self, Self::Error> {
+        let is_in_range = (0.0..=f64::from(Self(u32::MAX))).contains(&number);
+        is_in_range
+            .then(|| Self((number * 1000.0).round() as u32))
+            .ok_or("not a positive number below 4 million")
+    }
+}
+
+/// The options of the gossip backend.
+///
+/// If `replicas` is a majority of the nodes, the backend gives the same guarantees as Raft. With fewer
+/// replicas, it keeps working after a majority of the nodes has failed, but a network partition can lose
+/// acknowledged checkpoints.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gossip {
+    /// Number of nodes that must hold a checkpoint before it is acknowledged, including the writer.
+    pub replicas: u32,
+    /// Number of peers to which a node passes on updates, such as a new checkpoint, in each heartbeat
+    /// interval.
+    pub fan_out: u32,
+    /// Mean time to detect a failure, in heartbeat intervals; at least 2.
+    pub suspicion: Thousandths,
+    /// Whether the failure detection timeout is fixed, or grows for a peer that was wrongly declared dead.
+    #[serde(default)]
+    pub detector: Detector,
+}
+
+replication::register!(Gossip);
+
+impl Options for Gossip {
+    const DESCRIPTION: Description = Description {
+        flags: &[
+            Flag {
+                name: "replicas",
+                value: "K",
+                about: "Nodes that store a checkpoint before it is acknowledged, including the writer [default: a majority].",
+            },
+            Flag {
+                name: "fan-out",
+                value: "N",
+                about: "Peers that a node passes news to per interval [default: 2].",
+            },
+            Flag {
+                name: "suspicion",
+                value: "INTERVALS",
+                about: "Mean time to detect a failure, in heartbeat intervals [default: the middle of --election-timeout].",
+            },
+            Flag {
+                name: "detector",
+                value: "NAME",
+                about: "Failure detector: swim has a fixed timeout; eventually-perfect lengthens it after each false suspicion [default: swim].",
+            },
+        ],
+        position: 4,
+        heartbeat_ns: 250_000_000,
+        ranks_nodes: true,
+        changes_members: true,
+        forwards_writes: false,
+        limits_uploads: true,
+        ..Description::new("gossip", "Checkpoints are announced by gossip and pulled from any replica.")
+    };
+
+    fn defaults(shared: &Shared, &Conditions { nodes, .. }: &Conditions) -> Self {
+        Self {
+            replicas: majority_of(nodes as usize) as u32,
+            fan_out: nodes.saturating_sub(1).min(2) as u32,
+            suspicion: Thousandths(middle_milli(shared)),
+            detector: Detector::Swim,
+        }
+    }
+
+    fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>> {
+        Box::pin(GossipProtocol::start(*self, context))
+    }
+
+    fn refill(&self, common: Config) -> Option<Box<dyn Refill>> {
+        Some(Box::new(GossipConfig { options: *self, common }))
+    }
+}
+
+impl Gossip {
+    /// Returns how many replicas a write needs with the current members. If the configured number was a
+    /// majority of the initial members, it grows with the cluster to remain a majority.
+    fn awaited(&self, membership: &Membership) -> usize {
+        replicas_among(self.replicas, membership.initial_members, membership.members.len()) as usize
+    }
+}
+
+impl Rules for Gossip {
+    fn check(&self, _shared: &Shared, nodes: u64) -> Result<(), InvalidSetting> {
+        let none = "no node would store a checkpoint";
+        InvalidSetting::check_count("replicas", self.replicas, nodes, nodes, none)?;
+        InvalidSetting::check_count("fan-out", self.fan_out, nodes - 1, nodes, "no node would gossip")?;
+        if self.suspicion.0 < MIN_SUSPICION_MILLI {
+            let suspicion = f64::from(self.suspicion);
+            let problem = "one late probe would declare a node dead";
+            let remedy = "use 2 or more, a longer --election-timeout or a shorter --heartbeat";
+            return Err(InvalidSetting::new("suspicion", suspicion, problem, remedy));
+        }
+        Ok(())
+    }
+
+    fn detection_ns(&self, shared: &Shared) -> (u64, u64) {
+        let timeout = u128::from(shared.heartbeat_ns) * u128::from(self.suspicion.0) / 1000;
+        let timeout = u64::try_from(timeout).unwrap_or(u64::MAX);
+        (timeout, timeout)
+    }
+
+    fn uses_election_timeout(&self) -> bool {
+        false
+    }
+
+    fn is_partition_safe(&self, nodes: u64) -> bool {
+        u64::from(self.replicas) > nodes / 2
+    }
+
+    fn tolerated_losses(&self, nodes: u64) -> u64 {
+        u64::from(self.replicas).saturating_sub(1).min(nodes.saturating_sub(self.replicas.into()))
+    }
+
+    fn describe(&self, shared: &Shared) -> String {
+        let (timeout, interval) = (exact_ms(self.detection_ns(shared).0), exact_ms(shared.heartbeat_ns));
+        let later = match self.detector {
+            Detector::Swim => "",
+            Detector::EventuallyPerfect => ", later after each false suspicion",
+        };
+        format!(
+            "{} replicas, fan-out {}, probe every {interval}, failure detected after about {timeout}{later}",
+            self.replicas, self.fan_out,
+        )
+    }
+
+    fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {
+        let needed = self.awaited(membership);
+        Quorum { of: &membership.members, what: "nodes", needed, why: QuorumRule::Replicas }
+    }
+
+    fn eventual_replicas(&self, membership: &Membership) -> Replicas {
+        Replicas::Nodes(membership.alive.clone())
+    }
+
+    fn least_members(&self, initial_members: u64) -> u64 {
+        let suffice = |left: &u64| {
+            u64::from(replicas_among(self.replicas, initial_members as usize, *left as usize)) <= *left
+        };
+        (1..=initial_members).find(suffice).unwrap_or(initial_members)
+    }
+}

@@ -1,0 +1,228 @@
+//! Writes one checkpoint: stores it locally, announces it to the peers, and waits until enough nodes have
+//! acknowledged it.
+
+use replication::acknowledged::may_write;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::announce::Announcement;
+use super::core::Core;
+use super::core::State;
+use super::election::Election;
+use super::messages::RumourResponse;
+use super::tag;
+
+use replication::blobs::PinnedBlob;
+use replication::blobs::transfer::swarm;
+use replication::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, NodeId, Slot};
+use replication::error::StoreError;
+use replication::net::transport::{Class, Frame};
+use replication::net::wire;
+use replication::store::handover;
+use replication::store::{Guarantee, Receipt};
+
+impl Core {
+    /// Writes a checkpoint, as the aggregator of its epoch or as the worker that owns its slot.
+    pub(super) async fn put(
+        self: &Arc<Self>,
+        checkpoint: &Checkpoint<PinnedBlob>,
+    ) -> Result<Receipt, StoreError> {
+        let record = checkpoint.record().clone();
+        let announced = Announcement::from(&record);
+        let epoch = announced.id.epoch;
+        self.admit(&announced)?;
+        self.archive.room().await;
+        // A handover may have written the slot during the wait.
+        self.admit(&announced)?;
+        let carried = epoch.node == self.local && self.transfers.spread(checkpoint, self.candidates());
+        self.learn(announced, Some(record.metadata), None);
+        let deposed = self.changes.until(|| {
+            let state = self.state();
+            (state.election.current() != Some(epoch) || state.closed).then_some(state.closed)
+        });
+        let receipt = tokio::select! {
+            biased;
+            receipt = self.hold_and_replicate(announced, carried) => receipt,
+            closed = deposed => Err(if closed {
+                StoreError::Closed { reason: "a write was interrupted".into() }
+            } else {
+                StoreError::Unavailable { reason: "the aggregator changed during the write".into() }
+            }),
+        }?;
+        if !self.config.linear() {
+            self.handover.keep(checkpoint.clone());
+        }
+        Ok(receipt)
+    }
+
+    /// The other live members, in ascending order.
+    pub(super) fn candidates(&self) -> Vec<NodeId> {
+        self.state().live_members(self.local).into_iter().filter(|node| *node != self.local).collect()
+    }
+
+    /// Checks that this node may write the checkpoint, and that it is newer than what its slot holds.
+    fn admit(&self, announced: &Announcement) -> Result<(), StoreError> {
+        let state = self.state();
+        let (id, current) = (announced.id, state.election.current());
+        if state.closed {
+            return Err(StoreError::Closed { reason: "shutdown was requested".into() });
+        }
+        may_write(id, self.local, id.epoch.node, current)?;
+        let own_slot = matches!(id.slot, Slot::Worker { node, .. } if node == self.local);
+        // A worker may write only its own slots, and the aggregator writes all other slots. A node cannot
+        // write on behalf of another, because replicas send their acknowledgements to the slot's writer.
+        if !own_slot && (id.epoch.node != self.local || matches!(id.slot, Slot::Worker { .. })) {
+            return Err(StoreError::NotAggregator { current });
+        }
+        fenced(&state.election, id.epoch)?;
+        match superseded_by(&state, announced) {
+            Some(latest) => Err(StoreError::Superseded { id, latest }),
+            None => Ok(()),
+        }
+    }
+
+    /// Stores and replicates the checkpoint. The writer counts as a replica once its own copy is durable.
+    async fn hold_and_replicate(
+        self: &Arc<Self>,
+        announced: Announcement,
+        carried: bool,
+    ) -> Result<Receipt, StoreError> {
+        let held = async {
+            self.archive.flush().await?;
+            self.state().catalogue.acknowledged_by(announced.id, announced.digest, self.local);
+            self.changes.notify();
+            Ok::<_, StoreError>(())
+        };
+        let ((), receipt) = futures_util::try_join!(held, self.replicate(announced, carried))?;
+        // Rebuild the receipt so that it lists this node too, in case the peers acknowledged before the local
+        // flush.
+        let receipt = self.receipt(announced.id, announced.digest).unwrap_or(receipt);
+        // Older checkpoints can be evicted now, because any future aggregator will find this checkpoint or a
+        // newer one.
+        self.replace_older(&mut self.state(), announced.id);
+        Ok(receipt)
+    }
+
+    fn acknowledged(&self, id: CheckpointId) -> BTreeSet<NodeId> {
+        let state = self.state();
+        let acknowledged = state.catalogue.find(id).map(|entry| &entry.acknowledged);
+        acknowledged.map(|acknowledged| acknowledged & state.members.nodes()).unwrap_or_default()
+    }
+
+    /// The receipt of a checkpoint, if enough members hold it.
+    fn receipt(&self, id: CheckpointId, digest: Digest) -> Option<Receipt> {
+        let (acknowledged, replicas) = {
+            let state = self.state();
+            let acknowledged =
+                state.catalogue.find(id).map(|entry| &entry.acknowledged & state.members.nodes());
+            (acknowledged?, state.replicas(&self.config))
+        };
+        let guarantee = Guarantee::Replicas { replicas };
+        let enough = acknowledged.len() >= replicas as usize;
+        enough.then(|| Receipt { id, digest, guarantee, replicas: acknowledged.into_iter().collect() })
+    }
+
+    /// Announces a checkpoint until enough nodes hold it.
+    async fn replicate(
+        self: &Arc<Self>,
+        announced: Announcement,
+        carried: bool,
+    ) -> Result<Receipt, StoreError> {
+        let Announcement { id, digest, .. } = announced;
+        let mut rumour = self.rumour(announced, carried);
+        if id.epoch.node != self.local {
+            self.ask_aggregator(&rumour, id.epoch).await?;
+        }
+        loop {
+            let receipt = self.receipt(id, digest);
+            // Announce the checkpoint to a few random nodes that have not acknowledged it yet. Nodes that
+            // these announcements miss learn of it through the regular gossip.
+            self.spread(&rumour, &self.acknowledged(id));
+            if let Some(receipt) = receipt {
+                return Ok(receipt);
+            }
+            // Acknowledgements are counted in the catalogue, so a write that has left it can never succeed.
+            if self.state().catalogue.find(id).is_none() {
+                let reason = "a newer checkpoint replaced this one during the write".into();
+                return Err(StoreError::Unavailable { reason });
+            }
+            let progress = self.timers.progress(None);
+            let enough = self.changes.until(|| self.receipt(id, digest));
+            if let Ok(receipt) = tokio::time::timeout(self.config.interval(), enough).await {
+                return Ok(receipt);
+            }
+            // If the application was to deliver the bytes (`carried`) and that has stalled, tell the peers to
+            // fetch them instead. Large checkpoints are exempt, because transferring them twice is expensive.
+            rumour.carried &=
+                announced.bytes >= swarm::LEAST_BYTES as u64 || self.timers.progress(None) != progress;
+        }
+    }
+
+    /// Announces a worker's write to the aggregator before the other peers, to check that `epoch` is still
+    /// current.
+    async fn ask_aggregator(&self, rumour: &super::messages::Rumour, epoch: Epoch) -> Result<(), StoreError> {
+        let frame = Frame::new(tag::RUMOUR, wire::encode(rumour));
+        let response = loop {
+            match self.transport.request(epoch.node, Class::Digest, frame.clone()).await {
+                Ok(response) => break wire::decode::<RumourResponse>(&response.head),
+                Err(error) if Self::not_delivered(&error) => tokio::time::sleep(self.config.interval()).await,
+                Err(error) => return Err(StoreError::Unavailable { reason: error.to_string() }),
+            }
+        };
+        match response {
+            Ok(RumourResponse { fenced_by: None, .. }) => Ok(()),
+            Ok(RumourResponse { fenced_by, .. }) => Err(StoreError::Fenced { epoch, current: fenced_by }),
+            Err(refusal) => Err(StoreError::Unavailable { reason: refusal.0 }),
+        }
+    }
+}
+
+/// The handover's view of a node.
+pub(super) struct Writer<'a>(pub(super) &'a Arc<Core>);
+
+impl handover::Backend for Writer<'_> {
+    fn basis(&self, slot: Slot) -> Result<Option<CheckpointId>, StoreError> {
+        let state = self.0.state();
+        let current = state.election.current();
+        let own = current.filter(|epoch| epoch.node == self.0.local);
+        Ok(basis(&state, slot, own.ok_or(StoreError::NotAggregator { current })?))
+    }
+
+    async fn write(&self, checkpoint: Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
+        self.0.put(&checkpoint).await
+    }
+}
+
+/// Fails with `Fenced` if this node has promised a later epoch, and therefore must not write in `epoch`.
+fn fenced(election: &Election, epoch: Epoch) -> Result<(), StoreError> {
+    match election.fences(epoch) {
+        Some(_) => Err(StoreError::Fenced { epoch, current: election.current() }),
+        None => Ok(()),
+    }
+}
+
+/// Returns the checkpoint that a write to `slot` in `epoch` builds on. A global checkpoint of an earlier epoch
+/// counts only if this aggregator resumed from it.
+fn basis(state: &State, slot: Slot, epoch: Epoch) -> Option<CheckpointId> {
+    let newest = state.newest_first(slot).find(|other| other.id.epoch <= epoch)?.id;
+    if newest.epoch < epoch && slot == Slot::Global { state.base } else { Some(newest) }
+}
+
+/// Returns the known checkpoint that makes the write of `announced` obsolete, if any.
+fn superseded_by(state: &State, announced: &Announcement) -> Option<CheckpointId> {
+    let id = announced.id;
+    let place = (id.round, id.phase);
+    let before = basis(state, id.slot, id.epoch)?;
+    if before.epoch == id.epoch {
+        let same = state.catalogue.find(id).is_some_and(|entry| entry.announced == *announced);
+        return Some(before).filter(|before| !same && place <= (before.round, before.phase));
+    }
+    let later = place > (before.round, before.phase);
+    // For part and worker slots, a new epoch may write the same round and phase again, because the previous
+    // epoch may have ended before all of these slots were written.
+    let again = !id.slot.is_state() && place == (before.round, before.phase);
+    let same_bytes =
+        state.catalogue.find(before).is_some_and(|entry| entry.announced.digest == announced.digest);
+    let inherited = same_bytes && id.repeats(before);
+    (!later && !again && !inherited).then_some(before)
+}

@@ -1,0 +1,46 @@
+//! Performs a write on the aggregator: sends the checkpoint's bytes to a quorum, then commits its record in a
+//! block.
+
+use std::collections::BTreeSet;
+
+use tokio::sync::oneshot;
+
+use super::chain::quorum_of;
+use super::node::{Node, Waiting};
+use replication::blobs::PinnedBlob;
+use replication::blobs::transfer::Known;
+use replication::checkpoint::{Checkpoint, NodeId};
+use replication::error::StoreError;
+use replication::store::{Guarantee, Receipt};
+
+impl Node {
+    pub(super) async fn put(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
+        let (id, digest, record) = (checkpoint.id(), checkpoint.digest(), checkpoint.record().clone());
+        {
+            let state = self.state();
+            if state.leadership_transfer.is_some() {
+                return Err(StoreError::unavailable("a leadership transfer is in progress"));
+            }
+            state.chain.acknowledged().admit(&record).into_result(id)?;
+        }
+        let blobs = self.transfers.blobs();
+        blobs.room().await;
+        let attempt = checkpoint.blob().attempt(id);
+        let flushed = blobs.flush();
+        let known = Known::of(&record, self.state().chain.acknowledged());
+        let peers = self.peers();
+        let quorum = quorum_of(peers.len() + 1);
+        let enough = |replicas: &BTreeSet<NodeId>| replicas.len() >= quorum;
+        let replicas = self.distribution.distribute(checkpoint, known, &peers, enough).await?;
+        flushed.await?;
+        let (outcome, decided) = oneshot::channel();
+        self.state().waiting.push_back(Waiting { record, attempt, outcome });
+        self.changed.notify_one();
+        let lost =
+            |_| StoreError::Unavailable { reason: "this node lost its leadership during the write".into() };
+        decided.await.map_err(lost)?.into_result(id)?;
+        self.journal.flush().await?;
+        let of = peers.len() as u32 + 1;
+        Ok(Receipt { id, digest, guarantee: Guarantee::Majority { of }, replicas })
+    }
+}

@@ -1,0 +1,212 @@
+//! Bootstraps the Raft group, coordinated by the node with the lowest id.
+//!
+//! If all nodes vote, this coordinator initializes the group itself. If it is absent, the node with the next
+//! lowest id takes over. If only the most suitable nodes vote, the coordinator asks every node for its
+//! resources (CPU, memory, bandwidth, power) and chooses the voters. It then asks the best voter to
+//! initialize the group, because only a member can do that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use openraft::EmptyNode;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::config::Electorate;
+use super::machine::RaftCore;
+use super::proposer::Proposer;
+use super::tag;
+use replication::checkpoint::NodeId;
+use replication::net::timers::Timers;
+use replication::net::transport::{Class, Frame, Refusal, Transport, TransportError};
+use replication::net::wire;
+use replication::store::suitability::{Resources, ranked};
+
+/// How long the coordinator waits for the remaining nodes once a majority is connected.
+const WAIT_FOR_ALL: Duration = Duration::from_secs(3);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A node's resources and replication status, as sent to its peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) resources: Resources,
+    /// Whether the node knows of an existing group.
+    pub(crate) in_group: bool,
+    /// Index of the last log entry that it has applied.
+    pub(crate) applied: Option<u64>,
+    /// Whether it has the bytes of every acknowledged checkpoint.
+    pub(crate) complete: bool,
+    /// Whether the node is leaving the cluster. A leaving node must not be chosen as a voter.
+    pub(crate) leaving: bool,
+}
+
+/// Asks each of `peers` for its [`Report`]. Peers that do not answer in time are left out.
+pub(crate) async fn reports(
+    transport: &Arc<dyn Transport>,
+    peers: impl IntoIterator<Item = NodeId>,
+) -> BTreeMap<NodeId, Report> {
+    let timers = &Timers::new(transport.clone());
+    let asked: FuturesUnordered<_> = peers
+        .into_iter()
+        .map(|peer| async move {
+            let request = transport.request(peer, Class::Election, Frame::new(tag::REPORT, Vec::new()));
+            let answer = timers.reply(REPORT_TIMEOUT, request).await.ok()?.ok()?;
+            Some((peer, wire::decode::<Report>(&answer.head).ok()?))
+        })
+        .collect();
+    asked.filter_map(std::future::ready).collect().await
+}
+
+/// Bootstraps the group if this node is responsible for it.
+pub(crate) async fn run(proposer: Arc<Proposer>) {
+    let nodes = &proposer.config.nodes;
+    // A node with a log on disk already belongs to a group.
+    let new = matches!(proposer.raft.is_initialized().await, Ok(false));
+    let is_lowest = nodes.first() == Some(&proposer.transport.local());
+    if !new || !(is_lowest || proposer.config.electorate == Electorate::AllNodes) {
+        return;
+    }
+    let mut connected = proposer.transport.connected();
+    let count = |peers: &Vec<NodeId>| 1 + peers.iter().filter(|peer| nodes.contains(peer)).count();
+    if connected.wait_for(|peers| count(peers) > nodes.len() / 2).await.is_err() {
+        return;
+    }
+    match proposer.config.electorate {
+        Electorate::AllNodes => {
+            if is_lowest || stands_in(&proposer).await {
+                initialize(&proposer.raft, nodes).await;
+            }
+        }
+        Electorate::MostSuitable { voters, .. } => {
+            let all = connected.wait_for(|peers| count(peers) == nodes.len());
+            // Wait briefly for all nodes. A node that connects later is not considered for the initial
+            // voters.
+            let _ = tokio::time::timeout(WAIT_FOR_ALL, all).await.map(drop);
+            if let Some(chosen) = choose(&proposer, voters as usize).await {
+                initialize_remotely(&proposer, &chosen).await;
+            }
+        }
+    }
+}
+
+/// Waits until this node may bootstrap the group in place of the node with the lowest id. Returns false if a
+/// group already exists. A majority must first report that it knows of no group. This node also waits one
+/// extra period for each reachable node with a lower id, so that those nodes can try first. It does not wait
+/// for them forever, because they may be unable to reach a majority.
+async fn stands_in(proposer: &Proposer) -> bool {
+    let (local, nodes) = (proposer.transport.local(), &proposer.config.nodes);
+    let mut turns = 0;
+    loop {
+        tokio::time::sleep(proposer.timers.reply_timeout(WAIT_FOR_ALL)).await;
+        if proposer.applied().is_some() {
+            return false;
+        }
+        let reports = reports(&proposer.transport, nodes.iter().copied().filter(|node| *node != local)).await;
+        if reports.values().any(|report| report.in_group) {
+            return false;
+        }
+        if reports.len() >= nodes.len() / 2 && reports.range(..local).count() <= turns {
+            return true;
+        }
+        turns += 1;
+    }
+}
+
+async fn initialize(raft: &RaftCore, voters: &BTreeSet<NodeId>) {
+    let members: BTreeMap<u64, EmptyNode> = voters.iter().map(|voter| (voter.0, EmptyNode {})).collect();
+    // openraft makes this node a candidate at once.
+    if let Err(error) = raft.initialize(members).await {
+        tracing::info!(%error, "the group already exists");
+    }
+}
+
+/// Chooses the initial voters: the `voters` most suitable nodes, best first. Returns `None` if a group
+/// already exists.
+async fn choose(proposer: &Proposer, voters: usize) -> Option<Vec<NodeId>> {
+    loop {
+        let began = Instant::now();
+        let connected = proposer.transport.connected().borrow().clone();
+        let peers = connected.into_iter().filter(|peer| proposer.config.nodes.contains(peer));
+        let mut reports = reports(&proposer.transport, peers).await;
+        reports.insert(proposer.transport.local(), proposer.report().await);
+        if reports.values().any(|report| report.in_group) {
+            return None;
+        }
+        // Choose only once a majority has reported: if a group already existed, one of those nodes would know
+        // of it.
+        if reports.len() >= voters && reports.len() > proposer.config.nodes.len() / 2 {
+            let scores = reports.iter().map(|(node, report)| (*node, report.resources.score()));
+            let mut chosen = ranked(scores);
+            chosen.truncate(voters);
+            return Some(chosen);
+        }
+        tokio::time::sleep_until(began + REPORT_TIMEOUT).await;
+    }
+}
+
+/// Asks the `chosen` voters in turn to initialize the group, until one answers. It is safe if several of them
+/// act on the request, because nodes that are initialized with the same voters form a single group.
+async fn initialize_remotely(proposer: &Proposer, chosen: &[NodeId]) {
+    let voters: BTreeSet<NodeId> = chosen.iter().copied().collect();
+    loop {
+        for first in chosen {
+            if *first == proposer.transport.local() {
+                return initialize(&proposer.raft, &voters).await;
+            }
+            let request = Frame::new(tag::BOOTSTRAP, wire::encode(&voters));
+            let asked = proposer.transport.request(*first, Class::Election, request);
+            match proposer.timers.reply(REPORT_TIMEOUT, asked).await {
+                Ok(Ok(_)) => return,
+                Ok(Err(TransportError::Refused { reason, .. })) => {
+                    return tracing::info!(%first, reason, "the node refuses to initialize the group");
+                }
+                Ok(Err(error)) => {
+                    tracing::debug!(%error, "no answer: asking the next node to initialize the group")
+                }
+                Err(_) => tracing::debug!(%first, "no answer: asking the next node to initialize the group"),
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(proposer.config.heartbeat_ms)).await;
+    }
+}
+
+impl Proposer {
+    pub(crate) async fn report(&self) -> Report {
+        let in_group =
+            self.group.notified_epoch().is_some() || self.raft.is_initialized().await.unwrap_or(true);
+        // Read `applied` before `complete`, so that `complete` covers at least the entries up to `applied`.
+        let applied = self.applied();
+        let blobs = self.transfers.blobs();
+        let complete =
+            self.machine.read(|acknowledged| acknowledged.records().all(|record| blobs.holds(record.digest)));
+        let leaving = self.is_leaving();
+        Report { resources: self.resources, in_group, applied, complete, leaving }
+    }
+
+    /// Initializes the group of `voters` on behalf of the coordinator `from`.
+    pub(crate) async fn initialize_for(
+        &self,
+        from: NodeId,
+        voters: &BTreeSet<NodeId>,
+    ) -> Result<(), Refusal> {
+        let Electorate::MostSuitable { voters: expected, .. } = self.config.electorate else {
+            return Err(Refusal("all nodes vote in this cluster".into()));
+        };
+        if self.config.nodes.first() != Some(&from) {
+            return Err(Refusal(format!("node {from} may not bootstrap the group")));
+        }
+        let valid = voters.len() == expected as usize
+            && voters.is_subset(&self.config.nodes)
+            && voters.contains(&self.transport.local());
+        if !valid {
+            return Err(Refusal("the voters do not match the configuration".into()));
+        }
+        if self.report().await.in_group {
+            return Err(Refusal("the group already exists".into()));
+        }
+        initialize(&self.raft, voters).await;
+        Ok(())
+    }
+}

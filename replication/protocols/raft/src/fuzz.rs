@@ -1,0 +1,43 @@
+//! Exposes the Raft backend's message decoders to the fuzz tests in `fuzz/`.
+
+use std::collections::BTreeSet;
+
+use openraft::raft::{
+    AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
+};
+
+use super::bootstrap::Report;
+use super::network::{decode_append, decode_snapshot, encode_append, encode_snapshot};
+use super::notice::Notice;
+use super::tag;
+use super::types::TypeConfig;
+use replication::checkpoint::NodeId;
+use replication::net::transport::{Frame, Refusal};
+use replication::net::wire::{again, stable};
+
+pub fn request(frame: &Frame) -> Result<(), Refusal> {
+    match frame.tag {
+        tag::APPEND => stable(frame, |frame| decode_append(frame).map(|rpc| encode_append(&rpc))),
+        tag::SNAPSHOT => stable(frame, |frame| {
+            decode_snapshot(frame)
+                .map(|(vote, snapshot)| encode_snapshot(&vote, &snapshot.meta, &snapshot.snapshot))
+        }),
+        tag::VOTE | tag::PRE_VOTE => stable(frame, again::<VoteRequest<TypeConfig>>),
+        tag::TRANSFER => stable(frame, again::<TransferLeaderRequest<TypeConfig>>),
+        tag::BOOTSTRAP => stable(frame, again::<BTreeSet<NodeId>>),
+        tag::NOTICE => stable(frame, again::<Notice>),
+        unknown => Err(Refusal(format!("unknown message {unknown}"))),
+    }
+}
+
+pub fn response(frame: &Frame) -> Result<(), Refusal> {
+    match frame.tag {
+        tag::APPEND => stable(frame, again::<AppendEntriesResponse<TypeConfig>>),
+        tag::SNAPSHOT => stable(frame, again::<SnapshotResponse<TypeConfig>>),
+        tag::VOTE | tag::PRE_VOTE => stable(frame, again::<VoteResponse<TypeConfig>>),
+        tag::TRANSFER => stable(frame, again::<TransferLeaderResponse<TypeConfig>>),
+        tag::REPORT => stable(frame, again::<Report>),
+        unknown => Err(Refusal(format!("no decoder for the response to message {unknown}"))),
+    }
+}

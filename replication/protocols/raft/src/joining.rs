@@ -1,0 +1,363 @@
+//! Adds nodes to a running group and removes nodes that leave.
+//!
+//! If all nodes vote, a joining node repeats its request to the leader together with its replication
+//! progress. It becomes a learner, catches up (by snapshot if the log is compacted), and votes once it has
+//! the bytes of every retained checkpoint. If only the most suitable nodes vote, a new node sends no request:
+//! it stays outside the group, and may be chosen when a voter is replaced.
+//!
+//! A leaving node transfers leadership if it leads, then repeats its request until it is no longer a member.
+//! Each step is derived from the current membership, so a new leader resumes where its predecessor stopped.
+//!
+//! A request applies to the node named in the sender's certificate, so a node can only add or remove itself.
+//! Followers reply with the current leader and do not forward requests.
+
+use super::tag;
+use replication::store::members::{Answer, Progress, Request};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use openraft::async_runtime::WatchReceiver;
+use openraft::{ChangeMembers, EmptyNode};
+
+use super::bootstrap::reports;
+use super::config::Electorate;
+use super::notice::Notice;
+use super::proposer::Proposer;
+use replication::checkpoint::NodeId;
+use replication::net::transport::{Class, Frame};
+use replication::net::wire;
+use replication::store::settings::majority_of;
+
+/// Before a voter is removed, the leader waits up to this many heartbeat intervals for the remaining voters
+/// to catch up. If they do not, it postpones the removal.
+const CATCH_UP_HEARTBEATS: u32 = 10;
+
+/// The newest membership in the leader's log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Members {
+    /// One configuration, or two during a joint change.
+    configurations: Vec<BTreeSet<u64>>,
+    learners: BTreeSet<u64>,
+    /// Index of the log entry that holds this membership.
+    since: Option<u64>,
+    committed: bool,
+}
+
+/// What the leader does next to fulfil a request to join or leave.
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    Done,
+    Wait,
+    AddLearner,
+    Change(ChangeMembers<u64, EmptyNode>),
+    /// Have a non-voter replace the leaving voter, instead of just removing the voter; see `membership`.
+    Replace,
+    /// Refuse to remove the node, because the remaining live voters would not be a majority.
+    TooFew {
+        left: u32,
+        needed: u32,
+    },
+    /// Reject the request permanently.
+    Refuse(String),
+}
+
+impl Members {
+    fn settled(&self) -> bool {
+        self.committed && self.configurations.len() == 1
+    }
+
+    fn votes(&self, node: NodeId) -> bool {
+        self.configurations.iter().any(|voters| voters.contains(&node.0))
+    }
+
+    fn joining(&self, node: NodeId, gone: Option<NodeId>, applied: Option<u64>, complete: bool) -> Step {
+        let gone = gone.filter(|gone| *gone != node && self.votes(*gone));
+        let votes = self.votes(node);
+        if votes && applied.is_none() {
+            // Refuse a voter that has lost its state. It may already have voted in this term, and could vote
+            // again for another candidate.
+            return Step::Refuse(format!("node {node} is already a member but has lost its state"));
+        }
+        if !self.settled() {
+            return Step::Wait;
+        }
+        if votes && gone.is_none() {
+            return Step::Done;
+        }
+        if !votes && !self.learners.contains(&node.0) {
+            return Step::AddLearner;
+        }
+        let caught_up = complete && applied >= self.since;
+        if !votes && !caught_up {
+            return Step::Wait;
+        }
+        let mut change = vec![ChangeMembers::AddVoterIds([node.0].into())];
+        change.extend(gone.map(|gone| ChangeMembers::RemoveVoters([gone.0].into())));
+        Step::Change(ChangeMembers::Batch(change))
+    }
+
+    /// Returns the next step for a leaving `node`. `living` are the nodes that respond; `spare` is true if
+    /// one of them could replace `node` as a voter.
+    fn leaving(&self, node: NodeId, living: &BTreeSet<NodeId>, spare: bool) -> Step {
+        if !self.settled() {
+            return Step::Wait;
+        }
+        if !self.votes(node) {
+            let learns = self.learners.contains(&node.0);
+            return if learns {
+                Step::Change(ChangeMembers::RemoveNodes([node.0].into()))
+            } else {
+                Step::Done
+            };
+        }
+        if spare {
+            return Step::Replace;
+        }
+        let left = self.configurations.iter().flatten().filter(|voter| **voter != node.0);
+        let needed = left.clone().count() as u32 / 2 + 1;
+        // Only live voters count.
+        let left = left.filter(|voter| living.contains(&NodeId(**voter))).count() as u32;
+        if left < needed {
+            return Step::TooFew { left, needed };
+        }
+        Step::Change(ChangeMembers::RemoveVoters([node.0].into()))
+    }
+}
+
+fn voters_after(voters: BTreeSet<u64>, change: &ChangeMembers<u64, EmptyNode>) -> BTreeSet<u64> {
+    match change {
+        ChangeMembers::AddVoterIds(added) => &voters | added,
+        ChangeMembers::RemoveVoters(removed) => &voters - removed,
+        ChangeMembers::ReplaceAllVoters(next) => next.clone(),
+        ChangeMembers::Batch(changes) => changes.iter().fold(voters, voters_after),
+        _ => voters,
+    }
+}
+
+impl Proposer {
+    fn members(&self) -> Members {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let stored = &metrics.membership_config;
+        let membership = stored.membership();
+        Members {
+            configurations: membership.get_joint_config().clone(),
+            learners: membership.learner_ids().collect(),
+            since: stored.log_id().as_ref().map(|since| since.index),
+            committed: metrics.membership_config == metrics.committed_membership_config,
+        }
+    }
+
+    /// Whether `node` is connected. This does not prove that it is alive, because a crashed node stays
+    /// connected until the connection's idle timeout.
+    fn is_connected(&self, node: NodeId) -> bool {
+        node == self.transport.local() || self.transport.connected().borrow().contains(&node)
+    }
+
+    /// Returns the next step for a leaving `node`.
+    async fn leaving(&self, node: NodeId) -> Step {
+        let connected = self.transport.connected().borrow().clone();
+        // Being connected does not prove that a peer is alive, so ask every peer for its status and count
+        // those that answer.
+        let reports = reports(&self.transport, connected).await;
+        let members = self.members();
+        let chosen = self.config.electorate != Electorate::AllNodes;
+        let spare = reports.iter().any(|(other, report)| !report.leaving && !members.votes(*other));
+        let living = reports.into_keys().chain([self.transport.local()]).collect();
+        members.leaving(node, &living, chosen && spare)
+    }
+
+    /// Returns this node's request to join, or `None` once it votes and the node that it replaces does not.
+    pub(super) async fn join_request(&self) -> Option<Request> {
+        let members = self.members();
+        let is_replaced = self.replaces.is_none_or(|gone| gone == self.local() || !members.votes(gone));
+        if members.settled() && members.votes(self.local()) && is_replaced {
+            return None;
+        }
+        let report = self.report().await;
+        let progress = Progress { applied: report.applied, complete: report.complete, holds: None };
+        Some(Request::Join { replaces: self.replaces, progress })
+    }
+
+    /// Tells a node that has left who leads and votes, because it may never see its removal in its own log.
+    async fn notify_leaver(&self, node: NodeId, notice: &Notice) {
+        if reports(&self.transport, [node]).await.get(&node).is_some_and(|report| report.leaving) {
+            let request =
+                self.transport.request(node, Class::Election, Frame::new(tag::NOTICE, wire::encode(notice)));
+            if !matches!(self.timers.reply(self.config.lease(), request).await, Ok(Ok(_))) {
+                tracing::debug!(%node, "a notice was not answered");
+            }
+        }
+    }
+
+    /// Performs the next step of a request from node `from`.
+    pub(super) async fn advance(&self, from: NodeId, request: Request) -> Answer {
+        // The leader may be replacing a failed voter. The sender will ask again.
+        let _changing = match self.changing.try_lock() {
+            Err(_) if request != Request::MayLeave => return Answer::UnderWay,
+            lock => lock,
+        };
+        let step = match request {
+            Request::Join { .. } if self.config.electorate != Electorate::AllNodes => {
+                Step::Refuse("nodes cannot ask to vote: this group selects its own voters".into())
+            }
+            Request::Join { replaces: Some(gone), .. } if self.is_connected(gone) => Step::Wait,
+            Request::Join { replaces, progress } => {
+                self.members().joining(from, replaces, progress.applied, progress.complete)
+            }
+            Request::Leave => self.leaving(from).await,
+            Request::MayLeave => match self.leaving(from).await {
+                too_few @ Step::TooFew { .. } => too_few,
+                _ => Step::Wait,
+            },
+        };
+        let timeout = Duration::from_millis(self.config.min_put_timeout_ms);
+        match step {
+            Step::Done => {
+                let Some((notice, _)) = self.group.notice() else { return Answer::UnderWay };
+                if request == Request::Leave && self.is_connected(from) {
+                    self.notify_leaver(from, &notice).await;
+                }
+                return Answer::Done;
+            }
+            Step::TooFew { left, needed } => {
+                self.set_leaving(from, false);
+                return Answer::TooFew { left, needed };
+            }
+            Step::Wait => {}
+            Step::Refuse(reason) => return Answer::Rejected(reason),
+            Step::AddLearner => {
+                let adding = self.raft.add_learner(from.0, EmptyNode {}, false);
+                if !matches!(tokio::time::timeout(timeout, adding).await, Ok(Ok(_))) {
+                    tracing::info!(%from, "the node was not added as a learner yet");
+                }
+            }
+            Step::Replace => self.set_leaving(from, true),
+            Step::Change(change) => self.change(change).await,
+        }
+        Answer::UnderWay
+    }
+
+    /// Returns whether a majority of `voters` has the bytes of every checkpoint in this leader's log, waiting
+    /// a few heartbeats for them to catch up. Raft itself only ensures that they have the entries.
+    async fn majority_holds_everything(&self, voters: &BTreeSet<u64>) -> bool {
+        let last = self.raft.data_metrics().borrow_watched().last_log.map(|last| last.index);
+        let holds_everything = async |voter: NodeId| {
+            for _ in 0..CATCH_UP_HEARTBEATS {
+                let report = if voter == self.transport.local() {
+                    Some(self.report().await)
+                } else {
+                    reports(&self.transport, [voter]).await.remove(&voter)
+                };
+                match report {
+                    Some(report) if report.complete && report.applied >= last => return Some(()),
+                    Some(_) => tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms)).await,
+                    None => break,
+                }
+            }
+            None
+        };
+        let asked: FuturesUnordered<_> =
+            voters.iter().map(|voter| holds_everything(NodeId(*voter))).collect();
+        let needed = majority_of(voters.len());
+        asked.filter_map(std::future::ready).take(needed).count().await == needed
+    }
+
+    /// Changes the membership. Removes a voter only if a majority of the remaining voters has all checkpoint
+    /// bytes. A failure is only logged, because the change is tried again later.
+    pub(super) async fn change(&self, change: ChangeMembers<u64, EmptyNode>) {
+        let timeout = Duration::from_millis(self.config.min_put_timeout_ms);
+        let voters: BTreeSet<u64> = self.group.voters().iter().map(|voter| voter.0).collect();
+        let next = voters_after(voters.clone(), &change);
+        let mut _writes_wait = None;
+        if !next.is_superset(&voters) {
+            // This check is repeated below with writes blocked. Running it first without the lock avoids
+            // blocking writes while a voter is far behind.
+            if !self.majority_holds_everything(&next).await {
+                return tracing::info!("the remaining voters lack checkpoints");
+            }
+            _writes_wait = tokio::time::timeout(timeout, self.voters_stay.write()).await.ok();
+            if _writes_wait.is_none() || !self.majority_holds_everything(&next).await {
+                return tracing::info!("the remaining voters lack the newest checkpoints");
+            }
+        }
+        match tokio::time::timeout(timeout, self.raft.change_membership(change, false)).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => tracing::info!(%error, "the membership was not changed"),
+            Err(_) => tracing::info!("the membership was not changed within {timeout:?}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn members(configurations: Vec<BTreeSet<u64>>, learners: &[u64]) -> Members {
+        Members {
+            configurations,
+            learners: learners.iter().copied().collect(),
+            since: Some(7),
+            committed: true,
+        }
+    }
+
+    fn living<const N: usize>(nodes: [u64; N]) -> BTreeSet<NodeId> {
+        nodes.map(NodeId).into()
+    }
+
+    #[test]
+    fn a_node_votes_once_it_has_caught_up() {
+        let (four, three) = (NodeId(4), BTreeSet::from([1, 2, 3]));
+        let without = members(vec![three.clone()], &[]);
+        assert_eq!(without.joining(four, None, None, true), Step::AddLearner);
+        let learner = members(vec![three], &[4]);
+        assert_eq!(learner.joining(four, None, Some(6), true), Step::Wait);
+        assert_eq!(learner.joining(four, None, Some(7), false), Step::Wait);
+        let added = ChangeMembers::AddVoterIds([4].into());
+        assert_eq!(
+            learner.joining(four, None, Some(7), true),
+            Step::Change(ChangeMembers::Batch(vec![added.clone()]))
+        );
+        assert_eq!(
+            learner.joining(four, Some(NodeId(2)), Some(7), true),
+            Step::Change(ChangeMembers::Batch(vec![added, ChangeMembers::RemoveVoters([2].into())]))
+        );
+        let voter = members(vec![[1, 2, 3, 4].into()], &[]);
+        assert_eq!(voter.joining(four, Some(NodeId(9)), Some(8), true), Step::Done);
+        assert!(matches!(voter.joining(four, None, None, true), Step::Refuse(_)), "it has lost its votes");
+    }
+
+    #[test]
+    fn a_change_waits_for_the_previous_one() {
+        let joint = members(vec![[1, 2, 3].into(), [1, 2, 3, 4].into()], &[]);
+        let uncommitted = Members { committed: false, ..members(vec![[1, 2, 3].into()], &[]) };
+        for members in [joint, uncommitted] {
+            assert_eq!(members.joining(NodeId(5), None, None, true), Step::Wait);
+            for node in [3, 9] {
+                assert_eq!(members.leaving(NodeId(node), &living([1, 2, 3]), false), Step::Wait);
+            }
+        }
+    }
+
+    #[test]
+    fn a_node_that_leaves_is_removed() {
+        let group = members(vec![[1, 2, 3].into()], &[4]);
+        let leaving = |node| group.leaving(NodeId(node), &living([1, 2, 3, 4]), false);
+        assert_eq!(leaving(3), Step::Change(ChangeMembers::RemoveVoters([3].into())));
+        assert_eq!(leaving(4), Step::Change(ChangeMembers::RemoveNodes([4].into())));
+        assert_eq!(leaving(5), Step::Done);
+    }
+
+    #[test]
+    fn a_node_needed_for_a_majority_cannot_leave() {
+        let five = members(vec![[1, 2, 3, 4, 5].into()], &[]);
+        let leaving = |living| five.leaving(NodeId(3), &living, false);
+        assert_eq!(leaving(living([1, 2, 3])), Step::TooFew { left: 2, needed: 3 });
+        assert!(matches!(leaving(living([1, 2, 3, 4])), Step::Change(_)));
+        assert_eq!(five.leaving(NodeId(3), &living([1, 2, 3, 6]), true), Step::Replace);
+        let last = members(vec![[3].into()], &[]);
+        assert_eq!(last.leaving(NodeId(3), &living([3]), false), Step::TooFew { left: 0, needed: 1 });
+    }
+}

@@ -1,0 +1,524 @@
+//! The Raft backend. Either all nodes or only the most suitable ones vote and store checkpoints.
+//!
+//! ```text
+//!   RaftProtocol   implements `Protocol`
+//!   proposer       one write: send the bytes to the voters, propose the entry, wait for the commit
+//!   election       election timeout                   types        log entries and their results
+//!   lease          when a follower may vote           validate     validation of peer messages
+//!   runtime        supervises openraft's tasks
+//!   network        openraft's messages over a transport
+//!   log, machine   openraft's storage: the log; acknowledged checkpoints and snapshots
+//!   bootstrap      the initial group                  membership   replacement of failed voters
+//!   joining        nodes that join and leave later
+//!   notice         informs nodes outside the group about leader and voters
+//!   remote_read    reads on nodes outside the group   restore      a node's state after a restart
+//!   recover        a new group from one survivor, after the majority was lost permanently
+//! ```
+//!
+//! openraft implements votes, terms, log replication and commitment (Ongaro and Ousterhout 2014, with
+//! pre-vote and leadership transfer from Ongaro's dissertation). This module is independent of training
+//! rounds and of the transport implementation.
+
+#[cfg(feature = "bench")]
+#[doc(hidden)]
+pub mod bench;
+mod bootstrap;
+mod config;
+mod election;
+#[cfg(feature = "fuzz")]
+#[doc(hidden)]
+pub mod fuzz;
+mod joining;
+mod lease;
+mod log;
+mod machine;
+mod membership;
+mod network;
+mod notice;
+mod proposer;
+mod recover;
+mod refill;
+mod remote_read;
+mod restore;
+mod runtime;
+mod settings;
+mod tag;
+mod types;
+mod validate;
+
+use replication::net::transport::Frame;
+use replication::net::transport::Refusal;
+use replication::store::config::Config;
+use replication::store::members::{Answer, Request};
+use replication::store::{Context, Protocol, Status};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use openraft::LinearizerOption;
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::VoteRequest;
+use tokio::sync::{Mutex, Notify, mpsc, watch};
+use tokio::time::{Instant, MissedTickBehavior};
+
+use self::config::Electorate;
+use self::config::{ENTRIES_KEPT, RaftConfig};
+use self::lease::Lease;
+use self::log::RaftLog;
+use self::machine::{Machine, RaftCore};
+use self::notice::GroupView;
+use self::proposer::Proposer;
+pub use self::settings::{Raft, RaftSubset};
+use replication::acknowledged::Query;
+use replication::blobs::PinnedBlob;
+use replication::blobs::transfer::{Distribution, Queued, provision_timeout, stall_timeout};
+use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
+use replication::error::StoreError;
+use replication::net::liveness::Follower;
+use replication::store::config::ConfigError;
+use replication::store::config::Payload;
+use replication::store::suspicion::Suspicion;
+use replication::store::{Confirmation, Guarantees, Receipt};
+use replication::support::limit::Limit;
+
+/// The log is compacted when it holds more than this many checkpoint bytes.
+const MAX_LOG_BYTES: Limit<usize> = Limit::new("log bytes", 8 * 1024 * 1024, 256);
+/// The log is compacted when it has more than this many entries.
+const MAX_LOG_ENTRIES: Limit<usize> = Limit::new("log entries", 512, 4);
+
+/// Raft on one node.
+///
+/// The Raft leader is the aggregator, and its term is the epoch counter. A write is acknowledged once a
+/// majority of the voters has committed its entry and stores its bytes. `n` voters tolerate `(n - 1) / 2`
+/// failures; a minority refuses writes. See [`Raft`] and [`RaftSubset`] for the two ways to choose voters.
+pub struct RaftProtocol {
+    proposer: Arc<Proposer>,
+    log: RaftLog,
+    /// The newest checkpoint that a read has returned, for each slot. Later reads never return an older one,
+    /// even if a different node answers them.
+    returned: std::sync::Mutex<BTreeMap<Slot, CheckpointId>>,
+    inbox: network::Inbox,
+    /// Whether this node has been a voter. It must not ask to join again after it was removed.
+    has_joined: AtomicBool,
+    /// Time of the last contact with the leader.
+    contact: watch::Receiver<Instant>,
+}
+
+impl fmt::Debug for RaftProtocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RaftProtocol")
+            .field("node", &self.local())
+            .field("config", &self.proposer.config)
+            .finish()
+    }
+}
+
+impl fmt::Display for RaftProtocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (nodes, payload) = (&self.proposer.config.nodes, self.proposer.config.payload);
+        match self.proposer.config.electorate {
+            Electorate::AllNodes => write!(f, "raft ({} voters, {payload})", self.proposer.voters()),
+            Electorate::MostSuitable { voters, .. } => {
+                write!(f, "raft-subset ({voters} of {} voters, {payload})", nodes.len())
+            }
+        }
+    }
+}
+
+impl RaftProtocol {
+    /// Starts the protocol. In a new cluster, the node with the lowest id bootstraps the Raft group once a
+    /// majority is connected. A node that has a log on disk resumes from that log immediately.
+    async fn start(electorate: Electorate, context: Context) -> Result<Arc<dyn Protocol>, ConfigError> {
+        let Context { transport, transfers, timers, supervisor, observer, storage, liveness, .. } =
+            context.clone();
+        let local = context.local();
+        let mut config = RaftConfig { electorate, common: Config::clone(&context.config) };
+        config.common.nodes.insert(local);
+        let (missing, missing_records) = mpsc::unbounded_channel();
+        let (log, machine) =
+            restore::restore(local, &config, (storage.clone(), transfers.blobs()), observer.clone(), missing)
+                .await?;
+        let restored_term = log.term();
+        let peers = network::Peers {
+            transport: transport.clone(),
+            timers: timers.clone(),
+            heartbeat_interval: Duration::from_millis(config.heartbeat_ms),
+            reply_timeout: config.lease(),
+            log: log.clone(),
+            machine: machine.clone(),
+        };
+        let seed = context.seed();
+        let starting =
+            RaftCore::new(local.0, config.openraft(storage.is_some())?, peers, log.clone(), machine.clone());
+        let raft = supervisor
+            .clone()
+            .supervise("openraft", Box::pin(types::Seeded::scope(seed, starting)))
+            .await
+            .map_err(|error| ConfigError::Library { library: "openraft", reason: error.to_string() })?;
+        let (announce, aggregator) = watch::channel(None);
+        let proposer = Arc::new(Proposer {
+            context: context.clone(),
+            raft: raft.clone(),
+            machine,
+            aggregator,
+            config: config.clone(),
+            group: GroupView::new(raft.clone()),
+            distribution: Distribution::new(transfers, context.heartbeat()),
+            changing: Mutex::default(),
+            leaving_voters: std::sync::Mutex::default(),
+            voters_stay: tokio::sync::RwLock::default(),
+        });
+        let lease = Arc::new(Lease::new(raft.clone()));
+        let contact = lease.contact();
+        let inbox = network::Inbox { proposer: proposer.clone(), lease: lease.clone() };
+
+        let deadline = election::Deadline::new(config.election_timeout, context.rng(), Instant::now());
+        let group = proposer.group.clone();
+        let changed = Arc::new(Notify::new());
+        let voter =
+            election::Voter { raft: raft.clone(), group, lease, timers, transport, restored_term, observer };
+        let elections =
+            election::run(voter, changed.clone(), deadline, announce, Follower::new(liveness, local));
+        context.spawn(async move {
+            elections.await;
+            supervisor.fail("openraft has stopped");
+        });
+        context.spawn(send_heartbeats(proposer.clone()));
+        context.spawn(compact(raft, log.clone(), proposer.machine.clone()));
+        context.spawn(complete(proposer.clone(), missing_records));
+        context.spawn(membership::run(proposer.clone()));
+        if electorate != Electorate::AllNodes {
+            context.spawn(notice::run(proposer.clone(), changed));
+        }
+        if !context.joins {
+            context.spawn(bootstrap::run(proposer.clone()));
+        }
+        // If the group selects its own voters, a new node does not ask to join.
+        let has_joined = AtomicBool::new(electorate != Electorate::AllNodes || proposer.group.votes());
+        Ok(Arc::new(Self { proposer, log, returned: Default::default(), inbox, has_joined, contact }))
+    }
+
+    fn local(&self) -> NodeId {
+        self.proposer.transport.local()
+    }
+
+    fn current(&self) -> Option<Epoch> {
+        *self.proposer.aggregator.borrow()
+    }
+
+    /// Returns the number of entries in this node's log and the checkpoint bytes that they carry.
+    #[must_use]
+    pub fn log_size(&self) -> (usize, usize) {
+        self.log.size()
+    }
+
+    /// Confirms that this node is still the leader, and waits until it has applied every write that was
+    /// acknowledged before the call. Returns the leader's term.
+    async fn caught_up(&self, by: Confirmation) -> Result<u64, StoreError> {
+        let timeout = Duration::from_millis(self.proposer.config.min_put_timeout_ms);
+        let unavailable = |reason: String| StoreError::Unavailable { reason };
+        let lease = self.proposer.config.lease();
+        let max_age = match by {
+            Confirmation::Index => Duration::ZERO,
+            Confirmation::Lease => lease,
+        };
+        let policy = LinearizerOption::new(Some(max_age), true)
+            .with_wait_timeout(self.proposer.timers.reply_timeout(lease));
+        let confirmed = async {
+            // Confirming leadership sends heartbeats, so wait until a majority is connected. Heartbeats from
+            // a leader without a majority would keep its followers from electing a new leader.
+            while self.proposer.has_lost_quorum() {
+                tokio::time::sleep(Duration::from_millis(self.proposer.config.heartbeat_ms)).await;
+            }
+            self.proposer.raft.ensure_linearizable(policy).await
+        };
+        match tokio::time::timeout(timeout, confirmed).await {
+            Ok(Ok(read)) => Ok(read.committed_leader_id().term),
+            Ok(Err(error)) => Err(unavailable(error.to_string())),
+            Err(_) => Err(unavailable(format!("no majority within {timeout:?}"))),
+        }
+    }
+
+    /// Whether this node stores acknowledged checkpoints: every node if all vote, otherwise only the voters.
+    fn holds_state(&self) -> bool {
+        self.proposer.config.electorate == Electorate::AllNodes || self.proposer.group.votes()
+    }
+
+    /// Reads a checkpoint locally if this node stores checkpoints and is recent enough, otherwise from a
+    /// voter. Retries a failed remote read until the timeout.
+    async fn read_anywhere(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        let deadline = Instant::now() + Duration::from_millis(self.proposer.config.min_put_timeout_ms);
+        let pause = Duration::from_millis(self.proposer.config.heartbeat_ms);
+        loop {
+            let newest = match query {
+                Query::Newest(slot) => self.newest_returned(slot),
+                Query::Named(_) => None,
+            };
+            let local = self.proposer.find(query);
+            // Before it became a voter, this node may have returned a checkpoint that its own log still
+            // lacks. In that case it keeps reading remotely, so that it never returns an older checkpoint.
+            let behind = local.as_ref().map(|record| record.id) < newest;
+            if self.holds_state() && !behind {
+                return self.with_bytes(local).await;
+            }
+            match self.proposer.ask(query, newest).await {
+                Err(_) if Instant::now() < deadline => tokio::time::sleep(pause).await,
+                answer => return answer,
+            }
+        }
+    }
+
+    fn newest_returned(&self, slot: Slot) -> Option<CheckpointId> {
+        self.returned.lock().unwrap_or_else(PoisonError::into_inner).get(&slot).copied()
+    }
+
+    async fn with_bytes(&self, record: Option<Record>) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        let Some(record) = record else { return Ok(None) };
+        let deadline = Instant::now() + Duration::from_millis(self.proposer.config.min_put_timeout_ms);
+        let pause = Duration::from_millis(self.proposer.config.heartbeat_ms);
+        let parameters = loop {
+            match self.proposer.bytes(&record).await {
+                // Retry until the deadline, because a replica that has the bytes may reconnect.
+                Err(StoreError::Missing { .. }) if Instant::now() < deadline => {
+                    let arrival = self.proposer.transfers.blobs().arrival(record.digest);
+                    let _ = tokio::time::timeout(pause, arrival).await;
+                }
+                bytes => break bytes?,
+            }
+        };
+        Ok(Some(Checkpoint::of_record(record, parameters)))
+    }
+}
+
+#[async_trait]
+impl Protocol for RaftProtocol {
+    fn leader(&self) -> watch::Receiver<Option<Epoch>> {
+        self.proposer.aggregator.clone()
+    }
+
+    async fn propose(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
+        self.proposer.put(checkpoint).await
+    }
+
+    async fn read(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        let Query::Newest(slot) = query else { return self.read_anywhere(query).await };
+        let newest = self.read_anywhere(query).await?;
+        if let Some(id) = newest.as_ref().map(Checkpoint::id) {
+            let mut returned = self.returned.lock().unwrap_or_else(PoisonError::into_inner);
+            let before = returned.entry(slot).or_insert(id);
+            *before = id.max(*before);
+        }
+        Ok(newest)
+    }
+
+    fn records(&self) -> Vec<Record> {
+        if self.holds_state() { self.proposer.known() } else { Vec::new() }
+    }
+
+    fn status(&self) -> Status {
+        let (local, holds_state) = (self.local(), self.holds_state());
+        let mut candidates: Vec<NodeId> = self.proposer.group.voters().into_iter().collect();
+        let watched = self.current().filter(|epoch| epoch.node != local && candidates.contains(&local));
+        candidates.retain(|node| *node != local);
+        // The actual election timeout is random, so report its upper bound.
+        let (silence, timeout) = (self.contact.borrow().elapsed(), self.proposer.election_timeout());
+        let held = self.proposer.blobs().newest_complete(Slot::Global).filter(|_| holds_state);
+        Status {
+            held: held.as_ref().map(HeldCheckpoint::from),
+            knows_all_records: holds_state,
+            receivers: candidates.clone(),
+            candidates,
+            suspicions: watched
+                .map(|epoch| Suspicion::of(epoch.node, silence, timeout))
+                .into_iter()
+                .collect(),
+        }
+    }
+
+    async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        self.inbox.handle(from, request).await
+    }
+
+    async fn confirm(&self, epoch: Epoch, by: Confirmation) -> Result<(), StoreError> {
+        // `caught_up` returns the term of the entry at the read index. That is the leader's current term,
+        // because the read index is never before the leader's first entry.
+        if epoch.node == self.local() && self.caught_up(by).await? == epoch.counter {
+            return Ok(());
+        }
+        Err(StoreError::NotAggregator { current: self.current() })
+    }
+
+    async fn transfer_leadership(&self, epoch: Epoch, to: Option<NodeId>) -> Result<Epoch, StoreError> {
+        let current = Some(epoch);
+        let successor = to.or_else(|| self.proposer.most_caught_up());
+        let successor =
+            successor.filter(|to| *to != self.local() && self.proposer.group.voters().contains(to));
+        let to = successor.ok_or_else(|| StoreError::Unavailable {
+            reason: "there is no other voter to transfer leadership to".into(),
+        })?;
+        // Check first that the successor responds, because a leadership transfer blocks writes even if it
+        // fails.
+        if bootstrap::reports(&self.proposer.transport, [to]).await.is_empty() {
+            return Err(StoreError::Unavailable { reason: format!("node {to} is not ready to lead") });
+        }
+        // Enforce the transfer's timeout in a background task, because the caller may cancel this call.
+        self.proposer.spawn(expire_transfer(self.proposer.clone(), self.log.clone(), current, to));
+        let closed = |error: &dyn fmt::Display| StoreError::Closed { reason: error.to_string() };
+        self.proposer.raft.trigger().transfer_leader(to.0).await.map_err(|error| closed(&error))?;
+        let mut aggregator = self.leader();
+        let timeout = 2 * self.proposer.election_timeout();
+        let taken = aggregator.wait_for(|now| now.is_some() && *now > current);
+        match tokio::time::timeout(timeout, taken).await {
+            Ok(Ok(epoch)) => {
+                let other = epoch.filter(|epoch| epoch.node != self.local());
+                other.ok_or_else(|| StoreError::Unavailable { reason: "no other node was elected".into() })
+            }
+            Ok(Err(error)) => Err(closed(&error)),
+            Err(_) => {
+                Err(StoreError::Unavailable { reason: format!("node {to} was not elected in {timeout:?}") })
+            }
+        }
+    }
+
+    async fn change_members(&self, _epoch: Epoch, node: NodeId, request: Request) -> Answer {
+        self.proposer.advance(node, request).await
+    }
+
+    async fn join_request(&self) -> Option<Request> {
+        if self.has_joined.load(Ordering::Relaxed) {
+            return None;
+        }
+        let request = self.proposer.join_request().await;
+        self.has_joined.store(request.is_none(), Ordering::Relaxed);
+        request
+    }
+
+    fn guarantees(&self) -> Guarantees {
+        let reuses_chunks = self.proposer.config.payload == Payload::Digest;
+        Guarantees {
+            reuses_chunks,
+            ..Guarantees::of_majority(self.proposer.voters(), self.proposer.storage.is_some())
+        }
+    }
+
+    async fn close(&self) {
+        self.proposer.distribution.close();
+        if let Err(error) = self.proposer.raft.shutdown().await {
+            tracing::warn!(%error, "raft did not shut down cleanly");
+        }
+    }
+}
+
+/// Ends a failed leadership transfer: resigns if this node still leads in `epoch` after one election timeout.
+/// Resigning is necessary because openraft cannot cancel a transfer, and refuses writes until the term ends.
+async fn expire_transfer(proposer: Arc<Proposer>, log: RaftLog, epoch: Option<Epoch>, successor: NodeId) {
+    tokio::time::sleep(proposer.election_timeout()).await;
+    let Some(epoch) = epoch.filter(|_| *proposer.aggregator.borrow() == epoch) else { return };
+    // End this node's term by making it vote for the successor in the next term.
+    let vote = types::Vote::new(epoch.counter + 1, successor.0);
+    let resignation = VoteRequest { vote, last_log_id: log.last(), leadership_transfer: true };
+    if proposer.raft.vote(resignation).await.is_ok() {
+        // Fails only when the store is closing.
+        let _ = proposer.raft.trigger().elect(true).await;
+    }
+}
+
+/// Compacts the log: triggers a snapshot when the log exceeds its limits.
+async fn compact(raft: RaftCore, log: RaftLog, machine: Machine) {
+    // openraft 0.10.0-alpha.37 builds a snapshot at start-up, but purges the log only after a later one. A
+    // leader aborts sending entries that are due to be purged, so it would otherwise never reach a follower.
+    let due = machine.snapshot_index().and_then(|index| index.checked_sub(ENTRIES_KEPT.get()));
+    if let Some(upto) = due
+        && raft.trigger().purge_log(upto).await.is_err()
+    {
+        return;
+    }
+    let mut metrics = raft.data_metrics();
+    let mut compacted_to = None;
+    while metrics.changed().await.is_ok() {
+        let applied = metrics.borrow_and_update().last_applied;
+        let (entries, bytes) = log.size();
+        if (bytes > MAX_LOG_BYTES.get() || entries > MAX_LOG_ENTRIES.get()) && applied > compacted_to {
+            if raft.trigger().snapshot().await.is_err() {
+                return;
+            }
+            compacted_to = applied;
+        }
+    }
+}
+
+/// Fetches the bytes of acknowledged checkpoints that were replicated without them.
+async fn complete(proposer: Arc<Proposer>, mut missing: mpsc::UnboundedReceiver<Record>) {
+    let mut fetching = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            // Queue all missing checkpoints before the first fetch starts, so that the newest goes first.
+            biased;
+            record = missing.recv() => match record {
+                Some(record) => {
+                    let queued = proposer.transfers.enqueue(proposer.transport.local(), record.id, record.bytes);
+                    fetching.push(complete_one(&proposer, record, queued));
+                }
+                None => return,
+            },
+            Some(()) = fetching.next(), if !fetching.is_empty() => {}
+        }
+    }
+}
+
+/// Sends heartbeats while this node leads.
+///
+/// This replaces the heartbeat timer of openraft 0.10.0-alpha.37, which is often late by up to a fifth of the
+/// interval. That timer checks five times per interval whether a heartbeat is due, and a check that runs a
+/// few microseconds early leaves the heartbeat to the next check.
+async fn send_heartbeats(proposer: Arc<Proposer>) {
+    let mut ticks = tokio::time::interval(Duration::from_millis(proposer.config.heartbeat_ms));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        // Triggering a heartbeat does nothing unless this node is the leader.
+        if !proposer.has_lost_quorum() && proposer.raft.trigger().heartbeat().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Obtains the bytes of one acknowledged checkpoint. The leader that wrote it pushes the bytes to every
+/// voter, so this function first waits for that push. It fetches the bytes from other replicas once the push
+/// is overdue or the leader changes.
+async fn complete_one(proposer: &Proposer, record: Record, queued: Queued) {
+    let mut aggregator = proposer.aggregator.clone();
+    let writer = record.id.epoch;
+    let needed = || proposer.machine.read(|acknowledged| acknowledged.refers_to(record.digest));
+    // Bytes are pushed only to voters, and only if the log does not carry them.
+    if proposer.group.votes() && proposer.config.payload == Payload::Digest {
+        let overdue = async {
+            // Give the leader time to notice a failed push before this node fetches the bytes itself.
+            tokio::time::sleep(stall_timeout(0)).await;
+            let idle = provision_timeout(record.bytes, 1);
+            proposer.transfers.is_overdue(record.digest, idle, needed).await
+        };
+        tokio::select! {
+            biased;
+            _ = proposer.transfers.blobs().arrival(record.digest) => return,
+            _ = overdue => {}
+            _ = aggregator.wait_for(|now| *now != Some(writer)) => {}
+        }
+    }
+    queued.turn().await;
+    while needed() {
+        match proposer.bytes(&record).await {
+            Ok(_) => return,
+            Err(error) => tracing::debug!(%error, id = %record.id, "no replica serves the bytes yet"),
+        }
+        let pause = Duration::from_millis(proposer.config.heartbeat_ms * 10);
+        if tokio::time::timeout(pause, proposer.transfers.blobs().arrival(record.digest)).await.is_ok() {
+            return;
+        }
+    }
+}

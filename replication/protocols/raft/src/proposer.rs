@@ -1,0 +1,247 @@
+//! Writes a checkpoint on the leader: proposes a log entry and waits until it is committed. If the entry does
+//! not carry the checkpoint's bytes (payload mode `digest`), they are first sent to a majority of the voters.
+
+use replication::store::Context;
+use std::collections::BTreeSet;
+use std::ops::Deref;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
+use tokio::sync::watch;
+
+use super::config::RaftConfig;
+use super::machine::{Machine, RaftCore, fits_inline};
+use super::notice::GroupView;
+use super::types::{Answer, Command, LogId};
+use replication::blobs::transfer::{Distribution, Known};
+use replication::blobs::{Attempt, PinnedBlob};
+use replication::checkpoint::{Checkpoint, Epoch, MAX_PARAMETER_BYTES, NodeId, Record};
+use replication::error::StoreError;
+use replication::store::config::Payload;
+use replication::store::{Guarantee, Receipt};
+
+/// Writes checkpoints on the leader, for itself and for followers. Also holds the state that the other parts
+/// of this backend share.
+pub(crate) struct Proposer {
+    pub(super) context: Context,
+    pub(super) raft: RaftCore,
+    pub(super) machine: Machine,
+    pub(super) aggregator: watch::Receiver<Option<Epoch>>,
+    pub(super) config: RaftConfig,
+    pub(super) group: GroupView,
+    pub(super) distribution: Distribution,
+    /// Serializes changes of the membership on this leader.
+    pub(super) changing: tokio::sync::Mutex<()>,
+    /// Voters that have asked to leave, and are waiting for another node to replace them.
+    pub(super) leaving_voters: Mutex<BTreeSet<NodeId>>,
+    /// Keeps voters from being removed during a write. Without it, a write could be acknowledged although
+    /// some of the nodes that hold its bytes are no longer voters. A write holds the read lock from the
+    /// moment a majority has its bytes until it is committed. Removing a voter takes the write lock.
+    pub(super) voters_stay: tokio::sync::RwLock<()>,
+}
+
+impl Deref for Proposer {
+    type Target = Context;
+
+    fn deref(&self) -> &Context {
+        &self.context
+    }
+}
+
+impl Proposer {
+    /// Returns whether this node leads but is not connected to a majority of the voters. It must then send no
+    /// heartbeats (check-quorum), or the followers that it still reaches would never elect a successor.
+    pub(super) fn has_lost_quorum(&self) -> bool {
+        let local = self.transport.local();
+        if self.aggregator.borrow().is_none_or(|epoch| epoch.node != local) {
+            return false;
+        }
+        let reached = self.transport.connected().borrow().iter().copied().chain([local]).collect();
+        !self.group.is_majority(&reached)
+    }
+
+    /// Number of voters, as far as this node knows.
+    pub(super) fn voters(&self) -> u32 {
+        match self.group.size() {
+            0 => self.config.initial_voters(),
+            voters => voters,
+        }
+    }
+
+    /// Records whether `voter` wants to leave and must be replaced first.
+    pub(super) fn set_leaving(&self, voter: NodeId, leaving: bool) {
+        let mut leaving_voters = self.leaving_voters.lock().unwrap_or_else(PoisonError::into_inner);
+        if leaving {
+            leaving_voters.insert(voter)
+        } else {
+            leaving_voters.remove(&voter)
+        };
+    }
+
+    /// The factor by which measured round trips lengthen the election timeout.
+    pub(super) fn election_scale(&self) -> f64 {
+        let leader = self.aggregator.borrow().map(|epoch| epoch.node);
+        self.timers.election_scale(Duration::from_millis(self.config.election_timeout.from_ms), leader)
+    }
+
+    /// Returns the upper bound of the election timeout, scaled for the currently measured round-trip times.
+    pub(super) fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.config.election_timeout.to_ms).mul_f64(self.election_scale())
+    }
+
+    pub(super) async fn put(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
+        self.machine
+            .read(|acknowledged| acknowledged.admit(checkpoint.record()))
+            .into_result(checkpoint.id())?;
+        self.transfers.blobs().room().await;
+        let parameters = match self.config.payload {
+            Payload::Inline => {
+                checkpoint.record().within(MAX_PARAMETER_BYTES)?;
+                Some(checkpoint.blob().load().await?).filter(fits_inline)
+            }
+            Payload::Digest => None,
+        };
+        let (mut replicas, mut attempt, mut _voters_stay) = (None, None, None);
+        if parameters.is_none() {
+            attempt = Some(checkpoint.blob().attempt(checkpoint.id()));
+            let flushed = self.transfers.blobs().flush();
+            let mut reached = self.distribute(checkpoint).await?;
+            flushed.await?;
+            loop {
+                let guard = self.voters_stay.read().await;
+                if self.group.is_majority(&reached.iter().copied().collect()) {
+                    (replicas, _voters_stay) = (Some(reached), Some(guard));
+                    break;
+                }
+                drop(guard);
+                reached = self.distribute(checkpoint).await?;
+            }
+        }
+        let record = checkpoint.record().clone();
+        let (id, digest) = (record.id, record.digest);
+        let command = Command { record, inline: parameters.is_some(), parameters };
+        let (answer, log_id) = self.propose(command, attempt).await?;
+        match answer {
+            Answer::Admitted(admission) => admission.into_result(id)?,
+            Answer::Fenced => {
+                return Err(StoreError::Fenced { epoch: id.epoch, current: *self.aggregator.borrow() });
+            }
+            Answer::Nothing => {
+                return Err(StoreError::Closed {
+                    reason: "the state machine did not process the entry as a write".into(),
+                });
+            }
+        }
+        let replicas = match replicas {
+            Some(replicas) => replicas,
+            None => self.majority_of(log_id).await?,
+        };
+        let of = self.voters();
+        Ok(Receipt { id, digest, guarantee: Guarantee::Majority { of }, replicas })
+    }
+
+    /// Sends the checkpoint's bytes to the voters until a majority has them. Returns the nodes that have
+    /// them.
+    async fn distribute(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Vec<NodeId>, StoreError> {
+        loop {
+            let known = self.machine.read(|acknowledged| Known::of(checkpoint.record(), acknowledged));
+            let (voters, mut metrics) = (self.group.voters(), self.raft.server_metrics());
+            // Start over if the voters change, because a majority of the old voters may not be a majority of
+            // the new ones.
+            let voters_changed = async {
+                while metrics.changed().await.is_ok() {
+                    if self.group.voters() != voters {
+                        return;
+                    }
+                }
+                std::future::pending().await
+            };
+            let enough = |replicas: &_| self.group.is_majority(replicas);
+            tokio::select! {
+                biased;
+                replicas = self.distribution.distribute(checkpoint, known, &voters, enough) => return replicas,
+                () = voters_changed => {}
+            }
+        }
+    }
+
+    /// Proposes `command` and waits until it is applied. openraft temporarily rejects proposals while the
+    /// leader's lease has expired or a leadership transfer is in progress. Such proposals never reach the
+    /// log, so they are retried. There is no limit on retries, so the caller must apply a timeout.
+    async fn propose(
+        &self,
+        command: Command,
+        mut attempt: Option<Attempt>,
+    ) -> Result<(Answer, LogId), StoreError> {
+        loop {
+            attempt.iter_mut().for_each(|attempt| attempt.is_proposed = true);
+            match self.raft.client_write(command.clone()).await {
+                Ok(response) => return Ok((response.data, response.log_id)),
+                Err(RaftError::APIError(ClientWriteError::ForwardToLeader(refused)))
+                    if refused.reason != ForwardReason::NotLeader =>
+                {
+                    attempt.iter_mut().for_each(|attempt| attempt.is_proposed = false);
+                    tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms.div_ceil(4))).await;
+                }
+                Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+                    return Err(StoreError::NotAggregator { current: *self.aggregator.borrow() });
+                }
+                Err(RaftError::APIError(error)) => {
+                    return Err(StoreError::Unavailable { reason: format!("raft: {error}") });
+                }
+                Err(error) => return Err(StoreError::Closed { reason: error.to_string() }),
+            }
+        }
+    }
+
+    /// Waits until a majority of the voters, including this node, has flushed the committed entry `log_id`,
+    /// and returns those voters. The followers can commit an entry before the leader has flushed it. The
+    /// caller must stop waiting when this node loses leadership.
+    async fn majority_of(&self, log_id: LogId) -> Result<Vec<NodeId>, StoreError> {
+        let (mut metrics, local) = (self.raft.data_metrics(), self.transport.local());
+        loop {
+            let voters = self.group.voters();
+            let replicas: Vec<NodeId> = (metrics.borrow_watched().replication.iter().flatten())
+                .filter(|(_, matched)| matched.is_some_and(|matched| matched.index >= log_id.index))
+                .map(|(node, _)| NodeId(*node))
+                .filter(|node| voters.contains(node))
+                .collect();
+            if replicas.len() > voters.len() / 2 && (replicas.contains(&local) || !voters.contains(&local)) {
+                return Ok(replicas);
+            }
+            metrics.changed().await.map_err(|error| StoreError::Closed { reason: error.to_string() })?;
+        }
+    }
+
+    pub(super) async fn bytes(&self, record: &Record) -> Result<PinnedBlob, StoreError> {
+        let current = *self.aggregator.borrow();
+        self.transfers.bytes_of(record, self.group.voters(), current, self.config.seed).await
+    }
+
+    /// Index of the last applied log entry.
+    pub(super) fn applied(&self) -> Option<u64> {
+        let metrics = self.raft.data_metrics();
+        metrics.borrow_watched().last_applied.map(|applied| applied.index)
+    }
+
+    /// Returns the voter with the longest log, preferring voters that answer heartbeats.
+    pub(super) fn most_caught_up(&self) -> Option<NodeId> {
+        let metrics = self.raft.data_metrics();
+        let metrics = metrics.borrow_watched();
+        let local = self.transport.local();
+        let voters = self.group.voters();
+        let successor = |node: NodeId| node != local && voters.contains(&node);
+        let peers = metrics.replication.iter().flatten().filter(|(node, _)| successor(NodeId(**node)));
+        let acknowledged = |node: &u64| *metrics.heartbeat.as_ref()?.get(node)?;
+        let is_alive = |node| {
+            acknowledged(node).is_some_and(|at| at.elapsed() < self.timers.reply_timeout(self.config.lease()))
+        };
+        let best = peers.max_by_key(|(node, matched)| {
+            (is_alive(node), matched.map(|matched| matched.index), acknowledged(node))
+        });
+        best.map(|(node, _)| NodeId(*node))
+    }
+}

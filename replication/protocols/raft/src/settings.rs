@@ -1,0 +1,199 @@
+//! Options, defaults and quorum rules of the `raft` and `raft-subset` backends.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use replication::store::config::{Config, Opening};
+use replication::store::refill::Refill;
+use replication::store::settings::Flag;
+use replication::{Context, Options, Protocol};
+use serde::{Deserialize, Serialize};
+
+use super::config::{Electorate, RaftConfig};
+use super::{RaftProtocol, recover};
+use replication::checkpoint::NodeId;
+use replication::store::config::Payload;
+use replication::store::settings::{
+    Conditions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, Shared,
+    exact_ms, majority_of,
+};
+use replication::store::survivor::ReadLog;
+
+/// The default of `--voter-grace` (how long a voter may be unreachable before it is replaced) is at least
+/// this many nanoseconds.
+const LEAST_GRACE_NS: u64 = 10_000_000_000;
+
+/// The `raft` backend, in which every node votes and stores checkpoints. It has no options of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Raft;
+
+replication::register!(Raft);
+replication::register!(RaftSubset);
+
+impl Options for Raft {
+    const DESCRIPTION: Description = Description {
+        position: 2,
+        payload: Payload::Inline,
+        has_log: true,
+        changes_members: true,
+        removes_members: true,
+        ..Description::new("raft", "Full Raft: every node votes and stores checkpoints.")
+    };
+    const READ_LOG: Option<ReadLog> = Some(recover::read);
+
+    fn defaults(_shared: &Shared, _conditions: &Conditions) -> Self {
+        Self
+    }
+
+    fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>> {
+        Box::pin(RaftProtocol::start(Electorate::AllNodes, context))
+    }
+
+    fn refill(&self, common: Config) -> Option<Box<dyn Refill>> {
+        Some(Box::new(RaftConfig { electorate: Electorate::AllNodes, common }))
+    }
+}
+
+/// The options of the `raft-subset` backend.
+///
+/// Only the `voters` nodes with the best resources form the Raft group. The other nodes store nothing, read
+/// from the voters, and serve as spares. Replication traffic thus depends on the number of voters rather than
+/// on the cluster size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftSubset {
+    /// Number of nodes that vote and store checkpoints (`--voters`), from 1 to the number of nodes. Tolerates
+    /// `(voters - 1) / 2` simultaneous failures. Defaults to `2 * --survive + 1`, capped at the number of
+    /// nodes.
+    pub voters: u32,
+    /// How long a voter may be unreachable before the most suitable spare replaces it (`--voter-grace`).
+    ///
+    /// Must be at least two heartbeat intervals. A value below the maximum election timeout is raised to it.
+    /// Defaults to 10 s or twice the maximum election timeout, whichever is longer.
+    #[serde(with = "replication::support::duration")]
+    pub voter_grace: Duration,
+}
+
+impl Options for RaftSubset {
+    const DESCRIPTION: Description = Description {
+        name: "raft-subset",
+        about: "Raft among the most suitable nodes; the others store nothing.",
+        flags: &[
+            Flag {
+                name: "voters",
+                value: "K",
+                about: "Number of nodes that vote and store checkpoints; the most suitable are chosen [default: 2 x --survive + 1].",
+            },
+            Flag {
+                name: "voter-grace",
+                value: "DURATION",
+                about: "Replace a voter that is unreachable for this long (seconds unless a unit is given) [default: 10s, or twice the upper bound of --election-timeout if longer].",
+            },
+        ],
+        position: 3,
+        ranks_nodes: true,
+        replaces_voters: true,
+        removes_members: false,
+        ..Raft::DESCRIPTION
+    };
+
+    fn defaults(shared: &Shared, conditions: &Conditions) -> Self {
+        Self {
+            voters: (2 * conditions.losses + 1).min(conditions.nodes) as u32,
+            // Leave time for an election before a voter is replaced.
+            voter_grace: Duration::from_nanos(LEAST_GRACE_NS.max(2 * shared.election_timeout_hi_ns)),
+        }
+    }
+
+    fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>> {
+        Box::pin(RaftProtocol::start(self.selection(), context))
+    }
+
+    fn refill(&self, common: Config) -> Option<Box<dyn Refill>> {
+        Some(Box::new(RaftConfig { electorate: self.selection(), common }))
+    }
+}
+
+impl RaftSubset {
+    fn selection(self) -> Electorate {
+        Electorate::MostSuitable { voters: self.voters, grace_ms: self.voter_grace.as_millis() as u64 }
+    }
+
+    fn voter_grace_ns(self) -> u64 {
+        self.voter_grace.as_nanos() as u64
+    }
+}
+
+fn majority<'a>(of: &'a [NodeId], what: &'static str) -> Quorum<'a> {
+    Quorum { of, what, needed: majority_of(of.len()), why: QuorumRule::Majority }
+}
+
+impl Rules for Raft {
+    fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {
+        // Nodes that are still joining do not count towards the quorum.
+        majority(if membership.voters.is_empty() { &membership.members } else { &membership.voters }, "nodes")
+    }
+
+    fn replicas(&self, membership: &Membership) -> Replicas {
+        Replicas::Nodes(membership.alive.clone())
+    }
+
+    fn stores_everywhere(&self) -> bool {
+        true
+    }
+}
+
+impl Rules for RaftSubset {
+    fn check(&self, shared: &Shared, nodes: u64) -> Result<(), InvalidSetting> {
+        InvalidSetting::check_count("voters", self.voters, nodes, nodes, "no node would vote")?;
+        let least = shared.heartbeat_ns.saturating_mul(2);
+        if self.voter_grace_ns() < least {
+            let problem = "one late heartbeat would get a voter replaced";
+            let remedy = format!("use {} or more", exact_ms(least));
+            return Err(InvalidSetting::new("voter-grace", exact_ms(self.voter_grace_ns()), problem, remedy));
+        }
+        Ok(())
+    }
+
+    fn describe(&self, shared: &Shared) -> String {
+        let grace = exact_ms(self.voter_grace_ns());
+        format!("{} voters, replaced after {grace}; {}", self.voters, shared.timers())
+    }
+
+    fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {
+        if membership.voters.is_empty() {
+            // The voters have not been reported yet.
+            let needed = majority_of(self.voters as usize);
+            return Quorum { of: &membership.members, what: "nodes", needed, why: QuorumRule::Majority };
+        }
+        majority(&membership.voters, "voters")
+    }
+
+    fn replicas(&self, membership: &Membership) -> Replicas {
+        if membership.voters.is_empty() {
+            return Replicas::AnyOf(majority_of(self.voters as usize));
+        }
+        membership.living(&membership.voters)
+    }
+
+    fn is_repairing(&self, membership: &Membership) -> bool {
+        let Membership { voters, alive, .. } = membership;
+        voters.iter().any(|voter| !membership.lives(*voter))
+            && alive.iter().any(|node| !voters.contains(node))
+            && self.quorum(membership).shortfall(membership).is_none()
+    }
+
+    fn electorate<'a>(&self, members: &'a [NodeId]) -> &'a [NodeId] {
+        members.get(..self.voters as usize).unwrap_or(members)
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let voters = self.voters;
+        if !voters.is_multiple_of(2) {
+            return Vec::new();
+        }
+        vec![format!(
+            "--voters {voters}: an even number of voters adds no fault tolerance; {} would tolerate as many losses at a lower cost",
+            voters.saturating_sub(1)
+        )]
+    }
+}

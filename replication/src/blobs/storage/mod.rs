@@ -1,0 +1,471 @@
+//! Persistent storage of one node: tables of bytes by key, in an embedded database (redb).
+//!
+//! ```text
+//!   Storage     write: queues changes in order.  flush: waits until everything written before is on disk
+//!   chunks      the chunk file beside the database, for the bytes of large checkpoints
+//!   writer      group commit, on its own thread or inline for simulations
+//!   database    one file: integrity check on opening, translation of redb's errors
+//!   wal         the write-ahead log at the start of that file, for small commits
+//!   medium      the file itself, which allocates disk space when it grows
+//!   overlay     opens a file without changing it
+//!   probe       test writes and device statistics, for the watchdog
+//!   simulated   an in-memory disk with power cuts and faults
+//! ```
+//!
+//! Writes become durable in order: if a row is on disk, so is every row that was written before it. A full
+//! disk loses nothing, because changes that do not fit stay queued, in order, until there is space.
+//!
+//! Only *priority* writes may overtake queued changes. They are for small rows that depend on no other row,
+//! such as votes, and often still fit on a full disk. This module does not interpret rows, so it is the same
+//! for every backend.
+
+mod chunks;
+mod database;
+mod error;
+mod medium;
+mod overlay;
+mod probe;
+mod simulated;
+mod wal;
+mod writer;
+
+use std::future::Future;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use redb::StorageBackend;
+use redb::backends::InMemoryBackend;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+pub(crate) use self::chunks::ChunkFile;
+pub use self::chunks::RESERVED_BYTES;
+pub(crate) use self::database::Tables;
+use self::database::{Database, META};
+pub use self::error::StorageError;
+use self::medium::SharedBackend;
+use self::probe::Probe;
+use self::simulated::Gate;
+pub use self::simulated::{DiskFault, SimulatedDisk};
+use self::writer::{Lane, Mode, WhenFull, Writer};
+use crate::checkpoint::NodeId;
+use crate::wire;
+
+const OWNER_KEY: &[u8] = b"owner";
+const CLUSTER_KEY: &[u8] = b"cluster";
+const INCARNATION_KEY: &[u8] = b"incarnation";
+
+/// Name of the table that records, for each peer, the highest [number of commits](Storage::commits) seen in
+/// that peer's messages. A commit of only this table is not counted. Otherwise idle nodes would keep recording
+/// each other's commits for ever.
+pub(crate) const WITNESSED: &str = "admission_witnessed";
+
+/// Row changes that are committed atomically.
+#[derive(Debug, Clone, Default)]
+pub struct Batch(Vec<(&'static str, Bytes, Option<Bytes>)>);
+
+impl Batch {
+    /// Inserts or replaces a row.
+    pub fn put(&mut self, table: &'static str, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+        self.0.push((table, key.into(), Some(value.into())));
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn append(&mut self, later: Self) {
+        self.0.extend(later.0);
+    }
+
+    /// Records how many times this node's store has been rebuilt from its peers; see
+    /// [`Storage::incarnation`].
+    pub(crate) fn set_incarnation(&mut self, incarnation: u32) {
+        self.put(META, INCARNATION_KEY, wire::encode(&incarnation));
+    }
+
+    /// Removes a row, if it exists.
+    pub fn remove(&mut self, table: &'static str, key: impl Into<Bytes>) {
+        self.0.push((table, key.into(), None));
+    }
+}
+
+/// A replacement for the file system in simulations and tests. It provides the two files of a [`Storage`].
+pub trait Device {
+    /// The database file and the chunk file.
+    fn files(self) -> [Box<dyn StorageBackend>; 2];
+}
+
+impl Device for InMemoryBackend {
+    fn files(self) -> [Box<dyn StorageBackend>; 2] {
+        [Box::new(self), Box::new(Self::new())]
+    }
+}
+
+/// Makes the directory entry of `path` durable.
+fn sync_parent(path: &Path) -> std::io::Result<()> {
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    std::fs::File::open(folder.unwrap_or_else(|| Path::new(".")))?.sync_all()
+}
+
+/// The persistent storage of one node. Clones share it. The file is released by [`close`](Self::close) or
+/// when the last clone is dropped.
+#[derive(Debug, Clone)]
+pub struct Storage(Arc<Handle>);
+
+#[derive(Debug)]
+struct Handle(Arc<Writer>);
+
+/// The writes that are waiting for a disk.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Backlog {
+    /// Why the disk refuses writes for now: it is full, or the last probe has failed.
+    pub(crate) refusal: Option<StorageError>,
+    /// Start time of the oldest pending write, flush or probe.
+    pub(crate) since: Option<Instant>,
+    pub(crate) bytes: u64,
+    /// While a write is pending: a counter that changes whenever the device completes any write, if the
+    /// kernel keeps one.
+    pub(crate) device_writes: Option<u64>,
+}
+
+/// A handle with which the watchdog monitors the pending writes of a [`Storage`]. It does not keep the file
+/// open.
+#[derive(Debug, Clone)]
+pub(crate) struct Disk(Arc<Writer>);
+
+impl Disk {
+    /// Returns the current backlog, or `None` once the file is released.
+    pub(crate) fn backlog(&self) -> Option<Backlog> {
+        self.0.backlog()
+    }
+
+    pub(crate) fn file(&self) -> &str {
+        self.0.file()
+    }
+
+    /// Returns the error that has stopped all writes permanently.
+    pub(crate) fn failure(&self) -> Option<StorageError> {
+        self.0.failure()
+    }
+
+    /// Makes a test write of one page or of zero bytes. Its outcome appears in the [backlog](Self::backlog).
+    pub(crate) async fn probe(&self, writes_page: bool) {
+        self.0.probe.run(self.file(), writes_page).await;
+    }
+
+    /// Returns the free space as of the last probe.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        self.0.probe.findings().free_bytes
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.0.close(Box::new(|| {}));
+    }
+}
+
+impl Storage {
+    /// Creates an empty database at `path`, unless the file exists. Blocks the calling thread.
+    ///
+    /// # Errors
+    /// [`StorageError`]: the file cannot be created.
+    pub fn make(path: impl AsRef<Path>) -> Result<(), StorageError> {
+        Database::make(path.as_ref())
+    }
+
+    /// Returns the path of the chunk file for the database at `path`.
+    #[must_use]
+    pub fn chunk_file(path: impl AsRef<Path>) -> PathBuf {
+        path.as_ref().with_extension("chunks")
+    }
+
+    /// Opens the database at `path` and its [chunk file](Self::chunk_file), or creates them. Blocks while it
+    /// checks the integrity of the database.
+    ///
+    /// # Errors
+    /// [`StorageError`]: a file is in use, damaged or not accessible. A store of another format is left
+    /// untouched.
+    pub fn open(path: impl AsRef<Path>) -> Result<Self, StorageError> {
+        let (path, chunks) = (path.as_ref(), Self::chunk_file(&path));
+        // A database without a chunk file may have format 1. Check that read-only first, so that
+        // an old store is refused without being changed.
+        if path.exists() && !chunks.exists() {
+            Database::inspect(path)?;
+        }
+        let (database, medium) = Database::open(path)?;
+        Self::start(Writer::new(
+            database,
+            medium,
+            ChunkFile::open(&chunks)?,
+            Probe::beside(path),
+            path.display().to_string(),
+            Mode::Thread,
+        ))
+    }
+
+    /// Opens an existing store without changing its files, to read it as a [`Survivor`](crate::Survivor).
+    ///
+    /// # Errors
+    /// See [`open`](Self::open).
+    pub fn inspect(path: impl AsRef<Path>) -> Result<Self, StorageError> {
+        let (path, chunks) = (path.as_ref(), Self::chunk_file(&path));
+        let (database, medium) = Database::inspect(path)?;
+        Self::start(Writer::new(
+            database,
+            medium,
+            ChunkFile::inspect(&chunks)?,
+            Probe::without_files(None),
+            path.display().to_string(),
+            Mode::Thread,
+        ))
+    }
+
+    /// Like [`open`](Self::open), but stores the data on `device` instead of in the file system.
+    ///
+    /// # Errors
+    /// See [`open`](Self::open).
+    pub fn on(device: impl Device) -> Result<Self, StorageError> {
+        Self::on_device(device, Mode::Thread, None)
+    }
+
+    /// Like [`on`](Self::on), but starts no writer thread: each flush commits the queued writes on the
+    /// caller's thread. Meant for simulations in virtual time.
+    ///
+    /// # Errors
+    /// See [`open`](Self::open).
+    pub fn inline_on(device: impl Device) -> Result<Self, StorageError> {
+        Self::on_device(device, Mode::Inline, None)
+    }
+
+    /// Like [`inline_on`](Self::inline_on), but commits every write separately. A power loss may preserve any
+    /// prefix of the writes, and this mode lets tests examine each prefix.
+    ///
+    /// # Errors
+    /// See [`open`](Self::open).
+    pub fn eager_on(device: impl Device) -> Result<Self, StorageError> {
+        Self::on_device(device, Mode::Eager, None)
+    }
+
+    fn on_device(device: impl Device, mode: Mode, gate: Option<Gate>) -> Result<Self, StorageError> {
+        let (file, [database, chunks]) = (String::from("storage"), device.files());
+        let medium = SharedBackend::of(database);
+        let database = Database::on(medium.clone(), file.clone())?;
+        let chunks = ChunkFile::on(chunks, gate.clone())?;
+        Self::start(Writer::new(database, medium, chunks, Probe::without_files(gate), file, mode))
+    }
+
+    fn start(writer: Writer) -> Result<Self, StorageError> {
+        Ok(Self(Arc::new(Handle(writer.start()?))))
+    }
+
+    pub(crate) fn disk(&self) -> Disk {
+        Disk(self.0.0.clone())
+    }
+
+    pub(crate) fn chunks(&self) -> &ChunkFile {
+        &self.writer().chunks
+    }
+
+    /// Makes the writes to the chunk file durable. Blocks. After an error nothing is written any more.
+    pub(crate) fn sync_chunks(&self) -> Result<(), StorageError> {
+        self.chunks().sync().inspect_err(|error| self.writer().fail(error.clone()))
+    }
+
+    fn writer(&self) -> &Writer {
+        &self.0.0
+    }
+
+    /// Checks that the file belongs to `node` of `cluster`. If the file has no owner yet, records this owner
+    /// in the file.
+    ///
+    /// # Errors
+    /// [`StorageError::OtherOwner`] if the file has another owner.
+    pub async fn claim(&self, node: NodeId, cluster: &str) -> Result<(), StorageError> {
+        self.claim_as(OWNER_KEY, node, cluster).await
+    }
+
+    /// Checks that the file belongs to `node` of the cluster named `cluster`. If the file has no cluster name
+    /// yet, records this one.
+    ///
+    /// [`claim`](Self::claim) alone cannot tell two clusters of the same kind apart, because backends pass it
+    /// a description of their configuration instead of the cluster's name.
+    ///
+    /// # Errors
+    /// [`StorageError::OtherOwner`] if the file was bound to another node or name.
+    pub async fn identify(&self, node: NodeId, cluster: &str) -> Result<(), StorageError> {
+        self.claim_as(CLUSTER_KEY, node, cluster).await
+    }
+
+    async fn claim_as(&self, key: &'static [u8], node: NodeId, cluster: &str) -> Result<(), StorageError> {
+        let owner = self.load(META)?.into_iter().find(|(found, _)| found[..] == *key);
+        let Some((_, owner)) = owner else {
+            let mut batch = Batch::default();
+            batch.put(META, key, wire::encode(&(node, cluster)));
+            self.write(batch);
+            return self.flush().await;
+        };
+        let (found, found_cluster): (NodeId, String) = self.decode(&owner)?;
+        if found == node && found_cluster == cluster {
+            return Ok(());
+        }
+        // On disk, the description of a gossip cluster says "holders", an older term for "replicas". Use the
+        // current term in the error message, so that it matches the name of the option.
+        let [found_cluster, cluster] =
+            [&found_cluster, cluster].map(|label| label.replace(" holders", " replicas"));
+        let file = self.writer().file().to_owned();
+        Err(StorageError::OtherOwner { file, found, found_cluster, node, cluster })
+    }
+
+    /// Reads every row of `table` that is on disk, ordered by key.
+    ///
+    /// # Errors
+    /// [`StorageError`]: the file is damaged, not readable, or closed.
+    pub fn load(&self, table: &'static str) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
+        self.writer().database()?.load(table)
+    }
+
+    /// Reads the rows of `tables` that are on disk, all as of the same moment.
+    pub(crate) fn dump(&self, tables: &[&str]) -> Result<Tables, StorageError> {
+        self.writer().database()?.dump(tables)
+    }
+
+    /// Returns whether a backend has used this file before, and recorded its owner with
+    /// [`claim`](Self::claim).
+    pub(crate) fn is_claimed(&self) -> Result<bool, StorageError> {
+        Ok(self.writer().database()?.get(META, OWNER_KEY)?.is_some())
+    }
+
+    /// Returns whether [`identify`](Self::identify) has recorded a non-empty cluster name in the file.
+    pub fn has_cluster_name(&self) -> Result<bool, StorageError> {
+        let owner = self.writer().database()?.get(META, CLUSTER_KEY)?;
+        owner.map_or(Ok(false), |owner| Ok(!self.decode::<(NodeId, String)>(&owner)?.1.is_empty()))
+    }
+
+    /// Returns how many times this node's store has been rebuilt from its peers. The count survives the loss
+    /// of the file, because the peers remember it.
+    pub fn incarnation(&self) -> Result<u32, StorageError> {
+        self.writer().database()?.get(META, INCARNATION_KEY)?.map_or(Ok(0), |stored| self.decode(&stored))
+    }
+
+    /// Number of durable transactions since the file was created.
+    pub(crate) fn commits(&self) -> u64 {
+        self.writer().commits()
+    }
+
+    /// Decodes a key or value that [`encode`](Self::encode) wrote.
+    ///
+    /// # Errors
+    /// [`StorageError::Damaged`].
+    pub fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, StorageError> {
+        wire::decode(bytes).map_err(|refusal| self.damaged(refusal.0))
+    }
+
+    /// Encodes a key or value with postcard.
+    #[must_use]
+    pub fn encode<T: Serialize>(value: &T) -> Bytes {
+        wire::encode(value)
+    }
+
+    /// Builds a [`StorageError::Damaged`] for this file.
+    #[must_use]
+    pub fn damaged(&self, reason: String) -> StorageError {
+        StorageError::Damaged { file: self.writer().file().into(), reason }
+    }
+
+    /// Queues changes behind everything written before. A later [`flush`](Self::flush) confirms that they are
+    /// on disk, or returns the error.
+    pub fn write(&self, batch: Batch) {
+        self.writer().write(Lane::Ordered, batch.0);
+    }
+
+    /// Queues small rows that rely on no other row, such as votes. On a full disk they are written before the
+    /// other queued rows. A given row must always be written with this method or always with `write`, never
+    /// with both.
+    pub fn write_priority(&self, batch: Batch) {
+        self.writer().write(Lane::Priority, batch.0);
+    }
+
+    /// Waits until everything written before this call is on disk. The flush starts with the call, not with
+    /// the first poll.
+    ///
+    /// # Errors
+    /// [`StorageError::Full`] as long as the disk is full; all other errors are permanent.
+    pub fn flush(&self) -> impl Future<Output = Result<(), StorageError>> + Send + use<> {
+        self.flushed(Lane::Ordered, WhenFull::Fail)
+    }
+
+    /// Like [`flush`](Self::flush), for priority writes.
+    ///
+    /// # Errors
+    /// See [`flush`](Self::flush).
+    pub fn flush_priority(&self) -> impl Future<Output = Result<(), StorageError>> + Send + use<> {
+        self.flushed(Lane::Priority, WhenFull::Fail)
+    }
+
+    /// Like [`flush`](Self::flush), but retries while the disk is full.
+    ///
+    /// # Errors
+    /// All errors but [`StorageError::Full`]; they are permanent.
+    pub fn flush_retrying(&self) -> impl Future<Output = Result<(), StorageError>> + Send + use<> {
+        self.flushed(Lane::Ordered, WhenFull::Retry)
+    }
+
+    /// Like [`flush_priority`](Self::flush_priority), but retries while the disk is full.
+    ///
+    /// # Errors
+    /// All errors but [`StorageError::Full`]; they are permanent.
+    pub fn flush_priority_retrying(&self) -> impl Future<Output = Result<(), StorageError>> + Send + use<> {
+        self.flushed(Lane::Priority, WhenFull::Retry)
+    }
+
+    fn flushed(
+        &self,
+        lane: Lane,
+        when_full: WhenFull,
+    ) -> impl Future<Output = Result<(), StorageError>> + Send + use<> {
+        let (done, flushed) = oneshot::channel();
+        // Ignore a failed send: the caller may have dropped the future.
+        self.writer().flush(lane, when_full, Box::new(move |result| drop(done.send(result))));
+        let file = self.writer().file().to_owned();
+        async move { flushed.await.unwrap_or(Err(StorageError::Closed { file })) }
+    }
+
+    /// Like [`flush`](Self::flush), with a callback, which must not block.
+    pub fn flush_then(&self, done: impl FnOnce(Result<(), StorageError>) + Send + 'static) {
+        self.writer().flush(Lane::Ordered, WhenFull::Fail, Box::new(done));
+    }
+
+    /// Like [`flush_retrying`](Self::flush_retrying), with a callback, which must not block.
+    pub fn flush_retrying_then(&self, done: impl FnOnce(Result<(), StorageError>) + Send + 'static) {
+        self.writer().flush(Lane::Ordered, WhenFull::Retry, Box::new(done));
+    }
+
+    /// Returns whether writes are waiting for space on a full disk.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.writer().is_full()
+    }
+
+    /// Backpressure: waits while too many bytes are queued. Call it before large writes. Does not wait for
+    /// space on a full disk.
+    pub async fn room(&self) {
+        self.writer().room().await;
+    }
+
+    /// Flushes the queue and releases the file. Idempotent.
+    pub async fn close(&self) {
+        let flushed = self.flush();
+        let (closed, released) = oneshot::channel();
+        self.writer().close(Box::new(move || {
+            let _ = closed.send(());
+        }));
+        // Ignore a flush error: the callers whose writes failed have already received it.
+        let _ = flushed.await;
+        let _ = released.await;
+    }
+}

@@ -1,0 +1,59 @@
+//! The options of transfers.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// When the chunks of a checkpoint are sent as compressed deltas against their previous version.
+///
+/// Compression is lossless and does not affect what is stored. Chunks that the receiver already has are never
+/// sent, regardless of this setting.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Compression {
+    /// Never compress.
+    #[default]
+    Off,
+    /// Compress on links whose measured throughput is below 200 Mbit/s.
+    Auto,
+    /// Compress on all links.
+    On,
+}
+
+impl fmt::Display for Compression {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Off => "off",
+            Self::Auto => "auto",
+            Self::On => "on",
+        })
+    }
+}
+
+/// How a blob is distributed when several nodes need it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Exchange {
+    /// The sender transfers the whole blob to each receiver.
+    #[default]
+    Star,
+    /// The sender gives each receiver a different part of the blob, and the receivers forward their parts to
+    /// each other. This reduces the load on the sender's link.
+    Swarm,
+    /// Like [`Swarm`](Self::Swarm), but the sender serves only two receivers at a time. Meant for a shared
+    /// medium such as Wi-Fi, where more concurrent transfers only cause packet loss.
+    Turns,
+}
+
+impl Exchange {
+    /// Returns the maximum number of receivers to which the sender transfers its blob at the same time.
+    /// Returns `None` for [`Star`](Self::Star), which does not split the blob among the receivers.
+    #[must_use]
+    pub fn given_at_once(self) -> Option<usize> {
+        match self {
+            Self::Star => None,
+            Self::Swarm => Some(usize::MAX),
+            Self::Turns => Some(2),
+        }
+    }
+}

@@ -1,0 +1,487 @@
+//! The messages of the transfer protocol, and their handlers.
+//!
+//! | tag | request | body | response |
+//! |---|---|---|---|
+//! | `BLOB_OFFER` | [`Subject`] | the root | [`Holding`] |
+//! | `BLOB_PIECE` | [`Piece`] | its chunks | whether the blob is stored now |
+//! | `BLOB_MISSING` | [`Subject`] | | [`Holding`], once no more chunks arrive |
+//! | `BLOB_AWAIT` | [`Await`] | | empty, once the blob is stored |
+//! | `BLOB_PULL` | [`Pull`] | | [`Pulled`], with the root or chunks as body |
+//! | `BLOB_ABANDONED` | a list of [`Promise`] | | for each, whether the leader has abandoned its write |
+//! | `BLOB_AHEAD` | [`Batch`](super::ahead::Batch) | its chunks | empty, once the rest of the chain has them |
+//!
+//! The root is a small blob's bytes or a large blob's manifest, and a piece is a batch of chunks. On a node
+//! with a disk, "stored" means that the blob has been flushed to that disk. Under a backend with a log, it also
+//! means that the node has promised to keep the blob until its write is decided.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::codec::{self, Encoding};
+use super::{
+    MAX_PROVISION_TIMEOUT, PIECE_BYTES, PIECES_IN_FLIGHT, TRANSFER_GRACE, Transfers, locked, stall_timeout,
+};
+use crate::blobs::{Incoming, PinnedBlob, Promise, Root, offload};
+use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, Manifest, NodeId};
+use crate::limit::Limit;
+use crate::storage::StorageError;
+use crate::transport::{Frame, Refusal};
+use crate::wire;
+
+/// Limit on the total size of the chunks in one message (a piece) before compression, in bytes.
+pub(super) const MAX_PIECE_BYTES: u64 = 1024 * 1024;
+
+/// Maximum number of ranges of missing chunks in one [`Holding`] response. If more are missing, the sender
+/// learns of them with its next query.
+const MAX_RANGES: Limit<usize> = Limit::new("missing ranges", 8192, 1);
+
+/// Maximum number of promises that a node asks its leader about in one request.
+const MAX_ASKED_PROMISES: Limit<usize> = Limit::new("asked promises", 1024, 4);
+
+/// How long a node protects a blob from deletion after a peer's last request for it, so that the peer can
+/// finish pulling it.
+const LEASE: Limit<Duration> = Limit::new("pull lease", 60_000, 1000);
+
+/// The blob that a sender wants a receiver to store.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Subject {
+    pub(super) digest: Digest,
+    /// The write that the blob belongs to. The receiver keeps the blob until this write is acknowledged or
+    /// superseded.
+    pub(super) write: Option<CheckpointId>,
+    /// An earlier blob against which the sender can encode chunks as deltas, if the receiver has that blob
+    /// too.
+    pub(super) base: Option<Digest>,
+}
+
+/// How much of a blob a receiver has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Holding {
+    Stored,
+    Missing {
+        /// The indices of the missing chunks, as ranges in ascending order.
+        chunks: Vec<Range<u32>>,
+        has_base: bool,
+    },
+    /// The receiver does not know the blob. As a response to an offer, this means that the receiver does not
+    /// need the blob.
+    Nothing,
+}
+
+/// The header of a message that carries a batch of a blob's chunks. The chunks' bytes are concatenated in the
+/// body of the frame.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Piece {
+    pub(super) digest: Digest,
+    /// The blob to which [`Encoding::Delta`] refers.
+    base: Option<Digest>,
+    /// Index, encoding and encoded size of each chunk.
+    parts: Vec<(u32, Encoding, u32)>,
+    /// The nodes to which the receiver relays the piece.
+    pub(super) relay_to: Vec<NodeId>,
+}
+
+/// A request that the receiver answers once it has stored the blob `digest`, no matter which node sent the
+/// blob.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Await {
+    pub(super) digest: Digest,
+    pub(super) write: CheckpointId,
+    pub(super) timeout_ms: u64,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Pull {
+    pub digest: Digest,
+    /// Indices of the requested chunks. An empty list requests the manifest, or the whole blob if it is
+    /// small.
+    pub(super) chunks: Vec<u32>,
+    /// Whether the source should compress the chunks. If it has the blob `base`, it encodes them as
+    /// differences from that blob.
+    pub(super) compress: bool,
+    pub(super) base: Option<Digest>,
+    /// Bytes that the requester still needs, including this request.
+    pub left_bytes: u64,
+    /// Whether no further request follows.
+    pub is_last: bool,
+    /// No other source is available, so the source should serve the request even if it is busy.
+    pub insist: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Pulled {
+    Root,
+    Piece(Piece),
+    /// The source is busy with other peers: retry later, or ask one of these replicas.
+    Busy {
+        replicas: Vec<NodeId>,
+    },
+    NotHere,
+}
+
+/// Why the chunks of a piece cannot be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum BadPiece {
+    #[error("the piece does not match its manifest")]
+    Corrupt,
+    #[error("this node lacks the base of a delta")]
+    NoBase,
+}
+
+impl Pull {
+    /// Builds the first request of a pull, for the blob `digest` of size `bytes`. It asks for the manifest,
+    /// or for the whole blob if it is small.
+    pub(super) fn root(digest: Digest, bytes: u64, insist: bool) -> Self {
+        let is_last = bytes <= MAX_CHUNK_BYTES as u64;
+        Self { digest, chunks: Vec::new(), compress: false, base: None, left_bytes: bytes, is_last, insist }
+    }
+}
+
+impl Holding {
+    fn missing(indices: &[u32], has_base: bool) -> Self {
+        let runs = indices.chunk_by(|index, next| index + 1 == *next).take(MAX_RANGES.get());
+        Self::Missing { chunks: runs.map(|run| run[0]..run[0] + run.len() as u32).collect(), has_base }
+    }
+
+    /// Decodes a peer's response about a blob of `count` chunks.
+    pub(super) fn decode(response: &Frame, count: usize) -> Result<Self, Refusal> {
+        let holding = wire::decode(&response.head)?;
+        if let Self::Missing { chunks, .. } = &holding {
+            let ascending =
+                |end, range: &Range<u32>| (end <= range.start && !range.is_empty()).then_some(range.end);
+            if chunks.is_empty()
+                || chunks.iter().try_fold(0, ascending).is_none_or(|end| end as usize > count)
+            {
+                return Err(Refusal("its list of missing chunks is invalid".into()));
+            }
+        }
+        Ok(holding)
+    }
+}
+
+/// Groups the chunks `indices` into pieces of at most `bytes`. A larger chunk forms a piece by itself.
+pub(super) fn pieces(
+    manifest: &Manifest,
+    indices: impl IntoIterator<Item = u32>,
+    bytes: u64,
+) -> Vec<Vec<u32>> {
+    let (mut pieces, mut room) = (Vec::<Vec<u32>>::new(), 0);
+    for index in indices {
+        let size = u64::from(manifest.chunks()[index as usize].bytes);
+        match pieces.last_mut() {
+            Some(piece) if size <= room => piece.push(index),
+            _ => {
+                pieces.push(vec![index]);
+                room = bytes;
+            }
+        }
+        room = room.saturating_sub(size);
+    }
+    pieces
+}
+
+impl Piece {
+    /// Encodes `chunks` of `blob`, each given with its index, as one piece. May block the thread.
+    ///
+    /// If `compress` is `None`, the chunks are sent raw. If it is `Some(None)`, they are compressed. If it is
+    /// `Some(Some(base))`, they may also be encoded as deltas against `base`.
+    pub(super) fn pack(
+        blob: &PinnedBlob,
+        chunks: impl IntoIterator<Item = (u32, Bytes)>,
+        compress: Option<Option<&PinnedBlob>>,
+    ) -> (Self, Vec<Bytes>) {
+        let earlier_version = |base: &PinnedBlob, index: u32| {
+            let at = base.manifest()?.earlier_version(blob.manifest()?, index)?;
+            Some((at, base.chunk(at)?))
+        };
+        let encode = |(index, chunk): (u32, Bytes)| {
+            let (encoding, encoded) = match compress {
+                Some(base) => codec::encode(chunk, base.and_then(|base| earlier_version(base, index))),
+                None => (Encoding::Raw, chunk),
+            };
+            ((index, encoding, encoded.len() as u32), encoded)
+        };
+        let (parts, body) = chunks.into_iter().map(encode).unzip();
+        let base = compress.flatten().map(PinnedBlob::digest);
+        (Self { digest: blob.digest(), base, parts, relay_to: Vec::new() }, body)
+    }
+
+    /// Decodes the chunks in `body` and verifies them against `manifest`. May block the thread.
+    fn unpack(
+        &self,
+        manifest: &Manifest,
+        mut body: Bytes,
+        base: Option<PinnedBlob>,
+    ) -> Result<Vec<(u32, Bytes)>, BadPiece> {
+        let indices: Vec<u32> = self.parts.iter().map(|(index, ..)| *index).collect();
+        let encoded_bytes: u64 = self.parts.iter().map(|(.., bytes)| u64::from(*bytes)).sum();
+        if manifest.size_of(&indices).is_none_or(|bytes| bytes > MAX_PIECE_BYTES)
+            || encoded_bytes != body.len() as u64
+        {
+            return Err(BadPiece::Corrupt);
+        }
+        let decode = |&(index, encoding, bytes): &(u32, Encoding, u32)| {
+            let chunk = &manifest.chunks()[index as usize];
+            let base = match encoding {
+                Encoding::Delta(at) => {
+                    Some(base.as_ref().and_then(|base| base.chunk(at)).ok_or(BadPiece::NoBase)?)
+                }
+                _ => None,
+            };
+            let decoded =
+                codec::decode(encoding, body.split_to(bytes as usize), chunk.bytes as usize, base.as_deref());
+            Ok((index, decoded.filter(|decoded| chunk.matches(decoded)).ok_or(BadPiece::Corrupt)?))
+        };
+        self.parts.iter().map(decode).collect()
+    }
+}
+
+pub(super) fn refusal(error: impl ToString) -> Refusal {
+    Refusal(error.to_string())
+}
+
+/// The reason with which a receiver refuses bytes that do not fit on its disk. Senders compare a refusal with
+/// this exact text.
+pub(super) const DISK_FULL: &str = "its disk is full";
+
+fn not_stored(error: StorageError) -> Refusal {
+    if matches!(error, StorageError::Full { .. }) { refusal(DISK_FULL) } else { refusal(error) }
+}
+
+fn response(head: &impl Serialize) -> Frame {
+    Frame::new(0, wire::encode(head))
+}
+
+impl Transfers {
+    /// Whether a request with this tag is for [`handle`](Self::handle).
+    pub(crate) fn takes(tag: u8) -> bool {
+        (wire::BLOB_OFFER..=wire::BLOB_AHEAD).contains(&tag)
+    }
+
+    pub(crate) async fn handle(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        let tag = request.tag;
+        let answer = match tag {
+            wire::BLOB_OFFER => self.on_offer(from, request).await,
+            wire::BLOB_PIECE => self.on_piece(from, request).await,
+            wire::BLOB_MISSING => self.on_missing(from, wire::decode(&request.head)?).await,
+            wire::BLOB_AWAIT => self.on_await(from, wire::decode(&request.head)?).await,
+            wire::BLOB_PULL => self.on_pull(from, wire::decode(&request.head)?).await,
+            wire::BLOB_ABANDONED => Ok(self.on_abandoned(wire::decode(&request.head)?)),
+            wire::BLOB_AHEAD => self.on_ahead(request).await,
+            unknown => Err(Refusal(format!("unknown message {unknown}"))),
+        };
+        if matches!(tag, wire::BLOB_OFFER | wire::BLOB_PIECE) {
+            self.relay.answered(from);
+        }
+        answer
+    }
+
+    async fn on_offer(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        let subject: Subject = wire::decode(&request.head)?;
+        let Subject { digest, write, .. } = subject;
+        let root = self.verify_root(from, digest, request.into_body());
+        let root = root.ok_or_else(|| Refusal(format!("bytes do not match digest {digest}")))?;
+        if write.is_some_and(|write| self.blobs.is_obsolete(write, digest)) {
+            return Ok(response(&Holding::Nothing));
+        }
+        if let Some(write) = self.promised_write(from, write) {
+            self.make_room(Promise { write, digest }, root.size()).await?;
+        }
+        if let Root::Plain(blob) = &root
+            && !self.blobs.holds(digest)
+        {
+            self.blobs.require_space(blob.bytes().len() as u64).map_err(|_| refusal(DISK_FULL))?;
+        }
+        self.blobs.room().await;
+        let incoming = self.blobs.receive(root).await;
+        let incoming = incoming.ok_or_else(|| refusal("the blob is too large for a store without a disk"))?;
+        self.keep_for(from, write, &incoming);
+        self.holding(&incoming, subject).await
+    }
+
+    /// Returns `write` if this node must promise to keep its blob: the backend has a log, and the sender
+    /// `from` is the leader that will commit the write.
+    fn promised_write(&self, from: NodeId, write: Option<CheckpointId>) -> Option<CheckpointId> {
+        write.filter(|write| self.makes_promises && write.epoch.node == from)
+    }
+
+    fn keep_for(&self, from: NodeId, write: Option<CheckpointId>, incoming: &Incoming) {
+        match self.promised_write(from, write) {
+            Some(write) => incoming.promise(write),
+            None => incoming.stage(write),
+        }
+    }
+
+    /// Waits until this node can accept the blob of `promise`, which has the size `bytes`. A node never drops
+    /// a promised blob to make room, so it refuses the new one if the earlier writes stay undecided.
+    async fn make_room(&self, promise: Promise, bytes: u64) -> Result<(), Refusal> {
+        if !self.blobs.is_under_pressure(promise, bytes) {
+            return Ok(());
+        }
+        let room = async {
+            self.withdraw_abandoned(promise.write.epoch).await;
+            self.blobs.until(|| self.blobs.may_promise(promise, bytes).then_some(())).await;
+        };
+        // Answer well before the sender's request times out.
+        let _ = tokio::time::timeout(TRANSFER_GRACE / 2, room).await;
+        let has_room = self.blobs.may_promise(promise, bytes);
+        has_room.then_some(()).ok_or_else(|| refusal("it has not applied the earlier writes yet"))
+    }
+
+    /// Asks the leader of `epoch` which of the promised writes it has abandoned, and ends those promises.
+    pub(super) async fn withdraw_abandoned(&self, epoch: Epoch) {
+        let (promises, renewals): (Vec<_>, Vec<_>) =
+            self.blobs.promises(epoch).into_iter().take(MAX_ASKED_PROMISES.get()).unzip();
+        if promises.is_empty() {
+            return;
+        }
+        let question = Frame::new(wire::BLOB_ABANDONED, wire::encode(&promises));
+        let Ok(answer) = self.transport.request(epoch.node, self.classes.control, question).await else {
+            return;
+        };
+        let abandoned = wire::decode::<Vec<bool>>(&answer.head).unwrap_or_default();
+        for (renewal, _) in renewals.into_iter().zip(abandoned).filter(|(_, is_abandoned)| *is_abandoned) {
+            self.blobs.withdraw(renewal);
+        }
+    }
+
+    fn on_abandoned(&self, promises: Vec<Promise>) -> Frame {
+        // After a restart with a rebuilt store, this node no longer knows what it proposed in its old epoch.
+        let epoch = *locked(&self.led_epoch);
+        let is_abandoned =
+            |promise: Promise| Some(promise.write.epoch) == epoch && self.blobs.has_abandoned(promise);
+        response(&promises.into_iter().take(MAX_ASKED_PROMISES.get()).map(is_abandoned).collect::<Vec<_>>())
+    }
+
+    async fn on_missing(&self, from: NodeId, subject: Subject) -> Result<Frame, Refusal> {
+        let Some(incoming) = self.blobs.incoming(subject.digest) else {
+            return Ok(response(&Holding::Nothing));
+        };
+        self.keep_for(from, subject.write, &incoming);
+        if !incoming.missing().is_empty() {
+            self.relay.wait_until_idle(self, subject.digest).await;
+        }
+        self.holding(&incoming, subject).await
+    }
+
+    async fn holding(&self, incoming: &Incoming, subject: Subject) -> Result<Frame, Refusal> {
+        loop {
+            if self.finish(incoming).await? {
+                return Ok(response(&Holding::Stored));
+            }
+            let missing = incoming.missing();
+            // If no chunk is missing, the last one arrived just after `finish` checked, so try `finish`
+            // again.
+            if !missing.is_empty() {
+                let has_base = subject.base.is_some_and(|base| self.blobs.holds(base));
+                return Ok(response(&Holding::missing(&missing, has_base)));
+            }
+        }
+    }
+
+    /// Marks the received blob as complete and flushes it to disk. Returns false if chunks are still missing.
+    async fn finish(&self, incoming: &Incoming) -> Result<bool, Refusal> {
+        let Some(_blob) = incoming.complete().await.map_err(not_stored)? else { return Ok(false) };
+        self.blobs.flush().await.map(|()| true).map_err(not_stored)
+    }
+
+    async fn on_piece(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        let piece: Piece = wire::decode(&request.head)?;
+        let (digest, body, ack_deadline) = (piece.digest, request.into_body(), self.relay.ack_deadline(from));
+        let incoming = self.blobs.incoming(digest).ok_or_else(|| refusal("the blob was not offered"))?;
+        let chunks = self.unpack(from, &incoming, piece.clone(), body.clone()).await.map_err(refusal)?;
+        // The sender's request times out after twice the stall timeout. Wait at most half of that for the
+        // piece to be relayed, so that the response still arrives in time.
+        let ack_deadline =
+            ack_deadline.min(stall_timeout(incoming.manifest().map_or(0, |manifest| manifest.size())));
+        let relayed = self.relay.pass_on(self, piece, body);
+        self.relay.arrived(digest);
+        incoming.store(chunks).await.map_err(not_stored)?;
+        let is_stored = self.finish(&incoming).await?;
+        // Respond only after the piece has been relayed, so that the sender does not send faster than this
+        // node can relay. The timeout limits the wait if all other receivers are far slower.
+        let _ = tokio::time::timeout(ack_deadline, relayed).await;
+        Ok(response(&is_stored))
+    }
+
+    /// Decodes and verifies a piece of `incoming` that `from` has sent.
+    pub(super) async fn unpack(
+        &self,
+        from: NodeId,
+        incoming: &Incoming,
+        piece: Piece,
+        body: Bytes,
+    ) -> Result<Vec<(u32, Bytes)>, BadPiece> {
+        let manifest = incoming.manifest().cloned().ok_or(BadPiece::Corrupt)?;
+        let (digest, base) = (manifest.digest(), piece.base.and_then(|base| self.blobs.get(base)));
+        let is_raw = piece.parts.iter().all(|(_, encoding, _)| *encoding == Encoding::Raw);
+        let is_quick = is_raw && body.len() <= MAX_CHUNK_BYTES;
+        let chunks = offload(!is_quick, move || piece.unpack(&manifest, body, base)).await;
+        if chunks == Err(BadPiece::Corrupt) {
+            self.report_corrupt(from, digest);
+        }
+        chunks
+    }
+
+    async fn on_await(
+        &self,
+        from: NodeId,
+        Await { digest, write, timeout_ms }: Await,
+    ) -> Result<Frame, Refusal> {
+        let timeout = Duration::from_millis(timeout_ms).min(MAX_PROVISION_TIMEOUT.get());
+        let arrival =
+            self.blobs.until(|| match self.blobs.incoming(digest).filter(|_| self.blobs.is_intact(digest)) {
+                Some(blob) => Some(Ok(blob)),
+                None => self.blobs.is_full().then(|| Err(refusal(DISK_FULL))),
+            });
+        let arrived = tokio::time::timeout(timeout, arrival).await;
+        let blob = arrived.map_err(|_| Refusal(format!("this node does not hold {digest}")))??;
+        self.blobs.room().await;
+        self.keep_for(from, Some(write), &blob);
+        self.blobs.flush().await.map(|()| Frame::default()).map_err(refusal)
+    }
+
+    pub async fn on_pull(&self, from: NodeId, pull: Pull) -> Result<Frame, Refusal> {
+        let Some(blob) = self.blobs.get(pull.digest) else { return Ok(response(&Pulled::NotHere)) };
+        self.lease(from, &blob, &pull);
+        if pull.chunks.is_empty() {
+            return Ok(response(&Pulled::Root).with_segment(blob.root()));
+        }
+        if blob
+            .manifest()
+            .and_then(|manifest| manifest.size_of(&pull.chunks))
+            .is_none_or(|bytes| bytes > MAX_PIECE_BYTES)
+        {
+            return Err(Refusal(format!("invalid or oversized chunk list for {}", pull.digest)));
+        }
+        let base = pull.base.and_then(|base| self.blobs.get(base));
+        // Leave out damaged chunks instead of waiting for their repair. Waiting could deadlock if the
+        // requesting peer is itself repairing the same blob.
+        let pack = move || {
+            let intact = pull.chunks.into_iter().filter_map(|index| Some((index, blob.chunk(index)?)));
+            Piece::pack(&blob, intact, pull.compress.then_some(base.as_ref()))
+        };
+        let (piece, body) = offload(pull.compress || self.blobs.is_on_disk(), pack).await;
+        Ok(Frame { body, ..response(&Pulled::Piece(piece)) })
+    }
+
+    /// Protects a large blob from deletion while `peer` pulls it (a lease). Otherwise, if a job writes faster
+    /// than the peer reads, every checkpoint would be deleted before the peer has all of it.
+    fn lease(&self, peer: NodeId, blob: &PinnedBlob, pull: &Pull) {
+        let mut leases = locked(&self.leases);
+        let is_leased = leases.get(&peer).is_some_and(|(leased, _)| leased == blob);
+        // Do not start a lease when the pull is nearly done. Requests may arrive out of order, so the final
+        // request, which ends the lease, may already have been served.
+        let is_far_from_done = pull.left_bytes > 2 * PIECES_IN_FLIGHT.get() as u64 * PIECE_BYTES.get();
+        if pull.is_last && is_leased {
+            leases.remove(&peer);
+        } else if self.blobs.is_on_disk() && (is_leased || is_far_from_done) {
+            leases.insert(peer, (blob.clone(), Instant::now() + LEASE.get()));
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Timeouts that adapt to the network. The timeout for a reply grows with the measured round-trip time, and a
+//! transfer times out only when it makes no progress.
+//!
+//! Progress is observed per connection, not per message. A transfer that is queued behind another one
+//! therefore keeps waiting. This is intended: resending it would not make it faster.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::checkpoint::NodeId;
+use crate::transport::Transport;
+
+/// Every timeout lasts at least this many round trips. Five round trips leave a margin for an election, which
+/// needs three: pre-vote, vote and first heartbeat.
+const ROUND_TRIPS_PER_TIMEOUT: u32 = 5;
+
+/// How many times the progress of a transfer is checked during one timeout period.
+const SAMPLES_PER_TIMEOUT: u32 = 8;
+
+/// How long measured round-trip times are cached. They are cached because collecting them queries every
+/// connection.
+const ROUND_TRIPS_MAX_AGE: Duration = Duration::from_millis(100);
+
+/// A reply did not arrive in time, or a transfer made no progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("timed out")]
+pub struct TimedOut;
+
+/// The round trips to all connected peers, shortest first.
+#[derive(Debug, Default)]
+struct RoundTrips {
+    measured_at: Option<Instant>,
+    sorted: Vec<(NodeId, Duration)>,
+}
+
+/// The timeouts of one node. Clones share their measurements.
+#[derive(Debug, Clone)]
+pub struct Timers {
+    transport: Arc<dyn Transport>,
+    /// The transport on which the application sends checkpoint bytes itself, if any. Its traffic also counts
+    /// as progress; see [`Site::carrier`](crate::Site::carrier).
+    carrier: Option<Arc<dyn Transport>>,
+    /// Whether the election timeout grows with round-trip times; see
+    /// [`Site::adaptive`](crate::Site::adaptive).
+    adaptive: bool,
+    round_trips: Arc<Mutex<RoundTrips>>,
+    remote_progress: Arc<AtomicU64>,
+}
+
+impl Timers {
+    /// Creates the timeouts for requests over `transport`.
+    #[must_use]
+    pub fn new(transport: Arc<dyn Transport>) -> Self {
+        Self::of_store(transport, None, true)
+    }
+
+    pub(crate) fn of_store(
+        transport: Arc<dyn Transport>,
+        carrier: Option<Arc<dyn Transport>>,
+        adaptive: bool,
+    ) -> Self {
+        Self { transport, carrier, adaptive, round_trips: Arc::default(), remote_progress: Arc::default() }
+    }
+
+    /// Returns a timeout of [`ROUND_TRIPS_PER_TIMEOUT`] round trips. `choose` picks the round-trip time from
+    /// those of all connected peers, which it receives shortest first.
+    fn allowance(&self, choose: impl FnOnce(&[(NodeId, Duration)]) -> Option<Duration>) -> Duration {
+        let mut known = self.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.sorted.is_empty() || known.measured_at.is_none_or(|at| at.elapsed() >= ROUND_TRIPS_MAX_AGE) {
+            *known = RoundTrips { measured_at: Some(Instant::now()), sorted: self.transport.round_trips() };
+            known.sorted.sort_by_key(|(_, time)| *time);
+        }
+        choose(&known.sorted).unwrap_or_default() * ROUND_TRIPS_PER_TIMEOUT
+    }
+
+    /// Returns the round-trip time to `peer`, or zero if it is not connected.
+    pub fn round_trip(&self, peer: NodeId) -> Duration {
+        let of_peer = |sorted: &[(NodeId, Duration)]| Some(sorted.iter().find(|(node, _)| *node == peer)?.1);
+        self.allowance(of_peer) / ROUND_TRIPS_PER_TIMEOUT
+    }
+
+    /// Returns the factor (at least 1) by which to lengthen the election timeout, so that its lower bound,
+    /// `configured`, covers five round trips.
+    ///
+    /// It considers only the round trips to `leader` and to the nearest two thirds of the peers, so that one
+    /// distant follower does not delay every failover.
+    pub fn election_scale(&self, configured: Duration, leader: Option<NodeId>) -> f64 {
+        if !self.adaptive {
+            return 1.0;
+        }
+        let needed = self.allowance(|sorted| {
+            let quorum = sorted.get(sorted.len().saturating_sub(1) * 2 / 3);
+            let leader = sorted.iter().find(|(node, _)| Some(*node) == leader);
+            quorum.into_iter().chain(leader).map(|(_, time)| *time).max()
+        });
+        needed.div_duration_f64(configured).max(1.0)
+    }
+
+    /// Returns the timeout for a reply: `least`, or five round trips to the most distant peer if that is
+    /// longer.
+    #[must_use]
+    pub fn reply_timeout(&self, least: Duration) -> Duration {
+        least.max(self.allowance(|sorted| sorted.last().map(|(_, time)| *time)))
+    }
+
+    /// Awaits the reply to a small message.
+    ///
+    /// # Errors
+    /// [`TimedOut`] after [`reply_timeout(least)`](Self::reply_timeout).
+    pub async fn reply<T>(&self, least: Duration, reply: impl Future<Output = T>) -> Result<T, TimedOut> {
+        let overdue = async {
+            sleep(least).await;
+            let rest = self.reply_timeout(least) - least;
+            if !rest.is_zero() {
+                sleep(rest).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            reply = reply => Ok(reply),
+            () = overdue => Err(TimedOut),
+        }
+    }
+
+    /// Returns a counter that changes while bulk data moves to or from `peer`, or any peer if that is `None`.
+    #[must_use]
+    pub fn progress(&self, peer: Option<NodeId>) -> u64 {
+        let carried = self.carrier.as_ref().map_or(0, |carrier| carrier.progress(peer));
+        let remote = if peer.is_none() { self.remote_progress.load(Ordering::Relaxed) } else { 0 };
+        self.transport.progress(peer) + carried + remote
+    }
+
+    /// Records that a transfer between two other nodes has advanced. This node cannot see that traffic, so
+    /// without this call it would time out while it waits for the transfer.
+    pub fn record_remote_progress(&self) {
+        self.remote_progress.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Waits until there has been no [progress](Self::progress) for
+    /// [`reply_timeout(idle)`](Self::reply_timeout).
+    pub async fn stalled(&self, peer: Option<NodeId>, idle: Duration) {
+        let step = (idle / SAMPLES_PER_TIMEOUT).max(Duration::from_millis(1));
+        let mut moved_at = Instant::now();
+        // Sleep before reading the progress counter. Most transfers finish during this sleep, and so avoid
+        // the cost of reading the counter.
+        sleep(step).await;
+        let mut seen = self.progress(peer);
+        while moved_at.elapsed() < idle || moved_at.elapsed() < self.reply_timeout(idle) {
+            sleep(step).await;
+            let progress = self.progress(peer);
+            if progress != seen {
+                (seen, moved_at) = (progress, Instant::now());
+            }
+        }
+    }
+
+    /// Awaits `work`, which depends on a transfer to or from `peer`, or any peer if that is `None`.
+    ///
+    /// # Errors
+    /// [`TimedOut`] once transfers have [stalled](Self::stalled) for `idle`.
+    pub async fn transfer<T>(
+        &self,
+        peer: Option<NodeId>,
+        idle: Duration,
+        work: impl Future<Output = T>,
+    ) -> Result<T, TimedOut> {
+        tokio::select! {
+            biased;
+            output = work => Ok(output),
+            () = self.stalled(peer, idle) => Err(TimedOut),
+        }
+    }
+}

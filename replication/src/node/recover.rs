@@ -1,0 +1,133 @@
+//! Disaster recovery: builds a new cluster from the storage of one surviving node, after too many nodes were
+//! lost permanently.
+//!
+//! Every node of the new cluster starts with a copy of the survivor's state, so any leader that they elect
+//! has that state. Checkpoints that were acknowledged without reaching the survivor are lost. This module
+//! does not contact other nodes and cannot detect such a loss, so the caller must accept the risk.
+
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::admission;
+use crate::blobs::Blobs;
+use crate::checkpoint::{NodeId, Record};
+use crate::storage::{Batch, Storage, StorageError};
+use crate::store::archive::{CHECKPOINTS, NODE_STATE};
+use crate::store::backend::backends;
+use crate::store::members;
+use crate::store::records::{self, Slots};
+use crate::store::refill::Salvaged;
+use crate::store::survivor::{ProtocolState, Survivor};
+
+/// A node's database file, and the node and cluster that it belongs to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoreFile {
+    pub path: PathBuf,
+    pub node: NodeId,
+    pub cluster: String,
+}
+
+/// Builds a new cluster from the store `source` of a stopped node, and returns the state that it starts with.
+/// Every chunk is verified first, which blocks. Returns `None` if `source` never belonged to a cluster.
+///
+/// `targets` are the stores of the new cluster:
+/// - If there are none, nothing is written.
+/// - If `source` is the only one, it becomes a cluster of one node in place. Nodes of the old cluster are shut
+///   out if they contact it later. This needs a Raft log.
+/// - Otherwise they must not exist yet, and each gets a copy of the state. `source` is not changed.
+///
+/// # Errors
+/// [`StorageError`]: a store is in use, belongs to another node, is invalid, or cannot be written.
+pub async fn recover(source: &StoreFile, targets: &[StoreFile]) -> Result<Option<Survivor>, StorageError> {
+    let in_place = targets == std::slice::from_ref(source);
+    let storage = if in_place { Storage::open(&source.path)? } else { Storage::inspect(&source.path)? };
+    storage.identify(source.node, &source.cluster).await?;
+    let blobs = Blobs::open(storage.clone()).inspect(Blobs::verify)?;
+    let survivor = Survivor::of(&storage, blobs.clone()).await?;
+    match &survivor {
+        None => {}
+        Some(survivor) if in_place => {
+            let rows = survivor.state.alone(&storage, &survivor.checkpoints.slots, source.node)?;
+            let rows = rows.ok_or_else(|| storage.damaged("it has no Raft log".into()))?;
+            // Mark the blobs as referenced. Otherwise they would be garbage-collected once `survivor` is dropped.
+            survivor.records().into_iter().for_each(|record| blobs.refer(record.id, record.digest));
+            storage.write(admission::next_generation(&storage, rows)?);
+            storage.flush().await?;
+        }
+        Some(survivor) => {
+            for StoreFile { path, node, cluster } in targets {
+                let target = Storage::open(path)?;
+                target.identify(*node, cluster).await?;
+                survivor.seed(&target, *node).await?;
+                target.close().await;
+            }
+        }
+    }
+    storage.close().await;
+    Ok(survivor)
+}
+
+impl Survivor {
+    /// Reads `storage` without modifying it. Returns `None` if it never belonged to a cluster.
+    ///
+    /// # Errors
+    /// [`StorageError`]: the content is invalid.
+    pub async fn read(storage: &Storage) -> Result<Option<Self>, StorageError> {
+        Self::of(storage, Blobs::open(storage.clone())?).await
+    }
+
+    /// Like [`read`](Self::read), but first reads every chunk, so that damaged checkpoints count as
+    /// [lacking](Self::lacking). Blocks for that long. `storage` should be [inspected](Storage::inspect).
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub async fn read_verified(storage: &Storage) -> Result<Option<Self>, StorageError> {
+        Self::of(storage, Blobs::open(storage.clone()).inspect(Blobs::verify)?).await
+    }
+
+    /// Reads the store at `path` like [`read_verified`](Self::read_verified), without changing its files.
+    ///
+    /// # Errors
+    /// [`StorageError`]: the store is in use, or its content is invalid.
+    pub async fn inspect(path: &Path) -> Result<Option<Self>, StorageError> {
+        let storage = Storage::inspect(path)?;
+        let survivor = Self::read_verified(&storage).await;
+        storage.close().await;
+        survivor
+    }
+
+    async fn of(storage: &Storage, blobs: Blobs) -> Result<Option<Self>, StorageError> {
+        for read_log in backends().iter().filter_map(|backend| backend.read_log) {
+            if let Some(survivor) = read_log(storage, &blobs).await? {
+                return Ok(Some(survivor));
+            }
+        }
+        let node_state = storage.load(NODE_STATE)?;
+        let records: Vec<Record> = records::load(storage, CHECKPOINTS)?.into_values().flatten().collect();
+        let is_empty = records.is_empty() && node_state.is_empty();
+        Ok((!is_empty)
+            .then(|| Self::new(Salvaged::of(records, blobs.fallbacks(), &blobs), Archived(node_state))))
+    }
+}
+
+/// The values that a protocol without a log has saved, such as its last epoch. They are copied to the new nodes,
+/// so that their epochs continue to increase.
+#[derive(Debug)]
+struct Archived(Vec<(Bytes, Bytes)>);
+
+impl ProtocolState for Archived {
+    fn tables(&self) -> &'static [&'static str] {
+        &[CHECKPOINTS, NODE_STATE]
+    }
+
+    fn seed(&self, records: &Slots, _node: NodeId) -> Batch {
+        let mut batch = Batch::default();
+        records::put(&mut batch, CHECKPOINTS, records.values().flatten());
+        // The new cluster has its own members.
+        for (name, value) in self.0.iter().filter(|(name, _)| name[..] != *members::STATE_KEY.as_bytes()) {
+            batch.put(NODE_STATE, name.clone(), value.clone());
+        }
+        batch
+    }
+}

@@ -1,0 +1,16 @@
+//! Everything that a new [`Protocol`] is likely to need: `use replication::prelude::*`.
+
+pub use crate::acknowledged::Acknowledged;
+pub use crate::blobs::transfer::processing_time;
+pub use crate::net::transport::{Class, Frame, Refusal};
+pub use crate::net::wire;
+pub use crate::store::archive::Archive;
+pub use crate::store::config::{Config, InvalidSetting, Opening};
+pub use crate::store::majority::{NewestOfMajority, PROMISED, VERSION, Version};
+pub use crate::store::refill::Refill;
+pub use crate::store::retained::Retained;
+pub use crate::store::settings::{Conditions, Description, Flag, Rules, Shared};
+pub use crate::{
+    Checkpoint, Confirmation, Context, Epoch, Guarantee, Guarantees, NodeId, Options, PinnedBlob, Protocol,
+    Query, Receipt, Record, Status, StoreError,
+};

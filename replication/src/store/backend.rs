@@ -1,0 +1,429 @@
+//! The registry of backends, their [`Options`], and the [`Settings`] of a store.
+//!
+//! This crate names no protocol. A program has the backends of the protocol crates that it links.
+
+use std::any::Any;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::{Arc, LazyLock};
+
+use rand_chacha::ChaCha8Rng;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Map, Value};
+
+use super::config::{Compression, Config, ElectionTimeout, InvalidSetting, Opening, Payload};
+use super::protocol::{Context, Protocol};
+use super::refill::Refill;
+use super::settings::{
+    Conditions, Description, Membership, NS_PER_MS, PUT_TIMEOUT_MS, Rules, Shared, Shortfall,
+};
+use super::survivor::ReadLog;
+use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
+use crate::transport::Frame;
+use crate::transport::signer::Signer;
+
+/// Falsifies one of a protocol's own messages for Byzantine faults, or returns `None` for any other frame.
+pub type Contradict = fn(&Frame, &dyn Signer, &mut ChaCha8Rng) -> Option<Frame>;
+
+/// The options of one backend: a struct that flags, experiments and manifests all deserialize into. Each field
+/// needs an entry in [`Description::flags`]. Add the type to the registry with [`register!`](crate::register).
+pub trait Options: Rules + Serialize + DeserializeOwned + Any + Send + Sync {
+    /// The backend's name and static properties.
+    const DESCRIPTION: Description;
+    /// For a protocol that signs its messages: how a Byzantine node contradicts itself.
+    const CONTRADICT: Option<Contradict> = None;
+    /// For a protocol that keeps its records in a log: how a disaster recovery reads that log.
+    const READ_LOG: Option<ReadLog> = None;
+
+    /// Returns the options that apply if the user gives none.
+    fn defaults(shared: &Shared, conditions: &Conditions) -> Self;
+
+    /// Starts the protocol on one node. The settings have passed [`Rules::check`].
+    fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>>;
+
+    /// Returns how a node rebuilds a lost disk from its peers before it starts. Without this, a node with a wiped
+    /// disk takes part as if it had never stored anything.
+    fn refill(&self, config: Config) -> Option<Box<dyn Refill>>;
+}
+
+/// The object-safe part of [`Options`].
+trait ErasedOptions: Rules + Any + Send + Sync {
+    fn description(&self) -> &'static Description;
+    fn to_json(&self) -> Value;
+    fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>>;
+    fn refill(&self, config: Config) -> Option<Box<dyn Refill>>;
+}
+
+impl<O: Options> ErasedOptions for O {
+    fn description(&self) -> &'static Description {
+        const { &O::DESCRIPTION }
+    }
+
+    fn to_json(&self) -> Value {
+        serde_json::to_value(self).expect("options are plain data")
+    }
+
+    fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>> {
+        Options::start(self, context)
+    }
+
+    fn refill(&self, config: Config) -> Option<Box<dyn Refill>> {
+        Options::refill(self, config)
+    }
+}
+
+/// A backend that is chosen at run time, with its [`Options`]. Serialized as the options' fields and `backend`,
+/// the backend's name.
+#[derive(Debug, Clone)]
+pub struct AnyOptions(Arc<dyn ErasedOptions>);
+
+impl<O: Options> From<O> for AnyOptions {
+    fn from(options: O) -> Self {
+        Self(Arc::new(options))
+    }
+}
+
+impl AnyOptions {
+    /// Returns the options if they have the type `O`.
+    #[must_use]
+    pub fn downcast<O: Options>(&self) -> Option<&O> {
+        (&*self.0 as &dyn Any).downcast_ref()
+    }
+
+    /// Returns each flag's name and its value as written on the command line.
+    pub fn flags(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
+        let fields = self.fields();
+        self.0.description().flags.iter().map(move |flag| match &fields[&field_name(flag.name)] {
+            Value::String(text) => (flag.name, text.clone()),
+            value => {
+                (flag.name, value.as_f64().map_or_else(|| value.to_string(), |number| number.to_string()))
+            }
+        })
+    }
+
+    /// Returns these options with `flag` set to `value`, as written on the command line.
+    ///
+    /// # Errors
+    /// The backend has no such flag, or the value does not have its type.
+    pub fn with_flag(&self, flag: &'static str, value: &str) -> Result<Self, InvalidSetting> {
+        let (name, mut fields) = (self.0.description().name, self.fields());
+        let Some(field) = fields.get_mut(&field_name(flag)) else {
+            let has_flag = |other: &&&Backend| other.description.flags.iter().any(|known| known.name == flag);
+            let others: Vec<_> =
+                backends().iter().filter(has_flag).map(|other| other.description.name).collect();
+            let remedy = format!("leave it out, or use --backend {}", others.join(" or "));
+            return Err(InvalidSetting::new(
+                flag,
+                value,
+                format!("not supported by --backend {name}"),
+                remedy,
+            ));
+        };
+        let literal = serde_json::from_str(value).ok().filter(|_| !field.is_string());
+        *field = literal.unwrap_or_else(|| value.into());
+        Self::parse(name, fields).map_err(|error| InvalidSetting::new(flag, value, error, "see --help"))
+    }
+
+    fn fields(&self) -> Map<String, Value> {
+        match self.0.to_json() {
+            Value::Object(fields) => fields,
+            _ => Map::new(),
+        }
+    }
+
+    fn parse(name: &str, fields: Map<String, Value>) -> serde_json::Result<Self> {
+        let backend =
+            backends().iter().find(|backend| field_name(backend.description.name) == field_name(name));
+        let backend =
+            backend.ok_or_else(|| serde_json::Error::custom(format!("unknown backend `{name}`")))?;
+        // Options without fields may be a unit struct.
+        (backend.parse)(Value::Null).or_else(|_| (backend.parse)(fields.into()))
+    }
+
+    pub(super) fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>> {
+        self.0.start(context)
+    }
+}
+
+fn field_name(flag: &str) -> String {
+    flag.replace('-', "_")
+}
+
+impl PartialEq for AnyOptions {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.description().name == other.0.description().name && self.fields() == other.fields()
+    }
+}
+
+impl Eq for AnyOptions {}
+
+impl Serialize for AnyOptions {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let name = ("backend".to_owned(), field_name(self.0.description().name).into());
+        serializer.collect_map(std::iter::once(name).chain(self.fields()))
+    }
+}
+
+impl<'de> Deserialize<'de> for AnyOptions {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut fields = Map::deserialize(deserializer)?;
+        let Some(Value::String(name)) = fields.remove("backend") else {
+            return Err(D::Error::missing_field("backend"));
+        };
+        Self::parse(&name, fields).map_err(D::Error::custom)
+    }
+}
+
+/// An entry of the registry.
+pub struct Backend {
+    /// The backend's name, flags and capabilities.
+    pub description: &'static Description,
+    /// See [`Options::defaults`].
+    pub defaults: fn(&Shared, &Conditions) -> AnyOptions,
+    parse: fn(Value) -> serde_json::Result<AnyOptions>,
+    pub(super) contradict: Option<Contradict>,
+    pub(crate) read_log: Option<ReadLog>,
+}
+
+impl Backend {
+    /// Returns the registered backend called `name`.
+    #[must_use]
+    pub fn named(name: &str) -> Option<&'static Self> {
+        backends().iter().copied().find(|backend| backend.description.name == name)
+    }
+
+    /// Returns the entry for `O`.
+    #[must_use]
+    pub const fn of<O: Options>() -> Self {
+        Self {
+            description: const { &O::DESCRIPTION },
+            defaults: |shared, conditions| O::defaults(shared, conditions).into(),
+            parse: |fields| O::deserialize(fields).map(AnyOptions::from),
+            contradict: O::CONTRADICT,
+            read_log: O::READ_LOG,
+        }
+    }
+}
+
+impl fmt::Debug for Backend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.description.name)
+    }
+}
+
+inventory::collect!(Backend);
+
+#[doc(hidden)]
+pub use inventory::submit;
+
+/// Adds the backend with the [`Options`] type `$options` to the registry of every program that links this crate.
+#[macro_export]
+macro_rules! register {
+    ($options:ty) => {
+        $crate::store::backend::submit!($crate::Backend::of::<$options>());
+    };
+}
+
+/// Returns the backends of this program, in display order.
+#[must_use]
+pub fn backends() -> &'static [&'static Backend] {
+    static SORTED: LazyLock<Vec<&Backend>> = LazyLock::new(|| {
+        let mut backends: Vec<&Backend> = inventory::iter::<Backend>.into_iter().collect();
+        backends.sort_by_key(|backend| (backend.description.position, backend.description.name));
+        backends
+    });
+    &SORTED
+}
+
+/// Returns the description of the backend called `name`.
+#[must_use]
+pub fn described(name: &str) -> Option<&'static Description> {
+    Backend::named(name).map(|backend| backend.description)
+}
+
+/// A backend and its settings. They must be the same on every node of a cluster.
+///
+/// Start from [`Settings::new`] and adjust it with the `with_*` methods. [`Node::start`](crate::Node::start)
+/// validates the result with [`Settings::check`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// The backend and its backend-specific settings.
+    #[serde(flatten)]
+    pub options: AnyOptions,
+    /// The settings that all backends share.
+    #[serde(flatten)]
+    pub shared: Shared,
+}
+
+impl Settings {
+    /// Creates settings for the backend of `options`, with default timers for a small cluster on fast links and
+    /// [`Payload::Digest`].
+    #[must_use]
+    pub fn new(options: impl Into<AnyOptions>) -> Self {
+        let options = options.into();
+        let defaults = Shared::of(options.0.description(), &Conditions::default());
+        Self { options, shared: Shared { payload: Payload::Digest, ..defaults } }
+    }
+
+    /// Like [`new`](Self::new), with the default options of the registered backend `name` for `nodes` nodes.
+    #[must_use]
+    pub fn named(name: &str, nodes: u64) -> Option<Self> {
+        let (backend, conditions) = (Backend::named(name)?, Conditions { nodes, losses: 1, answer_ns: 0 });
+        Some(Self::new((backend.defaults)(&Shared::of(backend.description, &conditions), &conditions)))
+    }
+
+    /// Sets how checkpoint bytes are replicated.
+    #[must_use]
+    pub fn with_payload(mut self, payload: Payload) -> Self {
+        self.shared.payload = payload;
+        self
+    }
+
+    /// Sets the election timeout.
+    #[must_use]
+    pub fn with_election_timeout(mut self, election_timeout: ElectionTimeout) -> Self {
+        self.shared.election_timeout_lo_ns = election_timeout.from_ms.saturating_mul(NS_PER_MS);
+        self.shared.election_timeout_hi_ns = election_timeout.to_ms.saturating_mul(NS_PER_MS);
+        self
+    }
+
+    /// Sets the interval between heartbeats, or between gossip rounds.
+    #[must_use]
+    pub fn with_heartbeat_ms(mut self, heartbeat_ms: u64) -> Self {
+        self.shared.heartbeat_ns = heartbeat_ms.saturating_mul(NS_PER_MS);
+        self
+    }
+
+    /// Returns the static description of the backend.
+    #[must_use]
+    pub fn description(&self) -> &'static Description {
+        self.options.0.description()
+    }
+
+    /// Returns the name of the backend, as used on the command line.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        self.description().name
+    }
+
+    /// Returns the quorum and failure detection rules of the backend.
+    #[must_use]
+    pub fn rules(&self) -> &dyn Rules {
+        &*self.options.0
+    }
+
+    /// Returns how many checkpoints per slot a node should retain if each is `bytes` long. The larger the
+    /// checkpoints, the fewer are retained, to save memory.
+    #[must_use]
+    pub fn retained(&self, bytes: u64, on_disk: bool) -> usize {
+        // Without its bytes in a log, a checkpoint replaces the previous one only once it is safely replicated.
+        let one_is_enough = self.description().elects && self.shared.payload == Payload::Digest;
+        // On disk, keep the previous checkpoint too, as a fallback for disaster recovery (`recover`).
+        let least = if one_is_enough && !on_disk { 1 } else { 2 };
+        ((RETAINED_BYTES / bytes.max(1)) as usize).clamp(least, DEFAULT_RETAINED)
+    }
+
+    /// Validates the settings for a cluster of `nodes` nodes.
+    ///
+    /// # Errors
+    /// Returns the first invalid setting.
+    pub fn check(&self, nodes: u64) -> Result<(), InvalidSetting> {
+        self.shared.check_timers(self.rules())?;
+        self.rules().check(&self.shared, nodes)?;
+        if self.shared.payload == Payload::Inline && self.description().payload == Payload::Digest {
+            let problem = format!("{} does not carry checkpoints in its own messages", self.name());
+            return Err(InvalidSetting::new("payload", Payload::Inline, problem, "use --payload digest"));
+        }
+        Ok(())
+    }
+
+    /// Returns the shortest and the longest time, in nanoseconds, from a node's last contact with the
+    /// aggregator until the node suspects that the aggregator has failed.
+    ///
+    /// These values can differ from the configured election timeout. For gossip, both are roughly the gossip
+    /// interval multiplied by the `suspicion` option. For backup, they are the timeouts of the node that is
+    /// first in line to take over. For backends without failover, both are 0.
+    #[must_use]
+    pub fn detection_ns(&self) -> (u64, u64) {
+        self.rules().detection_ns(&self.shared)
+    }
+
+    /// Returns a one-line summary of the effective settings.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let summary = self.rules().describe(&self.shared);
+        if !self.description().elects {
+            return format!("backend {}: {summary}", self.name());
+        }
+        let compression = match self.shared.compression {
+            Compression::Off => String::new(),
+            used => format!(", compression {used}"),
+        };
+        format!("backend {}, payload {}{compression}: {summary}", self.name(), self.shared.payload)
+    }
+
+    /// Checks whether enough nodes are alive to acknowledge writes. If not, returns how many are alive and
+    /// how many are needed.
+    #[must_use]
+    pub fn shortfall(&self, membership: &Membership) -> Option<Shortfall> {
+        self.rules().quorum(membership).shortfall(membership)
+    }
+}
+
+/// The configuration of a cluster's store: the user's [`Settings`], plus values that depend on the cluster
+/// and its workload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoreConfig {
+    /// The backend and its timers.
+    pub settings: Settings,
+    /// The initial members. A node that joins later lists itself and the nodes that it knows.
+    pub nodes: BTreeSet<NodeId>,
+    /// How long a `put` or a read may make no progress before it fails, in milliseconds. Large checkpoints
+    /// get more time. Defaults to [`PUT_TIMEOUT_MS`].
+    pub min_put_timeout_ms: u64,
+    /// Number of checkpoints kept per slot; see [`Settings::retained`]. Defaults to [`DEFAULT_RETAINED`].
+    pub retained: usize,
+    /// Seed for timers and other random choices. Each node mixes in its id.
+    pub seed: u64,
+}
+
+impl StoreConfig {
+    /// Creates the configuration of a cluster of `nodes`, with defaults for the other fields.
+    #[must_use]
+    pub fn new(settings: Settings, nodes: impl IntoIterator<Item = NodeId>) -> Self {
+        Self {
+            settings,
+            nodes: nodes.into_iter().collect(),
+            min_put_timeout_ms: PUT_TIMEOUT_MS,
+            retained: DEFAULT_RETAINED,
+            seed: 0,
+        }
+    }
+
+    /// Sets [`retained`](Self::retained).
+    #[must_use]
+    pub fn retaining(self, retained: usize) -> Self {
+        Self { retained, ..self }
+    }
+
+    pub(super) fn resolve(&self) -> Config {
+        let shared = &self.settings.shared;
+        Config {
+            nodes: self.nodes.clone(),
+            payload: shared.payload,
+            election_timeout: shared.election_timeout(),
+            heartbeat_ms: shared.heartbeat_ms(),
+            min_put_timeout_ms: self.min_put_timeout_ms,
+            retained: self.retained,
+            seed: self.seed,
+        }
+    }
+
+    pub(crate) fn refill(&self) -> Option<Box<dyn Refill>> {
+        self.settings.options.0.refill(self.resolve())
+    }
+}
+
+/// Memory budget for the retained checkpoints of one slot, in bytes.
+const RETAINED_BYTES: u64 = 16 << 20;

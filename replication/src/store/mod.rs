@@ -1,0 +1,38 @@
+//! The store: the contract that applications use, the trait that protocols implement, and the code between them.
+//!
+//! ```text
+//!   contract    `CheckpointStore`, which workloads use
+//!   shell       `Store`, which implements that contract once for every protocol
+//!   protocol    `Protocol` and its `Context`
+//!   backend     the registry of protocols, and their `Options`
+//!   settings    what follows from the options: quorums, timeouts and validation
+//! ```
+//!
+//! The other modules are parts from which protocols are built, such as [`retained`] and [`refill`].
+
+pub mod archive;
+pub mod backend;
+pub mod byzantine;
+pub mod config;
+mod contract;
+mod forward;
+pub mod handover;
+pub mod majority;
+pub mod members;
+mod protocol;
+pub mod records;
+pub mod refill;
+pub mod retained;
+pub mod settings;
+mod shell;
+pub mod suitability;
+pub mod survivor;
+pub mod suspicion;
+mod watchdog;
+
+pub use self::contract::{
+    AnyStore, CheckpointStore, CheckpointStoreExt, Confirmation, Guarantee, Guarantees, MemberChange,
+    Receipt, Status,
+};
+pub use self::protocol::{Context, Protocol};
+pub use self::shell::{Store, open};

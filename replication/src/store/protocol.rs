@@ -1,0 +1,369 @@
+//! The trait that a replication protocol implements, and the services that the store provides to it.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::BoxFuture;
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::config::{Config, Site};
+use super::contract::{Confirmation, Guarantees, Receipt, Status};
+use super::members::{Answer, Request};
+use super::suitability::Resources;
+use crate::acknowledged::{Acknowledged, Query};
+use crate::blobs::{Blobs, PinnedBlob};
+use crate::checkpoint::{Checkpoint, Epoch, MAX_CHECKPOINT_BYTES, NodeId, Record};
+use crate::error::StoreError;
+use crate::event::{Observer, StoreEvent, publish_epoch};
+use crate::liveness::Liveness;
+use crate::storage::{Storage, StorageError};
+use crate::supervisor::Supervisor;
+use crate::timers::Timers;
+use crate::transfer::{Transfers, stall_timeout};
+use crate::transport::{Class, Frame, Refusal, Transport};
+use crate::wire;
+
+/// A replication protocol on one node. It elects a leader and decides which records are acknowledged.
+///
+/// The [`Store`](crate::Store) that owns the protocol checks limits, fences and forwards writes, applies
+/// timeouts, serves checkpoint bytes to peers, drives joining and leaving, and watches the disk.
+/// docs/ADD-A-PROTOCOL.md builds a protocol step by step.
+///
+/// The store may cancel any of the asynchronous methods by dropping its future.
+#[async_trait]
+pub trait Protocol: Any + fmt::Display + Send + Sync {
+    /// Subscribes to the current epoch as this node sees it. The value is `None` while no leader is known.
+    fn leader(&self) -> watch::Receiver<Option<Epoch>>;
+
+    /// Replicates `checkpoint`, and returns once it is as safe as [`guarantees`](Self::guarantees) says.
+    ///
+    /// The store has checked that the checkpoint's epoch is the current one, and that this node leads it or
+    /// [may write itself](crate::settings::Description::forwards_writes). It cancels the call when the epoch
+    /// ends or the write stalls, so the protocol may retry without a limit.
+    async fn propose(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError>;
+
+    /// Returns the retained checkpoints that this node knows to be acknowledged, grouped by slot, oldest first.
+    fn records(&self) -> Vec<Record>;
+
+    /// Finds an acknowledged checkpoint and fetches its bytes. Before a leader reads the newest checkpoint of a
+    /// slot, the store calls [`confirm`](Self::confirm).
+    async fn read(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError>;
+
+    /// As [`CheckpointStore::confirm`](crate::CheckpointStore::confirm). By default, checks only this node's view.
+    async fn confirm(&self, epoch: Epoch, _by: Confirmation) -> Result<(), StoreError> {
+        let current = *self.leader().borrow();
+        if current == Some(epoch) { Ok(()) } else { Err(StoreError::NotAggregator { current }) }
+    }
+
+    /// On the leader of `epoch`, transfers leadership to `to`, or to a suitable node if that is `None`. Returns
+    /// the new epoch once it is current.
+    async fn transfer_leadership(&self, epoch: Epoch, to: Option<NodeId>) -> Result<Epoch, StoreError>;
+
+    /// On the leader of `epoch`, performs the next step of the request of `node` to join or leave. The store
+    /// runs one step at a time, and repeats the request while the answer is [`Answer::UnderWay`].
+    async fn change_members(&self, _epoch: Epoch, _node: NodeId, _request: Request) -> Answer {
+        Answer::Rejected("this backend does not support membership changes".into())
+    }
+
+    /// On a node that was started to join, returns its request, or `None` while it is a member.
+    async fn join_request(&self) -> Option<Request> {
+        None
+    }
+
+    /// Answers a peer's request whose tag is not one of the store's own in [`wire`].
+    async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal>;
+
+    /// Returns what the protocol guarantees with its current members.
+    fn guarantees(&self) -> Guarantees;
+
+    /// Returns this node's view of its role and its peers.
+    fn status(&self) -> Status;
+
+    /// Releases the protocol's resources. The tasks from [`Context::spawn`] have already stopped, and the store
+    /// closes the disk afterwards. May be called more than once.
+    async fn close(&self) {}
+}
+
+pub(super) type Tasks = Mutex<JoinSet<()>>;
+
+/// What a [`Protocol`] gets from its store. Clones share their state.
+#[derive(Clone)]
+pub struct Context {
+    /// The nodes and timers. A joining node is not among the nodes.
+    pub config: Arc<Config>,
+    /// Sends requests to peers.
+    pub transport: Arc<dyn Transport>,
+    /// Moves the bytes of checkpoints between nodes.
+    pub transfers: Arc<Transfers>,
+    /// Timeouts that adapt to round trips and progress.
+    pub timers: Timers,
+    /// Receives the store's events.
+    pub observer: Arc<dyn Observer>,
+    /// The node's disk, if it has one.
+    pub storage: Option<Storage>,
+    /// The node's hardware.
+    pub resources: Resources,
+    /// Reports a crash of the leader immediately, if enabled.
+    pub liveness: Option<Arc<dyn Liveness>>,
+    /// Stops the node after a fatal failure.
+    pub supervisor: Supervisor,
+    /// Whether this node joins a running cluster.
+    pub joins: bool,
+    /// The failed member that this joining node replaces.
+    pub replaces: Option<NodeId>,
+    pub(super) closed: Arc<AtomicBool>,
+    pub(super) leaving: Arc<AtomicBool>,
+    /// Weak, so that dropping the store stops the tasks although they hold contexts.
+    tasks: Weak<Tasks>,
+}
+
+impl fmt::Debug for Context {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Context")
+            .field("node", &self.local())
+            .field("config", &self.config)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Context {
+    pub(super) fn new(config: Config, site: Site, transfers: Arc<Transfers>, tasks: &Arc<Tasks>) -> Self {
+        let Site { transport, observer, storage, resources, liveness, supervisor, joins, replaces, .. } =
+            site;
+        Self {
+            config: Arc::new(config),
+            transport,
+            timers: transfers.timers().clone(),
+            transfers,
+            observer,
+            storage,
+            resources,
+            liveness,
+            supervisor,
+            joins,
+            replaces,
+            closed: Arc::default(),
+            leaving: Arc::default(),
+            tasks: Arc::downgrade(tasks),
+        }
+    }
+
+    /// Creates a context without a store, for tests and benchmarks of a protocol's components. It runs no tasks.
+    ///
+    /// # Errors
+    /// The site's storage cannot be used.
+    pub fn detached(config: Config, site: Site) -> Result<Self, StorageError> {
+        let transfers = site.transfers(false)?;
+        Ok(Self::new(config, site, transfers, &Arc::default()))
+    }
+
+    /// Returns the id of this node.
+    #[must_use]
+    pub fn local(&self) -> NodeId {
+        self.transport.local()
+    }
+
+    /// Returns the initial members other than this node, in ascending order.
+    #[must_use]
+    pub fn peers(&self) -> Vec<NodeId> {
+        self.config.nodes.iter().copied().filter(|node| *node != self.local()).collect()
+    }
+
+    /// Returns this node's chunk store.
+    #[must_use]
+    pub fn blobs(&self) -> &Blobs {
+        self.transfers.blobs()
+    }
+
+    /// Returns a seed that follows from the cluster's seed, and differs between nodes.
+    #[must_use]
+    pub fn seed(&self) -> u64 {
+        self.config.seed ^ self.local().0.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    }
+
+    /// Returns a generator with this node's [`seed`](Self::seed). Other randomness would make simulations
+    /// irreproducible.
+    #[must_use]
+    pub fn rng(&self) -> ChaCha8Rng {
+        ChaCha8Rng::seed_from_u64(self.seed())
+    }
+
+    /// Returns the heartbeat interval.
+    #[must_use]
+    pub fn heartbeat(&self) -> Duration {
+        Duration::from_millis(self.config.heartbeat_ms)
+    }
+
+    /// Returns how long the write of a checkpoint of size `bytes` may make no progress.
+    #[must_use]
+    pub fn put_timeout(&self, bytes: u64) -> Duration {
+        Duration::from_millis(self.config.min_put_timeout_ms).max(stall_timeout(bytes))
+    }
+
+    /// Returns whether the store is closing or closed.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether this node is leaving the cluster, or has left it.
+    #[must_use]
+    pub fn is_leaving(&self) -> bool {
+        self.leaving.load(Ordering::Relaxed)
+    }
+
+    /// Runs `task` until the store closes.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        // Boxed, because tokio generates several kilobytes of code for each type of task.
+        self.spawn_boxed(Box::pin(task));
+    }
+
+    fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
+        let Some(tasks) = self.tasks.upgrade() else { return };
+        let mut tasks = tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        while tasks.try_join_next().is_some() {}
+        if !self.is_closed() {
+            tasks.spawn(task);
+        }
+    }
+
+    /// Makes `epoch` the current epoch in `leader`, unless a later one is, and reports the change.
+    pub fn publish_leader(&self, leader: &watch::Sender<Option<Epoch>>, epoch: Epoch) {
+        publish_epoch(leader, &*self.observer, Some(epoch), |known| Some(epoch) > known);
+    }
+
+    /// Sets `leader` to `None`, and reports the change.
+    pub fn clear_leader(&self, leader: &watch::Sender<Option<Epoch>>) {
+        publish_epoch(leader, &*self.observer, None, |_| true);
+    }
+
+    /// Reports that this node suspects the leader of `epoch` after `silence`. Failovers are timed from this event.
+    pub fn report_suspicion(&self, epoch: Option<Epoch>, silence: Duration) {
+        let silence_ns = Some(silence.as_nanos() as u64);
+        self.observer.observe(StoreEvent::Suspected { epoch, silence_ns, connection_closed: false });
+    }
+
+    /// Waits until `leader` shows an epoch after `epoch`, and returns it.
+    ///
+    /// # Errors
+    /// [`StoreError::Unavailable`] if no other node leads after two election timeouts without progress.
+    pub async fn await_successor(
+        &self,
+        mut leader: watch::Receiver<Option<Epoch>>,
+        epoch: Epoch,
+    ) -> Result<Epoch, StoreError> {
+        let timeout =
+            self.timers.reply_timeout(Duration::from_millis(2 * self.config.election_timeout.to_ms));
+        let next = async { leader.wait_for(|now| *now > Some(epoch)).await.ok().and_then(|next| *next) };
+        let next = self.timers.transfer(None, timeout, next).await.ok().flatten();
+        let other = next.filter(|next| next.node != self.local());
+        other.ok_or_else(|| {
+            StoreError::unavailable(format!("no other node became the leader within {timeout:?}"))
+        })
+    }
+
+    /// Fetches the bytes of all `records` that this node lacks from `sources`. They stay while the result exists.
+    ///
+    /// # Errors
+    /// As [`Transfers::fetch`].
+    pub async fn fetch_all(
+        &self,
+        records: &Acknowledged,
+        sources: &[NodeId],
+    ) -> Result<Vec<PinnedBlob>, StoreError> {
+        let mut pinned = Vec::new();
+        for record in records.records() {
+            pinned.push(self.transfers.fetch(record, sources).await?);
+        }
+        Ok(pinned)
+    }
+
+    /// Like [`read_from`](Self::read_from) the current `leader`, but retries for the put timeout.
+    ///
+    /// # Errors
+    /// The error of the last attempt.
+    pub async fn read_from_leader(
+        &self,
+        leader: watch::Receiver<Option<Epoch>>,
+        query: Query,
+    ) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        let deadline = Instant::now() + Duration::from_millis(self.config.min_put_timeout_ms);
+        loop {
+            let (current, mut changes) = (*leader.borrow(), leader.clone());
+            let answer = match current {
+                Some(epoch) => tokio::select! {
+                    biased;
+                    answer = self.read_from(epoch.node, query) => answer,
+                    _ = changes.wait_for(|now| *now != current) => Err(StoreError::unavailable("the leader changed")),
+                },
+                None => Err(StoreError::unavailable("there is no leader")),
+            };
+            if answer.is_ok() || Instant::now() >= deadline || self.is_closed() {
+                return answer;
+            }
+            tokio::time::sleep(self.heartbeat()).await;
+        }
+    }
+
+    /// Reports that node `from` was not authorized to send a message, and returns the refusal to answer with.
+    #[must_use]
+    pub fn refuse(&self, from: NodeId, reason: String) -> Refusal {
+        self.observer.observe(StoreEvent::Refused { from, reason: reason.clone() });
+        Refusal(reason)
+    }
+
+    /// Checks that `from`, the node in the sender's certificate, is the leader or candidate of `epoch`, and that
+    /// incrementing the counter of `epoch` cannot overflow.
+    ///
+    /// # Errors
+    /// The refusal to answer with.
+    pub fn authenticate(&self, from: NodeId, epoch: Epoch) -> Result<(), Refusal> {
+        if epoch.node != from {
+            Err(self.refuse(
+                from,
+                format!("node {from} sent a message that claims to be from node {}", epoch.node),
+            ))
+        } else if epoch.counter > u64::MAX / 2 {
+            Err(self.refuse(from, format!("{epoch} is not a valid epoch")))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Reads a checkpoint from `peer`, whose protocol answers [`wire::READ`] with [`answer_read`](Self::answer_read).
+    ///
+    /// # Errors
+    /// [`StoreError::Unavailable`] if the peer refuses or stalls, or an error of fetching the bytes.
+    pub async fn read_from(
+        &self,
+        peer: NodeId,
+        query: Query,
+    ) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        let request = self.transport.request(peer, Class::Blob, Frame::new(wire::READ, wire::encode(&query)));
+        // The checkpoint's size is unknown, so the timeout allows for the largest one.
+        let answer = self.timers.transfer(Some(peer), stall_timeout(MAX_CHECKPOINT_BYTES), request).await;
+        let answer = answer.map_err(StoreError::unavailable)?.map_err(StoreError::unavailable)?;
+        let record: Option<Record> = wire::decode(&answer.head).map_err(StoreError::unavailable)?;
+        let Some(record) = record else { return Ok(None) };
+        let blob = self.transfers.obtain(peer, &record, answer).await?;
+        Ok(Some(Checkpoint::of_record(record, blob)))
+    }
+
+    /// Builds the response to a peer's [`read_from`](Self::read_from).
+    ///
+    /// # Errors
+    /// Passes on the error of the read as a refusal.
+    pub fn answer_read(found: Result<Option<Checkpoint<PinnedBlob>>, StoreError>) -> Result<Frame, Refusal> {
+        let found = found.map_err(|error| Refusal(error.to_string()))?;
+        let answer = wire::response(&found.as_ref().map(Checkpoint::record));
+        Ok(found.iter().fold(answer, |answer, checkpoint| Transfers::attach(answer, checkpoint.blob())))
+    }
+}

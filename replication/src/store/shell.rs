@@ -1,0 +1,382 @@
+//! [`Store`]: the part of a checkpoint store that is the same for every protocol.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::FutureExt;
+use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
+
+use super::backend::StoreConfig;
+use super::config::{ConfigError, Opening, Payload, Site};
+use super::contract::{
+    AnyStore, CheckpointStore, Confirmation, Guarantee, Guarantees, MemberChange, Receipt, Status,
+};
+use super::members::{self, Answer, Request};
+use super::protocol::{Context, Protocol, Tasks};
+use super::settings::Description;
+use super::{forward, watchdog};
+use crate::acknowledged::{Query, may_write};
+use crate::blobs::{Blobs, PinnedBlob};
+use crate::checkpoint::{Checkpoint, Epoch, NodeId, Record};
+use crate::error::StoreError;
+use crate::transfer::{Transfers, frame_timeout, stall_timeout};
+use crate::transport::{Frame, Handler, Refusal};
+use crate::wire;
+
+/// How long a node keeps trying to leave, or to remove another node.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Opens this node's store. Most callers use [`Node::start`](crate::Node::start) instead.
+///
+/// If the node has storage, call [`admit`](crate::admit) first and pass the [`Site`] that it returns.
+/// Otherwise a node that has lost its stored data would vote as if that data were intact.
+///
+/// # Errors
+/// Fails if the configuration is invalid or the storage cannot be used.
+pub fn open(config: StoreConfig, site: Site) -> Opening<AnyStore> {
+    Box::pin(Store::open(config, site).map(|store| Ok(store? as AnyStore)))
+}
+
+/// One node's checkpoint store, replicated by a [`Protocol`]. Dropping it stops its tasks.
+pub struct Store {
+    shared: Arc<Shared>,
+    tasks: Arc<Tasks>,
+    /// Makes a second `close` wait for the first.
+    closing: Mutex<()>,
+}
+
+/// The part of a store that also answers the requests of peers.
+struct Shared {
+    protocol: Arc<dyn Protocol>,
+    description: &'static Description,
+    context: Context,
+    /// Held during a step of a membership change.
+    changing: Mutex<()>,
+}
+
+impl Store {
+    /// Like [`open`], but returns the concrete type.
+    pub fn open(config: StoreConfig, site: Site) -> Opening<Arc<Self>> {
+        Box::pin(Self::start(config, site))
+    }
+
+    async fn start(config: StoreConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
+        let (description, local) = (config.settings.description(), site.transport.local());
+        config.settings.check(config.nodes.len() as u64)?;
+        if !config.nodes.contains(&local) {
+            return Err(ConfigError::NotANode(local));
+        }
+        if site.joins && !description.changes_members {
+            return Err(ConfigError::FixedMembers);
+        }
+        let mut resolved = config.resolve();
+        if site.joins {
+            // All nodes must count the same initial members, because quorums may depend on their number.
+            resolved.nodes.remove(&local);
+        }
+        let transfers = site.transfers(description.has_log)?;
+        let tasks = Arc::default();
+        let context = Context::new(resolved, site, transfers, &tasks);
+        let protocol = config.settings.options.start(context.clone()).await?;
+        let shared =
+            Arc::new(Shared { protocol, description, context: context.clone(), changing: Mutex::default() });
+        context.transport.serve(shared.clone());
+        context.spawn(context.transfers.clone().maintain());
+        if context.joins {
+            context.spawn(shared.clone().join());
+        }
+        let store = Arc::new(Self { shared, tasks, closing: Mutex::default() });
+        if let Some(storage) = &context.storage {
+            let watched = Arc::downgrade(&store);
+            tokio::spawn(watchdog::run(context.clone(), storage.disk(), watched));
+        }
+        let (failure, supervised) = (context.supervisor.failure(), Arc::downgrade(&store));
+        tokio::spawn(async move {
+            if failure.await.is_some()
+                && let Some(store) = supervised.upgrade()
+            {
+                store.close().await;
+            }
+        });
+        Ok(store)
+    }
+
+    /// Returns the protocol if it has the type `P`, so that a test can inspect it.
+    #[must_use]
+    pub fn protocol<P: Protocol>(&self) -> Option<&P> {
+        (&*self.shared.protocol as &dyn Any).downcast_ref()
+    }
+
+    pub(crate) fn transfers(&self) -> &Arc<Transfers> {
+        &self.shared.context.transfers
+    }
+}
+
+impl Shared {
+    fn current(&self) -> Option<Epoch> {
+        *self.protocol.leader().borrow()
+    }
+
+    /// Returns the current epoch, provided that this node leads it.
+    fn own_epoch(&self) -> Result<Epoch, StoreError> {
+        let current = self.current();
+        current
+            .filter(|epoch| epoch.node == self.context.local())
+            .ok_or(StoreError::NotAggregator { current })
+    }
+
+    fn ensure_open(&self) -> Result<(), StoreError> {
+        if self.context.is_closed() {
+            Err(StoreError::Closed { reason: "shutdown was requested".into() })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Performs a write of node `from`: proposes it here, or forwards it to the leader.
+    async fn write(&self, checkpoint: &Checkpoint<PinnedBlob>, from: NodeId) -> Result<Receipt, StoreError> {
+        let (context, id, bytes) = (&self.context, checkpoint.id(), checkpoint.blob().size());
+        checkpoint.within_limits()?;
+        self.ensure_open()?;
+        // A forwarded write is never forwarded again.
+        let leader = if from == context.local() { id.epoch.node } else { context.local() };
+        may_write(id, from, leader, self.current())?;
+        let is_forwarded = leader != context.local() && self.description.forwards_writes;
+        let is_inline = context.config.payload == Payload::Inline;
+        let mut timeout = context.put_timeout(bytes);
+        if is_inline {
+            timeout = timeout.max(frame_timeout(bytes));
+        }
+        let writing = if is_forwarded {
+            // Leave the leader time to report its own timeout.
+            timeout += stall_timeout(bytes);
+            forward::put(&*context.transport, checkpoint, is_inline).boxed()
+        } else {
+            self.protocol.propose(checkpoint)
+        };
+        let mut epochs = self.protocol.leader();
+        tokio::select! {
+            biased;
+            receipt = writing => receipt,
+            _ = epochs.wait_for(|now| *now != Some(id.epoch)) => {
+                Err(StoreError::unavailable(format!("node {leader} lost its leadership during the write")))
+            }
+            () = context.timers.stalled(None, timeout) => Err(if is_forwarded {
+                StoreError::unavailable(format!("node {leader} did not answer within {timeout:?}"))
+            } else {
+                self.timed_out(timeout)
+            }),
+        }
+    }
+
+    fn timed_out(&self, timeout: Duration) -> StoreError {
+        let reason = match self.protocol.guarantees().acknowledged {
+            Guarantee::Majority { of } => format!("no majority of {of} voters within {timeout:?}"),
+            Guarantee::Replicas { replicas } => format!("fewer than {replicas} replicas within {timeout:?}"),
+            Guarantee::LocalMemory | Guarantee::LocalDisk => format!("not stored within {timeout:?}"),
+        };
+        // Report a full disk as the cause, although the other nodes might have committed the write without it.
+        if self.context.blobs().is_full() {
+            StoreError::DiskFull { reason }
+        } else {
+            StoreError::Unavailable { reason }
+        }
+    }
+
+    /// On the leader, makes sure that a following read includes every acknowledged write.
+    async fn catch_up_if_leading(&self) -> Result<(), StoreError> {
+        let Ok(epoch) = self.own_epoch() else { return Ok(()) };
+        self.protocol.confirm(epoch, Confirmation::Index).await
+    }
+
+    /// Performs the next step of the request of `node`, if this node leads.
+    async fn step(&self, node: NodeId, request: Request) -> Answer {
+        let Ok(epoch) = self.own_epoch() else { return Answer::Elsewhere(self.current()) };
+        // One change at a time. A node that is turned away repeats its request.
+        let Ok(_changing) = self.changing.try_lock() else { return Answer::UnderWay };
+        self.protocol.change_members(epoch, node, request).await
+    }
+
+    /// Asks the leader to add this node whenever it is not a member.
+    async fn join(self: Arc<Self>) {
+        loop {
+            if !self.context.is_leaving()
+                && let Some(request) = self.protocol.join_request().await
+                && let Answer::Rejected(reason) =
+                    members::ask(&*self.context.transport, self.current(), request).await
+            {
+                return tracing::error!(reason, "the cluster rejects this node");
+            }
+            tokio::time::sleep(self.context.heartbeat()).await;
+        }
+    }
+
+    /// On the leader of `epoch`, checks that enough live members would remain without it.
+    async fn check_may_leave(&self, epoch: Epoch) -> Result<(), StoreError> {
+        self.protocol
+            .change_members(epoch, self.context.local(), Request::MayLeave)
+            .await
+            .into_result()
+            .map(drop)
+    }
+
+    /// Transfers leadership if this node leads, then repeats its request until it is no longer a member.
+    async fn leave(&self) -> Result<(), StoreError> {
+        let deadline = Instant::now() + LEAVE_TIMEOUT;
+        loop {
+            let error = if let Ok(epoch) = self.own_epoch() {
+                self.check_may_leave(epoch).await?;
+                self.protocol.transfer_leadership(epoch, None).await.err().map(|error| error.to_string())
+            } else {
+                match members::ask(&*self.context.transport, self.current(), Request::Leave).await {
+                    Answer::Elsewhere(_) => Some("the leader is not connected".into()),
+                    answer if answer.clone().into_result()? => return Ok(()),
+                    _ => Some("the change of membership was not committed".into()),
+                }
+            };
+            match error {
+                Some(reason) if Instant::now() >= deadline => return Err(StoreError::Unavailable { reason }),
+                _ => tokio::time::sleep(self.context.heartbeat()).await,
+            }
+        }
+    }
+
+    async fn remove(&self, node: NodeId) -> Result<(), StoreError> {
+        let deadline = Instant::now() + LEAVE_TIMEOUT;
+        while Instant::now() < deadline {
+            let epoch = self.own_epoch()?;
+            if node == self.context.local() {
+                self.check_may_leave(epoch).await?;
+                let current = Some(self.protocol.transfer_leadership(epoch, None).await?);
+                return Err(StoreError::NotAggregator { current });
+            }
+            if self.step(node, Request::Leave).await.into_result()? {
+                return Ok(());
+            }
+            tokio::time::sleep(self.context.heartbeat()).await;
+        }
+        Err(StoreError::unavailable("too few of the remaining voters have all retained checkpoints yet"))
+    }
+}
+
+#[async_trait]
+impl Handler for Shared {
+    async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        if self.context.is_closed() {
+            return Err(Refusal("the store is closed".into()));
+        }
+        match request.tag {
+            wire::FORWARD_PUT => {
+                let record: Record = wire::decode(&request.head)?;
+                Ok(wire::response(&match self.context.transfers.obtain(from, &record, request).await {
+                    Ok(blob) => self.write(&Checkpoint::of_record(record, blob), from).await,
+                    Err(error @ StoreError::Missing { .. }) => Err(StoreError::unavailable(error)),
+                    Err(error) => Err(error),
+                }))
+            }
+            // The list goes into the body, because it may exceed the size limit of a head.
+            wire::RECORDS => Ok(Frame::default().with_segment(wire::encode(&self.protocol.records()))),
+            wire::MEMBERSHIP => {
+                let answer = self.step(from, wire::decode(&request.head)?).await;
+                if let Answer::Rejected(reason) = &answer {
+                    drop(self.context.refuse(from, reason.clone()));
+                }
+                Ok(wire::response(&answer))
+            }
+            wire::BLOB_PULL if self.description.limits_uploads => self.protocol.handle(from, request).await,
+            tag if Transfers::takes(tag) => self.context.transfers.handle(from, request).await,
+            _ => self.protocol.handle(from, request).await,
+        }
+    }
+}
+
+#[async_trait]
+impl CheckpointStore for Store {
+    fn blobs(&self) -> &Blobs {
+        self.shared.context.blobs()
+    }
+
+    async fn commit(&self, checkpoint: Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
+        self.shared.write(&checkpoint, self.shared.context.local()).await
+    }
+
+    async fn open(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        if let Query::Newest(_) = query {
+            self.shared.catch_up_if_leading().await?;
+        }
+        self.shared.protocol.read(query).await
+    }
+
+    fn known(&self) -> Vec<Record> {
+        self.shared.protocol.records()
+    }
+
+    async fn list(&self) -> Result<Vec<Record>, StoreError> {
+        if !self.status().knows_all_records {
+            return forward::records(&self.shared.context, self.shared.current()).await;
+        }
+        self.shared.catch_up_if_leading().await?;
+        Ok(self.known())
+    }
+
+    fn aggregator(&self) -> watch::Receiver<Option<Epoch>> {
+        self.shared.protocol.leader()
+    }
+
+    async fn confirm(&self, epoch: Epoch, by: Confirmation) -> Result<(), StoreError> {
+        self.shared.protocol.confirm(epoch, by).await
+    }
+
+    async fn step_down(&self, to: Option<NodeId>) -> Result<Epoch, StoreError> {
+        self.shared.protocol.transfer_leadership(self.shared.own_epoch()?, to).await
+    }
+
+    async fn change_members(&self, change: MemberChange) -> Result<(), StoreError> {
+        let Shared { description, context, .. } = &*self.shared;
+        match change {
+            MemberChange::Remove(node) if description.changes_members => self.shared.remove(node).await,
+            MemberChange::Leave if description.changes_members => {
+                context.leaving.store(true, Ordering::Relaxed);
+                self.shared.leave().await.inspect_err(|_| context.leaving.store(false, Ordering::Relaxed))
+            }
+            _ => Err(StoreError::FixedMembers),
+        }
+    }
+
+    fn guarantees(&self) -> Guarantees {
+        self.shared.protocol.guarantees()
+    }
+
+    fn status(&self) -> Status {
+        self.shared.protocol.status()
+    }
+
+    async fn close(&self) {
+        let (_closing, context) = (self.closing.lock().await, &self.shared.context);
+        context.closed.store(true, Ordering::SeqCst);
+        let mut tasks = std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        tasks.shutdown().await;
+        self.shared.protocol.close().await;
+        context.transfers.close();
+        if let Some(storage) = &context.storage {
+            storage.close().await;
+        }
+    }
+}
+
+impl fmt::Display for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.shared.protocol.fmt(f)
+    }
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Store").field("context", &self.shared.context).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,133 @@
+//! What is left of a cluster in the storage of one surviving node. [`recover`](crate::node::recover) reads it.
+
+use std::fmt;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+
+use super::archive::copy_blobs;
+use super::records::Slots;
+use super::refill::Salvaged;
+use crate::blobs::{Blobs, PinnedBlob};
+use crate::checkpoint::{Digest, HeldCheckpoint, NodeId, Record, Slot};
+use crate::storage::{Batch, Storage, StorageError};
+
+/// Reads a protocol's log from a node's storage, without changing it. Returns `None` if there is no such log.
+pub type ReadLog =
+    for<'a> fn(&'a Storage, &'a Blobs) -> BoxFuture<'a, Result<Option<Survivor>, StorageError>>;
+
+/// The protocol's own state on a surviving node, such as its term.
+pub trait ProtocolState: fmt::Debug + Send + Sync {
+    /// Returns the tables that are empty on a node that never belonged to a cluster.
+    fn tables(&self) -> &'static [&'static str];
+
+    /// Returns the rows with which `node` starts in a new cluster that has the checkpoints `records`.
+    fn seed(&self, records: &Slots, node: NodeId) -> Batch;
+
+    /// Returns the end of the log, if the protocol has one.
+    fn log(&self) -> Option<LogEnd> {
+        None
+    }
+
+    /// Returns the changes that turn the survivor's own `storage` into a cluster of `node` alone, if the protocol
+    /// supports that.
+    ///
+    /// # Errors
+    /// The storage cannot be read.
+    fn alone(
+        &self,
+        _storage: &Storage,
+        _records: &Slots,
+        _node: NodeId,
+    ) -> Result<Option<Batch>, StorageError> {
+        Ok(None)
+    }
+}
+
+/// The end of a surviving node's log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogEnd {
+    /// The term of the last entry.
+    pub last_term: u64,
+    /// The index of the last entry.
+    pub last_index: u64,
+    /// The newest term that the node has seen. All epochs of a new cluster are later.
+    pub term: u64,
+    /// The voters, in ascending order.
+    pub voters: Vec<NodeId>,
+}
+
+/// The state of a cluster as found in the storage of one surviving node.
+#[derive(Debug, Clone)]
+pub struct Survivor {
+    pub(crate) checkpoints: Salvaged,
+    pub(crate) state: Arc<dyn ProtocolState>,
+}
+
+impl Survivor {
+    /// Combines what a protocol has read.
+    pub fn new(checkpoints: Salvaged, state: impl ProtocolState + 'static) -> Self {
+        Self { checkpoints, state: Arc::new(state) }
+    }
+
+    /// Returns the end of the node's log, if its protocol has one.
+    #[must_use]
+    pub fn log(&self) -> Option<LogEnd> {
+        self.state.log()
+    }
+
+    /// Returns how up to date this survivor is, for choosing among the survivors of one cluster: greater is
+    /// newer. With a log, the value is the term and index of its last entry. Otherwise it is the epoch counter
+    /// and round of the newest checkpoint.
+    #[must_use]
+    pub fn position(&self) -> (u64, u64) {
+        let states = self.records().into_iter().filter(|record| record.id.slot.is_state());
+        let newest = states.map(|record| (record.id.epoch.counter, record.id.round)).max();
+        self.log().map(|log| (log.last_term, log.last_index)).or(newest).unwrap_or_default()
+    }
+
+    /// Returns the checkpoints whose bytes are available, grouped by slot, oldest first.
+    #[must_use]
+    pub fn records(&self) -> Vec<&Record> {
+        self.checkpoints.slots.values().flatten().collect()
+    }
+
+    /// Returns the newest checkpoint of [`Slot::Global`] whose bytes are available.
+    #[must_use]
+    pub fn newest(&self) -> Option<HeldCheckpoint> {
+        self.newest_of(Slot::Global)
+    }
+
+    /// Returns the newest checkpoint of `slot` whose bytes are available.
+    #[must_use]
+    pub fn newest_of(&self, slot: Slot) -> Option<HeldCheckpoint> {
+        self.checkpoints.slots.get(&slot)?.back().map(HeldCheckpoint::from)
+    }
+
+    /// Returns the blob with this digest, if the survivor has it.
+    #[must_use]
+    pub fn bytes(&self, digest: Digest) -> Option<&PinnedBlob> {
+        self.checkpoints.bytes.get(&digest)
+    }
+
+    /// Returns the known checkpoints whose bytes are missing. The new cluster starts without them.
+    #[must_use]
+    pub fn lacking(&self) -> &[Record] {
+        &self.checkpoints.lacking
+    }
+
+    /// Writes the initial state of `node` in the new cluster to the empty `storage`, and flushes it.
+    ///
+    /// # Errors
+    /// `storage` is not empty, or cannot be written.
+    pub async fn seed(&self, storage: &Storage, node: NodeId) -> Result<(), StorageError> {
+        for table in self.state.tables() {
+            if !storage.load(table)?.is_empty() {
+                return Err(storage.damaged("it should be empty, but holds a node's state".into()));
+            }
+        }
+        copy_blobs(self.checkpoints.bytes.values(), storage).await?;
+        storage.write(self.state.seed(&self.checkpoints.slots, node));
+        storage.flush().await
+    }
+}

@@ -1,0 +1,452 @@
+//! Runs a cluster of any backend on the simulated network under a schedule of faults. Every node keeps
+//! reading checkpoints, and also writes them while it believes that it is the aggregator.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::byzantine::falsify;
+use crate::liveness::SimulatedLiveness;
+use crate::storage::Storage;
+use crate::transport::channel::{ChannelNetwork, LinkSpec};
+use crate::{
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Guarantees, Metadata, NodeId,
+    Observer, Outcome, Phase, Site, Slot, StoreConfig, StoreEvent, open,
+};
+use rand::seq::IteratorRandom;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::disk::Disk;
+use super::history::{Ended, History, Learned, Life, Read, Recorder, Sighting, Write, content};
+use super::schedule::{Bounds, Fault, Kinds, member_track, schedule};
+
+/// The time by which all faults have ended.
+const FAULTS_UNTIL: Duration = Duration::from_secs(22);
+
+/// When the job stops, so that the nodes can agree on one newest checkpoint.
+const JOB_UNTIL: Duration = Duration::from_secs(26);
+
+/// How long the test waits, after the job has stopped, for pending operations to finish and for the nodes to
+/// agree.
+const SETTLING: Duration = Duration::from_secs(20);
+
+/// Share of frames with a flipped bit, if corruption is injected.
+const CORRUPTION: f64 = 0.01;
+/// The nodes that may be made Byzantine. A run uses as many of them as a ledger of its size tolerates. Each
+/// falsifies the fraction `FALSIFIED` of the frames that it sends.
+const BYZANTINE: [NodeId; 2] = [NodeId(2), NodeId(5)];
+const FALSIFIED: f64 = 0.2;
+
+/// A link without faults. Its bandwidth is unlimited to keep runs reproducible: the gossip library, chitchat,
+/// orders message contents with an unseeded random generator, so compressed sizes vary between runs and must
+/// not affect arrival times.
+const HEALTHY: LinkSpec = LinkSpec {
+    delay: Duration::from_millis(2),
+    jitter: Duration::from_millis(1),
+    loss: 0.0,
+    duplication: 0.0,
+    bandwidth_bytes_per_s: None,
+};
+
+/// The backend under test.
+#[derive(Debug, Clone)]
+pub struct Subject {
+    pub backend: StoreConfig,
+    /// Whether nodes have a disk, so that they can restart.
+    pub on_disk: bool,
+    /// Whether nodes have liveness connections to the aggregator.
+    pub liveness: bool,
+}
+
+impl Subject {
+    /// How many checkpoints a node keeps of each slot.
+    pub(crate) fn retained(&self) -> u64 {
+        self.backend.retained as u64
+    }
+
+    fn initial_members(&self) -> Vec<NodeId> {
+        self.backend.nodes.iter().copied().collect()
+    }
+
+    fn byzantine_nodes(&self) -> &'static [NodeId] {
+        &BYZANTINE[..(self.initial_members().len() - 1) / 3]
+    }
+}
+
+/// Runs `subject` under the schedule of `seed`. Returns the history, and the guarantees of the backend.
+pub(crate) async fn run(seed: u64, subject: &Subject, kinds: Kinds) -> (History, Guarantees) {
+    let mut cluster = Cluster::start(seed, subject.clone()).await;
+    let guarantees = cluster.members[&NodeId(1)].store.guarantees();
+    let bounds = Bounds {
+        nodes: subject.initial_members(),
+        // If a member leaves during the run, allow at most one crash, because the departure also reduces the
+        // number of live nodes.
+        losses: guarantees.tolerated_losses.min(if kinds == Kinds::Members { 1 } else { u32::MAX }),
+        // Restart nodes only if they have a disk, because a node that has lost its state must not come back
+        // with the same ID.
+        restarts: subject.on_disk,
+        kinds,
+        liveness: subject.liveness,
+        until: FAULTS_UNTIL,
+    };
+    cluster.tamper(kinds);
+    let mut events: Vec<(Duration, Event)> =
+        schedule(seed, &bounds).into_iter().map(|(at, fault)| (at, Event::Fault(fault))).collect();
+    if kinds == Kinds::Members {
+        let (joins, (at, leaver)) = member_track(seed);
+        events.extend(joins.into_iter().map(|(at, node)| (at, Event::Join(node))));
+        events.push((at, Event::Leave(leaver)));
+        events.sort_by_key(|(at, _)| *at);
+    }
+    for (at, next) in events {
+        sleep_until(cluster.begun + at).await;
+        match next {
+            Event::Fault(fault) => cluster.inject(fault).await,
+            Event::Join(node) => cluster.open(Life { node, number: 0 }).await,
+            Event::Leave(node) => cluster.leave(node),
+        }
+    }
+    cluster.network.set_corruption(0.0);
+    if kinds == Kinds::Byzantine {
+        // Make the Byzantine nodes honest again, so that all nodes can agree on the final state.
+        cluster.set_byzantine(0.0);
+    }
+    if kinds == Kinds::Corruption {
+        let (refused, undetected) = cluster.network.corrupted();
+        assert!(
+            refused > 0 && undetected == 0,
+            "{refused} frames refused, {undetected} accepted with a flipped bit"
+        );
+    }
+    sleep_until(cluster.begun + JOB_UNTIL).await;
+    cluster.stop_left().await;
+    cluster.settle().await;
+    if kinds == Kinds::Members {
+        cluster.await_new_members().await;
+    }
+    cluster.read_final_state().await;
+    let history = std::mem::take(&mut *cluster.recorder.history());
+    cluster.close().await;
+    (history, guarantees)
+}
+
+enum Event {
+    Fault(Fault),
+    Join(NodeId),
+    Leave(NodeId),
+}
+
+struct Member {
+    life: Life,
+    store: AnyStore,
+    tasks: JoinSet<()>,
+}
+
+struct Cluster {
+    seed: u64,
+    subject: Subject,
+    disks: BTreeMap<NodeId, Disk>,
+    network: ChannelNetwork,
+    liveness: SimulatedLiveness,
+    begun: Instant,
+    recorder: Recorder,
+    running: Arc<AtomicBool>,
+    members: BTreeMap<NodeId, Member>,
+    leaving: JoinSet<Option<NodeId>>,
+}
+
+/// Records the aggregator changes that one incarnation of a node observes.
+struct AggregatorLog {
+    life: Life,
+    recorder: Recorder,
+}
+
+impl Observer for AggregatorLog {
+    fn observe(&self, event: StoreEvent) {
+        if let StoreEvent::AggregatorChanged { epoch } = event {
+            let learned = Learned { by: self.life, at: self.recorder.now(), epoch };
+            self.recorder.history().learned.push(learned);
+        }
+    }
+}
+
+impl Cluster {
+    async fn start(seed: u64, subject: Subject) -> Self {
+        let initial_members = subject.initial_members();
+        let mut cluster = Self {
+            seed,
+            subject,
+            disks: initial_members.iter().map(|node| (*node, Disk::default())).collect(),
+            network: ChannelNetwork::new(seed, HEALTHY, initial_members.clone()),
+            liveness: SimulatedLiveness::default(),
+            begun: Instant::now(),
+            recorder: Recorder::new(),
+            running: Arc::new(AtomicBool::new(true)),
+            members: BTreeMap::new(),
+            leaving: JoinSet::new(),
+        };
+        for node in initial_members {
+            cluster.open(Life { node, number: 0 }).await;
+        }
+        cluster
+    }
+
+    /// Starts an incarnation of a node.
+    async fn open(&mut self, life: Life) {
+        let log = AggregatorLog { life, recorder: self.recorder.clone() };
+        let mut site = Site::new(self.network.join(life.node), Arc::new(log));
+        site.resources.cpu_mb_per_s = 1000 * life.node.0;
+        if self.subject.on_disk {
+            let disk = self.disks.entry(life.node).or_default().clone();
+            site.storage = Some(Storage::inline_on(disk).expect("the simulation is set up correctly"));
+        }
+        if self.subject.liveness {
+            site.liveness = Some(self.liveness.of(life.node));
+        }
+        let mut backend = self.subject.backend.clone();
+        if !self.subject.initial_members().contains(&life.node) {
+            site.joins = true;
+            backend.nodes.insert(life.node);
+        }
+        let store = open(backend, site).await.expect("the simulation is set up correctly");
+        let client = |purpose: u64| Client {
+            life,
+            store: store.clone(),
+            recorder: self.recorder.clone(),
+            running: self.running.clone(),
+            rng: ChaCha8Rng::seed_from_u64(self.seed ^ (life.node.0 << 32) ^ (purpose << 48)),
+        };
+        let mut tasks = JoinSet::new();
+        tasks.spawn(client(1).write());
+        tasks.spawn(client(2).read());
+        self.members.insert(life.node, Member { life, store, tasks });
+    }
+
+    /// Injects the faults that last for the whole run.
+    fn tamper(&self, kinds: Kinds) {
+        match kinds {
+            Kinds::Corruption => self.network.set_corruption(CORRUPTION),
+            Kinds::Byzantine => self.set_byzantine(FALSIFIED),
+            _ => {}
+        }
+    }
+
+    fn set_byzantine(&self, share: f64) {
+        for node in self.subject.byzantine_nodes() {
+            self.network.set_byzantine(*node, share, falsify);
+        }
+    }
+
+    /// Makes a node leave, if it is alive.
+    fn leave(&mut self, node: NodeId) {
+        let Some(member) = self.members.get(&node) else { return };
+        let store = member.store.clone();
+        self.leaving.spawn(async move { store.leave().await.is_ok().then_some(node) });
+    }
+
+    /// Stops the nodes that have left.
+    async fn stop_left(&mut self) {
+        while let Some(left) = self.leaving.join_next().await {
+            let Ok(Some(node)) = left else { continue };
+            let Some(mut left) = self.members.remove(&node) else { continue };
+            self.network.crash(node);
+            left.tasks.abort_all();
+            let end = (left.life, self.recorder.now());
+            self.recorder.history().deaths.push(end);
+            left.store.close().await;
+        }
+    }
+
+    /// Waits until every node that joined is a full member, which means that the aggregator lists it as a
+    /// possible successor.
+    async fn await_new_members(&self) {
+        let ends = Instant::now() + SETTLING;
+        let initial_members = self.subject.initial_members();
+        let joined = || self.members.keys().filter(|node| !initial_members.contains(node));
+        let inside = || {
+            self.members.values().any(|member| {
+                let candidates = member.store.candidates();
+                let leads = *member.store.aggregator().borrow();
+                let leads = leads.is_some_and(|epoch| epoch.node == member.life.node);
+                leads && joined().all(|node| *node == member.life.node || candidates.contains(node))
+            })
+        };
+        while !inside() {
+            assert!(Instant::now() < ends, "a node that joined is not a member after {SETTLING:?}");
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    async fn inject(&mut self, fault: Fault) {
+        match fault {
+            Fault::Crash(node) => {
+                self.network.crash(node);
+                self.liveness.crash(node);
+                let Some(mut dead) = self.members.remove(&node) else { return };
+                dead.tasks.abort_all();
+                let death = (dead.life, self.recorder.now());
+                self.recorder.history().deaths.push(death);
+                dead.store.close().await;
+            }
+            Fault::Restart(node) => {
+                let deaths =
+                    |history: &History| history.deaths.iter().filter(|(dead, _)| dead.node == node).count();
+                let number = deaths(&self.recorder.history()) as u32;
+                self.open(Life { node, number }).await;
+            }
+            Fault::Pause(node) => self.network.pause(node),
+            Fault::Resume(node) => self.network.resume(node),
+            Fault::Partition(one, other) => self.network.partition(&[&one, &other]),
+            Fault::Cut(one, other) => self.network.cut(one, other),
+            Fault::Omit { node, to_send, to_receive } => self.network.omit(node, to_send, to_receive),
+            Fault::Repair => self.network.repair(),
+            Fault::Impair { loss, duplication, jitter } => {
+                self.network.set_link(LinkSpec { loss, duplication, jitter, ..HEALTHY });
+            }
+            Fault::FalseAlarm(nodes) => nodes.into_iter().for_each(|node| self.liveness.snap(node)),
+            Fault::EndImpairment => self.network.set_link(HEALTHY),
+        }
+    }
+
+    /// Stops the job and waits until all nodes agree on the aggregator and on the newest checkpoint.
+    async fn settle(&mut self) {
+        self.running.store(false, Ordering::Relaxed);
+        let ends = Instant::now() + SETTLING;
+        for member in self.members.values_mut() {
+            let finished = async { while member.tasks.join_next().await.is_some() {} };
+            let Ok(()) = tokio::time::timeout_at(ends, finished).await else {
+                panic!("an operation on {:?} did not end within {SETTLING:?}", member.life);
+            };
+        }
+        let mut seen = self.views().await;
+        while !agree(&seen) {
+            assert!(Instant::now() < ends, "no agreement within {SETTLING:?}: {seen:?}");
+            sleep(Duration::from_millis(100)).await;
+            seen = self.views().await;
+        }
+    }
+
+    async fn views(&self) -> Vec<View> {
+        let mut views = Vec::new();
+        for member in self.members.values() {
+            let epoch = *member.store.aggregator().borrow();
+            let latest = timeout(SETTLING, member.store.latest()).await;
+            let latest = latest.map(|read| read.map(|latest| latest.as_ref().map(Checkpoint::id)));
+            views.push((
+                member.life.node,
+                epoch,
+                latest.map_err(|_| "no answer").and_then(|read| read.map_err(|_| "failed")),
+            ));
+        }
+        views
+    }
+
+    /// Reads the newest checkpoint, and every checkpoint ever acknowledged, from every node.
+    async fn read_final_state(&self) {
+        let names = self.recorder.history().names();
+        for member in self.members.values() {
+            for named in std::iter::once(None).chain(names.iter().copied().map(Some)) {
+                let read = read(&self.recorder, member.life, &member.store, named).await;
+                self.recorder.history().last.push(read);
+            }
+        }
+    }
+
+    async fn close(self) {
+        for member in self.members.values() {
+            member.store.close().await;
+        }
+    }
+}
+
+/// What one node believes: its ID, the current epoch, and the newest checkpoint.
+type View = (NodeId, Option<Epoch>, Result<Option<CheckpointId>, &'static str>);
+
+fn agree(views: &[View]) -> bool {
+    let Some((_, epoch, latest)) = views.first() else { return true };
+    let lives = epoch.is_some_and(|epoch| views.iter().any(|(node, _, _)| *node == epoch.node));
+    lives && latest.is_ok() && views.iter().all(|(_, other, newest)| other == epoch && newest == latest)
+}
+
+async fn read(recorder: &Recorder, by: Life, store: &AnyStore, named: Option<CheckpointId>) -> Read {
+    let start = recorder.now();
+    let found = match named {
+        Some(id) => store.get(id).await,
+        None => store.latest().await,
+    };
+    let found = found.map(|found| found.as_ref().map(Sighting::from));
+    Read { by, named, start, end: recorder.now(), found }
+}
+
+struct Client {
+    life: Life,
+    store: AnyStore,
+    recorder: Recorder,
+    running: Arc<AtomicBool>,
+    rng: ChaCha8Rng,
+}
+
+impl Client {
+    fn running(&self) -> bool {
+        self.running.load(Ordering::Relaxed)
+    }
+
+    async fn pause(&mut self, from_ms: u64, to_ms: u64) {
+        sleep(Duration::from_millis(self.rng.random_range(from_ms..to_ms))).await;
+    }
+
+    fn epoch(&self) -> Option<Epoch> {
+        let epoch = *self.store.aggregator().borrow();
+        epoch.filter(|epoch| epoch.node == self.life.node)
+    }
+
+    /// Writes one round after the other, for as long as this node leads.
+    async fn write(mut self) {
+        while self.running() {
+            if let Some(epoch) = self.epoch()
+                && let Ok(latest) = self.store.latest().await
+            {
+                let round = latest.map_or(0, |latest| latest.id().round) + 1;
+                self.write_round(epoch, round).await;
+            }
+            self.pause(50, 250).await;
+        }
+    }
+
+    /// Repeats a write until its outcome is known or the epoch has ended.
+    async fn write_round(&mut self, epoch: Epoch, round: u64) {
+        let id = CheckpointId { epoch, round, phase: Phase::AggregateFit, slot: Slot::Global };
+        let checkpoint = Checkpoint::new(id, content(epoch, round), Metadata::new());
+        while self.running() && self.epoch() == Some(epoch) {
+            let start = self.recorder.now();
+            let outcome = self.store.put(checkpoint.clone()).await;
+
+            let unknown = outcome.as_ref().is_err_and(|error| error.outcome() == Outcome::Unknown);
+            let ended = match outcome {
+                Ok(_) => Ended::Acknowledged,
+                Err(error) => Ended::Failed(error),
+            };
+            let end = self.recorder.now();
+            let write = Write { by: self.life, id, digest: checkpoint.digest(), start, end, ended };
+            self.recorder.history().writes.push(write);
+            if !unknown {
+                return;
+            }
+            self.pause(20, 100).await;
+        }
+    }
+
+    async fn read(mut self) {
+        while self.running() {
+            let acknowledged = self.recorder.history().names();
+            let named = acknowledged.into_iter().choose(&mut self.rng).filter(|_| self.rng.random_bool(0.3));
+            let read = read(&self.recorder, self.life, &self.store, named).await;
+            self.recorder.history().reads.push(read);
+            self.pause(100, 500).await;
+        }
+    }
+}

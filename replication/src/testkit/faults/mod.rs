@@ -1,0 +1,198 @@
+//! Runs a backend under seeded schedules of faults, and checks the history of its results.
+//!
+//! A run is a function of its seed: virtual time, one thread, and a seeded runtime. A failing seed prints the
+//! command that repeats it. Properties that a backend does not guarantee are not checked; their violations
+//! are counted and printed (`--nocapture`).
+
+mod check;
+mod cluster;
+mod disk;
+mod history;
+mod schedule;
+
+use std::ops::Range;
+
+use self::check::Score;
+pub use self::cluster::Subject;
+pub use self::disk::Disk;
+use self::history::History;
+pub use self::schedule::Kinds;
+use super::conformance;
+use crate::{DEFAULT_RETAINED, Guarantees, StoreConfig};
+
+/// Runs `backend` on nodes without disks.
+pub fn in_memory(backend: StoreConfig) -> Subject {
+    Subject { backend, on_disk: false, liveness: false }
+}
+
+/// Runs `backend` on nodes with disks, which also restart.
+pub fn on_disk(backend: StoreConfig) -> Subject {
+    Subject { backend, on_disk: true, liveness: false }
+}
+
+/// Adds liveness connections, some of which report crashes that did not happen.
+pub fn with_liveness(subject: Subject) -> Subject {
+    Subject { liveness: true, ..subject }
+}
+
+/// Prints how to repeat a seed whose run panics.
+struct Replay {
+    test: &'static str,
+    seed: u64,
+}
+
+impl Drop for Replay {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let Self { test, seed } = self;
+            eprintln!("repeat with: SIM_SEED={seed} cargo test --workspace {test} -- --nocapture");
+        }
+    }
+}
+
+/// Runs one simulation, which is a function of `seed`.
+fn simulate(seed: u64, subject: &Subject, kinds: Kinds) -> (History, Guarantees) {
+    conformance::simulate(seed, cluster::run(seed, subject, kinds))
+}
+
+/// Returns the seeds of the fault schedules to run for a backend: the first tenth of `schedules` by default,
+/// as in CI, or all of them if `SIM_ALL` is set, as by `scripts/verify soak`.
+pub fn gated(schedules: u64) -> Range<u64> {
+    if std::env::var_os("SIM_ALL").is_some() { 0..schedules } else { 0..schedules.div_ceil(10) }
+}
+
+/// Returns the seeds to run: all of `seeds`, or only the one in the environment variable `SIM_SEED` if it is
+/// set.
+fn seeds(seeds: Range<u64>) -> Range<u64> {
+    match std::env::var("SIM_SEED") {
+        Ok(seed) => {
+            let seed: u64 = seed.parse().expect("SIM_SEED is a number");
+            seed..seed + 1
+        }
+        Err(_) => seeds,
+    }
+}
+
+fn check(history: &History, guarantees: Guarantees, kinds: Kinds, retained: u64) {
+    check::reads_are_monotonic(history);
+    check::nothing_is_corrupt(history, guarantees.linear);
+    check::epochs_grow(history);
+    check::all_agree(history);
+    // Even a backend without the `linear` guarantee must keep acknowledged checkpoints if the only faults are
+    // crashes, because the schedule crashes no more nodes than the backend tolerates.
+    if guarantees.linear || kinds == Kinds::Crashes {
+        check::acknowledged_survives(history, retained);
+        check::no_round_is_repeated(history);
+        check::one_aggregator_per_counter(history);
+    }
+}
+
+/// Runs one schedule of faults for each seed in `range`, and panics if the store breaks a guarantee that it claims.
+pub fn schedules(test: &'static str, kinds: Kinds, range: Range<u64>, subject: impl Fn(u64) -> Subject) {
+    let (mut total, mut deaths, mut tolerated) = (Score::default(), 0, 0);
+    let range = seeds(range);
+    for seed in range.clone() {
+        let _replay = Replay { test, seed };
+        let subject = subject(seed);
+        let (history, guarantees) = simulate(seed, &subject, kinds);
+        check(&history, guarantees, kinds, subject.retained());
+        tolerated = guarantees.tolerated_losses;
+        let score = check::score(&history, subject.retained());
+        assert!(score.acknowledged > 0, "nothing was ever acknowledged");
+        total += score;
+        deaths += history.deaths.len();
+    }
+    let crashed = deaths > 0 || kinds != Kinds::Crashes || range.clone().count() == 1;
+    assert!(crashed || tolerated == 0, "no node crashed in seeds {range:?}");
+    println!("{test}, seeds {range:?}: {total}");
+}
+
+/// Checks that a seed always gives the same history.
+pub fn repeats(test: &'static str, subject: impl Fn(u64) -> Subject) {
+    for seed in seeds(0..5) {
+        let _replay = Replay { test, seed };
+        let (first, second) =
+            (simulate(seed, &subject(seed), Kinds::Any).0, simulate(seed, &subject(seed), Kinds::Any).0);
+        for (one, other) in first.writes.iter().zip(&second.writes) {
+            assert_eq!(one, other, "the first writes that differ");
+        }
+        for (one, other) in first.learned.iter().zip(&second.learned) {
+            assert_eq!(one, other, "the first changes of aggregator that differ");
+        }
+        assert!(first == second, "two runs of one seed differ");
+    }
+}
+
+/// Environment variable that passes the seed to a child process that runs one schedule.
+const SINGLE_SEED: &str = "SIM_ALONE";
+
+/// Asserts that at least one fault schedule violates a property that the backend does not guarantee. Each
+/// schedule runs in its own process, because a falsified frame may abort the process.
+pub fn shows_violation(
+    test: &'static str,
+    kinds: Kinds,
+    range: Range<u64>,
+    subject: impl Fn(u64) -> Subject,
+) {
+    if let Ok(seed) = std::env::var(SINGLE_SEED) {
+        let seed = seed.parse().expect("a seed is a number");
+        let (history, guarantees) = simulate(seed, &subject(seed), kinds);
+        return check(&history, guarantees, kinds, DEFAULT_RETAINED as u64);
+    }
+    for seed in seeds(range.clone()) {
+        let mut alone = std::process::Command::new(std::env::current_exe().expect("the test binary runs"));
+        let ended = alone
+            .args(["--exact", test])
+            .env(SINGLE_SEED, seed.to_string())
+            .output()
+            .expect("the test binary runs");
+        if !ended.status.success() {
+            println!("{test}: seed {seed} shows a violation");
+            return;
+        }
+        let output = String::from_utf8_lossy(&ended.stdout);
+        assert!(output.contains("1 passed"), "{test} was not run: {output}");
+    }
+    panic!("{test}: no violation in seeds {range:?}; the guarantees may be too weak");
+}
+
+/// Shows that acknowledged checkpoints are lost or written again in at least one schedule.
+pub fn shows_loss(test: &'static str, kinds: Kinds, subject: impl Fn(u64) -> Subject) {
+    let worst = seeds(0..30).map(|seed| {
+        let (history, _) = simulate(seed, &subject(seed), kinds);
+        check::score(&history, DEFAULT_RETAINED as u64)
+    });
+    let found = worst.into_iter().find(|score| score.lost + score.repeated > 0);
+    println!("{test}: {}", found.expect("no loss or repeated round; the guarantees may be too weak"));
+}
+
+/// Defines the simulation tests of one backend. `$backend` is a function from the seed to the backend under
+/// test.
+#[macro_export]
+macro_rules! fault_schedules {
+    ($name:ident, $backend:expr) => {
+        mod $name {
+            use $crate::testkit::faults::{Kinds, gated, repeats, schedules};
+
+            #[allow(unused_imports, reason = "only some backends name items of the caller")]
+            use super::*;
+
+            #[test]
+            fn keeps_its_guarantees_under_faults() {
+                let test = concat!(stringify!($name), "::keeps_its_guarantees_under_faults");
+                schedules(test, Kinds::Any, gated(200), $backend);
+            }
+
+            #[test]
+            fn keeps_what_it_acknowledged_when_nodes_crash() {
+                let test = concat!(stringify!($name), "::keeps_what_it_acknowledged_when_nodes_crash");
+                schedules(test, Kinds::Crashes, gated(50), $backend);
+            }
+
+            #[test]
+            fn a_seed_repeats_its_history() {
+                repeats(concat!(stringify!($name), "::a_seed_repeats_its_history"), $backend);
+            }
+        }
+    };
+}
