@@ -11,9 +11,11 @@
 //! Each layer is a crate that depends only on those below it; `report` and `runner` are independent of each
 //! other. See docs/ARCHITECTURE.md for the full picture.
 
+mod campaign;
 pub mod cli;
 pub mod cmd;
 pub mod experiment;
 pub mod map;
 pub mod preflight;
+mod signals;
 pub mod watch;

@@ -22,6 +22,12 @@ pub fn words(line: &str) -> Option<Vec<String>> {
     shlex::split(line)
 }
 
+/// Returns the command line of this process.
+#[must_use]
+pub fn own_command() -> String {
+    line(&std::env::args().collect::<Vec<_>>())
+}
+
 #[cfg(test)]
 mod tests {
     #[test]

@@ -8,6 +8,7 @@ mod election;
 mod experiment;
 mod hosts;
 mod map;
+pub mod options;
 mod resume;
 mod run;
 mod short_help;

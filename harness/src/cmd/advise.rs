@@ -13,10 +13,11 @@ use schema::exit::{Exit, Usage};
 use schema::shell;
 use schema::units::{exact_ms, nanoseconds, show_ns};
 
-use super::run::{block_on, exit_of, stop_signals};
 use super::{print, terminal};
+use crate::campaign::{self, Results};
 use crate::cli::AdviseArgs;
-use crate::map::{self, Options, Progress, Run};
+use crate::cli::options::{Level, Options, Scalar, arguments};
+use crate::map::{Run, batch};
 
 const SETTING: &str = "your job";
 /// Time budget for all simulations, unless `--seeds` is given. Each pass simulates every store with one seed.
@@ -34,32 +35,43 @@ struct Candidate {
     options: Options,
 }
 
+/// The samples of the simulations, which are kept in memory only.
+struct Samples<'a> {
+    args: &'a AdviseArgs,
+    started: Instant,
+    samples: Vec<Sample>,
+}
+
+impl Results<Run> for Samples<'_> {
+    fn contains(&self, _run: &Run) -> bool {
+        false
+    }
+
+    fn record(&mut self, _run: &Run, sample: Sample) -> anyhow::Result<Option<String>> {
+        self.samples.push(lengthened(sample, skipped_time(self.args) * rounds(self.args) as u32));
+        Ok(None)
+    }
+
+    fn is_sufficient(&self, passes: usize) -> bool {
+        let after_next_pass = self.started.elapsed().mul_f64((passes + 1) as f64 / passes as f64);
+        self.args.seeds.is_none() && after_next_pass > TIME_BUDGET
+    }
+}
+
 pub(super) fn run(args: &AdviseArgs) -> anyhow::Result<Exit> {
     let (candidates, left_out) = candidates(args)?;
+    let pass = |seed| {
+        let run = |it: &Candidate| Run::new(SETTING, &it.name, Purpose::Map, seed, &it.options);
+        candidates.iter().map(run).collect::<Result<_, _>>().map(batch)
+    };
+    let passes = (1..=args.seeds.unwrap_or(MAX_SEEDS)).map(pass).collect::<Result<_, _>>()?;
+    let mut results = Samples { args, started: Instant::now(), samples: Vec::new() };
+    if let Some(stop) = campaign::run(passes, &mut results, false)? {
+        return Ok(stop.outcome().exit());
+    }
     let stores =
         candidates[1..].iter().map(|it| Label { name: it.name.clone(), about: String::new() }).collect();
-    let mut map = Map { stores, ..Map::default() };
-    let (began, seeds) = (Instant::now(), args.seeds.unwrap_or(MAX_SEEDS));
-    let stopped = block_on(async {
-        let (mut stops, progress) = (stop_signals()?, Progress::new(candidates.len() * seeds as usize));
-        for seed in 1..=seeds {
-            let run = |it: &Candidate| Run::new(SETTING, &it.name, Purpose::Map, seed, &it.options);
-            let runs = candidates.iter().map(run).collect::<Result<Vec<_>, _>>()?;
-            let keep = |sample| {
-                map.samples.push(lengthened(sample, skipped_time(args) * rounds(args) as u32));
-                Ok(())
-            };
-            let stopped = map::execute(&runs, &progress, &mut stops, keep).await?;
-            let is_late = began.elapsed().mul_f64((seed + 1) as f64 / seed as f64) > TIME_BUDGET;
-            if stopped.is_some() || is_late && args.seeds.is_none() {
-                return Ok(stopped);
-            }
-        }
-        Ok(None)
-    })?;
-    if let Some(stop) = stopped {
-        return Ok(exit_of(stop));
-    }
+    let map = Map { stores, samples: results.samples, ..Map::default() };
     let cells = map.row(SETTING, Purpose::Map);
     let mut paragraphs = vec![legend(args, &map)];
     paragraphs.extend(
@@ -104,7 +116,7 @@ fn lengthened(run: Sample, idle: Duration) -> Sample {
 }
 
 fn with(mut options: Options, more: impl IntoIterator<Item = (&'static str, Option<String>)>) -> Options {
-    options.extend(more.into_iter().filter_map(|(name, value)| Some((name.into(), vec![value?]))));
+    options.extend(more.into_iter().filter_map(|(name, value)| Some((name.into(), Level::of(value?)))));
     options
 }
 
@@ -120,7 +132,7 @@ fn candidates(args: &AdviseArgs) -> Result<(Vec<Candidate>, Vec<String>), Usage>
             ("parameter-bytes", text(&args.parameters)),
             ("fit-time", text(&exact_ms(nanoseconds(args.round_every.0 - skipped_time(args))))),
             ("fraction-train", text(&args.fraction_train).filter(|_| args.fraction_train != 1.0)),
-            ("no-reuse", args.no_reuse.then(String::new)),
+            ("no-reuse", text(&args.no_reuse)),
             ("link", args.link.clone().or(args.topology.is_none().then(|| "lan".into()))),
             ("topology", args.topology.clone()),
         ],
@@ -128,9 +140,15 @@ fn candidates(args: &AdviseArgs) -> Result<(Vec<Candidate>, Vec<String>), Usage>
     let speed = args.availability_speed.map(|speed| speed.to_string());
     let replay = [("availability", args.availability.clone()), ("availability-speed", speed)];
     let check = |options: &Options| Run::new(SETTING, "", Purpose::Map, 1, options).map(|run| run.trial.plan);
-    // Build the plan for gossip, whose default heartbeat interval is the longest. Below, every store is given
-    // that interval, so that the stores' idle traffic is comparable.
-    let plan = check(&with(with(job.clone(), replay.clone()), [("backend", text(&"gossip"))])).map_err(
+    let backends = BACKENDS.iter().map(|entry| entry.description).filter(|backend| backend.elects);
+    let backends: Vec<&str> = backends.map(|backend| backend.name).collect();
+    // Take the plan of the backend whose default heartbeat interval is the longest. Below, every store is
+    // given that interval, so that the stores' idle traffic is comparable.
+    let replayed = with(job.clone(), replay.clone());
+    let plans = backends.iter().map(|name| check(&with(replayed.clone(), [("backend", text(name))])));
+    let plan =
+        plans.min_by_key(|plan| Reverse(plan.as_ref().ok().map(|plan| plan.backend.shared.heartbeat_ns)));
+    let plan = plan.ok_or_else(|| Usage("no backend of this program has failover".into()))?.map_err(
         |Usage(error)| {
             Usage(error.replace("--parameter-bytes", "--parameters").replace("--fit-time", "--round-every"))
         },
@@ -154,11 +172,9 @@ fn candidates(args: &AdviseArgs) -> Result<(Vec<Candidate>, Vec<String>), Usage>
     if args.availability.is_none() {
         // Kill `--survive` nodes at once, starting with the aggregator. Each fault waits for the previous
         // one, so the `time:0` kills happen immediately after the aggregator's, not at the start of the run.
-        let others = (1..args.survive).map(|_| "kill@random,time:0".to_owned());
-        faulty.insert(
-            "fault".into(),
-            ["kill@aggregator,random:2".to_owned()].into_iter().chain(others).collect(),
-        );
+        let others = (1..args.survive).map(|_| "kill@random,time:0");
+        let faults = ["kill@aggregator,random:2"].into_iter().chain(others).map(Scalar::from);
+        faulty.insert("fault".into(), Level::All(faults.collect()));
     } else if args.nodes.is_none() && args.topology.is_none() {
         // Without `--nodes`, the availability trace decides how many nodes take part.
         faulty.remove("nodes");
@@ -166,15 +182,18 @@ fn candidates(args: &AdviseArgs) -> Result<(Vec<Candidate>, Vec<String>), Usage>
     let heartbeat = [("heartbeat", text(&exact_ms(plan.backend.shared.heartbeat_ns)))];
     let (job, faulty) = (with(job, heartbeat.clone()), with(faulty, heartbeat));
     let survive = text(&args.survive).filter(|_| args.survive > 1);
-    let backends = BACKENDS.iter().map(|entry| entry.description).filter(|backend| backend.elects);
-    let stores = backends
-        .map(|backend| (backend.name, [("backend", text(&backend.name)), ("survive", survive.clone())]));
-    let weak = ("gossip-2", [("backend", text(&"gossip")), ("replicas", text(&2))]);
-    let stores = stores.chain((nodes > 3).then_some(weak));
-    let stores =
-        stores.map(|(name, own)| Candidate { name: name.into(), options: with(faulty.clone(), own) });
-    let (mut possible, impossible): (Vec<_>, Vec<_>) =
-        stores.partition(|store| check(&store.options).is_ok());
+    let candidate = |name: String, backend: &str, own| Candidate {
+        name,
+        options: with(faulty.clone(), [("backend", text(&backend)), own]),
+    };
+    let is_possible = |store: &Candidate| check(&store.options).is_ok();
+    let stores = backends.iter().map(|name| candidate((*name).into(), name, ("survive", survive.clone())));
+    let (mut possible, impossible): (Vec<_>, Vec<_>) = stores.partition(is_possible);
+    if nodes > 3 {
+        // A backend that takes `--replicas` is also tried with two replicas instead of a majority.
+        let weak = backends.iter().map(|name| candidate(format!("{name}-2"), name, ("replicas", text(&2))));
+        possible.extend(weak.filter(is_possible));
+    }
     possible
         .insert(0, Candidate { name: BASELINE.into(), options: with(job, [("backend", text(&BASELINE))]) });
     Ok((possible, impossible.into_iter().map(|store| store.name).collect()))
@@ -223,7 +242,7 @@ fn legend(args: &AdviseArgs, map: &Map) -> String {
         "Simulated for {} rounds with {faults}. {baseline}{shortened}\n\
          put: until a checkpoint is acknowledged.\n\
          recovery: until a new aggregator serves.\n\
-         gossip-2: acknowledges after two replicas instead of a majority.\n\
+         STORE-2: acknowledges after two replicas instead of a majority.\n\
          added, share: the store's traffic per round, and its share of all traffic.\n\
          busiest: the most that one node sends per round for the store.",
         rounds(args)
@@ -272,13 +291,11 @@ fn verdict<'a>(cells: &[Cell<'a>], args: &AdviseArgs) -> (Option<&'a str>, Strin
 /// Formats the `harness simulate` command for `options`, wrapped to lines of at most [`COLUMNS`] characters.
 fn command(options: &Options) -> String {
     let mut lines = vec!["   harness simulate".to_owned()];
-    for (name, values) in options {
-        for value in values {
-            let option = shell::line(&map::arguments(&Options::from([(name.clone(), vec![value.clone()])])));
-            match lines.last_mut().filter(|line| line.len() + option.len() + 3 <= COLUMNS.into()) {
-                Some(line) => *line += &format!(" {option}"),
-                None => lines.push(format!("     {option}")),
-            }
+    for argument in arguments(options) {
+        let option = shell::line(&argument.splitn(2, '=').map(String::from).collect::<Vec<_>>());
+        match lines.last_mut().filter(|line| line.len() + option.len() + 3 <= COLUMNS.into()) {
+            Some(line) => *line += &format!(" {option}"),
+            None => lines.push(format!("     {option}")),
         }
     }
     lines.join(" \\\n")

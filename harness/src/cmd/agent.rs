@@ -6,7 +6,7 @@ use runner::agent;
 use schema::exit::Exit;
 
 use super::node::log_to_stderr;
-use super::run::block_on;
+use crate::signals::block_on;
 
 pub(super) fn run() -> anyhow::Result<Exit> {
     log_to_stderr();

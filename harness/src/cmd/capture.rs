@@ -14,8 +14,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::print;
-use super::run::block_on;
 use crate::cli::CaptureArgs;
+use crate::signals::block_on;
 
 /// Capacity of the queue that passes each second's packet counts from the capture thread to the display. When
 /// this queue is full, the capture thread blocks, and packets accumulate in its socket.

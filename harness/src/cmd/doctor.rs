@@ -8,9 +8,9 @@ use schema::exit::Exit;
 use schema::units::show_ns;
 
 use super::print;
-use super::run::block_on;
 use super::terminal::{fit, width};
 use crate::cli::{DoctorArgs, EngineArg};
+use crate::signals::block_on;
 
 pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
     let inventory = args.hosts.listed()?;

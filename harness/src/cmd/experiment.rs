@@ -1,7 +1,6 @@
 //! `harness experiment`: loads an experiment by name, file or folder, and runs its trials.
 
 use std::fmt::Write as _;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -9,33 +8,27 @@ use clap::ValueEnum as _;
 use comfy_table::{Table, presets};
 use report::{Report, load};
 use runner::clock;
-use runner::machine::Machine;
+use runner::machine::{Machine, Program};
 use runner::place::netns::Namespace;
-use runner::progress::Progress;
-use runner::record::{AnySummary, ManifestFile, Outcome, make_folder};
-use runner::run::{Setup, Stop};
-use runner::{simulation, workload};
-use schema::exit::{Exit, Usage, print_error};
-use schema::files;
-use schema::files::write_whole;
-use schema::link;
+use runner::record::make_folder;
+use schema::exit::{Exit, Usage, print_error, print_warning};
+use schema::files::{self, write_whole};
 use schema::plan::kv::Peer;
-use schema::plan::{PlacementKind, Trial};
-use schema::shell;
 use schema::units::show_ns;
-use tokio::sync::mpsc;
+use schema::{link, shell};
 
 use super::print;
-use super::run::{block_on, stop_signals};
+use super::run::DEBUG_BUILD;
 use super::terminal::{fit, paragraph, width};
+use crate::cli::options::{Level, Scalar};
 use crate::cli::{
     ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs, Part, RunArgs,
     WorkloadArg, run_options,
 };
-use crate::experiment::campaign::{Campaign, Runner};
-use crate::experiment::definition::{Definition, Level, Levels, Scalar};
+use crate::experiment::definition::{Definition, Levels};
 use crate::experiment::manifest::Manifest;
 use crate::experiment::merge::Parts;
+use crate::experiment::recorder::Recorder;
 use crate::experiment::tables::Tables;
 use crate::experiment::{Experiment, shipped};
 use crate::preflight;
@@ -130,7 +123,6 @@ impl ExperimentShowArgs {
 /// Parses a `--set` value as either one value or a comma-separated list of values. A comma does not always
 /// mean a list, because some values, such as faults, contain commas.
 fn levels(option: &str, text: &str) -> Levels {
-    let scalar = |text: &str| text.parse().map_or_else(|_| Scalar::Text(text.into()), Scalar::Flag);
     let is_valid = |value: &str| {
         let named = option != "link" || link::load(value).is_ok();
         value.parse::<bool>().is_ok()
@@ -138,9 +130,9 @@ fn levels(option: &str, text: &str) -> Levels {
     };
     let values: Vec<&str> = text.split(',').collect();
     if values.len() > 1 && !is_valid(text) && values.iter().copied().all(is_valid) {
-        return Levels::Each(values.into_iter().map(|value| Level::One(scalar(value))).collect());
+        return Levels::Each(values.into_iter().map(|value| Level::One(value.into())).collect());
     }
-    Levels::One(scalar(text))
+    Levels::One(text.into())
 }
 
 /// Reads the definition from an experiment's results folder.
@@ -199,19 +191,16 @@ fn run_experiment(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
     for cell in &experiment.cells {
         preflight::check(&cell.trial)?;
     }
-    let command = shell::line(&std::env::args().collect::<Vec<_>>());
-    let campaign = match folder {
-        Some(dir) => resume(experiment, dir, command, args.quiet)?,
-        None => begin(experiment, part, &args.out, command, args.quiet)?,
+    let mut recorder = match folder {
+        Some(dir) => resume(&experiment, dir)?,
+        None => create(&experiment, Manifest { part, ..Manifest::starting(&experiment) }, &args.out)?,
     };
     if cfg!(debug_assertions) {
-        campaign.warn("this is a debug build: timings are not representative; use cargo run --release");
+        print_warning(DEBUG_BUILD);
     }
-    let dir = campaign.dir().to_owned();
-    let (exit, message) = block_on(async {
-        let signals = stop_signals()?;
-        Box::pin(campaign.run(&Here, signals)).await
-    })?;
+    recorder.run(&experiment, args.quiet)?;
+    let Recorder { dir, manifest: Manifest { outcome, message, .. }, .. } = recorder;
+    let exit = outcome.exit();
     if exit == Exit::Success || exit == Exit::Failed {
         let report = Report::of(&load::read(std::slice::from_ref(&dir))?)?;
         let dir = dir.display();
@@ -236,95 +225,37 @@ fn findings(report: &Report, width: Option<u16>) -> String {
     report.findings().chain(titled).map(show).collect()
 }
 
-fn begin(
-    experiment: Experiment,
-    part: Option<Part>,
-    out: &Path,
-    command: String,
-    quiet: bool,
-) -> anyhow::Result<Campaign> {
-    let manifest = Manifest { part, ..Manifest::starting(&experiment, command) };
-    let (dir, tables) = make_tables(&experiment, out)?;
-    Campaign::new(experiment, dir, tables, manifest, quiet)
-}
-
 /// Creates the results folder of an experiment, with empty tables.
-fn make_tables(experiment: &Experiment, out: &Path) -> anyhow::Result<(PathBuf, Tables)> {
+fn create(experiment: &Experiment, manifest: Manifest, out: &Path) -> anyhow::Result<Recorder> {
     let definition = &experiment.definition;
     let dir = make_folder(&out.join(&definition.name), clock::utc_now(), &Machine::this().host)?;
     write_whole(&dir, DEFINITION, toml::to_string(definition)?.as_bytes())?;
     let tables = Tables::create(&dir, experiment.columns())?;
-    Ok((dir, tables))
+    Recorder::new(dir, tables, manifest)
 }
 
 fn merge(args: &ExperimentMergeArgs) -> anyhow::Result<Exit> {
     let parts = Parts::read(&args.dirs)?;
     let first = parts.first().context("no folder was named")?;
     let experiment = Experiment::resolve(first.definition.clone(), &first.folder)?;
-    let command = shell::line(&std::env::args().collect::<Vec<_>>());
-    let mut manifest = Manifest { parts: parts.sources(), ..Manifest::starting(&experiment, command) };
+    let mut manifest = Manifest { parts: parts.sources(), ..Manifest::starting(&experiment) };
     // Record the program and machine that ran the first part, not those that are doing the merge.
     (manifest.program, manifest.machine) = (first.program.clone(), first.machine.clone());
-    let (dir, mut tables) = make_tables(&experiment, &args.out)?;
-    parts.copy_to(&mut tables)?;
-    let (done, failed, all) = (tables.done().len(), tables.failed().len(), experiment.turns.len());
-    (manifest.trials_finished, manifest.trials_failed) = (done as u64, failed as u64);
-    let mut message = format!("{done} of {all} trials finished, {failed} of them failed");
-    if done < all {
-        message.push_str(&format!("; run the rest with `harness experiment run {}`", dir.display()));
-    }
-    let (outcome, exit) =
-        if failed > 0 { (Outcome::Failed, Exit::Failed) } else { (Outcome::Completed, Exit::Success) };
-    manifest.ended(outcome, message.clone(), exit.code());
-    ManifestFile::create(&dir, &manifest)?.replace(&manifest)?;
-    print(format!("{message}\nresults: {}\n", dir.display()).as_bytes())?;
-    Ok(exit)
+    let mut recorder = create(&experiment, manifest, &args.out)?;
+    parts.copy_to(&mut recorder.tables)?;
+    recorder.conclude(None)?;
+    print(format!("{}\nresults: {}\n", recorder.manifest.message, recorder.dir.display()).as_bytes())?;
+    Ok(recorder.manifest.outcome.exit())
 }
 
-fn resume(experiment: Experiment, dir: PathBuf, command: String, quiet: bool) -> anyhow::Result<Campaign> {
+fn resume(experiment: &Experiment, dir: PathBuf) -> anyhow::Result<Recorder> {
     let mut manifest = Manifest::read(&dir)?;
     let tables = Tables::open(&dir, experiment.columns())?;
-    let before = manifest.program.clone();
-    manifest.resumes(command);
-    let changed = manifest.resumed.last().is_some_and(|now| now.program != before);
-    let campaign = Campaign::new(experiment, dir, tables, manifest, quiet)?;
-    if changed {
-        campaign.warn("this experiment was started with a different build of the program");
+    if manifest.program != Program::this() {
+        print_warning("this experiment was started with a different build of the program");
     }
-    Ok(campaign)
-}
-
-/// The [`Runner`] that uses this process as the controller of each trial.
-struct Here;
-
-impl Runner for Here {
-    async fn run(
-        &self,
-        trial: Trial,
-        dir: PathBuf,
-        stops: mpsc::Receiver<Stop>,
-    ) -> anyhow::Result<Box<dyn AnySummary>> {
-        fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        let command = trial.command();
-        let setup = Setup { dir: Some(dir), ..Setup::new(trial, command) };
-        let service = setup.trial.plan.service().is_some();
-        let plan = &setup.trial.plan;
-        let summary = if plan.placement == PlacementKind::Simulated {
-            let seed = plan.seed();
-            // A simulation needs its own thread, with a virtual clock.
-            let simulating =
-                move || simulation::block_on(seed, workload::run(setup, None, Progress::silent(), stops));
-            tokio::task::spawn_blocking(simulating).await??
-        } else {
-            workload::run(setup, None, Progress::silent(), stops).await?
-        };
-        if service {
-            // Delete the stores of a key-value or leaderboard trial: they are large, and such a trial cannot
-            // be resumed.
-            let _ = fs::remove_dir_all(summary.run().results.join("store"));
-        }
-        Ok(summary)
-    }
+    manifest.resume();
+    Recorder::new(dir, tables, manifest)
 }
 
 fn list() -> anyhow::Result<Exit> {
@@ -334,7 +265,7 @@ fn list() -> anyhow::Result<Exit> {
     for (name, text) in shipped::SHIPPED {
         let definition = Definition::parse(text, name, &run_options())?;
         let experiment = Experiment::resolve(definition, Path::new(""))?;
-        let trials = experiment.turns.len().to_string();
+        let trials = experiment.schedule.len().to_string();
         table.add_row([
             name,
             &trials,
@@ -353,11 +284,11 @@ fn show(args: &ExperimentShowArgs) -> anyhow::Result<Exit> {
     };
     let experiment = Experiment::resolve(definition, &begun_in(folder.as_deref())?)?;
     let mut text = toml::to_string(&experiment.definition)?;
-    let (cells, trials) = (experiment.cells.len(), experiment.turns.len());
+    let (cells, trials) = (experiment.cells.len(), experiment.schedule.len());
     writeln!(text, "\n# {cells} cells, {trials} trials, about {}:", show_ns(experiment.estimate_ns()))?;
-    for turn in &experiment.turns {
-        let words = shell::line(&experiment.words(turn));
-        writeln!(text, "# {}: harness run {words}", turn.trial)?;
+    for scheduled in &experiment.schedule {
+        let words = shell::line(&experiment.words(scheduled));
+        writeln!(text, "# {}: harness run {words}", scheduled.trial)?;
     }
     print(text.as_bytes())?;
     Ok(Exit::Success)

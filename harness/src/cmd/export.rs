@@ -21,8 +21,8 @@ use workloads::federated;
 use workloads::tensors::{self, Tensor};
 
 use super::print;
-use super::run::block_on;
 use crate::cli::ExportArgs;
+use crate::signals::block_on;
 
 /// Timeout for requests to a node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,9 +1,6 @@
 //! `harness map`: runs every store in every setting (a network and its faults), and prints the best stores
 //! for each setting.
 
-use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -17,10 +14,10 @@ use schema::results::LAYOUT;
 use schema::{files, shell};
 use serde::{Deserialize, Serialize};
 
-use super::run::{block_on, exit_of, stop_signals};
 use super::{print, terminal};
+use crate::campaign::{self, Journal, Results};
 use crate::cli::MapArgs;
-use crate::map::{self, BUILT_IN, Definition, Progress, Run};
+use crate::map::{BUILT_IN, Definition, Run, batch};
 use crate::preflight;
 
 const MANIFEST: &str = "manifest.json";
@@ -49,7 +46,7 @@ impl Manifest {
         Self {
             layout: LAYOUT,
             kind: "map".into(),
-            command: shell::line(&std::env::args().collect::<Vec<_>>()),
+            command: shell::own_command(),
             started_utc,
             ended_utc: None,
             program: Program::this(),
@@ -77,7 +74,7 @@ pub(super) fn run(args: &MapArgs) -> anyhow::Result<Exit> {
         Some(dir) => resumed(dir)?,
         None => Manifest::new(definition(args)?, clock::utc_rfc3339(started)),
     };
-    let mut runs = manifest.definition.runs()?;
+    let runs = manifest.definition.runs()?;
     if let Some(real) = runs.iter().find(|run| run.sample.purpose == Purpose::Real) {
         preflight::check(&real.trial)
             .context("the runs on real processes cannot start (--simulate-only skips them)")?;
@@ -86,46 +83,23 @@ pub(super) fn run(args: &MapArgs) -> anyhow::Result<Exit> {
         Some(dir) => dir.clone(),
         None => make_folder(&args.out, started, &manifest.machine.host)?,
     };
+    let mut results = Samples::open(&dir)?;
     manifest.write(&dir, None)?;
-    let (mut samples, mut table) = open_samples(&dir)?;
-    let key = |sample: &Sample| (sample.setting.clone(), sample.store.clone(), sample.purpose, sample.seed);
-    let done: BTreeSet<_> = samples.iter().map(key).collect();
-    runs.retain(|run| !done.contains(&key(&run.sample)));
-    eprintln!("{} runs; results go to {}", runs.len(), dir.display());
-    let keep = |sample: Sample| {
-        table.serialize(&sample)?;
-        samples.push(sample);
-        table.flush().context("cannot write a result")
-    };
-    if let Some(stop) = execute(runs, keep)? {
+    eprintln!("{} runs, {} finished; results go to {}", runs.len(), results.samples.len(), dir.display());
+    // Runs on real processes start only after all simulations have ended, because the CPU load of a
+    // simulation would delay the timers of real nodes.
+    let (real, simulated) = runs.into_iter().partition(|run| run.sample.purpose == Purpose::Real);
+    if let Some(stop) = campaign::run(vec![batch(simulated), batch(real)], &mut results, false)? {
         eprintln!("stopped by {stop}; resume with: harness map --resume {}", dir.display());
-        return Ok(exit_of(stop));
+        return Ok(stop.outcome().exit());
     }
     manifest.write(&dir, Some(clock::utc_rfc3339(clock::utc_now())))?;
     let Manifest { about, settings, stores, .. } = manifest;
-    let text = summary(&Map { about, settings, stores, samples });
+    let text = summary(&Map { about, settings, stores, samples: results.samples });
     print(
         format!("{text}\n\nFor the whole map and its costs: harness report {}\n", dir.display()).as_bytes(),
     )?;
     Ok(Exit::Success)
-}
-
-/// Executes `runs` and passes each result to `keep`. Runs on real processes start only after all simulations
-/// have ended, because the CPU load of a simulation would delay the timers of real nodes.
-fn execute(
-    runs: Vec<Run>,
-    mut keep: impl FnMut(Sample) -> anyhow::Result<()>,
-) -> anyhow::Result<Option<runner::run::Stop>> {
-    let progress = Progress::new(runs.len());
-    let (real, simulated): (Vec<Run>, Vec<Run>) =
-        runs.into_iter().partition(|run| run.sample.purpose == Purpose::Real);
-    block_on(async {
-        let mut stops = stop_signals()?;
-        match map::execute(&simulated, &progress, &mut stops, &mut keep).await? {
-            None => map::execute(&real, &progress, &mut stops, keep).await,
-            stopped => Ok(stopped),
-        }
-    })
 }
 
 fn definition(args: &MapArgs) -> Result<Definition, Usage> {
@@ -165,22 +139,37 @@ fn resumed(dir: &Path) -> Result<Manifest, Usage> {
     manifest.ok_or_else(refuse)
 }
 
-/// Opens samples.csv in `dir`. Returns the results that are already in the file, and a writer that appends
-/// new ones.
-fn open_samples(dir: &Path) -> anyhow::Result<(Vec<Sample>, csv::Writer<File>)> {
-    let path = dir.join(SAMPLES);
-    let failed = || format!("cannot use {}", path.display());
-    let bytes = match files::table(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        bytes => bytes.with_context(failed)?,
-    };
-    // Drop an incomplete last line, which a crash may have left behind.
-    let whole = &bytes[..bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1)];
-    let samples =
-        csv::Reader::from_reader(whole).deserialize().collect::<Result<_, _>>().with_context(failed)?;
-    files::write_whole(dir, SAMPLES, whole)?;
-    let file = File::options().append(true).open(&path).with_context(failed)?;
-    Ok((samples, csv::WriterBuilder::new().has_headers(whole.is_empty()).from_writer(file)))
+/// The results in samples.csv.
+struct Samples {
+    journal: Journal,
+    samples: Vec<Sample>,
+    has_header: bool,
+}
+
+impl Samples {
+    fn open(dir: &Path) -> anyhow::Result<Self> {
+        let (journal, text) = Journal::open(dir, SAMPLES)?;
+        let samples = csv::Reader::from_reader(text.as_slice()).deserialize().collect::<Result<_, _>>();
+        let samples = samples.with_context(|| format!("cannot parse {}", dir.join(SAMPLES).display()))?;
+        Ok(Self { journal, samples, has_header: !text.is_empty() })
+    }
+}
+
+impl Results<Run> for Samples {
+    fn contains(&self, run: &Run) -> bool {
+        let Sample { seed, purpose, setting, store, .. } = &run.sample;
+        let key = (seed, purpose, setting, store);
+        self.samples.iter().any(|done| (&done.seed, &done.purpose, &done.setting, &done.store) == key)
+    }
+
+    fn record(&mut self, _run: &Run, sample: Sample) -> anyhow::Result<Option<String>> {
+        let mut line = csv::WriterBuilder::new().has_headers(!self.has_header).from_writer(Vec::new());
+        line.serialize(&sample)?;
+        self.journal.append(&line.into_inner()?)?;
+        self.has_header = true;
+        self.samples.push(sample);
+        Ok(None)
+    }
 }
 
 fn summary(map: &Map) -> String {

@@ -3,23 +3,24 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
 
-use anyhow::Context as _;
 use runner::progress::Progress;
 use runner::record::Outcome;
 use runner::recovery::recover_stores;
 use runner::resume::Earlier;
-use runner::run::{Setup, Stop};
+use runner::run::Setup;
 use runner::{simulation, workload};
 use schema::exit::{Exit, print_error};
 use schema::plan::{Durability, PlacementKind, Trial};
 use schema::shell;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::mpsc;
 use workloads::federated::EngineKind;
 
 use super::print;
 use crate::cli::RunArgs;
 use crate::preflight;
+use crate::signals::{block_on, stop_signals};
+
+pub(super) const DEBUG_BUILD: &str =
+    "this is a debug build: timings are not representative; use cargo run --release";
 
 pub(super) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
     let words: Vec<String> = std::env::args().collect();
@@ -67,7 +68,7 @@ pub(super) fn start(
     let setup = Setup {
         rounds_before: earlier.as_ref().map_or(0, |earlier| earlier.rounds),
         resumed_from: earlier.map(|earlier| earlier.dir),
-        ..Setup::new(trial, shell::line(&std::env::args().collect::<Vec<_>>()))
+        ..Setup::new(trial, shell::own_command())
     };
     let (seed, simulated) = (setup.trial.plan.seed(), setup.trial.plan.placement == PlacementKind::Simulated);
     let running = async { workload::run(setup, cluster, progress, stop_signals()?).await };
@@ -85,16 +86,6 @@ pub(super) fn start(
     Ok(run.outcome.exit())
 }
 
-/// Runs `future` on a single-threaded runtime on the calling thread. The kernel kills a node when the thread
-/// that spawned it exits, so nodes must be spawned from this thread, which lives as long as the controller.
-pub(super) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("cannot start the runtime")?;
-    runtime.block_on(future)
-}
-
 /// Returns a random seed. It is below 2^53, so that JSON readers that parse numbers as `f64` do not round it.
 pub(super) fn random_seed() -> u64 {
     RandomState::new().hash_one("seed") >> 11
@@ -103,37 +94,12 @@ pub(super) fn random_seed() -> u64 {
 /// Prints warnings and notes that affect how to read the results.
 fn announce(trial: &Trial, progress: &Progress) {
     if cfg!(debug_assertions) {
-        progress.warn("this is a debug build: timings are not representative; use cargo run --release");
+        progress.warn(DEBUG_BUILD);
     }
     for warning in trial.plan.backend.rules().warnings() {
         progress.warn(&warning);
     }
     if trial.plan.job().is_some_and(|job| job.data.is_none() && job.engine != EngineKind::None) {
         progress.note("examples are synthetic; for CIFAR-10: `harness data fetch DIR`, then --data DIR");
-    }
-}
-
-/// Returns a channel that receives SIGINT and SIGTERM.
-pub(super) fn stop_signals() -> anyhow::Result<mpsc::Receiver<Stop>> {
-    let (sender, stops) = mpsc::channel(4);
-    for (kind, stop) in
-        [(SignalKind::interrupt(), Stop::Interrupt), (SignalKind::terminate(), Stop::Terminate)]
-    {
-        let mut signals = signal(kind).context("cannot watch for signals")?;
-        let sender = sender.clone();
-        tokio::spawn(async move {
-            while signals.recv().await.is_some() {
-                let _ = sender.try_send(stop);
-            }
-        });
-    }
-    Ok(stops)
-}
-
-/// Returns the exit code for a run that was stopped by the signal `stop`.
-pub(super) fn exit_of(stop: Stop) -> Exit {
-    match stop {
-        Stop::Interrupt => Outcome::Interrupted.exit(),
-        Stop::Terminate => Outcome::Terminated.exit(),
     }
 }

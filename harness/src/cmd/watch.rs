@@ -10,9 +10,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::print;
-use super::run::block_on;
 use super::terminal::width;
 use crate::cli::WatchArgs;
+use crate::signals::block_on;
 use crate::watch::ask;
 use crate::watch::table::{Row, answering, render};
 use crate::watch::targets::Targets;

@@ -8,15 +8,13 @@ use rand::seq::SliceRandom as _;
 use rand_chacha::ChaCha8Rng;
 use sha2::{Digest as _, Sha256};
 
-use super::definition::{Definition, Level, Scalar};
-use crate::cli::{Arity, Known};
-
-/// The `harness run` options of one cell (one combination of settings), by option name.
-pub type Options = BTreeMap<String, Level>;
+use super::definition::{Definition, Levels};
+use crate::cli::Known;
+use crate::cli::options::{Level, Options};
 
 /// One scheduled trial of an experiment: which cell (combination of settings) to run, and with which seed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Turn {
+pub struct Scheduled {
     /// The trial's position in the run order, starting at 1.
     pub trial: u64,
     /// Index of the trial's cell in the experiment's list of cells.
@@ -52,14 +50,14 @@ pub fn cells(definition: &Definition) -> Vec<Options> {
 
 /// Returns whether `cell` matches the exclusion rule `entry`: for every option in `entry`, the cell has one
 /// of the listed values. Values are compared as text, because `--set` values are untyped.
-fn matches(cell: &Options, entry: &BTreeMap<String, super::definition::Levels>) -> bool {
+fn matches(cell: &Options, entry: &BTreeMap<String, Levels>) -> bool {
     entry.iter().all(|(option, levels)| {
         let has = |level: &Level| cell.get(option).is_some_and(|has| has.values() == level.values());
         levels.list().iter().any(has)
     })
 }
 
-fn vary(mut cells: Vec<Options>, factors: &BTreeMap<String, super::definition::Levels>) -> Vec<Options> {
+fn vary(mut cells: Vec<Options>, factors: &BTreeMap<String, Levels>) -> Vec<Options> {
     for (option, levels) in factors {
         let levels: Vec<Options> =
             levels.list().into_iter().map(|level| Options::from([(option.clone(), level)])).collect();
@@ -76,7 +74,7 @@ fn cross(cells: &[Options], alternatives: &[Options]) -> Vec<Options> {
 /// Returns an upper bound on the number of cells without building them, or `None` on overflow.
 #[must_use]
 pub fn count(definition: &Definition) -> Option<u64> {
-    let levels = |factors: &BTreeMap<String, super::definition::Levels>| {
+    let levels = |factors: &BTreeMap<String, Levels>| {
         factors.values().try_fold(1u64, |product, levels| product.checked_mul(levels.list().len() as u64))
     };
     let groups = definition.cases.values().try_fold(1u64, |product, cases| {
@@ -86,39 +84,23 @@ pub fn count(definition: &Definition) -> Option<u64> {
     levels(&definition.factors)?.checked_mul(groups)
 }
 
-/// Returns one combination of settings as command-line arguments of `harness run`.
-#[must_use]
-pub fn words(cell: &Options, known: &[Known]) -> Vec<String> {
-    let mut words = Vec::new();
-    for (option, level) in cell {
-        let flag = known.iter().any(|known| known.name == *option && known.arity == Arity::Flag);
-        match level {
-            Level::One(Scalar::Flag(given)) if flag => words.extend(given.then(|| format!("--{option}"))),
-            // Write `--option=value` as one argument, so that a value that begins with a dash is not parsed
-            // as an option.
-            level => words.extend(level.values().into_iter().map(|value| format!("--{option}={value}"))),
-        }
-    }
-    words
-}
-
 /// Returns the trials in run order. Each repetition runs every cell once, in a seeded random order, so that
 /// gradual changes in the machine's speed affect all cells equally.
 #[must_use]
-pub fn order(definition: &Definition, cells: &[Options], known: &[Known]) -> Vec<Turn> {
-    let mut turns = Vec::new();
+pub fn order(definition: &Definition, cells: &[Options], known: &[Known]) -> Vec<Scheduled> {
+    let mut schedule = Vec::new();
     for repetition in 1..=definition.repetitions {
         let mut block: Vec<usize> = (0..cells.len()).collect();
         let mut rng =
             ChaCha8Rng::from_seed(hash(&["order", &definition.seed.to_string(), &repetition.to_string()]));
         block.shuffle(&mut rng);
         for cell in block {
-            let trial = turns.len() as u64 + 1;
+            let trial = schedule.len() as u64 + 1;
             let seed = seed(definition.seed, repetition, &cells[cell], known);
-            turns.push(Turn { trial, cell, repetition, seed });
+            schedule.push(Scheduled { trial, cell, repetition, seed });
         }
     }
-    turns
+    schedule
 }
 
 /// Returns the seed for one repetition of a cell. Cells that differ only in their store or network get the
@@ -148,6 +130,7 @@ fn hash(parts: &[impl AsRef<str>]) -> [u8; 32] {
 mod tests {
     use super::super::definition::tests::parse;
     use super::*;
+    use crate::cli::options::arguments;
     use crate::cli::run_options;
 
     const TEXT: &str = r#"
@@ -171,7 +154,7 @@ mod tests {
         let definition = parse(TEXT).unwrap();
         let cells = cells(&definition);
         assert_eq!((cells.len(), count(&definition)), (12, Some(12)));
-        let lines: Vec<String> = cells.iter().map(|cell| words(cell, &run_options()).join(" ")).collect();
+        let lines: Vec<String> = cells.iter().map(|cell| arguments(cell).join(" ")).collect();
         assert_eq!(lines[0], "--backend=raft --nodes=3 --payload=inline --rounds=2");
         assert_eq!(
             lines[11],
@@ -189,11 +172,14 @@ mod tests {
     fn every_repetition_runs_every_cell_in_another_order() {
         let definition = parse(TEXT).unwrap();
         let cells = cells(&definition);
-        let turns = order(&definition, &cells, &run_options());
-        assert_eq!(turns, order(&definition, &cells, &run_options()));
-        assert_eq!(turns.iter().map(|turn| turn.trial).collect::<Vec<_>>(), (1..=36).collect::<Vec<_>>());
+        let schedule = order(&definition, &cells, &run_options());
+        assert_eq!(schedule, order(&definition, &cells, &run_options()));
+        assert_eq!(
+            schedule.iter().map(|scheduled| scheduled.trial).collect::<Vec<_>>(),
+            (1..=36).collect::<Vec<_>>()
+        );
         let blocks: Vec<Vec<usize>> =
-            turns.chunks(12).map(|block| block.iter().map(|turn| turn.cell).collect()).collect();
+            schedule.chunks(12).map(|block| block.iter().map(|scheduled| scheduled.cell).collect()).collect();
         for block in &blocks {
             let mut sorted = block.clone();
             sorted.sort_unstable();
@@ -206,11 +192,11 @@ mod tests {
     fn only_cells_that_differ_just_in_their_store_share_a_seed() {
         let definition = parse(TEXT).unwrap();
         let cells = cells(&definition);
-        let turns = order(&definition, &cells, &run_options());
+        let schedule = order(&definition, &cells, &run_options());
         let mut seeds: BTreeMap<u64, Vec<&Options>> = BTreeMap::new();
-        for turn in &turns {
-            assert!(turn.seed < 1 << 53);
-            seeds.entry(turn.seed).or_default().push(&cells[turn.cell]);
+        for scheduled in &schedule {
+            assert!(scheduled.seed < 1 << 53);
+            seeds.entry(scheduled.seed).or_default().push(&cells[scheduled.cell]);
         }
         assert_eq!(seeds.len(), 3 * 4, "repetitions, and nodes with faults");
         for cells in seeds.values() {

@@ -7,6 +7,7 @@ use std::fmt;
 use schema::exit::Usage;
 use serde::{Deserialize, Serialize};
 
+use crate::cli::options::{Level, Options, Scalar};
 use crate::cli::{Arity, Known};
 
 /// Options that an experiment file cannot set, with the reason.
@@ -39,7 +40,7 @@ pub struct Definition {
     pub repetitions: u64,
     /// Options that have the same value in every trial.
     #[serde(default)]
-    pub fixed: BTreeMap<String, Level>,
+    pub fixed: Options,
     /// Options that vary independently: every combination of their values is run.
     #[serde(default)]
     pub factors: BTreeMap<String, Levels>,
@@ -56,56 +57,6 @@ pub struct Definition {
 
 const fn one() -> u64 {
     1
-}
-
-/// One value of an option.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(untagged)]
-pub enum Scalar {
-    Flag(bool),
-    Integer(i64),
-    Float(f64),
-    /// A value that is neither a boolean nor a number.
-    Text(String),
-}
-
-impl fmt::Display for Scalar {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Flag(given) => write!(f, "{given}"),
-            Self::Integer(number) => write!(f, "{number}"),
-            Self::Float(number) => write!(f, "{number}"),
-            Self::Text(text) => f.write_str(text),
-        }
-    }
-}
-
-/// The value of one option in one trial. A repeatable option, such as `--fault`, can have several values at
-/// once.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(untagged)]
-pub enum Level {
-    One(Scalar),
-    /// The values of a repeatable option, in order; possibly none.
-    All(Vec<Scalar>),
-}
-
-impl Level {
-    /// Returns the option's values as they are written on a command line.
-    #[must_use]
-    pub fn values(&self) -> Vec<String> {
-        match self {
-            Self::One(value) => vec![value.to_string()],
-            Self::All(values) => values.iter().map(Scalar::to_string).collect(),
-        }
-    }
-}
-
-/// Writes the values, separated by `; `.
-impl fmt::Display for Level {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.values().join("; "))
-    }
 }
 
 /// All values that an experiment tries for one option.

@@ -7,8 +7,8 @@ use runner::clock;
 use runner::machine::{Machine, Program};
 use runner::record::{Outcome, Versions};
 use schema::exit::Usage;
-use schema::files;
 use schema::results::LAYOUT;
+use schema::{files, shell};
 use serde::{Deserialize, Serialize};
 
 use super::Experiment;
@@ -83,21 +83,21 @@ pub struct Manifest {
 
 impl Manifest {
     #[must_use]
-    pub fn starting(experiment: &Experiment, command: String) -> Self {
-        let Experiment { definition, turns, folder, .. } = experiment;
+    pub fn starting(experiment: &Experiment) -> Self {
+        let Experiment { definition, schedule, folder, .. } = experiment;
         Self {
             kind: KIND.into(),
             layout: LAYOUT,
             outcome: Outcome::Running,
             message: "the experiment has not ended, or its controller was killed".into(),
             exit_code: None,
-            command,
+            command: shell::own_command(),
             folder: folder.clone(),
             seed: definition.seed,
             started_utc: clock::utc_rfc3339(clock::utc_now()),
             ended_utc: None,
             resumed: Vec::new(),
-            trials: turns.len() as u64,
+            trials: schedule.len() as u64,
             trials_finished: 0,
             trials_failed: 0,
             program: Program::this(),
@@ -129,17 +129,17 @@ impl Manifest {
         serde_json::from_slice(&text).map_err(damaged)
     }
 
-    pub fn resumes(&mut self, command: String) {
+    pub fn resume(&mut self) {
         let utc = clock::utc_rfc3339(clock::utc_now());
-        self.resumed.push(Resumed { utc, command, program: Program::this() });
+        self.resumed.push(Resumed { utc, command: shell::own_command(), program: Program::this() });
         self.outcome = Outcome::Running;
         (self.exit_code, self.ended_utc) = (None, None);
     }
 
-    pub fn ended(&mut self, outcome: Outcome, message: String, exit_code: u8) {
+    pub fn end(&mut self, outcome: Outcome, message: String) {
         self.outcome = outcome;
         self.message = message;
-        self.exit_code = Some(exit_code);
+        self.exit_code = Some(outcome.exit().code());
         self.ended_utc = Some(clock::utc_rfc3339(clock::utc_now()));
     }
 }

@@ -13,7 +13,7 @@ use super::tables::{Tables, rows_of};
 
 /// The results folders to merge. Each folder holds some of the trials of the same experiment.
 #[derive(Debug)]
-pub struct Parts {
+pub(crate) struct Parts {
     manifests: Vec<(PathBuf, Manifest)>,
     /// For each trial number: the results folder that holds the trial, and the trial's row in trials.csv.
     trials: BTreeMap<u64, (PathBuf, Vec<String>)>,
@@ -24,7 +24,7 @@ impl Parts {
     ///
     /// # Errors
     /// Fails if a folder does not match the others. The error names the folder and the mismatch.
-    pub fn read(dirs: &[PathBuf]) -> anyhow::Result<Self> {
+    pub(crate) fn read(dirs: &[PathBuf]) -> anyhow::Result<Self> {
         let mut parts = Self { manifests: Vec::new(), trials: BTreeMap::new() };
         for dir in dirs {
             parts.add(dir)?;
@@ -61,12 +61,12 @@ impl Parts {
 
     /// Returns the manifest of the first part.
     #[must_use]
-    pub fn first(&self) -> Option<&Manifest> {
+    pub(crate) fn first(&self) -> Option<&Manifest> {
         self.manifests.first().map(|(_, manifest)| manifest)
     }
 
     #[must_use]
-    pub fn sources(&self) -> Vec<Source> {
+    pub(crate) fn sources(&self) -> Vec<Source> {
         let trials = |dir: &Path| {
             self.trials.iter().filter(|(_, (of, _))| of == dir).map(|(trial, _)| *trial).collect()
         };
@@ -84,15 +84,12 @@ impl Parts {
     ///
     /// # Errors
     /// If something cannot be read or written.
-    pub fn copy_to(&self, tables: &mut Tables) -> anyhow::Result<()> {
-        let outcome = tables.columns().iter().position(|column| column == "outcome");
+    pub(crate) fn copy_to(&self, tables: &mut Tables) -> anyhow::Result<()> {
         for (trial, (dir, row)) in &self.trials {
             let (from, to) = (Tables::raw_in(dir, *trial), tables.raw(*trial));
             copy(&from, &to)
                 .with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
-            let completed =
-                outcome.and_then(|index| row.get(index)).is_some_and(|outcome| outcome == "completed");
-            tables.commit(*trial, row, completed)?;
+            tables.commit(*trial, row)?;
         }
         Ok(())
     }

@@ -1,23 +1,20 @@
 //! Experiments: many trials defined in a file and recorded, one at a time, in a single results folder.
 //!
 //! ```text
-//!   definition --cells--> options of each cell --clap--> a validated trial each --order--> turns
+//!   definition --cells--> options of each cell --clap--> a validated trial each --order--> schedule
 //!                                                                                            |
-//!   folder (tables, manifest)  <-- a row per finished trial --  campaign: runs them in order
+//!   recorder (tables, manifest)  <-- a row per finished trial --  campaign: runs them in order
 //! ```
 //!
-//! A cell is one combination of settings, in the form of a `harness run` command line. A turn is one
-//! scheduled trial of a cell. The trials, their seeds and their order depend only on the file, so an
-//! interrupted experiment can resume where it stopped.
+//! A cell is one combination of settings, in the form of a `harness run` command line. The trials, their
+//! seeds and their order depend only on the file, so an interrupted experiment can resume where it stopped.
 
-pub mod campaign;
 pub mod cells;
 pub mod definition;
-mod display;
-pub mod estimate;
 pub mod manifest;
-pub mod merge;
-pub mod row;
+pub(crate) mod merge;
+pub(crate) mod recorder;
+mod row;
 pub mod shipped;
 pub mod tables;
 
@@ -29,9 +26,10 @@ use schema::exit::Usage;
 use schema::plan::Trial;
 use schema::units::show_ns;
 
-use self::cells::{Options, Turn};
-use self::definition::{Definition, Level};
-use crate::cli::{Known, Part, RunArgs, run_options};
+use self::cells::Scheduled;
+use self::definition::Definition;
+use crate::cli::options::{Level, Options, arguments};
+use crate::cli::{Part, RunArgs, run_options};
 
 /// Experiments with more trials than this start only with `--yes`, in case their size is a mistake.
 pub const MAX_TRIALS_UNASKED: u64 = 500;
@@ -59,11 +57,10 @@ pub struct Experiment {
     pub definition: Definition,
     pub cells: Vec<Cell>,
     /// The experiment's trials, in the order in which they are run.
-    pub turns: Vec<Turn>,
+    pub schedule: Vec<Scheduled>,
     /// The working directory in which the experiment was started. Relative paths in options are resolved
     /// against this directory.
     pub folder: PathBuf,
-    known: Vec<Known>,
 }
 
 impl Experiment {
@@ -82,7 +79,7 @@ impl Experiment {
         let mut cells = Vec::new();
         let mut bad: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for options in cells::cells(&definition) {
-            let words = cells::words(&options, &known);
+            let words = arguments(&options);
             match RunArgs::of_words(&words, folder).and_then(|args| args.to_trial(0)) {
                 Ok(trial) => {
                     let estimate_ns = trial.estimate_ns(cores);
@@ -110,8 +107,8 @@ impl Experiment {
         }
         debug_assert!(cells.len() as u64 * definition.repetitions <= trials);
         let options: Vec<Options> = cells.iter().map(|cell| cell.options.clone()).collect();
-        let turns = cells::order(&definition, &options, &known);
-        Ok(Self { definition, cells, turns, folder: folder.to_owned(), known })
+        let schedule = cells::order(&definition, &options, &known);
+        Ok(Self { definition, cells, schedule, folder: folder.to_owned() })
     }
 
     /// Keeps only the trials that belong to `part`, one machine's share of the experiment. The trials keep
@@ -128,7 +125,7 @@ impl Experiment {
             let remedy = format!("use at most {repetitions} parts, or more --repetitions");
             return Err(Usage::option("--part", part, wrong, remedy));
         }
-        self.turns.retain(|turn| part.has(turn.repetition));
+        self.schedule.retain(|scheduled| part.has(scheduled.repetition));
         Ok(())
     }
 
@@ -143,7 +140,7 @@ impl Experiment {
     /// # Errors
     /// Fails if the number of trials or the estimated time requires `--yes`.
     pub fn check_size(&self) -> Result<(), Usage> {
-        let (trials, estimate) = (self.turns.len() as u64, self.estimate_ns());
+        let (trials, estimate) = (self.schedule.len() as u64, self.estimate_ns());
         if trials <= MAX_TRIALS_UNASKED && estimate <= MAX_ESTIMATE_UNASKED_NS {
             return Ok(());
         }
@@ -158,30 +155,30 @@ impl Experiment {
     /// Returns the estimated duration of all trials.
     #[must_use]
     pub fn estimate_ns(&self) -> u64 {
-        self.turns.iter().map(|turn| self.cells[turn.cell].estimate_ns).sum()
+        self.schedule.iter().map(|scheduled| self.cells[scheduled.cell].estimate_ns).sum()
     }
 
     /// Returns the arguments of `harness run` for a trial.
     #[must_use]
-    pub fn words(&self, turn: &Turn) -> Vec<String> {
-        let mut words = cells::words(&self.cells[turn.cell].options, &self.known);
-        words.push(format!("--seed={}", turn.seed));
+    pub fn words(&self, scheduled: &Scheduled) -> Vec<String> {
+        let mut words = arguments(&self.cells[scheduled.cell].options);
+        words.push(format!("--seed={}", scheduled.seed));
         words
     }
 
-    /// Returns the trial to run for `turn`: the settings of the turn's cell, with the turn's seed.
+    /// Returns the trial to run for `scheduled`: the settings of its cell, with its seed.
     #[must_use]
-    pub fn trial(&self, turn: &Turn) -> Trial {
-        let mut trial = self.cells[turn.cell].trial.clone();
-        trial.plan.workload.set_seed(turn.seed);
+    pub fn trial(&self, scheduled: &Scheduled) -> Trial {
+        let mut trial = self.cells[scheduled.cell].trial.clone();
+        trial.plan.workload.set_seed(scheduled.seed);
         trial
     }
 
     /// Returns a label for progress output, such as `backend raft, nodes 5`. It lists this trial's values of
     /// the options that the experiment varies.
     #[must_use]
-    pub fn label(&self, turn: &Turn) -> String {
-        let options = &self.cells[turn.cell].options;
+    pub fn label(&self, scheduled: &Scheduled) -> String {
+        let options = &self.cells[scheduled.cell].options;
         let varied = self.definition.varied();
         let named = varied.iter().filter_map(|option| match options.get(*option)? {
             Level::All(values) if values.is_empty() => Some(format!("no {option}")),

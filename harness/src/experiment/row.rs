@@ -7,7 +7,8 @@ use runner::workload::full_summary;
 use schema::plan::Trial;
 use schema::results::{figures_of, plain};
 
-use super::cells::{Options, Turn};
+use super::cells::Scheduled;
+use crate::cli::options::Options;
 
 /// The first columns of trials.csv: the trial number and the settings that all workloads have.
 /// Workload-specific settings follow them.
@@ -21,7 +22,7 @@ const ELSEWHERE: [&str; 6] = ["exit_code", "message", "results", "rounds", "roun
 /// Returns the columns of trials.csv that hold the settings of `trial`'s workload, as pairs of column name
 /// and command-line option.
 #[must_use]
-pub fn factors(trial: &Trial) -> Vec<(&'static str, &'static str)> {
+pub(crate) fn factors(trial: &Trial) -> Vec<(&'static str, &'static str)> {
     let factors = trial.plan.workload.settings().factors(trial);
     factors.into_iter().map(|factor| (factor.column, factor.option)).collect()
 }
@@ -29,7 +30,7 @@ pub fn factors(trial: &Trial) -> Vec<(&'static str, &'static str)> {
 /// Returns the header of an experiment's trials.csv. `trial` is any trial of the experiment, and determines
 /// the workload's columns. Each option in `varied` also gets a column.
 #[must_use]
-pub fn columns(trial: &Trial, varied: &[&str]) -> Vec<String> {
+pub(crate) fn columns(trial: &Trial, varied: &[&str]) -> Vec<String> {
     let factors = factors(trial);
     // `--peer` needs no column of its own: the name of the other system, such as etcd, goes in the backend
     // column.
@@ -52,14 +53,14 @@ fn column_of(option: &str) -> String {
 
 /// The result of a trial: a summary, or the reason why it could not run.
 #[derive(Debug)]
-pub struct Ended {
-    pub started_utc: String,
-    pub summary: Result<Box<dyn AnySummary>, String>,
+pub(crate) struct Ended {
+    pub(crate) started_utc: String,
+    pub(crate) summary: Result<Box<dyn AnySummary>, String>,
 }
 
 impl Ended {
     #[must_use]
-    pub fn outcome(&self) -> Outcome {
+    pub(crate) fn outcome(&self) -> Outcome {
         self.summary.as_ref().map_or(Outcome::Failed, |summary| summary.run().outcome)
     }
 
@@ -69,7 +70,7 @@ impl Ended {
     }
 
     #[must_use]
-    pub fn reason(&self) -> &str {
+    pub(crate) fn reason(&self) -> &str {
         match self.summary.as_ref().map(|summary| summary.run()) {
             Ok(run) if run.outcome == Outcome::Completed => "",
             Ok(run) => &run.message,
@@ -80,7 +81,13 @@ impl Ended {
 
 /// Returns the values of [`columns`] for one trial.
 #[must_use]
-pub fn values(columns: &[String], turn: &Turn, cell: &Options, trial: &Trial, ended: &Ended) -> Vec<String> {
+pub(crate) fn values(
+    columns: &[String],
+    scheduled: &Scheduled,
+    cell: &Options,
+    trial: &Trial,
+    ended: &Ended,
+) -> Vec<String> {
     let plan = &trial.plan;
     let mut row = ended.summary.as_ref().map(|summary| flat(summary.json())).unwrap_or_default();
     row.extend(cell.iter().map(|(option, level)| (column_of(option), level.to_string())));
@@ -90,13 +97,13 @@ pub fn values(columns: &[String], turn: &Turn, cell: &Options, trial: &Trial, en
     let payload = plan.peer().map_or_else(|| plan.backend.shared.payload.to_string(), |_| String::new());
     row.extend(
         [
-            ("trial", turn.trial.to_string()),
+            ("trial", scheduled.trial.to_string()),
             ("backend", plan.server()),
             ("payload", payload),
             ("nodes", plan.initial_members.to_string()),
             ("fault", faults.join("; ")),
-            ("repetition", turn.repetition.to_string()),
-            ("seed", turn.seed.to_string()),
+            ("repetition", scheduled.repetition.to_string()),
+            ("seed", scheduled.seed.to_string()),
             ("started_utc", ended.started_utc.clone()),
             ("outcome", plain(&serde_json::json!(ended.outcome()))),
             ("valid", ended.valid().to_string()),

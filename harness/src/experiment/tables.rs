@@ -6,7 +6,7 @@
 //! reopened.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -14,6 +14,8 @@ use anyhow::Context as _;
 use schema::exit::Usage;
 use schema::files;
 use schema::files::write_whole;
+
+use crate::campaign::{Journal, complete_lines};
 
 /// The table that lists the committed trials.
 pub const TRIALS: &str = "trials.csv";
@@ -40,7 +42,7 @@ pub struct Tables {
     done: BTreeSet<u64>,
     /// Numbers of the recorded trials that failed.
     failed: BTreeSet<u64>,
-    trials: File,
+    trials: Journal,
 }
 
 impl Tables {
@@ -60,14 +62,10 @@ impl Tables {
     /// Returns [`Usage`] if another process is writing to them or trials.csv has different columns. Also
     /// fails on I/O errors.
     pub fn open(dir: &Path, columns: Vec<String>) -> anyhow::Result<Self> {
-        let path = dir.join(TRIALS);
-        let failed = || format!("cannot use {}", path.display());
-        files::decompress_table(dir, TRIALS)?;
-        let trials = OpenOptions::new().read(true).append(true).open(&path).with_context(failed)?;
+        let (trials, text) = Journal::open(dir, TRIALS)?;
         let mut tables =
             Self { dir: dir.to_owned(), columns, done: BTreeSet::new(), failed: BTreeSet::new(), trials };
-        tables.lock()?;
-        tables.read_trials()?;
+        tables.read_trials(&text)?;
         for name in GATHERED {
             files::decompress_table(dir, name)?;
             keep_rows(dir, name, &tables.done)?;
@@ -76,51 +74,24 @@ impl Tables {
         Ok(tables)
     }
 
-    /// Locks trials.csv, so that two controllers never write to the same folder.
-    fn lock(&self) -> anyhow::Result<()> {
-        match self.trials.try_lock() {
-            Ok(()) => Ok(()),
-            Err(fs::TryLockError::WouldBlock) => {
-                let wrong = "another process is running this experiment";
-                Err(refuse(&self.dir, wrong, "wait for it to finish").into())
-            }
-            Err(fs::TryLockError::Error(error)) => {
-                Err(error).with_context(|| format!("{} cannot be locked", self.dir.join(TRIALS).display()))
-            }
+    fn read_trials(&mut self, text: &[u8]) -> anyhow::Result<()> {
+        if !text.starts_with(&line(&self.columns)?) {
+            let problem = "its trials.csv has the columns of another version of this program";
+            let remedy = "use the program that wrote it, or start a new experiment";
+            return Err(Usage::option("--resume", self.dir.display(), problem, remedy).into());
         }
-    }
-
-    fn read_trials(&mut self) -> anyhow::Result<()> {
-        let path = self.dir.join(TRIALS);
-        let mut text = files::table(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        let whole = whole_lines(&text);
-        if whole < text.len() {
-            // Truncate the file instead of replacing it, because a new file would not carry this process's
-            // lock.
-            self.trials
-                .set_len(whole as u64)
-                .with_context(|| format!("cannot shorten {}", path.display()))?;
-            text.truncate(whole);
-        }
-        let mut reader = csv::Reader::from_reader(text.as_slice());
-        let headers = reader.headers().with_context(|| format!("cannot parse {}", path.display()))?;
-        if !headers.iter().eq(self.columns.iter().map(String::as_str)) {
-            let wrong = "its trials.csv has the columns of another version of this program";
-            return Err(
-                refuse(&self.dir, wrong, "use the program that wrote it, or start a new experiment").into()
-            );
-        }
-        let outcome = self.columns.iter().position(|column| column == "outcome");
-        for row in reader.records() {
-            let row = row.with_context(|| format!("cannot parse {}", path.display()))?;
-            let trial =
-                trial_of(&row).with_context(|| format!("{} has a row without a trial", path.display()))?;
-            self.done.insert(trial);
-            if outcome.and_then(|index| row.get(index)) != Some("completed") {
-                self.failed.insert(trial);
-            }
+        for (trial, row) in rows_of(&self.dir)? {
+            self.insert(trial, &row);
         }
         Ok(())
+    }
+
+    /// Notes that trials.csv has `row` for `trial`.
+    fn insert(&mut self, trial: u64, row: &[String]) {
+        self.done.insert(trial);
+        if !self.columns.iter().zip(row).any(|(column, value)| column == "outcome" && value == "completed") {
+            self.failed.insert(trial);
+        }
     }
 
     fn remove_unfinished(&self) -> anyhow::Result<()> {
@@ -170,17 +141,12 @@ impl Tables {
     ///
     /// # Errors
     /// Fails on I/O errors, in which case the trial is not committed.
-    pub fn commit(&mut self, trial: u64, row: &[String], completed: bool) -> anyhow::Result<()> {
+    pub fn commit(&mut self, trial: u64, row: &[String]) -> anyhow::Result<()> {
         for name in GATHERED {
             self.gather(trial, name).with_context(|| format!("cannot add trial {trial} to {name}"))?;
         }
-        let failed = || format!("cannot add trial {trial} to {TRIALS}");
-        self.trials.write_all(&line(row)?).with_context(failed)?;
-        self.trials.sync_data().with_context(failed)?;
-        self.done.insert(trial);
-        if !completed {
-            self.failed.insert(trial);
-        }
+        self.trials.append(&line(row)?)?;
+        self.insert(trial, row);
         Ok(())
     }
 
@@ -215,7 +181,7 @@ impl Tables {
 pub fn rows_of(dir: &Path) -> anyhow::Result<Vec<(u64, Vec<String>)>> {
     let path = dir.join(TRIALS);
     let text = files::table(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    let mut reader = csv::Reader::from_reader(&text[..whole_lines(&text)]);
+    let mut reader = csv::Reader::from_reader(complete_lines(&text));
     let row = |row: csv::Result<csv::StringRecord>| {
         let row = row.with_context(|| format!("cannot parse {}", path.display()))?;
         let trial =
@@ -225,10 +191,6 @@ pub fn rows_of(dir: &Path) -> anyhow::Result<Vec<(u64, Vec<String>)>> {
     reader.records().map(row).collect()
 }
 
-fn refuse(dir: &Path, wrong: &str, remedy: &str) -> Usage {
-    Usage::option("--resume", dir.display(), wrong, remedy)
-}
-
 /// Rewrites the table `name` so that it keeps only the complete rows of the trials in `done`.
 fn keep_rows(dir: &Path, name: &str, done: &BTreeSet<u64>) -> anyhow::Result<()> {
     let path = dir.join(name);
@@ -236,7 +198,7 @@ fn keep_rows(dir: &Path, name: &str, done: &BTreeSet<u64>) -> anyhow::Result<()>
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         text => text.with_context(|| format!("cannot read {}", path.display()))?,
     };
-    let mut reader = csv::ReaderBuilder::new().has_headers(false).from_reader(&text[..whole_lines(&text)]);
+    let mut reader = csv::ReaderBuilder::new().has_headers(false).from_reader(complete_lines(&text));
     let mut kept = Vec::new();
     for (index, row) in reader.records().enumerate() {
         let row = row.with_context(|| format!("cannot parse {}", path.display()))?;
@@ -245,12 +207,6 @@ fn keep_rows(dir: &Path, name: &str, done: &BTreeSet<u64>) -> anyhow::Result<()>
         }
     }
     if kept == text { Ok(()) } else { write_whole(dir, name, &kept) }
-}
-
-/// Returns the length of `text` up to the end of its last complete line. Each line is one CSV row, because
-/// fields never contain line breaks.
-fn whole_lines(text: &[u8]) -> usize {
-    text.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1)
 }
 
 fn trial_of(row: &csv::StringRecord) -> Option<u64> {
@@ -280,7 +236,7 @@ mod tests {
         let raw = tables.raw(trial);
         fs::create_dir(&raw).unwrap();
         fs::write(raw.join("rounds.csv"), format!("round,digest\n1,a{trial}\n2,\"b,\"\n")).unwrap();
-        tables.commit(trial, &[trial.to_string(), outcome.into()], outcome == "completed").unwrap();
+        tables.commit(trial, &[trial.to_string(), outcome.into()]).unwrap();
     }
 
     /// Reopens the tables, retrying while they are locked. If another test forks at the wrong moment, its
@@ -355,7 +311,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(Tables::create(dir.path(), columns()).unwrap());
         let mut other = Tables { columns: vec!["trial".into()], ..reopened(dir.path()) };
-        let error = other.read_trials().unwrap_err().to_string();
+        let error = other.read_trials(read(dir.path(), TRIALS).as_bytes()).unwrap_err().to_string();
         assert!(error.contains("another version"), "{error}");
     }
 }

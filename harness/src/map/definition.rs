@@ -2,24 +2,21 @@
 //! setting (a network and its faults), and the resulting table is called the map. The job, the settings and
 //! the stores are each given as options of `harness run`. Does no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use report::map::{BASELINE, Label, Purpose};
 use schema::exit::Usage;
 use schema::units::parse_duration_range;
 use serde::{Deserialize, Serialize};
-use toml::Value;
 
-use super::{Options, Run};
+use super::run::Run;
+use crate::cli::options::{Level, Options};
 
 /// The built-in definition, which produces the comparison table in the README.
 pub const BUILT_IN: &str = include_str!("../../../experiments/map/map.toml");
 
 /// Maximum number of seeds, and so of runs, for one store in one setting.
 const MAX_SEEDS: u64 = 1000;
-
-/// Options of `harness run` as a TOML table.
-type Table = BTreeMap<String, Value>;
 
 /// What `harness map` compares: a job, the stores to run it on, and the settings (networks and faults) to run
 /// it in. `experiments/map/map.toml` documents the format.
@@ -29,13 +26,13 @@ pub struct Definition {
     pub about: String,
     pub first_seed: u64,
     pub seeds: u64,
-    job: Table,
+    job: Options,
     /// Options added to the runs of every store. The baseline runs, which have no store, do not get them.
     #[serde(default)]
-    all_stores: Table,
+    all_stores: Options,
     /// Options from `--set`, which take precedence over all options in the definition.
     #[serde(default)]
-    overrides: Table,
+    overrides: Options,
     #[serde(default)]
     pub real: Real,
     stores: Vec<Store>,
@@ -47,7 +44,7 @@ pub struct Definition {
 #[serde(deny_unknown_fields)]
 pub struct Real {
     pub seeds: u64,
-    job: Table,
+    job: Options,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -55,7 +52,7 @@ pub struct Real {
 struct Store {
     name: String,
     about: String,
-    options: Table,
+    options: Options,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -63,24 +60,15 @@ struct Store {
 struct Setting {
     name: String,
     about: String,
-    options: Table,
+    options: Options,
     /// Options that inject this setting's faults. The baseline runs (no store, no faults) do not get them.
-    faults: Table,
+    faults: Options,
     /// Factor by which all election timeouts are lengthened in this setting, so that brief network outages do
     /// not trigger elections.
     timeout_factor: Option<u32>,
     /// Whether this setting is also run on real processes, to check the simulator's results.
     #[serde(default)]
     real: bool,
-}
-
-fn values(value: &Value) -> Vec<String> {
-    match value {
-        Value::String(text) => vec![text.clone()],
-        Value::Boolean(is_set) => is_set.then(String::new).into_iter().collect(),
-        Value::Array(list) => list.iter().flat_map(values).collect(),
-        other => vec![other.to_string()],
-    }
 }
 
 impl Definition {
@@ -99,8 +87,7 @@ impl Definition {
     /// Overrides an option of `harness run` in every run. For a flag, the value `true` turns it on and
     /// `false` turns it off.
     pub fn set(&mut self, name: &str, value: &str) {
-        let typed = value.parse().map_or_else(|_| Value::String(value.into()), Value::Boolean);
-        self.overrides.insert(name.into(), typed);
+        self.overrides.insert(name.into(), Level::of(value));
         self.about += &format!(" Changed: --{name} {value}.");
     }
 
@@ -184,7 +171,7 @@ impl Definition {
     /// Returns the `harness run` options for `store` in `setting`, or for the baseline if `store` is `None`.
     /// Merges the option tables in order; if two set the same option, the later table wins.
     fn options(&self, setting: &Setting, store: Option<&Store>, purpose: Purpose) -> Options {
-        let baseline = Table::from([("backend".into(), Value::String(BASELINE.into()))]);
+        let baseline = Options::from([("backend".into(), Level::of(BASELINE))]);
         let mut tables = vec![&self.job, &setting.options];
         tables.extend((purpose != Purpose::Map).then_some(&self.real.job));
         match store {
@@ -192,14 +179,13 @@ impl Definition {
             None => tables.push(&baseline),
         }
         tables.push(&self.overrides);
-        let mut options: Options =
-            tables.into_iter().flatten().map(|(name, value)| (name.clone(), values(value))).collect();
-        for range in options.get_mut("election-timeout").into_iter().flatten() {
-            // Leave an invalid election timeout unchanged here. It is reported when the run is validated.
-            if let (Some(factor), Ok((low, high))) = (setting.timeout_factor, parse_duration_range(range)) {
-                let [low, high] = [low, high].map(|time| time.saturating_mul(factor).as_millis());
-                *range = format!("{low}-{high}ms");
-            }
+        let mut options: Options = tables.into_iter().flat_map(Options::clone).collect();
+        // Leave an invalid election timeout unchanged here. It is reported when the run is validated.
+        if let (Some(factor), Some(range)) = (setting.timeout_factor, options.get_mut("election-timeout"))
+            && let Ok((low, high)) = parse_duration_range(&range.to_string())
+        {
+            let [low, high] = [low, high].map(|time| time.saturating_mul(factor).as_millis());
+            *range = Level::of(format_args!("{low}-{high}ms"));
         }
         options
     }

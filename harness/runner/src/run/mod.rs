@@ -60,7 +60,7 @@ use crate::machine::Machine;
 use crate::place::Placement;
 use crate::progress::Progress;
 use crate::record::{
-    AnySummary, CaptureBook, ControllerEvent, Failovers, Manifest, Recorder, RunSummary, make_folder,
+    AnySummary, CaptureBook, ControllerEvent, Failovers, Manifest, Outcome, Recorder, RunSummary, make_folder,
 };
 
 /// How often the controller checks its timeouts.
@@ -78,6 +78,17 @@ pub enum Stop {
     Interrupt,
     /// SIGTERM.
     Terminate,
+}
+
+impl Stop {
+    /// Returns the outcome of a run that this signal has stopped.
+    #[must_use]
+    pub fn outcome(self) -> Outcome {
+        match self {
+            Self::Interrupt => Outcome::Interrupted,
+            Self::Terminate => Outcome::Terminated,
+        }
+    }
 }
 
 impl fmt::Display for Stop {
