@@ -2,7 +2,7 @@
 FROM rust:1-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --release --locked --bin harness
+RUN cargo build --release --locked --features flower --bin harness
 
 FROM debian:12-slim
 RUN apt-get update \

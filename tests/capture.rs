@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use pnet_datalink::{Channel, NetworkInterface};
 use replication::NodeId;
-use runner::capture::sniff::Sniffer;
-use runner::capture::{Capture, Count, Direction, Interval, Settings, interfaces};
-use runner::offload;
 use runner::place::netns::network::{NODE_INTERFACE, Network};
+use runtime::capture::sniff::Sniffer;
+use runtime::capture::{Capture, Count, Direction, Interval, Settings, interfaces};
+use runtime::offload;
 use schema::link::Link;
 use schema::plan::{Member, Plan};
 

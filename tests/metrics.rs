@@ -12,7 +12,7 @@ use crate::leaderboard::{agent, leader, wait_for};
 use crate::network;
 use samples::{Sample, parse};
 
-#[path = "../harness/runner/src/metrics/samples.rs"]
+#[path = "../harness/runtime/src/metrics/samples.rs"]
 mod samples;
 
 const PORT: u16 = 9464;

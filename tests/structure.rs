@@ -76,6 +76,7 @@ fn top_level_modules_have_no_import_cycles() {
     for (folder, name, used) in [
         ("schema/src", "plan", "fault"),
         ("runner/src", "run", "progress"),
+        ("runtime/src", "node", "control"),
         ("report/src", "load", "study"),
         ("src", "cmd", "cli"),
         ("../daemon/src", "cluster", "jobs"),

@@ -11,8 +11,6 @@
 //! Replication itself is in the crate `replication`. The daemon always uses Raft, but `jobs` and `flower` run on
 //! every backend, for benchmarks and tests. Checkpoints are opaque bytes to this crate.
 
-#[cfg(target_pointer_width = "64")]
-pub mod allocator;
 pub mod cli;
 mod client;
 pub mod cluster;

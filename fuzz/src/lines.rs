@@ -9,9 +9,9 @@ use http_body_util::BodyExt as _;
 use replication::NodeId;
 use replication::memory::MemoryCluster;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use runner::control::codec::{LineError, LineReader, LineWriter, MAX_LINE_BYTES};
-use runner::control::{FromNode, ToNode};
 use runner::probe::{Answer, Question};
+use runtime::control::codec::{LineError, LineReader, LineWriter, MAX_LINE_BYTES};
+use runtime::control::{FromNode, ToNode};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use harness::watch::table::{Row, render};
 use harness::watch::targets::Target;
-use runner::capture::tally::{OTHER_PORT, Packet, Tally};
-use runner::capture::{Direction, head};
-use runner::metrics::status::NodeStatus;
-use runner::workload::kv::etcd::message::{status_of, value_of, version_of};
+use runtime::capture::tally::{OTHER_PORT, Packet, Tally};
+use runtime::capture::{Direction, head};
+use runtime::kv::etcd::message::{status_of, value_of, version_of};
+use runtime::metrics::status::NodeStatus;
 
 /// Ports that are counted separately.
 const PORTS: [u16; 2] = [5000, 8080];

@@ -10,7 +10,7 @@ use harness::watch::targets::Targets;
 use report::{Report, load};
 use runner::disk::{CLUSTER_FILE, Label};
 use runner::resume::Earlier;
-use runner::workload::kv::cluster::ClusterAddress;
+use runtime::kv::cluster::ClusterAddress;
 
 use super::{scratch, selected};
 

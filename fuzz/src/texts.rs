@@ -55,7 +55,7 @@ pub(crate) fn experiment(bytes: &[u8]) -> bool {
         let cells = cells::cells(&definition);
         assert!(cells.len() as u64 <= count && !cells.is_empty());
         for cell in &cells {
-            let words = cells::words(cell, known);
+            let words = harness::cli::options::arguments(cell);
             assert_eq!(shell::words(&shell::line(&words)).as_ref(), Some(&words));
             let _ = cell::of_command(&shell::line(&words));
         }

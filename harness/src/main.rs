@@ -8,13 +8,13 @@ use schema::exit;
 
 #[cfg(target_pointer_width = "64")]
 #[global_allocator]
-static ALLOCATOR: checkpoint_store::allocator::Allocator = checkpoint_store::allocator::Allocator;
+static ALLOCATOR: common::allocator::Allocator = common::allocator::Allocator;
 
 /// Sets up the allocator before `main` runs, because Rust's runtime may allocate memory before then.
 #[cfg(target_pointer_width = "64")]
 #[used]
 #[unsafe(link_section = ".init_array")]
-static BEFORE_MAIN: extern "C" fn() = checkpoint_store::allocator::before_main;
+static BEFORE_MAIN: extern "C" fn() = common::allocator::before_main;
 
 fn main() -> ExitCode {
     replication::supervisor::silence_supervised_panics();
@@ -22,7 +22,7 @@ fn main() -> ExitCode {
     #[cfg(target_pointer_width = "64")]
     if matches!(cli.command, harness::cli::Command::Node) {
         // SAFETY: no thread has been started yet.
-        unsafe { checkpoint_store::allocator::configure_for_node() };
+        unsafe { common::allocator::configure_for_node() };
     }
     let outcome = cmd::run(cli);
     if let Err(error) = &outcome {

@@ -7,12 +7,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use runner::capability::{self, NET_ADMIN, NET_RAW, SYS_ADMIN, capture_remedy};
-use runner::capture::CaptureError;
 use runner::data;
 use runner::disk;
-use runner::metrics::in_use;
 use runner::place::netns::{Namespace, network};
 use runner::workload::kv::run as service;
+use runtime::capture::CaptureError;
+use runtime::metrics::in_use;
 use rustix::fs::{Access, access};
 use schema::exit::Usage;
 use schema::plan::workload::flower::{Flower, FlowerApp};
@@ -26,6 +26,9 @@ use workloads::tensors;
 /// # Errors
 /// Returns the first problem, with the option concerned and a remedy.
 pub fn check(trial: &Trial) -> Result<(), Usage> {
+    if !cfg!(feature = "flower") && matches!(trial.plan.workload, WorkloadPlan::Flower(_)) {
+        return Err(runtime::workload::without_flower());
+    }
     let here = !trial.plan.placement.is_remote();
     if let Some(job) = trial.plan.job().filter(|_| here) {
         check_engine(job.engine)?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
+use common::flower::MAX_TRAINERS;
 use futures_util::FutureExt as _;
 use replication::{Bootstrap, NodeId};
 use tracing_subscriber::filter::Targets;
@@ -18,7 +19,7 @@ use super::flower::{FlowerArgs, run_beside, trainer_file_name};
 use super::{say, stop_signal};
 use crate::BadInput;
 use crate::cluster::network::{is_local, resolve};
-use crate::cluster::{Address, ClusterFile, Host, MAX_TRAINERS, Roster, TrainerFile, Trainers};
+use crate::cluster::{Address, ClusterFile, Host, Roster, TrainerFile, Trainers};
 use crate::daemon::{Daemon, REJOIN};
 use crate::flower::trainer::Trainer;
 use crate::flower::{App, Apps};

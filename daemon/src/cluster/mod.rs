@@ -39,7 +39,7 @@ pub(crate) use self::changes::Operation;
 pub use self::file::{ClusterFile, Secret, Secrets};
 pub use self::health::{Health, HostStatus, Role, Status, TrainerStatus};
 pub use self::options::StoreOptions;
-pub use self::roster::{Host, MAX_HOSTS, MAX_TRAINERS, Roster, Trainers};
+pub use self::roster::{Host, MAX_HOSTS, Roster, Trainers};
 pub(crate) use self::survey::running_peers;
 pub use self::trainer::{Directory, TrainerFile};
 use crate::Error;

@@ -1,5 +1,6 @@
 //! The roster (the list of a cluster's hosts) and the rules for changing it. This module does no I/O.
 
+use common::flower::{MAX_TRAINERS, TRAINER_BASE};
 use replication::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -11,11 +12,6 @@ use crate::Error;
 pub const MAX_HOSTS: usize = 100;
 /// Number of recently removed hosts that may still connect to learn of their removal.
 const MAX_REMOVED: usize = 32;
-
-/// The maximum number of trainers (machines that only train) in a cluster.
-pub const MAX_TRAINERS: usize = 1000;
-/// Trainer node ids start after this value, which is above all host ids.
-const TRAINER_BASE: u64 = 10_000_000_000;
 
 /// The cluster's trainers: machines that only train a Flower app. They exchange training messages with the
 /// hosts, but neither vote nor store checkpoints.

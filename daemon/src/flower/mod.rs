@@ -62,9 +62,6 @@ use crate::cluster::{Directory, Log, Trainers};
 use crate::jobs::Jobs;
 use crate::{BadInput, lock, rpc};
 
-/// The name of the file that holds the global model, inside the checkpoint folder of a Flower app.
-pub const MODEL_FILE: &str = "model.safetensors";
-
 /// The apps that a machine runs.
 #[derive(Debug)]
 pub(crate) enum Apps<T> {

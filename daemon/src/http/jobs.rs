@@ -20,13 +20,13 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::extract::{Code, Empty, Json, LeaderInfo, Path, Problem, Query, Ready, has_content_type};
-use super::server::MAX_CONNECTIONS;
 use super::{Readiness, TAR, archive};
 use crate::Error;
 use crate::jobs::{
     Activity, Catalog, Change, Control, Fence, JobName, JobStatus, Jobs, LeaseClaim, LeaseState, LogPart,
     Release, Retention, Stored, Terms,
 };
+use common::server::MAX_CONNECTIONS;
 
 /// How often a streaming response repeats its last line, so that the client can distinguish an idle daemon
 /// from a hung daemon.

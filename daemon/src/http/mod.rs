@@ -17,10 +17,8 @@ mod cluster;
 mod extract;
 mod jobs;
 mod page;
-mod peer;
 mod plot;
 mod runs;
-pub mod server;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -42,7 +40,7 @@ pub(crate) use self::cluster::{ClusterInfo, NewMember};
 pub(crate) use self::extract::{Code, Problem};
 pub(crate) use self::jobs::{CheckpointInfo, FileInfo};
 pub(crate) use self::page::{age, list, size};
-pub use self::server::Endpoint;
+pub use common::server::Endpoint;
 
 use crate::cluster::Cluster;
 use crate::jobs::Readiness;

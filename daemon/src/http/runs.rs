@@ -12,9 +12,9 @@ use utoipa_axum::routes;
 
 use super::extract::{Code, Json, Path, Problem, Query, Ready, has_content_type};
 use super::jobs::OfJob;
-use super::peer::Peer;
 use super::{JSON, Readiness, TAR, archive};
 use crate::jobs::{MAX_APP_BYTES, Standing};
+use common::peer::Peer;
 
 pub(super) fn routes() -> OpenApiRouter<Readiness> {
     OpenApiRouter::default()

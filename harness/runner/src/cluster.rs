@@ -9,8 +9,8 @@ use replication::{CheckpointId, Epoch, NodeId, Slot, StoreEvent};
 use schema::rows::AsOf;
 use workloads::federated::Event;
 
-use crate::control::{Counted, HeldCheckpoint, Lifecycle, NodeEvent, Status, UNASKED};
-use crate::meter::Usage;
+use runtime::control::{Counted, HeldCheckpoint, Lifecycle, NodeEvent, Status, UNASKED};
+use runtime::meter::Usage;
 
 /// The state of a node's process.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use schema::files;
 use schema::plan::{DiskStore, Durability, PlacementKind, Plan, Trial};
 use serde::{Deserialize, Serialize};
 
-use crate::board;
+use runtime::board;
 
 /// The file that identifies the cluster that a folder's stores belong to.
 pub const CLUSTER_FILE: &str = "cluster.json";

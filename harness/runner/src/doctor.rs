@@ -15,11 +15,11 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use workloads::federated::shard::{ShardId, ShardPlan};
 
 use crate::capability::CAPTURE_SETCAP;
-use crate::clock::{self, ClockSample, Offset, offset};
-use crate::control::codec::LineReader;
 use crate::host_info::{HostInfo, Needs};
 use crate::probe::{Answer, Question};
 use crate::reach::{Reach, Trouble};
+use runtime::clock::{self, ClockSample, Offset, offset};
+use runtime::control::codec::LineReader;
 
 /// Timeout for all checks of one host.
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -211,7 +211,7 @@ fn judge(host: &Host, checked: &Checked, wanted: &Wanted) -> Vec<Finding> {
 /// Returns the problems that prevent a node from running on the host, with their remedies.
 fn hindrances(host: &Host, info: &HostInfo, wanted: &Wanted) -> Vec<(String, String)> {
     let mut found = Vec::new();
-    let ours = (env!("CARGO_PKG_VERSION"), crate::control::VERSION);
+    let ours = (env!("CARGO_PKG_VERSION"), runtime::control::VERSION);
     if (info.version.as_str(), info.protocol) != ours {
         let theirs = format!("its program is version {} (protocol {})", info.version, info.protocol);
         found.push((theirs, format!("copy version {} (protocol {}) there", ours.0, ours.1)));
@@ -294,7 +294,7 @@ mod tests {
     use schema::example;
 
     use super::*;
-    use crate::board::Board;
+    use runtime::board::Board;
 
     fn checked() -> Checked {
         let board = Board {
@@ -305,7 +305,7 @@ mod tests {
         };
         let info = HostInfo {
             version: env!("CARGO_PKG_VERSION").into(),
-            protocol: crate::control::VERSION,
+            protocol: runtime::control::VERSION,
             board,
             interface: Some("wlan0".into()),
             interfaces: vec!["lo".into(), "wlan0".into()],

@@ -10,10 +10,11 @@ use schema::plan::kv::Peer;
 use serde::{Deserialize, Serialize};
 use workloads::federated::shard::ShardId;
 
-use crate::board::Board;
 use crate::capability::{self, NET_RAW};
+use crate::data;
 use crate::machine::Machine;
-use crate::{capture, control, data, offload};
+use runtime::board::Board;
+use runtime::{capture, control, offload};
 
 /// A node's requirements on its host.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -5,8 +5,8 @@ use std::io::{BufRead, Write};
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock;
 use crate::host_info::{HostInfo, Needs};
+use runtime::clock;
 
 const MAX_LINE_BYTES: u64 = 64 * 1024;
 

@@ -15,8 +15,8 @@ use schema::units::{show_bytes, show_known_ns, show_ns};
 use workloads::federated::Event;
 
 use crate::cluster::{Cluster, list};
-use crate::control::NodeEvent;
 use crate::record::{AnySummary, Outcome, RunSummary, Summary, pretty};
+use runtime::control::NodeEvent;
 
 /// Default terminal width, in columns.
 const LINE: usize = 80;

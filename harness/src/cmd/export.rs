@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bytes::Bytes;
-use checkpoint_store::flower::MODEL_FILE;
-use checkpoint_store::jobs::Catalog;
+use common::flower::MODEL_FILE;
 use futures_util::TryStreamExt as _;
 use replication::{CheckpointId, PinnedBlob, Slot, StorageError, Survivor};
-use runner::http::client;
+use runtime::http_client as client;
 use schema::exit::{Exit, Usage};
 use schema::results::MODEL;
 use schema::units::show_bytes;
@@ -111,7 +110,7 @@ async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(Strin
             None => refuse(args, "it has no checkpoint yet", "name another store"),
         });
     };
-    let jobs = jobs_in(&survivor);
+    let jobs = jobs_in(args, &survivor)?;
     let (name, slot) = if jobs.is_empty() {
         refuse_name(args)?;
         (survivor.newest().map(|held| held.id.to_string()).unwrap_or_default(), Slot::Global)
@@ -135,10 +134,22 @@ async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(Strin
 
 /// Returns the named jobs in a store, each with the slot that holds its checkpoints and its newest round.
 /// Returns an empty map for the store of a benchmark run, which has no named jobs.
-fn jobs_in(survivor: &Survivor) -> BTreeMap<String, (Slot, u64)> {
+#[cfg(feature = "flower")]
+fn jobs_in(_args: &ExportArgs, survivor: &Survivor) -> anyhow::Result<BTreeMap<String, (Slot, u64)>> {
+    use checkpoint_store::jobs::Catalog;
     let newest =
         |catalog: Catalog| Some((catalog.job.to_string(), (catalog.job.slot(), catalog.newest()?.round)));
-    Catalog::all(survivor.records()).into_iter().filter_map(newest).collect()
+    Ok(Catalog::all(survivor.records()).into_iter().filter_map(newest).collect())
+}
+
+/// Refuses a store with named jobs, because only the daemon's code can read their catalogs.
+#[cfg(not(feature = "flower"))]
+fn jobs_in(args: &ExportArgs, survivor: &Survivor) -> anyhow::Result<BTreeMap<String, (Slot, u64)>> {
+    if survivor.records().iter().any(|record| matches!(record.id.slot, Slot::Named(_))) {
+        let problem = "it has named jobs, which this binary cannot read";
+        return Err(refuse(args, problem, runtime::workload::FLOWER_REMEDY));
+    }
+    Ok(BTreeMap::new())
 }
 
 /// Returns the only job in `jobs`, or an error if there is not exactly one.

@@ -3,9 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use runner::clock;
 use runner::machine::{Machine, Program};
 use runner::record::{Outcome, Versions};
+use runtime::clock;
 use schema::exit::Usage;
 use schema::results::LAYOUT;
 use schema::{files, shell};

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use runner::http::client::{ask, get};
-use runner::metrics::status::NodeStatus;
+use runtime::http_client::{ask, get};
+use runtime::metrics::status::NodeStatus;
 use schema::plan::metrics_at::STATUS_PATH;
 use tokio::task::JoinSet;
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use comfy_table::{ColumnConstraint, Table, presets};
-use runner::metrics::status::NodeStatus;
+use runtime::metrics::status::NodeStatus;
 use schema::units::{show_bytes, show_ns};
 
 use super::ask::Answer;

@@ -21,9 +21,9 @@ use tokio::time::{Instant, interval_at, timeout, timeout_at};
 
 use super::process::{Processes, child_command, describe};
 use super::{HostRecord, Pipes, Placement, PowerCut};
-use crate::control::codec::MAX_LINE_BYTES;
-use crate::control::{Signal, ToNode};
 use crate::reach::{Reach, SSH_FAILED};
+use runtime::control::codec::MAX_LINE_BYTES;
+use runtime::control::{Signal, ToNode};
 
 /// Number of signals (kill, stop, continue) that can wait to be sent to one host.
 const WAITING_SIGNALS: usize = 16;
@@ -300,7 +300,7 @@ async fn pass_news(host: ChildStdout, mut news: DuplexStream) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::FromNode;
+    use runtime::control::FromNode;
 
     const SIGN: &str = r#"{"type":"clock_probe","request_id":0}"#;
 

@@ -18,27 +18,14 @@ use std::pin::Pin;
 
 use anyhow::Context as _;
 use replication::NodeId;
+pub use runtime::control::controller_end::Pipes;
 use schema::plan::DiskStore;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::board::Board;
-use crate::control::Captured;
 use crate::host_info::HostInfo;
-use crate::meter::Usage;
-
-/// The control streams of a started node.
-pub struct Pipes {
-    pub stdin: Box<dyn AsyncWrite + Send + Unpin>,
-    /// The node's messages to the controller. The stream ends when the node exits.
-    pub stdout: Box<dyn AsyncRead + Send + Unpin>,
-}
-
-impl fmt::Debug for Pipes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Pipes")
-    }
-}
+use runtime::board::Board;
+use runtime::control::Captured;
+use runtime::meter::Usage;
 
 /// The state of a node's host before and after the run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

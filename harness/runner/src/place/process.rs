@@ -15,12 +15,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use replication::NodeId;
-use rustix::process::{Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
-use super::netns::namespace::{Namespace, enter};
 use super::{Pipes, Placement};
-use crate::meter::{self, Usage};
+use runtime::meter::{self, Usage};
+use runtime::namespace::Namespace;
+use runtime::process::dependent_command;
 
 /// How long killed children may take to disappear before the placement gives up waiting.
 const REAP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -157,28 +158,6 @@ pub(crate) fn child_command(
     let mut command = dependent_command(program, namespace);
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
     Ok(command)
-}
-
-/// Builds a command whose process dies with this thread and runs in `namespace`, if given.
-pub(crate) fn dependent_command(program: &Path, namespace: Option<OwnedFd>) -> Command {
-    let mut command = Command::new(program);
-    command.kill_on_drop(true);
-    // Use a separate process group, so that Ctrl-C reaches only the controller, which then shuts the nodes
-    // down.
-    command.process_group(0);
-    let controller = getpid();
-    // SAFETY: between fork and exec only async-signal-safe calls are allowed. prctl, setns and getppid are
-    // plain system calls, and making an error from a number does not allocate.
-    unsafe {
-        command.pre_exec(move || {
-            set_parent_process_death_signal(Some(Signal::KILL))?;
-            namespace.as_ref().map_or(Ok(()), enter)?;
-            // If the parent died before the parent-death signal was set up, the signal will never come, so
-            // check that the parent is still alive.
-            if getppid() == Some(controller) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
-        });
-    }
-    command
 }
 
 pub(super) fn describe(status: ExitStatus) -> String {

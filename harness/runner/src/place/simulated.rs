@@ -7,20 +7,16 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::LocalBoxFuture;
 use replication::NodeId;
+use runtime::workload::serve_over;
 use schema::plan::{DiskStore, Plan};
-use tokio::io::{BufReader, DuplexStream, duplex};
+use tokio::io::duplex;
 use tokio::sync::oneshot;
 use tokio::task::spawn_local;
 use tokio::time::timeout;
 
 use super::{Pipes, Placement};
-use crate::node::simulated::Simulation;
-
-/// A function that runs a node until it exits, given the node's input and output control streams.
-pub(crate) type Serve =
-    fn(BufReader<DuplexStream>, DuplexStream) -> LocalBoxFuture<'static, anyhow::Result<()>>;
+use runtime::node::simulated::Simulation;
 
 /// Buffer size of a control stream, the same as a pipe's.
 const PIPE_BYTES: usize = 64 * 1024;
@@ -38,14 +34,13 @@ struct NodeHandle {
 #[derive(Debug)]
 pub(crate) struct Tasks {
     simulation: Simulation,
-    serve: Serve,
     handles: BTreeMap<NodeId, NodeHandle>,
 }
 
 impl Tasks {
     /// Creates the simulation without starting any node.
-    pub(crate) fn new(plan: &Plan, serve: Serve) -> anyhow::Result<Self> {
-        Ok(Self { simulation: Simulation::begin(plan)?, serve, handles: BTreeMap::new() })
+    pub(crate) fn new(plan: &Plan) -> anyhow::Result<Self> {
+        Ok(Self { simulation: Simulation::begin(plan)?, handles: BTreeMap::new() })
     }
 }
 
@@ -57,7 +52,7 @@ impl Placement for Tasks {
         let (kill, killed) = oneshot::channel();
         let ended = Rc::new(RefCell::new(None));
         let (how, simulation, log) = (ended.clone(), self.simulation.clone(), log.to_owned());
-        let serving = (self.serve)(BufReader::new(orders), said);
+        let serving = serve_over(Box::new(orders), Box::new(said));
         spawn_local(async move {
             // Relay the output through this task, so that nothing from a killed node reaches the controller.
             let mut told = told;
@@ -125,5 +120,66 @@ impl Placement for Tasks {
             // Killing a simulated node never fails.
             let _ = self.kill(node);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::time::Duration;
+
+    use schema::example;
+    use schema::plan::PlacementKind;
+    use tokio::time::Instant;
+    use tracing::subscriber::Interest;
+    use tracing::{Event, Metadata, Subscriber, span};
+    use workloads::federated::EngineKind;
+
+    use crate::progress::Progress;
+    use crate::record::Outcome;
+    use crate::run::Setup;
+    use runtime::simulation::block_on;
+
+    /// A `tracing` subscriber that causes a panic inside openraft. It panics once, when one of the leader's
+    /// heartbeat tasks first logs after the given time.
+    struct Saboteur(Instant, AtomicBool);
+
+    impl Subscriber for Saboteur {
+        fn register_callsite(&self, _: &'static Metadata<'static>) -> Interest {
+            Interest::sometimes()
+        }
+        fn enabled(&self, metadata: &Metadata) -> bool {
+            let due = metadata.target() == "openraft::core::heartbeat::worker" && Instant::now() >= self.0;
+            assert!(!due || self.1.swap(true, Ordering::Relaxed), "a harmless panic");
+            false
+        }
+        fn new_span(&self, _: &span::Attributes) -> span::Id {
+            span::Id::from_u64(1)
+        }
+        fn record(&self, _: &span::Id, _: &span::Record) {}
+        fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+        fn event(&self, _: &Event) {}
+        fn enter(&self, _: &span::Id) {}
+        fn exit(&self, _: &span::Id) {}
+    }
+
+    #[test]
+    fn a_panic_in_a_library_ends_one_node_and_the_run_has_an_outcome() {
+        let out = tempfile::tempdir().unwrap();
+        let mut trial = example::trial(example::plan(5));
+        (trial.out, trial.plan.placement) = (out.path().into(), PlacementKind::Simulated);
+        let job = example::job(&mut trial.plan);
+        (job.engine, job.fit_ms, job.rounds, job.min_fit_clients) = (EngineKind::None, 1000, 5, 1);
+        let (_stop, stops) = tokio::sync::mpsc::channel(1);
+        let running = async {
+            let saboteur = Saboteur(Instant::now() + Duration::from_secs(2), AtomicBool::new(false));
+            let _installed = tracing::subscriber::set_default(saboteur);
+            crate::workload::run(Setup::new(trial, String::new()), None, Progress::silent(), stops).await
+        };
+        let summary = block_on(1, running).unwrap();
+        let run = summary.run();
+        assert_eq!(run.outcome, Outcome::Completed, "{}", run.message);
+        let log = std::fs::read_to_string(run.results.join("nodes/1.log")).unwrap();
+        assert_eq!(log, "a task of openraft panicked: a harmless panic\n");
     }
 }

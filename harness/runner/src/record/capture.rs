@@ -8,8 +8,8 @@ use replication::transport::{DatagramCount, Traffic};
 use schema::rows::{self, CaptureTotal, Source};
 use serde::{Deserialize, Serialize};
 
-use crate::capture::{Direction, InterfaceCounts};
-use crate::control::{Captured, Status};
+use runtime::capture::{Direction, InterfaceCounts};
+use runtime::control::{Captured, Status};
 
 /// A run's traffic counts are invalid if a capture differs from its interface's counters by more than this
 /// fraction.
@@ -262,7 +262,7 @@ impl TrafficSummary {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::capture::{Count, Interval};
+    use runtime::capture::{Count, Interval};
 
     fn captured(bytes: u64, dropped_packets: u64) -> Captured {
         let count = |port, direction, bytes| Count { port, direction, packets: 2, bytes };

@@ -10,7 +10,7 @@ use schema::rows::DATAGRAM_HEADER_BYTES;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::NodeView;
-use crate::control::Counted;
+use runtime::control::Counted;
 
 /// Estimated bytes that a small message adds to its own size: the headers of its packet and its share of an
 /// acknowledgement. An estimate is needed because transports count this overhead per connection, not per

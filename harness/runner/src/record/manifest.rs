@@ -8,10 +8,10 @@ use schema::plan::Trial;
 use schema::results::LAYOUT;
 use serde::{Deserialize, Serialize};
 
-use crate::board::Board;
-use crate::clock;
 use crate::machine::{Machine, Program};
 use crate::place::HostRecord;
+use runtime::board::Board;
+use runtime::clock;
 
 /// How a run ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -38,8 +38,8 @@ use time::OffsetDateTime;
 pub use traffic::{Sent, traffic_of};
 use workloads::federated::Event;
 
-use crate::clock;
-use crate::control::{Captured, NodeEvent};
+use runtime::clock;
+use runtime::control::{Captured, NodeEvent};
 
 /// Maximum number of results folders with the same time and host in their name. A numeric suffix
 /// distinguishes them.
@@ -356,7 +356,7 @@ mod tests {
     use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot, StoreEvent};
 
     use super::*;
-    use crate::control::Status;
+    use runtime::control::Status;
 
     fn finished(round: u64) -> NodeEvent {
         NodeEvent::Federated(Event::RoundFinished {

@@ -5,7 +5,7 @@ use replication::{Guarantee, NodeId, Slot, StoreEvent};
 use schema::rows::{AsOf, Checkpoint, Node, RareEvent, Round};
 use workloads::federated::Event;
 
-use crate::control::{NodeEvent, Status};
+use runtime::control::{NodeEvent, Status};
 
 /// Returns the rounds.csv row for an event of `node`, if it has one.
 #[must_use]

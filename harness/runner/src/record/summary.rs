@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::Cost;
 
 use super::{FailoverSummary, Outcome, TrafficSummary};
-use crate::flower_memory::FlowerMemory;
 use replication::Payload;
+use runtime::flower_memory::FlowerMemory;
 
 /// The newest acknowledged global checkpoint of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use replication::liveness::LivenessCount;
 use replication::transport::{Class, DatagramCount, FrameCount, Traffic};
 use schema::rows;
 
-use crate::control::{Counted, Status};
+use runtime::control::{Counted, Status};
 
 /// Payload bytes of UDP and TCP that a node sent during the job, by plane.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

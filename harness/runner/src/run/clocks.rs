@@ -11,9 +11,9 @@ use replication::NodeId;
 use schema::rows;
 
 use super::Controller;
-use crate::clock::{self, ClockSample, Offset};
-use crate::control::ToNode;
 use crate::record::ClockOffset;
+use runtime::clock::{self, ClockSample, Offset};
+use runtime::control::ToNode;
 
 /// Number of clock probes in the burst that is sent before a node starts.
 const FIRST_EXCHANGES: u32 = 8;

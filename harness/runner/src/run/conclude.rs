@@ -12,12 +12,12 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Controller, Ending, Heard, Stop, Workload};
 use crate::cluster::{NodeView, list};
-use crate::control::{Entry, ToNode};
-use crate::meter::Usage;
 use crate::record::{
     ControllerEvent, FailoverSummary, Last, Outcome, RunSummary, TrafficSummary, UNCERTAIN_SHARE_PERCENT,
     node_of, traffic_of,
 };
+use runtime::control::{Entry, ToNode};
+use runtime::meter::Usage;
 
 impl Controller {
     /// Shuts the run down and writes its results. A write error fails the run, but the summary is still
@@ -94,8 +94,7 @@ impl Controller {
             Ending::Completed => Outcome::Completed,
             Ending::TooFewNodes(_) => Outcome::NoMajority,
             Ending::Failed(_) => Outcome::Failed,
-            Ending::Stopped(Stop::Interrupt) => Outcome::Interrupted,
-            Ending::Stopped(Stop::Terminate) => Outcome::Terminated,
+            Ending::Stopped(stop) => stop.outcome(),
         };
         RunSummary {
             outcome,

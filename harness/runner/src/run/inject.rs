@@ -9,10 +9,10 @@ use tokio::time::Instant;
 
 use super::Controller;
 use super::timeline::{Action, Planned};
-use crate::clock;
 use crate::cluster::list;
-use crate::control::{Entry, ToNode};
 use crate::record::ControllerEvent;
+use runtime::clock;
+use runtime::control::{Entry, ToNode};
 
 /// The result of a command that cuts a host's power.
 #[derive(Debug)]

@@ -5,9 +5,9 @@ use replication::NodeId;
 use tokio::time::Instant;
 
 use super::Controller;
-use crate::clock;
-use crate::control::{Entry, ToNode};
 use crate::disk::Folder;
+use runtime::clock;
+use runtime::control::{Entry, ToNode};
 
 impl Controller {
     /// Starts `node` and adds it to the running cluster.

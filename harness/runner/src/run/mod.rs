@@ -16,7 +16,6 @@ mod clocks;
 mod conclude;
 mod inject;
 mod leaderless;
-pub(crate) mod links;
 mod members;
 mod restart;
 #[cfg(test)]
@@ -44,24 +43,24 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep};
 
 use self::clocks::ClockBook;
 use self::leaderless::LeaderlessSpans;
-use self::links::{Links, News};
 use self::timeline::Timeline;
 pub(crate) use self::timeouts::Awake;
 pub use self::timeouts::Timeouts;
-use crate::board::Board;
-use crate::clock;
 use crate::cluster::{Cluster, list};
-use crate::control::{
-    Captured, Entry, FromNode, Impair, Lifecycle, NodeEvent, Signal, Start, ToNode, VERSION,
-};
 use crate::disk::{self, Folder};
-use crate::identity::{self, Identity, Issue};
 use crate::machine::Machine;
 use crate::place::Placement;
 use crate::progress::Progress;
 use crate::record::{
     AnySummary, CaptureBook, ControllerEvent, Failovers, Manifest, Outcome, Recorder, RunSummary, make_folder,
 };
+use runtime::board::Board;
+use runtime::clock;
+use runtime::control::controller_end::{Links, News};
+use runtime::control::{
+    Captured, Entry, FromNode, Impair, Lifecycle, NodeEvent, Signal, Start, ToNode, VERSION,
+};
+use runtime::identity::{self, Identity, Issue};
 
 /// How often the controller checks its timeouts.
 const TICK: Duration = Duration::from_millis(100);
@@ -281,7 +280,7 @@ impl Controller {
         let Setup { mut trial, dir, resumed_from, rounds_before, command, issue, timeouts } = setup;
         let mut all_nodes = trial.plan.nodes();
         all_nodes.extend(trial.plan.workload.settings().learning_plane().clients.then_some(CLIENT));
-        all_nodes.extend(crate::identity::trainers_of(&trial.plan));
+        all_nodes.extend(runtime::identity::trainers_of(&trial.plan));
         let identities = issue(&all_nodes).context("cannot create the nodes' credentials")?;
         // Save the trained model only if the run is not part of an experiment, because an experiment may have
         // thousands of runs.
@@ -314,7 +313,7 @@ impl Controller {
             entries: BTreeMap::new(),
             replacing: BTreeMap::new(),
             spares: plan.spare_nodes().into(),
-            links: Links::new(),
+            links: Links::default(),
             leaderless: LeaderlessSpans::default(),
             introduced: BTreeSet::new(),
             reaping: BTreeMap::new(),

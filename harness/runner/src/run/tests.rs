@@ -13,11 +13,11 @@ use tokio::task::AbortHandle;
 use workloads::federated::Event;
 
 use super::*;
-use crate::control::node_end::{self, Command, Outbox};
-use crate::control::{HeldCheckpoint, Status};
 use crate::place::{Pipes, PowerCut};
 use crate::record::{Outcome, Summary};
 use crate::workload::federated::Federated;
+use runtime::control::node_end::{self, Command, Outbox};
+use runtime::control::{HeldCheckpoint, Status};
 
 /// Number of 10 ms steps in a fake round. A round must be long enough for a kill to arrive in its middle.
 const ROUND_STEPS: u32 = 5;
@@ -307,7 +307,7 @@ async fn ran(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> 
             out: dir.path().into(),
         },
         command: "harness run".into(),
-        issue: crate::identity::issue,
+        issue: runtime::identity::issue,
         timeouts: Timeouts { start: within, stall: within, settle: within, survey: within, finish: within },
     };
     let (sender, stops) = mpsc::channel(1);

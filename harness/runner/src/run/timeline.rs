@@ -11,7 +11,7 @@ use replication::{Epoch, NodeId, StoreEvent};
 use schema::fault::{Change, Fault, Kind, When, Who};
 use workloads::federated::Event;
 
-use crate::control::{Impair, LinkLoss, NodeEvent};
+use runtime::control::{Impair, LinkLoss, NodeEvent};
 
 /// Combined with the trial's seed, so that faults use other random numbers than the rest of the trial.
 const STREAM: u64 = u64::from_be_bytes(*b"faults  ");

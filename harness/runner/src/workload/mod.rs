@@ -1,5 +1,5 @@
-//! The workloads that run on top of the store. Each has a folder with its controller side and its node side;
-//! this file dispatches to them.
+//! The controller side of the workloads that run on top of the store. Their node side is in
+//! [`runtime::workload`].
 //!
 //! ```text
 //!   federated   rounds of federated learning
@@ -10,7 +10,8 @@
 
 pub mod elections;
 pub mod federated;
-pub(crate) mod flower;
+#[cfg(feature = "flower")]
+mod flower;
 pub mod kv;
 
 use std::path::PathBuf;
@@ -18,19 +19,15 @@ use std::path::PathBuf;
 use futures_util::future::LocalBoxFuture;
 use schema::plan::PlacementKind;
 use schema::plan::WorkloadPlan;
-use tokio::io::{AsyncBufRead, AsyncWrite};
 use tokio::sync::mpsc;
 
-use crate::control::Start;
-use crate::control::node_end::{self, Command, Outbox};
-use crate::flower_memory::FlowerMemory;
 use crate::launch::prepare;
-use crate::node;
 use crate::place::process::Processes;
 use crate::place::simulated::Tasks;
 use crate::progress::Progress;
 use crate::record::{AnySummary, Summary};
 use crate::run::{Controller, Setup, Stop};
+use runtime::flower_memory::FlowerMemory;
 
 /// Runs a trial and writes its results. For a key-value store, writes the connection details for external
 /// clients to the file `cluster`.
@@ -48,6 +45,9 @@ pub fn run(
     Box::pin(async move {
         let summary: Box<dyn AnySummary> = match setup.trial.plan.workload.clone() {
             WorkloadPlan::Federated(job) => Box::new(federated::run(setup, job, progress, stops).await?),
+            #[cfg(not(feature = "flower"))]
+            WorkloadPlan::Flower(_) => return Err(runtime::workload::without_flower().into()),
+            #[cfg(feature = "flower")]
             WorkloadPlan::Flower(flower) => Box::new(flower::run(setup, flower, progress, stops).await?),
             WorkloadPlan::Service(kv) => Box::new(kv::run::run(setup, kv, cluster, progress, stops).await?),
             WorkloadPlan::Elections(plan) => Box::new(elections::run(setup, plan, progress, stops).await?),
@@ -66,50 +66,10 @@ async fn nodes_of(
     stops: mpsc::Receiver<Stop>,
 ) -> anyhow::Result<Controller> {
     if setup.trial.plan.placement == PlacementKind::Simulated {
-        let nodes = Tasks::new(&setup.trial.plan, |orders, told| serve_over(orders, told))?;
+        let nodes = Tasks::new(&setup.trial.plan)?;
         return Controller::prepare(setup, Box::new(nodes), progress, stops);
     }
     prepare(setup, Processes::of_this_program()?, progress, stops).await
-}
-
-/// Runs a node that is controlled over standard input and output.
-///
-/// # Errors
-/// If the node fails. The message is shown to the user and contains no secrets.
-pub fn serve_controller() -> LocalBoxFuture<'static, anyhow::Result<()>> {
-    serve_over(tokio::io::BufReader::new(tokio::io::stdin()), tokio::io::stdout())
-}
-
-/// Runs a node that is controlled over the given streams.
-///
-/// # Errors
-/// As [`serve_controller`].
-fn serve_over(
-    stdin: impl AsyncBufRead + Unpin + 'static,
-    stdout: impl AsyncWrite + Unpin + Send + 'static,
-) -> LocalBoxFuture<'static, anyhow::Result<()>> {
-    Box::pin(node_end::serve(stdin, stdout, take_part))
-}
-
-/// Runs a node until it is told to finish or its command channel closes.
-///
-/// # Errors
-/// If the node fails. The message is shown to the user and contains no secrets.
-async fn take_part(start: Start, outbox: Outbox, commands: mpsc::Receiver<Command>) -> anyhow::Result<()> {
-    if start.plan.peer().is_some() {
-        return kv::etcd::exec_etcd(&start, &outbox).await;
-    }
-    let capture = node::capture(&start, &outbox)?;
-    let outcome = match start.plan.workload {
-        WorkloadPlan::Federated(_) => federated::node::run(start, outbox, commands).await,
-        WorkloadPlan::Flower(_) => flower::node::run(start, outbox, commands).await,
-        WorkloadPlan::Service(_) => kv::node::run(start, outbox, commands).await,
-        WorkloadPlan::Elections(_) => elections::node::run(start, outbox, commands).await,
-    };
-    if let Some(capture) = capture {
-        tokio::task::spawn_blocking(move || capture.finish()).await?;
-    }
-    outcome
 }
 
 /// Returns a dummy summary for `workload` in which every optional field is set. A table that compares many

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use checkpoint_store::cluster::MAX_TRAINERS;
 use clap::Args;
+use common::flower::MAX_TRAINERS;
 use schema::exit::Usage;
 use schema::plan::workload::flower::{Flower, FlowerApp, HTTP_PORT};
 use workloads::federated::model::ENCODED_BYTES;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use replication::settings::Description;
-use runner::workload::kv::leaderboard::DEFAULT_RATE;
+use runtime::kv::voters::DEFAULT_RATE;
 use schema::exit::Usage;
 use schema::plan::kv::{Balancer, BoardPlan, KvPlan, Peer};
 use schema::plan::options;

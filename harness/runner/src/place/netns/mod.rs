@@ -6,7 +6,6 @@
 //! Captures run in this process, with one thread in each node's namespace, so they start before the node and
 //! outlive it.
 
-pub mod namespace;
 pub mod network;
 
 use std::io;
@@ -15,18 +14,18 @@ use std::path::Path;
 use std::sync::mpsc;
 
 use anyhow::Context as _;
-pub use namespace::Namespace;
 pub use network::CLIENTS_HOST;
 use network::{NODE_INTERFACE, Network};
 use replication::NodeId;
+pub use runtime::namespace::Namespace;
 use schema::plan::CaptureMode;
 use schema::plan::Plan;
 
 use super::process::Processes;
 use super::{Pipes, Placement};
-use crate::capture::{Capture, Settings};
-use crate::control::Captured;
-use crate::meter::Usage;
+use runtime::capture::{Capture, Settings};
+use runtime::control::Captured;
+use runtime::meter::Usage;
 
 /// Capacity of the queue of packet counts. Each node's capture adds one entry per second, so with 244 nodes
 /// the queue holds about a minute. When it is full, the captures block.

@@ -25,8 +25,8 @@ use replication::NodeId;
 use schema::link::Link;
 use schema::plan::Member;
 
-use super::namespace::{Namespace, enter};
-use crate::offload;
+use runtime::namespace::{Namespace, enter};
+use runtime::offload;
 
 /// Name of the interface inside a node's namespace.
 pub const NODE_INTERFACE: &str = "eth0";

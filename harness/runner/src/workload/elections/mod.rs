@@ -11,7 +11,6 @@
 
 mod floor;
 mod memory;
-pub(super) mod node;
 mod summary;
 mod trial;
 
@@ -38,11 +37,11 @@ use self::memory::MemoryFolder;
 pub use self::summary::{LIMITS_MS, Share, Stages, Summary};
 use self::trial::{Cluster, Election, Injection};
 use super::nodes_of;
-use crate::clock;
-use crate::control::{Impair, LinkLoss, ToNode};
 use crate::progress::Progress;
 use crate::record::write_row;
 use crate::run::{self, Controller, Ending, Heard, Setup, Stop, Workload};
+use runtime::clock;
+use runtime::control::{Impair, LinkLoss, ToNode};
 
 /// Time limit for the cluster to become fully healthy, at the start and after each trial.
 const WHOLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use replication::{CheckpointId, Epoch, NodeId, StoreEvent};
 
-use crate::control::{Lifecycle, NodeEvent};
+use runtime::control::{Lifecycle, NodeEvent};
 
 /// A node's report that it suspects the aggregator of having failed, and how long it had not heard from the
 /// aggregator.

@@ -2,7 +2,6 @@
 //! summarizes it.
 
 mod history;
-pub(super) mod node;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,13 +20,13 @@ use workloads::federated::{Config, EngineKind, Event};
 use self::history::History;
 use super::nodes_of;
 use crate::cluster::{AcknowledgedPut, is_same, list};
-use crate::control::{Lifecycle, NodeEvent};
-use crate::flower_memory::FlowerMemory;
-use crate::meter::Usage;
 use crate::progress::Progress;
 use crate::record::cost::Totals;
 use crate::record::{FailoverSummary, FinalCheckpoint, RunSummary, Sent, Summary, is_progress};
 use crate::run::{self, Awake, Controller, Ending, Heard, Setup, Stop, Workload};
+use runtime::control::{Lifecycle, NodeEvent};
+use runtime::flower_memory::FlowerMemory;
+use runtime::meter::Usage;
 
 /// Runs the job of a trial to completion.
 ///

@@ -1,17 +1,7 @@
 //! Runs an app of the Flower federated-learning framework on this project's runtime,
 //! [`checkpoint_store::flower`]. If the backend has no failover, the app runs on stock (unmodified) Flower
 //! instead. In both cases the controller sees an ordinary federated job.
-//!
-//! ```text
-//!   node     runs the app next to a node's store
-//!   course   translates the app's activity into federated events
-//!   stock    runs the processes of stock Flower
-//!   trainers runs the training-only machines
-//! ```
 
-mod course;
-pub(super) mod node;
-mod stock;
 mod trainers;
 
 use std::ffi::OsString;

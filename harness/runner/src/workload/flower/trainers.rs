@@ -10,9 +10,9 @@ use checkpoint_store::cluster::{Directory, Ports, TrainerFile, Trainers};
 use schema::plan::workload::flower::Flower;
 use tokio::process::Child;
 
-use super::node::app_in;
-use crate::place::process::dependent_command;
 use crate::run::Controller;
+use runtime::process::dependent_command;
+use runtime::workload::flower::app_in;
 
 /// Starts the trainers, with their files in `scratch`. Dropping the result kills them.
 pub(super) fn start(run: &Controller, flower: &Flower, scratch: &Path) -> anyhow::Result<Vec<Child>> {

@@ -1,7 +1,6 @@
 //! The history of the clients' operations. It is saved to operations.csv during the run, and checked and
 //! summarized afterwards.
 
-use std::fs::File;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
@@ -9,21 +8,17 @@ use schema::plan::kv::KvPlan;
 use schema::rows::Row as _;
 use schema::stats::histogram;
 use workloads::keyvalue::Freshness;
-use workloads::keyvalue::history::{Ended, Kind, Log, Operation, Stage};
+use workloads::keyvalue::history::{Ended, Kind, Operation, Stage};
 
-use super::load::Verified;
 use super::record::{Checks, Figures, Summary, per_second, weight_bytes};
-use crate::clock;
 use crate::record::{Outcome, Recorder, RunSummary};
+use runtime::clock;
+use runtime::kv::history::History;
+use runtime::kv::load::Verified;
 
 /// The operations that the clients have performed, and the results of checking them.
 pub(super) struct Seen {
-    /// The log that clients append to.
-    pub(super) log: Log,
-    /// The writer of operations.csv.
-    table: csv::Writer<File>,
-    /// Every operation that was saved.
-    history: Vec<Operation>,
+    pub(super) history: History,
     /// When the load started, if it did.
     pub(super) begin_ns: Option<u64>,
     /// Number of operations that were due but could not be started in time.
@@ -45,9 +40,7 @@ impl Seen {
     /// If operations.csv cannot be written.
     pub(super) fn nothing(recorder: &Recorder) -> anyhow::Result<Self> {
         Ok(Self {
-            log: Log::default(),
-            table: recorder.growing("operations.csv", Operation::header())?,
-            history: Vec::new(),
+            history: History::new(recorder.growing("operations.csv", Operation::header())?),
             begin_ns: None,
             not_begun: 0,
             verified: None,
@@ -62,17 +55,13 @@ impl Seen {
     /// # Errors
     /// If the file cannot be written. The operations still count in the summary.
     pub(super) fn save(&mut self) -> anyhow::Result<()> {
-        let failed = "cannot write operations.csv";
-        let new = self.log.take();
-        self.history.extend_from_slice(&new);
-        new.iter().try_for_each(|operation| self.table.serialize(operation)).context(failed)?;
-        self.table.flush().context(failed)
+        self.history.save().context("cannot write operations.csv")
     }
 
     /// Checks and summarizes the history. `run` is the workload-independent summary.
     pub(super) fn summary(&mut self, kv: &KvPlan, server: String, run: RunSummary) -> Summary {
         self.unsaved = self.save().err();
-        self.figures = Figures::of(&self.history, self.begin_ns.unwrap_or(0));
+        self.figures = Figures::of(&self.history.operations, self.begin_ns.unwrap_or(0));
         let (figures, load) = (&self.figures, &kv.load);
         let tally = self.verified.as_ref().and_then(|verified| verified.tally.clone()).unwrap_or_default();
         let mut summary = Summary {
@@ -105,7 +94,7 @@ impl Seen {
         };
         if summary.run.outcome == Outcome::Completed {
             let failure = summary.checks.as_ref().and_then(|checks| checks.failure.clone());
-            let served = self.history.iter().any(|operation| operation.ended == Ended::Ok);
+            let served = self.history.operations.iter().any(|operation| operation.ended == Ended::Ok);
             let nothing = || "no operation was acknowledged".to_owned();
             let failure = failure.or_else(|| (load.clients > 0 && !served).then(nothing));
             failure.into_iter().for_each(|failure| summary.mark_failed(failure));
@@ -119,8 +108,8 @@ impl Seen {
             return verified.tally.map(|tally| Checks { failure: tally.failure, ..Checks::default() });
         }
         let linear = kv.load.freshness != Freshness::Local;
-        (!self.history.is_empty()).then(|| {
-            let mut checks = Checks::of(&self.history, linear, kv.staleness_ns);
+        (!self.history.operations.is_empty()).then(|| {
+            let mut checks = Checks::of(&self.history.operations, linear, kv.staleness_ns);
             if !verified.differing.is_empty() && checks.failure.is_none() {
                 let nodes: Vec<String> = verified.differing.iter().map(ToString::to_string).collect();
                 checks.failure =
@@ -143,7 +132,7 @@ impl Seen {
     /// counts from the time at which the operation was scheduled to start.
     fn histograms(&self, recorder: &Recorder) -> anyhow::Result<()> {
         let done = |wanted: &dyn Fn(Kind) -> bool| -> Vec<u64> {
-            let load = self.history.iter().filter(|operation| {
+            let load = self.history.operations.iter().filter(|operation| {
                 operation.stage == Stage::Load && operation.ended == Ended::Ok && wanted(operation.kind)
             });
             load.map(Operation::latency_ns).collect()

@@ -14,17 +14,18 @@ use schema::plan::kv::KvPlan;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until};
 
-use super::cluster::{AddressFile, ClusterAddress};
-use super::etcd::{self, Observation};
-use super::leaderboard::{LoadBalancer, Voters};
-use super::load::{Clients, News, Order, StoreClients};
+use super::leaderboard::LoadBalancer;
 use super::outcome::Seen;
 use super::record::Summary;
-use super::thread::ClientThread;
-use crate::control::{Lifecycle, NodeEvent};
 use crate::progress::Progress;
 use crate::run::{self, Controller, Ending, Heard, Setup, Stop, Workload};
 use crate::workload::nodes_of;
+use runtime::control::{Lifecycle, NodeEvent};
+use runtime::kv::cluster::{AddressFile, ClusterAddress};
+use runtime::kv::etcd::{self, Observation};
+use runtime::kv::load::{Clients, News, Order};
+use runtime::kv::thread::ClientThread;
+use runtime::kv::voters;
 
 /// How long the cluster may recover after the last fault has ended, before its contents are verified.
 const RECOVERY: Duration = Duration::from_secs(2);
@@ -131,8 +132,7 @@ impl Service {
         if self.kv.peer.is_some() {
             let members: Vec<(NodeId, SocketAddr)> = addresses(run).into_iter().collect();
             let (faults, network) = (!run.trial.faults.is_empty(), run.placement.clients_network()?);
-            let watching = ClientThread::start(1, network, move |tell| etcd::watch(members, faults, tell));
-            self.others = Some(watching?);
+            self.others = Some(etcd::start_polling(members, faults, network)?);
         }
         Ok(())
     }
@@ -164,14 +164,13 @@ impl Service {
         nodes: BTreeMap<NodeId, SocketAddr>,
         targets: Vec<SocketAddr>,
     ) -> anyhow::Result<Clients> {
-        let (load, log) = (self.kv.load, self.seen.log.clone());
+        let (load, log) = (self.kv.load, self.seen.history.log.clone());
         let network = run.placement.clients_network()?;
         if self.kv.board.is_some() {
-            return Clients::start(Voters::new(load, targets, nodes, log), network);
+            return voters::start(load, targets, nodes, log, network);
         }
         if self.kv.peer.is_some() {
-            let members = etcd::Members(nodes.into_iter().collect());
-            return Clients::start(StoreClients::new(load, members, log), network);
+            return etcd::start_clients(load, nodes.into_iter().collect(), log, network);
         }
         Clients::of_nodes(load, self.address.clone(), log, network)
     }
@@ -249,7 +248,7 @@ impl Service {
     /// Serves external clients until the user stops the run or, for a leaderboard, for the duration of the
     /// load.
     async fn serve(&mut self, run: &mut Controller, balancer: &mut LoadBalancer) -> anyhow::Result<Ending> {
-        run.timeline.begin_load(crate::clock::monotonic_ns());
+        run.timeline.begin_load(runtime::clock::monotonic_ns());
         if self.kv.board.is_none() {
             run.progress.note("serving; press Ctrl-C to stop");
         }

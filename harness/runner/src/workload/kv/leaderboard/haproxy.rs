@@ -14,13 +14,10 @@ use schema::exit::Usage;
 use tokio::process::Child;
 
 use crate::place::process::child_command;
+use runtime::kv::voters::SERVER_PREFIX;
 
 const PROGRAM: &str = "haproxy";
 const TEMPLATE: &str = include_str!("../../../../../../scripts/haproxy/haproxy.cfg");
-/// Prefix of the server names in the configuration, which HAProxy returns in a response header.
-const NODE: &str = "node-";
-/// The response header that names the answering node.
-pub(super) const SERVED_BY: &str = "x-served-by";
 
 /// An HAProxy process, which is killed on drop.
 #[derive(Debug)]
@@ -77,18 +74,15 @@ fn configuration(at: SocketAddr, nodes: &BTreeMap<NodeId, SocketAddr>) -> String
     let mut text = TEMPLATE.replace("\"${BOARD_BIND}\"", &at.to_string());
     for (node, address) in nodes {
         // Writing to a string does not fail.
-        let _ = writeln!(text, "    server {NODE}{node} {address}");
+        let _ = writeln!(text, "    server {SERVER_PREFIX}{node} {address}");
     }
     text
 }
 
-/// Returns the node id for a server name in the configuration.
-pub(super) fn node_of(name: &str) -> Option<u64> {
-    name.strip_prefix(NODE)?.parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
+    use runtime::kv::voters::node_of;
+
     use super::*;
 
     #[test]

@@ -11,9 +11,5 @@
 
 mod balancer;
 pub mod haproxy;
-pub(super) mod node;
-mod voters;
 
 pub(super) use balancer::{LoadBalancer, check};
-pub(super) use voters::Voters;
-pub use voters::{DEFAULT_RATE, Tally};

@@ -12,12 +12,12 @@ use tokio::time::sleep;
 use workloads::keyvalue::history::{Ended, Kind, Operation, Stage};
 
 use super::*;
-use crate::control::Start;
-use crate::control::node_end::{self, Command, Outbox};
 use crate::place::{Pipes, Placement};
 use crate::progress::Progress;
 use crate::record::Outcome;
 use crate::run::{Setup, Stop, Timeouts, carry_out};
+use runtime::control::Start;
+use runtime::control::node_end::{self, Command, Outbox};
 
 /// Delay until the controller sees the end of a killed node's output.
 const LATE: Duration = Duration::from_millis(300);
@@ -108,7 +108,7 @@ fn serving(dir: &Path, nodes: Idle, faults: &[&str], time: Duration) -> (Control
             out: dir.into(),
         },
         command: "harness run".into(),
-        issue: crate::identity::issue,
+        issue: runtime::identity::issue,
         timeouts: Timeouts {
             start: timeout,
             stall: timeout,

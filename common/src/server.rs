@@ -1,0 +1,258 @@
+//! Serves HTTP on a TCP port or a Unix socket. Slow clients time out and the number of connections is
+//! limited, so that clients cannot use up the file descriptors that the store needs.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::{Request, Response, StatusCode};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tower::ServiceExt as _;
+
+use super::peer::Peer;
+
+/// How long a client may take to send a request's headers. An idle connection is also closed after this time.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time limit for a request, including its body, in services with only small requests, such as the
+/// benchmark's leaderboard. It exceeds that service's own timeout, so that a client whose request is slow
+/// gets the service's more specific error.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause after `accept` fails, for example because the process has run out of file descriptors.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Maximum number of HTTP connections that the daemon serves at once. Further clients wait. Every client that
+/// holds or waits for a lease occupies one connection.
+pub const MAX_CONNECTIONS: usize = 512;
+
+/// A TCP or Unix socket connection.
+pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
+
+/// Where a daemon serves its HTTP interface: `http://IP:PORT` or `unix:PATH`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Endpoint {
+    /// A TCP port. On loopback, every user of the host can use it.
+    Tcp(SocketAddr),
+    /// A Unix socket, which only the daemon's user and root can use.
+    Unix(PathBuf),
+}
+
+impl FromStr for Endpoint {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if let Some(path) = text.strip_prefix("unix:").filter(|path| !path.is_empty()) {
+            return std::path::absolute(path).map(Self::Unix).map_err(|error| error.to_string());
+        }
+        let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/').replacen(
+            "localhost:",
+            "127.0.0.1:",
+            1,
+        );
+        address
+            .parse()
+            .map(Self::Tcp)
+            .map_err(|_| "expected http://127.0.0.1:9465 or unix:/path/to/socket".into())
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(address) => write!(f, "http://{address}"),
+            Self::Unix(path) => write!(f, "unix:{}", path.display()),
+        }
+    }
+}
+
+impl Endpoint {
+    /// Starts to listen. Replaces a stale socket file that an earlier process has left behind.
+    ///
+    /// # Errors
+    /// The address is in use, or not available.
+    pub async fn bind(&self) -> anyhow::Result<Listener> {
+        let bound = async {
+            let path = match self {
+                Self::Tcp(address) => return TcpListener::bind(address).await.map(Listener::Tcp),
+                Self::Unix(path) => path,
+            };
+            let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
+            if is_socket
+                && self.connect().await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+            {
+                std::fs::remove_file(path)?;
+            }
+            let listener = UnixListener::bind(path)?;
+            std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
+            Ok(Listener::Unix(listener))
+        };
+        bound.await.map_err(|error| {
+            let remedy = if error.kind() == ErrorKind::AddrInUse {
+                "stop the process that uses it, or choose"
+            } else {
+                "choose"
+            };
+            anyhow::anyhow!("cannot serve HTTP at {self} ({error}); {remedy} another address")
+        })
+    }
+
+    /// Connects to the endpoint.
+    pub async fn connect(&self) -> std::io::Result<Box<dyn Socket>> {
+        Ok(match self {
+            Self::Tcp(address) => Box::new(without_delay(TcpStream::connect(address).await?)),
+            Self::Unix(path) => Box::new(UnixStream::connect(path).await?),
+        })
+    }
+}
+
+/// Disables Nagle's algorithm. HTTP headers and a small body are written separately, so the algorithm would
+/// delay the body by 40 ms.
+fn without_delay(stream: TcpStream) -> TcpStream {
+    let _ = stream.set_nodelay(true);
+    stream
+}
+
+/// A socket that listens at an [`Endpoint`].
+#[derive(Debug)]
+pub enum Listener {
+    /// On a TCP port.
+    Tcp(TcpListener),
+    /// On a Unix socket.
+    Unix(UnixListener),
+}
+
+impl Listener {
+    /// Serves the daemon's `routes` until the future is dropped. Requests have no time limit here, because
+    /// the store itself aborts a stalled write.
+    pub async fn serve(self, routes: Router) {
+        self.serve_limited(routes, MAX_CONNECTIONS, Duration::MAX).await;
+    }
+
+    async fn accept(&self) -> std::io::Result<(Box<dyn Socket>, Peer)> {
+        match self {
+            Self::Tcp(listener) => {
+                let (stream, client) = listener.accept().await?;
+                let peer = Peer::Tcp { client, server: stream.local_addr()? };
+                Ok((Box::new(without_delay(stream)), peer))
+            }
+            Self::Unix(listener) => {
+                let (stream, _) = listener.accept().await?;
+                // Check the peer's user id: any user could have connected between binding the socket and
+                // restricting its permissions.
+                let peer = Peer::User(stream.peer_cred()?.uid());
+                if peer.is_trusted() {
+                    Ok((Box::new(stream), peer))
+                } else {
+                    Err(ErrorKind::PermissionDenied.into())
+                }
+            }
+        }
+    }
+
+    /// Serves `service` on up to `max_connections` concurrent connections, until it is dropped. Each request
+    /// times out after `within`.
+    pub async fn serve_limited(self, service: Router, max_connections: usize, within: Duration) {
+        let places = Arc::new(Semaphore::new(max_connections));
+        let mut served = JoinSet::new();
+        // The semaphore is never closed.
+        while let Ok(place) = places.clone().acquire_owned().await {
+            while served.try_join_next().is_some() {}
+            match self.accept().await {
+                Ok((stream, peer)) => {
+                    let service = service.clone();
+                    served.spawn(async move {
+                        serve_one(stream, peer, service, within).await;
+                        drop(place);
+                    });
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "a connection was not accepted");
+                    sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+}
+
+async fn serve_one(stream: Box<dyn Socket>, peer: Peer, service: Router, within: Duration) {
+    let answer = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(peer);
+        respond(service.clone(), request, within)
+    });
+    let served = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .serve_connection(TokioIo::new(stream), answer);
+    if let Err(error) = served.await {
+        tracing::debug!(%error, "a connection ended");
+    }
+}
+
+async fn respond(
+    service: Router,
+    request: Request<Incoming>,
+    within: Duration,
+) -> Result<Response<Body>, Infallible> {
+    match timeout(within, service.oneshot(request)).await {
+        Ok(answer) => answer,
+        Err(_) => {
+            let mut late =
+                Response::new(Body::from("{\"error\":\"timeout\",\"reason\":\"the request took too long\"}"));
+            *late.status_mut() = StatusCode::REQUEST_TIMEOUT;
+            Ok(late)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    async fn serving() -> (std::net::SocketAddr, JoinSet<()>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let at = listener.local_addr().unwrap();
+        let echo = |body: axum::body::Bytes| async move { body };
+        let service = Router::new().route("/", axum::routing::post(echo));
+        let mut task = JoinSet::new();
+        task.spawn(Listener::Tcp(listener).serve_limited(service, 1024, REQUEST_TIMEOUT));
+        (at, task)
+    }
+
+    async fn told(at: std::net::SocketAddr, sent: &str) -> String {
+        let mut stream = TcpStream::connect(at).await.unwrap();
+        stream.write_all(sent.as_bytes()).await.unwrap();
+        let mut told = String::new();
+        timeout(Duration::from_secs(60), stream.read_to_string(&mut told)).await.unwrap().unwrap();
+        told
+    }
+
+    #[tokio::test]
+    async fn clients_that_stall_in_the_head_or_body_time_out_and_others_are_served() {
+        let (at, _serving) = serving().await;
+        let head = "POST / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 4\r\n";
+        let (half, whole) = (format!("{head}\r\nab"), format!("{head}\r\nabcd"));
+        let (slow, stuck, quick) = tokio::join!(told(at, head), told(at, &half), told(at, &whole),);
+        assert!(!slow.contains("200"), "{slow}");
+        assert!(stuck.starts_with("HTTP/1.1 408"), "{stuck}");
+        assert!(quick.starts_with("HTTP/1.1 200") && quick.ends_with("abcd"), "{quick}");
+    }
+}

@@ -1,0 +1,456 @@
+//! `harness agent`: runs on a remote host, starts the node as its child and relays between the node and the
+//! controller.
+//!
+//! ```text
+//!   controller --ssh or launcher-- agent --pipes-- node
+//! ```
+//!
+//! The agent forwards lines in both directions, signals the node on request, answers clock probes and
+//! captures packets. All of this also works while the node is stopped or dead. It terminates the node when
+//! the controller disconnects or times out (a cut link produces no error), or when the host shuts down
+//! (SIGTERM).
+//!
+//! The agent leaves no files behind. Only a run with `--durability disk` writes a store, and its folder is
+//! removed at the end.
+
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use futures_util::future::LocalBoxFuture;
+use rustix::process::{Pid, getpid, getppid, kill_process, set_parent_process_death_signal};
+use schema::plan::CaptureMode;
+use schema::plan::DiskStore;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, Stdin};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use crate::board::{Board, Watch};
+use crate::capture::{Capture, Settings, interfaces};
+use crate::clock;
+use crate::control::codec::{LineReader, LineWriter, MAX_LINE_BYTES};
+use crate::control::{Captured, FromNode, Lifecycle, NodeEvent, Signal, Start, ToNode};
+use crate::meter::usage_of;
+
+/// The agent assumes that the controller is gone after this long without a message. A running controller
+/// sends a clock probe every 2 s.
+pub const SILENCE: Duration = Duration::from_secs(20);
+/// Time the node gets to shut down cleanly after the controller is gone.
+const GRACE: Duration = Duration::from_secs(4);
+/// How long the agent waits for its last messages to be written to the controller before it exits.
+const FLUSH: Duration = Duration::from_secs(2);
+/// How often the agent reads the host's hardware status, such as temperature and throttling.
+const LOOK: Duration = Duration::from_secs(5);
+/// Capacity of the queue to the controller, in lines. While it is full, the agent stops reading the node's
+/// output, which blocks the node.
+const WAITING_LINES: usize = 1024;
+/// Capacity of the queue to the node. When it is full, commands are dropped.
+const WAITING_ORDERS: usize = 64;
+
+/// Supervises one node until it exits. Returns its exit code, or 128 plus the signal that killed it.
+///
+/// Call this on the main thread, because the node dies with the thread that started it. Exit the process when
+/// it returns, because other threads may be blocked in I/O forever.
+///
+/// # Errors
+/// If the node cannot be started.
+pub fn run(program: &Path, stdin: Stdin) -> LocalBoxFuture<'_, anyhow::Result<u8>> {
+    Box::pin(supervise(program, stdin))
+}
+
+async fn supervise(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
+    let told_to_end = told_to_end()?;
+    let (mut child, node_in, node_out) = start(program)?;
+    let (lines, waiting) = mpsc::channel(WAITING_LINES);
+    let (ended, all_written) = oneshot::channel();
+    let writer = tokio::spawn(write(tokio::io::stdout(), waiting, ended));
+    let (orders, to_node) = mpsc::channel(WAITING_ORDERS);
+    tokio::spawn(pass_orders(to_node, node_in));
+    let relay = tokio::spawn(relay(node_out, lines.clone()));
+    let mut supervisor = Supervisor {
+        orders: Some(orders),
+        lines,
+        capture: None,
+        store: None,
+        watch: Watch::new(),
+        killed: None,
+        heard: Instant::now(),
+        told_to_end,
+    };
+    let mut reader = LineReader::secret(BufReader::new(stdin));
+    let status = supervisor.follow(&mut child, &mut reader).await;
+    // Forward the node's remaining output. If the node was killed in the middle of a line, that line is
+    // dropped.
+    let _ = tokio::time::timeout(FLUSH, relay).await;
+    supervisor.last_words().await;
+    let mut store = supervisor.store.take();
+    if supervisor.killed.is_some() && store.is_some() {
+        // A killed node may be restarted, under a new agent, and then needs its store. The agent that created
+        // the store folder therefore waits for the end of the run before it removes the folder. Later agents
+        // exit at once and leave the folder in place.
+        match store.take_if(|store| !store.made_here) {
+            Some(store) => store.leave(),
+            None => while supervisor.order(&mut reader).await.is_some() {},
+        }
+    }
+    let Supervisor { lines, .. } = supervisor;
+    drop(lines);
+    let _ = tokio::time::timeout(FLUSH, all_written).await;
+    writer.abort();
+    drop(store);
+    Ok(code_of(status))
+}
+
+/// Turns SIGTERM, SIGHUP and SIGINT into messages, so that they no longer terminate this process.
+fn told_to_end() -> anyhow::Result<mpsc::Receiver<()>> {
+    let (told, told_to_end) = mpsc::channel(1);
+    for kind in [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()] {
+        let (mut signals, told) = (signal(kind).context("cannot watch for signals")?, told.clone());
+        tokio::spawn(async move {
+            while signals.recv().await.is_some() {
+                let _ = told.try_send(());
+            }
+        });
+    }
+    Ok(told_to_end)
+}
+
+/// Starts the node as a child process. The kernel kills the child when the calling thread exits.
+fn start(program: &Path) -> anyhow::Result<(Child, ChildStdin, ChildStdout)> {
+    let mut command = Command::new(program);
+    command.arg("node").stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+    let parent = getpid();
+    // SAFETY: between fork and exec only async-signal-safe calls are allowed. prctl and getppid are plain
+    // system calls, and making an error from a number does not allocate.
+    unsafe {
+        command.pre_exec(move || {
+            set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
+            if getppid() == Some(parent) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
+        });
+    }
+    let mut child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
+    let pipes = child.stdin.take().zip(child.stdout.take());
+    let (stdin, stdout) = pipes.context("the node has no pipes")?;
+    Ok((child, stdin, stdout))
+}
+
+fn code_of(status: Option<ExitStatus>) -> u8 {
+    let code = status.and_then(|status| status.code().or(status.signal().map(|signal| 128 + signal)));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
+}
+
+struct Supervisor {
+    /// Queue to the node. `None` once the controller is gone.
+    orders: Option<mpsc::Sender<ToNode>>,
+    /// Queue to the controller.
+    lines: mpsc::Sender<Vec<u8>>,
+    capture: Option<Capture>,
+    store: Option<StoreFolder>,
+    watch: Watch,
+    /// The message that tells the controller that the node was killed as requested. It is held back and sent
+    /// last, after all of the node's output.
+    killed: Option<FromNode>,
+    /// When the last message from the controller arrived.
+    heard: Instant,
+    /// Receives a message when this process should exit, for example at host shutdown.
+    told_to_end: mpsc::Receiver<()>,
+}
+
+impl Supervisor {
+    /// Executes the controller's commands until the node exits.
+    async fn follow(
+        &mut self,
+        child: &mut Child,
+        reader: &mut LineReader<BufReader<Stdin>>,
+    ) -> Option<ExitStatus> {
+        let mut look = tokio::time::interval(LOOK);
+        // The hardware status is read in a separate task, because the programs that report it can hang.
+        let mut looking: Option<JoinHandle<Board>> = None;
+        let mut killed_at = None;
+        loop {
+            tokio::select! {
+                biased;
+                status = child.wait() => return status.ok(),
+                () = until(killed_at) => {
+                    tracing::warn!("the node did not exit in time and was killed");
+                    let _ = child.start_kill();
+                    killed_at = None;
+                }
+                order = self.order(reader), if self.orders.is_some() => match order {
+                    Some(order) => self.obey(order, child).await,
+                    None => {
+                        // Closing the node's stdin makes it exit.
+                        self.orders = None;
+                        killed_at = Some(Instant::now() + GRACE);
+                    }
+                },
+                board = looked(&mut looking), if looking.is_some() => {
+                    looking = None;
+                    if let Some(board) = board {
+                        self.tell(board);
+                    }
+                }
+                _ = look.tick(), if looking.is_none() => looking = Some(tokio::task::spawn_blocking(Board::this)),
+            }
+        }
+    }
+
+    /// Returns the next command, or `None` if the controller is gone or the host is shutting down. Cancel
+    /// safe.
+    async fn order(&mut self, reader: &mut LineReader<BufReader<Stdin>>) -> Option<ToNode> {
+        loop {
+            let heard = tokio::select! {
+                biased;
+                Some(()) = self.told_to_end.recv() => {
+                    tracing::warn!("received a termination signal before the end of the run");
+                    return None;
+                }
+                heard = tokio::time::timeout_at(self.heard + SILENCE, reader.next()) => heard,
+            };
+            self.heard = if heard.is_ok() { Instant::now() } else { self.heard };
+            match heard {
+                Ok(Ok(order)) => return order,
+                Ok(Err(error)) if error.is_skippable() => tracing::warn!("ignored a command: {error}"),
+                Ok(Err(_)) => return None,
+                Err(_) => {
+                    tracing::warn!("no message from the controller for {SILENCE:?}");
+                    return None;
+                }
+            }
+        }
+    }
+
+    async fn obey(&mut self, mut order: ToNode, child: &mut Child) {
+        match order {
+            ToNode::ClockProbe { request_id } => {
+                self.say(&FromNode::Clock { request_id, at_ns: clock::monotonic_ns() });
+                return;
+            }
+            ToNode::Signal { signal } => return self.signal(signal, child),
+            ToNode::Start(ref mut start) => {
+                if let Err(error) = self.prepare(start) {
+                    let reason = format!("{error:#}");
+                    tracing::error!("{reason}");
+                    let event = NodeEvent::Node(Lifecycle::Failed { reason });
+                    self.say(&FromNode::Event { at_ns: clock::monotonic_ns(), event });
+                    let _ = child.start_kill();
+                    return;
+                }
+            }
+            _ => {}
+        }
+        if self.orders.as_ref().is_some_and(|orders| orders.try_send(order).is_err()) {
+            tracing::warn!("dropped a command: the node is not reading its input");
+        }
+    }
+
+    fn signal(&mut self, signal: Signal, child: &mut Child) {
+        // The pid cannot belong to another process yet, because the child keeps it until `follow` reaps the
+        // child.
+        let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+        let Some(pid) = pid else { return };
+        let number = match signal {
+            Signal::Kill => rustix::process::Signal::KILL,
+            Signal::Stop => rustix::process::Signal::STOP,
+            Signal::Continue => rustix::process::Signal::CONT,
+        };
+        // Read the resource usage and the time before sending the signal. A killed process has no usage to
+        // read, and the timestamp must precede the signal's effects.
+        let usage = child.id().and_then(usage_of);
+        let at_ns = clock::monotonic_ns();
+        if kill_process(pid, number).is_err() {
+            return;
+        }
+        let signalled = FromNode::Signalled { signal, at_ns, usage };
+        match signal {
+            // The kill is reported to the controller later, after all of the node's output. If SIGKILL is
+            // sent more than once, only the first is reported.
+            Signal::Kill => {
+                self.killed.get_or_insert(signalled);
+            }
+            Signal::Stop | Signal::Continue => self.say(&signalled),
+        }
+    }
+
+    /// Creates the store folder and starts the packet capture. Called before the start command is forwarded
+    /// to the node.
+    fn prepare(&mut self, start: &mut Start) -> anyhow::Result<()> {
+        if let Some(disk) = &mut start.plan.disk {
+            // Add the node id to the folder name, in case several hosts share a file system.
+            disk.dir.as_mut_os_string().push(format!("-{}", start.node));
+            self.store = Some(StoreFolder::make(disk)?);
+        }
+        let plan = &start.plan;
+        if plan.capture == CaptureMode::Off {
+            return Ok(());
+        }
+        let member = plan.members.iter().find(|member| member.node == start.node);
+        let own = member.with_context(|| format!("the plan has no node {}", start.node))?.ip;
+        let ports = [plan.learning_port, plan.replication_port];
+        match capture(own, &ports, self.lines.clone()) {
+            Ok(capture) => self.capture = Some(capture),
+            Err(error) if plan.capture == CaptureMode::Auto => tracing::warn!("cannot capture: {error:#}"),
+            Err(error) => return Err(error.context("cannot capture packets (--capture required)")),
+        }
+        Ok(())
+    }
+
+    fn tell(&mut self, board: Board) {
+        let throttled = self.watch.note(&board);
+        self.say(&FromNode::Board { board: Box::new(board), throttled });
+    }
+
+    /// Called after the node has exited. Sends the controller the last packet counts, the hardware status
+    /// and, if the node was killed on request, the report of the kill.
+    async fn last_words(&mut self) {
+        if let Some(capture) = self.capture.take() {
+            let finish = tokio::task::spawn_blocking(move || capture.finish());
+            let _ = tokio::time::timeout(FLUSH, finish).await;
+        }
+        let board = tokio::task::spawn_blocking(Board::this);
+        if let Ok(Ok(board)) = tokio::time::timeout(FLUSH, board).await {
+            self.tell(board);
+        }
+        if let Some(killed) = &self.killed {
+            // The controller learns of the node's exit from this line, so wait for room in the queue. `say`
+            // would drop the line if the queue were full.
+            let _ = tokio::time::timeout(FLUSH, self.lines.send(line_of(killed))).await;
+        }
+    }
+
+    /// Sends a message to the controller, or drops it if the queue is full.
+    fn say(&self, message: &FromNode) {
+        if self.lines.try_send(line_of(message)).is_err() {
+            tracing::warn!("dropped a message: the controller is not reading");
+        }
+    }
+}
+
+fn line_of(message: &FromNode) -> Vec<u8> {
+    let mut line = serde_json::to_vec(message).unwrap_or_default();
+    line.push(b'\n');
+    line
+}
+
+/// Waits for the task that reads the hardware status. Call this only while such a task exists.
+async fn looked(looking: &mut Option<JoinHandle<Board>>) -> Option<Board> {
+    looking.as_mut()?.await.ok()
+}
+
+async fn until(moment: Option<Instant>) {
+    match moment {
+        Some(moment) => tokio::time::sleep_until(moment).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Starts a packet capture on the interface that has the node's address `own`. The counts are sent to
+/// `lines`.
+fn capture(own: Ipv4Addr, ports: &[u16], lines: mpsc::Sender<Vec<u8>>) -> anyhow::Result<Capture> {
+    let interfaces = interfaces();
+    let has = |interface: &&pnet_datalink::NetworkInterface| {
+        interface.ips.iter().any(|network| network.ip() == IpAddr::from(own))
+    };
+    let interface = interfaces.iter().find(has);
+    let interface = interface.with_context(|| format!("no interface has the address {own}"))?;
+    let (name, loopback) = (interface.name.clone(), interface.is_loopback());
+    let mut settings = Settings::everything(&name, ports);
+    if loopback {
+        settings = Settings { others: false, only_from: Some(own), ..settings };
+    }
+    let capture = Capture::start(&settings, move |interval| {
+        let captured = Captured { interface: name.clone(), loopback, interval };
+        // Ignore a send error, because it can only happen at shutdown.
+        let _ = lines.blocking_send(line_of(&FromNode::Capture(Box::new(captured))));
+    })?;
+    Ok(capture)
+}
+
+/// Forwards commands to the node. This is a separate task because a suspended node (SIGSTOP) does not read,
+/// so a write can block.
+async fn pass_orders(mut orders: mpsc::Receiver<ToNode>, node: ChildStdin) {
+    let mut writer = LineWriter::new(node);
+    while let Some(order) = orders.recv().await {
+        if writer.send(&order).await.is_err_and(|error| !error.is_skippable()) {
+            return;
+        }
+    }
+}
+
+/// Forwards each complete line of the node's output to `lines`. Keeps reading even if `lines` is closed,
+/// because a node that is blocked on a full pipe could not exit.
+async fn relay(node: ChildStdout, lines: mpsc::Sender<Vec<u8>>) {
+    let mut node = BufReader::new(node);
+    loop {
+        let mut line = Vec::new();
+        let read = (&mut node).take(MAX_LINE_BYTES as u64).read_until(b'\n', &mut line).await;
+        if !matches!(read, Ok(1..)) {
+            return;
+        }
+        if line.ends_with(b"\n") || line.len() == MAX_LINE_BYTES {
+            let _ = lines.send(line).await;
+        }
+    }
+}
+
+async fn write(
+    mut out: impl AsyncWrite + Unpin,
+    mut lines: mpsc::Receiver<Vec<u8>>,
+    done: oneshot::Sender<()>,
+) {
+    let mut broken = false;
+    while let Some(line) = lines.recv().await {
+        if !broken {
+            // Use a timeout, because a write blocks instead of failing if the network link to the controller
+            // is cut.
+            let written = async {
+                out.write_all(&line).await?;
+                out.flush().await
+            };
+            broken = !matches!(tokio::time::timeout(SILENCE, written).await, Ok(Ok(())));
+        }
+    }
+    let _ = done.send(());
+}
+
+/// A node's store folder, removed on drop.
+struct StoreFolder {
+    dir: PathBuf,
+    /// Whether this agent created the folder. False after a restart of the node: the node's first agent
+    /// created the folder and is still running.
+    made_here: bool,
+}
+
+impl StoreFolder {
+    fn make(disk: &DiskStore) -> anyhow::Result<Self> {
+        let made_here = match fs::DirBuilder::new().mode(0o700).create(&disk.dir) {
+            Ok(()) => true,
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => false,
+            Err(error) => return Err(error).with_context(|| format!("cannot create {}", disk.dir.display())),
+        };
+        Ok(Self { dir: disk.dir.clone(), made_here })
+    }
+
+    /// Drops this handle without removing the folder. The agent that created the folder removes it later.
+    fn leave(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for StoreFolder {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_dir_all(&self.dir)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!("{} cannot be removed: {error}", self.dir.display());
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The controller's side of all control streams, merged into one queue. A node that does not read or write,
+//! such as a stopped one, does not block the others.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use replication::NodeId;
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
+use tokio::sync::mpsc;
+
+use crate::control::codec::{LineReader, LineWriter};
+use crate::control::{FromNode, ToNode};
+
+/// Capacity of the incoming queue. When it is full, nodes block.
+const WAITING_NEWS: usize = 1024;
+/// Capacity of each node's command queue. When it is full, commands are rejected.
+const WAITING_ORDERS: usize = 64;
+
+/// The control streams of a started node.
+pub struct Pipes {
+    pub stdin: Box<dyn AsyncWrite + Send + Unpin>,
+    /// The node's messages to the controller. The stream ends when the node exits.
+    pub stdout: Box<dyn AsyncRead + Send + Unpin>,
+}
+
+impl fmt::Debug for Pipes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Pipes")
+    }
+}
+
+#[derive(Debug)]
+pub enum News {
+    Message(FromNode),
+    Unreadable(String),
+    /// The node's output stream has ended.
+    Gone,
+}
+
+/// The controller's connections to all nodes: one command queue per node, and one shared queue of incoming
+/// messages.
+#[derive(Debug)]
+pub struct Links {
+    orders: BTreeMap<NodeId, mpsc::Sender<ToNode>>,
+    news: mpsc::Receiver<(NodeId, News)>,
+    report: mpsc::Sender<(NodeId, News)>,
+}
+
+impl Default for Links {
+    fn default() -> Self {
+        let (report, news) = mpsc::channel(WAITING_NEWS);
+        Self { orders: BTreeMap::new(), news, report }
+    }
+}
+
+impl Links {
+    pub fn add(&mut self, node: NodeId, pipes: Pipes) {
+        let (orders, mut waiting) = mpsc::channel(WAITING_ORDERS);
+        self.orders.insert(node, orders);
+        let report = self.report.clone();
+        tokio::spawn(async move {
+            let mut reader = LineReader::new(BufReader::new(pipes.stdout));
+            loop {
+                let news = match reader.next().await {
+                    Ok(Some(message)) => News::Message(message),
+                    Ok(None) => News::Gone,
+                    Err(error) if error.is_skippable() => News::Unreadable(error.to_string()),
+                    Err(_) => News::Gone,
+                };
+                let gone = matches!(news, News::Gone);
+                if report.send((node, news)).await.is_err() || gone {
+                    return;
+                }
+            }
+        });
+        tokio::spawn(async move {
+            let mut writer = LineWriter::new(pipes.stdin);
+            while let Some(order) = waiting.recv().await {
+                // Just stop if the connection is broken, because the reader task above reports that.
+                if writer.send(&order).await.is_err_and(|error| !error.is_skippable()) {
+                    return;
+                }
+            }
+        });
+    }
+
+    /// Queues a command. Returns false if the node is gone or not reading.
+    pub fn send(&self, node: NodeId, order: ToNode) -> bool {
+        self.orders.get(&node).is_some_and(|orders| orders.try_send(order).is_ok())
+    }
+
+    /// Closes the stream to a node after all queued commands are written.
+    pub fn close(&mut self, node: NodeId) {
+        self.orders.remove(&node);
+    }
+
+    /// Returns the next message from any node. Cancel safe.
+    pub async fn next(&mut self) -> Option<(NodeId, News)> {
+        self.news.recv().await
+    }
+}

@@ -1,0 +1,317 @@
+//! The control protocol between the controller and a node: versioned JSON lines over the node's stdin and
+//! stdout.
+//!
+//! The node first sends [`FromNode::Hello`] with its version. If that equals [`VERSION`], the controller
+//! responds with [`ToNode::Start`]. [`codec`] reads and writes the lines.
+
+pub mod codec;
+pub mod controller_end;
+pub mod node_end;
+
+pub use replication::HeldCheckpoint;
+
+use std::path::PathBuf;
+
+use replication::liveness::LivenessCount;
+use replication::suitability::Resources;
+use replication::transport::Traffic;
+use replication::{Bootstrap, Epoch, NodeId, StoreEvent};
+use schema::plan::Plan;
+use serde::{Deserialize, Serialize};
+use workloads::federated;
+
+use crate::board::Board;
+use crate::capture::Interval;
+use crate::flower_memory::FlowerMemory;
+use crate::identity::Identity;
+use crate::meter;
+
+/// Version of the control protocol. The controller and the nodes normally run the same binary, so the
+/// versions differ only if a remote host has an outdated copy.
+pub const VERSION: u32 = 3;
+
+/// The request id in a status that a node sends without being asked.
+pub const UNASKED: u64 = 0;
+
+/// A message from the controller to a node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub enum ToNode {
+    Start(Box<Start>),
+    /// Requests a status.
+    Status {
+        /// Echoed in the response.
+        request_id: u64,
+    },
+    ClockProbe {
+        /// Echoed in the response.
+        request_id: u64,
+    },
+    /// Tells the node which network faults to apply to its outgoing traffic from now on. Replaces the
+    /// previous faults.
+    Impair(Impair),
+    /// Sets the current members, including this node. Replaces the previous list.
+    Peers {
+        /// The ids of the members, in ascending order.
+        nodes: Vec<NodeId>,
+        /// Set if a client asked a node to add a member and this message is the answer. It holds the id of
+        /// the node that forwarded the client's request to the controller.
+        asked_by: Option<NodeId>,
+    },
+    /// Asks the aggregator to write a checkpoint of a few bytes. The election benchmark uses this to add
+    /// entries to the log.
+    Put {
+        /// The checkpoint's round. Must exceed all rounds written before.
+        round: u64,
+    },
+    /// Asks the agent, which supervises the node on a remote host, to send a signal to the node's process.
+    Signal {
+        signal: Signal,
+    },
+    /// Asks the node to leave the cluster and exit.
+    Leave,
+    /// Asks the node to shut down cleanly.
+    Finish,
+}
+
+/// A signal that `harness agent` sends to the node that it supervises on a remote host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Signal {
+    /// SIGKILL.
+    Kill,
+    /// SIGSTOP.
+    Stop,
+    /// SIGCONT.
+    Continue,
+}
+
+/// Faults that a node applies to its own outgoing traffic, both training traffic (the learning plane) and
+/// store traffic (the replication plane).
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Impair {
+    /// Loss rate per destination. Unlisted destinations have no loss.
+    pub losses: Vec<LinkLoss>,
+    /// Delay added to all outgoing traffic.
+    pub delay_ns: u64,
+    /// Fraction of outgoing messages in which a bit is flipped, from 0 to 1.
+    #[serde(default)]
+    pub corrupt: f64,
+    /// Fraction of replication messages that the node falsifies to act as a Byzantine node, from 0 to 1.
+    #[serde(default)]
+    pub byzantine: f64,
+}
+
+/// Datagram loss on the link to a node.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct LinkLoss {
+    pub to: NodeId,
+    /// Fraction of datagrams lost, from 0 to 1.
+    pub share: f64,
+}
+
+/// Everything a node needs to start.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Start {
+    /// [`VERSION`] of the controller.
+    pub version: u32,
+    pub node: NodeId,
+    pub plan: Plan,
+    pub identity: Identity,
+    /// The current members, including this node.
+    pub peers: Vec<NodeId>,
+    pub entry: Entry,
+    #[serde(default)]
+    pub bootstrap: Bootstrap,
+    /// The file to which the node writes the trained model if it is the aggregator at the end of the run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model: Option<PathBuf>,
+}
+
+/// How a node enters the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Entry {
+    #[serde(rename = "founds")]
+    Bootstraps,
+    Joins,
+    /// Joins as the replacement of a node that lost its state.
+    Replaces {
+        node: NodeId,
+        /// The node whose share of the training data the replacement takes over. After several replacements
+        /// in a row, this is the first node of that chain.
+        device: NodeId,
+    },
+}
+
+impl Entry {
+    /// Returns the node whose share of the training data `node` uses: `node` itself, unless it replaces
+    /// another node.
+    #[must_use]
+    pub fn device(self, node: NodeId) -> NodeId {
+        match self {
+            Self::Bootstraps | Self::Joins => node,
+            Self::Replaces { device, .. } => device,
+        }
+    }
+}
+
+/// A message from a node to the controller.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub enum FromNode {
+    /// The first message that a node sends.
+    Hello {
+        /// [`VERSION`] of the node.
+        version: u32,
+        /// The process id, as seen by the node.
+        pid: u32,
+    },
+    Event {
+        /// When the event happened, on the node's CLOCK_MONOTONIC.
+        at_ns: u64,
+        event: NodeEvent,
+    },
+    /// The response to [`ToNode::Status`]. Also sent unsolicited by an aggregator before the end of a round,
+    /// and by every node before it exits.
+    Status(Box<Status>),
+    /// The answer to [`ToNode::ClockProbe`].
+    Clock {
+        request_id: u64,
+        /// The node's CLOCK_MONOTONIC.
+        at_ns: u64,
+    },
+    /// The packet counts of about one second, from the node's packet capture.
+    Capture(Box<Captured>),
+    /// The agent that supervises a remote node has sent the node a signal. If the signal was SIGKILL, no
+    /// further message follows.
+    Signalled {
+        signal: Signal,
+        /// When the signal was sent, on the remote host's CLOCK_MONOTONIC.
+        at_ns: u64,
+        /// The resource usage of the node's process just before the signal, as measured by the agent.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        usage: Option<meter::Usage>,
+    },
+    /// Hardware status of a remote host. Sent when the node starts, periodically, and after it exits.
+    Board {
+        board: Box<Board>,
+        /// Whether the host's CPU has been throttled since the node was started.
+        throttled: bool,
+    },
+}
+
+/// One interval of a node's packet capture.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Captured {
+    pub interface: String,
+    /// Whether the interface is loopback, which all nodes share and which carries packets of up to 64 KB.
+    pub loopback: bool,
+    pub interval: Interval,
+}
+
+/// A node's status report.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Status {
+    /// The id of the request that this status answers (ids start at 1), or [`UNASKED`].
+    pub request_id: u64,
+    /// The newest acknowledged global checkpoint whose bytes this node can serve.
+    pub latest: Option<HeldCheckpoint>,
+    /// The current epoch and its aggregator, as far as this node knows.
+    pub epoch: Option<Epoch>,
+    pub usage: meter::Usage,
+    #[serde(default)]
+    pub flower_memory: FlowerMemory,
+    pub learning: Traffic,
+    pub replication: Traffic,
+    #[serde(default)]
+    #[serde(rename = "lifeline")]
+    pub liveness: LivenessCount,
+}
+
+/// A snapshot of a node's traffic counters and CPU time.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counted {
+    pub learning: Traffic,
+    pub replication: Traffic,
+    #[serde(default)]
+    #[serde(rename = "lifeline")]
+    pub liveness: LivenessCount,
+    pub cpu_ns: u64,
+}
+
+/// An event, tagged with the component that emitted it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "source", rename_all = "snake_case")]
+pub enum NodeEvent {
+    Federated(federated::Event),
+    Store(StoreEvent),
+    Node(Lifecycle),
+}
+
+/// Lifecycle events of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "event", rename_all = "snake_case")]
+pub enum Lifecycle {
+    /// The node is listening on its two addresses: that of the learning plane (workload traffic) and that of
+    /// the replication plane (traffic between stores).
+    Listening {
+        /// Address of the learning plane.
+        learning: String,
+        /// Address of the replication plane.
+        replication: String,
+    },
+    /// Reports the node's CPU speed, memory, bandwidth and power source. The store uses them to rank the
+    /// nodes.
+    Resources {
+        /// Measured values, unless the plan overrides them.
+        resources: Resources,
+        /// A score from 0 to 1000, computed from the resources, that rates how suitable the node is as
+        /// aggregator.
+        score: u32,
+    },
+    /// The node's part of the job has started: an aggregator is about to send its first instruction, or a
+    /// worker has received its first one.
+    JobBegun {
+        /// The node's counters at the moment when it began to work on the job.
+        counted: Box<Counted>,
+    },
+    /// A member of an external system such as etcd has answered a status poll for the first time since it
+    /// started. Such members send no events, so the controller generates this event for them.
+    Answering {
+        /// The version of the external program.
+        version: String,
+    },
+    /// Reports how many peers the node is connected to on the replication plane. Sent only in the election
+    /// benchmark, where nodes run a store but no job.
+    Connected {
+        peers: u64,
+    },
+    /// The write that [`ToNode::Put`] requested has succeeded or failed.
+    Written {
+        round: u64,
+        failure: Option<String>,
+    },
+    /// The node has been sending or receiving model parameters or checkpoints for a while. Sent periodically,
+    /// so that the controller does not mistake a long transfer for a stalled run.
+    Transferring,
+    /// A client has asked this node to add a node to the cluster. The controller responds with
+    /// [`ToNode::Peers`].
+    NodeWanted,
+    /// The node has left the cluster and will exit.
+    Left,
+    /// The node could not leave and remains a member.
+    LeaveFailed {
+        reason: String,
+    },
+    /// The node has failed and will exit.
+    Failed {
+        /// The error message. It contains no secrets.
+        reason: String,
+    },
+    /// Events were dropped, because the controller did not read fast enough.
+    EventsLost {
+        count: u64,
+    },
+    Finished,
+}

@@ -1,0 +1,87 @@
+//! Credentials of a run's nodes. The harness treats them as opaque values.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use common::flower::TRAINER_BASE;
+use replication::NodeId;
+use replication::transport::identity as transport;
+use schema::plan::{Plan, WorkloadPlan};
+use serde::{Deserialize, Serialize};
+
+/// Returns the node ids of the plan's training-only machines, which have credentials but are no members.
+pub fn trainers_of(plan: &Plan) -> impl Iterator<Item = NodeId> + use<> {
+    let count = if let WorkloadPlan::Flower(flower) = &plan.workload { flower.trainers } else { 0 };
+    (1..=count).map(|number| NodeId(TRAINER_BASE + u64::from(number)))
+}
+
+/// The run's name in its certificates. It need not be unique, because every run has its own certificate
+/// authority.
+const RUN_NAME: &str = "run";
+
+/// One node's credentials, including the private key, as an opaque value. Its `Debug` output is redacted.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Identity(pub serde_json::Value);
+
+impl fmt::Debug for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Identity(redacted)")
+    }
+}
+
+impl Identity {
+    /// Decodes the credentials for the transport.
+    ///
+    /// # Errors
+    /// If they were not created by [`issue`].
+    pub fn decode(&self) -> anyhow::Result<transport::Identity> {
+        // Discard the parse error, because it could quote the private key.
+        serde_json::from_value(self.0.clone())
+            .map_err(|_| anyhow::anyhow!("the node was given no usable credentials"))
+    }
+}
+
+/// A function that creates the credentials of a run: one identity per node, signed by a certificate authority
+/// that is then discarded.
+pub type Issue = fn(&[NodeId]) -> anyhow::Result<BTreeMap<NodeId, Identity>>;
+
+/// Creates a new certificate authority and uses it to issue an identity for each of `nodes`.
+///
+/// # Errors
+/// If a certificate cannot be created.
+pub fn issue(nodes: &[NodeId]) -> anyhow::Result<BTreeMap<NodeId, Identity>> {
+    let authority = transport::Authority::new(RUN_NAME)?;
+    let public_keys = authority.public_keys(nodes)?;
+    let encode = |node: &NodeId| {
+        let identity = authority.issue(*node)?.with_public_keys(public_keys.clone());
+        Ok((*node, Identity(serde_json::to_value(identity)?)))
+    };
+    nodes.iter().map(encode).collect()
+}
+
+/// Returns empty identities. Simulated nodes need no credentials, because they cannot be reached from outside
+/// the process.
+///
+/// # Errors
+/// Never fails.
+pub fn none(nodes: &[NodeId]) -> anyhow::Result<BTreeMap<NodeId, Identity>> {
+    Ok(nodes.iter().map(|node| (*node, Identity(serde_json::Value::Null))).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn debug_output_holds_no_secret() {
+        let identity = Identity(serde_json::json!({"key": "-----BEGIN PRIVATE KEY-----"}));
+        assert_eq!(format!("{identity:?}"), "Identity(redacted)");
+    }
+
+    #[test]
+    fn every_node_gets_an_identity() {
+        let nodes = [NodeId(1), NodeId(2)];
+        assert_eq!(issue(&nodes).unwrap().keys().copied().collect::<Vec<_>>(), nodes);
+    }
+}

@@ -1,0 +1,34 @@
+//! The parts of the harness whose speed affects measurements: the nodes, the packet capture, the clients that
+//! generate load, and the simulator.
+//!
+//! ```text
+//!   workload          what a node does in each workload
+//!   node, metrics     code shared by all nodes; their metrics
+//!   control, agent    JSON lines between controller and node; their relay on a remote host
+//!   capture           packet counts by port
+//!   kv                the clients of a key-value store, a leaderboard or etcd
+//!   simulation        all nodes in this process, in virtual time
+//! ```
+//!
+//! Release builds optimise this crate, but not `runner`, which calls it. Generic and `async` functions are
+//! compiled in the crate that uses them, so the entry points here are not generic and return boxed futures.
+
+pub mod agent;
+pub mod board;
+pub mod capture;
+pub mod clock;
+pub mod control;
+pub mod flower_memory;
+pub mod http_client;
+pub mod identity;
+pub mod kv;
+pub mod meter;
+pub mod metrics;
+pub mod namespace;
+pub mod node;
+pub mod offload;
+pub mod process;
+mod randomness;
+mod resources;
+pub mod simulation;
+pub mod workload;

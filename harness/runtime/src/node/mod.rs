@@ -1,0 +1,416 @@
+//! Wraps a [`replication::Node`] so that the controller can drive it. Builds the node's configuration from
+//! the plan, executes the controller's commands, and reports the node's status and metrics.
+//!
+//! Commands arrive on a channel and events leave through an [`Outbox`], so this module handles no streams.
+
+mod links;
+pub mod simulated;
+
+use std::net::SocketAddrV4;
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use replication::node::{Disk, Planes};
+use replication::suitability::Resources;
+use replication::work::{self, WorkTime};
+use replication::{NodeConfig, Observer, StoreConfig, StoreError, StoreEvent};
+use schema::plan::{CaptureMode, PlacementKind, Plan, WorkloadPlan};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use workloads::federated::Profile;
+use workloads::tensors;
+
+use self::links::Links;
+use self::simulated::Simulation;
+use crate::capture::{Capture, Settings};
+use crate::control::node_end::{Command, Outbox};
+use crate::control::{Captured, Counted, Entry, Lifecycle, NodeEvent, Start, Status, UNASKED};
+use crate::flower_memory::FlowerMemory;
+use crate::meter;
+use crate::metrics::{self, Observed};
+use crate::resources;
+
+/// How long a node waits for its store to connect to the other nodes before it starts the job anyway.
+const PEERS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The interface that all node processes of a host share.
+const LOOPBACK_INTERFACE: &str = "lo";
+
+/// How often a node reports [`Lifecycle::Transferring`] during a long transfer. This is shorter than the
+/// controller's timeouts, so the controller does not mistake the transfer for a stall.
+const TRANSFER_REPORT_INTERVAL: Duration = Duration::from_secs(20);
+/// Starts capturing this node's packets, if the plan asks for it.
+pub(crate) fn capture(start: &Start, outbox: &Outbox) -> anyhow::Result<Option<Capture>> {
+    let plan = &start.plan;
+    let ports = [plan.learning_port, plan.replication_port];
+    // When nodes run in network namespaces, the controller's process captures their packets instead.
+    if (plan.capture, plan.placement) != (CaptureMode::Required, PlacementKind::Process) {
+        return Ok(None);
+    }
+    let member = plan.members.iter().find(|member| member.node == start.node);
+    let own = member.with_context(|| format!("the plan has no node {}", start.node))?.ip;
+    let settings =
+        Settings { others: false, only_from: Some(own), ..Settings::everything(LOOPBACK_INTERFACE, &ports) };
+    let outbox = outbox.clone();
+    let started = Capture::start(&settings, move |interval| {
+        outbox.captured(Captured { interface: LOOPBACK_INTERFACE.into(), loopback: true, interval });
+    });
+    started.map(Some).context("cannot capture packets (--capture required)")
+}
+
+/// A running node, together with the state that is needed to execute the controller's commands and report to
+/// it.
+#[derive(Clone)]
+pub(crate) struct Node {
+    inner: replication::Node,
+    pub(crate) links: Links,
+    /// Where to write the trained model if this node is the final aggregator.
+    model: Option<PathBuf>,
+    /// A score, computed from this node's resources, that rates how suitable the node is as aggregator.
+    pub(crate) score: u32,
+    /// The time that this process had spent on hashing, encoding and decoding before the store was opened. It
+    /// is subtracted from later readings, so that startup work is not reported.
+    work_before: WorkTime,
+    /// The latencies and event counts that `/metrics` serves. `None` if metrics are disabled.
+    pub(crate) observed: Option<Arc<Observed>>,
+    /// The peak memory of a Flower app's processes on this node.
+    pub(crate) flower_memory: Arc<Mutex<FlowerMemory>>,
+}
+
+impl Deref for Node {
+    type Target = replication::Node;
+
+    fn deref(&self) -> &Self::Target {
+        &self.inner
+    }
+}
+
+/// Returns this node's resources: measured values, unless the plan overrides them.
+async fn resources_of(start: &Start) -> anyhow::Result<Resources> {
+    let own = start.plan.replication_address(start.node).context("the plan has no address of this node")?;
+    let measured = if start.plan.is_idle() || start.plan.placement == PlacementKind::Simulated {
+        // Skip measuring, so that the node starts quickly and the same nodes are chosen in every run.
+        Resources::default()
+    } else {
+        tokio::task::spawn_blocking(move || resources::measure(*own.ip())).await?
+    };
+    let given = start.plan.override_of(start.node);
+    Ok(given.map_or(measured, |given| given.apply(measured)))
+}
+
+/// Builds the store configuration from the plan.
+fn store_of(start: &Start) -> StoreConfig {
+    let plan = &start.plan;
+    // Configure the store with the initial members plus this node, which is not one of them if it joins
+    // later.
+    let mut store =
+        StoreConfig::new(plan.backend.clone(), plan.initial_members().into_iter().chain([start.node]));
+    store.seed = plan.seed();
+    store.settings.shared.exchange = plan.exchange();
+    // Choose how many checkpoints to retain from the model's size. `--profile prototype` keeps the default,
+    // because there a checkpoint is not one whole model: it is an index of separately stored parts.
+    if let Some(job) = plan.job().filter(|job| job.profile != Profile::Prototype) {
+        store.retained = plan.backend.retained(job.parameter_bytes, plan.disk.is_some());
+    }
+    store
+}
+
+/// Forwards store events to the controller and to the metrics.
+struct Changes {
+    outbox: Outbox,
+    /// Suppresses `Applied` events, which the key-value workload would emit for each of its many batches.
+    without_batches: bool,
+    observed: Option<Arc<Observed>>,
+}
+
+impl Observer for Changes {
+    fn observe(&self, event: StoreEvent) {
+        // A job's lease and log have named slots too, and their records are neither checkpoints nor progress.
+        if matches!(event, StoreEvent::Applied { id, .. } if matches!(id.slot, replication::Slot::Named(_))) {
+            return;
+        }
+        if let Some(observed) = &self.observed {
+            observed.observe(event.clone());
+        }
+        if !(self.without_batches && matches!(event, StoreEvent::Applied { .. })) {
+            self.outbox.observe(event);
+        }
+    }
+}
+
+/// Executes the controller's commands while the store is still opening, and rejects those that need the
+/// store. Returns when the controller tells the node to finish, or disconnects.
+async fn obey_without_store(
+    plan: &Plan,
+    (planes, links): (&Planes, &Links),
+    outbox: &Outbox,
+    commands: &mut mpsc::Receiver<Command>,
+) -> anyhow::Result<()> {
+    loop {
+        let reason = "the store is not open yet".to_owned();
+        match commands.recv().await {
+            Some(Command::Status { request_id }) => outbox.status(Status { request_id, ..Status::default() }),
+            Some(Command::Impair(impair)) => links.impair(plan, &impair),
+            Some(Command::Peers { nodes, .. }) => planes.set_peers(&nodes)?,
+            Some(Command::Put { round }) => {
+                outbox.event(NodeEvent::Node(Lifecycle::Written { round, failure: Some(reason) }))
+            }
+            Some(Command::Leave) => outbox.event(NodeEvent::Node(Lifecycle::LeaveFailed { reason })),
+            Some(Command::Finish) | None => return Ok(()),
+        }
+    }
+}
+
+impl Node {
+    /// Opens the transports of the learning and the replication plane, waits until the cluster admits this
+    /// node, and opens the store. Returns `None` if the controller tells the node to finish before then.
+    pub(crate) async fn open(
+        start: &Start,
+        outbox: &Outbox,
+        commands: &mut mpsc::Receiver<Command>,
+    ) -> anyhow::Result<Option<Self>> {
+        let plan = &start.plan;
+        let simulation = Simulation::current();
+        let resources = resources_of(start).await?;
+        // Measuring the CPU speed hashes data. Take the baseline now, so that this hashing does not count as
+        // work of the store.
+        let work_before = work::spent();
+        let observed: Option<Arc<Observed>> = plan.metrics.map(|_| Arc::default());
+        let (network, links) = links::network(start)?;
+        let config = NodeConfig {
+            store: store_of(start),
+            network,
+            disk: plan.disk.as_ref().map(|disk| match &simulation {
+                Some(simulation) => Disk::Simulated(simulation.disk(start.node)),
+                None => Disk::File(disk.file(start.node)),
+            }),
+            cluster: plan.disk.as_ref().map(|disk| disk.cluster.clone()).unwrap_or_default(),
+            bootstrap: start.bootstrap,
+            joins: start.entry != Entry::Bootstraps,
+            replaces: match start.entry {
+                Entry::Bootstraps | Entry::Joins => None,
+                Entry::Replaces { node, .. } => Some(node),
+            },
+            resources,
+            carries_checkpoints: matches!(plan.workload, WorkloadPlan::Federated(_)),
+            observer: Arc::new(Changes {
+                outbox: outbox.clone(),
+                without_batches: plan.service().is_some(),
+                observed: observed.clone(),
+            }),
+            // In a simulation `rand::random` is seeded, so the nonce is reproducible.
+            nonce: Some(rand::random()),
+        };
+        let starting = replication::Node::bind(config).await?;
+        let address = |at: Option<SocketAddrV4>| at.map(|at| at.to_string()).unwrap_or_default();
+        outbox.event(NodeEvent::Node(Lifecycle::Listening {
+            learning: address(plan.learning_address(start.node)),
+            replication: address(plan.replication_address(start.node)),
+        }));
+        let score = resources.score();
+        outbox.event(NodeEvent::Node(Lifecycle::Resources { resources, score }));
+
+        let (planes, mut obeyed) = (starting.planes.clone(), Ok(()));
+        let finish = Box::pin(async {
+            obeyed = obey_without_store(plan, (&planes, &links), outbox, commands).await;
+        });
+        let Some(inner) = starting.open_unless(finish).await? else { return obeyed.map(|()| None) };
+        if let Some(simulation) = simulation {
+            simulation.keeps(start.node, inner.store.clone());
+        }
+        Ok(Some(Self {
+            inner,
+            links,
+            model: start.model.clone(),
+            score,
+            work_before,
+            observed,
+            flower_memory: Arc::default(),
+        }))
+    }
+
+    /// Executes the controller's commands until `job` ends, or the node is asked to finish or has left. Then
+    /// closes the node. For each [`Command::Put`], calls `put` with the command's round.
+    pub(crate) async fn work(
+        self,
+        plan: &Plan,
+        outbox: &Outbox,
+        mut commands: mpsc::Receiver<Command>,
+        put: impl Fn(u64),
+        job: impl Future<Output = anyhow::Result<()>> + Send,
+    ) -> anyhow::Result<()> {
+        let mut job = Box::pin(self.supervise(outbox, Box::pin(job)));
+        // Pending until a `Leave` command arrives.
+        let mut leaving: Pin<Box<dyn Future<Output = Result<(), StoreError>> + Send>> =
+            Box::pin(std::future::pending());
+        let outcome = loop {
+            tokio::select! {
+                left = &mut leaving => {
+                    let Err(error) = left else {
+                        outbox.event(NodeEvent::Node(Lifecycle::Left));
+                        break Ok(());
+                    };
+                    outbox.event(NodeEvent::Node(Lifecycle::LeaveFailed { reason: error.to_string() }));
+                    leaving = Box::pin(std::future::pending());
+                }
+                ended = &mut job => break self.because_of_its_disk(ended).await,
+                command = commands.recv() => match command {
+                    Some(Command::Put { round }) => put(round),
+                    Some(Command::Status { request_id }) => outbox.status(self.status(request_id)),
+                    Some(Command::Impair(impair)) => self.links.impair(plan, &impair),
+                    Some(Command::Peers { nodes, .. }) => self.planes.set_peers(&nodes)?,
+                    Some(Command::Leave) => {
+                        let store = self.store.clone();
+                        leaving = Box::pin(async move { store.leave().await });
+                    }
+                    Some(Command::Finish) | None => break Ok(()),
+                },
+            }
+        };
+        drop((leaving, job));
+        self.close(outbox).await;
+        outcome
+    }
+
+    /// Runs `job` until it ends or the store fails. Meanwhile reports ongoing transfers, which the controller
+    /// would otherwise mistake for a stall.
+    pub(crate) async fn supervise(
+        &self,
+        outbox: &Outbox,
+        job: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
+        let report_transfers = async {
+            let mut seen = 0;
+            loop {
+                tokio::time::sleep(TRANSFER_REPORT_INTERVAL).await;
+                let progress = self.planes.learning.progress(None) + self.planes.replication.progress(None);
+                if std::mem::replace(&mut seen, progress) != progress {
+                    outbox.event(NodeEvent::Node(Lifecycle::Transferring));
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            reason = self.failure() => Err(anyhow::Error::msg(reason)),
+            ended = job => ended,
+            never = report_transfers => never,
+        }
+    }
+
+    /// Serves this node's metrics, if the plan enables them, until the result is dropped. `round` supplies
+    /// the value of the `round` metric for workloads that have no training rounds.
+    pub(crate) fn show_metrics(
+        &self,
+        start: &Start,
+        runtime: &Handle,
+        round: impl Fn() -> u64 + Send + Sync + 'static,
+    ) -> anyhow::Result<Option<metrics::Serving>> {
+        let (Some(at), Some(observed)) = (start.plan.metrics, &self.observed) else { return Ok(None) };
+        let at =
+            at.of(&start.plan, self.id()).with_context(|| format!("the plan has no node {}", self.id()))?;
+        let node = self.clone();
+        let source = Arc::new(move || metrics::Snapshot {
+            status: node.status(UNASKED),
+            round: round(),
+            suspicions: node.store.suspicions(),
+            connected: [&node.planes.learning, &node.planes.replication]
+                .map(|plane| plane.connected().borrow().len()),
+        });
+        let shown = metrics::shown(&start.plan, self.id(), source, observed.clone());
+        metrics::serve(at, shown, runtime).map(Some)
+    }
+
+    /// Waits briefly until this node is connected to the other nodes. Otherwise the job could begin first,
+    /// and the connection handshakes would be counted as replication traffic of the job. The handshakes can
+    /// be up to seven times the replication traffic of a short run.
+    pub(crate) async fn await_peers(&self, start: &Start) {
+        if Simulation::current().is_none() {
+            let mut connected = self.planes.replication.connected();
+            let are_all = |connected: &Vec<_>| {
+                start.peers.iter().all(|peer| *peer == start.node || connected.contains(peer))
+            };
+            let _ = tokio::time::timeout(PEERS_TIMEOUT, connected.wait_for(are_all)).await;
+        }
+    }
+
+    /// Tells the controller that this node has begun to work on the job, and sends the current counters as
+    /// the baseline for the job's traffic.
+    pub(crate) fn begins_job(&self, outbox: &Outbox) {
+        let Status { learning, replication, liveness, usage, .. } = self.status(UNASKED);
+        let counted = Box::new(Counted { learning, replication, liveness, cpu_ns: usage.cpu_ns });
+        outbox.event(NodeEvent::Node(Lifecycle::JobBegun { counted }));
+    }
+
+    /// Returns the newest checkpoint that this node stores. The checkpoints of the built-in workloads are
+    /// tried first, and then those of users' named jobs, such as a Flower app.
+    pub(crate) fn held(&self) -> Option<replication::HeldCheckpoint> {
+        let held = self.store.held();
+        #[cfg(feature = "flower")]
+        let held = held.or_else(|| checkpoint_store::jobs::held(&*self.store));
+        held
+    }
+
+    pub(crate) fn status(&self, request_id: u64) -> Status {
+        Status {
+            request_id,
+            latest: self.held(),
+            epoch: *self.store.aggregator().borrow(),
+            usage: meter::usage(self.work_before),
+            flower_memory: *self.flower_memory.lock().unwrap_or_else(PoisonError::into_inner),
+            learning: self.planes.learning.traffic(),
+            replication: self.planes.replication.traffic(),
+            liveness: self.planes.liveness_count(),
+        }
+    }
+
+    /// Returns the node's disk error if there is one, otherwise the job's result `ended`. A disk failure also
+    /// makes the job fail, but the job's error would not name the cause.
+    pub(crate) async fn because_of_its_disk(&self, ended: anyhow::Result<()>) -> anyhow::Result<()> {
+        self.check_disk().await?;
+        ended
+    }
+
+    /// Writes the newest model parameters to the new file `file`, if this node is the aggregator.
+    async fn write_model(&self, file: &Path) -> anyhow::Result<()> {
+        let leader = self.store.aggregator().borrow().map(|epoch| epoch.node);
+        if leader != Some(self.id()) {
+            return Ok(());
+        }
+        // Read the checkpoint by its id. Unlike asking for the latest checkpoint, this needs no majority, and
+        // the other nodes may have exited by now.
+        let Some(held) = self.held() else { return Ok(()) };
+        let newest = self
+            .store
+            .open(replication::Query::Named(held.id))
+            .await?
+            .context("the newest checkpoint is gone")?;
+        let model = newest.blob().range_of(common::flower::MODEL_FILE).unwrap_or(0..newest.blob().size());
+        let bytes = newest.blob().load().await?.bytes().slice(model.start as usize..model.end as usize);
+        tensors::write(file, &tensors::of_checkpoint(&bytes))?;
+        Ok(())
+    }
+
+    /// Closes the node, and sends its status both before and after. The first status reports the newest
+    /// checkpoint early, because closing may be slow. The second includes the traffic of closing, so that its
+    /// counts can be compared with those of the packet capture and the interface.
+    pub(crate) async fn close(self, outbox: &Outbox) {
+        let before = self.status(UNASKED);
+        outbox.status(before.clone());
+        if let Some(file) = &self.model
+            && let Err(error) = self.write_model(file).await
+        {
+            tracing::warn!("cannot write {}: {error:#}", file.display());
+        }
+        self.inner.close().await;
+        outbox.status(Status {
+            learning: self.planes.learning.traffic(),
+            replication: self.planes.replication.traffic(),
+            liveness: self.planes.liveness_count(),
+            ..before
+        });
+    }
+}

@@ -1,0 +1,152 @@
+//! The simulated network and disks of the nodes on this thread.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use replication::MAX_PARAMETER_BYTES;
+use replication::byzantine::falsify;
+use replication::liveness::SimulatedLiveness;
+use replication::node::Planes;
+use replication::storage::SimulatedDisk;
+use replication::transport::IdleTimeouts;
+use replication::transport::channel::{ChannelNetwork, LinkSpec, NodeFaults};
+use replication::transport::identity::Plane;
+use replication::{AnyStore, NodeId};
+use schema::exit::Usage;
+use schema::plan::Plan;
+
+use crate::clock;
+use crate::control::{Impair, Start};
+
+/// Minimum one-way delay of a simulated link. It is typical of a LAN, and tokio's timers cannot resolve
+/// shorter delays.
+const LEAST_DELAY: Duration = Duration::from_millis(1);
+/// Combined with the run's seed, so that the replication plane's network gets other random numbers than the
+/// learning plane's.
+const REPLICATION_SEED: u64 = 1 << 32;
+
+thread_local! {
+    static CURRENT: RefCell<Option<Simulation>> = const { RefCell::new(None) };
+}
+
+/// The network and the disks of a simulated run. Clones share them.
+#[derive(Clone)]
+pub struct Simulation {
+    learning: ChannelNetwork,
+    replication: ChannelNetwork,
+    liveness: SimulatedLiveness,
+    stores: Arc<Mutex<BTreeMap<NodeId, AnyStore>>>,
+    disks: Arc<Mutex<BTreeMap<NodeId, SimulatedDisk>>>,
+}
+
+impl fmt::Debug for Simulation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Simulation")
+    }
+}
+
+impl Simulation {
+    /// Creates the network that `plan` describes and makes it current for this thread.
+    pub fn begin(plan: &Plan) -> Result<Self, Usage> {
+        let link = &plan.link;
+        let milliseconds = |value: f64| Duration::from_secs_f64(value / 1000.0);
+
+        let spec = LinkSpec {
+            delay: milliseconds(link.delay_ms).max(LEAST_DELAY),
+            jitter: milliseconds(link.jitter_ms),
+            loss: link.loss,
+            duplication: 0.0,
+            bandwidth_bytes_per_s: None,
+        };
+        let initial_members = plan.initial_members();
+        let seed = plan.seed();
+        let needs = plan.workload.settings().learning_plane();
+        let (most, nodes) = (needs.max_body_bytes, plan.members.len() as u64);
+        let [of_learning, of_replication] = [Plane::Learning, Plane::Replication]
+            .map(|plane| IdleTimeouts::of(plane, needs, &plan.backend, nodes));
+        let learning =
+            ChannelNetwork::with_limits(seed, spec, initial_members, of_learning.idle_timeout, most);
+        let replication =
+            learning.beside(seed ^ REPLICATION_SEED, of_replication.idle_timeout, MAX_PARAMETER_BYTES);
+        let routes = Arc::new(plan.links()?);
+        for (network, timeouts) in [(&learning, of_learning), (&replication, of_replication)] {
+            network.imitate_quic(timeouts);
+            network.set_routes(routes.clone());
+        }
+        let simulation = Self {
+            learning,
+            replication,
+            liveness: SimulatedLiveness::default(),
+            stores: Arc::default(),
+            disks: Arc::default(),
+        };
+        CURRENT.set(Some(simulation.clone()));
+        Ok(simulation)
+    }
+
+    /// Returns this thread's simulation, if any.
+    pub(crate) fn current() -> Option<Self> {
+        // Check for virtual time first, because a finished simulation stays in `CURRENT` until the next one
+        // replaces it.
+        clock::virtual_time().and_then(|_| CURRENT.with_borrow(Clone::clone))
+    }
+
+    /// Connects a node to both planes.
+    pub(crate) fn join(&self, start: &Start) -> Planes {
+        let node = start.node;
+        let liveness = start.plan.backend.shared.fast_failover.then(|| self.liveness.of(node));
+        Planes::new(self.learning.join(node), self.replication.join(node), liveness)
+    }
+
+    /// Replaces the faults on the outgoing traffic of `node` with `impair`.
+    pub(super) fn impair(&self, node: NodeId, impair: &Impair) {
+        let faults = NodeFaults {
+            losses: impair.losses.iter().map(|loss| (loss.to, loss.share)).collect(),
+            delay: Duration::from_nanos(impair.delay_ns),
+            corruption: impair.corrupt,
+        };
+        self.planes().for_each(|plane| plane.set_faults(node, faults.clone()));
+        self.replication.set_byzantine(node, impair.byzantine, falsify);
+    }
+
+    /// Registers a node's store, so that its tasks can be stopped when the node crashes.
+    pub(crate) fn keeps(&self, node: NodeId, store: AnyStore) {
+        self.stores().insert(node, store);
+    }
+
+    fn stores(&self) -> MutexGuard<'_, BTreeMap<NodeId, AnyStore>> {
+        self.stores.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the disk of `node`, which survives restarts.
+    pub fn disk(&self, node: NodeId) -> SimulatedDisk {
+        self.disks.lock().unwrap_or_else(PoisonError::into_inner).entry(node).or_default().clone()
+    }
+
+    /// Crashes `node`: its unsynced writes are lost, it sends nothing more, and its peers notice the silence.
+    pub fn crash(&self, node: NodeId) {
+        self.disk(node).cut_power();
+        self.learning.crash(node);
+        self.replication.crash(node);
+        self.liveness.crash(node);
+        if let Some(store) = self.stores().remove(&node) {
+            tokio::spawn(async move { store.close().await });
+        }
+    }
+
+    /// Holds back traffic to and from `node` until it resumes.
+    pub fn pause(&self, node: NodeId) {
+        self.planes().for_each(|plane| plane.pause(node));
+    }
+
+    pub fn resume(&self, node: NodeId) {
+        self.planes().for_each(|plane| plane.resume(node));
+    }
+
+    fn planes(&self) -> impl Iterator<Item = &ChannelNetwork> {
+        [&self.learning, &self.replication].into_iter()
+    }
+}
