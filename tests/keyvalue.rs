@@ -199,7 +199,10 @@ fn a_cluster_is_used_and_administered_from_outside() {
     assert_eq!(said(&["delete", "colour"]), "deleted\n");
     assert!(said(&["log"]).contains("delete colour"));
     let status = said(&["status"]);
-    assert!(status.contains("leader") && status.contains("follower") && status.contains("1,2,3"), "{status}");
+    assert!(
+        status.contains("aggregator ") && status.contains("follower") && status.contains("1,2,3"),
+        "{status}"
+    );
     let (code, text) = kv(&file, &[], "set a 1\nexplode\nget a\nquit\nget a\n");
     assert_eq!(
         (code, text.as_str()),

@@ -5,3 +5,19 @@ pub mod allocator;
 pub mod flower;
 pub mod peer;
 pub mod server;
+
+/// Makes the allocator of the module `allocator` the program's global allocator. Does nothing on 32-bit targets.
+#[macro_export]
+macro_rules! use_allocator {
+    () => {
+        #[cfg(target_pointer_width = "64")]
+        #[global_allocator]
+        static ALLOCATOR: $crate::allocator::Allocator = $crate::allocator::Allocator;
+
+        /// Configures the allocator from `.init_array`, because Rust's runtime may allocate before `main`.
+        #[cfg(target_pointer_width = "64")]
+        #[used]
+        #[unsafe(link_section = ".init_array")]
+        static BEFORE_MAIN: extern "C" fn() = $crate::allocator::before_main;
+    };
+}

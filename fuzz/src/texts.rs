@@ -4,11 +4,11 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::sync::OnceLock;
 
-use harness::cli::{DurationRange, Known, PartitionArg, PolicyArg, Size, Thousandths, run_options};
+use harness::cli::{DurationRange, Known, PolicyArg, Size, Thousandths, run_options};
 use harness::experiment::cells;
 use harness::experiment::definition::Definition;
+use harness::kv::Action;
 use report::{Document, cell};
-use runner::workload::kv::prompt::Action;
 use schema::fault::replay::Replay;
 use schema::fault::{Change, Fault};
 use schema::link::{self, Link};
@@ -87,7 +87,7 @@ pub(crate) fn words(bytes: &[u8]) -> bool {
     match selector {
         b'f' => same::<Fault>(text),
         b'c' => same::<Change>(text),
-        b'p' => same::<PartitionArg>(text),
+        b'p' => same::<workloads::federated::Partition>(text),
         b'o' => same::<PolicyArg>(text),
         b'w' => same::<DurationRange>(text),
         b's' => same::<Size>(text),

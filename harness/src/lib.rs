@@ -4,7 +4,8 @@
 //!   harness      cli: options to a plan    cmd: one file per subcommand    experiment: many runs from a file
 //!                map: stores side by side    watch    preflight
 //!   report       recorded files to pages, figures and comparisons
-//!   runner       the controller, the nodes, and their placement
+//!   runner       the controller, and the placement of nodes
+//!   runtime      nodes, packet capture, load generators, the simulator
 //!   schema       plans, rows, quantities, statistics
 //! ```
 //!
@@ -13,9 +14,38 @@
 
 mod campaign;
 pub mod cli;
-pub mod cmd;
+mod cmd;
 pub mod experiment;
+pub mod kv;
 pub mod map;
 pub mod preflight;
 mod signals;
+mod status;
 pub mod watch;
+
+use std::process::ExitCode;
+
+use clap::Parser as _;
+pub use common::use_allocator;
+use schema::exit;
+
+/// Runs the `harness` command with the arguments of this process. Another crate can call this to build the
+/// same program with further protocols, because nodes and trials are started from the current executable.
+///
+/// Call it on the main thread, before any other thread is started. Invoke [`use_allocator!`] in the same
+/// program, or its measurements are not comparable with those of `harness`.
+#[must_use]
+pub fn main() -> ExitCode {
+    replication::supervisor::silence_supervised_panics();
+    let cli = cli::Cli::parse();
+    #[cfg(target_pointer_width = "64")]
+    if matches!(cli.command, cli::Command::Node) {
+        // SAFETY: no thread has been started yet.
+        unsafe { common::allocator::configure_for_node() };
+    }
+    let outcome = cmd::run(cli);
+    if let Err(error) = &outcome {
+        exit::print_error(error);
+    }
+    exit::code_of(&outcome).into()
+}

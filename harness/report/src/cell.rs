@@ -147,7 +147,7 @@ pub struct Facet<'a> {
 
 /// Sort key of a series: the backend's display position, the payload mode, and the values of the
 /// backend-specific factors.
-type SeriesKey = (u8, String, Vec<String>);
+type SeriesKey = (Rank, String, Vec<String>);
 
 /// Returns the factors whose values differ among `trials`, in display order.
 #[must_use]
@@ -253,10 +253,19 @@ pub fn say(cell: &Cell, names: &[&String]) -> String {
     words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns a sort key that lists the backends in the same order in every table and legend.
+/// Returns a sort key that lists the backends in the same order in every table and legend. Backends that this
+/// program does not know come last, by name.
 #[must_use]
-pub fn rank(backend: &str) -> u8 {
-    BACKENDS.iter().position(|known| known.description.name == backend).unwrap_or(BACKENDS.len()) as u8
+pub fn rank(backend: &str) -> Rank {
+    let position = BACKENDS.iter().position(|known| known.description.name == backend);
+    Rank { position: position.unwrap_or(usize::MAX), name: backend.into() }
+}
+
+/// The place of a backend in tables and legends.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank {
+    position: usize,
+    name: String,
 }
 
 fn sort_payload(trial: &Trial) -> String {

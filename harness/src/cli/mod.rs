@@ -28,13 +28,13 @@ pub use experiment::{
 };
 pub use hosts::HostArgs;
 pub use map::MapArgs;
-use replication::NodeId;
 pub use run::RunArgs;
-use runner::workload::kv::prompt::Action;
-use schema::exit::Usage;
-pub use values::{DurationRange, Part, PartitionArg, PolicyArg, Size, Span, Thousandths};
+pub use values::{DurationRange, Part, PolicyArg, Size, Span, Thousandths};
 pub use watch::WatchArgs;
-pub use workload::{DeliveryArg, FlowerArgs, KeysArg, ReadsArg, ServiceArgs, WorkloadArg, WorkloadArgs};
+pub use workload::{DeliveryArg, FlowerArgs, ServiceArgs, WorkloadArg, WorkloadArgs};
+use workloads::federated::{EngineKind, Partition};
+
+use crate::kv::Action;
 
 /// Benchmark replicated federated-learning jobs under injected faults.
 ///
@@ -213,72 +213,15 @@ pub struct KvArgs {
 /// The commands of `harness kv`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub enum KvCommand {
-    /// Print the value of a key.
-    Get {
-        /// The key, at most 1024 bytes.
-        key: String,
-    },
-    /// Set the value of a key.
-    Set {
-        /// The key, at most 1024 bytes.
-        key: String,
-        /// The value, at most 65536 bytes.
-        value: String,
-    },
-    /// Remove a key.
-    Delete {
-        /// The key to remove.
-        key: String,
-    },
-    /// Print all keys and their values.
-    Show,
-    /// Print each node's role, term, leader, commit index, members and activity in the last 10 seconds.
-    Status,
-    /// Print the latest log entries that a node applied, with index and term.
-    Log {
-        /// Number of log entries to print, at most 256.
-        #[arg(long, value_name = "N", default_value_t = runner::workload::kv::prompt::LOG_LINES)]
-        lines: u32,
-        /// Node to query [default: the leader].
-        #[arg(long, value_name = "ID")]
-        node: Option<u64>,
-    },
-    /// Add a node to the cluster (raft only).
-    AddNode,
-    /// Remove a node from the cluster and stop it.
-    RemoveNode {
-        /// ID of the node to remove.
-        node: u64,
-    },
+    /// The commands that the interactive prompt has too.
+    #[command(flatten)]
+    Action(Action),
     /// Run a load test from this host, with the load options that the cluster was started with.
     Load {
         /// Number of clients, 1 to 1024 [default: as the cluster is configured].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(workloads::keyvalue::load::MAX_CLIENTS)))]
         clients: Option<u32>,
     },
-}
-
-impl KvCommand {
-    /// Converts the command to the equivalent action of the interactive prompt. Returns `None` for `load`,
-    /// which the prompt does not offer.
-    ///
-    /// # Errors
-    /// Fails if a key or value is too long.
-    pub fn action(&self) -> Result<Option<Action>, Usage> {
-        let action = match self.clone() {
-            Self::Get { key } => Action::Get(key),
-            Self::Set { key, value } => Action::Set(key, value),
-            Self::Delete { key } => Action::Delete(key),
-            Self::Show => Action::Show,
-            Self::Status => Action::Status,
-            Self::Log { lines, node } => Action::Log { node: node.map(NodeId), lines },
-            Self::AddNode => Action::AddNode,
-            Self::RemoveNode { node } => Action::RemoveNode(NodeId(node)),
-            Self::Load { .. } => return Ok(None),
-        };
-        action.check().map_err(|error| Usage(format!("harness kv: {error}; use a shorter one")))?;
-        Ok(Some(action))
-    }
 }
 
 /// The subcommands of `harness leaderboard`.
@@ -320,7 +263,7 @@ pub struct DoctorArgs {
     pub data: Option<PathBuf>,
     /// Check that the hosts support this training engine.
     #[arg(long, value_name = "NAME", default_value = "builtin")]
-    pub engine: EngineArg,
+    pub engine: EngineKind,
     /// UDP port for training traffic (instructions, parameters and results) on every node.
     #[arg(long, value_name = "PORT", default_value_t = 8080)]
     pub learning_port: u16,
@@ -420,7 +363,7 @@ pub enum DataCommand {
         /// How examples are split among nodes: iid (uniformly at random), or dirichlet:ALPHA for uneven class
         /// shares.
         #[arg(long, value_name = "iid|dirichlet:ALPHA", default_value = "iid")]
-        partition: PartitionArg,
+        partition: Partition,
         /// Number of training examples per worker.
         #[arg(long, value_name = "N", default_value_t = 1000)]
         examples_per_node: u32,
@@ -449,34 +392,6 @@ pub enum DataCommand {
         #[arg(long)]
         quiet: bool,
     },
-}
-
-/// What is written to the store in each round.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum ProfileArg {
-    /// Write the averaged parameters once per round.
-    Once,
-    /// Write the global parameters three times per round, as in Dautov and Husom (2024): before training,
-    /// after averaging and before evaluation.
-    Paper,
-    /// Like `paper`, but with one write per tensor, and each worker also writes the global parameters that it
-    /// received. This matches the prototype that Dautov and Husom published.
-    Prototype,
-    /// Like `once`, and each worker also writes its own trained parameters, so that it can restore them after
-    /// a restart.
-    Workers,
-}
-
-/// The engine that computes gradients.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum EngineArg {
-    /// Train with the built-in Rust implementation, which needs no other libraries.
-    Builtin,
-    /// Train with libtorch, the C++ library of PyTorch. Needs a binary built with --features torch.
-    Torch,
-    /// Do not train: workers send random updates of --parameter-bytes, which are averaged as usual. Training
-    /// and data options have no effect.
-    None,
 }
 
 /// Whether a node's store survives a restart.

@@ -6,11 +6,12 @@ use std::path::PathBuf;
 use clap::Args;
 use schema::fault::{Change, Fault};
 use schema::plan::{CaptureMode, MetricsAt, PlacementKind};
+use workloads::federated::{EngineKind, Partition, Profile, Training};
 
 use super::backend::BackendArgs;
-use super::values::{self, PartitionArg, Size, Span};
+use super::values::{self, Size, Span};
 use super::workload::WorkloadArgs;
-use super::{DurabilityArg, EngineArg, HostArgs, ProfileArg};
+use super::{DurabilityArg, HostArgs};
 
 /// Options of `harness run` and `harness simulate`.
 #[derive(Debug, Clone, PartialEq, Args)]
@@ -57,8 +58,8 @@ pub struct RunArgs {
     #[command(flatten)]
     pub workload: WorkloadArgs,
     /// Which checkpoints are written to the store in each round.
-    #[arg(long, value_enum, default_value_t = ProfileArg::Once, help_heading = "Replication")]
-    pub profile: ProfileArg,
+    #[arg(long, value_enum, default_value_t = Profile::Once, help_heading = "Replication")]
+    pub profile: Profile,
     /// Send the model parameters separately for training and for replication. By default, a node that
     /// receives them for training also keeps them as its copy of the checkpoint, which saves one transfer. No
     /// effect with --payload inline.
@@ -72,23 +73,13 @@ pub struct RunArgs {
     #[arg(long = "store", value_name = "DIR", help_heading = "Replication")]
     pub store_dir: Option<PathBuf>,
 
-    /// Number of passes that each worker makes over its training examples in a round.
-    #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Training")]
-    pub local_epochs: u32,
-    /// Number of examples in each step of stochastic gradient descent (SGD).
-    #[arg(long, value_name = "N", default_value_t = 32, help_heading = "Training")]
-    pub batch_size: u32,
-    /// Learning rate of SGD. Dautov and Husom (2024) used 0.001, which needs many more rounds.
-    #[arg(long, value_name = "RATE", default_value_t = 0.03, help_heading = "Training")]
-    #[arg(allow_negative_numbers = true)]
-    pub lr: f64,
-    /// SGD momentum, at least 0 and less than 1.
-    #[arg(long, value_name = "SHARE", default_value_t = 0.9, help_heading = "Training")]
-    #[arg(allow_negative_numbers = true)]
-    pub momentum: f64,
-    /// Which implementation trains the model.
-    #[arg(long, value_enum, default_value_t = EngineArg::Builtin, help_heading = "Training")]
-    pub engine: EngineArg,
+    /// Hyperparameters of the workers' training.
+    #[command(flatten, next_help_heading = "Training")]
+    pub training: Training,
+    /// Which implementation trains the model. torch needs a binary built with --features torch. With none,
+    /// workers send random updates of --parameter-bytes, and training and data options have no effect.
+    #[arg(long, value_enum, default_value_t = EngineKind::Builtin, help_heading = "Training")]
+    pub engine: EngineKind,
     /// Size of the model to emulate with --engine none, for example 64kB or 45MB. It must be a multiple of 4
     /// bytes, from 4 B to 256 MiB [default: 248024 bytes, the size of the built-in model].
     #[arg(long, value_name = "SIZE", help_heading = "Training")]
@@ -116,7 +107,7 @@ pub struct RunArgs {
     /// How examples are split among workers: iid (uniformly at random), or dirichlet:ALPHA to give each
     /// worker an uneven mix of classes (the smaller ALPHA, the more uneven).
     #[arg(long, value_name = "iid|dirichlet:ALPHA", default_value = "iid", help_heading = "Data")]
-    pub partition: PartitionArg,
+    pub partition: Partition,
 
     /// Where nodes run.
     #[arg(long, value_enum, default_value_t = PlacementKind::Process, help_heading = "Placement")]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use schema::plan::options;
 use schema::units::{Bare, exact_ms, nanoseconds, parse_bytes, parse_duration, parse_duration_range};
 use serde::{Deserialize, Serialize};
-use workloads::federated::{Partition, Policy};
+use workloads::federated::Policy;
 
 /// A duration, displayed in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,31 +117,6 @@ impl FromStr for PolicyArg {
 impl fmt::Display for PolicyArg {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&options::policy(self.0))
-    }
-}
-
-/// How examples are split among workers.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct PartitionArg(pub Partition);
-
-impl FromStr for PartitionArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        if text == "iid" {
-            return Ok(Self(Partition::Iid));
-        }
-        let alpha =
-            text.strip_prefix("dirichlet:").ok_or("use iid or dirichlet:ALPHA, for example dirichlet:0.5")?;
-        let alpha =
-            alpha.parse().map_err(|_| format!("'{alpha}' is not a number; use for example dirichlet:0.5"))?;
-        Ok(Self(Partition::Dirichlet { alpha }))
-    }
-}
-
-impl fmt::Display for PartitionArg {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&options::partition(self.0))
     }
 }
 

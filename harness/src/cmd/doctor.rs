@@ -6,10 +6,11 @@ use runner::progress::Progress;
 use runner::reach::Reach;
 use schema::exit::Exit;
 use schema::units::show_ns;
+use workloads::federated::EngineKind;
 
 use super::print;
 use super::terminal::{fit, width};
-use crate::cli::{DoctorArgs, EngineArg};
+use crate::cli::DoctorArgs;
 use crate::signals::block_on;
 
 pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
@@ -21,7 +22,7 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
         tcp_ports: Vec::new(),
         data: args.data.clone(),
         cut: None,
-        torch: args.engine == EngineArg::Torch,
+        torch: args.engine == EngineKind::Torch,
         peer: None,
     };
     let asking = Progress::new(0, false);

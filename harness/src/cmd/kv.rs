@@ -4,16 +4,16 @@ use std::io::{self, BufRead, IsTerminal as _};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::kv::{Action, HELP};
 use anyhow::Context as _;
 use replication::transport::Transport as _;
 use replication::transport::quic::QuicTransport;
-use runner::workload::kv::prompt::{Action, HELP};
 use runner::workload::kv::record::{Figures, missed_rate, per_second};
 use runtime::kv::cluster::ClusterAddress;
 use runtime::kv::load::{Clients, News, Order};
 use rustyline::DefaultEditor;
 use rustyline::error::ReadlineError;
-use schema::exit::{Exit, print_error};
+use schema::exit::{Exit, Usage, print_error};
 use schema::units::{show_known_ns, show_ns};
 use workloads::keyvalue::client::Settings;
 use workloads::keyvalue::history::Log;
@@ -25,11 +25,9 @@ use super::print;
 use crate::cli::{KvArgs, KvCommand};
 
 pub(super) fn run(args: &KvArgs) -> anyhow::Result<Exit> {
-    let action = args.command.as_ref().map(KvCommand::action).transpose()?;
-    let clients = args.command.as_ref().and_then(|command| match command {
-        KvCommand::Load { clients } => *clients,
-        _ => None,
-    });
+    if let Some(KvCommand::Action(action)) = &args.command {
+        action.check().map_err(|error| Usage(format!("harness kv: {error}; use a shorter one")))?;
+    }
     let cluster = ClusterAddress::read(&args.cluster)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -38,11 +36,11 @@ pub(super) fn run(args: &KvArgs) -> anyhow::Result<Exit> {
         .context("cannot start the runtime")?;
     runtime.block_on(async {
         let mut session = Session::open(args, cluster).await?;
-        let exit = match action {
+        let exit = match &args.command {
             None => prompt(&mut session).await,
-            Some(None) => load(&mut session, clients).await,
-            Some(Some(action)) => {
-                print(session.perform(&action).await?.as_bytes())?;
+            Some(KvCommand::Load { clients }) => load(&mut session, *clients).await,
+            Some(KvCommand::Action(action)) => {
+                print(session.perform(action).await?.as_bytes())?;
                 Ok(Exit::Success)
             }
         };

@@ -30,7 +30,7 @@ use crate::cli::{Cli, Command, LeaderboardCommand};
 ///
 /// # Errors
 /// Returns the subcommand's error. [`schema::exit::code_of`] distinguishes bad input from failure.
-pub fn run(cli: Cli) -> anyhow::Result<Exit> {
+pub(crate) fn run(cli: Cli) -> anyhow::Result<Exit> {
     match cli.command {
         Command::Run(args) | Command::Simulate(args) => run::run(&args),
         Command::Experiment { command } => experiment::run(&command),

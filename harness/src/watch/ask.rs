@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use futures_util::future::join_all;
 use runtime::http_client::{ask, get};
 use runtime::metrics::status::NodeStatus;
 use schema::plan::metrics_at::STATUS_PATH;
-use tokio::task::JoinSet;
 
 use super::targets::Target;
 
@@ -21,18 +21,8 @@ pub type Answer = Result<(NodeStatus, Instant), String>;
 
 /// Polls `targets` and returns their responses in the same order.
 pub async fn all(targets: &[Target]) -> Vec<Answer> {
-    let mut asked = JoinSet::new();
-    for (place, target) in targets.iter().enumerate() {
-        let at = target.at;
-        asked.spawn(async move { (place, one(at).await) });
-    }
-    let mut answers: Vec<Answer> = targets.iter().map(|_| Err("not asked".into())).collect();
-    while let Some(answer) = asked.join_next().await {
-        if let Ok((place, answer)) = answer {
-            answers[place] = answer.map_err(|error| format!("{error:#}"));
-        }
-    }
-    answers
+    let ask = async |target: &Target| one(target.at).await.map_err(|error| format!("{error:#}"));
+    join_all(targets.iter().map(ask)).await
 }
 
 async fn one(at: SocketAddr) -> anyhow::Result<(NodeStatus, Instant)> {

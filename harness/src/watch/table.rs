@@ -1,15 +1,15 @@
 //! Formats the output of `harness watch`: a summary line and a table with one row per node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use comfy_table::{ColumnConstraint, Table, presets};
+use replication::NodeId;
 use runtime::metrics::status::NodeStatus;
 use schema::units::{show_bytes, show_ns};
 
 use super::ask::Answer;
 use super::targets::Target;
+use crate::status::{COMMON_COLUMNS, NodeState, StatusView};
 
 /// The message classes whose traffic gets a column, in column order: each class's name in a node's status,
 /// and its column heading.
@@ -24,12 +24,10 @@ const CLASSES: [(&str, &str); 8] = [
     ("learning_bulk", "parameters/s"),
 ];
 /// Headings of the columns before (`FIRST`) and after (`LAST`) the traffic columns of the message classes.
-const FIRST: [&str; 7] = ["node", "role", "epoch", "round", "checkpoint", "replicas", "sent/s"];
+const FIRST: [&str; 4] = ["round", "checkpoint", "replicas", "sent/s"];
 const LAST: [&str; 2] = ["suspicion", "last operations"];
 /// Indexes of the columns `epoch` and `replicas`, which are the last to be hidden on a narrow terminal.
 const SPARE: [usize; 2] = [2, 5];
-/// Spaces around the content of a column.
-const PADDING: usize = 2;
 /// A node's failure detector gives each peer a suspicion score. The table marks a peer as suspected of having
 /// failed if its score is at least this value (1.0, in thousandths).
 const SUSPECTED_MILLI: u64 = 1000;
@@ -72,10 +70,7 @@ impl Row {
     }
 
     fn name(&self) -> String {
-        match self.status().map(|status| status.node).or(self.target.node.map(|node| node.0)) {
-            Some(node) => node.to_string(),
-            None => self.target.at.to_string(),
-        }
+        self.target.node.map_or_else(|| self.target.at.to_string(), |node| node.to_string())
     }
 }
 
@@ -110,53 +105,34 @@ pub fn render(rows: &[Row], width: Option<u16>) -> String {
         .collect();
     let classes: Vec<(&str, &str)> =
         CLASSES.into_iter().filter(|(class, _)| carried.contains(class)).collect();
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING);
-    let mut heads = FIRST.to_vec();
-    heads.extend(classes.iter().map(|(_, head)| *head));
-    heads.extend(LAST);
-    table.set_header(heads);
-    let mut silent = String::new();
+    let headings: Vec<&str> = classes.iter().map(|(_, heading)| *heading).collect();
+    let mut view = StatusView::new(&[&FIRST[..], &headings, &LAST].concat());
     for row in &shown {
-        match row.status() {
-            Some(status) => {
-                table.add_row(cells(row, status, &classes));
-            }
-            None => silent += &silence(row),
+        match &row.now {
+            Some(Ok((status, _))) => view.add(NodeState {
+                node: NodeId(status.node),
+                leads: status.aggregates(),
+                epoch: status.epoch,
+                cells: cells(row, status, &classes),
+            }),
+            Some(Err(error)) => view.add_unreachable(row.name(), format_args!("{}: {error}", row.target.at)),
+            None => view.add_unreachable(row.name(), row.target.at),
         }
     }
     if let Some(width) = width {
-        narrow(&mut table, width.into());
+        // Hide `last operations` first, then the traffic rates of the message classes.
+        let start = COMMON_COLUMNS.len() + FIRST.len();
+        let (rates, last) = (start..start + classes.len(), start + classes.len() + LAST.len() - 1);
+        view.narrow(width.into(), [last].into_iter().chain(rates.rev()).chain(SPARE));
     }
-    format!("{}\n{}\n{silent}", summary(&shown), table.trim_fmt())
-}
-
-/// Hides columns until the table fits into `width`: first `last operations`, then the traffic rates of the
-/// message classes, and finally the columns in `SPARE`.
-fn narrow(table: &mut Table, width: usize) {
-    let widths: Vec<usize> =
-        table.column_max_content_widths().into_iter().map(|width| usize::from(width) + PADDING).collect();
-    let mut needed: usize = widths.iter().sum();
-    let last = widths.len() - 1;
-    let classes = FIRST.len()..=last - LAST.len();
-    for place in [last].into_iter().chain(classes.rev()).chain(SPARE) {
-        if needed <= width {
-            break;
-        }
-        needed -= widths[place];
-        if let Some(column) = table.column_mut(place) {
-            column.set_constraint(ColumnConstraint::Hidden);
-        }
-    }
+    let about = shown.iter().find_map(|row| row.status());
+    let about = about.map(|status| format!("{} over {}: ", status.workload, status.backend));
+    about.unwrap_or_default() + &view.render()
 }
 
 fn cells(row: &Row, status: &NodeStatus, classes: &[(&str, &str)]) -> Vec<String> {
     let none = || "-".to_owned();
-    let role = if status.aggregates() { "aggregator" } else { "follower" };
     let mut cells = vec![
-        row.name(),
-        role.to_owned(),
-        status.epoch.map_or_else(none, |epoch| epoch.counter.to_string()),
         status.round.to_string(),
         status.checkpoint_age_ns.map_or_else(none, |age_ns| format!("{} old", show_ns(age_ns))),
         status.replicas.map_or_else(none, |replicas| replicas.to_string()),
@@ -182,33 +158,11 @@ fn cells(row: &Row, status: &NodeStatus, classes: &[(&str, &str)]) -> Vec<String
     cells
 }
 
-/// Formats the line for a node that did not respond or has not been polled yet. The line includes the error,
-/// if any.
-fn silence(row: &Row) -> String {
-    let at: SocketAddr = row.target.at;
-    let (state, why) = match &row.now {
-        Some(Err(reason)) => ("no answer", format!("{at}: {reason}")),
-        _ => ("not asked", at.to_string()),
-    };
-    format!(" {:<4}  {state}   {why}\n", row.name())
-}
-
-fn summary(shown: &[&Row]) -> String {
-    let known: Vec<&NodeStatus> = shown.iter().filter_map(|row| row.status()).collect();
-    let about = known.first().map(|status| format!("{} over {}: ", status.workload, status.backend));
-    // The newest epoch identifies the current aggregator.
-    let aggregator = match known.iter().filter_map(|status| status.epoch).max() {
-        Some(epoch) => format!("node {} aggregates in epoch {}", epoch.node, epoch.counter),
-        None => "no known aggregator".into(),
-    };
-    format!("{}{} of {} nodes answer; {aggregator}", about.unwrap_or_default(), known.len(), shown.len())
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::{Duration, Instant};
 
-    use replication::{Epoch, NodeId};
+    use replication::Epoch;
 
     use super::*;
 

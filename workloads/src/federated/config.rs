@@ -1,6 +1,8 @@
 //! The configuration of a federated job: one validated value, the same on every node.
 
+use std::fmt;
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use rand::RngExt;
 use replication::{CheckpointStore, NodeId};
@@ -10,6 +12,7 @@ use super::seed;
 
 /// Selects which checkpoints are written in each round. Backends are compared under the same profile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[serde(rename_all = "snake_case")]
 pub enum Profile {
     /// Writes one checkpoint per round, with the averaged parameters.
@@ -59,8 +62,33 @@ pub enum Partition {
     },
 }
 
+impl FromStr for Partition {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == "iid" {
+            return Ok(Self::Iid);
+        }
+        let alpha =
+            text.strip_prefix("dirichlet:").ok_or("use iid or dirichlet:ALPHA, for example dirichlet:0.5")?;
+        let alpha =
+            alpha.parse().map_err(|_| format!("'{alpha}' is not a number; use for example dirichlet:0.5"))?;
+        Ok(Self::Dirichlet { alpha })
+    }
+}
+
+impl fmt::Display for Partition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Iid => f.write_str("iid"),
+            Self::Dirichlet { alpha } => write!(f, "dirichlet:{alpha}"),
+        }
+    }
+}
+
 /// The engine that workers train with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[serde(rename_all = "snake_case")]
 pub enum EngineKind {
     /// The default engine, written in pure Rust.
@@ -73,13 +101,21 @@ pub enum EngineKind {
 
 /// Hyperparameters of local training on a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "clap", derive(clap::Args))]
 pub struct Training {
-    /// Number of passes that a worker makes over its training examples in each round.
+    /// Number of passes that each worker makes over its training examples in a round.
+    #[cfg_attr(feature = "clap", arg(long, value_name = "N", default_value_t = 1))]
     pub local_epochs: u32,
-    /// Examples per SGD step.
+    /// Number of examples in each step of stochastic gradient descent (SGD).
+    #[cfg_attr(feature = "clap", arg(long, value_name = "N", default_value_t = 32))]
     pub batch_size: u32,
-    /// Learning rate of SGD.
+    /// Learning rate of SGD. Dautov and Husom (2024) used 0.001, which needs many more rounds.
+    #[cfg_attr(feature = "clap", arg(long, value_name = "RATE", default_value_t = 0.03))]
+    #[cfg_attr(feature = "clap", arg(allow_negative_numbers = true))]
     pub lr: f64,
+    /// SGD momentum, at least 0 and less than 1.
+    #[cfg_attr(feature = "clap", arg(long, value_name = "SHARE", default_value_t = 0.9))]
+    #[cfg_attr(feature = "clap", arg(allow_negative_numbers = true))]
     pub momentum: f64,
 }
 

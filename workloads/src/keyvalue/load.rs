@@ -6,6 +6,8 @@
 //! Operations that a client could not start before the end are counted separately. Without a rate, the load
 //! is closed-loop: a client starts its next operation when the previous one has finished.
 
+use std::fmt;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +37,29 @@ pub enum Keys {
     /// A few keys are much more popular than the rest: the probability of the i-th key is proportional to
     /// `1 / i^exponent`.
     Zipf { exponent: f64 },
+}
+
+impl FromStr for Keys {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if text == "uniform" {
+            return Ok(Self::Uniform);
+        }
+        let exponent = text.strip_prefix("zipf:").and_then(|exponent| exponent.parse().ok());
+        Ok(Self::Zipf {
+            exponent: exponent.ok_or("use uniform or zipf:S, S a number, for example zipf:0.99")?,
+        })
+    }
+}
+
+impl fmt::Display for Keys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Uniform => f.write_str("uniform"),
+            Self::Zipf { exponent } => write!(f, "zipf:{exponent}"),
+        }
+    }
 }
 
 /// The settings of a key-value benchmark, shared by all clients. Fields ending in `_ns` are in nanoseconds.

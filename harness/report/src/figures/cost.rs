@@ -89,7 +89,7 @@ fn row_of(series: &Series<'_>) -> Row {
     });
     Row {
         label: series.label.clone(),
-        class: format!("f-{}", series.backend),
+        class: format!("f-{}", super::colour_of(&series.backend)),
         estimates: estimates.collect(),
         n: series.trials.iter().map(|trial| trial.survivors().count()).sum(),
     }

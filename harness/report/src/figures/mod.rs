@@ -174,8 +174,15 @@ fn line_key(series: &Series<'_>) -> (Key, String) {
     (Key::Line(stroke, dot), series.label.clone())
 }
 
+/// Returns the suffix of the CSS classes that colour `backend`. A backend that has no colour in figure.css
+/// gets that of the text.
+fn colour_of(backend: &str) -> &str {
+    if include_str!("../figure.css").contains(&format!(".s-{backend}{{")) { backend } else { "prototype" }
+}
+
 /// Returns the CSS classes for the line and for the dots of a series.
 pub(super) fn line_classes(backend: &str, digest: bool) -> (String, String) {
+    let backend = colour_of(backend);
     if digest {
         (format!("line dashed s-{backend}"), format!("hollow s-{backend}"))
     } else {

@@ -95,7 +95,7 @@ fn panel(series: &Series<'_>, factor: &str) -> Panel {
     });
     Panel {
         label: series.label.clone(),
-        class: series.backend.clone(),
+        class: super::colour_of(&series.backend).into(),
         bars: bars.collect(),
         reference: false,
     }

@@ -8,30 +8,15 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
+use replication::NodeId;
 use replication::transport::{DatagramCount, FrameCount, Traffic};
 use replication::work::WorkTime;
-use replication::{NodeId, Suspicion};
 use schema::plan::Plan;
 
 use super::observed::Observed;
-use super::status::NodeStatus;
+use super::status::{NodeStatus, Snapshot};
 use crate::control::Status;
 use crate::meter;
-
-/// A node's state at the time of a scrape.
-#[derive(Debug, Clone, Default)]
-pub struct Snapshot {
-    /// The same status that the controller can request.
-    pub status: Status,
-    /// The value of the `round` metric for workloads that have no training rounds. A key-value store reports
-    /// the number of its newest batch of writes.
-    pub round: u64,
-    /// For each peer, how close the failure detector is to suspecting it. At a level of 1 or more, the peer
-    /// is suspected.
-    pub suspicions: Vec<Suspicion>,
-    /// Number of connected peers on the learning plane and on the replication plane, in that order.
-    pub connected: [usize; 2],
-}
 
 /// A function that takes a snapshot of the node.
 pub type Source = Arc<dyn Fn() -> Snapshot + Send + Sync>;

@@ -24,8 +24,8 @@ use axum::Router;
 use axum::extract::State;
 use axum::response::IntoResponse;
 use axum::routing::get;
+pub use collect::Source;
 use collect::{Asked, Process};
-pub use collect::{Snapshot, Source};
 use http::{StatusCode, header};
 pub use observed::Observed;
 use prometheus_client::encoding::prometheus_text::encode;
@@ -35,6 +35,7 @@ use replication::NodeId;
 use schema::exit::Usage;
 use schema::plan::kv::KvPlan;
 use schema::plan::{Plan, metrics_at};
+pub use status::Snapshot;
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 

@@ -3,14 +3,29 @@
 
 use std::collections::BTreeMap;
 
-use replication::Epoch;
 use replication::transport::{FrameCount, Traffic};
+use replication::{Epoch, Suspicion};
 use schema::plan::Plan;
 use schema::units::nanoseconds;
 use serde::{Deserialize, Serialize};
 
-use super::collect::Snapshot;
 use super::observed::Last;
+use crate::control::Status;
+
+/// A node's state at the time of a scrape.
+#[derive(Debug, Clone, Default)]
+pub struct Snapshot {
+    /// The same status that the controller can request.
+    pub status: Status,
+    /// The value of the `round` metric for workloads that have no training rounds. A key-value store reports
+    /// the number of its newest batch of writes.
+    pub round: u64,
+    /// For each peer, how close the failure detector is to suspecting it. At a level of 1 or more, the peer
+    /// is suspected.
+    pub suspicions: Vec<Suspicion>,
+    /// Number of connected peers on the learning plane and on the replication plane, in that order.
+    pub connected: [usize; 2],
+}
 
 /// A node at one moment, as it sees itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,8 +2,7 @@
 
 use replication::Settings;
 use serde::Serialize;
-use workloads::federated::{Partition, Policy};
-use workloads::keyvalue::load::Keys;
+use workloads::federated::Policy;
 
 use super::{Durability, Trial};
 use crate::inventory::Source;
@@ -138,23 +137,5 @@ pub fn policy(policy: Policy) -> String {
     match policy {
         Policy::Rotate { every_ms } => format!("rotate:{every_ms}ms"),
         Policy::First | Policy::Latency | Policy::Suitability => word(policy),
-    }
-}
-
-/// Formats the dataset partition as on the command line.
-#[must_use]
-pub fn partition(partition: Partition) -> String {
-    match partition {
-        Partition::Iid => "iid".into(),
-        Partition::Dirichlet { alpha } => format!("dirichlet:{alpha}"),
-    }
-}
-
-/// Formats the key distribution as on the command line.
-#[must_use]
-pub fn keys(keys: Keys) -> String {
-    match keys {
-        Keys::Uniform => "uniform".into(),
-        Keys::Zipf { exponent } => format!("zipf:{exponent}"),
     }
 }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use schema::plan;
 use schema::units::MAX_DURATION;
+use workloads::federated::Config;
 use workloads::federated::model::ENCODED_BYTES;
-use workloads::federated::{Config, EngineKind, Profile, Training};
 
-use crate::cli::{EngineArg, ProfileArg, RunArgs, Span};
+use crate::cli::{RunArgs, Span};
 
 /// Lower bound of the default `--round-deadline`.
 const SHORTEST_ROUND_DEADLINE: Duration = Duration::from_secs(120);
@@ -19,24 +19,14 @@ impl RunArgs {
     pub(super) fn job(&self, seed: u64) -> Config {
         Config {
             rounds: self.rounds,
-            training: Training {
-                local_epochs: self.local_epochs,
-                batch_size: self.batch_size,
-                lr: self.lr,
-                momentum: self.momentum,
-            },
+            training: self.training,
             examples_per_node: self.examples_per_node,
             test_examples_per_node: self.test_examples_per_node,
-            partition: self.partition.0,
+            partition: self.partition,
             data: self.data.clone(),
             initial: self.initial.clone(),
             seed,
-            profile: match self.profile {
-                ProfileArg::Once => Profile::Once,
-                ProfileArg::Paper => Profile::Paper,
-                ProfileArg::Prototype => Profile::Prototype,
-                ProfileArg::Workers => Profile::Workers,
-            },
+            profile: self.profile,
             min_fit_clients: self.effective_min_fit_clients(),
             fraction_train: self.fraction_train,
             round_deadline_ms: u64::try_from(self.effective_round_deadline().0.as_millis())
@@ -46,11 +36,7 @@ impl RunArgs {
             reuse: !self.no_reuse,
             stateless: self.store.stateless,
             policy: self.store.policy.0,
-            engine: match self.engine {
-                EngineArg::Builtin => EngineKind::Builtin,
-                EngineArg::Torch => EngineKind::Torch,
-                EngineArg::None => EngineKind::None,
-            },
+            engine: self.engine,
             parameter_bytes: self.effective_parameter_bytes(),
             fit_ms: u64::try_from(self.fit_time.0.as_millis()).unwrap_or(u64::MAX),
         }

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -10,7 +9,6 @@ use replication::settings::Description;
 use runtime::kv::voters::DEFAULT_RATE;
 use schema::exit::Usage;
 use schema::plan::kv::{Balancer, BoardPlan, KvPlan, Peer};
-use schema::plan::options;
 use schema::units::nanoseconds;
 use workloads::keyvalue::Freshness;
 use workloads::keyvalue::load::{Keys, Load};
@@ -19,29 +17,6 @@ use super::WorkloadArg;
 use crate::cli::convert::word;
 use crate::cli::values::{self, Span};
 
-/// Read consistency.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum ReadsArg {
-    /// Linearizable: before answering, the aggregator confirms with a majority that it is still the leader
-    /// (Raft's read index).
-    Index,
-    /// Linearizable if clocks run at the same rate: the aggregator answers without asking a majority while
-    /// its leader lease is valid.
-    Lease,
-    /// Any node answers from its own copy of the data, which may be stale.
-    Local,
-}
-
-impl ReadsArg {
-    const fn freshness(self) -> Freshness {
-        match self {
-            Self::Index => Freshness::Index,
-            Self::Lease => Freshness::Lease,
-            Self::Local => Freshness::Local,
-        }
-    }
-}
-
 /// How often a retried write may be applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum DeliveryArg {
@@ -49,28 +24,6 @@ pub enum DeliveryArg {
     ExactlyOnce,
     /// A retried write may be applied more than once.
     AtLeastOnce,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct KeysArg(pub Keys);
-
-impl FromStr for KeysArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        if text == "uniform" {
-            return Ok(Self(Keys::Uniform));
-        }
-        let exponent = text.strip_prefix("zipf:").and_then(|exponent| exponent.parse().ok());
-        let exponent = exponent.ok_or("use uniform or zipf:S, S a number, for example zipf:0.99")?;
-        Ok(Self(Keys::Zipf { exponent }))
-    }
-}
-
-impl fmt::Display for KeysArg {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&options::keys(self.0))
-    }
 }
 
 /// Options of the kv and leaderboard workloads. They have no clap defaults, so that their use with another
@@ -105,7 +58,7 @@ pub struct ServiceArgs {
     /// How clients choose keys: uniform, or zipf:S to make a few keys popular. With zipf:S, the k-th most
     /// popular key is chosen with a probability proportional to 1/k^S [default: uniform].
     #[arg(long, value_name = "uniform|zipf:S", help_heading = "Workload kv")]
-    pub keys: Option<KeysArg>,
+    pub keys: Option<Keys>,
     /// Operations to start per second, summed over all clients (open loop) [default: each client starts its
     /// next operation when the previous one ends (closed loop); 200 for the leaderboard].
     #[arg(long, value_name = "PER_SECOND", help_heading = "Workload kv")]
@@ -116,7 +69,7 @@ pub struct ServiceArgs {
     /// How reads are served, which decides whether they can return stale values [default: index with raft and
     /// raft-subset, otherwise local].
     #[arg(long, value_enum, help_heading = "Workload kv")]
-    pub reads: Option<ReadsArg>,
+    pub reads: Option<Freshness>,
     /// Whether a retried write is applied only once [default: exactly-once].
     #[arg(long, value_enum, help_heading = "Workload kv")]
     pub delivery: Option<DeliveryArg>,
@@ -195,20 +148,20 @@ impl ServiceArgs {
             value_bytes: self.value_size.unwrap_or(100),
             read_ratio: self.read_ratio.unwrap_or(0.5),
             delete_ratio: self.delete_ratio.unwrap_or(0.0),
-            keys: self.keys.map_or(Keys::Uniform, |keys| keys.0),
+            keys: self.keys.unwrap_or(Keys::Uniform),
             rate: self.rate.or(board.map(|_| DEFAULT_RATE)),
             duration_ns: ns(self.duration, 10),
             operation_timeout_ns: ns(self.operation_timeout, 5),
-            freshness: self.effective_reads(backend).freshness(),
+            freshness: self.effective_reads(backend),
             exactly_once: self.delivery != Some(DeliveryArg::AtLeastOnce),
             seed,
         };
         KvPlan { load, peer: self.peer, board, staleness_ns: ns(self.staleness, 2) }
     }
 
-    fn effective_reads(&self, backend: &Description) -> ReadsArg {
+    fn effective_reads(&self, backend: &Description) -> Freshness {
         let linear = backend.has_log || self.peer.is_some();
-        self.reads.unwrap_or(if linear { ReadsArg::Index } else { ReadsArg::Local })
+        self.reads.unwrap_or(if linear { Freshness::Index } else { Freshness::Local })
     }
 
     /// Returns the name and value of each of these options that the user gave.

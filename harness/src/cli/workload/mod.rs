@@ -10,7 +10,7 @@ use schema::exit::Usage;
 use schema::plan::WorkloadPlan;
 
 pub use self::flower::FlowerArgs;
-pub use self::kv::{DeliveryArg, KeysArg, ReadsArg, ServiceArgs};
+pub use self::kv::{DeliveryArg, ServiceArgs};
 use super::RunArgs;
 
 /// The workload that runs on the store.

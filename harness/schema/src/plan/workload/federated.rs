@@ -7,7 +7,7 @@ use workloads::federated::{Config, EngineKind, Partition, Policy, Profile};
 
 use super::{Factor, LearningPlane, WorkloadSettings};
 use crate::exit::Usage;
-use crate::plan::options::{NS_PER_MS, Options, partition, policy, word};
+use crate::plan::options::{NS_PER_MS, Options, policy, word};
 use crate::plan::{MAX_ROUNDS, PlacementKind, Plan, TEST_EXAMPLES, TRAIN_EXAMPLES, Trial, estimate};
 use crate::units::exact_ms;
 
@@ -102,7 +102,7 @@ impl WorkloadSettings for Config {
         options.maybe("initial", self.initial.as_ref().map(|file| file.display()));
         options.add("examples-per-node", self.examples_per_node);
         options.add("test-examples-per-node", self.test_examples_per_node);
-        options.add("partition", partition(self.partition));
+        options.add("partition", self.partition);
         options.flag("aggregator-trains", self.aggregator_trains);
         options.flag("resend", self.resend);
         options.flag("no-reuse", !self.reuse);

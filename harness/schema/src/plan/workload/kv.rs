@@ -12,7 +12,7 @@ use workloads::keyvalue::message::MAX_MESSAGE_BYTES;
 use super::{Factor, LearningPlane, WorkloadSettings};
 use crate::exit::Usage;
 use crate::fault::{Fault, Kind, When};
-use crate::plan::options::{Options, keys, word};
+use crate::plan::options::{Options, word};
 use crate::plan::{Durability, PlacementKind, Trial, estimate};
 use crate::units::exact_ms;
 
@@ -242,7 +242,7 @@ impl WorkloadSettings for KvPlan {
         options.add("value-size", load.value_bytes);
         options.add("read-ratio", load.read_ratio);
         options.add("delete-ratio", load.delete_ratio);
-        options.add("keys", keys(load.keys));
+        options.add("keys", load.keys);
         options.add("reads", word(load.freshness));
         options.add("delivery", if load.exactly_once { "exactly-once" } else { "at-least-once" });
         options.add("staleness", exact_ms(*staleness_ns));

@@ -4,10 +4,12 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use replication::{Epoch, NodeId};
+use replication::NodeId;
 use tokio::time::{sleep, timeout};
 use workloads::keyvalue::Client;
 use workloads::keyvalue::message::{Change, Request, Response, Status, TooLarge, check_key};
+
+use crate::status::{NodeState, StatusView};
 
 /// Default number of log lines to show.
 pub const LOG_LINES: u32 = 20;
@@ -16,25 +18,54 @@ pub const LOG_LINES: u32 = 20;
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// A command for a running cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, clap::Subcommand)]
 pub enum Action {
-    Get(String),
-    Set(String, String),
-    Delete(String),
-    /// Lists every entry.
-    Show,
-    /// Shows the status of every node.
-    Status,
-    /// Shows the newest commands applied by a node (default: the leader).
-    Log {
-        node: Option<NodeId>,
-        lines: u32,
+    /// Print the value of a key.
+    Get {
+        /// The key, at most 1024 bytes.
+        key: String,
     },
+    /// Set the value of a key.
+    Set {
+        /// The key, at most 1024 bytes.
+        key: String,
+        /// The value, at most 65536 bytes.
+        value: String,
+    },
+    /// Remove a key.
+    Delete {
+        /// The key to remove.
+        key: String,
+    },
+    /// Print all keys and their values.
+    Show,
+    /// Print each node's role, epoch, commit index, members and activity in the last 10 seconds.
+    Status,
+    /// Print the latest log entries that a node applied, with index and term.
+    Log {
+        /// Number of log entries to print, at most 256.
+        #[arg(long, value_name = "N", default_value_t = LOG_LINES)]
+        lines: u32,
+        /// Node to query [default: the leader].
+        #[arg(long, value_name = "ID", value_parser = node_id)]
+        node: Option<NodeId>,
+    },
+    /// Add a node to the cluster (raft only).
     AddNode,
-    /// Removes a node permanently.
-    RemoveNode(NodeId),
+    /// Remove a node from the cluster and stop it.
+    RemoveNode {
+        /// ID of the node to remove.
+        #[arg(value_parser = node_id)]
+        node: NodeId,
+    },
+    #[command(skip)]
     Help,
+    #[command(skip)]
     Quit,
+}
+
+fn node_id(text: &str) -> Result<NodeId, String> {
+    text.parse().map(NodeId).map_err(|_| format!("'{text}' is not a node id"))
 }
 
 pub const HELP: &str = "\
@@ -42,7 +73,7 @@ get KEY             print the value of a key
 set KEY VALUE       set a key; the value is the rest of the line
 delete KEY          remove a key
 show                list all entries
-status              show each node's role, term, index, members and requests in the last 10 seconds
+status              show each node's role, epoch, index, members and requests in the last 10 seconds
 log [LINES] [NODE]  show the newest commands that a node has applied, with index and term
 add-node            add a node
 remove-node ID      remove a node permanently and stop it
@@ -58,16 +89,15 @@ impl Action {
         let (word, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
         let rest = rest.trim();
         let key = || if rest.is_empty() { Err(format!("{word} needs a key")) } else { Ok(rest.to_owned()) };
-        let node = |text: &str| text.parse().map(NodeId).map_err(|_| format!("'{text}' is not a node id"));
         if matches!(word, "show" | "status" | "add-node" | "help" | "quit" | "exit") && !rest.is_empty() {
             return Err(format!("{word} takes no arguments, but got '{rest}'"));
         }
         Ok(Some(match word {
             "" => return Ok(None),
-            "get" => Self::Get(key()?),
-            "delete" => Self::Delete(key()?),
+            "get" => Self::Get { key: key()? },
+            "delete" => Self::Delete { key: key()? },
             "set" => match rest.split_once(char::is_whitespace) {
-                Some((key, value)) => Self::Set(key.to_owned(), value.trim_start().to_owned()),
+                Some((key, value)) => Self::Set { key: key.into(), value: value.trim_start().into() },
                 None => return Err("set needs a key and a value".into()),
             },
             "show" => Self::Show,
@@ -76,14 +106,14 @@ impl Action {
                 let mut words = rest.split_whitespace();
                 let lines = words.next().map_or(Ok(LOG_LINES), str::parse);
                 let lines = lines.map_err(|_| "usage: log [LINES] [NODE]".to_owned())?;
-                let node = words.next().map(node).transpose()?;
+                let node = words.next().map(node_id).transpose()?;
                 if let Some(word) = words.next() {
                     return Err(format!("usage: log [LINES] [NODE]; unexpected argument '{word}'"));
                 }
                 Self::Log { lines, node }
             }
             "add-node" => Self::AddNode,
-            "remove-node" => Self::RemoveNode(node(rest)?),
+            "remove-node" => Self::RemoveNode { node: node_id(rest)? },
             "help" => Self::Help,
             "quit" | "exit" => Self::Quit,
             other => return Err(format!("unknown command '{other}'; type 'help' for a list")),
@@ -96,8 +126,8 @@ impl Action {
     /// If the key or the value is too large.
     pub fn check(&self) -> Result<(), TooLarge> {
         match self {
-            Self::Get(key) | Self::Delete(key) => check_key(key),
-            Self::Set(key, value) => {
+            Self::Get { key } | Self::Delete { key } => check_key(key),
+            Self::Set { key, value } => {
                 Change::Set { key: key.clone(), value: value.clone().into() }.within_limits()
             }
             _ => Ok(()),
@@ -110,15 +140,15 @@ impl Action {
     /// If a request fails or is refused.
     pub async fn perform(&self, client: &mut Client, nodes: &[NodeId]) -> anyhow::Result<String> {
         Ok(match self {
-            Self::Get(key) => match client.get(key).await? {
+            Self::Get { key } => match client.get(key).await? {
                 Some(value) => format!("{}\n", String::from_utf8_lossy(&value)),
                 None => format!("there is no {key}\n"),
             },
-            Self::Set(key, value) => {
+            Self::Set { key, value } => {
                 let existed = client.set(key, value.clone().into()).await?;
                 if existed { "replaced\n".into() } else { "set\n".into() }
             }
-            Self::Delete(key) => {
+            Self::Delete { key } => {
                 let existed = client.delete(key).await?;
                 if existed { "deleted\n".into() } else { format!("there is no {key}\n") }
             }
@@ -142,7 +172,7 @@ impl Action {
                 text
             }
             Self::AddNode => add_node(client, nodes).await?,
-            Self::RemoveNode(node) => remove_node(client, nodes, *node).await?,
+            Self::RemoveNode { node } => remove_node(client, nodes, *node).await?,
             Self::Help => format!("{HELP}\n"),
             Self::Quit => String::new(),
         })
@@ -204,33 +234,20 @@ async fn leader(client: &Client, nodes: &[NodeId]) -> NodeId {
 }
 
 async fn status(client: &Client, nodes: &[NodeId]) -> String {
-    let mut text = format!(
-        "{:>4} {:<9} {:>6} {:>6} {:>9} {:>8} {:>8}  {:<14} reads, writes, appends in 10 s\n",
-        "node", "role", "term", "leader", "index", "batches", "entries", "members"
-    );
-    for node in nodes {
-        match client.status(*node).await {
-            Ok(status) => {
-                let role = if status.leads { "leader" } else { "follower" };
-                let (term, leader) = status.epoch.map_or_else(
-                    || ("none".into(), "none".into()),
-                    |Epoch { counter, node }| (counter.to_string(), node.to_string()),
-                );
-                let members: Vec<String> = status.members.iter().map(ToString::to_string).collect();
-                let Status { index, batches, entries, reads, writes, appends, .. } = status;
-                let _ = writeln!(
-                    text,
-                    "{node:>4} {role:<9} {term:>6} {leader:>6} {index:>9} {batches:>8} {entries:>8}  {:<14} {reads}, \
-                     {writes}, {appends}",
-                    members.join(",")
-                );
+    let mut view =
+        StatusView::new(&["index", "batches", "entries", "members", "reads, writes, appends in 10 s"]);
+    for &node in nodes {
+        match client.status(node).await {
+            Ok(Status { epoch, leads, index, batches, entries, members, reads, writes, appends, .. }) => {
+                let members: Vec<String> = members.iter().map(ToString::to_string).collect();
+                let mut cells: Vec<String> = [index, batches, entries].map(|count| count.to_string()).into();
+                cells.extend([members.join(","), format!("{reads}, {writes}, {appends}")]);
+                view.add(NodeState { node, leads, epoch, cells });
             }
-            Err(error) => {
-                let _ = writeln!(text, "{node:>4} {error}");
-            }
+            Err(error) => view.add_unreachable(node, error),
         }
     }
-    text
+    view.render()
 }
 
 #[cfg(test)]
@@ -241,8 +258,8 @@ mod tests {
     fn lines_are_read() {
         let read = |line| Action::parse(line).unwrap();
         assert_eq!(read("  "), None);
-        assert_eq!(read("set a  b c "), Some(Action::Set("a".into(), "b c".into())));
-        assert_eq!(read("get a b"), Some(Action::Get("a b".into())));
+        assert_eq!(read("set a  b c "), Some(Action::Set { key: "a".into(), value: "b c".into() }));
+        assert_eq!(read("get a b"), Some(Action::Get { key: "a b".into() }));
         assert_eq!(read("log"), Some(Action::Log { node: None, lines: LOG_LINES }));
         assert_eq!(read("log 5 2"), Some(Action::Log { node: Some(NodeId(2)), lines: 5 }));
         assert_eq!(read("add-node"), Some(Action::AddNode));
