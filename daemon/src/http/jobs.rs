@@ -10,6 +10,7 @@ use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use common::server::MAX_CONNECTIONS;
 use futures_util::{Stream, StreamExt, stream};
 use replication::{Epoch, FileEntry, FileKind, NodeId, PinnedBlob};
 use serde::{Deserialize, Serialize};
@@ -26,7 +27,6 @@ use crate::jobs::{
     Activity, Catalog, Change, Control, Fence, JobName, JobStatus, Jobs, LeaseClaim, LeaseState, LogPart,
     Release, Retention, Stored, Terms,
 };
-use common::server::MAX_CONNECTIONS;
 
 /// How often a streaming response repeats its last line, so that the client can distinguish an idle daemon
 /// from a hung daemon.

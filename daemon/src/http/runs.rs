@@ -4,6 +4,7 @@ use axum::Extension;
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse;
+use common::peer::Peer;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -14,7 +15,6 @@ use super::extract::{Code, Json, Path, Problem, Query, Ready, has_content_type};
 use super::jobs::OfJob;
 use super::{JSON, Readiness, TAR, archive};
 use crate::jobs::{MAX_APP_BYTES, Standing};
-use common::peer::Peer;
 
 pub(super) fn routes() -> OpenApiRouter<Readiness> {
     OpenApiRouter::default()

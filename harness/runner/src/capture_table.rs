@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use comfy_table::{CellAlignment, Table, presets};
+use runtime::capture::{Direction, Interval};
 use schema::row;
 use schema::units::show_bytes;
-
-use runtime::capture::{Direction, Interval};
 
 /// The table shows three average rates, over the last 2, 10 and 40 capture intervals. An interval lasts about
 /// a second.

@@ -6,11 +6,10 @@ use std::fmt::Write as _;
 use replication::settings::{Membership, Replicas};
 use replication::suitability::Resources;
 use replication::{CheckpointId, Epoch, NodeId, Slot, StoreEvent};
-use schema::rows::AsOf;
-use workloads::federated::Event;
-
 use runtime::control::{Counted, HeldCheckpoint, Lifecycle, NodeEvent, Status, UNASKED};
 use runtime::meter::Usage;
+use schema::rows::AsOf;
+use workloads::federated::Event;
 
 /// The state of a node's process.
 #[derive(Debug, Clone, PartialEq, Eq)]

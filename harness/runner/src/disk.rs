@@ -12,12 +12,11 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use replication::Storage;
+use runtime::board;
 use schema::exit::Usage;
 use schema::files;
 use schema::plan::{DiskStore, Durability, PlacementKind, Plan, Trial};
 use serde::{Deserialize, Serialize};
-
-use runtime::board;
 
 /// The file that identifies the cluster that a folder's stores belong to.
 pub const CLUSTER_FILE: &str = "cluster.json";

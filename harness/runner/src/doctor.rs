@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
+use runtime::clock::{self, ClockSample, Offset, offset};
+use runtime::control::codec::LineReader;
 use schema::inventory::Host;
 use schema::plan::kv::Peer;
 use schema::units::{show_bytes, show_ns};
@@ -18,8 +20,6 @@ use crate::capability::CAPTURE_SETCAP;
 use crate::host_info::{HostInfo, Needs};
 use crate::probe::{Answer, Question};
 use crate::reach::{Reach, Trouble};
-use runtime::clock::{self, ClockSample, Offset, offset};
-use runtime::control::codec::LineReader;
 
 /// Timeout for all checks of one host.
 const TIMEOUT: Duration = Duration::from_secs(40);

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use replication::Digest;
+use runtime::board::Board;
+use runtime::{capture, control, offload};
 use schema::plan::kv::Peer;
 use serde::{Deserialize, Serialize};
 use workloads::federated::shard::ShardId;
@@ -13,8 +15,6 @@ use workloads::federated::shard::ShardId;
 use crate::capability::{self, NET_RAW};
 use crate::data;
 use crate::machine::Machine;
-use runtime::board::Board;
-use runtime::{capture, control, offload};
 
 /// A node's requirements on its host.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

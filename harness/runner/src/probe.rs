@@ -3,10 +3,10 @@
 
 use std::io::{BufRead, Write};
 
+use runtime::clock;
 use serde::{Deserialize, Serialize};
 
 use crate::host_info::{HostInfo, Needs};
-use runtime::clock;
 
 const MAX_LINE_BYTES: u64 = 64 * 1024;
 

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use replication::{CheckpointId, Epoch, NodeId, StoreEvent};
+use runtime::control::NodeEvent;
 use schema::rows::STAGES;
 use schema::units::{show_bytes, show_known_ns, show_ns};
 use workloads::federated::Event;
 
 use crate::cluster::{Cluster, list};
 use crate::record::{AnySummary, Outcome, RunSummary, Summary, pretty};
-use runtime::control::NodeEvent;
 
 /// Default terminal width, in columns.
 const LINE: usize = 80;

@@ -29,6 +29,6 @@ pub mod node;
 pub mod offload;
 pub mod process;
 mod randomness;
-mod resources;
+pub mod resources;
 pub mod simulation;
 pub mod workload;

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use replication::NodeId;
+use runtime::control::codec::MAX_LINE_BYTES;
+use runtime::control::{Signal, ToNode};
 use schema::inventory::Host;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -22,8 +24,6 @@ use tokio::time::{Instant, interval_at, timeout, timeout_at};
 use super::process::{Processes, child_command, describe};
 use super::{HostRecord, Pipes, Placement, PowerCut};
 use crate::reach::{Reach, SSH_FAILED};
-use runtime::control::codec::MAX_LINE_BYTES;
-use runtime::control::{Signal, ToNode};
 
 /// Number of signals (kill, stop, continue) that can wait to be sent to one host.
 const WAITING_SIGNALS: usize = 16;

@@ -18,14 +18,14 @@ use std::pin::Pin;
 
 use anyhow::Context as _;
 use replication::NodeId;
+use runtime::board::Board;
+use runtime::control::Captured;
 pub use runtime::control::controller_end::Pipes;
+use runtime::meter::Usage;
 use schema::plan::DiskStore;
 use serde::{Deserialize, Serialize};
 
 use crate::host_info::HostInfo;
-use runtime::board::Board;
-use runtime::control::Captured;
-use runtime::meter::Usage;
 
 /// The state of a node's host before and after the run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use replication::NodeId;
+use runtime::meter::{self, Usage};
+use runtime::namespace::Namespace;
+use runtime::process::dependent_command;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
 use super::{Pipes, Placement};
-use runtime::meter::{self, Usage};
-use runtime::namespace::Namespace;
-use runtime::process::dependent_command;
 
 /// How long killed children may take to disappear before the placement gives up waiting.
 const REAP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use replication::NodeId;
+use runtime::node::simulated::Simulation;
 use runtime::workload::serve_over;
 use schema::plan::{DiskStore, Plan};
 use tokio::io::duplex;
@@ -16,7 +17,6 @@ use tokio::task::spawn_local;
 use tokio::time::timeout;
 
 use super::{Pipes, Placement};
-use runtime::node::simulated::Simulation;
 
 /// Buffer size of a control stream, the same as a pipe's.
 const PIPE_BYTES: usize = 64 * 1024;

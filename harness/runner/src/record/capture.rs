@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 
 use replication::NodeId;
 use replication::transport::{DatagramCount, Traffic};
-use schema::rows::{self, CaptureTotal, Source};
-use serde::{Deserialize, Serialize};
-
 use runtime::capture::{Direction, InterfaceCounts};
 use runtime::control::{Captured, Status};
+use schema::rows::{self, CaptureTotal, Source};
+use serde::{Deserialize, Serialize};
 
 /// A run's traffic counts are invalid if a capture differs from its interface's counters by more than this
 /// fraction.

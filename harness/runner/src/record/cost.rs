@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use replication::NodeId;
 use replication::transport::{Class, DatagramCount, Lane, Traffic};
+use runtime::control::Counted;
 use schema::rows::DATAGRAM_HEADER_BYTES;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::NodeView;
-use runtime::control::Counted;
 
 /// Estimated bytes that a small message adds to its own size: the headers of its packet and its share of an
 /// acknowledgement. An estimate is needed because transports count this overhead per connection, not per

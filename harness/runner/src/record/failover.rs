@@ -4,11 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use replication::{Epoch, NodeId, StoreEvent};
+use runtime::control::NodeEvent;
 use schema::rows::{Failover, STAGES};
 use serde::{Deserialize, Serialize};
 use workloads::federated::Event;
-
-use runtime::control::NodeEvent;
 
 /// A failover measurement is marked as uncertain if its timing error may exceed this percentage of the
 /// failover's duration. The duration runs from the fault until all nodes agreed on the new aggregator or, if

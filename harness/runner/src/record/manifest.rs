@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 
 use replication::NodeId;
+use runtime::board::Board;
+use runtime::clock;
 use schema::exit::Exit;
 use schema::plan::Trial;
 use schema::results::LAYOUT;
@@ -10,8 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::{Machine, Program};
 use crate::place::HostRecord;
-use runtime::board::Board;
-use runtime::clock;
 
 /// How a run ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -27,6 +27,8 @@ pub use manifest::{ClockOffset, Manifest, Outcome, Timers, Versions};
 pub use manifest_file::ManifestFile;
 use replication::NodeId;
 pub use rows::node_of;
+use runtime::clock;
+use runtime::control::{Captured, NodeEvent};
 use schema::exit::Usage;
 use schema::files::write_whole;
 use schema::rows::{
@@ -37,9 +39,6 @@ pub use summary::{AnySummary, FinalCheckpoint, RunSummary, Summary};
 use time::OffsetDateTime;
 pub use traffic::{Sent, traffic_of};
 use workloads::federated::Event;
-
-use runtime::clock;
-use runtime::control::{Captured, NodeEvent};
 
 /// Maximum number of results folders with the same time and host in their name. A numeric suffix
 /// distinguishes them.

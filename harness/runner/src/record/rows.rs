@@ -2,10 +2,9 @@
 
 use replication::suitability::Resources;
 use replication::{Guarantee, NodeId, Slot, StoreEvent};
+use runtime::control::{NodeEvent, Status};
 use schema::rows::{AsOf, Checkpoint, Node, RareEvent, Round};
 use workloads::federated::Event;
-
-use runtime::control::{NodeEvent, Status};
 
 /// Returns the rounds.csv row for an event of `node`, if it has one.
 #[must_use]

@@ -4,13 +4,13 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use runtime::flower_memory::FlowerMemory;
 use serde::{Deserialize, Serialize};
 
 use super::Cost;
 
 use super::{FailoverSummary, Outcome, TrafficSummary};
 use replication::Payload;
-use runtime::flower_memory::FlowerMemory;
 
 /// The newest acknowledged global checkpoint of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,10 +3,9 @@
 
 use replication::NodeId;
 use replication::liveness::LivenessCount;
-use replication::transport::{Class, DatagramCount, FrameCount, Traffic};
-use schema::rows;
-
+use replication::transport::{Class, Traffic};
 use runtime::control::{Counted, Status};
+use schema::rows;
 
 /// Payload bytes of UDP and TCP that a node sent during the job, by plane.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -94,59 +93,6 @@ fn rows_of(node: NodeId, plane: &'static str, span: &'static str, traffic: &Traf
     frames.chain(datagrams).collect()
 }
 
-impl Counted {
-    pub(crate) fn of(status: &Status) -> Self {
-        Self {
-            learning: status.learning.clone(),
-            replication: status.replication.clone(),
-            liveness: status.liveness,
-            cpu_ns: status.usage.cpu_ns,
-        }
-    }
-
-    /// Returns how much each counter has grown since the snapshot `begin`. If this snapshot is the older one,
-    /// the result is zero.
-    pub(super) fn since(&self, begin: &Self) -> Self {
-        Self {
-            learning: since(&self.learning, &begin.learning),
-            replication: since(&self.replication, &begin.replication),
-            liveness: LivenessCount {
-                connections: self.liveness.connections.saturating_sub(begin.liveness.connections),
-                sent_bytes: self.liveness.sent_bytes.saturating_sub(begin.liveness.sent_bytes),
-                received_bytes: self.liveness.received_bytes.saturating_sub(begin.liveness.received_bytes),
-            },
-            cpu_ns: self.cpu_ns.saturating_sub(begin.cpu_ns),
-        }
-    }
-}
-
-fn since(last: &Traffic, begin: &Traffic) -> Traffic {
-    let lane = |last: DatagramCount, begin: DatagramCount| DatagramCount {
-        sent_datagrams: last.sent_datagrams.saturating_sub(begin.sent_datagrams),
-        sent_bytes: last.sent_bytes.saturating_sub(begin.sent_bytes),
-        received_datagrams: last.received_datagrams.saturating_sub(begin.received_datagrams),
-        received_bytes: last.received_bytes.saturating_sub(begin.received_bytes),
-        lost_packets: last.lost_packets.saturating_sub(begin.lost_packets),
-    };
-    let frames = last.frames.iter().map(|(class, count)| {
-        let before = begin.frames.iter().find(|(other, _)| other == class).map(|(_, count)| *count);
-        let before = before.unwrap_or_default();
-        let count = FrameCount {
-            sent_frames: count.sent_frames.saturating_sub(before.sent_frames),
-            sent_bytes: count.sent_bytes.saturating_sub(before.sent_bytes),
-            received_frames: count.received_frames.saturating_sub(before.received_frames),
-            received_bytes: count.received_bytes.saturating_sub(before.received_bytes),
-        };
-        (*class, count)
-    });
-    Traffic {
-        frames: frames.collect(),
-        control: lane(last.control, begin.control),
-        bulk: lane(last.bulk, begin.bulk),
-        unconnected: lane(last.unconnected, begin.unconnected),
-    }
-}
-
 impl Sent {
     /// Returns the bytes that a node sent between the start of its part of the job and its last status.
     #[must_use]
@@ -173,6 +119,8 @@ impl std::iter::Sum for Sent {
 
 #[cfg(test)]
 mod tests {
+    use replication::transport::{DatagramCount, FrameCount};
+
     use super::*;
 
     fn traffic(bytes: u64) -> Traffic {

@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use replication::NodeId;
+use runtime::clock::{self, ClockSample, Offset};
+use runtime::control::ToNode;
 use schema::rows;
 
 use super::Controller;
 use crate::record::ClockOffset;
-use runtime::clock::{self, ClockSample, Offset};
-use runtime::control::ToNode;
 
 /// Number of clock probes in the burst that is sent before a node starts.
 const FIRST_EXCHANGES: u32 = 8;

@@ -4,20 +4,20 @@
 use std::path::PathBuf;
 
 use replication::NodeId;
+use runtime::control::{Entry, ToNode};
+use runtime::meter::Usage;
 use schema::plan::PlacementKind;
 use schema::rows;
 use schema::units::nanoseconds;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Controller, Ending, Heard, Stop, Workload};
+use super::{Controller, Ending, Heard, Workload};
 use crate::cluster::{NodeView, list};
 use crate::record::{
     ControllerEvent, FailoverSummary, Last, Outcome, RunSummary, TrafficSummary, UNCERTAIN_SHARE_PERCENT,
     node_of, traffic_of,
 };
-use runtime::control::{Entry, ToNode};
-use runtime::meter::Usage;
 
 impl Controller {
     /// Shuts the run down and writes its results. A write error fails the run, but the summary is still

@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use replication::NodeId;
+use runtime::clock;
+use runtime::control::{Entry, ToNode};
 use schema::fault::{Fault, Kind};
 use tokio::time::Instant;
 
@@ -11,8 +13,6 @@ use super::Controller;
 use super::timeline::{Action, Planned};
 use crate::cluster::list;
 use crate::record::ControllerEvent;
-use runtime::clock;
-use runtime::control::{Entry, ToNode};
 
 /// The result of a command that cuts a host's power.
 #[derive(Debug)]

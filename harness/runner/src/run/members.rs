@@ -2,12 +2,12 @@
 //! node is asked to leave. A node that lost its state is replaced by one with a new id.
 
 use replication::NodeId;
+use runtime::clock;
+use runtime::control::{Entry, ToNode};
 use tokio::time::Instant;
 
 use super::Controller;
 use crate::disk::Folder;
-use runtime::clock;
-use runtime::control::{Entry, ToNode};
 
 impl Controller {
     /// Starts `node` and adds it to the running cluster.

@@ -33,6 +33,13 @@ use anyhow::{Context as _, bail};
 use replication::NodeId;
 use replication::settings::Shortfall;
 use replication::transport::identity::CLIENT;
+use runtime::board::Board;
+use runtime::clock;
+use runtime::control::controller_end::{Links, News};
+use runtime::control::{
+    Captured, Entry, FromNode, Impair, Lifecycle, NodeEvent, Signal, Start, ToNode, VERSION,
+};
+use runtime::identity::{self, Identity, Issue};
 use schema::plan::{PlacementKind, Trial};
 use schema::results::MODEL;
 use schema::units::{nanoseconds, show_ns};
@@ -54,13 +61,6 @@ use crate::progress::Progress;
 use crate::record::{
     AnySummary, CaptureBook, ControllerEvent, Failovers, Manifest, Outcome, Recorder, RunSummary, make_folder,
 };
-use runtime::board::Board;
-use runtime::clock;
-use runtime::control::controller_end::{Links, News};
-use runtime::control::{
-    Captured, Entry, FromNode, Impair, Lifecycle, NodeEvent, Signal, Start, ToNode, VERSION,
-};
-use runtime::identity::{self, Identity, Issue};
 
 /// How often the controller checks its timeouts.
 const TICK: Duration = Duration::from_millis(100);

@@ -6,6 +6,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot, StoreEvent};
+use runtime::control::node_end::{self, Command, Outbox};
+use runtime::control::{HeldCheckpoint, Status};
 use schema::plan::Durability;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::Barrier;
@@ -16,8 +18,6 @@ use super::*;
 use crate::place::{Pipes, PowerCut};
 use crate::record::{Outcome, Summary};
 use crate::workload::federated::Federated;
-use runtime::control::node_end::{self, Command, Outbox};
-use runtime::control::{HeldCheckpoint, Status};
 
 /// Number of 10 ms steps in a fake round. A round must be long enough for a kill to arrive in its middle.
 const ROUND_STEPS: u32 = 5;

@@ -8,10 +8,9 @@ use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use replication::{Epoch, NodeId, StoreEvent};
+use runtime::control::{Impair, LinkLoss, NodeEvent};
 use schema::fault::{Change, Fault, Kind, When, Who};
 use workloads::federated::Event;
-
-use runtime::control::{Impair, LinkLoss, NodeEvent};
 
 /// Combined with the trial's seed, so that faults use other random numbers than the rest of the trial.
 const STREAM: u64 = u64::from_be_bytes(*b"faults  ");

@@ -17,6 +17,7 @@ pub mod kv;
 use std::path::PathBuf;
 
 use futures_util::future::LocalBoxFuture;
+use runtime::flower_memory::FlowerMemory;
 use schema::plan::PlacementKind;
 use schema::plan::WorkloadPlan;
 use tokio::sync::mpsc;
@@ -27,7 +28,6 @@ use crate::place::simulated::Tasks;
 use crate::progress::Progress;
 use crate::record::{AnySummary, Summary};
 use crate::run::{Controller, Setup, Stop};
-use runtime::flower_memory::FlowerMemory;
 
 /// Runs a trial and writes its results. For a key-value store, writes the connection details for external
 /// clients to the file `cluster`.

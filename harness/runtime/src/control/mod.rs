@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 use replication::liveness::LivenessCount;
 use replication::suitability::Resources;
-use replication::transport::Traffic;
+use replication::transport::{DatagramCount, FrameCount, Traffic};
 use replication::{Bootstrap, Epoch, NodeId, StoreEvent};
 use schema::plan::Plan;
 use serde::{Deserialize, Serialize};
@@ -238,6 +238,61 @@ pub struct Counted {
     #[serde(rename = "lifeline")]
     pub liveness: LivenessCount,
     pub cpu_ns: u64,
+}
+
+impl Counted {
+    #[must_use]
+    pub fn of(status: &Status) -> Self {
+        Self {
+            learning: status.learning.clone(),
+            replication: status.replication.clone(),
+            liveness: status.liveness,
+            cpu_ns: status.usage.cpu_ns,
+        }
+    }
+
+    /// Returns how much each counter has grown since the snapshot `begin`. If this snapshot is the older one,
+    /// the result is zero.
+    #[must_use]
+    pub fn since(&self, begin: &Self) -> Self {
+        Self {
+            learning: since(&self.learning, &begin.learning),
+            replication: since(&self.replication, &begin.replication),
+            liveness: LivenessCount {
+                connections: self.liveness.connections.saturating_sub(begin.liveness.connections),
+                sent_bytes: self.liveness.sent_bytes.saturating_sub(begin.liveness.sent_bytes),
+                received_bytes: self.liveness.received_bytes.saturating_sub(begin.liveness.received_bytes),
+            },
+            cpu_ns: self.cpu_ns.saturating_sub(begin.cpu_ns),
+        }
+    }
+}
+
+fn since(last: &Traffic, begin: &Traffic) -> Traffic {
+    let lane = |last: DatagramCount, begin: DatagramCount| DatagramCount {
+        sent_datagrams: last.sent_datagrams.saturating_sub(begin.sent_datagrams),
+        sent_bytes: last.sent_bytes.saturating_sub(begin.sent_bytes),
+        received_datagrams: last.received_datagrams.saturating_sub(begin.received_datagrams),
+        received_bytes: last.received_bytes.saturating_sub(begin.received_bytes),
+        lost_packets: last.lost_packets.saturating_sub(begin.lost_packets),
+    };
+    let frames = last.frames.iter().map(|(class, count)| {
+        let before = begin.frames.iter().find(|(other, _)| other == class).map(|(_, count)| *count);
+        let before = before.unwrap_or_default();
+        let count = FrameCount {
+            sent_frames: count.sent_frames.saturating_sub(before.sent_frames),
+            sent_bytes: count.sent_bytes.saturating_sub(before.sent_bytes),
+            received_frames: count.received_frames.saturating_sub(before.received_frames),
+            received_bytes: count.received_bytes.saturating_sub(before.received_bytes),
+        };
+        (*class, count)
+    });
+    Traffic {
+        frames: frames.collect(),
+        control: lane(last.control, begin.control),
+        bulk: lane(last.bulk, begin.bulk),
+        unconnected: lane(last.unconnected, begin.unconnected),
+    }
 }
 
 /// An event, tagged with the component that emitted it.

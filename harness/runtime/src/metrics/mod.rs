@@ -26,6 +26,7 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 pub use collect::Source;
 use collect::{Asked, Process};
+use common::server::{Listener, REQUEST_TIMEOUT};
 use http::{StatusCode, header};
 pub use observed::Observed;
 use prometheus_client::encoding::prometheus_text::encode;
@@ -38,8 +39,6 @@ use schema::plan::{Plan, metrics_at};
 pub use status::Snapshot;
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
-
-use common::server::{Listener, REQUEST_TIMEOUT};
 
 /// Prefix of all metric names except the standard process metrics.
 pub const PREFIX: &str = "harness";

@@ -340,8 +340,7 @@ impl Node {
     /// Tells the controller that this node has begun to work on the job, and sends the current counters as
     /// the baseline for the job's traffic.
     pub(crate) fn begins_job(&self, outbox: &Outbox) {
-        let Status { learning, replication, liveness, usage, .. } = self.status(UNASKED);
-        let counted = Box::new(Counted { learning, replication, liveness, cpu_ns: usage.cpu_ns });
+        let counted = Box::new(Counted::of(&self.status(UNASKED)));
         outbox.event(NodeEvent::Node(Lifecycle::JobBegun { counted }));
     }
 

@@ -4,13 +4,12 @@ use std::net::SocketAddrV4;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use common::server::{Listener, REQUEST_TIMEOUT};
 use replication::transport::Transport;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use workloads::keyvalue::Server;
 use workloads::leaderboard::{VoteService, router};
-
-use common::server::{Listener, REQUEST_TIMEOUT};
 
 /// Maximum number of concurrent connections; further ones wait.
 const MAX_CONNECTIONS: usize = 1024;

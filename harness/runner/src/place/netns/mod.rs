@@ -17,15 +17,15 @@ use anyhow::Context as _;
 pub use network::CLIENTS_HOST;
 use network::{NODE_INTERFACE, Network};
 use replication::NodeId;
+use runtime::capture::{Capture, Settings};
+use runtime::control::Captured;
+use runtime::meter::Usage;
 pub use runtime::namespace::Namespace;
 use schema::plan::CaptureMode;
 use schema::plan::Plan;
 
 use super::process::Processes;
 use super::{Pipes, Placement};
-use runtime::capture::{Capture, Settings};
-use runtime::control::Captured;
-use runtime::meter::Usage;
 
 /// Capacity of the queue of packet counts. Each node's capture adds one entry per second, so with 244 nodes
 /// the queue holds about a minute. When it is full, the captures block.

@@ -22,11 +22,10 @@ use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context as _, bail};
 use replication::NodeId;
-use schema::link::Link;
-use schema::plan::Member;
-
 use runtime::namespace::{Namespace, enter};
 use runtime::offload;
+use schema::link::Link;
+use schema::plan::Member;
 
 /// Name of the interface inside a node's namespace.
 pub const NODE_INTERFACE: &str = "eth0";

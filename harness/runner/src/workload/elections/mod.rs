@@ -23,6 +23,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use replication::settings::majority_of;
 use replication::{Epoch, NodeId};
+use runtime::clock;
+use runtime::control::{Impair, LinkLoss, ToNode};
 use schema::fault::{Fault, Kind, When, Who};
 use schema::plan::Durability;
 use schema::plan::elections::{ElectionFault, Elections, Logs};
@@ -40,8 +42,6 @@ use super::nodes_of;
 use crate::progress::Progress;
 use crate::record::write_row;
 use crate::run::{self, Controller, Ending, Heard, Setup, Stop, Workload};
-use runtime::clock;
-use runtime::control::{Impair, LinkLoss, ToNode};
 
 /// Time limit for the cluster to become fully healthy, at the start and after each trial.
 const WHOLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use replication::{CheckpointId, Epoch, NodeId, StoreEvent};
-
 use runtime::control::{Lifecycle, NodeEvent};
 
 /// A node's report that it suspects the aggregator of having failed, and how long it had not heard from the

@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use replication::settings::{Replicas, Shortfall};
 use replication::{AdmissionState, CheckpointId, Digest, NodeId, Phase, StoreEvent};
+use runtime::control::{Lifecycle, NodeEvent};
+use runtime::flower_memory::FlowerMemory;
+use runtime::meter::Usage;
 use schema::fault::Kind;
 use schema::plan::WorkloadPlan;
 use schema::rows::STAGES;
@@ -24,9 +27,6 @@ use crate::progress::Progress;
 use crate::record::cost::Totals;
 use crate::record::{FailoverSummary, FinalCheckpoint, RunSummary, Sent, Summary, is_progress};
 use crate::run::{self, Awake, Controller, Ending, Heard, Setup, Stop, Workload};
-use runtime::control::{Lifecycle, NodeEvent};
-use runtime::flower_memory::FlowerMemory;
-use runtime::meter::Usage;
 
 /// Runs the job of a trial to completion.
 ///

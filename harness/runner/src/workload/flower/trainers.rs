@@ -7,12 +7,12 @@ use std::process::Stdio;
 
 use anyhow::Context as _;
 use checkpoint_store::cluster::{Directory, Ports, TrainerFile, Trainers};
+use runtime::process::dependent_command;
+use runtime::workload::flower::app_in;
 use schema::plan::workload::flower::Flower;
 use tokio::process::Child;
 
 use crate::run::Controller;
-use runtime::process::dependent_command;
-use runtime::workload::flower::app_in;
 
 /// Starts the trainers, with their files in `scratch`. Dropping the result kills them.
 pub(super) fn start(run: &Controller, flower: &Flower, scratch: &Path) -> anyhow::Result<Vec<Child>> {

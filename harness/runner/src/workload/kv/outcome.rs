@@ -4,6 +4,9 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
+use runtime::clock;
+use runtime::kv::history::History;
+use runtime::kv::load::Verified;
 use schema::plan::kv::KvPlan;
 use schema::rows::Row as _;
 use schema::stats::histogram;
@@ -12,9 +15,6 @@ use workloads::keyvalue::history::{Ended, Kind, Operation, Stage};
 
 use super::record::{Checks, Figures, Summary, per_second, weight_bytes};
 use crate::record::{Outcome, Recorder, RunSummary};
-use runtime::clock;
-use runtime::kv::history::History;
-use runtime::kv::load::Verified;
 
 /// The operations that the clients have performed, and the results of checking them.
 pub(super) struct Seen {

@@ -8,6 +8,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use replication::NodeId;
+use runtime::control::{Lifecycle, NodeEvent};
+use runtime::kv::cluster::{AddressFile, ClusterAddress};
+use runtime::kv::etcd::{self, Observation};
+use runtime::kv::load::{Clients, News, Order};
+use runtime::kv::thread::ClientThread;
+use runtime::kv::voters;
 use schema::exit::Usage;
 use schema::plan::Plan;
 use schema::plan::kv::KvPlan;
@@ -20,12 +26,6 @@ use super::record::Summary;
 use crate::progress::Progress;
 use crate::run::{self, Controller, Ending, Heard, Setup, Stop, Workload};
 use crate::workload::nodes_of;
-use runtime::control::{Lifecycle, NodeEvent};
-use runtime::kv::cluster::{AddressFile, ClusterAddress};
-use runtime::kv::etcd::{self, Observation};
-use runtime::kv::load::{Clients, News, Order};
-use runtime::kv::thread::ClientThread;
-use runtime::kv::voters;
 
 /// How long the cluster may recover after the last fault has ended, before its contents are verified.
 const RECOVERY: Duration = Duration::from_secs(2);

@@ -10,11 +10,11 @@ use std::process::Command;
 
 use anyhow::Context as _;
 use replication::NodeId;
+use runtime::kv::voters::SERVER_PREFIX;
 use schema::exit::Usage;
 use tokio::process::Child;
 
 use crate::place::process::child_command;
-use runtime::kv::voters::SERVER_PREFIX;
 
 const PROGRAM: &str = "haproxy";
 const TEMPLATE: &str = include_str!("../../../../../../scripts/haproxy/haproxy.cfg");

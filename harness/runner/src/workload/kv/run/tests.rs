@@ -4,6 +4,8 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use runtime::control::Start;
+use runtime::control::node_end::{self, Command, Outbox};
 use schema::plan::{Durability, Trial, WorkloadPlan};
 use tokio::io::{AsyncWriteExt as _, BufReader, DuplexStream, ReadHalf, WriteHalf, duplex, split};
 use tokio::sync::mpsc;
@@ -16,8 +18,6 @@ use crate::place::{Pipes, Placement};
 use crate::progress::Progress;
 use crate::record::Outcome;
 use crate::run::{Setup, Stop, Timeouts, carry_out};
-use runtime::control::Start;
-use runtime::control::node_end::{self, Command, Outbox};
 
 /// Delay until the controller sees the end of a killed node's output.
 const LATE: Duration = Duration::from_millis(300);
@@ -147,7 +147,7 @@ async fn the_late_exit_of_a_killed_node_is_not_attributed_to_its_restart() {
 async fn operations_are_summarized_even_if_results_cannot_be_written() {
     let dir = tempfile::tempdir().unwrap();
     let (run, service) = serving(dir.path(), Idle::default(), &[], Duration::from_secs(1));
-    service.seen.log.add(Operation {
+    service.seen.history.log.add(Operation {
         stage: Stage::Load,
         client: 0,
         key: 0,
