@@ -1,4 +1,4 @@
-//! Checks that the top-level modules of each crate have no import cycles.
+//! Checks that sibling modules have no import cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,9 +15,9 @@ fn sources(folder: &Path) -> Vec<PathBuf> {
     entries.flat_map(of).collect()
 }
 
-/// Returns the names in `modules`, the crate's top-level modules, that `code` refers to. Set `at_top` if
-/// `super` in `code` means the crate root.
-fn named(code: &str, at_top: bool, modules: &BTreeSet<String>) -> BTreeSet<String> {
+/// Returns the names in `modules`, the children of the module `parent`, that `code` refers to. The code is
+/// `depth` modules below `parent`.
+fn named(code: &str, parent: &str, depth: usize, modules: &BTreeSet<String>) -> BTreeSet<String> {
     // Ignore the inline test module, which is always the last module in a file. A `mod` line without a body
     // only declares a test module in another file, so it does not mark the start of the tests.
     let tests =
@@ -36,13 +36,15 @@ fn named(code: &str, at_top: bool, modules: &BTreeSet<String>) -> BTreeSet<Strin
         };
         parts.iter().map(first).collect()
     };
-    let roots: &[&str] = if at_top { &["crate::", "super::"] } else { &["crate::"] };
-    let uses = roots.iter().flat_map(|root| code.split(root).skip(1));
+    // A path that leads above `parent` names no sibling.
+    let code = code.replace(&"super::".repeat(depth + 1), "");
+    let roots = [format!("{parent}::"), "super::".repeat(depth)];
+    let uses = roots.iter().flat_map(|root| code.split(root.as_str()).skip(1));
     uses.flat_map(words).filter(|name| modules.contains(name)).collect()
 }
 
 /// Returns the modules involved in a cycle of `uses`, if there is one.
-fn circle(uses: &BTreeMap<String, BTreeSet<String>>) -> Option<BTreeSet<String>> {
+fn cycle(uses: &BTreeMap<String, BTreeSet<String>>) -> Option<BTreeSet<String>> {
     // Repeatedly remove modules that use none of the remaining ones; they cannot be in a cycle.
     let mut left: BTreeSet<String> = uses.keys().cloned().collect();
     while let Some(free) = left.iter().find(|name| uses[*name].is_disjoint(&left)).cloned() {
@@ -51,19 +53,20 @@ fn circle(uses: &BTreeMap<String, BTreeSet<String>>) -> Option<BTreeSet<String>>
     (!left.is_empty()).then_some(left)
 }
 
-/// Returns the dependencies between the top-level modules of the crate in `root`.
-fn uses_in(root: &Path) -> BTreeMap<String, BTreeSet<String>> {
+/// Returns the dependencies between the children of the module `parent`, whose files are in `root`.
+fn uses_in(root: &Path, parent: &str) -> BTreeMap<String, BTreeSet<String>> {
     let module = |path: &Path| {
         let top = path.strip_prefix(root).unwrap().components().next().unwrap();
         top.as_os_str().to_str().unwrap().trim_end_matches(".rs").to_owned()
     };
-    let files = sources(root);
+    let mut files = sources(root);
+    files.retain(|file| *file != root.join("mod.rs"));
     let modules: BTreeSet<String> = files.iter().map(|file| module(file)).collect();
     let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for file in files {
         let name = module(&file);
-        let at_top = [root.join(format!("{name}.rs")), root.join(&name).join("mod.rs")].contains(&file);
-        let mut others = named(&fs::read_to_string(&file).unwrap(), at_top, &modules);
+        let depth = file.strip_prefix(root).unwrap().iter().filter(|part| *part != "mod.rs").count();
+        let mut others = named(&fs::read_to_string(&file).unwrap(), parent, depth, &modules);
         others.remove(&name);
         uses.entry(name).or_default().extend(others);
     }
@@ -83,9 +86,29 @@ fn top_level_modules_have_no_import_cycles() {
         ("../workloads/src", "leaderboard", "keyvalue"),
         ("../replication/src", "backend", "raft"),
     ] {
-        let uses = uses_in(&harness.join(folder));
+        let uses = uses_in(&harness.join(folder), "crate");
         assert!(uses[name].contains(used), "{folder}: {uses:?}");
-        assert_eq!(circle(&uses), None, "{folder}: {uses:#?}");
+        assert_eq!(cycle(&uses), None, "{folder}: {uses:#?}");
+    }
+}
+
+/// Checks the modules in each folder below `root`, which holds the children of `parent`.
+fn check_folders(root: &Path, parent: &str) {
+    for folder in fs::read_dir(root).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir())
+    {
+        let module = format!("{parent}::{}", folder.file_name().unwrap().display());
+        let uses = uses_in(&folder, &module);
+        assert_eq!(cycle(&uses), None, "{}: {uses:#?}", folder.display());
+        check_folders(&folder, &module);
+    }
+}
+
+#[test]
+fn sibling_files_have_no_import_cycles() {
+    let harness = Path::new(env!("CARGO_MANIFEST_DIR"));
+    assert!(uses_in(&harness.join("src/map"), "crate::map")["definition"].contains("run"));
+    for folder in ["schema/src", "runtime/src", "runner/src", "report/src", "src"] {
+        check_folders(&harness.join(folder), "crate");
     }
 }
 
@@ -93,16 +116,22 @@ fn top_level_modules_have_no_import_cycles() {
 fn a_cycle_is_found_wherever_it_is() {
     let all = BTreeSet::from(["a", "b", "c"].map(String::from));
     assert_eq!(
-        named("use crate::{a::x, b};\n#[cfg(test)]\nmod tests;\nuse super::c;\n// crate::c\n", false, &all),
+        named(
+            "use crate::{a::x, b};\n#[cfg(test)]\nmod tests;\nuse super::c;\n// crate::c\n",
+            "crate",
+            2,
+            &all
+        ),
         BTreeSet::from(["a", "b"].map(String::from))
     );
-    assert_eq!(named("#[cfg(test)]\nmod tests;\nuse super::c;\n", true, &all), ["c".to_owned()].into());
-    assert_eq!(named("#[cfg(test)]\nmod tests {\nuse super::c;\n}", true, &all), BTreeSet::new());
+    assert_eq!(named("#[cfg(test)]\nmod tests;\nuse super::c;\n", "crate", 1, &all), ["c".to_owned()].into());
+    assert_eq!(named("#[cfg(test)]\nmod tests {\nuse super::c;\n}", "crate", 1, &all), BTreeSet::new());
+    assert_eq!(named("use super::super::c;\nuse crate::m::a;", "crate::m", 1, &all), ["a".to_owned()].into());
     let uses = |pairs: [(&str, &[&str]); 3]| {
         let names = |list: &[&str]| list.iter().map(|name| (*name).to_owned()).collect();
         pairs.map(|(name, list)| (name.to_owned(), names(list))).into()
     };
-    assert_eq!(circle(&uses([("a", &["b", "c"]), ("b", &["c"]), ("c", &[])])), None);
-    let found = circle(&uses([("a", &["b"]), ("b", &["c"]), ("c", &["b"])])).unwrap();
+    assert_eq!(cycle(&uses([("a", &["b", "c"]), ("b", &["c"]), ("c", &[])])), None);
+    let found = cycle(&uses([("a", &["b"]), ("b", &["c"]), ("c", &["b"])])).unwrap();
     assert!(found.contains("b") && found.contains("c"));
 }

@@ -39,7 +39,7 @@ pub(super) fn run(command: &DataCommand) -> anyhow::Result<Exit> {
             let hosts = inventory.as_deref().map(load).transpose()?.unwrap_or_default();
             let cut = ShardPlan {
                 nodes: nodes.unwrap_or(hosts.len() as u64),
-                partition: partition,
+                partition: *partition,
                 examples_per_node: *examples_per_node,
                 test_examples_per_node: *test_examples_per_node,
                 seed: *seed,

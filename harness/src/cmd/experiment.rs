@@ -22,8 +22,8 @@ use super::run::DEBUG_BUILD;
 use super::terminal::{fit, paragraph, width};
 use crate::cli::options::{Level, Scalar};
 use crate::cli::{
-    ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs, Part, RunArgs,
-    WorkloadArg, run_options,
+    ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs, RunArgs, WorkloadArg,
+    run_options,
 };
 use crate::experiment::definition::{Definition, Levels};
 use crate::experiment::manifest::Manifest;
