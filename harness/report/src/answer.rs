@@ -10,9 +10,7 @@ use schema::units::{show_bytes, show_known_ns, show_ns};
 
 use super::cell::Series;
 use super::draw::{Area, Figure, Scale, line, n, spread, text, x_axis, y_axis};
-use super::figures::{
-    CONFIDENCE, Largest, by_number, command, count_words, id, largest, line_classes, titled,
-};
+use super::figures::{CONFIDENCE, Largest, by_number, command, count_words, id, largest, line_style, titled};
 use super::reference::PARAMETER_BYTES;
 use super::safety::Safety;
 use super::study::{Cell, Experiment, Trial};
@@ -468,8 +466,8 @@ fn body(drawn: &[(&Series<'_>, Vec<Point>)]) -> (Markup, f64) {
         (x_axis(area, &x, "kB per round"))
         (y_axis(area, &y, "recovery time, s"))
         @for (((series, points), end), height) in drawn.iter().zip(&ends).zip(&heights) {
-            @let (stroke, dot) = line_classes(&series.backend, series.digest);
-            @let whisker = stroke.replace("line ", "whisker ").replace("dashed ", "");
+            @let style = line_style(&series.backend, series.digest);
+            @let whisker = style.whisker();
             @for point in points {
                 @let (at_x, at_y) = place(point);
                 @let last = (at_x, at_y) == *end;
@@ -477,7 +475,7 @@ fn body(drawn: &[(&Series<'_>, Vec<Point>)]) -> (Markup, f64) {
                     (line((x.at(kb(point.bytes.lo)), at_y), (x.at(kb(point.bytes.hi)), at_y), &whisker))
                     (line((at_x, y.at(seconds(point.recovery.lo))), (at_x, y.at(seconds(point.recovery.hi))), &whisker))
                 }
-                circle class=(dot) cx=(n(at_x)) cy=(n(at_y)) r=(if last { "5" } else { "2.2" }) { title { (point.hint) } }
+                circle class=(style.dot) cx=(n(at_x)) cy=(n(at_y)) r=(if last { "5" } else { "2.2" }) { title { (point.hint) } }
             }
             (line((end.0 + 6.0, end.1), (area.right() + 12.0, *height), "leader"))
             (text(area.right() + 16.0, height + 4.0, "start", "label", &series.label))

@@ -227,8 +227,29 @@ pub fn x_axis(area: Area, scale: &Scale, name: &str) -> Markup {
 pub enum Key {
     /// A box with this CSS class.
     Box(String),
-    /// A line with a dot. The fields are the CSS classes of the line and of the dot.
-    Line(String, String),
+    /// A line with a dot.
+    Line(LineStyle),
+}
+
+/// The CSS classes of a line and of its dots.
+#[derive(Debug, Clone)]
+pub struct LineStyle {
+    pub stroke: String,
+    pub dot: String,
+}
+
+impl LineStyle {
+    /// Returns the classes of the line's confidence intervals.
+    #[must_use]
+    pub fn whisker(&self) -> String {
+        self.stroke.replace("line ", "whisker ").replace("dashed ", "")
+    }
+
+    /// Returns the legend entry of a line with this style.
+    #[must_use]
+    pub fn key(&self, label: &str) -> (Key, String) {
+        (Key::Line(self.clone()), label.into())
+    }
 }
 
 /// Groups the marks of a series, so that clicking its legend entry on the page hides them.
@@ -255,7 +276,7 @@ pub fn legend(entries: &[(Key, String)], top: f64) -> (Markup, f64) {
           g class="key" data-series=(name) {
             @match key {
                 Key::Box(class) => (bar(Area { x: *x + 5.0, y: *y + 2.0, w: 12.0, h: 12.0 }, class, words)),
-                Key::Line(stroke, dot) => {
+                Key::Line(LineStyle { stroke, dot }) => {
                     (line((*x, *y + 8.0), (*x + 22.0, *y + 8.0), stroke))
                     circle class=(dot) cx=(n(*x + 11.0)) cy=(n(*y + 8.0)) r="3.5" {}
                 }

@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use schema::stats::{Estimate, estimate, median};
 
 use super::{CONFIDENCE, axis_name, range_words};
-use crate::draw::{Area, Key, Scale, legend, line, n, path, series, text, y_axis};
+use crate::draw::{Area, Key, LineStyle, Scale, legend, line, n, path, series, text, y_axis};
 
 /// Height of a panel.
 const HEIGHT: f64 = 230.0;
@@ -26,9 +26,8 @@ pub(super) struct Panel {
 
 /// The data of one series. `points` has an entry for each x value, with one list of samples per panel.
 pub(super) struct Curve {
-    pub(super) label: (Key, String),
-    /// CSS classes for the line and for the dots.
-    pub(super) classes: (String, String),
+    pub(super) label: String,
+    pub(super) style: LineStyle,
     pub(super) points: Vec<(f64, Vec<Vec<u64>>)>,
 }
 
@@ -52,13 +51,13 @@ pub(super) fn at_greatest(curves: &[Curve], panel: usize, show: fn(u64) -> Strin
         median(&samples[panel]).filter(|_| (number - greatest).abs() < f64::EPSILON)
     };
     let medians: Vec<(&str, u64)> =
-        curves.iter().filter_map(|curve| Some((curve.label.1.as_str(), at_greatest(curve)?))).collect();
+        curves.iter().filter_map(|curve| Some((curve.label.as_str(), at_greatest(curve)?))).collect();
     range_words(&medians, show)
 }
 
 /// Draws up to three panels side by side below a legend. Returns the drawing and its height.
 pub(super) fn body(curves: &[Curve], panels: &[&Panel], factor: &str) -> (Markup, f64) {
-    let keys: Vec<(Key, String)> = curves.iter().map(|curve| curve.label.clone()).collect();
+    let keys: Vec<(Key, String)> = curves.iter().map(|curve| curve.style.key(&curve.label)).collect();
     let (legend, top) = legend(&keys, 0.0);
     let (lo, hi) = extent(curves);
     // Use a logarithmic axis for values that span orders of magnitude, such as sizes.
@@ -103,7 +102,7 @@ fn draw(curves: &[Curve], place: (usize, &Panel), area: Area, x: Scale, factor: 
         @for (index, curve) in curves.iter().enumerate() {
             // Offset the series, so that equal values do not hide each other.
             @let aside = (index as f64 - (curves.len() as f64 - 1.0) / 2.0) * 2.2;
-            (series(&curve.label.1, &marks(curve, place, aside, &x, &y)))
+            (series(&curve.label, &marks(curve, place, aside, &x, &y)))
         }
         @if let Some((at, words)) = panel.mark {
             (text(area.right(), y.at(at) + 13.0, "end", "small halo", words))
@@ -120,18 +119,18 @@ fn marks(curve: &Curve, (index, panel): (usize, &Panel), aside: f64, x: &Scale, 
         .collect();
     let joined: Vec<(f64, f64)> =
         medians.iter().map(|(at, median)| (*at, y.at(value(median.median)))).collect();
-    let stroke = curve.classes.0.replace("line ", "whisker ").replace("dashed ", "");
+    let stroke = curve.style.whisker();
     html! {
         @for (number, samples) in &curve.points {
             @for sample in &samples[index] {
-                circle class={ "sample " (curve.classes.1) } cx=(n(x.at(*number) + aside)) cy=(n(y.at(value(*sample)))) r="1.6" {}
+                circle class={ "sample " (curve.style.dot) } cx=(n(x.at(*number) + aside)) cy=(n(y.at(value(*sample)))) r="1.6" {}
             }
         }
-        (path(&joined, &curve.classes.0))
+        (path(&joined, &curve.style.stroke))
         @for (at, median) in &medians {
             (line((*at, y.at(value(median.lo))), (*at, y.at(value(median.hi))), &stroke))
-            circle class=(curve.classes.1) cx=(n(*at)) cy=(n(y.at(value(median.median)))) r="3.2" {
-                title { (curve.label.1) ": " ((panel.show)(median.median)) " (" ((panel.show)(median.lo)) " to " ((panel.show)(median.hi)) ", n = " (median.n) ")" }
+            circle class=(curve.style.dot) cx=(n(*at)) cy=(n(y.at(value(median.median)))) r="3.2" {
+                title { (curve.label) ": " ((panel.show)(median.median)) " (" ((panel.show)(median.lo)) " to " ((panel.show)(median.hi)) ", n = " (median.n) ")" }
             }
         }
     }

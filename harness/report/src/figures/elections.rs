@@ -6,8 +6,8 @@ use schema::rows::Election;
 use schema::stats::{estimate, quantile};
 use schema::units::{exact_ms, show_ns};
 
-use super::{CONFIDENCE, count_words, line_classes};
-use crate::draw::{Area, Figure, Key, Scale, WIDTH, legend, line, n, path, series, text, x_axis};
+use super::{CONFIDENCE, count_words, line_style};
+use crate::draw::{Area, Figure, Key, LineStyle, Scale, WIDTH, legend, line, n, path, series, text, x_axis};
 use crate::study::Elections;
 
 /// Times in ms that are marked on the figure's time axis. For each of them, the figure's summary gives the
@@ -18,7 +18,7 @@ const POINTS: usize = 400;
 
 struct Curve {
     label: String,
-    classes: (String, String),
+    style: LineStyle,
     agreed: Vec<u64>,
     floor: Vec<u64>,
     command: String,
@@ -72,7 +72,7 @@ fn curves(elections: &Elections) -> Vec<Curve> {
         };
         Curve {
             label,
-            classes: line_classes(&backend, fast),
+            style: line_style(&backend, fast),
             agreed: sorted(|row| row.agreed_ns),
             floor: sorted(|row| row.floor_ns),
             command: elections.provenance.command.clone(),
@@ -127,12 +127,11 @@ fn says(curves: &[Curve]) -> String {
 }
 
 fn body(curves: &[Curve], last_ms: f64) -> (Markup, f64) {
-    let mut keys: Vec<(Key, String)> = curves
-        .iter()
-        .map(|curve| (Key::Line(curve.classes.0.clone(), curve.classes.1.clone()), curve.label.clone()))
-        .collect();
+    let mut keys: Vec<(Key, String)> = curves.iter().map(|curve| curve.style.key(&curve.label)).collect();
     if curves.iter().any(|curve| !curve.floor.is_empty()) {
-        keys.push((Key::Line("thin s-prototype".into(), "none".into()), "thin: lower bound".into()));
+        keys.push(
+            LineStyle { stroke: "thin s-prototype".into(), dot: "none".into() }.key("thin: lower bound"),
+        );
     }
     let (legend, top) = legend(&keys, 0.0);
     let area = Area { x: 36.0, y: top + 28.0, w: WIDTH - 50.0, h: 260.0 };
@@ -151,8 +150,8 @@ fn body(curves: &[Curve], last_ms: f64) -> (Markup, f64) {
             (text(x.at(ms) + 3.0, area.bottom() - 6.0, "start", "small halo", &format!("{ms} ms")))
         }
         @for curve in curves {
-            @let floor = path(&steps(&curve.floor, &x, &y, area), &curve.classes.0.replace("line", "line thin"));
-            (series(&curve.label, &html! { (floor) (path(&steps(&curve.agreed, &x, &y, area), &curve.classes.0)) }))
+            @let floor = path(&steps(&curve.floor, &x, &y, area), &curve.style.stroke.replace("line", "line thin"));
+            (series(&curve.label, &html! { (floor) (path(&steps(&curve.agreed, &x, &y, area), &curve.style.stroke)) }))
         }
     };
     (drawn, area.bottom() + 40.0)

@@ -5,7 +5,7 @@ use schema::stats::median;
 use schema::units::{show_bytes, show_ns};
 
 use super::curves::{Curve, Panel, at_greatest, body, greatest};
-use super::{by_number, command, count_words, id, line_classes, line_key, titled};
+use super::{by_number, command, count_words, id, line_style, titled};
 use crate::cell::{Series, facets};
 use crate::draw::Figure;
 use crate::reference::Reference;
@@ -104,8 +104,8 @@ fn curve(series: &Series<'_>) -> Curve {
         (workers, samples.collect())
     });
     Curve {
-        label: line_key(series),
-        classes: line_classes(&series.backend, series.digest),
+        label: series.label.clone(),
+        style: line_style(&series.backend, series.digest),
         points: points.collect(),
     }
 }

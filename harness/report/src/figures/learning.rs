@@ -6,9 +6,9 @@ use maud::{Markup, html};
 use schema::rows::Round;
 
 use super::largest::{self, Content};
-use super::{count_words, line_classes, line_key};
+use super::{count_words, line_style};
 use crate::cell::Series;
-use crate::draw::{Area, Figure, Key, Scale, legend, line, n, path, series, text, y_axis};
+use crate::draw::{Area, Figure, Key, LineStyle, Scale, legend, line, n, path, series, text, y_axis};
 use crate::reference::Reference;
 use crate::study::{Experiment, Trial};
 
@@ -21,8 +21,8 @@ struct Point {
 }
 
 struct Line {
-    label: (Key, String),
-    classes: (String, String),
+    label: String,
+    style: LineStyle,
     loss: Vec<Point>,
     accuracy: Vec<Point>,
     faults_s: Vec<f64>,
@@ -52,8 +52,8 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
 
 fn line_of(series: &Series<'_>) -> Line {
     Line {
-        label: line_key(series),
-        classes: line_classes(&series.backend, series.digest),
+        label: series.label.clone(),
+        style: line_style(&series.backend, series.digest),
         loss: medians(series, |row| row.loss),
         accuracy: medians(series, |row| row.accuracy.map(|share| share * 100.0)),
         faults_s: series
@@ -96,13 +96,13 @@ fn medians(series: &Series<'_>, pick: fn(&Round) -> Option<f64>) -> Vec<Point> {
 fn says(lines: &[Line]) -> String {
     let ends = lines.iter().filter_map(|line| {
         let Point { round, time_s, value } = line.accuracy.last()?;
-        Some(format!("{} {value:.1} % (round {round}, {time_s:.1} s)", line.label.1))
+        Some(format!("{} {value:.1} % (round {round}, {time_s:.1} s)", line.label))
     });
     format!("Final accuracy: {}.", ends.collect::<Vec<_>>().join(", "))
 }
 
 fn body(lines: &[Line]) -> (Markup, f64) {
-    let keys: Vec<(Key, String)> = lines.iter().map(|line| line.label.clone()).collect();
+    let keys: Vec<(Key, String)> = lines.iter().map(|line| line.style.key(&line.label)).collect();
     let (legend, top) = legend(&keys, 0.0);
     let left = Area { x: 36.0, y: top + 28.0, w: 320.0, h: 210.0 };
     let right = Area { x: 430.0, ..left };
@@ -130,14 +130,14 @@ fn panel(lines: &[Line], pick: fn(&Line) -> &Vec<Point>, name: &str, area: Area)
         @for drawn in lines {
             @let points: Vec<(f64, f64)> = pick(drawn).iter().map(|point| (x.at(point.time_s), y.at(point.value))).collect();
             @let marks = html! {
-                (path(&points, &drawn.classes.0))
+                (path(&points, &drawn.style.stroke))
                 @for (point, (at, height)) in pick(drawn).iter().zip(&points) {
-                    circle class=(drawn.classes.1) cx=(n(*at)) cy=(n(*height)) r="2.6" {
-                        title { (drawn.label.1) ", round " (point.round) ": " (format!("{:.4}", point.value)) }
+                    circle class=(drawn.style.dot) cx=(n(*at)) cy=(n(*height)) r="2.6" {
+                        title { (drawn.label) ", round " (point.round) ": " (format!("{:.4}", point.value)) }
                     }
                 }
             };
-            (series(&drawn.label.1, &marks))
+            (series(&drawn.label, &marks))
         }
     }
 }

@@ -15,8 +15,8 @@ mod traffic;
 
 use std::collections::BTreeMap;
 
-use super::cell::{Facet, Series, link_unit, swept};
-use super::draw::{Figure, Key};
+use super::cell::{Facet, link_unit, swept};
+use super::draw::{Figure, LineStyle};
 use super::reference::Reference;
 use super::study::{Experiment, Study, Trial};
 
@@ -33,28 +33,32 @@ pub struct Drawn {
     pub missing: Vec<(String, String)>,
 }
 
-/// A kind of figure: its name, a description of the data that it needs, and the function that draws it. If
-/// the data is missing, the user is shown the description. With an empty description, the figure is skipped
-/// silently.
-type Kind = (&'static str, &'static str, fn(&Experiment, &Reference) -> Vec<Figure>);
+/// A kind of figure.
+struct Kind {
+    name: &'static str,
+    /// The data that it needs, which the user is told if it is missing. If empty, the figure is skipped
+    /// silently.
+    needs: &'static str,
+    draw: fn(&Experiment, &Reference) -> Vec<Figure>,
+}
 
 const KINDS: [Kind; 7] = [
-    (
-        "re-election time",
-        "trials with two or more numbers of workers (or another swept factor) and a fault of the aggregator",
-        reelection::draw,
-    ),
+    Kind {
+        name: "re-election time",
+        needs: "trials with two or more numbers of workers (or another swept factor) and a fault of the aggregator",
+        draw: reelection::draw,
+    },
     // Few experiments have data for this figure, so it is skipped without a message.
-    ("growth", "", growth::draw),
-    ("traffic per port", "completed trials with capture_totals.csv", traffic::draw),
-    ("stages of recovery", "trials with a fault of the aggregator", stages::draw),
-    (
-        "loss and accuracy over time",
-        "trials of two or more rounds in which workers evaluated",
-        learning::draw,
-    ),
-    ("bytes by class", "completed trials with traffic.csv", classes::draw),
-    ("cost per node", "completed trials with nodes.csv", cost::draw),
+    Kind { name: "growth", needs: "", draw: growth::draw },
+    Kind { name: "traffic per port", needs: "completed trials with capture_totals.csv", draw: traffic::draw },
+    Kind { name: "stages of recovery", needs: "trials with a fault of the aggregator", draw: stages::draw },
+    Kind {
+        name: "loss and accuracy over time",
+        needs: "trials of two or more rounds in which workers evaluated",
+        draw: learning::draw,
+    },
+    Kind { name: "bytes by class", needs: "completed trials with traffic.csv", draw: classes::draw },
+    Kind { name: "cost per node", needs: "completed trials with nodes.csv", draw: cost::draw },
 ];
 
 #[must_use]
@@ -62,7 +66,7 @@ pub fn draw(study: &Study, reference: &Reference) -> Drawn {
     let mut drawn = Drawn::default();
     for experiment in &study.experiments {
         let mut figures = Vec::new();
-        for (name, needs, draw) in KINDS {
+        for Kind { name, needs, draw } in KINDS {
             let of_kind = draw(experiment, reference);
             if of_kind.is_empty() && !needs.is_empty() {
                 drawn.missing.push((format!("{}: {name}", experiment.name), format!("needs {needs}")));
@@ -168,12 +172,6 @@ fn axis_of(factor: &str, facet: &Facet<'_>) -> String {
     }
 }
 
-/// Returns the legend entry of a series.
-fn line_key(series: &Series<'_>) -> (Key, String) {
-    let (stroke, dot) = line_classes(&series.backend, series.digest);
-    (Key::Line(stroke, dot), series.label.clone())
-}
-
 /// Returns the suffix of the CSS classes that colour `backend`. A backend that has no colour in figure.css
 /// gets that of the text.
 fn colour_of(backend: &str) -> &str {
@@ -181,12 +179,12 @@ fn colour_of(backend: &str) -> &str {
 }
 
 /// Returns the CSS classes for the line and for the dots of a series.
-pub(super) fn line_classes(backend: &str, digest: bool) -> (String, String) {
+pub(super) fn line_style(backend: &str, digest: bool) -> LineStyle {
     let backend = colour_of(backend);
     if digest {
-        (format!("line dashed s-{backend}"), format!("hollow s-{backend}"))
+        LineStyle { stroke: format!("line dashed s-{backend}"), dot: format!("hollow s-{backend}") }
     } else {
-        (format!("line s-{backend}"), format!("f-{backend}"))
+        LineStyle { stroke: format!("line s-{backend}"), dot: format!("f-{backend}") }
     }
 }
 

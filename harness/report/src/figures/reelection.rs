@@ -8,9 +8,9 @@ use schema::rows::Failover;
 use schema::units::show_ns;
 
 use super::curves::{Curve, Panel, at_greatest, body, greatest};
-use super::{axis_name, axis_of, by_number, command, count_words, id, line_classes, line_key, sweep, titled};
+use super::{axis_name, axis_of, by_number, command, count_words, id, line_style, sweep, titled};
 use crate::cell::{Series, facets};
-use crate::draw::{Figure, Key, n};
+use crate::draw::{Figure, n};
 use crate::reference::Reference;
 use crate::study::{Experiment, Trial};
 
@@ -75,8 +75,8 @@ fn measured(series: &Series<'_>, factor: &str) -> Curve {
         (if factor == "parameter_bytes" { number / 1e6 } else { number }, samples.into())
     });
     Curve {
-        label: line_key(series),
-        classes: line_classes(&series.backend, series.digest),
+        label: series.label.clone(),
+        style: line_style(&series.backend, series.digest),
         points: points.collect(),
     }
 }
@@ -86,9 +86,11 @@ fn prototype(reference: &Reference) -> Curve {
         let samples = [0, 1, 2].map(|stage| runs.iter().filter_map(|run| run[stage]).collect());
         (*workers as f64, samples.into())
     });
-    let classes = line_classes("prototype", false);
-    let label = (Key::Line(classes.0.clone(), classes.1.clone()), "prototype, re-measured".into());
-    Curve { label, classes, points: points.collect() }
+    Curve {
+        label: "prototype, re-measured".into(),
+        style: line_style("prototype", false),
+        points: points.collect(),
+    }
 }
 
 fn says(curves: &[Curve], factor: &str) -> String {

@@ -50,11 +50,30 @@ fn difference(total: &CaptureTotal) -> Option<f64> {
 #[derive(Debug, Default)]
 pub struct CaptureBook(BTreeMap<NodeId, Captures>);
 
+/// The ports of the two planes.
+#[derive(Debug, Clone, Copy)]
+pub struct Ports {
+    pub learning: u16,
+    pub replication: u16,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Volume {
+    packets: u64,
+    bytes: u64,
+}
+
+impl Volume {
+    fn plus(self, other: Self) -> Self {
+        Self { packets: self.packets + other.packets, bytes: self.bytes + other.bytes }
+    }
+}
+
 #[derive(Debug, Default)]
 struct Captures {
     source: Source,
     interface: String,
-    counts: BTreeMap<(Direction, u16), (u64, u64)>,
+    counts: BTreeMap<(Direction, u16), Volume>,
     dropped_packets: u64,
     counters: InterfaceCounts,
     complete: bool,
@@ -69,8 +88,7 @@ impl CaptureBook {
         captures.interface.clone_from(&captured.interface);
         for count in &interval.counts {
             let sum = captures.counts.entry((count.direction, count.port)).or_default();
-            sum.0 += count.packets;
-            sum.1 += count.bytes;
+            *sum = sum.plus(Volume { packets: count.packets, bytes: count.bytes });
         }
         captures.dropped_packets += interval.dropped_packets;
         captures.counters = interval.interface;
@@ -81,10 +99,9 @@ impl CaptureBook {
     }
 
     /// Returns the capture_totals.csv rows of `node`, from its packet captures and its last status. Returns
-    /// no rows if the node has neither. `ports` are the ports of the learning plane and the replication
-    /// plane.
+    /// no rows if the node has neither.
     #[must_use]
-    pub fn rows(&self, node: NodeId, ports: (u16, u16), status: Option<&Status>) -> Vec<CaptureTotal> {
+    pub fn rows(&self, node: NodeId, ports: Ports, status: Option<&Status>) -> Vec<CaptureTotal> {
         if status.is_none() && !self.0.contains_key(&node) {
             return Vec::new();
         }
@@ -95,25 +112,26 @@ impl CaptureBook {
         // the replication plane; their headers are not counted.
         let liveness = status.map(|status| status.liveness).unwrap_or_default();
         let rows = [Direction::Egress, Direction::Ingress].map(|direction| {
-            let mut transport = [learning, replication].map(|traffic| at_ip_level(traffic, direction));
-            transport[1].1 += match direction {
+            let [learning, mut replication] =
+                [learning, replication].map(|traffic| at_ip_level(traffic, direction));
+            replication.bytes += match direction {
                 Direction::Egress => liveness.sent_bytes,
                 Direction::Ingress => liveness.received_bytes,
             };
             let row = CaptureTotal {
                 node: node.0,
                 direction,
-                transport_learning_bytes: status.map(|_| transport[0].1),
-                transport_replication_bytes: status.map(|_| transport[1].1),
+                transport_learning_bytes: status.map(|_| learning.bytes),
+                transport_replication_bytes: status.map(|_| replication.bytes),
                 ..CaptureTotal::default()
             };
             match self.0.get(&node) {
                 Some(captures) => captures.row(row, direction, ports),
                 None => CaptureTotal {
-                    learning_packets: transport[0].0,
-                    learning_bytes: transport[0].1,
-                    replication_packets: transport[1].0,
-                    replication_bytes: transport[1].1,
+                    learning_packets: learning.packets,
+                    learning_bytes: learning.bytes,
+                    replication_packets: replication.packets,
+                    replication_bytes: replication.bytes,
                     ..row
                 },
             }
@@ -129,33 +147,34 @@ impl Captures {
         &self,
         row: CaptureTotal,
         direction: Direction,
-        (learning, replication): (u16, u16),
+        Ports { learning, replication }: Ports,
     ) -> CaptureTotal {
-        let (mut of_learning, mut of_replication, mut of_others) = ((0, 0), (0, 0), (0, 0));
-        for ((_, port), (packets, bytes)) in self.counts.iter().filter(|((of, _), _)| *of == direction) {
-            let sum = match *port {
-                port if port == learning => &mut of_learning,
-                port if port == replication => &mut of_replication,
-                _ => &mut of_others,
-            };
-            *sum = (sum.0 + packets, sum.1 + bytes);
-        }
+        let sum = |is_counted: &dyn Fn(u16) -> bool| {
+            let counts = self.counts.iter().filter(|((of, port), _)| *of == direction && is_counted(*port));
+            counts.map(|(_, volume)| *volume).fold(Volume::default(), Volume::plus)
+        };
+        let (of_learning, of_replication) = (sum(&|port| port == learning), sum(&|port| port == replication));
+        let of_others = sum(&|port| port != learning && port != replication);
         let own_interface = self.source == Source::Capture;
         let counters = match direction {
-            Direction::Egress => (self.counters.sent_packets, self.counters.sent_bytes),
-            Direction::Ingress => (self.counters.received_packets, self.counters.received_bytes),
+            Direction::Egress => {
+                Volume { packets: self.counters.sent_packets, bytes: self.counters.sent_bytes }
+            }
+            Direction::Ingress => {
+                Volume { packets: self.counters.received_packets, bytes: self.counters.received_bytes }
+            }
         };
         CaptureTotal {
             source: self.source,
             interface: self.interface.clone(),
-            learning_packets: of_learning.0,
-            learning_bytes: of_learning.1,
-            replication_packets: of_replication.0,
-            replication_bytes: of_replication.1,
-            other_packets: of_others.0,
-            other_bytes: of_others.1,
-            interface_packets: own_interface.then_some(counters.0),
-            interface_bytes: own_interface.then_some(counters.1),
+            learning_packets: of_learning.packets,
+            learning_bytes: of_learning.bytes,
+            replication_packets: of_replication.packets,
+            replication_bytes: of_replication.bytes,
+            other_packets: of_others.packets,
+            other_bytes: of_others.bytes,
+            interface_packets: own_interface.then_some(counters.packets),
+            interface_bytes: own_interface.then_some(counters.bytes),
             dropped_packets: self.dropped_packets,
             complete: self.complete,
             exact: self.exact,
@@ -165,14 +184,14 @@ impl Captures {
 }
 
 /// Returns the packets and bytes, including IP and UDP headers.
-fn at_ip_level(traffic: &Traffic, direction: Direction) -> (u64, u64) {
+fn at_ip_level(traffic: &Traffic, direction: Direction) -> Volume {
     let count = |lane: &DatagramCount| match direction {
-        Direction::Egress => (lane.sent_datagrams, lane.sent_bytes),
-        Direction::Ingress => (lane.received_datagrams, lane.received_bytes),
+        Direction::Egress => Volume { packets: lane.sent_datagrams, bytes: lane.sent_bytes },
+        Direction::Ingress => Volume { packets: lane.received_datagrams, bytes: lane.received_bytes },
     };
     let counts = [&traffic.control, &traffic.bulk, &traffic.unconnected].map(count);
-    let packets = counts.iter().map(|(packets, _)| packets).sum::<u64>();
-    (packets, counts.iter().map(|(_, bytes)| bytes).sum::<u64>() + rows::DATAGRAM_HEADER_BYTES * packets)
+    let sum = counts.into_iter().fold(Volume::default(), Volume::plus);
+    Volume { bytes: sum.bytes + rows::DATAGRAM_HEADER_BYTES * sum.packets, ..sum }
 }
 
 /// Total traffic of all nodes. Each packet is counted once, at its sender.
@@ -291,7 +310,7 @@ mod tests {
     fn summary(captured: &Captured) -> TrafficSummary {
         let mut book = CaptureBook::default();
         book.captured(NodeId(1), captured);
-        TrafficSummary::of(&book.rows(NodeId(1), (8080, 5000), None))
+        TrafficSummary::of(&book.rows(NodeId(1), Ports { learning: 8080, replication: 5000 }, None))
     }
 
     #[test]
@@ -330,7 +349,7 @@ mod tests {
         let mut book = CaptureBook::default();
         book.captured(NodeId(1), &captured(100, 1));
         book.captured(NodeId(1), &captured(100, 2));
-        let rows = book.rows(NodeId(1), (8080, 5000), None);
+        let rows = book.rows(NodeId(1), Ports { learning: 8080, replication: 5000 }, None);
         assert_eq!((rows[0].replication_bytes, rows[0].dropped_packets), (200, 3));
         assert_eq!((rows[1].learning_packets, rows[1].learning_bytes), (4, 1400));
     }
@@ -340,7 +359,11 @@ mod tests {
         let lane = DatagramCount { sent_datagrams: 10, sent_bytes: 1000, ..DatagramCount::default() };
         let traffic = Traffic { control: lane, bulk: lane, ..Traffic::default() };
         let status = Status { learning: traffic, ..Status::default() };
-        let rows = CaptureBook::default().rows(NodeId(1), (8080, 5000), Some(&status));
+        let rows = CaptureBook::default().rows(
+            NodeId(1),
+            Ports { learning: 8080, replication: 5000 },
+            Some(&status),
+        );
         assert_eq!((rows[0].learning_packets, rows[0].learning_bytes), (20, 2560));
         let summary = TrafficSummary::of(&rows);
         assert_eq!((summary.source, summary.learning_bytes, summary.valid), (Source::Transport, 2560, true));

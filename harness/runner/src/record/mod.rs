@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 pub use self::cost::Cost;
 use anyhow::Context as _;
-pub use capture::{CaptureBook, TrafficSummary};
+pub use capture::{CaptureBook, Ports, TrafficSummary};
 pub use event::ControllerEvent;
 pub use failover::{FailoverSummary, Failovers, UNCERTAIN_SHARE_PERCENT};
 pub use manifest::{ClockOffset, Manifest, Outcome, Timers, Versions};
@@ -157,7 +157,8 @@ impl Recorder {
     pub fn node_event(
         &mut self,
         node: NodeId,
-        (at_ns, shown_ns): (u64, u64),
+        at_ns: u64,
+        shown_ns: u64,
         event: &NodeEvent,
     ) -> anyhow::Result<()> {
         let node_at_ns = Some(shown_ns).filter(|shown_ns| *shown_ns != at_ns);
@@ -400,8 +401,8 @@ mod tests {
             read(&recorder, "rounds.csv").starts_with("round,epoch_counter,epoch_node,"),
             "a header without rows"
         );
-        recorder.node_event(NodeId(2), (77, 77), &finished(1)).unwrap();
-        recorder.node_event(NodeId(2), (78, 78), &put()).unwrap();
+        recorder.node_event(NodeId(2), 77, 77, &finished(1)).unwrap();
+        recorder.node_event(NodeId(2), 78, 78, &put()).unwrap();
         recorder.controller_event(&ControllerEvent::AllReady { start_ns: 5 }).unwrap();
         recorder.controller_event(&ControllerEvent::NodeStarted { target: NodeId(9), life: 1 }).unwrap();
         let rounds = read(&recorder, "rounds.csv");
@@ -452,12 +453,10 @@ mod tests {
             StoreEvent::FalseClaim { from: NodeId(6), digest },
             StoreEvent::Suspected { epoch: None, silence_ns: None, connection_closed: false },
         ] {
-            recorder.node_event(NodeId(2), (at_ns, at_ns), &NodeEvent::Store(event)).unwrap();
+            recorder.node_event(NodeId(2), at_ns, at_ns, &NodeEvent::Store(event)).unwrap();
         }
         let transferring_leadership = Event::TransferringLeadership { epoch: epoch(3, 2), to: NodeId(4) };
-        recorder
-            .node_event(NodeId(2), (at_ns, at_ns), &NodeEvent::Federated(transferring_leadership))
-            .unwrap();
+        recorder.node_event(NodeId(2), at_ns, at_ns, &NodeEvent::Federated(transferring_leadership)).unwrap();
         let text = fs::read_to_string(recorder.dir().join("events.csv")).unwrap();
         let hex = digest.to_hex();
         let expected = format!(

@@ -168,8 +168,10 @@ fn store_event(event: &StoreEvent) -> Option<(&'static str, String)> {
 /// resources. Leaves the memory and CPU usage columns empty.
 #[must_use]
 pub fn node_of(
-    (node, life): (NodeId, u32),
-    (state, latest_as_of): (&str, AsOf),
+    node: NodeId,
+    life: u32,
+    state: &str,
+    latest_as_of: AsOf,
     status: Option<&Status>,
     resources: Option<(Resources, u32)>,
 ) -> Node {

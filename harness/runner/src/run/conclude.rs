@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep_until};
 use super::{Controller, Ending, Heard, Workload};
 use crate::cluster::{NodeView, list};
 use crate::record::{
-    ControllerEvent, FailoverSummary, Last, Outcome, RunSummary, TrafficSummary, UNCERTAIN_SHARE_PERCENT,
-    node_of, traffic_of,
+    ControllerEvent, FailoverSummary, Last, Outcome, Ports, RunSummary, TrafficSummary,
+    UNCERTAIN_SHARE_PERCENT, node_of, traffic_of,
 };
 
 impl Controller {
@@ -146,7 +146,7 @@ impl Controller {
                 rss_peak_bytes: usage.map(|usage| usage.rss_peak_bytes),
                 cpu_ns: usage.map(|usage| usage.cpu_ns),
                 job_cpu_ns,
-                ..node_of((*node, view.count), (&view.state(), view.as_of), status, offer)
+                ..node_of(*node, view.count, &view.state(), view.as_of, status, offer)
             }
         };
         let nodes: Vec<rows::Node> = lives.iter().map(row).collect();
@@ -189,7 +189,7 @@ impl Controller {
     /// Returns each node's traffic as counted by the capture, the interface and the transport.
     fn traffic_totals(&self) -> Vec<rows::CaptureTotal> {
         let plan = &self.trial.plan;
-        let ports = (plan.learning_port, plan.replication_port);
+        let ports = Ports { learning: plan.learning_port, replication: plan.replication_port };
         let nodes = self.cluster.nodes();
         nodes.flat_map(|(node, view)| self.captures.rows(node, ports, view.status.as_ref())).collect()
     }

@@ -422,7 +422,7 @@ impl Controller {
             }
             News::Message(FromNode::Event { at_ns: shown_ns, event }) => {
                 let at_ns = self.here(node, shown_ns);
-                self.event(node, (at_ns, shown_ns), &event)?;
+                self.event(node, at_ns, shown_ns, &event)?;
                 return Ok(Heard::Event { node, at_ns, event: Box::new(event) });
             }
             News::Message(FromNode::Status(status)) => self.cluster.status(node, *status),
@@ -525,10 +525,11 @@ impl Controller {
     pub(crate) fn event(
         &mut self,
         node: NodeId,
-        (at_ns, shown_ns): (u64, u64),
+        at_ns: u64,
+        shown_ns: u64,
         event: &NodeEvent,
     ) -> anyhow::Result<()> {
-        self.recorder.node_event(node, (at_ns, shown_ns), event)?;
+        self.recorder.node_event(node, at_ns, shown_ns, event)?;
         let aggregator = self.cluster.aggregator;
         self.cluster.observe(node, event);
         self.failovers.observe(at_ns, node, event);

@@ -306,13 +306,17 @@ fn parse_mesh(text: &str) -> Result<Parsed, String> {
 }
 
 /// A neighbour, and the quality of the link to it.
-type Hop = (usize, f64);
+#[derive(Debug, Clone, Copy)]
+struct Hop {
+    next: usize,
+    quality: f64,
+}
 
 fn neighbours(nodes: usize, links: &[RadioLink]) -> Vec<Vec<Hop>> {
     let mut neighbours = vec![Vec::new(); nodes];
     for &RadioLink { ends: (a, b), quality } in links {
-        neighbours[a].push((b, quality));
-        neighbours[b].push((a, quality));
+        neighbours[a].push(Hop { next: b, quality });
+        neighbours[b].push(Hop { next: a, quality });
     }
     neighbours
 }
@@ -326,10 +330,10 @@ fn shortest_paths(neighbours: &[Vec<Hop>], to: usize) -> Vec<Option<Hop>> {
     // non-negative floats sort in the same order as their bits.
     let mut open = BTreeSet::from([(0, to)]);
     while let Some((_, node)) = open.pop_first() {
-        for &(next, quality) in &neighbours[node] {
+        for &Hop { next, quality } in &neighbours[node] {
             let cost = costs[node] + 1.0 / quality;
             if cost < costs[next] {
-                (costs[next], hops[next]) = (cost, Some((node, quality)));
+                (costs[next], hops[next]) = (cost, Some(Hop { next: node, quality }));
                 open.insert((cost.to_bits(), next));
             }
         }
@@ -360,7 +364,7 @@ impl MeshRoutes {
             ..Bottleneck::new(Queue::Radio(id(index)), self.radio.clone())
         };
         let (mut route, mut at, mut received) = (Route::default(), from, 0.0);
-        while let Some((next, quality)) = self.next_hops[to][at] {
+        while let Some(Hop { next, quality }) = self.next_hops[to][at] {
             let loss = (1.0 - quality).powi(MAX_ATTEMPTS);
             let attempts = (1.0 - loss) / quality;
             route.bottlenecks.push(radio(at, received + attempts));

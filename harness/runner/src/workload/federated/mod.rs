@@ -71,8 +71,10 @@ pub(crate) struct Federated {
     aggregators: u32,
     /// When the job completed or, if later, when a node last reported a checkpoint transfer.
     completed: Option<Duration>,
-    /// When all nodes were ready, and when the last round ended.
-    span: (Option<Instant>, Option<Instant>),
+    /// When all nodes were ready.
+    started: Option<Instant>,
+    /// When the last round ended.
+    ended: Option<Instant>,
     /// The traffic totals when training started, for each round from the second one up to the first fault.
     round_starts: BTreeMap<u64, Totals>,
     /// The traffic before the first fault, from which the normal cost of a checkpoint is computed.
@@ -99,7 +101,7 @@ impl Workload for Federated {
                 Heard::Nothing => {}
             }
             if run.start_ns.is_some() && !was_ready {
-                (self.heard, self.span.0) = (self.now(), Some(Instant::now()));
+                (self.heard, self.started) = (self.now(), Some(Instant::now()));
             }
             if self.before_fault.is_none() && run.has_injected() {
                 self.before_fault = Some(self.whole_rounds().unwrap_or_else(|| totals(run)));
@@ -136,9 +138,8 @@ impl Workload for Federated {
             crash_failover_ns_median: median(&crash_failovers),
             synthetic_data: self.job.data.is_none() && self.job.engine != EngineKind::None,
             job_ns: self
-                .span
-                .0
-                .zip(self.span.1)
+                .started
+                .zip(self.ended)
                 .map(|(began, ended)| nanoseconds(ended.saturating_duration_since(began))),
             checkpoints_lost: self.history.lost(cluster.last.map(|last| last.id)),
             ..Summary::default()
@@ -182,7 +183,8 @@ impl Federated {
             newest_round: 0,
             aggregators: 0,
             completed: None,
-            span: (None, None),
+            started: None,
+            ended: None,
             round_starts: BTreeMap::new(),
             before_fault: None,
             history: History::default(),
@@ -231,7 +233,7 @@ impl Federated {
                 return Ok(Some(Ending::Failed(reason.clone())));
             }
             NodeEvent::Federated(Event::Completed { .. }) if self.completed.is_none() => {
-                (self.completed, self.span.1) = (Some(self.now()), Some(Instant::now()));
+                (self.completed, self.ended) = (Some(self.now()), Some(Instant::now()));
                 // Restart the killed nodes now, so that the traffic of their recovery is included in the
                 // run's cost.
                 run.return_now();

@@ -101,7 +101,7 @@ impl Service {
                     self.servers.insert(format!("{} {version}", run.trial.plan.server()));
                 }
                 // The time is already on the controller's clock, so it needs no correction.
-                run.event(node, (at_ns, at_ns), &event)?;
+                run.event(node, at_ns, at_ns, &event)?;
                 return Ok(None);
             }
             heard = run.step() => heard?,
