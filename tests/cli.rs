@@ -389,3 +389,12 @@ fn an_unknown_key_of_a_link_is_named_with_its_line() {
     let error = refused_in_a_line(&["run", "--link", file.to_str().unwrap()]);
     assert!(error.contains("mine.toml: line 2: unknown field `delai_ms`, expected one of"), "{error}");
 }
+
+#[test]
+fn the_trainers_of_a_flower_run_can_start_the_daemon_from_this_executable() {
+    use std::os::unix::process::CommandExt as _;
+    let mut command = Command::new(env!("CARGO_BIN_EXE_harness"));
+    let output =
+        command.arg0(runner::workload::flower::DAEMON_NAME).args(["serve", "--help"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("--trainer"), "{output:?}");
+}

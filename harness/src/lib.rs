@@ -37,15 +37,27 @@ use schema::exit;
 #[must_use]
 pub fn main() -> ExitCode {
     replication::supervisor::silence_supervised_panics();
+    // The trainers of a Flower run are daemons, which the controller starts from this executable.
+    #[cfg(feature = "flower")]
+    if std::env::args_os().next().is_some_and(|name| name == runner::workload::flower::DAEMON_NAME) {
+        configure_allocator_for_node();
+        return checkpoint_store::cli::Cli::parse().run();
+    }
     let cli = cli::Cli::parse();
-    #[cfg(target_pointer_width = "64")]
     if matches!(cli.command, cli::Command::Node) {
-        // SAFETY: no thread has been started yet.
-        unsafe { common::allocator::configure_for_node() };
+        configure_allocator_for_node();
     }
     let outcome = cmd::run(cli);
     if let Err(error) = &outcome {
         exit::print_error(error);
     }
     exit::code_of(&outcome).into()
+}
+
+fn configure_allocator_for_node() {
+    #[cfg(target_pointer_width = "64")]
+    // SAFETY: `main` calls this before any thread is started.
+    unsafe {
+        common::allocator::configure_for_node();
+    }
 }

@@ -11,7 +11,7 @@
 pub mod elections;
 pub mod federated;
 #[cfg(feature = "flower")]
-mod flower;
+pub mod flower;
 pub mod kv;
 
 use std::path::PathBuf;

@@ -16,6 +16,9 @@ use crate::progress::Progress;
 use crate::record::Summary;
 use crate::run::{self, Setup, Stop};
 
+/// If `harness` is started under this name, it acts as the daemon.
+pub const DAEMON_NAME: &str = "checkpoint-store";
+
 /// Limits the threads per node. Otherwise every node on this machine would start one busy-waiting thread per
 /// core.
 fn threads() -> OsString {

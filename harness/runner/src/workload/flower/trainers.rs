@@ -34,6 +34,7 @@ pub(super) fn start(run: &Controller, flower: &Flower, scratch: &Path) -> anyhow
         let log = File::create(run.recorder.node_log(Trainers::node(number)))?;
         let mut command = dependent_command(&std::env::current_exe()?, run.placement.clients_network()?);
         command
+            .arg0(super::DAEMON_NAME)
             .args(["serve", "--flower"])
             .arg(&app.dir)
             .arg("--python")
