@@ -9,7 +9,7 @@ use schema::units::show_bytes;
 
 use super::{axis_name, by_number, command, count_words, id, range_with, titled};
 use crate::cell::{Series, facets};
-use crate::draw::{Area, Figure, Key, Scale, bar, legend, line, n, text, tick_label, y_axis};
+use crate::draw::{Area, Figure, Key, LineStyle, Scale, bar, legend, line, n, text, tick_label, y_axis};
 use crate::reference::{PARAMETER_BYTES, Reference};
 use crate::study::{Experiment, Trial};
 
@@ -182,7 +182,10 @@ fn how(panels: &[Panel], trials: &[&Trial]) -> String {
 fn body(panels: &[Panel], factor: &str) -> (Markup, f64) {
     let keys = [
         (Key::Box("f-learning".into()), "learning port".to_owned()),
-        (Key::Line("floor".into(), "none".into()), "workers x model size per round".to_owned()),
+        (
+            Key::Line(LineStyle { stroke: "floor".into(), dot: "none".into() }),
+            "workers x model size per round".to_owned(),
+        ),
         (Key::Box("none".into()), "above each bar: replication / learning".to_owned()),
     ];
     let (legend, top) = legend(&keys, 0.0);
