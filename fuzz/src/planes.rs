@@ -5,8 +5,9 @@ use protocols::gossip::fuzz::{gossip_message, gossip_value};
 use protocols::{backup, gossip, ledger, local, raft};
 use replication::fuzz::{again, greeting, stable};
 use replication::transport::Frame;
+use replication::transport::Refusal;
 use replication::transport::frame::{
-    Decoder, HEADER_BYTES, MAX_UNPROVEN_BYTES, encode, encoded_len, refusal, refusal_text,
+    HEADER_BYTES, MAX_UNPROVEN_BYTES, encode, encoded_len, refusal, refusal_text,
 };
 use replication::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
 use serde::Serialize;
@@ -72,7 +73,7 @@ pub(crate) fn replication(bytes: &[u8]) -> bool {
     let (head, body) = rest.split_at(length.min(rest.len()));
     let frame = Frame::new(selector & !ANSWER, head.to_vec());
     let frame = if body.is_empty() { frame } else { frame.with_segment(body.to_vec().into()) };
-    let decoders: &[Decoder] = if selector & ANSWER == 0 { &REQUESTS } else { &RESPONSES };
+    let decoders: &[Decode] = if selector & ANSWER == 0 { &REQUESTS } else { &RESPONSES };
     // Each decoder refuses the tags of the others.
     let read = |frame: &Frame| decoders.iter().find_map(|decode| decode(frame).ok()).ok_or(());
     read(&frame).is_ok()
@@ -158,9 +159,9 @@ fn checkpoint(bytes: &[u8]) -> Checkpoint {
     Checkpoint::new(id, bytes.to_vec().into(), Metadata::new())
 }
 
-type Decoder = fn(&Frame) -> Result<(), Refusal>;
+type Decode = fn(&Frame) -> Result<(), Refusal>;
 
-const REQUESTS: [Decoder; 6] = [
+const REQUESTS: [Decode; 6] = [
     replication::fuzz::request,
     raft::fuzz::request,
     gossip::fuzz::request,
@@ -172,7 +173,7 @@ const REQUESTS: [Decoder; 6] = [
     },
 ];
 
-const RESPONSES: [Decoder; 5] = [
+const RESPONSES: [Decode; 5] = [
     replication::fuzz::response,
     raft::fuzz::response,
     gossip::fuzz::response,

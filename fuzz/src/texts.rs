@@ -4,11 +4,11 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::sync::OnceLock;
 
-use harness::cli::{DurationRange, Known, PartitionArg, PolicyArg, Size, Thousandths, run_options};
+use harness::cli::{DurationRange, Known, PolicyArg, Size, run_options};
 use harness::experiment::cells;
 use harness::experiment::definition::Definition;
+use harness::kv::Action;
 use report::{Document, cell};
-use runner::workload::kv::prompt::Action;
 use schema::fault::replay::Replay;
 use schema::fault::{Change, Fault};
 use schema::link::{self, Link};
@@ -55,7 +55,7 @@ pub(crate) fn experiment(bytes: &[u8]) -> bool {
         let cells = cells::cells(&definition);
         assert!(cells.len() as u64 <= count && !cells.is_empty());
         for cell in &cells {
-            let words = cells::words(cell, known);
+            let words = harness::cli::options::arguments(cell);
             assert_eq!(shell::words(&shell::line(&words)).as_ref(), Some(&words));
             let _ = cell::of_command(&shell::line(&words));
         }
@@ -87,11 +87,11 @@ pub(crate) fn words(bytes: &[u8]) -> bool {
     match selector {
         b'f' => same::<Fault>(text),
         b'c' => same::<Change>(text),
-        b'p' => same::<PartitionArg>(text),
+        b'p' => same::<workloads::federated::Partition>(text),
         b'o' => same::<PolicyArg>(text),
         b'w' => same::<DurationRange>(text),
         b's' => same::<Size>(text),
-        b't' => same::<Thousandths>(text),
+        b't' => gossip_flag("suspicion", text),
         b'm' => same::<MetricsAt>(text),
         b'd' => parse_duration(text, Bare::Seconds).is_ok_and(|duration| {
             let written = exact_ms(nanoseconds(duration));
@@ -133,5 +133,14 @@ fn document(text: &str) -> bool {
     let read = Document::parse(&spliced).unwrap_or_else(|reason| panic!("{spliced:?} {reason}"));
     assert_eq!(read.section, "a table\n");
     assert_eq!(read.with(&read.dirs, &read.section), Ok(spliced));
+    true
+}
+
+/// Checks that an accepted value of a backend's flag is written back as the same options.
+fn gossip_flag(flag: &'static str, text: &str) -> bool {
+    let defaults = replication::Settings::named("gossip", 5).expect("gossip is linked").options;
+    let Ok(options) = defaults.with_flag(flag, text) else { return false };
+    let again = options.flags().try_fold(defaults, |options, (flag, value)| options.with_flag(flag, &value));
+    assert_eq!(again, Ok(options), "{text}");
     true
 }

@@ -4,19 +4,62 @@
 //!   harness      cli: options to a plan    cmd: one file per subcommand    experiment: many runs from a file
 //!                map: stores side by side    watch    preflight
 //!   report       recorded files to pages, figures and comparisons
-//!   runner       the controller, the nodes, and their placement
+//!   runner       the controller, and the placement of nodes
+//!   runtime      nodes, packet capture, load generators, the simulator
 //!   schema       plans, rows, quantities, statistics
 //! ```
 //!
 //! Each layer is a crate that depends only on those below it; `report` and `runner` are independent of each
 //! other. See docs/ARCHITECTURE.md for the full picture.
 
+mod campaign;
 pub mod cli;
-pub mod cmd;
+mod cmd;
 pub mod experiment;
+pub mod kv;
 pub mod map;
 pub mod preflight;
+mod signals;
+mod status;
 pub mod watch;
 
+use std::process::ExitCode;
+
+use clap::Parser as _;
+pub use common::use_allocator;
 // Registers the backends.
 use protocols as _;
+use schema::exit;
+
+/// Runs the `harness` command with the arguments of this process. Another crate can call this to build the
+/// same program with further protocols, because nodes and trials are started from the current executable.
+///
+/// Call it on the main thread, before any other thread is started. Invoke [`use_allocator!`] in the same
+/// program, or its measurements are not comparable with those of `harness`.
+#[must_use]
+pub fn main() -> ExitCode {
+    replication::supervisor::silence_supervised_panics();
+    // The trainers of a Flower run are daemons, which the controller starts from this executable.
+    #[cfg(feature = "flower")]
+    if std::env::args_os().next().is_some_and(|name| name == runner::workload::flower::DAEMON_NAME) {
+        configure_allocator_for_node();
+        return checkpoint_store::cli::Cli::parse().run();
+    }
+    let cli = cli::Cli::parse();
+    if matches!(cli.command, cli::Command::Node) {
+        configure_allocator_for_node();
+    }
+    let outcome = cmd::run(cli);
+    if let Err(error) = &outcome {
+        exit::print_error(error);
+    }
+    exit::code_of(&outcome).into()
+}
+
+fn configure_allocator_for_node() {
+    #[cfg(target_pointer_width = "64")]
+    // SAFETY: `main` calls this before any thread is started.
+    unsafe {
+        common::allocator::configure_for_node();
+    }
+}

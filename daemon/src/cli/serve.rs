@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
+use common::flower::MAX_TRAINERS;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use replication::{Bootstrap, NodeId};
@@ -19,7 +20,7 @@ use super::flower::{FlowerArgs, run_beside, trainer_file_name};
 use super::{print_line, stop_signal};
 use crate::BadInput;
 use crate::cluster::network::{is_local, resolve};
-use crate::cluster::{Address, ClusterFile, Host, MAX_TRAINERS, Roster, TrainerFile, Trainers};
+use crate::cluster::{Address, ClusterFile, Host, Roster, TrainerFile, Trainers};
 use crate::daemon::{Daemon, REJOIN};
 use crate::flower::trainer::Trainer;
 use crate::flower::{App, Apps};

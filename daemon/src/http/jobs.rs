@@ -10,6 +10,7 @@ use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use common::server::MAX_CONNECTIONS;
 use futures_util::{Stream, StreamExt, stream};
 use replication::{Epoch, FileEntry, FileKind, NodeId, PinnedBlob};
 use serde::{Deserialize, Serialize};
@@ -20,7 +21,6 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::extract::{Code, Empty, Json, LeaderInfo, Path, Problem, Query, Ready, has_content_type};
-use super::server::MAX_CONNECTIONS;
 use super::{Readiness, TAR, archive};
 use crate::Error;
 use crate::jobs::{

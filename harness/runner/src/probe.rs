@@ -3,9 +3,9 @@
 
 use std::io::{BufRead, Write};
 
+use runtime::clock;
 use serde::{Deserialize, Serialize};
 
-use crate::clock;
 use crate::host_info::{HostInfo, Needs};
 
 const MAX_LINE_BYTES: u64 = 64 * 1024;

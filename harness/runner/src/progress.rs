@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use replication::{CheckpointId, Epoch, NodeId, StoreEvent};
+use runtime::control::NodeEvent;
 use schema::rows::STAGES;
 use schema::units::{show_bytes, show_known_ns, show_ns};
 use workloads::federated::Event;
 
 use crate::cluster::{Cluster, list};
-use crate::control::NodeEvent;
 use crate::record::{AnySummary, Outcome, RunSummary, Summary, pretty};
 
 /// Default terminal width, in columns.

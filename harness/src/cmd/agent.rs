@@ -2,11 +2,11 @@
 //! talks to the controller over stdin and stdout (see [`agent::run`]) and logs to stderr.
 
 use anyhow::Context as _;
-use runner::agent;
+use runtime::agent;
 use schema::exit::Exit;
 
 use super::node::log_to_stderr;
-use super::run::block_on;
+use crate::signals::block_on;
 
 pub(super) fn run() -> anyhow::Result<Exit> {
     log_to_stderr();

@@ -6,16 +6,16 @@ use std::time::Duration;
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
 use runner::capability::capture_remedy;
-use runner::capture::table::{Counts, PortRow};
-use runner::capture::{Capture, CaptureError, Interval, Settings};
+use runner::capture_table::{Counts, PortRow};
+use runtime::capture::{Capture, CaptureError, Interval, Settings};
 use schema::exit::{Exit, Usage, print_error, print_warning};
 use schema::rows::Row as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::print;
-use super::run::block_on;
 use crate::cli::CaptureArgs;
+use crate::signals::block_on;
 
 /// Capacity of the queue that passes each second's packet counts from the capture thread to the display. When
 /// this queue is full, the capture thread blocks, and packets accumulate in its socket.

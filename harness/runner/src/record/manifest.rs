@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use replication::NodeId;
+use runtime::board::Board;
+use runtime::clock;
 use schema::exit::Exit;
 use schema::plan::Trial;
 use schema::results::LAYOUT;
 use serde::{Deserialize, Serialize};
 
-use crate::board::Board;
-use crate::clock;
 use crate::machine::{Machine, Program};
 use crate::place::HostRecord;
 

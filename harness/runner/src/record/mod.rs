@@ -20,13 +20,15 @@ use std::path::{Path, PathBuf};
 
 pub use self::cost::Cost;
 use anyhow::Context as _;
-pub use capture::{CaptureBook, TrafficSummary};
+pub use capture::{CaptureBook, Ports, TrafficSummary};
 pub use event::ControllerEvent;
 pub use failover::{FailoverSummary, Failovers, UNCERTAIN_SHARE_PERCENT};
 pub use manifest::{ClockOffset, Manifest, Outcome, Timers, Versions};
 pub use manifest_file::ManifestFile;
 use replication::NodeId;
 pub use rows::node_of;
+use runtime::clock;
+use runtime::control::{Captured, NodeEvent};
 use schema::exit::Usage;
 use schema::files::write_whole;
 use schema::rows::{
@@ -37,9 +39,6 @@ pub use summary::{AnySummary, FinalCheckpoint, RunSummary, Summary};
 use time::OffsetDateTime;
 pub use traffic::{Sent, traffic_of};
 use workloads::federated::Event;
-
-use crate::clock;
-use crate::control::{Captured, NodeEvent};
 
 /// Maximum number of results folders with the same time and host in their name. A numeric suffix
 /// distinguishes them.
@@ -158,7 +157,8 @@ impl Recorder {
     pub fn node_event(
         &mut self,
         node: NodeId,
-        (at_ns, shown_ns): (u64, u64),
+        at_ns: u64,
+        shown_ns: u64,
         event: &NodeEvent,
     ) -> anyhow::Result<()> {
         let node_at_ns = Some(shown_ns).filter(|shown_ns| *shown_ns != at_ns);
@@ -356,7 +356,7 @@ mod tests {
     use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot, StoreEvent};
 
     use super::*;
-    use crate::control::Status;
+    use runtime::control::Status;
 
     fn finished(round: u64) -> NodeEvent {
         NodeEvent::Federated(Event::RoundFinished {
@@ -401,8 +401,8 @@ mod tests {
             read(&recorder, "rounds.csv").starts_with("round,epoch_counter,epoch_node,"),
             "a header without rows"
         );
-        recorder.node_event(NodeId(2), (77, 77), &finished(1)).unwrap();
-        recorder.node_event(NodeId(2), (78, 78), &put()).unwrap();
+        recorder.node_event(NodeId(2), 77, 77, &finished(1)).unwrap();
+        recorder.node_event(NodeId(2), 78, 78, &put()).unwrap();
         recorder.controller_event(&ControllerEvent::AllReady { start_ns: 5 }).unwrap();
         recorder.controller_event(&ControllerEvent::NodeStarted { target: NodeId(9), life: 1 }).unwrap();
         let rounds = read(&recorder, "rounds.csv");
@@ -453,12 +453,10 @@ mod tests {
             StoreEvent::FalseClaim { from: NodeId(6), digest },
             StoreEvent::Suspected { epoch: None, silence_ns: None, connection_closed: false },
         ] {
-            recorder.node_event(NodeId(2), (at_ns, at_ns), &NodeEvent::Store(event)).unwrap();
+            recorder.node_event(NodeId(2), at_ns, at_ns, &NodeEvent::Store(event)).unwrap();
         }
         let transferring_leadership = Event::TransferringLeadership { epoch: epoch(3, 2), to: NodeId(4) };
-        recorder
-            .node_event(NodeId(2), (at_ns, at_ns), &NodeEvent::Federated(transferring_leadership))
-            .unwrap();
+        recorder.node_event(NodeId(2), at_ns, at_ns, &NodeEvent::Federated(transferring_leadership)).unwrap();
         let text = fs::read_to_string(recorder.dir().join("events.csv")).unwrap();
         let hex = digest.to_hex();
         let expected = format!(

@@ -4,12 +4,12 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use runtime::flower_memory::FlowerMemory;
 use serde::{Deserialize, Serialize};
 
 use super::Cost;
 
 use super::{FailoverSummary, Outcome, TrafficSummary};
-use crate::flower_memory::FlowerMemory;
 use replication::Payload;
 
 /// The newest acknowledged global checkpoint of a run.

@@ -8,11 +8,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use replication::NodeId;
+use runtime::clock::{self, ClockSample, Offset};
+use runtime::control::ToNode;
 use schema::rows;
 
 use super::Controller;
-use crate::clock::{self, ClockSample, Offset};
-use crate::control::ToNode;
 use crate::record::ClockOffset;
 
 /// Number of clock probes in the burst that is sent before a node starts.

@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use replication::NodeId;
+use runtime::clock;
+use runtime::control::{Entry, ToNode};
 use schema::fault::{Fault, Kind};
 use tokio::time::Instant;
 
 use super::Controller;
 use super::timeline::{Action, Planned};
-use crate::clock;
 use crate::cluster::list;
-use crate::control::{Entry, ToNode};
 use crate::record::ControllerEvent;
 
 /// The result of a command that cuts a host's power.

@@ -2,11 +2,11 @@
 //! node is asked to leave. A node that lost its state is replaced by one with a new id.
 
 use replication::NodeId;
+use runtime::clock;
+use runtime::control::{Entry, ToNode};
 use tokio::time::Instant;
 
 use super::Controller;
-use crate::clock;
-use crate::control::{Entry, ToNode};
 use crate::disk::Folder;
 
 impl Controller {

@@ -16,7 +16,6 @@ mod clocks;
 mod conclude;
 mod inject;
 mod leaderless;
-pub(crate) mod links;
 mod members;
 mod restart;
 #[cfg(test)]
@@ -34,6 +33,13 @@ use anyhow::{Context as _, bail};
 use replication::NodeId;
 use replication::settings::Shortfall;
 use replication::transport::identity::CLIENT;
+use runtime::board::Board;
+use runtime::clock;
+use runtime::control::controller_end::{Links, News};
+use runtime::control::{
+    Captured, Entry, FromNode, Impair, Lifecycle, NodeEvent, Signal, Start, ToNode, VERSION,
+};
+use runtime::identity::{self, Identity, Issue};
 use schema::plan::{PlacementKind, Trial};
 use schema::results::MODEL;
 use schema::units::{nanoseconds, show_ns};
@@ -44,23 +50,16 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep};
 
 use self::clocks::ClockBook;
 use self::leaderless::LeaderlessSpans;
-use self::links::{Links, News};
 use self::timeline::Timeline;
 pub(crate) use self::timeouts::Awake;
 pub use self::timeouts::Timeouts;
-use crate::board::Board;
-use crate::clock;
 use crate::cluster::{Cluster, list};
-use crate::control::{
-    Captured, Entry, FromNode, Impair, Lifecycle, NodeEvent, Signal, Start, ToNode, VERSION,
-};
 use crate::disk::{self, Folder};
-use crate::identity::{self, Identity, Issue};
 use crate::machine::Machine;
 use crate::place::Placement;
 use crate::progress::Progress;
 use crate::record::{
-    AnySummary, CaptureBook, ControllerEvent, Failovers, Manifest, Recorder, RunSummary, make_folder,
+    AnySummary, CaptureBook, ControllerEvent, Failovers, Manifest, Outcome, Recorder, RunSummary, make_folder,
 };
 
 /// How often the controller checks its timeouts.
@@ -78,6 +77,17 @@ pub enum Stop {
     Interrupt,
     /// SIGTERM.
     Terminate,
+}
+
+impl Stop {
+    /// Returns the outcome of a run that this signal has stopped.
+    #[must_use]
+    pub fn outcome(self) -> Outcome {
+        match self {
+            Self::Interrupt => Outcome::Interrupted,
+            Self::Terminate => Outcome::Terminated,
+        }
+    }
 }
 
 impl fmt::Display for Stop {
@@ -270,7 +280,7 @@ impl Controller {
         let Setup { mut trial, dir, resumed_from, rounds_before, command, issue, timeouts } = setup;
         let mut all_nodes = trial.plan.nodes();
         all_nodes.extend(trial.plan.workload.settings().learning_plane().clients.then_some(CLIENT));
-        all_nodes.extend(crate::identity::trainers_of(&trial.plan));
+        all_nodes.extend(runtime::identity::trainers_of(&trial.plan));
         let identities = issue(&all_nodes).context("cannot create the nodes' credentials")?;
         // Save the trained model only if the run is not part of an experiment, because an experiment may have
         // thousands of runs.
@@ -303,7 +313,7 @@ impl Controller {
             entries: BTreeMap::new(),
             replacing: BTreeMap::new(),
             spares: plan.spare_nodes().into(),
-            links: Links::new(),
+            links: Links::default(),
             leaderless: LeaderlessSpans::default(),
             introduced: BTreeSet::new(),
             reaping: BTreeMap::new(),
@@ -412,7 +422,7 @@ impl Controller {
             }
             News::Message(FromNode::Event { at_ns: shown_ns, event }) => {
                 let at_ns = self.here(node, shown_ns);
-                self.event(node, (at_ns, shown_ns), &event)?;
+                self.event(node, at_ns, shown_ns, &event)?;
                 return Ok(Heard::Event { node, at_ns, event: Box::new(event) });
             }
             News::Message(FromNode::Status(status)) => self.cluster.status(node, *status),
@@ -515,10 +525,11 @@ impl Controller {
     pub(crate) fn event(
         &mut self,
         node: NodeId,
-        (at_ns, shown_ns): (u64, u64),
+        at_ns: u64,
+        shown_ns: u64,
         event: &NodeEvent,
     ) -> anyhow::Result<()> {
-        self.recorder.node_event(node, (at_ns, shown_ns), event)?;
+        self.recorder.node_event(node, at_ns, shown_ns, event)?;
         let aggregator = self.cluster.aggregator;
         self.cluster.observe(node, event);
         self.failovers.observe(at_ns, node, event);

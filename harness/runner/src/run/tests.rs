@@ -6,6 +6,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot, StoreEvent};
+use runtime::control::node_end::{self, Command, Outbox};
+use runtime::control::{HeldCheckpoint, Status};
 use schema::plan::Durability;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::Barrier;
@@ -13,8 +15,6 @@ use tokio::task::AbortHandle;
 use workloads::federated::Event;
 
 use super::*;
-use crate::control::node_end::{self, Command, Outbox};
-use crate::control::{HeldCheckpoint, Status};
 use crate::place::{Pipes, PowerCut};
 use crate::record::{Outcome, Summary};
 use crate::workload::federated::Federated;
@@ -307,7 +307,7 @@ async fn ran(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> 
             out: dir.path().into(),
         },
         command: "harness run".into(),
-        issue: crate::identity::issue,
+        issue: runtime::identity::issue,
         timeouts: Timeouts { start: within, stall: within, settle: within, survey: within, finish: within },
     };
     let (sender, stops) = mpsc::channel(1);

@@ -11,7 +11,6 @@
 
 mod floor;
 mod memory;
-pub(super) mod node;
 mod summary;
 mod trial;
 
@@ -24,6 +23,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use replication::settings::majority_of;
 use replication::{Epoch, NodeId};
+use runtime::clock;
+use runtime::control::{Impair, LinkLoss, ToNode};
 use schema::fault::{Fault, Kind, When, Who};
 use schema::plan::Durability;
 use schema::plan::elections::{ElectionFault, Elections, Logs};
@@ -38,8 +39,6 @@ use self::memory::MemoryFolder;
 pub use self::summary::{LIMITS_MS, Share, Stages, Summary};
 use self::trial::{Cluster, Election, Injection};
 use super::nodes_of;
-use crate::clock;
-use crate::control::{Impair, LinkLoss, ToNode};
 use crate::progress::Progress;
 use crate::record::write_row;
 use crate::run::{self, Controller, Ending, Heard, Setup, Stop, Workload};

@@ -7,11 +7,11 @@ use std::process::Stdio;
 
 use anyhow::Context as _;
 use checkpoint_store::cluster::{Directory, Ports, TrainerFile, Trainers};
+use runtime::process::dependent_command;
+use runtime::workload::flower::app_in;
 use schema::plan::workload::flower::Flower;
 use tokio::process::Child;
 
-use super::node::app_in;
-use crate::place::process::dependent_command;
 use crate::run::Controller;
 
 /// Starts the trainers, with their files in `scratch`. Dropping the result kills them.
@@ -34,6 +34,7 @@ pub(super) fn start(run: &Controller, flower: &Flower, scratch: &Path) -> anyhow
         let log = File::create(run.recorder.node_log(Trainers::node(number)))?;
         let mut command = dependent_command(&std::env::current_exe()?, run.placement.clients_network()?);
         command
+            .arg0(super::DAEMON_NAME)
             .args(["serve", "--flower"])
             .arg(&app.dir)
             .arg("--python")

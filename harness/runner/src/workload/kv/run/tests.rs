@@ -4,6 +4,8 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use runtime::control::Start;
+use runtime::control::node_end::{self, Command, Outbox};
 use schema::plan::{Durability, Trial, WorkloadPlan};
 use tokio::io::{AsyncWriteExt as _, BufReader, DuplexStream, ReadHalf, WriteHalf, duplex, split};
 use tokio::sync::mpsc;
@@ -12,8 +14,6 @@ use tokio::time::sleep;
 use workloads::keyvalue::history::{Ended, Kind, Operation, Stage};
 
 use super::*;
-use crate::control::Start;
-use crate::control::node_end::{self, Command, Outbox};
 use crate::place::{Pipes, Placement};
 use crate::progress::Progress;
 use crate::record::Outcome;
@@ -108,7 +108,7 @@ fn serving(dir: &Path, nodes: Idle, faults: &[&str], time: Duration) -> (Control
             out: dir.into(),
         },
         command: "harness run".into(),
-        issue: crate::identity::issue,
+        issue: runtime::identity::issue,
         timeouts: Timeouts {
             start: timeout,
             stall: timeout,
@@ -147,7 +147,7 @@ async fn the_late_exit_of_a_killed_node_is_not_attributed_to_its_restart() {
 async fn operations_are_summarized_even_if_results_cannot_be_written() {
     let dir = tempfile::tempdir().unwrap();
     let (run, service) = serving(dir.path(), Idle::default(), &[], Duration::from_secs(1));
-    service.seen.log.add(Operation {
+    service.seen.history.log.add(Operation {
         stage: Stage::Load,
         client: 0,
         key: 0,
