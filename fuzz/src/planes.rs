@@ -7,7 +7,7 @@ use replication::fuzz::{again, greeting, stable};
 use replication::transport::Frame;
 use replication::transport::Refusal;
 use replication::transport::frame::{
-    HEADER_BYTES, MAX_UNPROVEN_BYTES, encode, encoded_len, refusal, refusal_text,
+    Decoder, HEADER_BYTES, MAX_UNPROVEN_BYTES, encode, encoded_len, refusal, refusal_text,
 };
 use replication::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
 use serde::Serialize;
