@@ -84,7 +84,11 @@ fn top_level_modules_have_no_import_cycles() {
         ("src", "cmd", "cli"),
         ("../daemon/src", "cluster", "jobs"),
         ("../workloads/src", "leaderboard", "keyvalue"),
-        ("../replication/src", "backend", "raft"),
+        ("../replication/src", "store", "blobs"),
+        ("../replication/protocols/raft/src", "joining", "proposer"),
+        ("../replication/protocols/gossip/src", "writer", "core"),
+        ("../replication/protocols/backup/src", "writing", "node"),
+        ("../replication/protocols/ledger/src", "writing", "node"),
     ] {
         let uses = uses_in(&harness.join(folder), "crate");
         assert!(uses[name].contains(used), "{folder}: {uses:?}");
@@ -107,8 +111,39 @@ fn check_folders(root: &Path, parent: &str) {
 fn sibling_files_have_no_import_cycles() {
     let harness = Path::new(env!("CARGO_MANIFEST_DIR"));
     assert!(uses_in(&harness.join("src/map"), "crate::map")["definition"].contains("run"));
-    for folder in ["schema/src", "runtime/src", "runner/src", "report/src", "src"] {
+    for folder in [
+        "schema/src",
+        "runtime/src",
+        "runner/src",
+        "report/src",
+        "src",
+        "../daemon/src",
+        "../workloads/src",
+        "../replication/src",
+    ] {
         check_folders(&harness.join(folder), "crate");
+    }
+}
+
+#[test]
+fn each_layer_of_replication_uses_only_earlier_ones() {
+    let layers = [
+        "support",
+        "checkpoint",
+        "error",
+        "event",
+        "acknowledged",
+        "net",
+        "blobs",
+        "store",
+        "node",
+        "testkit",
+    ];
+    let uses = uses_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../replication/src"), "crate");
+    for (at, layer) in layers.iter().enumerate() {
+        let later: Vec<_> =
+            uses[*layer].iter().filter(|used| !layers[..at].contains(&used.as_str())).collect();
+        assert!(later.is_empty(), "{layer} uses {later:?}");
     }
 }
 

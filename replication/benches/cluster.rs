@@ -10,8 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use replication::Store;
-use replication::conformance::parameters;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::testkit::conformance::parameters;
 use replication::{CheckpointStoreExt, Epoch, NodeId, Payload, Silent, Site};
 use tokio::runtime::{Builder, Runtime};
 

@@ -18,10 +18,10 @@ use common::{ELECTION_TIMEOUT, HEARTBEAT_MS, PUT_TIMEOUT_MS};
 use criterion::Criterion;
 use protocols::gossip::{Detector, Thousandths};
 use protocols::{Backup, Gossip};
-use replication::conformance::parameters;
-use replication::transport::Transport as _;
-use replication::transport::identity::{Authority, Plane};
-use replication::transport::quic::{QuicConfig, QuicTransport};
+use replication::net::transport::Transport as _;
+use replication::net::transport::identity::{Authority, Plane};
+use replication::net::transport::quic::{QuicConfig, QuicTransport};
+use replication::testkit::conformance::parameters;
 use replication::{
     AnyStore, CheckpointStoreExt, Epoch, NodeId, Payload, Settings, Silent, Site, Storage, StoreConfig, open,
 };

@@ -13,8 +13,8 @@ use counted::count;
 use inputs::{CHECKPOINT_BYTES, MAX_BODY_BYTES, id};
 use protocols::gossip::bench::Neighbourhood;
 use protocols::raft::bench::Proposal;
-use replication::transport::frame::{self, Decoder, Status};
-use replication::transport::{Class, Frame};
+use replication::net::transport::frame::{self, Decoder, Status};
+use replication::net::transport::{Class, Frame};
 use replication::{Checkpoint, Metadata};
 
 fn checkpoint_digest(bytes: Bytes) -> Checkpoint {

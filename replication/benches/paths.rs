@@ -6,8 +6,8 @@ mod inputs;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use inputs::{CHECKPOINT_BYTES, MAX_BODY_BYTES, id};
 use protocols::raft::bench::Proposal;
-use replication::transport::Class;
-use replication::transport::frame::{self, Decoder, Status};
+use replication::net::transport::Class;
+use replication::net::transport::frame::{self, Decoder, Status};
 use replication::{Checkpoint, Metadata};
 
 /// Cluster sizes for the gossip benches.

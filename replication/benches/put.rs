@@ -14,10 +14,10 @@ use criterion::Criterion;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, ServerConfig};
 use replication::Store;
-use replication::conformance::parameters;
-use replication::transport::identity::{Authority, Plane};
-use replication::transport::quic::{QuicConfig, QuicTransport};
-use replication::transport::{Lane, Transport as _};
+use replication::net::transport::identity::{Authority, Plane};
+use replication::net::transport::quic::{QuicConfig, QuicTransport};
+use replication::net::transport::{Lane, Transport as _};
+use replication::testkit::conformance::parameters;
 use replication::{CheckpointStoreExt as _, Epoch, NodeId, Payload, Silent, Site};
 use tokio::runtime::Runtime;
 

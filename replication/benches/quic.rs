@@ -17,10 +17,10 @@ use criterion::{Criterion, Throughput};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, ServerConfig, TransportConfig, VarInt};
 use replication::NodeId;
-use replication::conformance::parameters;
-use replication::transport::identity::{Authority, Plane};
-use replication::transport::quic::{MAX_BULK_WINDOW_BYTES, QuicConfig, QuicTransport};
-use replication::transport::{Class, Frame, Handler, Lane, Refusal, Transport};
+use replication::net::transport::identity::{Authority, Plane};
+use replication::net::transport::quic::{MAX_BULK_WINDOW_BYTES, QuicConfig, QuicTransport};
+use replication::net::transport::{Class, Frame, Handler, Lane, Refusal, Transport};
+use replication::testkit::conformance::parameters;
 use tokio::runtime::Runtime;
 
 const SMALL_BYTES: usize = 64;

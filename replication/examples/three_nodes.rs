@@ -9,8 +9,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use protocols::Raft;
+use replication::net::transport::identity::Authority;
 use replication::node::{Network, QuicNetwork};
-use replication::transport::identity::Authority;
 use replication::{
     Checkpoint, CheckpointId, CheckpointStoreExt as _, Metadata, Node, NodeConfig, NodeId, Settings,
     StoreConfig,

@@ -6,16 +6,17 @@
 
 use crate::acknowledged::Query;
 use crate::blobs::Promise;
+pub use crate::blobs::fuzz_layout as layout;
+use crate::blobs::transfer::protocol::{Await, Holding, Piece, Pull, Pulled, Subject};
 use crate::checkpoint::{Manifest, Record};
 use crate::error::StoreError;
+pub use crate::net::transport::quic::greeting;
+use crate::net::transport::{Frame, Refusal};
+use crate::net::wire;
+pub use crate::net::wire::{again, stable};
+use crate::node::admission;
 use crate::store::Receipt;
-use crate::transfer::protocol::{Await, Holding, Piece, Pull, Pulled, Subject};
-use crate::transport::{Frame, Refusal};
-use crate::{admission, members, wire};
-
-pub use crate::blobs::fuzz_layout as layout;
-pub use crate::transport::quic::greeting;
-pub use crate::wire::{again, stable};
+use crate::store::members;
 
 /// Decodes a manifest without verifying its digest, which a fuzzer could not guess. Checks that the chunks of
 /// an accepted manifest cover the blob exactly.
@@ -43,7 +44,7 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
         wire::BLOB_AWAIT => stable(frame, again::<Await>),
         wire::BLOB_PULL => stable(frame, again::<Pull>),
         wire::BLOB_ABANDONED => stable(frame, again::<Vec<Promise>>),
-        wire::BLOB_AHEAD => stable(frame, again::<crate::transfer::ahead::Batch>),
+        wire::BLOB_AHEAD => stable(frame, again::<crate::blobs::transfer::ahead::Batch>),
         wire::READ => stable(frame, again::<Query>),
 
         wire::MEMBERSHIP => stable(frame, again::<members::Request>),

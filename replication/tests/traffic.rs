@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use protocols::gossip::{Detector, Thousandths};
 use protocols::{Backup, Gossip, Ledger, Raft, RaftSubset};
-use replication::conformance::parameters;
-use replication::transport::identity::{Authority, Plane};
-use replication::transport::quic::{QuicConfig, QuicTransport};
-use replication::transport::{DatagramCount, Transport};
+use replication::net::transport::identity::{Authority, Plane};
+use replication::net::transport::quic::{QuicConfig, QuicTransport};
+use replication::net::transport::{DatagramCount, Transport};
+use replication::testkit::conformance::parameters;
 use replication::{
     AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt, Courier, ElectionTimeout, Epoch, Exchange,
     Metadata, NodeId, Payload, Phase, Settings, Silent, Site, Slot, StoreConfig, open,

@@ -5,9 +5,9 @@
 use bytes::Bytes;
 use protocols::gossip::bench::Neighbourhood;
 use protocols::raft::bench::Proposal;
-use replication::conformance::parameters;
-use replication::transport::frame::{self, Status};
-use replication::transport::{Class, Frame};
+use replication::net::transport::frame::{self, Status};
+use replication::net::transport::{Class, Frame};
+use replication::testkit::conformance::parameters;
 use replication::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
 
 /// Size in bytes of the CIFAR-10 model that the federated job trains, and thus of a typical checkpoint.

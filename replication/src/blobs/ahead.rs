@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::checkpoint::{Chunk, Digest};
-use crate::limit::Limit;
+use crate::support::limit::Limit;
 
 /// How long a chunk waits for a manifest that lists it. After that, its upload counts as abandoned.
 const LIFETIME: Limit<Duration> = Limit::new("lifetime of chunks sent ahead", 60_000, 1000);

@@ -67,7 +67,7 @@ mod tests {
 
     use super::*;
     use crate::checkpoint::Chunk;
-    use crate::conformance::parameters;
+    use crate::testkit::conformance::parameters;
 
     const TENSORS: [(&str, usize); 4] = [("a", 300_000), ("tiny", 100), ("b", 5000), ("c", 131_072)];
 

@@ -25,9 +25,9 @@ use tokio::time::Instant;
 use super::ahead::Ahead;
 use super::promises::{Promise, Promises};
 use super::space::{Space, extent};
+use crate::blobs::storage::{Batch, Storage};
 use crate::checkpoint::{CheckpointId, Chunk, Digest, Manifest, Record, Slot};
-use crate::limit::Limit;
-use crate::storage::{Batch, Storage};
+use crate::support::limit::Limit;
 
 /// Name of the table that holds small blobs, which fit into one chunk and have no manifest. The key is the
 /// digest.

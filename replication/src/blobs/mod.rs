@@ -54,13 +54,13 @@ pub(crate) use self::promises::Promise;
 pub use self::promises::Renewal;
 pub(crate) use self::upkeep::Repairs;
 pub use self::upload::{Upload, UploadError};
-use crate::changes::Changes;
+use crate::blobs::storage::{Storage, StorageError};
 use crate::checkpoint::{
     Blob, CheckpointId, Chunk, Digest, Epoch, MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Manifest, Record, Slot,
 };
 use crate::error::StoreError;
-use crate::limit::Limit;
-use crate::storage::{Storage, StorageError};
+use crate::support::changes::Changes;
+use crate::support::limit::Limit;
 
 /// Number of unsynced chunks that triggers a background sync. It bounds how much a peer must resend after
 /// this node restarts.

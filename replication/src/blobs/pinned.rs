@@ -10,12 +10,12 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 
 use super::index::{Content, Entry, Purpose};
 use super::{Blobs, Promise, Renewal, offload};
+use crate::blobs::storage::StorageError;
 use crate::checkpoint::{
     Blob, Checkpoint, CheckpointId, Digest, FileEntry, FileKind, MAX_PARAMETER_BYTES, Manifest, Metadata,
     Record,
 };
 use crate::error::StoreError;
-use crate::storage::StorageError;
 
 /// Number of chunks that a stream reads per batch.
 const READ_AHEAD_CHUNKS: u32 = 8;

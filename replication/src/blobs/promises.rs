@@ -11,7 +11,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::{CheckpointId, Digest, Epoch};
-use crate::limit::Limit;
+use crate::support::limit::Limit;
 
 /// Limit on the total size of the promised blobs of one epoch. Above it, a node refuses the bytes of a write
 /// until the earlier writes of its slot are decided. The oldest write of a slot is never refused, so a

@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Blobs, Incoming, offload};
 use crate::checkpoint::Chunk;
-use crate::limit::Limit;
+use crate::support::limit::Limit;
 
 /// Interval for evicting expired blobs, for flushing queued rows, and for retrying garbage collection on a full disk.
 const UPKEEP_INTERVAL: Limit<Duration> = Limit::new("upkeep interval", 5000, 1000);

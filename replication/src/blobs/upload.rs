@@ -11,11 +11,11 @@ use tokio::task::JoinSet;
 
 use super::chunker::Chunker;
 use super::{Blobs, PinnedBlob, offload};
+use crate::blobs::storage::StorageError;
 use crate::checkpoint::{
     Anchor, Blob, Chunk, FileEntry, FileKind, InvalidPath, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES,
     MAX_MANIFEST_BYTES, MAX_PARAMETER_BYTES, Manifest, Paths,
 };
-use crate::storage::StorageError;
 
 /// Number of bytes that an upload buffers before it cuts them into chunks, hashes them and writes them.
 const BATCH_BYTES: usize = 1024 * 1024;

@@ -1,7 +1,6 @@
 //! The checkpoint data model: bytes with their digest, and an id that records where in a job they were taken.
 
 mod manifest;
-mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::manifest::{Anchor, Chunk, MAX_MANIFEST_BYTES};
 pub use self::manifest::{FileEntry, FileKind, InvalidPath, MAX_CHUNK_BYTES, Manifest, Paths};
-use crate::work;
+use crate::support::work;
 
 /// The id of a node, which is unique within its cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::checkpoint::NodeId;
-use crate::transport::Transport;
+use crate::net::transport::Transport;
 
 /// Every timeout lasts at least this many round trips. Five round trips leave a margin for an election, which
 /// needs three: pre-vote, vote and first heartbeat.

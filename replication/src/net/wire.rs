@@ -1,10 +1,10 @@
 //! The encoding of messages, and the tags of those that every protocol shares. The tags 6 and 10 to 31 are
 //! reserved for them; a protocol may use all others.
 
-use crate::transport::Frame;
+use crate::net::transport::Frame;
 #[cfg(feature = "fuzz")]
-use crate::transport::Refusal;
-pub use crate::transport::head::{decode, encode};
+use crate::net::transport::Refusal;
+pub use crate::net::transport::head::{decode, encode};
 
 /// A follower's write, forwarded to the leader.
 pub const FORWARD_PUT: u8 = 6;

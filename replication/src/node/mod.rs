@@ -1,6 +1,6 @@
 //! Starts a complete [`Node`] from a [`NodeConfig`].
 //!
-//! Starting a node binds its network, opens its disk, waits for [admission](crate::admission) to the cluster
+//! Starting a node binds its network, opens its disk, waits for [admission](crate::node::admission) to the cluster
 //! and opens the store. The daemon, the benchmark and the simulation all start nodes this way; they differ
 //! only in [`Network`] and [`Disk`].
 
@@ -15,22 +15,22 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 pub use self::network::{Addresses, Faults, LearningPlane, Network, Planes, QuicNetwork};
-use crate::admission::{Bootstrap, ClusterId, admit, cluster_of, ping};
-use crate::backend::StoreConfig;
+use crate::blobs::storage::{SimulatedDisk, Storage, StorageError};
+use crate::blobs::transfer::{Courier, Transfers};
 use crate::blobs::{PinnedBlob, Upload};
 use crate::checkpoint::{NodeId, Record, Slot};
-use crate::config::{ConfigError, Site};
 use crate::error::StoreError;
 use crate::event::{Observer, Silent};
-use crate::liveness::LivenessError;
-use crate::settings::InvalidSetting;
-use crate::storage::{SimulatedDisk, Storage, StorageError};
+use crate::net::liveness::LivenessError;
+use crate::net::transport::identity::{self, IdentityError};
+use crate::net::transport::quic::BindError;
+use crate::node::admission::{Bootstrap, ClusterId, admit, cluster_of, ping};
+use crate::store::backend::StoreConfig;
+use crate::store::config::{ConfigError, Site};
+use crate::store::settings::InvalidSetting;
+use crate::store::suitability::Resources;
 use crate::store::{AnyStore, Store};
-use crate::suitability::Resources;
-use crate::supervisor::Supervisor;
-use crate::transfer::{Courier, Transfers};
-use crate::transport::identity::{self, IdentityError};
-use crate::transport::quic::BindError;
+use crate::support::supervisor::Supervisor;
 
 /// The configuration of one node, for [`Node::start`].
 ///

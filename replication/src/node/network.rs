@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::NodeError;
-use crate::backend::{Settings, StoreConfig};
 use crate::checkpoint::{MAX_PARAMETER_BYTES, NodeId};
-use crate::liveness::{Liveness, LivenessCount, TcpLiveness};
-use crate::transport::identity::{Identity, Plane};
-use crate::transport::quic::corrupt::Corruption;
-use crate::transport::quic::impair::{self, Impairment, InjectedFaults};
-use crate::transport::quic::{BindError, ConnectFailure, HANDSHAKE_TIMEOUT, QuicConfig, QuicTransport};
-use crate::transport::{IdleTimeouts, Transport};
+use crate::net::liveness::{Liveness, LivenessCount, TcpLiveness};
+use crate::net::transport::identity::{Identity, Plane};
+use crate::net::transport::quic::corrupt::Corruption;
+use crate::net::transport::quic::impair::{self, Impairment, InjectedFaults};
+use crate::net::transport::quic::{BindError, ConnectFailure, HANDSHAKE_TIMEOUT, QuicConfig, QuicTransport};
+use crate::net::transport::{IdleTimeouts, Transport};
+use crate::store::backend::{Settings, StoreConfig};
 
 /// Minimum time without any packet from a peer before a connection on the replication plane is closed. The
 /// time can be long, because stores detect failures with their own heartbeats.

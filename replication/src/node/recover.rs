@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use super::admission;
 use crate::blobs::Blobs;
+use crate::blobs::storage::{Batch, Storage, StorageError};
 use crate::checkpoint::{NodeId, Record};
-use crate::storage::{Batch, Storage, StorageError};
 use crate::store::archive::{CHECKPOINTS, NODE_STATE};
 use crate::store::backend::backends;
 use crate::store::members;

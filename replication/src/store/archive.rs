@@ -10,12 +10,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::acknowledged::Acknowledged;
+use crate::blobs::storage::{Batch, Storage, StorageError};
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{NodeId, Record, Slot};
-use crate::records::{RecordTable, Slots};
-use crate::storage::{Batch, Storage, StorageError};
+use crate::store::records::{RecordTable, Slots};
 
-/// Name of the database table that holds the checkpoint [records](crate::records).
+/// Name of the database table that holds the checkpoint [records](crate::store::records).
 pub const CHECKPOINTS: &str = "ledger";
 /// Name of the database table that holds small named values: the node's election promises, its last epoch and
 /// the cluster's members.

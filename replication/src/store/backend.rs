@@ -20,8 +20,8 @@ use super::settings::{
 };
 use super::survivor::ReadLog;
 use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
-use crate::transport::Frame;
-use crate::transport::signer::Signer;
+use crate::net::transport::Frame;
+use crate::net::transport::signer::Signer;
 
 /// Falsifies one of a protocol's own messages for Byzantine faults, or returns `None` for any other frame.
 pub type Contradict = fn(&Frame, &dyn Signer, &mut ChaCha8Rng) -> Option<Frame>;

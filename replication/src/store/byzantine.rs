@@ -8,8 +8,8 @@ use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use super::backend::backends;
-use crate::transport::Frame;
-use crate::transport::signer::Signer;
+use crate::net::transport::Frame;
+use crate::net::transport::signer::Signer;
 
 /// Returns a falsified version of `frame`. A signed message is replaced by a conflicting, correctly
 /// signed one. In any other frame, one bit is flipped before encoding.

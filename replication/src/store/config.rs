@@ -9,16 +9,16 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use crate::blobs::Blobs;
+use crate::blobs::storage::{Storage, StorageError};
+pub use crate::blobs::transfer::{Compression, Exchange};
+use crate::blobs::transfer::{Setup, Transfers};
 use crate::checkpoint::NodeId;
 use crate::event::Observer;
-use crate::liveness::Liveness;
-use crate::storage::{Storage, StorageError};
-use crate::suitability::Resources;
-use crate::supervisor::Supervisor;
-use crate::timers::Timers;
-pub use crate::transfer::{Compression, Exchange};
-use crate::transfer::{Setup, Transfers};
-use crate::transport::Transport;
+use crate::net::liveness::Liveness;
+use crate::net::timers::Timers;
+use crate::net::transport::Transport;
+use crate::store::suitability::Resources;
+use crate::support::supervisor::Supervisor;
 
 /// The node-local environment of a store: its transport, storage, observer and role at startup.
 ///

@@ -6,7 +6,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -17,7 +16,7 @@ use crate::checkpoint::{
     MAX_PARAMETER_BYTES, NodeId, Record, Slot,
 };
 use crate::error::StoreError;
-use crate::suspicion::Suspicion;
+use crate::store::suspicion::Suspicion;
 
 impl Record {
     /// Checks that the checkpoint is at most `limit` bytes long, and its metadata at most

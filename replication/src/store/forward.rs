@@ -5,11 +5,11 @@ use std::time::Duration;
 use super::contract::Receipt;
 use super::protocol::Context;
 use crate::blobs::PinnedBlob;
+use crate::blobs::transfer::Transfers;
 use crate::checkpoint::{Checkpoint, Epoch, NodeId, Record};
 use crate::error::StoreError;
-use crate::transfer::Transfers;
-use crate::transport::{Class, Frame, Transport, TransportError};
-use crate::wire;
+use crate::net::transport::{Class, Frame, Transport, TransportError};
+use crate::net::wire;
 
 /// Delay before retrying a request to a peer that is only partly connected. Each peer has a control and a
 /// bulk connection, and the one that the request needs may not be established yet.

@@ -16,13 +16,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::blobs::PinnedBlob;
-use crate::changes::Changes;
+use crate::blobs::transfer::{Transfers, stall_timeout};
 use crate::checkpoint::{Checkpoint, CheckpointId, EPOCH_BOUND_KEY, Epoch, NodeId, Record, Slot};
 use crate::error::StoreError;
+use crate::net::transport::{Class, Frame, Refusal, Transport};
+use crate::net::wire;
 use crate::store::Receipt;
-use crate::transfer::{Transfers, stall_timeout};
-use crate::transport::{Class, Frame, Refusal, Transport};
-use crate::wire;
+use crate::support::changes::Changes;
 
 /// Pause before a failed handover is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -75,7 +75,8 @@ impl Handover {
     /// the duty to pass it on.
     pub async fn answer(
         &self,
-        (from, request): (NodeId, Frame),
+        from: NodeId,
+        request: Frame,
         transfers: &Transfers,
         backend: &impl Backend,
     ) -> Result<Frame, Refusal> {
@@ -93,7 +94,8 @@ impl Handover {
     pub async fn run(
         &self,
         mut aggregator: watch::Receiver<Option<Epoch>>,
-        (transport, transfers): (&dyn Transport, &Transfers),
+        transport: &dyn Transport,
+        transfers: &Transfers,
         backend: &impl Backend,
     ) {
         loop {
@@ -106,7 +108,7 @@ impl Handover {
                         let passed = if epoch.node == transport.local() {
                             rewrite(backend, checkpoint, epoch).await
                         } else {
-                            offer((transport, transfers), checkpoint.record(), epoch.node).await
+                            offer(transport, transfers, checkpoint.record(), epoch.node).await
                         };
                         if passed {
                             self.forget(id);
@@ -154,7 +156,7 @@ async fn rewrite(backend: &impl Backend, checkpoint: Checkpoint<PinnedBlob>, epo
 }
 
 /// Offers a checkpoint to the aggregator `to`. Returns whether that node has taken it or does not need it.
-async fn offer((transport, transfers): (&dyn Transport, &Transfers), record: &Record, to: NodeId) -> bool {
+async fn offer(transport: &dyn Transport, transfers: &Transfers, record: &Record, to: NodeId) -> bool {
     let request = transport.request(to, Class::Digest, Frame::new(wire::HANDOVER, wire::encode(record)));
     matches!(transfers.timers().transfer(Some(to), stall_timeout(record.bytes), request).await, Ok(Ok(_)))
 }

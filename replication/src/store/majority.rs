@@ -10,8 +10,8 @@ use super::refill::{Donors, Refill, Seed, intersects_quorums, node_states};
 use super::retained::Retained;
 use super::settings::majority_of;
 use crate::checkpoint::{Digest, Epoch, NodeId};
-use crate::transport::Refusal;
-use crate::wire;
+use crate::net::transport::Refusal;
+use crate::net::wire;
 
 /// The name under which a node saves the latest [`Epoch`] that it has promised to follow.
 pub const PROMISED: &str = "promised";

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::{CheckpointId, Epoch, NodeId};
 use crate::error::StoreError;
-use crate::transport::{Class, Frame, Refusal, Transport};
-use crate::wire;
+use crate::net::transport::{Class, Frame, Refusal, Transport};
+use crate::net::wire;
 
 /// The key under which a node saves its membership configuration on disk.
 pub const STATE_KEY: &str = "members";
@@ -69,7 +69,7 @@ impl Members {
 
     /// Returns a configuration of `nodes` in the same epoch. The new version number is greater than both
     /// `self.version` and the argument `version`.
-    pub fn become_of(&self, nodes: BTreeSet<NodeId>, version: u64) -> Self {
+    pub fn with_nodes(&self, nodes: BTreeSet<NodeId>, version: u64) -> Self {
         Self { epoch: self.epoch, version: self.version.max(version) + 1, nodes }
     }
 }
@@ -151,7 +151,7 @@ pub enum Step {
     /// The change cannot be made yet, for example because the joining node has not caught up.
     Wait,
     /// Change to this configuration, which differs by one node.
-    Become(BTreeSet<NodeId>),
+    Change(BTreeSet<NodeId>),
     /// Refuse the request, because too few live members would remain; see [`Answer::TooFew`].
     TooFew { left: u32, needed: u32 },
 }
@@ -170,18 +170,18 @@ pub fn step(
         left.remove(&gone);
         // Dead members cannot acknowledge writes, so count only the live ones.
         let (count, needed) = (left.intersection(living).count() as u32, needed(left.len()));
-        if count < needed { Step::TooFew { left: count, needed } } else { Step::Become(left) }
+        if count < needed { Step::TooFew { left: count, needed } } else { Step::Change(left) }
     };
     let with_it = || {
         let nodes = members.nodes.iter().copied().chain([from]).collect();
-        if caught_up { Step::Become(nodes) } else { Step::Wait }
+        if caught_up { Step::Change(nodes) } else { Step::Wait }
     };
     let inside = members.contains(from);
     match request {
         Request::Leave if !inside => Step::Done,
         Request::Leave => without(from),
         Request::MayLeave => match without(from) {
-            Step::Become(_) => Step::Wait,
+            Step::Change(_) => Step::Wait,
             too_few => too_few,
         },
         Request::Join { replaces, .. } => {
@@ -240,8 +240,8 @@ mod tests {
         Members::initial(nodes(initial_members))
     }
 
-    fn become_of<const N: usize>(nodes: [u64; N]) -> Step {
-        Step::Become(nodes.map(NodeId).into())
+    fn change_to<const N: usize>(nodes: [u64; N]) -> Step {
+        Step::Change(nodes.map(NodeId).into())
     }
 
     fn join(replaces: Option<u64>) -> Request {
@@ -254,10 +254,10 @@ mod tests {
         let (all, without_3) = (nodes([1, 2, 3, 4]), nodes([1, 2, 4]));
         let step = |request, state| step(&three, (NodeId(4), request), state, |_| 2);
         assert_eq!(step(join(None), (&all, false)), Step::Wait, "it has to catch up");
-        assert_eq!(step(join(None), (&all, true)), become_of([1, 2, 3, 4]));
+        assert_eq!(step(join(None), (&all, true)), change_to([1, 2, 3, 4]));
         assert_eq!(step(join(Some(3)), (&all, true)), Step::Wait, "the replaced node is alive");
-        assert_eq!(step(join(Some(3)), (&without_3, true)), become_of([1, 2]));
-        assert_eq!(step(join(Some(9)), (&all, true)), become_of([1, 2, 3, 4]));
+        assert_eq!(step(join(Some(3)), (&without_3, true)), change_to([1, 2]));
+        assert_eq!(step(join(Some(9)), (&all, true)), change_to([1, 2, 3, 4]));
         assert_eq!(step(Request::Leave, (&all, true)), Step::Done);
     }
 
@@ -268,9 +268,9 @@ mod tests {
         assert_eq!(leaving, Step::TooFew { left: 2, needed: 3 });
         let living = nodes([1, 2, 4]);
         let replacing = step(&three, (NodeId(4), join(Some(3))), (&living, true), |_| 3);
-        assert_eq!(replacing, become_of([1, 2, 3, 4]), "its replacement joins first");
+        assert_eq!(replacing, change_to([1, 2, 3, 4]), "its replacement joins first");
         let four = members([1, 2, 3, 4]);
-        assert_eq!(step(&four, (NodeId(4), join(Some(3))), (&living, true), |_| 3), become_of([1, 2, 4]));
+        assert_eq!(step(&four, (NodeId(4), join(Some(3))), (&living, true), |_| 3), change_to([1, 2, 4]));
     }
 
     #[test]
@@ -279,14 +279,14 @@ mod tests {
         let five = members([1, 2, 3, 4, 5]);
         let leaving =
             |living: &BTreeSet<NodeId>| step(&five, (NodeId(3), Request::Leave), (living, true), majority);
-        assert_eq!(leaving(&nodes([1, 2, 3, 4])), become_of([1, 2, 4, 5]));
+        assert_eq!(leaving(&nodes([1, 2, 3, 4])), change_to([1, 2, 4, 5]));
         assert_eq!(leaving(&nodes([1, 2, 3])), Step::TooFew { left: 2, needed: 3 });
     }
 
     #[test]
     fn a_later_epoch_supersedes_every_version_of_an_earlier_one() {
         let (first, second) = (members([1, 2]), Epoch { counter: 2, node: NodeId(2) });
-        let grown = first.become_of([1, 2, 3].map(NodeId).into(), 7);
+        let grown = first.with_nodes([1, 2, 3].map(NodeId).into(), 7);
         assert!(grown.place() > first.place() && first.renewed(second).place() > grown.place());
         assert!(Members::unknown().place() < first.place());
         assert_eq!(grown.place().1, 8);

@@ -19,17 +19,17 @@ use super::contract::{Confirmation, Guarantees, Receipt, Status};
 use super::members::{Answer, Request};
 use super::suitability::Resources;
 use crate::acknowledged::{Acknowledged, Query};
+use crate::blobs::storage::{Storage, StorageError};
+use crate::blobs::transfer::{Transfers, stall_timeout};
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{Checkpoint, Epoch, MAX_CHECKPOINT_BYTES, NodeId, Record};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent, publish_epoch};
-use crate::liveness::Liveness;
-use crate::storage::{Storage, StorageError};
-use crate::supervisor::Supervisor;
-use crate::timers::Timers;
-use crate::transfer::{Transfers, stall_timeout};
-use crate::transport::{Class, Frame, Refusal, Transport};
-use crate::wire;
+use crate::net::liveness::Liveness;
+use crate::net::timers::Timers;
+use crate::net::transport::{Class, Frame, Refusal, Transport};
+use crate::net::wire;
+use crate::support::supervisor::Supervisor;
 
 /// A replication protocol on one node. It elects a leader and decides which records are acknowledged.
 ///
@@ -46,7 +46,7 @@ pub trait Protocol: Any + fmt::Display + Send + Sync {
     /// Replicates `checkpoint`, and returns once it is as safe as [`guarantees`](Self::guarantees) says.
     ///
     /// The store has checked that the checkpoint's epoch is the current one, and that this node leads it or
-    /// [may write itself](crate::settings::Description::forwards_writes). It cancels the call when the epoch
+    /// [may write itself](crate::store::settings::Description::forwards_writes). It cancels the call when the epoch
     /// ends or the write stalls, so the protocol may retry without a limit.
     async fn propose(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError>;
 

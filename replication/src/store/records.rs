@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
+use crate::blobs::storage::{Batch, Storage, StorageError};
 use crate::checkpoint::{CheckpointId, Digest, Record, Slot};
-use crate::storage::{Batch, Storage, StorageError};
-use crate::wire;
+use crate::net::wire;
 
 /// The records of each slot, oldest first.
 pub type Slots = BTreeMap<Slot, VecDeque<Record>>;

@@ -1,5 +1,5 @@
 //! How a backend rebuilds a lost store (a *refill*) from the stores of its peers (the *donors*). This module
-//! only computes the new content; [`admission`](crate::admission) does the I/O.
+//! only computes the new content; [`admission`](crate::node::admission) does the I/O.
 //!
 //! The lost store may have been part of any quorum. If every quorum includes at least one donor, then the
 //! donors together know every vote and every write in which the lost store took part. This is the recovery
@@ -12,14 +12,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::acknowledged::discard_before;
-use crate::archive::NODE_STATE;
+use crate::blobs::storage::{Batch, Tables};
 use crate::blobs::{Blobs, FALLBACKS, PinnedBlob};
 use crate::checkpoint::{Digest, Epoch, NodeId, Record, Slot};
-use crate::members::{self, Members};
-use crate::records;
-use crate::storage::{Batch, Tables};
-use crate::transport::Refusal;
-use crate::wire;
+use crate::net::transport::Refusal;
+use crate::net::wire;
+use crate::store::archive::NODE_STATE;
+use crate::store::members::{self, Members};
+use crate::store::records;
 
 /// A snapshot of one peer's database tables, from which a lost store is rebuilt. It does not include the
 /// bytes of checkpoints.

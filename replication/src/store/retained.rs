@@ -6,10 +6,10 @@ use super::archive::{Archive, Opened};
 use super::protocol::Context;
 use crate::acknowledged::{Acknowledged, Admission, Query};
 use crate::blobs::PinnedBlob;
+use crate::blobs::storage::StorageError;
 use crate::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, HeldCheckpoint, Record, Slot};
 use crate::error::StoreError;
 use crate::event::StoreEvent;
-use crate::storage::StorageError;
 
 /// A node's records. Applies the order rules and retention, keeps the bytes of the retained checkpoints in the
 /// chunk store, and queues every change for the disk. Changes are durable after [`Archive::flush`].

@@ -4,14 +4,14 @@
 //! Each backend defines its name, options and defaults ([`Description`]) and its [`Rules`] in its own folder.
 //! Callers query these instead of matching on the backend.
 
-pub use crate::support::duration::exact_ms;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::NodeId;
-pub use crate::config::InvalidSetting;
-use crate::config::{Compression, ElectionTimeout, Exchange, Payload};
+pub use crate::store::config::InvalidSetting;
+use crate::store::config::{Compression, ElectionTimeout, Exchange, Payload};
+pub use crate::support::duration::exact_ms;
 
 /// Default time for which a `put` may make no progress before it fails with an unknown outcome, in
 /// milliseconds.
@@ -47,7 +47,7 @@ pub struct Description {
     /// Whether the backend orders all writes in one replicated log. If so, reads can be linearizable, and a
     /// node's copy of the log can lag behind the leader's.
     pub has_log: bool,
-    /// Whether the backend selects nodes by their [resources](crate::suitability::Resources).
+    /// Whether the backend selects nodes by their [resources](crate::store::suitability::Resources).
     pub ranks_nodes: bool,
     /// Whether the backend automatically replaces unreachable voters.
     pub replaces_voters: bool,
@@ -143,7 +143,7 @@ pub struct Shared {
     pub election_timeout_hi_ns: u64,
     /// Interval between the aggregator's heartbeats, or between each node's gossip rounds, in nanoseconds.
     pub heartbeat_ns: u64,
-    /// Whether nodes keep a [liveness connection](crate::liveness) to the aggregator, to detect a crash
+    /// Whether nodes keep a [liveness connection](crate::net::liveness) to the aggregator, to detect a crash
     /// before the election timeout expires.
     #[serde(default)]
     pub fast_failover: bool,

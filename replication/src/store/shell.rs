@@ -21,12 +21,12 @@ use super::protocol::{Context, Protocol, Tasks};
 use super::settings::Description;
 use super::{forward, watchdog};
 use crate::acknowledged::{Query, may_write};
+use crate::blobs::transfer::{Transfers, frame_timeout, stall_timeout};
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{Checkpoint, Epoch, NodeId, Record};
 use crate::error::StoreError;
-use crate::transfer::{Transfers, frame_timeout, stall_timeout};
-use crate::transport::{Frame, Handler, Refusal};
-use crate::wire;
+use crate::net::transport::{Frame, Handler, Refusal};
+use crate::net::wire;
 
 /// How long a node keeps trying to leave, or to remove another node.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,9 +8,9 @@ use futures_util::future::BoxFuture;
 use super::archive::copy_blobs;
 use super::records::Slots;
 use super::refill::Salvaged;
+use crate::blobs::storage::{Batch, Storage, StorageError};
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{Digest, HeldCheckpoint, NodeId, Record, Slot};
-use crate::storage::{Batch, Storage, StorageError};
 
 /// Reads a protocol's log from a node's storage, without changing it. Returns `None` if there is no such log.
 pub type ReadLog =

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use super::contract::CheckpointStore;
 use super::protocol::Context;
+use crate::blobs::storage::{Backlog, Disk, StorageError};
 use crate::event::StoreEvent;
-use crate::storage::{Backlog, Disk, StorageError};
 
 /// How many times the disk is checked during one timeout period.
 const CHECKS_PER_TIMEOUT: u32 = 8;

@@ -10,8 +10,8 @@ use redb::backends::InMemoryBackend;
 use tokio::time::Instant;
 
 use super::conformance::Cluster;
-use crate::transport::Transport;
-use crate::transport::channel::{ChannelNetwork, LinkSpec};
+use crate::net::transport::Transport;
+use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
 use crate::{
     AnyOptions, AnyStore, ElectionTimeout, NodeId, Observer, Settings, Site, Storage, StoreConfig,
     StoreEvent, open,

@@ -21,8 +21,8 @@ use crate::checkpoint::{
     Slot,
 };
 use crate::error::{Outcome, StoreError};
-pub use crate::limit::with_random_limits;
 use crate::store::{AnyStore, CheckpointStoreExt, Receipt};
+pub use crate::support::limit::with_random_limits;
 
 /// How long the suite waits for a condition. After this time, the test fails and prints the last observed
 /// state.
@@ -547,7 +547,7 @@ macro_rules! conformance_suite {
     (@one { $(#[$attribute:meta])+ } { $cluster:expr } $property:ident) => {
         $(#[$attribute])+
         async fn $property() {
-            $crate::conformance::Suite::new($cluster).$property().await;
+            $crate::testkit::conformance::Suite::new($cluster).$property().await;
         }
     };
 }

@@ -10,12 +10,12 @@ use async_trait::async_trait;
 use protocols::gossip::{Detector, Thousandths};
 use protocols::{Backup, Gossip, Ledger, Local, Raft, RaftSubset};
 use redb::backends::InMemoryBackend;
-use replication::conformance::Cluster;
+use replication::net::transport::Transport;
+use replication::net::transport::identity::{Authority, Plane};
+use replication::net::transport::quic::{QuicConfig, QuicTransport};
 pub(crate) use replication::testkit::cluster::ChannelCluster;
 use replication::testkit::cluster::site;
-use replication::transport::Transport;
-use replication::transport::identity::{Authority, Plane};
-use replication::transport::quic::{QuicConfig, QuicTransport};
+use replication::testkit::conformance::Cluster;
 use replication::{AnyStore, ElectionTimeout, NodeId, Payload, Settings, Site, Storage, StoreConfig, open};
 use tokio::time::Instant;
 

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
-use replication::transport::quic::SocketWrapper;
+use replication::net::transport::quic::SocketWrapper;
 
 /// The addresses that are currently partitioned from the rest of the cluster. All sockets of a cluster share
 /// this set.

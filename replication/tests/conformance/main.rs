@@ -8,8 +8,8 @@ mod cuts;
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
-use replication::conformance::Cluster;
-use replication::memory::MemoryCluster;
+use replication::testkit::conformance::Cluster;
+use replication::testkit::memory::MemoryCluster;
 use replication::{AnyStore, NodeId, Payload};
 
 use self::clusters::{ChannelCluster, QuicCluster, backup, gossip, ledger, local, raft, raft_subset};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use replication::conformance::{parameters, until};
+use replication::testkit::conformance::{parameters, until};
 use replication::{
     Checkpoint, CheckpointStoreExt as _, Metadata, NodeId, Payload, PinnedBlob, Query, Slot, StorageError,
     StoreConfig, StoreError, UploadError,

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use replication::conformance::parameters;
-use replication::storage::Batch;
+use replication::blobs::storage::Batch;
+use replication::testkit::conformance::parameters;
 use replication::{CheckpointStoreExt, ConfigError, Payload, Storage, StorageError};
 
 use super::disk::Disk;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use redb::StorageBackend;
-use replication::storage::Device;
+use replication::blobs::storage::Device;
 
 /// Size of a sector, which is written atomically.
 const SECTOR_BYTES: usize = 512;

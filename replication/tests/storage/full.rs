@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use replication::conformance::parameters;
-use replication::storage::Batch;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::blobs::storage::Batch;
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::testkit::conformance::parameters;
 use replication::{
     Checkpoint, CheckpointStoreExt, Metadata, NodeId, Payload, Silent, Site, Storage, StorageError,
     StoreConfig, StoreError, open,

@@ -4,7 +4,7 @@
 use std::sync::mpsc;
 
 use futures_util::FutureExt;
-use replication::storage::Batch;
+use replication::blobs::storage::Batch;
 use replication::{Storage, StorageError};
 
 use super::disk::Disk;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use protocols::gossip::{Detector, Thousandths};
 use protocols::{Backup, Gossip, Ledger, Local, Raft};
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
     AnyStore, Checkpoint, CheckpointStoreExt as _, ElectionTimeout, Epoch, Metadata, NodeId, Payload,
     Receipt, Settings, Silent, Site, Storage, StoreConfig, StoreError, open,

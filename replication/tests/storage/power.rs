@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use replication::conformance::parameters;
-use replication::storage::Batch;
+use replication::blobs::storage::Batch;
+use replication::testkit::conformance::parameters;
 use replication::{CheckpointStore, CheckpointStoreExt, NodeId, Payload, Storage, StorageError, StoreConfig};
 
 use super::disk::Disk;

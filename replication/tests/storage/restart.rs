@@ -8,9 +8,9 @@ use bytes::Bytes;
 use protocols::Raft;
 use replication::Store;
 use replication::Survivor;
-use replication::conformance::parameters;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::{Class, Frame, Transport, TransportError};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::{Class, Frame, Transport, TransportError};
+use replication::testkit::conformance::parameters;
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, ConfigError, Digest, ElectionTimeout,
     Epoch, Metadata, NodeId, Payload, Phase, Receipt, Settings, Silent, Site, Slot, Storage, StorageError,

@@ -1,7 +1,7 @@
 //! Tests of `SimulatedDisk`.
 
 use futures_util::FutureExt;
-use replication::storage::{Batch, DiskFault, SimulatedDisk, Storage};
+use replication::blobs::storage::{Batch, DiskFault, SimulatedDisk, Storage};
 
 const ROWS: &str = "rows";
 

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use replication::conformance::until;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::testkit::conformance::until;
 use replication::{
     AnyStore, Checkpoint, CheckpointStoreExt as _, Epoch, Metadata, NodeId, Observer, Payload, Site, Storage,
     StoreConfig, StoreEvent, open,

@@ -9,9 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use protocols::Backup;
 use replication::Store;
-use replication::conformance::{parameters, until};
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::{Class, Transport};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::{Class, Transport};
+use replication::testkit::conformance::{parameters, until};
 use replication::{
     Blob, Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Courier, DEFAULT_RETAINED,
     ElectionTimeout, Epoch, Exchange, Guarantee, HeldCheckpoint, Metadata, NodeId, Observer, Phase,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use protocols::Gossip;
 use protocols::gossip::{Detector, Thousandths};
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
     AnyStore, CheckpointStoreExt as _, NodeId, Settings, Silent, Site, StoreConfig, conformance, open,
 };

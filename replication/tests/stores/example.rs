@@ -33,7 +33,7 @@ fn another_process_resumes_from_the_last_checkpoint() {
         let node = three_nodes::run(NodeId(node.parse().unwrap()));
         return tokio::runtime::Runtime::new().unwrap().block_on(node).unwrap();
     }
-    let (lines, said) = mpsc::channel();
+    let (lines, output) = mpsc::channel();
     let start = |node: usize| {
         let mut process = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "example::another_process_resumes_from_the_last_checkpoint", "--nocapture"])
@@ -51,7 +51,7 @@ fn another_process_resumes_from_the_last_checkpoint() {
         Process(process)
     };
     let mut processes: Vec<Process> = [1, 2, 3].map(start).into();
-    let next = || said.recv_timeout(Duration::from_secs(30)).unwrap();
+    let next = || output.recv_timeout(Duration::from_secs(30)).unwrap();
     let (first, _) = next();
     let (_, second) = next();
     assert!(second.contains("wrote round 2 "), "{second}");

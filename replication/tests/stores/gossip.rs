@@ -9,9 +9,9 @@ use async_trait::async_trait;
 use protocols::Gossip;
 use protocols::gossip::{Detector, Thousandths};
 use replication::Store;
-use replication::conformance::{parameters, until};
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::{Class, Frame, Handler, Refusal, Transport};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::{Class, Frame, Handler, Refusal, Transport};
+use replication::testkit::conformance::{parameters, until};
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, Digest, EPOCH_BOUND_KEY, Epoch, Metadata,
     NodeId, Observer, Phase, Settings, Site, Slot, StoreConfig, StoreError, StoreEvent,

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use protocols::gossip::{Detector, Thousandths};
 use protocols::{Backup, Gossip, Ledger, Local};
-use replication::conformance::{parameters, until};
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::testkit::conformance::{parameters, until};
 use replication::{
     AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, ConfigError, DEFAULT_RETAINED,
     ElectionTimeout, Epoch, Guarantee, Metadata, NodeId, Outcome, Phase, Settings, Silent, Site, Slot,

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use protocols::Ledger;
-use replication::byzantine::falsify;
-use replication::conformance::{parameters, until};
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::store::byzantine::falsify;
+use replication::testkit::conformance::{parameters, until};
 use replication::{
     AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt, ElectionTimeout, Epoch, Metadata, NodeId,
     Observer, Settings, Site, Slot, StoreConfig, StoreEvent,

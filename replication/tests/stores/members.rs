@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use protocols::{Raft, RaftSubset};
 use replication::Store;
-use replication::conformance::{parameters, until};
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::testkit::conformance::{parameters, until};
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt as _, ElectionTimeout, Epoch, Guarantee,
     Metadata, NodeId, Observer, Outcome, Payload, Phase, Settings, Site, Slot, StoreConfig, StoreError,

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use protocols::Raft;
 use protocols::raft::RaftProtocol;
 use replication::Store;
-use replication::conformance::parameters;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::{Class, Frame, Transport, TransportError};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::{Class, Frame, Transport, TransportError};
+use replication::testkit::conformance::parameters;
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, DEFAULT_RETAINED, Digest, ElectionTimeout,
     Epoch, Metadata, NodeId, Observer, Payload, Phase, Query, Settings, Site, Slot, StoreConfig, StoreEvent,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use protocols::gossip::{Detector, Thousandths};
 use protocols::{Backup, Gossip, Ledger, Local, Memory, Raft, RaftSubset};
-use replication::settings::{Membership, Replicas, Shared};
+use replication::store::settings::{Membership, Replicas, Shared};
 use replication::{AnyOptions, DEFAULT_RETAINED, Exchange, NodeId, Payload, Settings};
 
 fn plan(options: impl Into<replication::AnyOptions>) -> Settings {

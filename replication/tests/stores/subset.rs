@@ -8,9 +8,9 @@ use std::time::Duration;
 use protocols::RaftSubset;
 use protocols::raft::RaftProtocol;
 use replication::Store;
-use replication::conformance::parameters;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::{Class, Frame, Transport, TransportError};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::{Class, Frame, Transport, TransportError};
+use replication::testkit::conformance::parameters;
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt as _, ConfigError, Digest, ElectionTimeout,
     Epoch, Metadata, NodeId, Observer, Payload, Phase, Settings, Site, Slot, StoreConfig, StoreEvent,

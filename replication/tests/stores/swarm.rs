@@ -9,9 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use protocols::gossip::{Detector, Thousandths};
 use protocols::{Backup, Gossip, Raft};
-use replication::conformance::{parameters, simulate, until};
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::{Class, FrameCount, Transport};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::{Class, FrameCount, Transport};
+use replication::testkit::conformance::{parameters, simulate, until};
 use replication::{
     AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt, DEFAULT_RETAINED, Digest, ElectionTimeout,
     Epoch, Exchange, Metadata, NodeId, Phase, Settings, Silent, Site, Slot, StoreConfig, open,

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use replication::NodeId;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::frame::HEADER_BYTES;
-use replication::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route};
-use replication::transport::{Class, Frame, Transport, TransportError};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::frame::HEADER_BYTES;
+use replication::net::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route};
+use replication::net::transport::{Class, Frame, Transport, TransportError};
 use tokio::time::{Instant, timeout};
 
 use crate::support::{Actor, ECHO, IDLE, MAX_BODY_BYTES, MEASURE, body, ids, within};
@@ -303,8 +303,12 @@ async fn a_duplicated_request_is_handled_twice_and_answered_once() {
 struct Counter(std::sync::atomic::AtomicU64);
 
 #[async_trait::async_trait]
-impl replication::transport::Handler for Counter {
-    async fn handle(&self, _from: NodeId, _request: Frame) -> Result<Frame, replication::transport::Refusal> {
+impl replication::net::transport::Handler for Counter {
+    async fn handle(
+        &self,
+        _from: NodeId,
+        _request: Frame,
+    ) -> Result<Frame, replication::net::transport::Refusal> {
         self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         Ok(Frame::default())
     }

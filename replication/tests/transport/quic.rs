@@ -11,12 +11,12 @@ use futures_util::future::join_all;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, SendStream, VarInt};
 use replication::NodeId;
-use replication::transport::frame::{self, Decoder, FrameError, HEADER_BYTES, MAX_HEAD_BYTES, Status};
-use replication::transport::identity::{Authority, Identity, Plane};
-use replication::transport::quic::{
+use replication::net::transport::frame::{self, Decoder, FrameError, HEADER_BYTES, MAX_HEAD_BYTES, Status};
+use replication::net::transport::identity::{Authority, Identity, Plane};
+use replication::net::transport::quic::{
     BindError, MAX_BULK_MESH, QuicConfig, QuicTransport, Refusals, SOCKET_BUFFER_BYTES,
 };
-use replication::transport::{Class, DatagramCount, Frame, Lane, Transport, TransportError};
+use replication::net::transport::{Class, DatagramCount, Frame, Lane, Transport, TransportError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -121,8 +121,8 @@ async fn unanswered_connection_attempts_are_counted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_reason_for_a_failed_connection_is_known_until_it_succeeds() {
-    use replication::transport::identity::Authority;
-    use replication::transport::quic::{ConnectFailure, QuicConfig};
+    use replication::net::transport::identity::Authority;
+    use replication::net::transport::quic::{ConnectFailure, QuicConfig};
 
     let [ours, theirs] = [1, 2].map(|byte| Authority::shared("test", &[byte; 32]).unwrap());
     let bind = |authority: &Authority, node, plane| {

@@ -1,4 +1,4 @@
-//! Tests of the contract of [`Transport`](replication::transport::Transport), one property per test, over
+//! Tests of the contract of [`Transport`](replication::net::transport::Transport), one property per test, over
 //! both implementations.
 
 use std::sync::Arc;
@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use replication::NodeId;
-use replication::transport::frame::{HEADER_BYTES, MAX_HEAD_BYTES};
-use replication::transport::{Class, Frame, TransportError};
+use replication::net::transport::frame::{HEADER_BYTES, MAX_HEAD_BYTES};
+use replication::net::transport::{Class, Frame, TransportError};
 use tokio::time::{Instant, timeout};
 
 use crate::support::{Actor, ECHO, HANG, IDLE, MAX_BODY_BYTES, MEASURE, Mesh, REFUSE, body, within};

@@ -17,10 +17,10 @@ use futures_util::future::join_all;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use replication::NodeId;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::identity::{Authority, Identity, Plane};
-use replication::transport::quic::{QuicConfig, QuicTransport, SOCKET_BUFFER_BYTES};
-use replication::transport::{Frame, Handler, Refusal, Transport};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::identity::{Authority, Identity, Plane};
+use replication::net::transport::quic::{QuicConfig, QuicTransport, SOCKET_BUFFER_BYTES};
+use replication::net::transport::{Frame, Handler, Refusal, Transport};
 use tokio::sync::watch;
 
 /// Request tag: the test handler responds with the request's head and body.

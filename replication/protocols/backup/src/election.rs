@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
-use tokio::time::Instant;
-
 use replication::checkpoint::{Epoch, NodeId};
 use replication::net::liveness::ELECTION_ATTEMPTS;
 use replication::store::config::ElectionTimeout;
+use tokio::time::Instant;
 
 /// A node's next action, unless an event occurs first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,13 +8,6 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior};
-
-use super::election::Action;
-use super::network::{Heartbeat, Source, Status};
-use super::node::{EPOCH, Node};
-use super::tag;
 use replication::acknowledged::{Acknowledged, Query};
 use replication::checkpoint::{Checkpoint, Epoch, NodeId, Record, Slot};
 use replication::event::StoreEvent;
@@ -22,6 +15,13 @@ use replication::net::liveness::{self, Follower};
 use replication::net::transport::{Class, Frame};
 use replication::net::wire;
 use replication::store::members;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::election::Action;
+use super::network::{Heartbeat, Source, Status};
+use super::node::{EPOCH, Node};
+use super::tag;
 
 /// Why a node starts an epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +70,7 @@ pub(super) async fn run(node: Arc<Node>, mut liveness: Follower) {
             let started = fail_over(&node, &peers, reason).await;
             if !started && reason == Reason::Bootstrap {
                 // The peers are not ready yet, so pause before the next attempt.
-                tokio::time::sleep(Duration::from_millis(node.config.heartbeat_ms)).await;
+                tokio::time::sleep(node.heartbeat()).await;
             }
             continue;
         }
@@ -99,7 +99,7 @@ pub(super) async fn run(node: Arc<Node>, mut liveness: Follower) {
 /// Sends heartbeats to all peers until this node no longer leads.
 async fn lead(node: &Arc<Node>) {
     let mut heartbeats = JoinSet::new();
-    let mut interval = tokio::time::interval(Duration::from_millis(node.config.heartbeat_ms));
+    let mut interval = tokio::time::interval(node.heartbeat());
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -233,7 +233,7 @@ async fn query_peers(node: &Node, peers: &[NodeId], silent: Option<NodeId>) -> A
     while let Ok(Some((peer, answer))) = tokio::time::timeout_at(until, asked.next()).await {
         answers.extend(answer.map(|answer| (peer, answer)));
         if left.remove(&peer) && left.is_empty() {
-            until = until.min(Instant::now() + Duration::from_millis(node.config.heartbeat_ms));
+            until = until.min(Instant::now() + node.heartbeat());
         }
     }
     answers

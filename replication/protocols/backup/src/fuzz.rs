@@ -1,13 +1,14 @@
 //! Decoders of the messages of this backend, for `fuzz/`.
 
-use super::network::{Heartbeat, MembersUpdate, Status, StoreRequest};
-use super::tag;
 use replication::acknowledged::Query;
 use replication::checkpoint::{Epoch, Record};
 use replication::error::StoreError;
 use replication::net::transport::{Frame, Refusal};
 use replication::net::wire::{self, again, stable};
 use replication::store::members::Place;
+
+use super::network::{Heartbeat, MembersUpdate, Status, StoreRequest};
+use super::tag;
 
 pub fn request(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {

@@ -32,17 +32,29 @@ mod settings;
 mod tag;
 mod writing;
 
-use replication::net::transport::Refusal;
-use replication::store::config::Config;
-use replication::store::members::{Answer, Request};
-use replication::store::retained::Retained;
-use replication::store::{Context, Protocol, Status};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use replication::acknowledged::Query;
+use replication::blobs::PinnedBlob;
+use replication::checkpoint::{Blob, Checkpoint, Epoch, NodeId, Record, Slot};
+use replication::error::StoreError;
+use replication::net::liveness::Follower;
+use replication::net::transport::Refusal;
+use replication::net::transport::{Class, Frame};
+use replication::net::wire;
+use replication::store::config::Config;
+use replication::store::config::ConfigError;
+use replication::store::handover::Handover;
+use replication::store::members::{self, Members};
+use replication::store::members::{Answer, Request};
+use replication::store::retained::Retained;
+use replication::store::suspicion::Suspicion;
+use replication::store::{Context, Protocol, Status};
+use replication::store::{Guarantee, Guarantees, Receipt};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -50,18 +62,6 @@ use self::config::BackupConfig;
 use self::election::Election;
 use self::node::{Node, State};
 pub use self::settings::Backup;
-use replication::acknowledged::Query;
-use replication::blobs::PinnedBlob;
-use replication::checkpoint::{Blob, Checkpoint, Epoch, NodeId, Record, Slot};
-use replication::error::StoreError;
-use replication::net::liveness::Follower;
-use replication::net::transport::{Class, Frame};
-use replication::net::wire;
-use replication::store::config::ConfigError;
-use replication::store::handover::Handover;
-use replication::store::members::{self, Members};
-use replication::store::suspicion::Suspicion;
-use replication::store::{Guarantee, Guarantees, Receipt};
 
 /// Primary-backup replication on one node.
 struct BackupProtocol {
@@ -115,8 +115,10 @@ impl BackupProtocol {
         node.spawn(failover::run(node.clone(), Follower::new(node.liveness.clone(), local)));
         let deposed = node.clone();
         node.spawn(async move {
-            let peers = (&*deposed.transport, &*deposed.transfers);
-            deposed.handover.run(deposed.aggregator.subscribe(), peers, &*deposed).await;
+            deposed
+                .handover
+                .run(deposed.aggregator.subscribe(), &*deposed.transport, &deposed.transfers, &*deposed)
+                .await;
         });
         Ok(Arc::new(Self { node, returned: Mutex::default() }))
     }

@@ -20,16 +20,16 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-
-use super::failover::send_heartbeat;
-use super::network::{MembersUpdate, Source};
-use super::node::Node;
-use super::tag;
 use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, NodeId, Record};
 use replication::error::StoreError;
 use replication::net::transport::{Class, Frame};
 use replication::net::wire;
 use replication::store::members::{self, Answer, Members, Place, Request, Step, step};
+
+use super::failover::send_heartbeat;
+use super::network::{MembersUpdate, Source};
+use super::node::Node;
+use super::tag;
 
 /// While this guard exists, the node that is leaving does not count as a replica.
 struct Leaving<'a>(&'a Node);
@@ -121,7 +121,7 @@ impl Node {
             Step::Done => Answer::Done,
             Step::Wait => Answer::UnderWay,
             Step::TooFew { left, needed } => Answer::TooFew { left, needed },
-            Step::Become(nodes) => {
+            Step::Change(nodes) => {
                 let gone = before.nodes().difference(&nodes).next().copied();
                 let last = !matches!(request, Request::Join { .. } if gone.is_some());
                 let _leaving = Leaving::new(self, gone);
@@ -130,7 +130,7 @@ impl Node {
                     None => Ok(()),
                 };
                 let changed = match moved {
-                    Ok(()) => self.become_members(epoch, &before, nodes).await,
+                    Ok(()) => self.commit_change(epoch, &before, nodes).await,
                     Err(error) => {
                         tracing::info!(%error, "the checkpoints of a leaving node are not replicated yet");
                         false
@@ -175,10 +175,10 @@ impl Node {
 
     /// Replaces the configuration `before` with one whose members are `nodes`. Returns whether the new
     /// configuration has taken effect.
-    async fn become_members(&self, epoch: Epoch, before: &Members, nodes: BTreeSet<NodeId>) -> bool {
+    async fn commit_change(&self, epoch: Epoch, before: &Members, nodes: BTreeSet<NodeId>) -> bool {
         let next = {
             let mut state = self.state();
-            let next = before.become_of(nodes, state.proposed);
+            let next = before.with_nodes(nodes, state.proposed);
             state.proposed = next.place().1;
             next
         };

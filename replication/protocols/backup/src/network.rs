@@ -1,16 +1,16 @@
 //! The messages of this backend, and their handlers.
 
-use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
-
-use super::node::Node;
-use super::tag;
 use replication::acknowledged::Query;
 use replication::checkpoint::{Checkpoint, Epoch, MAX_CHECKPOINT_BYTES, NodeId, Record};
 use replication::error::StoreError;
 use replication::net::transport::{Frame, Refusal};
 use replication::net::wire;
 use replication::store::members::{Members, Place};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::node::Node;
+use super::tag;
 
 /// Where a backup gets the bytes of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,7 +151,7 @@ impl Inbox<'_> {
             tag::ENQUIRE => Ok(self.status()),
             tag::TRANSFER_LEADERSHIP => self.transfer_leadership(from, &request),
             tag::READ => self.read(&request),
-            wire::HANDOVER => self.0.handover.answer((from, request), &self.0.transfers, self.0).await,
+            wire::HANDOVER => self.0.handover.answer(from, request, &self.0.transfers, self.0).await,
             tag::MEMBERS => self.members(from, &request).await,
             unknown => Err(Refusal(format!("unknown message {unknown}"))),
         }

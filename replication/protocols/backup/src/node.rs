@@ -1,23 +1,23 @@
 //! The state that a node's tasks share, and its updates for new epochs and checkpoints.
 
-use replication::store::Context;
-use replication::store::retained::Retained;
 use std::ops::Deref;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use replication::acknowledged::Query;
+use replication::checkpoint::{Epoch, NodeId, Record};
+use replication::error::StoreError;
+use replication::event::{StoreEvent, publish_epoch};
+use replication::store::Context;
+use replication::store::archive::Archive;
+use replication::store::handover::Handover;
+use replication::store::members::Members;
+use replication::store::retained::Retained;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::config::BackupConfig;
 use super::election::{Election, Observed};
-use replication::acknowledged::Query;
-use replication::checkpoint::{Epoch, NodeId, Record};
-use replication::error::StoreError;
-use replication::event::{StoreEvent, publish_epoch};
-use replication::store::archive::Archive;
-use replication::store::handover::Handover;
-use replication::store::members::Members;
 
 /// Database key under which a node stores the highest epoch that it has seen.
 pub(super) const EPOCH: &str = "epoch";

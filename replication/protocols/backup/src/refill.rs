@@ -3,9 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use super::config::BackupConfig;
-use super::failover::merge;
-use super::node::EPOCH;
 use replication::acknowledged::Acknowledged;
 use replication::checkpoint::{Digest, Epoch, NodeId};
 use replication::net::transport::Refusal;
@@ -14,6 +11,10 @@ use replication::store::archive::{CHECKPOINTS, NODE_STATE};
 use replication::store::refill::{
     Donors, Refill, Seed, all_records, includes_leader, intersects_quorums, node_states,
 };
+
+use super::config::BackupConfig;
+use super::failover::merge;
+use super::node::EPOCH;
 
 impl Refill for BackupConfig {
     fn protocol(&self) -> &'static str {

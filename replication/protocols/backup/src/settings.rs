@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use super::BackupProtocol;
-use super::config::BackupConfig;
 use replication::store::config::{Config, Opening};
 use replication::store::refill::Refill;
 use replication::store::settings::Flag;
-use replication::{Context, Options, Protocol};
-use serde::{Deserialize, Serialize};
-
 use replication::store::settings::{
     Conditions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Rules, Shared,
 };
+use replication::{Context, Options, Protocol};
+use serde::{Deserialize, Serialize};
+
+use super::BackupProtocol;
+use super::config::BackupConfig;
 
 /// The options of primary-backup replication.
 ///

@@ -1,26 +1,26 @@
 //! Performs a write on the aggregator: sends the checkpoint to its successors, in order, until enough of them
 //! have stored it as backups.
 
-use replication::acknowledged::may_write;
-use replication::checkpoint::Record;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-
-use super::network::{Source, StoreRequest};
-use super::node::Node;
-use super::tag;
 use replication::acknowledged::Query;
+use replication::acknowledged::may_write;
 use replication::blobs::PinnedBlob;
 use replication::blobs::transfer::{Transfers, processing_time, provision_timeout};
+use replication::checkpoint::Record;
 use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, NodeId, Slot};
 use replication::error::StoreError;
 use replication::net::transport::{Class, Frame};
 use replication::net::wire;
 use replication::store::handover;
 use replication::store::{Guarantee, Receipt};
+
+use super::network::{Source, StoreRequest};
+use super::node::Node;
+use super::tag;
 
 /// Number of heartbeat intervals that the aggregator waits for a stalled backup before it also sends the
 /// checkpoint to the next node. The time to hash and copy the checkpoint is added to this wait.
@@ -113,9 +113,7 @@ impl Node {
             let mut missing = wanted - replicas.len();
             while replicas.len() < wanted {
                 asked.extend(
-                    next.by_ref()
-                        .take(missing)
-                        .map(|node| self.ask(node, epoch, checkpoint, (source, fills))),
+                    next.by_ref().take(missing).map(|node| self.ask(node, epoch, checkpoint, source, fills)),
                 );
                 if asked.is_empty() {
                     break;
@@ -140,7 +138,7 @@ impl Node {
             }
             // Do not attach the bytes when retrying, because the nodes may have received them already.
             source = Source::There;
-            tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms)).await;
+            tokio::time::sleep(self.heartbeat()).await;
         }
     }
 
@@ -149,7 +147,8 @@ impl Node {
         backup: NodeId,
         epoch: Epoch,
         checkpoint: &Checkpoint<PinnedBlob>,
-        (source, fills): (Source, bool),
+        source: Source,
+        fills: bool,
     ) -> (NodeId, Result<(), StoreError>) {
         let request = StoreRequest { epoch, record: checkpoint.record().clone(), source, fills };
         let mut frame = Frame::new(tag::STORE, wire::encode(&request));

@@ -7,13 +7,14 @@
 
 use std::fmt::Write as _;
 
-use serde::{Deserialize, Serialize};
-
-use super::election::MAX_COUNTER;
 use replication::checkpoint::{
     CheckpointId, Digest, Epoch, MAX_CHECKPOINT_BYTES, Metadata, NodeId, Phase, Record, Slot,
 };
 use replication::net::wire;
+use serde::{Deserialize, Serialize};
+
+/// Largest epoch counter accepted from a peer, so that incrementing a counter cannot overflow.
+pub(super) const MAX_COUNTER: u64 = u64::MAX / 2;
 
 /// Limit on one value in gossip state, in bytes.
 pub(super) const MAX_VALUE_BYTES: usize = 256;

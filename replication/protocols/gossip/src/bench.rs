@@ -6,7 +6,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use replication::Context;
-
+use replication::checkpoint::{CheckpointId, DEFAULT_RETAINED, Digest, Epoch, Metadata, NodeId, Phase, Slot};
+use replication::event::Silent;
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::store::config::Site;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
@@ -16,12 +19,7 @@ use super::config::GossipConfig;
 use super::core::{Core, Peer};
 use super::detector::Detector;
 use super::fetch::{Fetch, Step};
-
 use super::recovery::Recovered;
-use replication::checkpoint::{CheckpointId, DEFAULT_RETAINED, Digest, Epoch, Metadata, NodeId, Phase, Slot};
-use replication::event::Silent;
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::store::config::Site;
 
 const LOCAL: NodeId = NodeId(1);
 const WRITER: NodeId = NodeId(2);
@@ -69,7 +67,7 @@ impl Neighbourhood {
             let transport = ChannelNetwork::new(1, LinkSpec::default(), [LOCAL, WRITER]).join(LOCAL);
             let site = Site::new(transport, Arc::new(Silent));
             let context = Context::detached(config.common.clone(), site).expect("no storage, no error");
-            let recovered = Recovered::read(&config, LOCAL, false, (None, context.blobs())).await;
+            let recovered = Recovered::read(&config, LOCAL, false, None, context.blobs()).await;
             let Ok(recovered) = recovered else { panic!("no storage, no error") };
             Arc::new(Core::new(config, context, recovered, 1, tokio::sync::mpsc::channel(1).0))
         });

@@ -9,6 +9,12 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use replication::blobs::transfer::stall_timeout;
+use replication::checkpoint::{Epoch, NodeId, Slot};
+use replication::net::liveness::Follower;
+use replication::net::transport::{Class, Frame};
+use replication::net::wire;
+use replication::store::members::Members;
 use tokio::time::Instant;
 
 use super::announce::Announcement;
@@ -17,12 +23,6 @@ use super::core::{Core, State};
 use super::election::Decision;
 use super::messages::{PromiseRequest, PromiseResponse};
 use super::tag;
-use replication::blobs::transfer::stall_timeout;
-use replication::checkpoint::{Epoch, NodeId, Slot};
-use replication::net::liveness::Follower;
-use replication::net::transport::{Class, Frame};
-use replication::net::wire;
-use replication::store::members::Members;
 
 /// A candidate waits for promises (votes) for two heartbeat intervals plus this duration.
 const PROMISE_GRACE: Duration = Duration::from_millis(250);

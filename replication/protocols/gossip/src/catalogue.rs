@@ -8,8 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::announce::{Announcement, Order, metadata_digest, order};
 use replication::checkpoint::{CheckpointId, Digest, Metadata, NodeId, Record, Slot, retained_digests};
+
+use super::announce::{Announcement, Order, metadata_digest, order};
 
 /// Maximum number of slots that a node tracks. This is enough for every worker to use one slot per tensor of
 /// a large model.
@@ -272,8 +273,9 @@ impl Catalogue {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use replication::checkpoint::{Epoch, Phase};
+
+    use super::*;
 
     fn announced(counter: u64, round: u64, content: &[u8]) -> Announcement {
         let epoch = Epoch { counter, node: NodeId(1) };

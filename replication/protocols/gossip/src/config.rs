@@ -4,9 +4,10 @@ use std::fmt;
 use std::ops::Deref;
 use std::time::Duration;
 
+use replication::store::config::Config;
+
 use super::Gossip;
 use super::detector::Detector;
-use replication::store::config::Config;
 
 /// The options, and the configuration of the store. The heartbeat interval is used as the probe interval.
 #[derive(Debug, Clone)]

@@ -1,7 +1,6 @@
 //! The state that all tasks of one gossip node share. A single lock protects it, and tasks can wait for it to
 //! change.
 
-use replication::store::Context;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::ops::Deref;
@@ -10,6 +9,17 @@ use std::time::Duration;
 
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
+use replication::blobs::Blobs;
+use replication::blobs::transfer::swarm;
+use replication::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId, Slot};
+use replication::event::{StoreEvent, publish_epoch};
+use replication::net::transport::{Class, Frame, TransportError};
+use replication::net::wire;
+use replication::store::Context;
+use replication::store::archive::Archive;
+use replication::store::handover::Handover;
+use replication::store::members::{Members, Place};
+use replication::support::changes::Changes;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -24,16 +34,6 @@ use super::fetch::Uploads;
 use super::messages::{Have, MAX_RUMOUR_METADATA_BYTES, Rumour, RumourResponse, Yield};
 use super::recovery::{Recovered, keep_promises, keep_slot};
 use super::tag;
-use replication::blobs::Blobs;
-use replication::blobs::transfer::swarm;
-use replication::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId, Slot};
-use replication::event::{StoreEvent, publish_epoch};
-use replication::net::transport::{Class, Frame, TransportError};
-use replication::net::wire;
-use replication::store::archive::Archive;
-use replication::store::handover::Handover;
-use replication::store::members::{Members, Place};
-use replication::support::changes::Changes;
 
 /// When two nodes lead at the same time, the pair is remembered so that it is reported only once. This is the
 /// maximum number of remembered pairs.
@@ -247,7 +247,8 @@ impl Core {
             suspicions: Suspicions::new(
                 local,
                 config.options.detector,
-                (config.interval(), config.effective_timeout()),
+                config.interval(),
+                config.effective_timeout(),
                 Instant::now(),
             ),
             suspicions_changed_at: None,

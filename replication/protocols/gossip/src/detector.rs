@@ -13,12 +13,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use replication::checkpoint::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::election::MAX_COUNTER;
+use super::announce::MAX_COUNTER;
 use super::network::MAX_NODES;
-use replication::checkpoint::NodeId;
 
 /// With [`Detector::EventuallyPerfect`], a peer's timeout grows to at most this multiple of the initial one.
 pub const MAX_TIMEOUT_GROWTH: u32 = 32;
@@ -108,7 +108,8 @@ impl Suspicions {
     pub(super) fn new(
         local: NodeId,
         detector: Detector,
-        (interval, timeout): (Duration, Duration),
+        interval: Duration,
+        timeout: Duration,
         now: Instant,
     ) -> Self {
         let (entries, fingerprint) = (BTreeMap::new(), fingerprint([]));
@@ -258,7 +259,7 @@ mod tests {
 
     /// Creates a table in which a suspected node has 1200 - 75 - 400 = 725 ms to refute the suspicion.
     fn table(local: u64, detector: Detector, now: Instant) -> Suspicions {
-        Suspicions::new(NodeId(local), detector, (ms(100), ms(1200)), now)
+        Suspicions::new(NodeId(local), detector, ms(100), ms(1200), now)
     }
 
     #[test]

@@ -9,21 +9,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chitchat::{ChitchatConfig, ChitchatHandle, FailureDetectorConfig, NodeState};
-
 use rand::seq::IndexedRandom;
+use replication::checkpoint::{CheckpointId, Epoch, NodeId};
+use replication::support::limit::Limit;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::MAX_ANNOUNCED;
 use super::announce::{Announcement, epoch_to_text, parse_epoch};
 use super::catalogue::MAX_SLOTS;
-
 use super::core::Core;
 use super::detector::fingerprint;
 use super::network::{Addresses, Bridge};
 use super::probe::StateSync;
-use replication::checkpoint::{CheckpointId, Epoch, NodeId};
-use replication::support::limit::Limit;
 
 /// How often chitchat removes the state of nodes that stopped long ago.
 const HOUSEKEEPING: Duration = Duration::from_secs(3600);

@@ -17,14 +17,12 @@ use std::time::Duration;
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
+use replication::checkpoint::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::announce::MAX_COUNTER;
 use super::announce::Order;
-use replication::checkpoint::{Epoch, NodeId};
-
-/// Largest epoch counter accepted from a peer, so that incrementing a counter cannot overflow.
-pub(super) const MAX_COUNTER: u64 = u64::MAX / 2;
 
 /// How many heartbeat intervals a node waits for another candidate to win before it becomes a candidate
 /// itself. After startup, a node also waits at most this long for its peers' suitability scores, which
@@ -416,9 +414,9 @@ pub(super) fn ranked(live: &BTreeSet<NodeId>, fitness: &BTreeMap<NodeId, Fitness
 #[cfg(test)]
 mod tests {
     use rand::SeedableRng;
+    use replication::checkpoint::Phase;
 
     use super::*;
-    use replication::checkpoint::Phase;
 
     const INTERVAL: Duration = Duration::from_millis(100);
 

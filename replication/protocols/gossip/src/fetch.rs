@@ -11,10 +11,9 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
-use tokio::time::Instant;
-
 use replication::checkpoint::{Digest, NodeId};
 use replication::support::limit::Limit;
+use tokio::time::Instant;
 
 /// Maximum number of concurrent uploads per node.
 pub(super) const MAX_UPLOADS: usize = 2;

@@ -1,6 +1,10 @@
 //! Exposes the gossip backend's decoders, for messages and for values in gossip state, to the fuzz tests in
 //! `fuzz/`.
 
+use replication::checkpoint::{CheckpointId, Epoch, Metadata, NodeId};
+use replication::net::transport::{Frame, Refusal};
+use replication::net::wire::{again, stable};
+
 use super::announce::{Announcement, MAX_VALUE_BYTES, epoch_to_text, parse_epoch};
 use super::messages::{
     Ack, Have, LeadershipTransfer, MembersResponse, MembersUpdate, Ping, PromiseRequest, PromiseResponse,
@@ -8,9 +12,6 @@ use super::messages::{
 };
 use super::network::Addresses;
 use super::tag;
-use replication::checkpoint::{CheckpointId, Epoch, Metadata, NodeId};
-use replication::net::transport::{Frame, Refusal};
-use replication::net::wire::{again, stable};
 
 pub fn request(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {

@@ -1,8 +1,11 @@
 //! Dispatches and answers the requests of peers. Refuses a message in which a peer claims to be another node.
 
-use super::writer::Writer;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+
+use replication::checkpoint::{Epoch, NodeId};
+use replication::net::transport::{Frame, Refusal};
+use replication::net::wire;
 
 use super::catalogue::Learned;
 use super::core::Core;
@@ -11,9 +14,7 @@ use super::messages::{
 };
 use super::network::Bridge;
 use super::tag;
-use replication::checkpoint::{Epoch, NodeId};
-use replication::net::transport::{Frame, Refusal};
-use replication::net::wire;
+use super::writer::Writer;
 
 pub(super) struct Inbox {
     pub(super) core: Arc<Core>,
@@ -43,7 +44,7 @@ impl Inbox {
                 self.core.on_members_update(update).await
             }
             wire::HANDOVER if !self.core.config.linear() => {
-                self.core.handover.answer((from, request), &self.core.transfers, &Writer(&self.core)).await
+                self.core.handover.answer(from, request, &self.core.transfers, &Writer(&self.core)).await
             }
             tag => Err(Refusal(format!("unknown message {tag}"))),
         }

@@ -37,16 +37,27 @@ mod settings;
 mod tag;
 mod writer;
 
-use replication::net::transport::Refusal;
-use replication::store::config::Config;
-use replication::store::members::{Answer, Request};
-use replication::store::{Context, Protocol, Status};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use replication::acknowledged::Query;
+use replication::blobs::PinnedBlob;
+use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
+use replication::error::StoreError;
+use replication::net::liveness::Follower;
+use replication::net::transport::Refusal;
+use replication::net::transport::{Class, Frame, TransportError};
+use replication::net::wire;
+use replication::store::config::Config;
+use replication::store::config::ConfigError;
+use replication::store::members::{Answer, Request};
+use replication::store::suspicion::Suspicion;
+use replication::store::{Context, Protocol, Status};
+use replication::store::{Guarantee, Guarantees, Receipt};
+use replication::support::limit::Limit;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -57,17 +68,6 @@ use self::core::{Core, MESSAGE_TIMEOUT};
 pub use self::detector::{Detector, MAX_TIMEOUT_GROWTH};
 use self::messages::LeadershipTransfer;
 pub use self::settings::{Gossip, Thousandths};
-use replication::acknowledged::Query;
-use replication::blobs::PinnedBlob;
-use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
-use replication::error::StoreError;
-use replication::net::liveness::Follower;
-use replication::net::transport::{Class, Frame, TransportError};
-use replication::net::wire;
-use replication::store::config::ConfigError;
-use replication::store::suspicion::Suspicion;
-use replication::store::{Guarantee, Guarantees, Receipt};
-use replication::support::limit::Limit;
 
 /// Maximum number of checkpoints that a node announces in its gossip state. The newest checkpoint of each
 /// named job is announced in addition.
@@ -98,8 +98,7 @@ impl GossipProtocol {
             (context.local(), GossipConfig { options, common: Config::clone(&context.config) });
         let addresses = network::Addresses::new(&config.nodes);
         addresses.learn(local);
-        let recovered =
-            recovery::Recovered::read(&config, local, joins, (storage, transfers.blobs())).await?;
+        let recovered = recovery::Recovered::read(&config, local, joins, storage, transfers.blobs()).await?;
         let id = network::Addresses::id(local, recovered.life);
         let chitchat = driver::chitchat_config(id);
         let (to_exchange, exchanges) = mpsc::channel(MAX_EXCHANGES.get());
@@ -137,7 +136,8 @@ impl GossipProtocol {
                 core.handover
                     .run(
                         core.aggregator.subscribe(),
-                        (&*core.transport, &core.transfers),
+                        &*core.transport,
+                        &core.transfers,
                         &writer::Writer(&core),
                     )
                     .await;

@@ -33,6 +33,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use replication::checkpoint::{Epoch, NodeId, Slot};
+use replication::event::StoreEvent;
+use replication::net::transport::{Class, Frame, Refusal};
+use replication::net::wire;
+use replication::store::members::{Answer, Members, Place, Request, Step, step};
 use tokio::time::Instant;
 
 use super::announce::Announcement;
@@ -42,11 +47,6 @@ use super::core::{Core, State};
 use super::messages::{MembersResponse, MembersUpdate};
 use super::recovery::keep_members;
 use super::tag;
-use replication::checkpoint::{Epoch, NodeId, Slot};
-use replication::event::StoreEvent;
-use replication::net::transport::{Class, Frame, Refusal};
-use replication::net::wire;
-use replication::store::members::{Answer, Members, Place, Request, Step, step};
 
 /// Maximum number of checkpoints that a node lists for the aggregator during a membership change. A node that
 /// holds more refuses the request, because a configuration must not be committed based on an incomplete list.
@@ -272,7 +272,7 @@ impl Core {
     /// Changes the configuration from `before` to `next`, as the aggregator of `epoch`. Returns whether
     /// `next` was committed. If too few members of `next` respond, restores `before`. That is safe because
     /// `before` was committed and differs from `next` by one node, so their majorities always overlap.
-    async fn become_members(
+    async fn commit_change(
         self: &Arc<Self>,
         epoch: Epoch,
         before: &Members,
@@ -291,7 +291,7 @@ impl Core {
         let commit = self.commit_members(epoch, beside).await;
         if commit == Commit::TooFew {
             tracing::info!(%epoch, "too few of the new members respond: the previous members are restored");
-            self.install(&next.become_of(before.nodes().clone(), 0));
+            self.install(&next.with_nodes(before.nodes().clone(), 0));
         }
         let committed = commit == Commit::Done;
         if committed {
@@ -331,10 +331,10 @@ impl Core {
             Step::TooFew { left, needed } => return Answer::TooFew { left, needed },
             Step::Wait => false,
             Step::Done => self.commit_members(epoch, from).await == Commit::Done,
-            Step::Become(nodes) => {
-                let next = before.become_of(nodes, 0);
+            Step::Change(nodes) => {
+                let next = before.with_nodes(nodes, 0);
                 self.commit_members(epoch, from).await == Commit::Done
-                    && self.become_members(epoch, &before, next, from).await
+                    && self.commit_change(epoch, &before, next, from).await
                     // Replacing a dead node takes two changes, a removal and an addition. The request is
                     // complete only after the change that adds or removes the sender, `from`.
                     && self.state().members.nodes().symmetric_difference(before.nodes()).any(|node| *node == from)

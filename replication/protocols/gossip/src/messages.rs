@@ -1,13 +1,13 @@
 //! The messages that nodes send directly rather than through chitchat. Each is encoded as the head of a
 //! frame.
 
+use replication::checkpoint::{CheckpointId, Digest, Epoch, Metadata};
+use replication::store::members::{Members, Place};
+use replication::support::limit::Limit;
 use serde::{Deserialize, Serialize};
 
 use super::announce::Announcement;
 use super::detector::Incarnations;
-use replication::checkpoint::{CheckpointId, Digest, Epoch, Metadata};
-use replication::store::members::{Members, Place};
-use replication::support::limit::Limit;
 
 /// Maximum size of the checkpoint metadata in a [`Rumour`], in bytes. Receivers request larger metadata
 /// separately.

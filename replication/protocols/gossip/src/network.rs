@@ -16,7 +16,6 @@
 //! fixed list of members, because nodes may join at any time. So a message is refused only if it gives a node
 //! the wrong address, or names more nodes than a cluster can have.
 
-use replication::store::Context;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,12 +24,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable};
+use replication::checkpoint::NodeId;
+use replication::net::transport::{Class, Frame, Refusal, Transport};
+use replication::store::Context;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::tag;
-use replication::checkpoint::NodeId;
-use replication::net::transport::{Class, Frame, Refusal, Transport};
 
 /// Maximum number of messages queued for chitchat or for the transport. Further ones are dropped.
 const MAX_QUEUED: usize = 64;

@@ -17,15 +17,15 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
+use replication::checkpoint::NodeId;
+use replication::net::transport::{Class, Frame};
+use replication::net::wire;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::core::{Core, MESSAGE_TIMEOUT, State};
 use super::detector::{Incarnations, Suspicions};
 use super::messages::{Ack, Ping};
 use super::tag;
-use replication::checkpoint::NodeId;
-use replication::net::transport::{Class, Frame};
-use replication::net::wire;
 
 /// Number of peers that are asked to ping a node that did not answer a direct probe.
 const HELPERS: usize = 3;

@@ -5,6 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::IndexedRandom;
+use replication::blobs::PinnedBlob;
+use replication::blobs::transfer::protocol::{Pull, Pulled};
+use replication::blobs::transfer::{PullError, processing_time, provision_timeout, stall_timeout};
+use replication::checkpoint::{CheckpointId, Metadata, NodeId};
+use replication::event::StoreEvent;
+use replication::net::transport::{Class, Frame, Refusal};
+use replication::net::wire;
 use tokio::time::Instant;
 
 use super::announce::Announcement;
@@ -12,14 +19,6 @@ use super::core::{Core, MESSAGE_TIMEOUT};
 use super::fetch::{Fetch, Step};
 use super::messages::MAX_REFERRALS;
 use super::tag;
-use replication::blobs::PinnedBlob;
-use replication::blobs::transfer::protocol::{Pull, Pulled};
-use replication::blobs::transfer::{PullError, processing_time, provision_timeout, stall_timeout};
-use replication::checkpoint::{CheckpointId, Metadata, NodeId};
-use replication::event::StoreEvent;
-
-use replication::net::transport::{Class, Frame, Refusal};
-use replication::net::wire;
 
 /// Minimum pause before a busy replica is asked again.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);

@@ -5,15 +5,16 @@
 
 use std::collections::VecDeque;
 
-use super::announce::Announcement;
-use super::catalogue::Catalogue;
-use super::config::GossipConfig;
-use super::election::Promises;
 use replication::blobs::Blobs;
 use replication::blobs::storage::{Storage, StorageError};
 use replication::checkpoint::{NodeId, Slot};
 use replication::store::archive::{Archive, Opened};
 use replication::store::members::{self, Members};
+
+use super::announce::Announcement;
+use super::catalogue::Catalogue;
+use super::config::GossipConfig;
+use super::election::Promises;
 
 /// Database key under which the node's election promises (votes) are stored.
 pub(super) const PROMISES: &str = "promises";
@@ -42,7 +43,8 @@ impl Recovered {
         config: &GossipConfig,
         local: NodeId,
         joins: bool,
-        (storage, blobs): (Option<Storage>, &Blobs),
+        storage: Option<Storage>,
+        blobs: &Blobs,
     ) -> Result<Self, StorageError> {
         let nodes: Vec<String> = config.nodes.iter().map(NodeId::to_string).collect();
         // This label is compared with the one on disk, so its wording must not change.

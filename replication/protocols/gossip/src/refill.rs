@@ -4,9 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use super::config::GossipConfig;
-use super::election::Promises;
-use super::recovery::PROMISES;
 use replication::checkpoint::{Digest, NodeId};
 use replication::net::transport::Refusal;
 use replication::net::wire;
@@ -15,6 +12,10 @@ use replication::store::refill::{
     Donors, Refill, Seed, all_records, includes_leader, intersects_quorums, node_states,
 };
 use replication::store::settings::majority_of;
+
+use super::config::GossipConfig;
+use super::election::Promises;
+use super::recovery::PROMISES;
 
 impl Refill for GossipConfig {
     fn protocol(&self) -> &'static str {

@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use replication::store::config::{Config, Opening};
 use replication::store::refill::Refill;
+use replication::store::settings::Conditions;
 use replication::store::settings::Flag;
+use replication::store::settings::{
+    Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, Shared, exact_ms,
+    majority_of,
+};
 use replication::{Context, Options, Protocol};
 use serde::{Deserialize, Serialize};
 
 use super::config::GossipConfig;
 use super::{Detector, GossipProtocol, replicas_among};
-use replication::store::settings::Conditions;
-use replication::store::settings::{
-    Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, Shared, exact_ms,
-    majority_of,
-};
 
 /// Lower bound of `--suspicion`, in thousandths of the heartbeat interval. With a shorter detection time, one
 /// late probe would get a node declared dead.

@@ -1,17 +1,10 @@
 //! Writes one checkpoint: stores it locally, announces it to the peers, and waits until enough nodes have
 //! acknowledged it.
 
-use replication::acknowledged::may_write;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::announce::Announcement;
-use super::core::Core;
-use super::core::State;
-use super::election::Election;
-use super::messages::RumourResponse;
-use super::tag;
-
+use replication::acknowledged::may_write;
 use replication::blobs::PinnedBlob;
 use replication::blobs::transfer::swarm;
 use replication::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, NodeId, Slot};
@@ -20,6 +13,13 @@ use replication::net::transport::{Class, Frame};
 use replication::net::wire;
 use replication::store::handover;
 use replication::store::{Guarantee, Receipt};
+
+use super::announce::Announcement;
+use super::core::Core;
+use super::core::State;
+use super::election::Election;
+use super::messages::RumourResponse;
+use super::tag;
 
 impl Core {
     /// Writes a checkpoint, as the aggregator of its epoch or as the worker that owns its slot.

@@ -3,13 +3,13 @@
 use arc_malachitebft_core_types::NilOrVal;
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
-
-use super::context::{Proposal, Value, Vote};
-use super::message::{CONSENSUS, Message};
 use replication::checkpoint::Digest;
 use replication::net::transport::Frame;
 use replication::net::transport::signer::Signer;
 use replication::net::wire;
+
+use super::context::{Proposal, Value, Vote};
+use super::message::{CONSENSUS, Message};
 
 /// Returns a copy of `frame` with a different vote or block, signed again. Returns `None` if the frame is not
 /// a vote or proposal of `signer`.

@@ -10,15 +10,15 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use replication::checkpoint::{Digest, NodeId};
+use replication::net::transport::{Class, Frame};
+use replication::net::wire;
 use tokio::sync::mpsc;
 
 use super::chain::Chain;
 use super::history::Snapshot;
 use super::message::{BLOCKS, Certified, SNAPSHOT};
 use super::node::{Caught, Node};
-use replication::checkpoint::{Digest, NodeId};
-use replication::net::transport::{Class, Frame};
-use replication::net::wire;
 
 /// Fetches blocks whenever a peer reports a greater height than this node's.
 pub(super) async fn run(node: Arc<Node>, caught: mpsc::Sender<Caught>) {

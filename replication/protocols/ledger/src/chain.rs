@@ -6,13 +6,14 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
-
-use super::context::{Turns, Value};
 use replication::acknowledged::{Acknowledged, Admission};
 use replication::checkpoint::{Digest, Epoch, MAX_CHECKPOINT_BYTES, MAX_METADATA_BYTES, NodeId, Record};
-use replication::net::transport::signer::{Signature, Signer};
+use replication::net::transport::signer::Signer;
 use replication::net::wire;
+use serde::{Deserialize, Serialize};
+
+use super::block::{Block, Content, signed_bytes};
+use super::context::{Turns, Value};
 
 /// Minimum number of members. With fewer, a single Byzantine node could not be outvoted.
 pub(crate) const LEAST_MEMBERS: usize = 4;
@@ -23,37 +24,6 @@ pub(super) const MAX_PUTS: usize = 64;
 /// Returns the quorum size: more than two thirds of `members`.
 pub(crate) fn quorum_of(members: usize) -> usize {
     members * 2 / 3 + 1
-}
-
-/// The content of a block, without its signature.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Content {
-    pub(crate) previous: Digest,
-    /// The epoch, and thus the aggregator, from this block on.
-    pub(crate) epoch: Epoch,
-    /// The checkpoints that this block acknowledges.
-    pub(crate) puts: Vec<Record>,
-    /// The members from the next block on, if they change.
-    pub(crate) members: Option<BTreeSet<NodeId>>,
-}
-
-/// A block: content with the signature of its author.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Block {
-    pub(crate) content: Content,
-    pub(crate) author: NodeId,
-    signature: Signature,
-}
-
-fn signed_bytes(content: &Content, author: NodeId) -> Vec<u8> {
-    [&b"ledger block "[..], &wire::encode(&(content, author))].concat()
-}
-
-impl Content {
-    pub(super) fn signed_by(self, author: NodeId, signer: &dyn Signer) -> Block {
-        let signature = signer.sign(&signed_bytes(&self, author));
-        Block { content: self, author, signature }
-    }
 }
 
 /// Returns whether these checkpoints stay within a block's limits on their number and on the size of their

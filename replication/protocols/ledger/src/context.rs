@@ -9,12 +9,12 @@ use std::sync::Arc;
 use arc_malachitebft_core_types::{
     self as core, LinearTimeouts, NilOrVal, Round, SignedExtension, VoteType, VotingPower,
 };
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-use super::chain::Block;
 use replication::checkpoint::{Digest, Epoch, NodeId};
 use replication::net::transport::signer::Signature;
 use replication::net::wire;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::block::Block;
 
 /// Binds the ledger's types to Malachite's `Context`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

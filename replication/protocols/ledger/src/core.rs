@@ -12,12 +12,12 @@ use arc_malachitebft_core_types::{
     CertificateError, NilOrVal, Round, RoundCertificateType, SignedMessage, ThresholdParam, Timeout,
     VoteExtensionPolicy, VoteType,
 };
+use replication::checkpoint::NodeId;
+use replication::net::transport::signer::Signer;
 
 use super::chain::quorum_of;
 use super::context::{Address, Height, Ledger, Turns, Value, Vote};
 use super::message::{Certificate, Certified, Entry, Message, counted};
-use replication::checkpoint::NodeId;
-use replication::net::transport::signer::Signer;
 
 /// Number of future block heights for which the core buffers messages that arrive early. It buffers at most
 /// `EARLY_MESSAGES` messages per height.
@@ -258,12 +258,13 @@ fn enough(
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::*;
-    use crate::chain::Chain;
-    use crate::message::checked;
     use replication::acknowledged::Acknowledged;
     use replication::checkpoint::Digest;
     use replication::net::transport::identity::Authority;
+
+    use super::*;
+    use crate::chain::Chain;
+    use crate::message::checked;
 
     /// Four members whose messages are delivered by the test.
     struct Members {
@@ -371,8 +372,8 @@ mod tests {
                 .continued(members.chain.next_epoch(NodeId(2)))
                 .signed_by(NodeId(1), members.cores[0].signer.as_ref()),
         );
-        let said = again.propose(Round::ZERO, other);
-        assert!(!said.iter().any(|action| matches!(action, Action::Send(_))), "{said:?}");
+        let output = again.propose(Round::ZERO, other);
+        assert!(!output.iter().any(|action| matches!(action, Action::Send(_))), "{output:?}");
     }
 
     #[test]

@@ -8,6 +8,11 @@ use std::time::Duration;
 
 use arc_malachitebft_core_consensus::Input;
 use arc_malachitebft_core_types::{Round, Timeout, TimeoutKind};
+use replication::blobs::storage::StorageError;
+use replication::blobs::transfer::provision_timeout;
+use replication::checkpoint::Epoch;
+use replication::event::StoreEvent;
+use replication::net::liveness::{self, Follower};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
@@ -15,11 +20,6 @@ use super::context::{Ledger, Proposal, Value};
 use super::core::{Action, Core};
 use super::message::{Entry, Message, checked};
 use super::node::{Caught, Event, Node};
-use replication::blobs::storage::StorageError;
-use replication::blobs::transfer::provision_timeout;
-use replication::checkpoint::Epoch;
-use replication::event::StoreEvent;
-use replication::net::liveness::{self, Follower};
 
 /// The consensus task of a member.
 pub(super) struct Driver {
@@ -41,7 +41,8 @@ impl Driver {
     pub(super) fn new(
         node: Arc<Node>,
         core: Core,
-        (events, caught): (mpsc::Receiver<Event>, mpsc::Receiver<Caught>),
+        events: mpsc::Receiver<Event>,
+        caught: mpsc::Receiver<Caught>,
         liveness: Follower,
     ) -> Self {
         Self {

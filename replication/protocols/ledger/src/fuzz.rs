@@ -1,11 +1,12 @@
 //! Decoders of the messages of this backend, for `fuzz/`.
 
-use super::chain::Chain;
-use super::heartbeat::{Heartbeat, HeartbeatAnswer};
-use super::message::{BLOCKS, CONSENSUS, Certified, HEARTBEAT, Message, SNAPSHOT};
 use replication::checkpoint::Digest;
 use replication::net::transport::{Frame, Refusal};
 use replication::net::wire::{self, again, stable};
+
+use super::chain::Chain;
+use super::heartbeat::{Heartbeat, HeartbeatAnswer};
+use super::message::{BLOCKS, CONSENSUS, Certified, HEARTBEAT, Message, SNAPSHOT};
 
 /// Decodes the body of `frame` as a `T` and encodes it again, for the round-trip checks of the fuzz tests.
 fn body<T: serde::Serialize + serde::de::DeserializeOwned>(frame: Frame) -> Result<Frame, Refusal> {

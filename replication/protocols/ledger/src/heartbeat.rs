@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use replication::checkpoint::{Epoch, NodeId};
+use replication::error::StoreError;
+use replication::net::transport::{Class, Frame, Refusal};
+use replication::net::wire;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::chain::quorum_of;
 use super::message::HEARTBEAT;
 use super::node::Node;
-use replication::checkpoint::{Epoch, NodeId};
-use replication::error::StoreError;
-use replication::net::transport::{Class, Frame, Refusal};
-use replication::net::wire;
 
 /// A heartbeat from the aggregator.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use replication::checkpoint::Digest;
+use replication::net::wire;
+use replication::support::limit::Limit;
 use serde::{Deserialize, Serialize};
 
 use super::chain::Chain;
 use super::message::Certified;
-use replication::checkpoint::Digest;
-use replication::net::wire;
-use replication::support::limit::Limit;
 
 /// A snapshot is taken whenever the chain's height is a multiple of this number.
 const SNAPSHOT_BLOCKS: Limit<u64> = Limit::new("blocks per snapshot", 64, 4);

@@ -15,15 +15,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 
 use bytes::Bytes;
-
-use super::chain::{Chain, Position};
-use super::history::{History, Snapshot};
-use super::message::{Certified, Entry};
 use replication::acknowledged::Acknowledged;
 use replication::blobs::storage::{Batch, Storage, StorageError};
 use replication::checkpoint::{Epoch, NodeId, Slot};
 use replication::store::archive::{CHECKPOINTS, NODE_STATE};
 use replication::store::records::RecordTable;
+
+use super::chain::{Chain, Position};
+use super::history::{History, Snapshot};
+use super::message::{Certified, Entry};
 
 pub(super) const POSITION: &str = "ledger_position";
 pub(super) const BLOCKS: &str = "ledger_blocks";

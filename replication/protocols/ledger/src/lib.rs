@@ -25,6 +25,7 @@
 //! serve wrong bytes. The ledger does not check what a checkpoint contains, so it cannot detect an aggregator
 //! that averages the models incorrectly.
 
+mod block;
 mod byzantine;
 mod catching_up;
 mod chain;
@@ -45,16 +46,25 @@ mod refill;
 mod settings;
 mod writing;
 
-use replication::net::transport::Frame;
-use replication::net::transport::Refusal;
-use replication::store::members::{Answer, Request};
-use replication::store::{Context, Protocol, Status};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use replication::acknowledged::Query;
+use replication::blobs::PinnedBlob;
+use replication::blobs::transfer::Distribution;
+use replication::checkpoint::{Checkpoint, Epoch, HeldCheckpoint, NodeId, Record, Slot};
+use replication::error::StoreError;
+use replication::net::liveness::Follower;
+use replication::net::transport::Frame;
+use replication::net::transport::Refusal;
+use replication::store::config::ConfigError;
+use replication::store::members::{Answer, Request};
+use replication::store::suspicion::Suspicion;
+use replication::store::{Confirmation, Guarantees, Receipt};
+use replication::store::{Context, Protocol, Status};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
@@ -64,15 +74,6 @@ use self::driver::Driver;
 use self::journal::{Journal, Opened};
 use self::node::{Node, State};
 pub use self::settings::Ledger;
-use replication::acknowledged::Query;
-use replication::blobs::PinnedBlob;
-use replication::blobs::transfer::Distribution;
-use replication::checkpoint::{Checkpoint, Epoch, HeldCheckpoint, NodeId, Record, Slot};
-use replication::error::StoreError;
-use replication::net::liveness::Follower;
-use replication::store::config::ConfigError;
-use replication::store::suspicion::Suspicion;
-use replication::store::{Confirmation, Guarantees, Receipt};
 
 /// Capacity of the consensus task's queues. Senders wait while a queue is full.
 const MAX_EVENTS: usize = 1024;
@@ -112,7 +113,7 @@ impl LedgerProtocol {
             flushing: AtomicBool::new(false),
         });
         node.resume();
-        let driver = Driver::new(node.clone(), core, (queued, caught_up), Follower::new(liveness, local));
+        let driver = Driver::new(node.clone(), core, queued, caught_up, Follower::new(liveness, local));
         node.spawn(async move {
             if let Err(error) = supervisor.clone().supervise("Malachite", Box::pin(driver.run(log))).await {
                 supervisor.fail(&error.to_string());

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use replication::checkpoint::{Epoch, NodeId, Slot};
+use replication::store::members::{Answer, Members, Request, Step, step};
 
 use super::chain::{LEAST_MEMBERS, quorum_of};
 use super::node::Node;
-use replication::checkpoint::{Epoch, NodeId, Slot};
-use replication::store::members::{Answer, Members, Request, Step, step};
 
 /// Returns how many members must be alive to allow a membership change that leaves `members` nodes. This is
 /// normally a quorum. If `members` is below [`LEAST_MEMBERS`], returns that minimum, which cannot be met, so
@@ -53,7 +53,7 @@ impl Node {
             Step::Done => Answer::Done,
             Step::Wait => Answer::UnderWay,
             Step::TooFew { left, needed } => Answer::TooFew { left, needed },
-            Step::Become(members) => {
+            Step::Change(members) => {
                 let mut heights = self.heights.subscribe();
                 self.state().members = Some(members.clone());
                 self.changed.notify_one();

@@ -5,12 +5,12 @@ use arc_malachitebft_core_types::{
     NilOrVal, PolkaCertificate, PolkaSignature, Round, RoundCertificate, RoundCertificateType,
     RoundSignature, SignedMessage, Timeout, Validity, ValueOrigin, VoteType,
 };
+use replication::checkpoint::{Digest, NodeId};
+use replication::net::transport::signer::{Signature, Signer};
 use serde::{Deserialize, Serialize};
 
 use super::chain::quorum_of;
 use super::context::{Address, Height, Ledger, Proposal, Turns, Value, Vote};
-use replication::checkpoint::{Digest, NodeId};
-use replication::net::transport::signer::{Signature, Signer};
 
 /// Frame tag of a consensus [`Message`]. The response is the height of the receiver's chain.
 pub(crate) const CONSENSUS: u8 = 64;

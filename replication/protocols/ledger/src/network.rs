@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use super::message::{BLOCKS, CONSENSUS, HEARTBEAT, Message, SNAPSHOT};
-use super::node::{Event, Node};
 use replication::checkpoint::NodeId;
 use replication::net::transport::{Frame, Refusal};
 use replication::net::wire;
+
+use super::message::{BLOCKS, CONSENSUS, HEARTBEAT, Message, SNAPSHOT};
+use super::node::{Event, Node};
 
 /// Size limit of a consensus message, in bytes. The largest messages are proposals, which contain a block
 /// with the metadata of its checkpoints.

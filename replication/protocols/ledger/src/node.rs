@@ -1,6 +1,5 @@
 //! The state that a member's tasks share, and its updates for decided blocks, epochs and pending writes.
 
-use replication::store::Context;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Deref;
 use std::sync::atomic::AtomicBool;
@@ -8,15 +7,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_malachitebft_core_types::Round;
-
-use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio::time::Instant;
-
-use super::chain::{Chain, Content, fits, quorum_of};
-use super::context::Proposal;
-use super::history::{History, Snapshot};
-use super::journal::Journal;
-use super::message::{CONSENSUS, Certified, Message};
 use replication::acknowledged::Admission;
 use replication::blobs::transfer::{Distribution, provision_timeout};
 use replication::blobs::{Attempt, PinnedBlob};
@@ -26,6 +16,16 @@ use replication::event::{StoreEvent, publish_epoch};
 use replication::net::transport::signer::Signer;
 use replication::net::transport::{Class, Frame, TransportError};
 use replication::net::wire;
+use replication::store::Context;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::time::Instant;
+
+use super::block::Content;
+use super::chain::{Chain, fits, quorum_of};
+use super::context::Proposal;
+use super::history::{History, Snapshot};
+use super::journal::Journal;
+use super::message::{CONSENSUS, Certified, Message};
 
 /// An input for the consensus task.
 #[derive(Debug)]

@@ -9,16 +9,16 @@
 use std::collections::BTreeSet;
 
 use arc_malachitebft_core_types::{NilOrVal, Timeout, VoteType};
-
-use super::chain::{Position, quorum_of};
-use super::journal::{BLOCKS, LOG, POSITION, POSITION_KEY, key};
-use super::message::{Entry, Message};
 use replication::checkpoint::{Digest, NodeId, Record};
 use replication::net::transport::Refusal;
 use replication::net::wire;
 use replication::store::archive::{CHECKPOINTS, NODE_STATE};
 use replication::store::config::Config;
 use replication::store::refill::{Donor, Donors, Refill, Seed};
+
+use super::chain::{Position, quorum_of};
+use super::journal::{BLOCKS, LOG, POSITION, POSITION_KEY, key};
+use super::message::{Entry, Message};
 
 pub(super) struct LedgerRefill(pub(super) Config);
 

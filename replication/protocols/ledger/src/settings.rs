@@ -2,9 +2,6 @@
 
 use std::sync::Arc;
 
-use super::chain::{LEAST_MEMBERS, quorum_of};
-use super::refill::LedgerRefill;
-use super::{LedgerProtocol, byzantine};
 use replication::store::backend::Contradict;
 use replication::store::config::{Config, Opening};
 use replication::store::refill::Refill;
@@ -14,6 +11,10 @@ use replication::store::settings::{
 };
 use replication::{Context, Options, Protocol};
 use serde::{Deserialize, Serialize};
+
+use super::chain::{LEAST_MEMBERS, quorum_of};
+use super::refill::LedgerRefill;
+use super::{LedgerProtocol, byzantine};
 
 /// The `ledger` backend: Byzantine fault-tolerant consensus among all nodes. It has no options of its own.
 ///

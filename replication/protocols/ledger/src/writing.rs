@@ -3,15 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use tokio::sync::oneshot;
-
-use super::chain::quorum_of;
-use super::node::{Node, Waiting};
 use replication::blobs::PinnedBlob;
 use replication::blobs::transfer::Known;
 use replication::checkpoint::{Checkpoint, NodeId};
 use replication::error::StoreError;
 use replication::store::{Guarantee, Receipt};
+use tokio::sync::oneshot;
+
+use super::chain::quorum_of;
+use super::node::{Node, Waiting};
 
 impl Node {
     pub(super) async fn put(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {

@@ -2,13 +2,12 @@
 
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry as _;
-
-use super::network::{Append, decode_append, encode_append};
-use super::types::{Command, Entry, LogId, Vote};
-
 use replication::blobs::storage::Storage;
 use replication::checkpoint::Checkpoint;
 use replication::net::transport::{Frame, Refusal};
+
+use super::network::{Append, decode_append, encode_append};
+use super::types::{Command, Entry, LogId, Vote};
 
 /// One AppendEntries request.
 #[derive(Debug)]

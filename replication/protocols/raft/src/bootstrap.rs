@@ -11,6 +11,11 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use openraft::EmptyNode;
+use replication::checkpoint::NodeId;
+use replication::net::timers::Timers;
+use replication::net::transport::{Class, Frame, Refusal, Transport, TransportError};
+use replication::net::wire;
+use replication::store::suitability::{Resources, ranked};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -18,11 +23,6 @@ use super::config::Electorate;
 use super::machine::RaftCore;
 use super::proposer::Proposer;
 use super::tag;
-use replication::checkpoint::NodeId;
-use replication::net::timers::Timers;
-use replication::net::transport::{Class, Frame, Refusal, Transport, TransportError};
-use replication::net::wire;
-use replication::store::suitability::{Resources, ranked};
 
 /// How long the coordinator waits for the remaining nodes once a majority is connected.
 const WAIT_FOR_ALL: Duration = Duration::from_secs(3);
@@ -168,7 +168,7 @@ async fn initialize_remotely(proposer: &Proposer, chosen: &[NodeId]) {
                 Err(_) => tracing::debug!(%first, "no answer: asking the next node to initialize the group"),
             }
         }
-        tokio::time::sleep(Duration::from_millis(proposer.config.heartbeat_ms)).await;
+        tokio::time::sleep(proposer.heartbeat()).await;
     }
 }
 

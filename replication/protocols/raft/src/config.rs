@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::SnapshotPolicy;
-
 use replication::store::config::{Config, ConfigError};
 use replication::support::limit::Limit;
 

@@ -13,22 +13,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
-use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
-
-use super::lease::Lease;
-use super::machine::RaftCore;
-use super::notice::{GroupView, current_epoch};
-use replication::net::timers::Timers;
-
 use replication::checkpoint::{Epoch, NodeId};
 use replication::event::{Observer, StoreEvent, publish_epoch};
 use replication::net::liveness::{self, ELECTION_ATTEMPTS, Follower};
+use replication::net::timers::Timers;
 use replication::net::transport::Transport;
 use replication::store::config::ElectionTimeout;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use super::group::{GroupView, current_epoch};
+use super::lease::Lease;
+use super::machine::RaftCore;
 
 /// The election timer. After every contact with the leader, it draws a new random timeout from the configured
 /// range.

@@ -6,15 +6,15 @@ use openraft::raft::{
     AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
     VoteResponse,
 };
-
-use super::bootstrap::Report;
-use super::network::{decode_append, decode_snapshot, encode_append, encode_snapshot};
-use super::notice::Notice;
-use super::tag;
-use super::types::TypeConfig;
 use replication::checkpoint::NodeId;
 use replication::net::transport::{Frame, Refusal};
 use replication::net::wire::{again, stable};
+
+use super::bootstrap::Report;
+use super::group::Notice;
+use super::network::{decode_append, decode_snapshot, encode_append, encode_snapshot};
+use super::tag;
+use super::types::TypeConfig;
 
 pub fn request(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {

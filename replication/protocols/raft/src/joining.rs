@@ -11,23 +11,23 @@
 //! A request applies to the node named in the sender's certificate, so a node can only add or remove itself.
 //! Followers reply with the current leader and do not forward requests.
 
-use super::tag;
-use replication::store::members::{Answer, Progress, Request};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, EmptyNode};
-
-use super::bootstrap::reports;
-use super::config::Electorate;
-use super::notice::Notice;
-use super::proposer::Proposer;
 use replication::checkpoint::NodeId;
 use replication::net::transport::{Class, Frame};
 use replication::net::wire;
+use replication::store::members::{Answer, Progress, Request};
 use replication::store::settings::majority_of;
+
+use super::bootstrap::reports;
+use super::config::Electorate;
+use super::group::Notice;
+use super::proposer::Proposer;
+use super::tag;
 
 /// Before a voter is removed, the leader waits up to this many heartbeat intervals for the remaining voters
 /// to catch up. If they do not, it postpones the removal.
@@ -252,7 +252,7 @@ impl Proposer {
                 };
                 match report {
                     Some(report) if report.complete && report.applied >= last => return Some(()),
-                    Some(_) => tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms)).await,
+                    Some(_) => tokio::time::sleep(self.heartbeat()).await,
                     None => break,
                 }
             }

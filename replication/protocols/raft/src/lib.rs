@@ -28,6 +28,7 @@ mod election;
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
+mod group;
 mod joining;
 mod lease;
 mod log;
@@ -46,11 +47,6 @@ mod tag;
 mod types;
 mod validate;
 
-use replication::net::transport::Frame;
-use replication::net::transport::Refusal;
-use replication::store::config::Config;
-use replication::store::members::{Answer, Request};
-use replication::store::{Context, Protocol, Status};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -63,28 +59,33 @@ use futures_util::stream::FuturesUnordered;
 use openraft::LinearizerOption;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::VoteRequest;
-use tokio::sync::{Mutex, Notify, mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior};
-
-use self::config::Electorate;
-use self::config::{ENTRIES_KEPT, RaftConfig};
-use self::lease::Lease;
-use self::log::RaftLog;
-use self::machine::{Machine, RaftCore};
-use self::notice::GroupView;
-use self::proposer::Proposer;
-pub use self::settings::{Raft, RaftSubset};
 use replication::acknowledged::Query;
 use replication::blobs::PinnedBlob;
 use replication::blobs::transfer::{Distribution, Queued, provision_timeout, stall_timeout};
 use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use replication::error::StoreError;
 use replication::net::liveness::Follower;
+use replication::net::transport::Frame;
+use replication::net::transport::Refusal;
+use replication::store::config::Config;
 use replication::store::config::ConfigError;
 use replication::store::config::Payload;
+use replication::store::members::{Answer, Request};
 use replication::store::suspicion::Suspicion;
 use replication::store::{Confirmation, Guarantees, Receipt};
+use replication::store::{Context, Protocol, Status};
 use replication::support::limit::Limit;
+use tokio::sync::{Mutex, Notify, mpsc, watch};
+use tokio::time::{Instant, MissedTickBehavior};
+
+use self::config::Electorate;
+use self::config::{ENTRIES_KEPT, RaftConfig};
+use self::group::GroupView;
+use self::lease::Lease;
+use self::log::RaftLog;
+use self::machine::{Machine, RaftCore};
+use self::proposer::Proposer;
+pub use self::settings::{Raft, RaftSubset};
 
 /// The log is compacted when it holds more than this many checkpoint bytes.
 const MAX_LOG_BYTES: Limit<usize> = Limit::new("log bytes", 8 * 1024 * 1024, 256);
@@ -141,7 +142,7 @@ impl RaftProtocol {
         config.common.nodes.insert(local);
         let (missing, missing_records) = mpsc::unbounded_channel();
         let (log, machine) =
-            restore::restore(local, &config, (storage.clone(), transfers.blobs()), observer.clone(), missing)
+            restore::restore(local, &config, storage.clone(), transfers.blobs(), observer.clone(), missing)
                 .await?;
         let restored_term = log.term();
         let peers = network::Peers {
@@ -233,7 +234,7 @@ impl RaftProtocol {
             // Confirming leadership sends heartbeats, so wait until a majority is connected. Heartbeats from
             // a leader without a majority would keep its followers from electing a new leader.
             while self.proposer.has_lost_quorum() {
-                tokio::time::sleep(Duration::from_millis(self.proposer.config.heartbeat_ms)).await;
+                tokio::time::sleep(self.proposer.heartbeat()).await;
             }
             self.proposer.raft.ensure_linearizable(policy).await
         };
@@ -253,7 +254,7 @@ impl RaftProtocol {
     /// voter. Retries a failed remote read until the timeout.
     async fn read_anywhere(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let deadline = Instant::now() + Duration::from_millis(self.proposer.config.min_put_timeout_ms);
-        let pause = Duration::from_millis(self.proposer.config.heartbeat_ms);
+        let pause = self.proposer.heartbeat();
         loop {
             let newest = match query {
                 Query::Newest(slot) => self.newest_returned(slot),
@@ -280,7 +281,7 @@ impl RaftProtocol {
     async fn with_bytes(&self, record: Option<Record>) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let Some(record) = record else { return Ok(None) };
         let deadline = Instant::now() + Duration::from_millis(self.proposer.config.min_put_timeout_ms);
-        let pause = Duration::from_millis(self.proposer.config.heartbeat_ms);
+        let pause = self.proposer.heartbeat();
         let parameters = loop {
             match self.proposer.bytes(&record).await {
                 // Retry until the deadline, because a replica that has the bytes may reconnect.
@@ -477,7 +478,7 @@ async fn complete(proposer: Arc<Proposer>, mut missing: mpsc::UnboundedReceiver<
 /// interval. That timer checks five times per interval whether a heartbeat is due, and a check that runs a
 /// few microseconds early leaves the heartbeat to the next check.
 async fn send_heartbeats(proposer: Arc<Proposer>) {
-    let mut ticks = tokio::time::interval(Duration::from_millis(proposer.config.heartbeat_ms));
+    let mut ticks = tokio::time::interval(proposer.heartbeat());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;

@@ -19,12 +19,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
-
-use super::types::{Entry, LogId, TypeConfig, Vote};
 use replication::blobs::storage::{Batch, Storage, StorageError};
 use replication::blobs::{Blobs, PinnedBlob};
 use replication::checkpoint::Blob;
 use replication::support::limit::Limit;
+
+use super::types::{Entry, LogId, TypeConfig, Vote};
 
 /// Limit on the checkpoint bytes in one replication message. A message always has at least one entry.
 const READ_LIMIT_BYTES: Limit<usize> = Limit::new("append bytes", 4 * 1024 * 1024, 64);
@@ -306,11 +306,11 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 mod tests {
     use redb::StorageBackend;
     use redb::backends::InMemoryBackend;
+    use replication::blobs::storage::Device;
+    use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
 
     use super::super::types::Command;
     use super::*;
-    use replication::blobs::storage::Device;
-    use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
 
     /// A disk that records its content at every flush.
     #[derive(Debug, Clone, Default)]

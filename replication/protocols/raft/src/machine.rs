@@ -13,9 +13,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
-use tokio::sync::mpsc;
-
-use super::types::{Answer, Command, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use replication::acknowledged::{Acknowledged, Admission};
 use replication::blobs::Blobs;
 use replication::blobs::storage::{Batch, Storage, StorageError};
@@ -23,6 +20,9 @@ use replication::checkpoint::{Blob, CheckpointId, MAX_CHUNK_BYTES, Record, Slot}
 use replication::event::{Observer, StoreEvent};
 use replication::store::records::RecordTable;
 use replication::support::limit::Limit;
+use tokio::sync::mpsc;
+
+use super::types::{Answer, Command, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// Database table of the acknowledged checkpoints' [records](replication::store::records).
 pub(super) const CHECKPOINTS: &str = "raft_ledger";

@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, EmptyNode, Instant as _};
+use replication::checkpoint::NodeId;
+use replication::event::StoreEvent;
+use replication::store::suitability::ranked;
 use tokio::time::Instant;
 
 use super::bootstrap::reports;
 use super::config::Electorate;
 use super::proposer::Proposer;
-use replication::checkpoint::NodeId;
-use replication::event::StoreEvent;
-use replication::store::suitability::ranked;
 
 /// How long the learner that is to replace a voter may make no progress in catching up. After that, the
 /// leader tries another node.
@@ -281,7 +281,7 @@ impl VoterManager {
                     return false;
                 }
             }
-            tokio::time::sleep(Duration::from_millis(self.proposer.config.heartbeat_ms)).await;
+            tokio::time::sleep(self.proposer.heartbeat()).await;
         }
         false
     }

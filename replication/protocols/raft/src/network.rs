@@ -20,20 +20,6 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-
-use tokio::time::Instant;
-
-use super::config::{ENTRIES_KEPT, Electorate};
-use super::lease::Lease;
-use super::log::{RaftLog, inline};
-use super::machine::{Image, Machine, RaftSnapshot};
-use super::notice::Notice;
-use super::proposer::Proposer;
-use super::tag;
-use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
-use super::validate;
 use replication::acknowledged::Acknowledged;
 use replication::blobs::transfer::frame_timeout;
 use replication::checkpoint::{
@@ -43,6 +29,19 @@ use replication::net::timers::Timers;
 use replication::net::transport::{Class, Frame, Refusal, Transport, TransportError};
 use replication::net::wire;
 use replication::support::limit::Limit;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use super::config::{ENTRIES_KEPT, Electorate};
+use super::group::Notice;
+use super::lease::Lease;
+use super::log::{RaftLog, inline};
+use super::machine::{Image, Machine, RaftSnapshot};
+use super::proposer::Proposer;
+use super::tag;
+use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
+use super::validate;
 
 pub(super) type Append = AppendEntriesRequest<TypeConfig>;
 
@@ -495,16 +494,15 @@ impl Inbox {
 
 #[cfg(test)]
 mod tests {
-    use replication::Checkpoint;
-
     use openraft::alias::EntryOf;
     use openraft::entry::RaftEntry as _;
     use openraft::vote::RaftLeaderId as _;
     use proptest::prelude::*;
+    use replication::Checkpoint;
+    use replication::checkpoint::{CheckpointId, Epoch, Metadata, Phase, Slot};
 
     use super::super::types::{Command, LogId};
     use super::*;
-    use replication::checkpoint::{CheckpointId, Epoch, Metadata, Phase, Slot};
 
     fn entry(index: u64, parameters: Vec<u8>, inline: bool) -> EntryOf<TypeConfig> {
         let epoch = Epoch { counter: 2, node: NodeId(1) };

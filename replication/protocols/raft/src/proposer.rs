@@ -1,7 +1,6 @@
 //! Writes a checkpoint on the leader: proposes a log entry and waits until it is committed. If the entry does
 //! not carry the checkpoint's bytes (payload mode `digest`), they are first sent to a majority of the voters.
 
-use replication::store::Context;
 use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::{Mutex, PoisonError};
@@ -10,18 +9,19 @@ use std::time::Duration;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
-use tokio::sync::watch;
-
-use super::config::RaftConfig;
-use super::machine::{Machine, RaftCore, fits_inline};
-use super::notice::GroupView;
-use super::types::{Answer, Command, LogId};
 use replication::blobs::transfer::{Distribution, Known};
 use replication::blobs::{Attempt, PinnedBlob};
 use replication::checkpoint::{Checkpoint, Epoch, MAX_PARAMETER_BYTES, NodeId, Record};
 use replication::error::StoreError;
+use replication::store::Context;
 use replication::store::config::Payload;
 use replication::store::{Guarantee, Receipt};
+use tokio::sync::watch;
+
+use super::config::RaftConfig;
+use super::group::GroupView;
+use super::machine::{Machine, RaftCore, fits_inline};
+use super::types::{Answer, Command, LogId};
 
 /// Writes checkpoints on the leader, for itself and for followers. Also holds the state that the other parts
 /// of this backend share.

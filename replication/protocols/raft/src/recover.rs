@@ -8,24 +8,24 @@
 //!
 //! Every node of the new group starts with the recovered state, so any elected leader has it.
 
-use futures_util::future::BoxFuture;
-use replication::store::records::Slots;
-use replication::store::survivor::{LogEnd, ProtocolState, Survivor};
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use openraft::{EmptyNode, EntryPayload, Membership, RaftLogReader};
-use tokio::sync::mpsc;
-
-use super::log::{ENTRIES, PURGED, RaftLog, STATE, VOTE};
-use super::machine::{APPLIED, CHECKPOINTS, Machine};
-use super::types::{Answer, LogId, StoredMembership, Vote};
 use replication::acknowledged::Admission;
 use replication::blobs::Blobs;
 use replication::blobs::storage::{Batch, Storage, StorageError};
 use replication::checkpoint::{DEFAULT_RETAINED, NodeId, Record};
 use replication::event::Silent;
 use replication::store::records;
+use replication::store::records::Slots;
 use replication::store::refill::Salvaged;
+use replication::store::survivor::{LogEnd, ProtocolState, Survivor};
+use tokio::sync::mpsc;
+
+use super::log::{ENTRIES, PURGED, RaftLog, STATE, VOTE};
+use super::machine::{APPLIED, CHECKPOINTS, Machine};
+use super::types::{Answer, LogId, StoredMembership, Vote};
 
 /// The state of a Raft group on one surviving node, apart from its checkpoints.
 #[derive(Debug)]

@@ -5,16 +5,16 @@
 use std::collections::BTreeSet;
 
 use openraft::EntryPayload;
-
-use super::config::{Electorate, RaftConfig};
-use super::log::{ENTRIES, PURGED, STATE, VOTE};
-use super::machine::{APPLIED, CHECKPOINTS};
-use super::types::{Entry, LogId, StoredMembership, Vote};
 use replication::checkpoint::{Digest, NodeId};
 use replication::net::transport::Refusal;
 use replication::net::wire;
 use replication::store::refill::{Donor, Donors, Refill, Seed, intersects_quorums};
 use replication::store::settings::majority_of;
+
+use super::config::{Electorate, RaftConfig};
+use super::log::{ENTRIES, PURGED, STATE, VOTE};
+use super::machine::{APPLIED, CHECKPOINTS};
+use super::types::{Entry, LogId, StoredMembership, Vote};
 
 /// A donor's Raft state: its applied position and membership, and the log entries that it has not applied
 /// yet.

@@ -1,19 +1,18 @@
 //! Serves reads on a node that stores no checkpoints because it does not vote. Such a node asks the leader,
 //! or another voter if the leader does not answer.
 
-use replication::store::Context;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-
-use super::proposer::Proposer;
 use replication::acknowledged::Query;
 use replication::blobs::PinnedBlob;
 use replication::checkpoint::{Checkpoint, CheckpointId, NodeId, Record};
 use replication::error::StoreError;
-
 use replication::net::transport::{Frame, Refusal};
 use replication::net::wire;
+use replication::store::Context;
+
+use super::proposer::Proposer;
 
 /// Returns whether `found` is an acceptable answer to `query`. An answer for the newest checkpoint must not be
 /// older than `newest`, which an earlier read returned. An answer for a specific id must have that id, or be empty.
@@ -86,8 +85,9 @@ impl Proposer {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use replication::checkpoint::{Epoch, Phase, Slot};
+
+    use super::*;
 
     #[test]
     fn reads_are_monotonic() {

@@ -2,21 +2,22 @@
 
 use std::sync::Arc;
 
+use replication::blobs::Blobs;
+use replication::blobs::storage::{Storage, StorageError};
+use replication::checkpoint::{NodeId, Record};
+use replication::event::Observer;
 use tokio::sync::mpsc;
 
 use super::config::{Electorate, RaftConfig};
 use super::log::RaftLog;
 use super::machine::Machine;
-use replication::blobs::Blobs;
-use replication::blobs::storage::{Storage, StorageError};
-use replication::checkpoint::{NodeId, Record};
-use replication::event::Observer;
 
 /// Loads the state from `storage`, or creates an empty one in memory.
 pub(super) async fn restore(
     local: NodeId,
     config: &RaftConfig,
-    (storage, blobs): (Option<Storage>, &Blobs),
+    storage: Option<Storage>,
+    blobs: &Blobs,
     observer: Arc<dyn Observer>,
     missing: mpsc::UnboundedSender<Record>,
 ) -> Result<(RaftLog, Machine), StorageError> {

@@ -3,21 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use replication::checkpoint::NodeId;
+use replication::store::config::Payload;
 use replication::store::config::{Config, Opening};
 use replication::store::refill::Refill;
 use replication::store::settings::Flag;
-use replication::{Context, Options, Protocol};
-use serde::{Deserialize, Serialize};
-
-use super::config::{Electorate, RaftConfig};
-use super::{RaftProtocol, recover};
-use replication::checkpoint::NodeId;
-use replication::store::config::Payload;
 use replication::store::settings::{
     Conditions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, Shared,
     exact_ms, majority_of,
 };
 use replication::store::survivor::ReadLog;
+use replication::{Context, Options, Protocol};
+use serde::{Deserialize, Serialize};
+
+use super::config::{Electorate, RaftConfig};
+use super::{RaftProtocol, recover};
 
 /// The default of `--voter-grace` (how long a voter may be unreachable before it is replaced) is at least
 /// this many nanoseconds.

@@ -2,11 +2,11 @@
 
 use std::fmt;
 
+use replication::acknowledged::Admission;
+use replication::checkpoint::{Blob, Record};
 use serde::{Deserialize, Serialize};
 
 use super::runtime::Supervised;
-use replication::acknowledged::Admission;
-use replication::checkpoint::{Blob, Record};
 
 /// The Tokio runtime with a seeded random generator, which makes the timing of openraft's ticks reproducible.
 /// openraft must be started inside `Seeded::scope`.

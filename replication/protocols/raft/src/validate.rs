@@ -3,9 +3,9 @@
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{EmptyNode, EntryPayload, Membership};
+use replication::net::transport::Refusal;
 
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
-use replication::net::transport::Refusal;
 
 /// Upper bound for terms and log indexes, so that incrementing a value from a peer cannot overflow.
 pub(super) const MAX_COUNTER: u64 = u64::MAX / 2;

@@ -25,6 +25,7 @@ use redb::{
 use super::error::StorageError;
 use super::medium::SharedBackend;
 use super::overlay::Overlay;
+use super::wal::Changes;
 use super::wal::{LOG_BYTES, Logged, Space, Wal};
 
 /// Version of the table format.
@@ -42,10 +43,6 @@ const GENERATION_KEY: &[u8] = b"generation";
 
 /// The first bytes of redb's part of the file. Before format 3, the file had no other part.
 const REDB_MAGIC: [u8; 4] = *b"redb";
-
-/// Changes that are committed together, by table and key; `None` removes a row. Only the last change of a row
-/// is kept.
-pub(super) type Changes = BTreeMap<&'static str, BTreeMap<Bytes, Option<Bytes>>>;
 
 /// The rows of several tables, by table and key. Empty tables are left out.
 pub(crate) type Tables = BTreeMap<String, BTreeMap<Bytes, Bytes>>;

@@ -1,8 +1,7 @@
 //! Errors of the persistent storage. Each message names the file, the problem and the remedy.
 
-use crate::error::StoreError;
-
 use crate::checkpoint::NodeId;
+use crate::error::StoreError;
 
 /// An error of a [`Storage`](super::Storage). After such an error, a write may not be on disk.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -251,6 +251,10 @@ impl Storage {
         Self::on_device(device, Mode::Eager, None)
     }
 
+    fn behind_gate(device: impl Device, gate: Gate) -> Result<Self, StorageError> {
+        Self::on_device(device, Mode::Inline, Some(gate))
+    }
+
     fn on_device(device: impl Device, mode: Mode, gate: Option<Gate>) -> Result<Self, StorageError> {
         let (file, [database, chunks]) = (String::from("storage"), device.files());
         let medium = SharedBackend::of(database);

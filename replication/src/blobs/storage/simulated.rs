@@ -9,7 +9,6 @@ use std::{fmt, io};
 use redb::StorageBackend;
 use rustix::io::Errno;
 
-use super::writer::{Mode, Writer};
 use super::{Device, Storage, StorageError};
 use crate::changes::Changes;
 
@@ -50,8 +49,9 @@ impl SimulatedDisk {
     /// # Errors
     /// See [`Storage::open`].
     pub fn open(&self) -> Result<Storage, StorageError> {
-        let storage = Storage::on_device(self.clone(), Mode::Inline, Some(self.gate()))?;
-        self.state().writer = Arc::downgrade(&storage.0.0);
+        let storage = Storage::behind_gate(self.clone(), self.gate())?;
+        let writer = Arc::downgrade(&storage.0.0);
+        self.state().writer = Some(writer);
         Ok(storage)
     }
 
@@ -96,7 +96,7 @@ impl SimulatedDisk {
 
     fn resume(&self) {
         self.0.changes.notify();
-        let writer = self.state().writer.upgrade();
+        let writer = self.state().writer.as_ref().and_then(Weak::upgrade);
         writer.inspect(|writer| writer.resume());
     }
 
@@ -122,7 +122,7 @@ impl SimulatedDisk {
     /// Returns an independent disk with a copy of the synced content, and without a fault.
     #[must_use]
     pub fn image(&self) -> Self {
-        let mut copy = State { fault: None, writer: Weak::new(), ..self.state().clone() };
+        let mut copy = State { fault: None, writer: None, ..self.state().clone() };
         copy.cut_power();
         Self(Arc::new(Shared { state: Mutex::new(copy), changes: Changes::default() }))
     }
@@ -130,6 +130,11 @@ impl SimulatedDisk {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// A writer that must be told when the [`Gate`] may have opened.
+pub(super) trait Resume: fmt::Debug + Send + Sync {
+    fn resume(&self);
 }
 
 /// Holds back the writes to a hung disk. A simulation has only one thread, so a write cannot block. Instead,
@@ -183,7 +188,7 @@ struct State {
     max_chunk_file_bytes: Option<u64>,
     fails_chunk_reads: bool,
     /// The writer of the storage that was opened last.
-    writer: Weak<Writer>,
+    writer: Option<Weak<dyn Resume>>,
 }
 
 #[derive(Clone, Default)]

@@ -21,10 +21,13 @@ use std::io::{self, ErrorKind};
 use bytes::Bytes;
 use redb::StorageBackend;
 
-use super::database::Changes;
 use super::medium::SharedBackend;
-use crate::limit::Limit;
-use crate::wire;
+use crate::net::wire;
+use crate::support::limit::Limit;
+
+/// Changes that are committed together, by table and key; `None` removes a row. Only the last change of a row
+/// is kept.
+pub(super) type Changes = BTreeMap<&'static str, BTreeMap<Bytes, Option<Bytes>>>;
 
 const PAGE_BYTES: usize = 4096;
 const PAGES: usize = 256;

@@ -18,14 +18,15 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::chunks::ChunkFile;
-use super::database::{Changes, Database, META};
+use super::database::{Database, META};
 use super::error::StorageError;
 use super::medium::SharedBackend;
 use super::probe::Probe;
-use super::simulated::Gate;
+use super::simulated::{Gate, Resume};
+use super::wal::Changes;
 use super::wal::Space;
 use super::{Backlog, WITNESSED};
-use crate::limit::Limit;
+use crate::support::limit::Limit;
 
 /// Backpressure limit: [`Writer::room`] waits while more than this many bytes are queued.
 const MAX_QUEUED_BYTES: Limit<usize> = Limit::new("queued row bytes", 16 * 1024 * 1024, 256);
@@ -172,6 +173,27 @@ impl fmt::Debug for Writer {
     }
 }
 
+impl Resume for Writer {
+    /// Carries out a requested flush or close on the caller's thread, unless the simulated disk hangs. In
+    /// that case the disk calls this again when it is repaired.
+    fn resume(&self) {
+        let (is_due, closing) = {
+            let queue = self.queue();
+            ((queue.flush_requested || queue.closing) && !queue.released, queue.closing)
+        };
+        if self.hangs() {
+            return;
+        }
+        self.drained.notify_waiters();
+        if is_due {
+            self.commit();
+            if closing {
+                self.release();
+            }
+        }
+    }
+}
+
 impl Writer {
     pub(super) fn new(
         database: Database,
@@ -305,25 +327,6 @@ impl Writer {
         match self.mode {
             Mode::Thread => self.wake.notify_one(),
             Mode::Inline | Mode::Eager => self.resume(),
-        }
-    }
-
-    /// Carries out a requested flush or close on the caller's thread, unless the simulated disk hangs. In
-    /// that case the disk calls this again when it is repaired.
-    pub(super) fn resume(&self) {
-        let (is_due, closing) = {
-            let queue = self.queue();
-            ((queue.flush_requested || queue.closing) && !queue.released, queue.closing)
-        };
-        if self.hangs() {
-            return;
-        }
-        self.drained.notify_waiters();
-        if is_due {
-            self.commit();
-            if closing {
-                self.release();
-            }
         }
     }
 

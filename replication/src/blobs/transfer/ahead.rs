@@ -25,9 +25,9 @@ use super::rate::SLOW_BYTES_PER_S;
 use super::{TRANSFER_GRACE, Transfers, locked};
 use crate::blobs::Upload;
 use crate::checkpoint::{Chunk, MAX_CHUNK_BYTES, NodeId};
-use crate::limit::Limit;
-use crate::transport::{Frame, Refusal};
-use crate::wire;
+use crate::net::transport::{Frame, Refusal};
+use crate::net::wire;
+use crate::support::limit::Limit;
 
 /// Nothing is sent ahead until an upload has this many new bytes. For fewer, the extra round trips would cost
 /// more than they save.

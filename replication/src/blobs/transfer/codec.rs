@@ -127,7 +127,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::conformance::parameters;
+    use crate::testkit::conformance::parameters;
 
     #[test]
     fn a_change_that_fits_into_a_byte_costs_one_byte() {

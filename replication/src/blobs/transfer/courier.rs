@@ -17,13 +17,13 @@ use super::protocol::Pull;
 use super::pull::PullError;
 use super::swarm::Transfer;
 use super::{Classes, HEDGE_AFTER, Transfers, processing_time};
+use crate::blobs::storage::{Storage, StorageError};
 use crate::blobs::{Blobs, PinnedBlob, offload};
 use crate::checkpoint::{Blob, Digest, NodeId, Slot};
 use crate::error::StoreError;
 use crate::event::Silent;
-use crate::storage::{Storage, StorageError};
-use crate::transport::{Class, Frame, Refusal, Transport};
-use crate::wire;
+use crate::net::transport::{Class, Frame, Refusal, Transport};
+use crate::net::wire;
 
 const CLASSES: Classes = Classes { control: Class::LearningControl, bulk: Class::LearningBulk };
 

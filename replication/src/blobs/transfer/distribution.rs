@@ -19,7 +19,7 @@ use crate::acknowledged::Acknowledged;
 use crate::blobs::PinnedBlob;
 use crate::checkpoint::{Checkpoint, Digest, NodeId, Record};
 use crate::error::StoreError;
-use crate::limit::Limit;
+use crate::support::limit::Limit;
 
 /// Limit on the bytes of acknowledged writes that are still being sent to one slow node. Above the limit,
 /// further writes skip that node. The node fetches the retained checkpoints itself once it has caught up.

@@ -46,13 +46,13 @@ pub use self::pull::PullError;
 use self::rate::Rates;
 use self::swarm::{Relay, Transfer};
 use crate::blobs::{Blobs, PinnedBlob, Root};
-use crate::changes::Changes;
 use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, NodeId, Record, Slot};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
-use crate::limit::Limit;
-use crate::timers::Timers;
-use crate::transport::{Class, Frame, Transport, TransportError};
+use crate::net::timers::Timers;
+use crate::net::transport::{Class, Frame, Transport, TransportError};
+use crate::support::changes::Changes;
+use crate::support::limit::Limit;
 
 /// How long the transfer of a small blob may make no progress before it fails. Larger blobs get more time.
 const TRANSFER_GRACE: Duration = Duration::from_secs(5);

@@ -49,7 +49,7 @@ impl Exchange {
     /// Returns the maximum number of receivers to which the sender transfers its blob at the same time.
     /// Returns `None` for [`Star`](Self::Star), which does not split the blob among the receivers.
     #[must_use]
-    pub fn given_at_once(self) -> Option<usize> {
+    pub fn max_concurrent_receivers(self) -> Option<usize> {
         match self {
             Self::Star => None,
             Self::Swarm => Some(usize::MAX),

@@ -26,12 +26,12 @@ use super::codec::{self, Encoding};
 use super::{
     MAX_PROVISION_TIMEOUT, PIECE_BYTES, PIECES_IN_FLIGHT, TRANSFER_GRACE, Transfers, locked, stall_timeout,
 };
+use crate::blobs::storage::StorageError;
 use crate::blobs::{Incoming, PinnedBlob, Promise, Root, offload};
 use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, Manifest, NodeId};
-use crate::limit::Limit;
-use crate::storage::StorageError;
-use crate::transport::{Frame, Refusal};
-use crate::wire;
+use crate::net::transport::{Frame, Refusal};
+use crate::net::wire;
+use crate::support::limit::Limit;
 
 /// Limit on the total size of the chunks in one message (a piece) before compression, in bytes.
 pub(super) const MAX_PIECE_BYTES: u64 = 1024 * 1024;

@@ -10,12 +10,12 @@ use rand_chacha::ChaCha8Rng;
 
 use super::protocol::{BadPiece, Pull, Pulled, pieces};
 use super::{HEDGE_AFTER, PIECE_BYTES, PIECES_IN_FLIGHT, Transfers, processing_time};
+use crate::blobs::storage::StorageError;
 use crate::blobs::{Incoming, PinnedBlob};
 use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId, Record};
 use crate::error::StoreError;
-use crate::storage::StorageError;
-use crate::transport::Frame;
-use crate::wire;
+use crate::net::transport::Frame;
+use crate::net::wire;
 
 /// Why a pull from one peer did not complete the blob. The chunks received so far are kept for the next
 /// attempt.

@@ -10,8 +10,8 @@ use super::protocol::{Await, Holding, Piece, Subject, pieces};
 use super::{PIECE_BYTES, PIECES_IN_FLIGHT, TRANSFER_GRACE, Transfers, stall_timeout};
 use crate::blobs::{PinnedBlob, offload};
 use crate::checkpoint::{CheckpointId, NodeId};
-use crate::transport::{Frame, TransportError};
-use crate::wire;
+use crate::net::transport::{Frame, TransportError};
+use crate::net::wire;
 
 /// A push repeatedly asks the peer which chunks it lacks, and sends them. The push fails if this many passes
 /// in a row do not reduce the number of missing chunks.

@@ -9,7 +9,6 @@
 //! round-trip time is subtracted from its duration.
 
 use std::collections::{BTreeMap, VecDeque};
-
 use std::time::Duration;
 
 use tokio::time::Instant;

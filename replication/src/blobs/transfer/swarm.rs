@@ -31,9 +31,9 @@ use super::turns::Turns;
 use super::{Transfers, locked, stall_timeout};
 use crate::blobs::PinnedBlob;
 use crate::checkpoint::{Checkpoint, Digest, NodeId};
-use crate::limit::Limit;
-use crate::transport::Frame;
-use crate::wire;
+use crate::net::transport::Frame;
+use crate::net::wire;
+use crate::support::limit::Limit;
 
 /// Minimum blob size for a swarm. Smaller blobs are sent to each node directly, which is faster than an extra
 /// hop.
@@ -167,8 +167,9 @@ impl Transfers {
     ) {
         let turns =
             outgoing.blob.manifest().map(|manifest| Mutex::new(Turns::new(manifest, receivers.len())));
-        let places =
-            Semaphore::new(self.exchange.given_at_once().unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS));
+        let places = Semaphore::new(
+            self.exchange.max_concurrent_receivers().unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS),
+        );
         let (begun, unanswered) = (Instant::now(), watch::Sender::new(receivers.len()));
         let serve = async |receiver: NodeId| {
             // Enter the receiver's queue, so that transfers of older checkpoints wait for this one.

@@ -16,12 +16,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
-
 pub use simulated::SimulatedLiveness;
 pub use tcp::{LivenessError, TcpLiveness};
 
 use crate::checkpoint::{Epoch, NodeId};
-use crate::transport::Transport;
+use crate::net::transport::Transport;
 
 /// The liveness connections of one node.
 #[async_trait]

@@ -25,7 +25,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::{Liveness, LivenessCount};
 use crate::checkpoint::NodeId;
-use crate::transport::identity::{Identity, IdentityError};
+use crate::net::transport::identity::{Identity, IdentityError};
 
 /// Timeout of a connection attempt, and of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -300,7 +300,7 @@ impl AsyncWrite for Counting {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::identity::Authority;
+    use crate::net::transport::identity::Authority;
 
     const LIMIT: Duration = Duration::from_secs(30);
 

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Refusal;
-use crate::work;
+use crate::support::work;
 
 /// Initial capacity of an encoded head, in bytes. Most heads fit.
 const USUAL_BYTES: usize = 256;

@@ -144,7 +144,7 @@ impl Authority {
     /// # Errors
     /// [`IdentityError::SigningKey`].
     pub fn public_keys(&self, nodes: &[NodeId]) -> Result<PublicKeys, IdentityError> {
-        PublicKeys::derive(&self.signing_root, nodes)
+        Ok(PublicKeys::derive(&self.signing_root, nodes)?)
     }
 
     /// Issues a certificate and key for `node`.
@@ -254,7 +254,7 @@ impl Identity {
     /// # Errors
     /// [`IdentityError::SigningKey`].
     pub fn keyring(&self) -> Result<Keyring, IdentityError> {
-        Keyring::new(&self.signing_seed, self.public_keys.clone())
+        Ok(Keyring::new(&self.signing_seed, self.public_keys.clone())?)
     }
 
     /// Derives a secret that only this identity can compute. It is the same after a restart. Each `purpose`
@@ -383,6 +383,12 @@ pub fn secret() -> Result<[u8; 32], IdentityError> {
 /// Fills `bytes` with randomness from the operating system.
 pub(crate) fn random(bytes: &mut [u8]) -> Result<(), IdentityError> {
     provider().secure_random.fill(bytes).map_err(|_| IdentityError::NoRandomness)
+}
+
+impl From<ring::error::KeyRejected> for IdentityError {
+    fn from(error: ring::error::KeyRejected) -> Self {
+        Self::SigningKey(error.to_string())
+    }
 }
 
 #[cfg(test)]

@@ -179,7 +179,7 @@ impl Frame {
     }
 }
 
-/// A function that falsifies a frame, for fault injection, such as [`crate::byzantine::falsify`]. It is
+/// A function that falsifies a frame, for fault injection, such as [`crate::store::byzantine::falsify`]. It is
 /// passed in because the transport does not interpret frames.
 pub type Falsify = fn(&Frame, &dyn Signer, &mut ChaCha8Rng) -> Frame;
 

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use ring::error::KeyRejected;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
-use super::identity::IdentityError;
 use crate::checkpoint::NodeId;
 
 /// A signature: 64 bytes.
@@ -41,13 +41,13 @@ pub(super) fn key_seed(root: &[u8; 32], node: NodeId) -> [u8; 32] {
     *blake3::keyed_hash(root, &node.0.to_be_bytes()).as_bytes()
 }
 
-fn pair(seed: &[u8; 32]) -> Result<Ed25519KeyPair, IdentityError> {
-    Ed25519KeyPair::from_seed_unchecked(seed).map_err(|error| IdentityError::SigningKey(error.to_string()))
+fn pair(seed: &[u8; 32]) -> Result<Ed25519KeyPair, KeyRejected> {
+    Ed25519KeyPair::from_seed_unchecked(seed)
 }
 
 impl PublicKeys {
     /// Derives the public keys of `nodes` from the authority's seed `root`.
-    pub(super) fn derive(root: &[u8; 32], nodes: &[NodeId]) -> Result<Self, IdentityError> {
+    pub(super) fn derive(root: &[u8; 32], nodes: &[NodeId]) -> Result<Self, KeyRejected> {
         let key = |node: &NodeId| {
             let mut key = [0; 32];
             key.copy_from_slice(pair(&key_seed(root, *node))?.public_key().as_ref());
@@ -66,7 +66,7 @@ pub struct Keyring {
 
 impl Keyring {
     /// Creates a keyring from this node's `seed` and the `known` public keys.
-    pub(super) fn new(seed: &[u8; 32], known: PublicKeys) -> Result<Self, IdentityError> {
+    pub(super) fn new(seed: &[u8; 32], known: PublicKeys) -> Result<Self, KeyRejected> {
         Ok(Self { own: pair(seed)?, known })
     }
 }

@@ -18,16 +18,16 @@ use tokio::task::JoinSet;
 
 use super::standing::{Cluster, ClusterId, Mark, Report, Standing, Ticket};
 use crate::blobs::FALLBACKS;
-use crate::changes::Changes;
+use crate::blobs::storage::{Batch, Storage, StorageError, WITNESSED};
 use crate::checkpoint::{Epoch, NodeId};
-use crate::config::Site;
 use crate::event::{AdmissionState, Observer, StoreEvent};
-use crate::refill::{Donor, Refill};
-use crate::storage::{Batch, Storage, StorageError, WITNESSED};
-use crate::supervisor::Supervisor;
-use crate::transport::signer::Signer;
-use crate::transport::{Class, Frame, Handler, Lane, Refusal, Traffic, Transport, TransportError};
-use crate::wire;
+use crate::net::transport::signer::Signer;
+use crate::net::transport::{Class, Frame, Handler, Lane, Refusal, Traffic, Transport, TransportError};
+use crate::net::wire;
+use crate::store::config::Site;
+use crate::store::refill::{Donor, Refill};
+use crate::support::changes::Changes;
+use crate::support::supervisor::Supervisor;
 
 /// Name of the database table whose only row is this node's [`Standing`]: empty, rolled back or a member.
 const STANDING: &str = "admission";
@@ -260,7 +260,8 @@ pub(crate) fn next_generation(storage: &Storage, rows: Batch) -> Result<Batch, S
     let old = cluster_of(storage)?.unwrap_or_default();
     // Part of the id is random, so that two nodes that were recovered independently end up in different
     // clusters.
-    let random = crate::transport::identity::secret().map_err(|error| storage.damaged(error.to_string()))?;
+    let random =
+        crate::net::transport::identity::secret().map_err(|error| storage.damaged(error.to_string()))?;
     let id = old.recovered(u32::from_le_bytes(std::array::from_fn(|index| random[index])));
     Ok(standing_row(rows, &Standing::Member(Cluster { id, ..Cluster::default() })))
 }

@@ -31,17 +31,17 @@ use self::gate::{Gate, Gated, Inbox};
 pub(crate) use self::gate::{cluster_of, next_generation};
 pub use self::standing::ClusterId;
 use self::standing::{Cluster, Mark, Report, Standing, Step, Survey};
-use crate::backend::StoreConfig;
 use crate::blobs::PinnedBlob;
+use crate::blobs::storage::{Batch, StorageError};
+use crate::blobs::transfer::{PullError, Transfers, stall_timeout};
 use crate::checkpoint::{Digest, NodeId, Record};
-use crate::config::{Opening, Site};
 use crate::event::{AdmissionState, Observer, StoreEvent};
-use crate::refill::{Donor, Donors, Seed, includes_leader};
-use crate::storage::{Batch, StorageError};
-use crate::timers::Timers;
-use crate::transfer::{PullError, Transfers, stall_timeout};
-use crate::transport::{Class, Frame, Transport};
-use crate::wire;
+use crate::net::timers::Timers;
+use crate::net::transport::{Class, Frame, Transport};
+use crate::net::wire;
+use crate::store::backend::StoreConfig;
+use crate::store::config::{Opening, Site};
+use crate::store::refill::{Donor, Donors, Seed, includes_leader};
 
 /// How long a starting node waits for running peers to connect, and for each reply. The timeout is extended
 /// on links with long round trips.
@@ -435,7 +435,7 @@ impl Applicant {
 
 /// Decodes an admission message with its stamp, for [`crate::fuzz`].
 #[cfg(feature = "fuzz")]
-pub(crate) fn decode(frame: &Frame, is_request: bool) -> Result<(), crate::transport::Refusal> {
+pub(crate) fn decode(frame: &Frame, is_request: bool) -> Result<(), crate::net::transport::Refusal> {
     let (_, frame) = gate::unstamp(frame.clone())?;
     match (frame.tag, is_request) {
         (wire::ADMISSION_SURVEY, true) => wire::stable(&frame, wire::again::<Option<AdmissionState>>),

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::Bootstrap;
 use crate::checkpoint::NodeId;
 use crate::event::AdmissionState;
-use crate::settings::majority_of;
+use crate::store::settings::majority_of;
 
 /// A random number that identifies a store until it is admitted.
 pub(super) type Ticket = u64;

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use crate::{CheckpointId, Digest, Epoch, NodeId};
-
 use super::history::{History, Life, Read, Write};
+use crate::{CheckpointId, Digest, Epoch, NodeId};
 
 /// Counts the anomalies in a history. For a backend that does not guarantee their absence, they are reported
 /// instead of failing the test.

@@ -6,14 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::byzantine::falsify;
-use crate::liveness::SimulatedLiveness;
-use crate::storage::Storage;
-use crate::transport::channel::{ChannelNetwork, LinkSpec};
-use crate::{
-    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Guarantees, Metadata, NodeId,
-    Observer, Outcome, Phase, Site, Slot, StoreConfig, StoreEvent, open,
-};
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -23,6 +15,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::disk::Disk;
 use super::history::{Ended, History, Learned, Life, Read, Recorder, Sighting, Write, content};
 use super::schedule::{Bounds, Fault, Kinds, member_track, schedule};
+use crate::blobs::storage::Storage;
+use crate::net::liveness::SimulatedLiveness;
+use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
+use crate::store::byzantine::falsify;
+use crate::{
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Guarantees, Metadata, NodeId,
+    Observer, Outcome, Phase, Site, Slot, StoreConfig, StoreEvent, open,
+};
 
 /// The time by which all faults have ended.
 const FAULTS_UNTIL: Duration = Duration::from_secs(22);

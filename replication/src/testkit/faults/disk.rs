@@ -3,8 +3,9 @@
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::storage::Device;
 use redb::StorageBackend;
+
+use crate::blobs::storage::Device;
 
 /// An in-memory disk that holds a node's two storage files. Clones share the same files.
 #[derive(Debug, Clone, Default)]

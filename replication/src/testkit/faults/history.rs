@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use crate::testkit::conformance::parameters;
-use crate::{Blob, Checkpoint, CheckpointId, Digest, Epoch, NodeId, StoreError};
 use bytes::Bytes;
 use tokio::time::Instant;
+
+use crate::testkit::conformance::parameters;
+use crate::{Blob, Checkpoint, CheckpointId, Digest, Epoch, NodeId, StoreError};
 
 /// Size of every checkpoint in the simulation, in bytes.
 pub(crate) const CHECKPOINT_BYTES: usize = 5000;

@@ -44,15 +44,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until};
-
 use model::{Departure, Interfaces, Model, Pair, Scope, Timer};
 pub use model::{LinkSpec, NodeFaults, PACKET_BYTES};
 use overhead::{Cost, KeepAlive};
 use progress::Flows;
 use tamper::Tamper;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::count::FrameCounters;
 use super::frame::{self, FrameError, Status};
@@ -63,8 +62,8 @@ use super::{
     Class, DatagramCount, Falsify, Frame, Handler, IdleTimeouts, Lane, Refusal, Traffic, Transport,
     TransportError,
 };
-use crate::changes::Changes;
 use crate::checkpoint::{MAX_PARAMETER_BYTES, NodeId};
+use crate::support::changes::Changes;
 
 /// Default idle timeout, the same as in [`QuicConfig::new`](super::quic::QuicConfig::new).
 pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use super::lock;
 use super::tamper::Tamper;
 use crate::checkpoint::NodeId;
-use crate::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route};
-use crate::transport::{Falsify, IdleTimeouts, Lane};
+use crate::net::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route};
+use crate::net::transport::{Falsify, IdleTimeouts, Lane};
 
 /// Size of a simulated packet, in bytes. Messages are divided into packets of this size to simulate loss and
 /// to estimate datagram counts.

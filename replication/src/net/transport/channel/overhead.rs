@@ -1,6 +1,6 @@
 //! A model of QUIC's overhead, so that simulated datagram counts match a packet capture.
 //!
-//! Measured with [`quic`](crate::transport::quic) between ten nodes in network namespaces (`harness run
+//! Measured with [`quic`](crate::net::transport::quic) between ten nodes in network namespaces (`harness run
 //! --placement netns`):
 //! - A packet of [`PACKET_BYTES`] carries 1172 bytes of bulk data.
 //! - Each control message uses a separate packet. An acknowledgement is piggybacked on it if one is pending,
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::PACKET_BYTES;
 use crate::checkpoint::NodeId;
-use crate::transport::{DatagramCount, IdleTimeouts, Lane};
+use crate::net::transport::{DatagramCount, IdleTimeouts, Lane};
 
 /// QUIC's overhead per data packet: the short header, the authentication tag and the header of a stream
 /// frame.

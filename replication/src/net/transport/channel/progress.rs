@@ -33,7 +33,7 @@ impl Flows {
     }
 
     /// Returns the progress counter of `node`; see
-    /// [`Transport::progress`](crate::transport::Transport::progress). `works` returns whether the link to a
+    /// [`Transport::progress`](crate::net::transport::Transport::progress). `works` returns whether the link to a
     /// peer is working.
     pub(super) fn progress(&self, node: NodeId, peer: Option<NodeId>, works: impl Fn(NodeId) -> bool) -> u64 {
         let mut flows = lock(&self.0);

@@ -7,9 +7,9 @@
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
-use crate::transport::frame::{Decoder, FrameError, Status, encode};
-use crate::transport::signer::Signer;
-use crate::transport::{Class, Falsify, Frame};
+use crate::net::transport::frame::{Decoder, FrameError, Status, encode};
+use crate::net::transport::signer::Signer;
+use crate::net::transport::{Class, Falsify, Frame};
 
 /// A corruption of one frame.
 #[derive(Debug, Clone, Copy)]
@@ -53,9 +53,9 @@ mod tests {
     use rand::SeedableRng;
 
     use super::*;
-    use crate::byzantine::falsify;
     use crate::checkpoint::NodeId;
-    use crate::transport::channel::Sealer;
+    use crate::net::transport::channel::Sealer;
+    use crate::store::byzantine::falsify;
 
     #[test]
     fn the_codec_detects_a_flipped_bit_but_not_a_falsified_frame() {

@@ -12,8 +12,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::pool::lock;
-use crate::transport::signer::Signer;
-use crate::transport::{Falsify, Frame};
+use crate::net::transport::signer::Signer;
+use crate::net::transport::{Falsify, Frame};
 
 /// Settings for corrupting the frames that an endpoint sends. By default no frame is corrupted. Clones share
 /// the settings.

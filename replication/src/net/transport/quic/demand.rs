@@ -11,14 +11,17 @@
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use quinn::{Connection, ConnectionError};
 use tokio::time::{Instant, Interval, interval};
 
 use super::Shared;
-use super::link::{MAX_BULK_MESH, code};
+use super::closing::code;
 use super::pool::Link;
 use crate::checkpoint::NodeId;
-use crate::transport::Lane;
+use crate::net::transport::Lane;
+
+/// With up to this many peers, a node opens all bulk connections in advance, so that no request waits for a
+/// handshake.
+pub const MAX_BULK_MESH: usize = 16;
 
 /// How often a connection is checked for use, as the number of checks per `QuicConfig::bulk_unused_after`.
 const USAGE_CHECKS: u32 = 4;
@@ -66,15 +69,6 @@ impl Usage {
         }
         now.duration_since(self.last)
     }
-}
-
-/// Returns whether the peer closed `connection` because it was unused. In that case the peer has not read any
-/// request that was still open, so the request can be retried.
-pub(super) fn ended_unused(connection: &Connection) -> bool {
-    matches!(
-        connection.close_reason(),
-        Some(ConnectionError::ApplicationClosed(close)) if close.error_code == code::UNUSED
-    )
 }
 
 impl Shared {

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::release::Releasable;
-use super::{BindError, CLOSE_TIMEOUT, QuicConfig, link, socket};
+use super::{BindError, CLOSE_TIMEOUT, QuicConfig, closing, link, socket};
 use crate::checkpoint::NodeId;
 
 /// A bound socket and the endpoint on it. Closes its connections when dropped.
@@ -52,7 +52,7 @@ impl Bound {
     }
 
     fn close(&self) {
-        self.endpoint.close(link::code::CLOSING, link::ENDPOINT_CLOSED);
+        self.endpoint.close(closing::code::CLOSING, closing::ENDPOINT_CLOSED);
     }
 }
 

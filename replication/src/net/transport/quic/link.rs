@@ -24,7 +24,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::rustls::pki_types::CertificateDer;
 use quinn::{Connection, ConnectionError, Endpoint, Incoming, SendStream, VarInt};
@@ -34,6 +33,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::closing::{answers_pings, code};
 use super::demand::Usage;
 use super::pool::{Counting, Duplicate, Link, Origin, PoolEntry, lock};
 use super::silence::until_silent;
@@ -41,8 +41,8 @@ use super::socket::{CONTROL_WINDOW_BYTES, MAX_CONTROL_STREAMS};
 use super::stream::answer;
 use super::{ConnectFailure, Shared};
 use crate::checkpoint::NodeId;
-use crate::transport::identity::CLIENT;
-use crate::transport::{Lane, frame};
+use crate::net::transport::identity::CLIENT;
+use crate::net::transport::{Lane, frame};
 
 /// How long a dialling node waits, by default, for the peer's first handshake reply before it dials again.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,10 +57,6 @@ pub const HIGHER_ID_DELAY: Duration = Duration::from_millis(100);
 /// How long a bulk request waits for its connection to be opened, if so far only the control connection to
 /// the peer exists.
 const BULK_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// With up to this many peers, a node opens all bulk connections in advance, so that no request waits for a
-/// handshake.
-pub const MAX_BULK_MESH: usize = 16;
 
 /// Maximum number of peers that an endpoint dials at the same time, not counting retries. Without a limit,
 /// many nodes starting on few cores would overload the CPU, and all their handshakes would time out
@@ -87,30 +83,11 @@ pub const RETIREMENT: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent incoming handshakes. Further ones are refused, and their diallers retry.
 pub const MAX_HANDSHAKES: usize = 256;
 
-/// How often, and at which minimum interval, a connected process is pinged to confirm another sign of its
-/// death.
-const PINGS: u32 = 4;
-const PING_INTERVAL: Duration = Duration::from_millis(100);
-
 /// Prefix of the reason with which a second process of a node is refused.
 const ALREADY_RUNNING: &str = "another process already runs as node";
 
-/// The reason with which an endpoint closes its connections when it shuts down.
-pub(super) const ENDPOINT_CLOSED: &[u8] = b"closed";
-
 /// The TLS alert for peers without a common protocol (RFC 7301, section 3.2).
 const NO_APPLICATION_PROTOCOL: u8 = 120;
-
-/// Error codes of closed connections.
-pub(super) mod code {
-    use quinn::VarInt;
-
-    pub(in super::super) const CLOSING: VarInt = VarInt::from_u32(0);
-    pub(in super::super) const DUPLICATE: VarInt = VarInt::from_u32(1);
-    pub(in super::super) const REFUSED: VarInt = VarInt::from_u32(2);
-    pub(in super::super) const REPLACED: VarInt = VarInt::from_u32(3);
-    pub(in super::super) const UNUSED: VarInt = VarInt::from_u32(4);
-}
 
 /// The first message on a new connection. The dialling node sends it, and the accepting node responds with a
 /// greeting whose `attempt` is 0.
@@ -158,9 +135,9 @@ impl Greeting {
 /// # Errors
 /// The greeting is invalid.
 #[cfg(feature = "fuzz")]
-pub fn greeting(bytes: &[u8]) -> Result<(), crate::transport::Refusal> {
+pub fn greeting(bytes: &[u8]) -> Result<(), crate::net::transport::Refusal> {
     let greeting = Greeting::decode(bytes);
-    let greeting = greeting.map_err(|failure| crate::transport::Refusal(format!("{failure:?}")))?;
+    let greeting = greeting.map_err(|failure| crate::net::transport::Refusal(format!("{failure:?}")))?;
     assert_eq!(Some(greeting.encode().as_slice()), bytes.get(..GREETING_BYTES));
     Ok(())
 }
@@ -458,23 +435,6 @@ async fn refuse_second_process(shared: &Shared, link: &Link) -> Result<(), Failu
         return Err(Failure::Refused(format!("{ALREADY_RUNNING} {} at {}", link.peer, there.ip())));
     }
     Ok(())
-}
-
-/// Pings the peer a few times, and returns whether anything arrives from it meanwhile.
-pub(super) async fn answers_pings(connection: &Connection) -> bool {
-    let received = || connection.stats().udp_rx.datagrams;
-    let (before, pause) = (received(), connection.rtt().max(PING_INTERVAL));
-    for _ in 0..PINGS {
-        // The peer acknowledges a datagram. Sending fails once the connection is closed.
-        if connection.send_datagram(Bytes::from_static(&[0])).is_err() {
-            break;
-        }
-        sleep(pause).await;
-        if received() != before && connection.close_reason().is_none() {
-            return true;
-        }
-    }
-    false
 }
 
 /// Identifies the peer by its certificate, and the lane by the application protocol.

@@ -31,6 +31,7 @@
 
 #[cfg(feature = "fuzz")]
 pub use link::greeting;
+mod closing;
 pub mod corrupt;
 mod demand;
 mod endpoint;
@@ -51,23 +52,23 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use quinn::{AsyncUdpSocket, ClientConfig};
-use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
-
 use corrupt::Corruption;
+pub use demand::MAX_BULK_MESH;
 use endpoint::{Bound, Running};
 pub use link::{
-    FIRST_BACKOFF, HANDSHAKE_TIMEOUT, HIGHER_ID_DELAY, MAX_BACKOFF, MAX_BULK_MESH, MAX_FIRST_ATTEMPTS,
-    MAX_HANDSHAKES, RETIREMENT,
+    FIRST_BACKOFF, HANDSHAKE_TIMEOUT, HIGHER_ID_DELAY, MAX_BACKOFF, MAX_FIRST_ATTEMPTS, MAX_HANDSHAKES,
+    RETIREMENT,
 };
 use pool::{Pool, lock};
+use quinn::{AsyncUdpSocket, ClientConfig};
 pub use socket::{
     CONTROL_WINDOW_BYTES, MAX_BULK_STREAMS, MAX_BULK_WINDOW_BYTES, MAX_CONTROL_STREAMS,
     MIN_BULK_WINDOW_BYTES, SOCKET_BUFFER_BYTES,
 };
 use stream::HandlerSlots;
 pub use stream::{MAX_BULK_HANDLERS, MAX_CONTROL_HANDLERS};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
 
 use super::count::FrameCounters;
 use super::identity::{self, Identity, IdentityError, Plane};
@@ -473,7 +474,7 @@ impl QuicTransport {
         *lock(&shared.routes) = Routes { identity: config.identity, peers: peers.clone(), control, bulk };
         running.keeping.retain(|id, _| peers.contains_key(id));
         for link in shared.pool.remove_unless(|id| peers.contains_key(&id)) {
-            link.connection.close(link::code::REFUSED, b"no longer a peer");
+            link.connection.close(closing::code::REFUSED, b"no longer a peer");
         }
         for id in peers.into_iter().filter(|(_, addr)| addr.port() != 0).map(|(id, _)| id) {
             running.keeping.entry(id).or_insert_with(|| {
@@ -594,7 +595,7 @@ impl Transport for QuicTransport {
     fn disconnect(&self, peer: NodeId) {
         // The pool then closes the bulk connection too.
         if let Some(connection) = self.shared.pool.live(peer, Lane::Control) {
-            connection.close(link::code::CLOSING, b"");
+            connection.close(closing::code::CLOSING, b"");
         }
     }
 

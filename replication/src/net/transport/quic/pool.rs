@@ -19,11 +19,11 @@ use quinn::{Connection, ConnectionError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::link::{ENDPOINT_CLOSED, code};
+use super::closing::{ENDPOINT_CLOSED, code};
 use super::probe::Port;
 use super::silence::Requests;
 use crate::checkpoint::NodeId;
-use crate::transport::{DatagramCount, Lane};
+use crate::net::transport::{DatagramCount, Lane};
 
 /// If two connections to the same peer are established within this time, they may result from both nodes
 /// dialling at once.

@@ -19,9 +19,9 @@ use quinn::Connection;
 use tokio::net::UdpSocket;
 use tokio::time::{sleep, timeout};
 
-use super::{Shared, link};
+use super::{Shared, closing};
 use crate::checkpoint::NodeId;
-use crate::transport::{Lane, TransportError};
+use crate::net::transport::{Lane, TransportError};
 
 /// Maximum number of probes in flight per endpoint. Further ones are postponed.
 pub(super) const MAX_PROBES: usize = 32;
@@ -76,7 +76,7 @@ async fn process_ended(shared: &Shared, peer: NodeId) {
                 if shared.route_to(peer, Lane::Control).is_some_and(|(addr, _)| addr.port() == 0) {
                     // The last packets of a dead process must not count as its answer.
                     sleep(connection.rtt() + GRACE).await;
-                    if link::answers_pings(connection).await {
+                    if closing::answers_pings(connection).await {
                         shared.pool.probed(peer, process, Some(Port::Shielded));
                     }
                     if shared.pool.process(peer).is_some_and(|process| process.port != Port::Open) {
@@ -85,7 +85,7 @@ async fn process_ended(shared: &Shared, peer: NodeId) {
                 }
                 shared.pool.probed(peer, process, None);
                 tracing::debug!(%peer, "the process has ended");
-                connections.iter().for_each(|connection| connection.close(link::code::CLOSING, b""));
+                connections.iter().for_each(|connection| connection.close(closing::code::CLOSING, b""));
                 return;
             }
             Err(error) => tracing::debug!(%peer, %error, "probe failed"),

@@ -15,7 +15,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
 use super::pool::lock;
-use crate::transport::DatagramCount;
+use crate::net::transport::DatagramCount;
 
 type Socket = Arc<dyn AsyncUdpSocket>;
 

@@ -40,7 +40,7 @@ use rand_chacha::ChaCha20Rng;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{BindError, QuicConfig};
-use crate::transport::{Lane, identity};
+use crate::net::transport::{Lane, identity};
 
 /// Default size of the send and receive buffers, in bytes. `net.core.rmem_max` may limit it.
 pub const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
@@ -243,7 +243,7 @@ mod tests {
 
     use super::*;
     use crate::checkpoint::NodeId;
-    use crate::transport::identity::{Authority, Plane};
+    use crate::net::transport::identity::{Authority, Plane};
 
     #[tokio::test]
     async fn one_probe_finds_the_mtu_of_ethernet() {

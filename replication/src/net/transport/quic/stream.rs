@@ -12,10 +12,10 @@ use quinn::{Connection, ConnectionError, ReadError, RecvStream, SendStream, VarI
 use tokio::sync::Semaphore;
 
 use super::Shared;
-use super::demand::ended_unused;
+use super::closing::ended_unused;
 use crate::checkpoint::NodeId;
-use crate::transport::frame::{self, Decoder, FrameError, Header, Status};
-use crate::transport::{Class, Frame, Lane, TransportError};
+use crate::net::transport::frame::{self, Decoder, FrameError, Header, Status};
+use crate::net::transport::{Class, Frame, Lane, TransportError};
 
 /// Maximum number of requests handled concurrently on the control lane, over all peers. Further ones wait
 /// before their body is read.

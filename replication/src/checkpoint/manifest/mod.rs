@@ -3,6 +3,8 @@
 //! A file that fits into one chunk has no manifest, and its digest is the BLAKE3 hash of its bytes. The
 //! digest of any other blob is the hash of its encoded manifest, so each chunk can be verified independently.
 
+mod versions;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
@@ -11,7 +13,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::versions::Versions;
+use self::versions::Versions;
 use super::{Digest, MAX_CHECKPOINT_BYTES};
 
 /// Limit on one chunk, in bytes.

@@ -10,7 +10,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use super::manifest::{Anchor, Chunk, FileEntry};
+use super::{Anchor, Chunk, FileEntry};
 
 /// A path, split into its numbers and the text around them.
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
