@@ -238,7 +238,9 @@ fn an_impossible_resume_is_refused() {
 
 #[test]
 fn a_new_cluster_resumes_from_one_survivor() {
-    let mut running = start(&on_disk(&["--rounds", "30"]));
+    // The model is large enough to be stored in the chunk file, which this test damages.
+    let options = ["--rounds", "30", "--engine", "none", "--parameter-bytes", "600kB", "--fit-time", "500ms"];
+    let mut running = start(&[&DISK[..], &options].concat());
     await_rounds(&mut running, 3);
     let refused = run(&["--resume", running.results().to_str().unwrap(), "--accept-loss"]);
     assert!(refused.code() == 2 && refused.text().contains("in use by another run"), "{}", refused.text());

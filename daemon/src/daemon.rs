@@ -154,7 +154,8 @@ impl Daemon {
         let mut ending = Box::pin(async {
             let is_fenced = tokio::select! {
                 () = stop => return Ok(()),
-                is_fenced = cluster.removed() => is_fenced,
+                // Compare with the roster from the start: a peer may have sent a newer one by now.
+                roster = cluster.removed() => roster.recoveries > self.file.roster.recoveries,
                 Some(reason) = monitor.join_next() => return Err(anyhow!(reason?)),
             };
             if is_fenced {

@@ -115,12 +115,11 @@ impl Cluster {
         Ok(self.jobs()?.node().clone())
     }
 
-    /// Waits until this host is removed from the cluster. Returns true if the cause is that the cluster was
-    /// recovered from another host with `recover`.
-    pub(crate) async fn removed(&self) -> bool {
-        let (mut file, recoveries) = (self.file.subscribe(), self.roster().recoveries);
-        let removed = file.wait_for(|file| file.roster.host(self.local.node).is_none()).await;
-        removed.is_ok_and(|file| file.roster.recoveries > recoveries)
+    /// Waits until this host is removed from the cluster. Returns the roster that lacks it.
+    pub(crate) async fn removed(&self) -> Roster {
+        // Waiting cannot fail, because `self` owns the sender.
+        let _ = self.file.subscribe().wait_for(|file| file.roster.host(self.local.node).is_none()).await;
+        self.roster()
     }
 
     /// Applies `change` to the cluster file, writes the file, and then reconfigures the transports.

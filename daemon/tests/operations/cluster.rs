@@ -152,7 +152,7 @@ fn two_wiped_hosts_name_the_recovery_command_and_wait_for_it() {
 
     hosts.daemons.remove(&3);
     hosts.exits(3, "checkpoint-store recover", 0, "Repeat this with --accept-loss to refill");
-    reads(&hosts, 1, "503", "too few stores are intact");
+    reads(&hosts, 1, "503", "the store is empty; waiting for node 3");
     hosts.exits(3, "timeout 60 checkpoint-store recover --accept-loss", 0, "The cluster is recovered");
     hosts.start(3, "");
     (1..=2).for_each(|host| reads(&hosts, host, "200", "round 11"));

@@ -61,9 +61,14 @@ pub async fn recover_stores(dir: &Path) -> anyhow::Result<Recovered> {
         };
         let _ = writeln!(report, "node {node}: {state}");
     }
+    // Compare the intact checkpoints first, because the store with the longest log may be damaged.
+    let rank = |survivor: &Survivor| {
+        let newest = survivor.newest().map(|held| held.id);
+        (Reverse(newest), Reverse(survivor.position()), survivor.lacking().len())
+    };
     let (source, survivor) = survivors
         .into_iter()
-        .min_by_key(|(_, survivor)| (Reverse(survivor.position()), survivor.lacking().len()))
+        .min_by_key(|(_, survivor)| rank(survivor))
         .ok_or_else(|| refuse("it contains no usable store", "start a new run"))?;
 
     let mut new = Label::new(&old.backend, old.nodes);
