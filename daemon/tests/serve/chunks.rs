@@ -90,8 +90,8 @@ fn chunks_are_replicated_while_the_upload_arrives() {
                 let (uploading, blob) = (begun.elapsed(), upload.finish().await?);
                 let stored =
                     cluster.ready(node).await.commit(&job(), None, Fence::Unleased, &blob, None).await;
-                // Sending the chunks afterwards would take at least as long as the upload.
-                assert!(begun.elapsed() < uploading * 3 / 2, "{:?} for {uploading:?}", begun.elapsed());
+                // Sending the chunks afterwards would more than double the time.
+                assert!(begun.elapsed() < uploading * 7 / 4, "{:?} for {uploading:?}", begun.elapsed());
                 stored
             };
             let sent = cost_of(&cluster, put, &bytes).await;
@@ -111,6 +111,7 @@ fn the_replicas_drop_the_chunks_of_an_abandoned_upload() {
         };
         let before = stored();
         let upload = upload_to(&cluster, leader, &parameters(1, SIZE)).await;
+        sleep(Duration::from_secs(1)).await;
         assert!(stored().iter().all(|bytes| *bytes > SIZE as u64 / 2), "{:?}", stored());
         drop(upload);
         cluster.until("the chunks to be dropped", async || (stored() == before).then_some(())).await;

@@ -34,7 +34,8 @@ use crate::support::limit::Limit;
 const MIN_BYTES: Limit<u64> = Limit::new("bytes before sending ahead", 512 * 1024, 1);
 
 const CHUNKS_PER_BATCH: usize = MAX_PIECE_BYTES as usize / MAX_CHUNK_BYTES;
-const BATCHES_IN_FLIGHT: usize = 4;
+/// A batch is acknowledged only after it has passed the whole chain, so several are needed to fill a link.
+const BATCHES_IN_FLIGHT: usize = 8;
 
 /// How far the chain may fall behind the pace of a fast link before it is stopped.
 const MAX_LAG: Duration = Duration::from_millis(200);
