@@ -11,12 +11,12 @@ use crate::cli::{harness, refused_in_a_line};
 fn advise(options: &str) -> (String, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let words: Vec<&str> = ["advise", "--seeds", "1"].into_iter().chain(options.split(' ')).collect();
-    let said = harness(dir.path(), &words);
-    assert_eq!(said.code, 0, "{}", said.err);
+    let printed = harness(dir.path(), &words);
+    assert_eq!(printed.code, 0, "{}", printed.err);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "advise writes no files");
-    assert!(said.out.lines().all(|line| line.chars().count() <= 80), "{}", said.out);
-    let command = said.out.split_once("   harness ").unwrap().1.replace("\\\n", "");
-    (said.out.split_whitespace().collect::<Vec<_>>().join(" "), shell::words(command.trim()).unwrap())
+    assert!(printed.out.lines().all(|line| line.chars().count() <= 80), "{}", printed.out);
+    let command = printed.out.split_once("   harness ").unwrap().1.replace("\\\n", "");
+    (printed.out.split_whitespace().collect::<Vec<_>>().join(" "), shell::words(command.trim()).unwrap())
 }
 
 #[test]
@@ -25,8 +25,8 @@ fn the_recommended_command_finishes_the_job() {
     assert!(text.contains("raft 1/1") && text.contains("gossip 1/1"), "{text}");
     assert!(!text.contains("The risk"), "{text}");
     let dir = tempfile::tempdir().unwrap();
-    let said = harness(dir.path(), &command.iter().map(String::as_str).collect::<Vec<_>>());
-    assert_eq!(said.code, 0, "{command:?}: {}", said.err);
+    let printed = harness(dir.path(), &command.iter().map(String::as_str).collect::<Vec<_>>());
+    assert_eq!(printed.code, 0, "{command:?}: {}", printed.err);
 }
 
 #[test]

@@ -350,8 +350,8 @@ fn with_offloads_left_on_a_count_is_marked_inexact() {
     interrupt(child.id());
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(0));
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(said.contains("ethtool -K eth0 tso off gso off gro off"), "{said}");
+    let printed = String::from_utf8(output.stderr).unwrap();
+    assert!(printed.contains("ethtool -K eth0 tso off gso off gro off"), "{printed}");
 }
 
 /// Sends SIGINT.

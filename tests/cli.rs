@@ -8,13 +8,13 @@ use std::process::{Command, Output, Stdio};
 use crate::network;
 
 /// The output and exit code of a command.
-pub(crate) struct Said {
+pub(crate) struct Printed {
     pub(crate) code: i32,
     pub(crate) out: String,
     pub(crate) err: String,
 }
 
-pub(crate) fn harness(dir: &Path, words: &[&str]) -> Said {
+pub(crate) fn harness(dir: &Path, words: &[&str]) -> Printed {
     let output = Command::new(env!("CARGO_BIN_EXE_harness"))
         .args(words)
         .current_dir(dir)
@@ -22,17 +22,17 @@ pub(crate) fn harness(dir: &Path, words: &[&str]) -> Said {
         .output();
     let Output { status, stdout, stderr } = output.unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
-    Said { code: status.code().unwrap_or(-1), out: text(stdout), err: text(stderr) }
+    Printed { code: status.code().unwrap_or(-1), out: text(stdout), err: text(stderr) }
 }
 
 /// Runs a command that must be rejected, in an empty folder, and checks that the folder stays empty.
 fn refused(words: &[&str]) -> String {
     let dir = tempfile::tempdir().unwrap();
-    let said = harness(dir.path(), words);
-    assert_eq!(said.code, 2, "{words:?}: {}{}", said.out, said.err);
-    assert!(said.out.is_empty() && !said.err.contains("panicked"), "{}{}", said.out, said.err);
+    let printed = harness(dir.path(), words);
+    assert_eq!(printed.code, 2, "{words:?}: {}{}", printed.out, printed.err);
+    assert!(printed.out.is_empty() && !printed.err.contains("panicked"), "{}{}", printed.out, printed.err);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "{words:?} left something behind");
-    said.err
+    printed.err
 }
 
 /// Like [`refused`], and also checks that the message is a single line, as all errors are except those from
@@ -236,10 +236,10 @@ fn a_results_folder_that_cannot_be_made_is_bad_input() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("file"), "").unwrap();
     for out in ["file", "file/below"] {
-        let said = harness(dir.path(), &["run", "--nodes", "2", "--network", &network(), "--out", out]);
-        assert_eq!(said.code, 2, "{}", said.err);
-        assert!(said.err.starts_with(&format!("error: --out {out}: ")), "{}", said.err);
-        assert!(said.err.contains("name a folder that can be written"), "{}", said.err);
+        let printed = harness(dir.path(), &["run", "--nodes", "2", "--network", &network(), "--out", out]);
+        assert_eq!(printed.code, 2, "{}", printed.err);
+        assert!(printed.err.starts_with(&format!("error: --out {out}: ")), "{}", printed.err);
+        assert!(printed.err.contains("name a folder that can be written"), "{}", printed.err);
     }
 }
 
@@ -251,9 +251,13 @@ fn incomplete_data_is_found_before_anything_starts() {
     fs::write(batches.join("data_batch_1.bin"), "short").unwrap();
     let network = network();
     let words = ["run", "--nodes", "2", "--network", &network, "--data", "."];
-    let said = harness(dir.path(), &words);
-    assert_eq!(said.code, 2, "{}", said.err);
-    assert!(said.err.starts_with("error: --data ") && said.err.contains("data_batch_1.bin"), "{}", said.err);
+    let printed = harness(dir.path(), &words);
+    assert_eq!(printed.code, 2, "{}", printed.err);
+    assert!(
+        printed.err.starts_with("error: --data ") && printed.err.contains("data_batch_1.bin"),
+        "{}",
+        printed.err
+    );
     assert!(!dir.path().join("results").exists());
 }
 
@@ -300,9 +304,9 @@ fn help_names_every_option_with_its_default() {
         &["data", "status", "--help"],
         &["completions", "--help"],
     ] {
-        let said = harness(dir.path(), words);
-        assert_eq!(said.code, 0);
-        assert!(said.out.contains("Usage: harness"), "{}", said.out);
+        let printed = harness(dir.path(), words);
+        assert_eq!(printed.code, 0);
+        assert!(printed.out.contains("Usage: harness"), "{}", printed.out);
     }
     assert!(harness(dir.path(), &["--version"]).out.starts_with("harness "));
 }
@@ -333,9 +337,9 @@ fn short_help_fits_in_45_lines_of_80_columns() {
 fn completions_are_printed_for_every_shell() {
     let dir = tempfile::tempdir().unwrap();
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        let said = harness(dir.path(), &["completions", shell]);
-        assert_eq!(said.code, 0);
-        assert!(said.out.contains("dirichlet") || said.out.contains("partition"), "{shell}");
+        let printed = harness(dir.path(), &["completions", shell]);
+        assert_eq!(printed.code, 0);
+        assert!(printed.out.contains("dirichlet") || printed.out.contains("partition"), "{shell}");
     }
     assert!(refused(&["completions", "csh"]).contains("possible values"));
 }
@@ -344,9 +348,9 @@ fn completions_are_printed_for_every_shell() {
 fn a_download_that_fails_leaves_nothing() {
     let unreachable = "http://127.0.0.1:1/archive.tar.gz";
     let dir = tempfile::tempdir().unwrap();
-    let said = harness(dir.path(), &["data", "fetch", "data", "--url", unreachable]);
-    assert_eq!(said.code, 1, "{}", said.err);
-    assert!(said.err.contains(&format!("cannot download {unreachable}")), "{}", said.err);
+    let printed = harness(dir.path(), &["data", "fetch", "data", "--url", unreachable]);
+    assert_eq!(printed.code, 1, "{}", printed.err);
+    assert!(printed.err.contains(&format!("cannot download {unreachable}")), "{}", printed.err);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     assert!(refused_in_a_line(&["data", "fetch", "data", "--url", "ftp://x/y"]).contains("--url ftp://x/y"));
     assert!(
@@ -358,9 +362,9 @@ fn a_download_that_fails_leaves_nothing() {
 #[test]
 fn a_node_without_a_controller_sends_hello_and_exits() {
     let dir = tempfile::tempdir().unwrap();
-    let said = harness(dir.path(), &["node"]);
-    assert_eq!(said.code, 0, "{}", said.err);
-    assert!(said.out.starts_with("{\"type\":\"hello\",\"version\":3,"), "{}", said.out);
+    let printed = harness(dir.path(), &["node"]);
+    assert_eq!(printed.code, 0, "{}", printed.err);
+    assert!(printed.out.starts_with("{\"type\":\"hello\",\"version\":3,"), "{}", printed.out);
 }
 
 #[test]

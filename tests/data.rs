@@ -12,26 +12,26 @@ use crate::cli::harness;
 #[test]
 fn synthetic_data_is_written_once_and_is_complete() {
     let dir = tempfile::tempdir().unwrap();
-    let said = harness(dir.path(), &["data", "status", "data"]);
-    assert_eq!(said.code, 2, "{}", said.err);
-    assert!(said.err.contains("no CIFAR-10 at data"), "{}", said.err);
+    let printed = harness(dir.path(), &["data", "status", "data"]);
+    assert_eq!(printed.code, 2, "{}", printed.err);
+    assert!(printed.err.contains("no CIFAR-10 at data"), "{}", printed.err);
 
     fs::create_dir(dir.path().join("data")).unwrap();
-    let said = harness(dir.path(), &["data", "status", "data"]);
-    assert_eq!(said.code, 1);
-    assert_eq!(said.out.matches("missing").count(), 7, "{}", said.out);
-    assert_eq!(said.out.matches("missing (optional)").count(), 1, "{}", said.out);
-    assert!(said.out.contains("harness data fetch"), "{}", said.out);
+    let printed = harness(dir.path(), &["data", "status", "data"]);
+    assert_eq!(printed.code, 1);
+    assert_eq!(printed.out.matches("missing").count(), 7, "{}", printed.out);
+    assert_eq!(printed.out.matches("missing (optional)").count(), 1, "{}", printed.out);
+    assert!(printed.out.contains("harness data fetch"), "{}", printed.out);
 
-    let said = harness(dir.path(), &["data", "synthesize", "data"]);
-    assert_eq!(said.code, 0, "{}", said.err);
-    assert!(said.out.contains("harness run --data data"), "{}", said.out);
-    let said = harness(dir.path(), &["data", "status", "data"]);
-    assert_eq!((said.code, said.out.matches("complete").count()), (0, 6), "{}", said.out);
+    let printed = harness(dir.path(), &["data", "synthesize", "data"]);
+    assert_eq!(printed.code, 0, "{}", printed.err);
+    assert!(printed.out.contains("harness run --data data"), "{}", printed.out);
+    let printed = harness(dir.path(), &["data", "status", "data"]);
+    assert_eq!((printed.code, printed.out.matches("complete").count()), (0, 6), "{}", printed.out);
 
-    let said = harness(dir.path(), &["data", "synthesize", "data"]);
-    assert_eq!(said.code, 2);
-    assert!(said.err.contains("data_batch_1.bin exists and would be overwritten"), "{}", said.err);
+    let printed = harness(dir.path(), &["data", "synthesize", "data"]);
+    assert_eq!(printed.code, 2);
+    assert!(printed.err.contains("data_batch_1.bin exists and would be overwritten"), "{}", printed.err);
 }
 
 #[test]

@@ -147,9 +147,9 @@ fn an_experiment_is_run_from_a_file_to_a_folder() {
     assert!(output.status.success(), "{}", text(&output));
     let dir = place.folder().unwrap();
     assert_whole(&dir);
-    let said = text(&output);
+    let printed = text(&output);
     let report = format!("harness report results/small/{}\n", dir.file_name().unwrap().display());
-    assert!(said.contains("Safety (small)\n backend ") && said.contains(&report), "{said}");
+    assert!(printed.contains("Safety (small)\n backend ") && printed.contains(&report), "{printed}");
     // Running a finished experiment again leaves its results unchanged.
     let before = fs::read(dir.join("trials.csv")).unwrap();
     let again = place.output(&["run", dir.to_str().unwrap()]);
@@ -186,7 +186,7 @@ fn parts_from_several_machines_are_merged_into_one_folder() {
     assert_eq!(output.status.code(), Some(1), "{}", text(&output));
     assert!(text(&output).contains("1 of them failed"), "{}", text(&output));
 
-    for (words, wrong) in [
+    for (words, problem) in [
         (vec!["merge", &parts[0], &parts[0]], "trial 1 is in"),
         (
             vec!["run", "small.toml", "--part", "1/3"],
@@ -196,7 +196,7 @@ fn parts_from_several_machines_are_merged_into_one_folder() {
     ] {
         let output = place.output(&words);
         assert_eq!(output.status.code(), Some(2), "{}", text(&output));
-        assert!(text(&output).contains(wrong), "{}", text(&output));
+        assert!(text(&output).contains(problem), "{}", text(&output));
     }
 }
 

@@ -480,12 +480,12 @@ fn a_run_that_fills_the_disk_of_its_results_has_failed_and_its_manifest_says_so(
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", script]).arg(dir.path()).arg(env!("CARGO_BIN_EXE_harness"));
     let output = command.args(endless).args(["--out", ".", "--network", &network]).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
     // The manifest is printed after the summary.
     let shown = String::from_utf8_lossy(&output.stdout);
     let manifest = shown.find("\n{").map_or("", |at| &shown[at..]);
-    let manifest: Value = serde_json::from_str(manifest).expect(&said);
-    assert_eq!((&manifest["outcome"], &manifest["exit_code"]), (&"failed".into(), &1.into()), "{said}");
+    let manifest: Value = serde_json::from_str(manifest).expect(&printed);
+    assert_eq!((&manifest["outcome"], &manifest["exit_code"]), (&"failed".into(), &1.into()), "{printed}");
     assert!(manifest["message"].as_str().unwrap().contains("No space left on device"), "{manifest}");
 }
 

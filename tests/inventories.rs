@@ -51,10 +51,10 @@ fn without_ansible_an_inventory_is_refused_and_hosts_are_accepted() {
         let output = command.env("PATH", "/nowhere").stdin(Stdio::null()).output().unwrap();
         (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
-    let (code, said) = doctor(&["--inventory", "hosts.ini"]);
-    assert_eq!((code, said.lines().count()), (Some(2), 1), "{said}");
-    assert!(said.contains("apt-get install ansible-core") && said.contains("--hosts"), "{said}");
+    let (code, printed) = doctor(&["--inventory", "hosts.ini"]);
+    assert_eq!((code, printed.lines().count()), (Some(2), 1), "{printed}");
+    assert!(printed.contains("apt-get install ansible-core") && printed.contains("--hosts"), "{printed}");
     // The host is accepted and checked. The check fails because the launcher exits at once.
-    let (code, said) = doctor(&["--hosts", "pi1=10.0.0.1", "--launcher", "/bin/sh -c exit {host}"]);
-    assert!(code == Some(1) && said.contains("pi1") && !said.contains("ansible"), "{said}");
+    let (code, printed) = doctor(&["--hosts", "pi1=10.0.0.1", "--launcher", "/bin/sh -c exit {host}"]);
+    assert!(code == Some(1) && printed.contains("pi1") && !printed.contains("ansible"), "{printed}");
 }

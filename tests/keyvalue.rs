@@ -187,18 +187,18 @@ fn a_cluster_is_used_and_administered_from_outside() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("cluster.json");
     let running = serving(&file);
-    let said = |words: &[&str]| {
+    let printed = |words: &[&str]| {
         let (code, text) = kv(&file, words, "");
         assert_eq!(code, 0, "{words:?}: {text}");
         text
     };
-    assert_eq!(said(&["set", "colour", "dark blue"]), "set\n");
-    assert_eq!(said(&["get", "colour"]), "dark blue\n");
-    assert_eq!(said(&["get", "none"]), "there is no none\n");
-    assert_eq!(said(&["show"]), "colour\tdark blue\nfirst\t1\n");
-    assert_eq!(said(&["delete", "colour"]), "deleted\n");
-    assert!(said(&["log"]).contains("delete colour"));
-    let status = said(&["status"]);
+    assert_eq!(printed(&["set", "colour", "dark blue"]), "set\n");
+    assert_eq!(printed(&["get", "colour"]), "dark blue\n");
+    assert_eq!(printed(&["get", "none"]), "there is no none\n");
+    assert_eq!(printed(&["show"]), "colour\tdark blue\nfirst\t1\n");
+    assert_eq!(printed(&["delete", "colour"]), "deleted\n");
+    assert!(printed(&["log"]).contains("delete colour"));
+    let status = printed(&["status"]);
     assert!(
         status.contains("aggregator ") && status.contains("follower") && status.contains("1,2,3"),
         "{status}"
@@ -248,27 +248,28 @@ fn nodes_are_added_and_removed_while_a_cluster_serves() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("cluster.json");
     let mut running = serving(&file);
-    let said = |words: &[&str]| {
+    let printed = |words: &[&str]| {
         let (code, text) = kv(&file, words, "");
         assert_eq!(code, 0, "{words:?}: {text}");
         text
     };
-    assert!(said(&["add-node"]).starts_with("node 4 has joined, at "));
+    assert!(printed(&["add-node"]).starts_with("node 4 has joined, at "));
     let nodes = |file: &Path| {
         let cluster: Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
         cluster["nodes"].as_object().unwrap().keys().cloned().collect::<Vec<_>>()
     };
     assert_eq!(nodes(&file), ["1", "2", "3", "4"], "those who read the file reach it");
     let both = std::thread::scope(|scope| {
-        let asking = [0, 1].map(|_| scope.spawn(|| said(&["add-node"])));
+        let asking = [0, 1].map(|_| scope.spawn(|| printed(&["add-node"])));
         asking.map(|asking| asking.join().unwrap())
     });
-    let joined =
-        |node: u64| both.iter().filter(|said| said.starts_with(&format!("node {node} has joined"))).count();
+    let joined = |node: u64| {
+        both.iter().filter(|printed| printed.starts_with(&format!("node {node} has joined"))).count()
+    };
     assert_eq!((joined(5), joined(6)), (1, 1), "each is told of its own: {both:?}");
-    assert!(said(&["status"]).contains("1,2,3,4,5,6"));
-    assert_eq!(said(&["remove-node", "1"]), "node 1 has left\n");
-    assert_eq!(said(&["set", "after", "2"]), "set\n");
+    assert!(printed(&["status"]).contains("1,2,3,4,5,6"));
+    assert_eq!(printed(&["remove-node", "1"]), "node 1 has left\n");
+    assert_eq!(printed(&["set", "after", "2"]), "set\n");
     let until = Instant::now() + Duration::from_secs(60);
     while nodes(&file) != ["2", "3", "4", "5", "6"] {
         assert!(Instant::now() < until, "{:?}", nodes(&file));

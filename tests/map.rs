@@ -32,9 +32,9 @@ faults = { fault = "kill@majority,random:2" }
 fn a_map_names_the_store_that_finishes_and_can_be_resumed() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("small.toml"), MAP).unwrap();
-    let said = harness(dir.path(), &["map", "small.toml", "--set", "no-reuse=true", "--out", "out"]);
-    assert_eq!(said.code, 0, "{}", said.err);
-    assert!(said.out.contains("Weak gossip") && !said.out.contains("Raft"), "{}", said.out);
+    let printed = harness(dir.path(), &["map", "small.toml", "--set", "no-reuse=true", "--out", "out"]);
+    assert_eq!(printed.code, 0, "{}", printed.err);
+    assert!(printed.out.contains("Weak gossip") && !printed.out.contains("Raft"), "{}", printed.out);
 
     let results = fs::read_dir(dir.path().join("out")).unwrap().next().unwrap().unwrap().path();
     let samples = results.join("samples.csv");
@@ -52,8 +52,8 @@ fn a_map_names_the_store_that_finishes_and_can_be_resumed() {
 
     let text = fs::read(&samples).unwrap();
     fs::write(&samples, &text[..text.len() - 100]).unwrap();
-    let said = harness(dir.path(), &["map", "--resume", results.to_str().unwrap()]);
-    assert_eq!(said.code, 0, "{}", said.err);
+    let printed = harness(dir.path(), &["map", "--resume", results.to_str().unwrap()]);
+    assert_eq!(printed.code, 0, "{}", printed.err);
     assert_eq!(sorted_rows(), complete);
     assert!(harness(dir.path(), &["compress", "out"]).out.contains("compressed 1 tables"));
 }

@@ -68,8 +68,8 @@ fn bytes(page: &Page, plane: &str, direction: &str) -> f64 {
 /// Runs `harness watch` without a terminal, so that it prints the status once. Returns its exit code and
 /// output.
 fn watch(dir: &Path, words: &[&str]) -> (i32, String) {
-    let said = crate::cli::harness(dir, &[&["watch"], words].concat());
-    (said.code, said.out + &said.err)
+    let printed = crate::cli::harness(dir, &[&["watch"], words].concat());
+    (printed.code, printed.out + &printed.err)
 }
 
 /// Starts a federated run of four nodes that continues until it is stopped.

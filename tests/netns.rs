@@ -46,8 +46,8 @@ pub(crate) struct Finished {
 }
 
 pub(crate) fn finished(dir: &Path, output: Output) -> Finished {
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(0), "{said}");
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(0), "{printed}");
     let summary: Value = serde_json::from_slice(&output.stdout).unwrap();
     let results = dir.join(summary["results"].as_str().unwrap());
     Finished { summary, results }
@@ -163,9 +163,9 @@ fn netem_is_used_where_the_kernel_has_it_and_refused_where_not() {
         return;
     }
     assert_eq!(output.status.code(), Some(2));
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(said.starts_with("error: --link with netem: this kernel has no netem: "), "{said}");
-    assert!(said.contains("omit netem") && said.lines().count() == 1, "{said}");
+    let printed = String::from_utf8(output.stderr).unwrap();
+    assert!(printed.starts_with("error: --link with netem: this kernel has no netem: "), "{printed}");
+    assert!(printed.contains("omit netem") && printed.lines().count() == 1, "{printed}");
     assert!(!dir.path().join("results").exists());
 }
 
@@ -255,7 +255,7 @@ fn without_root_the_placement_is_refused_and_says_why() {
     fs::copy(env!("CARGO_BIN_EXE_harness"), &program).unwrap();
     make_public(dir.path());
     make_public(&program);
-    let said = |words: &[&str]| {
+    let printed = |words: &[&str]| {
         let mut command = Command::new(&program);
         command.args(words).current_dir("/").uid(65_534).gid(65_534).stdin(Stdio::null());
         let output = command.output().unwrap();
@@ -263,12 +263,12 @@ fn without_root_the_placement_is_refused_and_says_why() {
         String::from_utf8(output.stderr).unwrap()
     };
     let out = "/tmp";
-    let refused = said(&["run", "--placement", "netns", "--out", out]);
+    let refused = printed(&["run", "--placement", "netns", "--out", out]);
     let expected = "error: --placement netns: network namespaces need CAP_SYS_ADMIN and CAP_NET_ADMIN, which this process lacks";
     assert!(refused.starts_with(expected), "{refused}");
-    let refused = said(&["run", "--capture", "required", "--network", "127.99.98.0", "--out", out]);
+    let refused = printed(&["run", "--capture", "required", "--network", "127.99.98.0", "--out", out]);
     assert!(refused.starts_with("error: --capture required: a raw socket needs CAP_NET_RAW"), "{refused}");
-    let refused = said(&["capture", "--interface", "lo", "--port", "8080"]);
+    let refused = printed(&["capture", "--interface", "lo", "--port", "8080"]);
     assert!(refused.starts_with("error: --interface lo: a raw socket needs CAP_NET_RAW"), "{refused}");
     assert!(refused.contains("sudo setcap cap_net_raw,cap_net_admin=ep /"), "{refused}");
 }

@@ -191,16 +191,20 @@ fn the_examples_of_each_format_survive_a_failover() {
 fn endless_failovers_end_the_run_with_a_remedy() {
     let dir = tempfile::tempdir().unwrap();
     let words = "simulate --seed 1 --backend raft --nodes 5 --fit-time 120s --link cellular --election-timeout 500-600ms";
-    let said = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
-    assert!(said.code == 1 && said.err.contains("use an --election-timeout that outlasts"), "{}", said.err);
+    let printed = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
+    assert!(
+        printed.code == 1 && printed.err.contains("use an --election-timeout that outlasts"),
+        "{}",
+        printed.err
+    );
 }
 
 #[test]
 fn a_run_ends_when_more_voters_are_wiped_than_can_be_refilled() {
     let dir = tempfile::tempdir().unwrap();
     let words = "simulate --seed 1 --backend raft-subset --nodes 5 --fit-time 1s --fault wipe@node:1,time:2s --fault wipe@node:2,time:2s";
-    let said = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
-    assert!(said.code != 0 && said.err.contains("too few stores are intact"), "{}", said.err);
+    let printed = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
+    assert!(printed.code != 0 && printed.err.contains("too few stores are intact"), "{}", printed.err);
 }
 
 #[test]

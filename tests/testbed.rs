@@ -155,7 +155,7 @@ impl Testbed {
     }
 
     /// Returns the local path of a file that a host sees at `path`.
-    pub(crate) fn seen_from(&self, host: u64, path: &str) -> PathBuf {
+    pub(crate) fn relative_to(&self, host: u64, path: &str) -> PathBuf {
         let server = &self.servers[usize::try_from(host).unwrap() - 1];
         PathBuf::from(format!("/proc/{}/root{path}", server.id()))
     }
@@ -218,9 +218,9 @@ impl Testbed {
             let ended = run.try_wait().unwrap();
             let results = self.results(out);
             if let (Some(status), None) = (ended, &results) {
-                let mut said = String::new();
-                run.stderr.take().unwrap().read_to_string(&mut said).unwrap();
-                panic!("the run ended without results ({status}): {said}");
+                let mut printed = String::new();
+                run.stderr.take().unwrap().read_to_string(&mut printed).unwrap();
+                panic!("the run ended without results ({status}): {printed}");
             }
             results
         })
@@ -252,8 +252,8 @@ impl Testbed {
     pub(crate) fn doctor(&self, inventory: &str) -> (Option<i32>, String) {
         fs::write(self.path("hosts.ini"), inventory).unwrap();
         let output = self.harness(&["doctor", "--inventory", "hosts.ini", "--ssh-config", "ssh_config"]);
-        let said = String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap();
-        (output.status.code(), said)
+        let printed = String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap();
+        (output.status.code(), printed)
     }
 
     /// Returns the name of a host's network namespace, as shown in /proc.

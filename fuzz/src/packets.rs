@@ -60,7 +60,7 @@ pub(crate) fn node_status(bytes: &[u8]) -> bool {
     let Ok(status) = serde_json::from_slice::<NodeStatus>(bytes) else { return false };
     let again = serde_json::to_vec(&status).expect("a status is JSON");
     assert_eq!(serde_json::from_slice::<NodeStatus>(&again).expect("it was written"), status);
-    let mut row = Row::of(Target { at: ([127, 0, 0, 1], 9464).into(), node: None, may_come: false });
+    let mut row = Row::of(Target { at: ([127, 0, 0, 1], 9464).into(), node: None, joins_later: false });
     row.take(Ok((NodeStatus::default(), Instant::now())));
     row.take(Ok((status, Instant::now())));
     assert!(!render(&[row], Some(80)).is_empty());

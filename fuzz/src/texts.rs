@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::sync::OnceLock;
 
-use harness::cli::{DurationRange, Known, PolicyArg, Size, run_options};
+use harness::cli::{DurationRange, PolicyArg, RunOption, Size, run_options};
 use harness::experiment::cells;
 use harness::experiment::definition::Definition;
 use harness::kv::Action;
@@ -36,7 +36,7 @@ pub(crate) fn cluster_file(bytes: &[u8]) -> bool {
 const MAX_CELLS: u64 = 200;
 
 pub(crate) fn experiment(bytes: &[u8]) -> bool {
-    static KNOWN: OnceLock<Vec<Known>> = OnceLock::new();
+    static KNOWN: OnceLock<Vec<RunOption>> = OnceLock::new();
     let known = KNOWN.get_or_init(run_options);
     let Some(text) = text(bytes) else { return false };
     let definition = match Definition::parse(text, "file.toml", known) {

@@ -86,10 +86,10 @@ fn check_flower(app: &FlowerApp) -> Result<(), Usage> {
 /// # Errors
 /// Returns Python's error message, with a remedy.
 fn check_python(python: &Path) -> Result<(), Usage> {
-    let refuse = |wrong: String| {
+    let refuse = |problem: String| {
         let remedy =
             "run its `pip install './python[flower]'` in this project's folder, or name another --python";
-        Err(Usage::option("--python", python.display(), wrong, remedy))
+        Err(Usage::option("--python", python.display(), problem, remedy))
     };
     let tried = Command::new(python)
         .args(["-c", "import checkpoint_store.flower"])
@@ -100,8 +100,8 @@ fn check_python(python: &Path) -> Result<(), Usage> {
     match tried {
         Ok(tried) if tried.status.success() => Ok(()),
         Ok(tried) => {
-            let said = String::from_utf8_lossy(&tried.stderr);
-            refuse(said.trim_end().lines().next_back().unwrap_or("it cannot run").to_owned())
+            let error_output = String::from_utf8_lossy(&tried.stderr);
+            refuse(error_output.trim_end().lines().next_back().unwrap_or("it cannot run").to_owned())
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => refuse("there is no such program".into()),
         Err(error) => refuse(error.to_string()),
@@ -110,9 +110,9 @@ fn check_python(python: &Path) -> Result<(), Usage> {
 
 /// Checks that this process may create network namespaces and that the required tools are installed.
 fn check_namespaces(plan: &Plan) -> Result<(), Usage> {
-    let refuse = |wrong| {
+    let refuse = |problem| {
         let remedy = "run it as root, for example with sudo, or use --placement process";
-        Err(Usage::option("--placement", "netns", wrong, remedy))
+        Err(Usage::option("--placement", "netns", problem, remedy))
     };
     if let Some(missing) = capability::missing(&[SYS_ADMIN, NET_ADMIN]) {
         return refuse(format!("network namespaces need {missing}, which this process lacks"));
@@ -121,15 +121,15 @@ fn check_namespaces(plan: &Plan) -> Result<(), Usage> {
         return refuse(format!("cannot create a network namespace ({error})"));
     }
     network::check_tools().map_err(|missing| {
-        let wrong = format!("the command {missing} was not found");
-        Usage::option("--placement", "netns", wrong, "install iproute2, or use --placement process")
+        let problem = format!("the command {missing} was not found");
+        Usage::option("--placement", "netns", problem, "install iproute2, or use --placement process")
     })?;
     if plan.link.netem {
         network::check_netem().map_err(|error| {
-            let wrong = format!("this kernel has no netem: {error:#}");
+            let problem = format!("this kernel has no netem: {error:#}");
             let remedy =
                 "load or build sch_netem, or omit netem so that the nodes emulate the link themselves";
-            Usage::option("--link", "with netem", wrong, remedy)
+            Usage::option("--link", "with netem", problem, remedy)
         })?;
     }
     Ok(())
@@ -145,8 +145,8 @@ fn check_engine(engine: EngineKind) -> Result<(), Usage> {
 
 /// Checks that `out` can be created: its nearest existing ancestor must be a writable folder.
 fn check_out(out: &Path) -> Result<(), Usage> {
-    let refuse = |wrong: String| {
-        Err(Usage::option("--out", out.display(), wrong, "name a folder that can be written"))
+    let refuse = |problem: String| {
+        Err(Usage::option("--out", out.display(), problem, "name a folder that can be written"))
     };
     // The last ancestor of a relative path is the empty path, which stands for the current folder.
     let existing =
@@ -202,12 +202,12 @@ fn port_error(option: &str, port: u16, (protocol, ip): (&str, Ipv4Addr), error: 
     let address = format!("{protocol} address {ip}:{port}");
     match error.kind() {
         io::ErrorKind::AddrInUse => {
-            let wrong = format!("{address} is in use by another process");
-            Usage::option(option, port, wrong, format!("use another {option} or --network 127.X.Y.0"))
+            let problem = format!("{address} is in use by another process");
+            Usage::option(option, port, problem, format!("use another {option} or --network 127.X.Y.0"))
         }
         io::ErrorKind::PermissionDenied => {
-            let wrong = format!("{address} needs privileges");
-            Usage::option(option, port, wrong, "use port 1024 or higher")
+            let problem = format!("{address} needs privileges");
+            Usage::option(option, port, problem, "use port 1024 or higher")
         }
         _ => Usage::option(option, port, format!("{address}: {error}"), "use another --network 127.X.Y.0"),
     }

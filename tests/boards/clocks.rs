@@ -50,9 +50,9 @@ impl Comparisons {
     fn assert_moments_are_right(&self, events: &[Value]) {
         for event in events {
             let shown = event["node"].as_u64().zip(event["node_at_ns"].as_u64());
-            let Some((node, shown_ns)) = shown else { continue };
+            let Some((node, node_ns)) = shown else { continue };
             let at_ns = i128::from(event["at_ns"].as_u64().unwrap());
-            let error = at_ns - (i128::from(shown_ns) - ahead_ns(node));
+            let error = at_ns - (i128::from(node_ns) - ahead_ns(node));
             let promised_ns = self.promised_ns(node, at_ns);
             assert!(error.abs() <= promised_ns, "{event}: wrong by {error} ns, not by {promised_ns} ns");
         }
@@ -80,9 +80,9 @@ fn a_run_on_ten_hosts_starts_quickly_measures_correctly_and_leaves_nothing_behin
     let begun_ns = runtime::clock::monotonic_ns();
     // Enough rounds for several clock comparisons, which happen every two seconds.
     let run = testbed.run(&["--rounds", "20", "--fault", "kill@aggregator,round:2", "--capture", "required"]);
-    let (code, summary, said) = ended(run);
+    let (code, summary, printed) = ended(run);
     testbed.assert_nothing_left_now(1..=10);
-    assert_eq!(code, Some(0), "{said}");
+    assert_eq!(code, Some(0), "{printed}");
     let results = testbed.path(summary["results"].as_str().unwrap());
     let manifest = json(&results.join("manifest.json"));
     assert_eq!(manifest["hosts"].as_array().unwrap().len(), 10);

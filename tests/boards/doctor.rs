@@ -17,11 +17,11 @@ fn the_doctor_accepts_healthy_hosts_and_leaves_nothing_behind() {
         (1..=3).map(|host| format!("pi{host} ansible_host={}\n", testbed.address(host))).collect();
     let inventory =
         format!("[boards]\n{lines}[boards:vars]\nharness_program={PROGRAM}\nharness_interface=eth0\n");
-    let (code, said) = testbed.doctor(&inventory);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, printed) = testbed.doctor(&inventory);
+    assert_eq!(code, Some(0), "{printed}");
     for host in 1..=3 {
-        let line = said.lines().find(|line| line.contains(&format!("pi{host} "))).unwrap();
-        assert!(!line.contains("FAILED"), "{said}");
+        let line = printed.lines().find(|line| line.contains(&format!("pi{host} "))).unwrap();
+        assert!(!line.contains("FAILED"), "{printed}");
         await_some("the end of a probe", || testbed.left_behind(host).is_empty().then_some(()));
     }
 }
@@ -70,7 +70,7 @@ struct Sick {
     name: &'static str,
     /// The host's line in the inventory.
     line: String,
-    wrong: &'static str,
+    problem: &'static str,
     remedy: &'static str,
 }
 
@@ -120,7 +120,7 @@ fn sick_hosts(testbed: &Testbed) -> Vec<Sick> {
         ("older", other("10.8.8.95", older_program(testbed)), "its program is version 0.0.9", "copy version"),
         ("off", own("10.8.8.11".parse().unwrap(), ""), "it cannot be reached", "check that it is up"),
     ];
-    hosts.map(|(name, line, wrong, remedy)| Sick { name, line, wrong, remedy }).into()
+    hosts.map(|(name, line, problem, remedy)| Sick { name, line, problem, remedy }).into()
 }
 
 #[test]
@@ -133,8 +133,8 @@ fn every_problem_is_named_with_its_host_and_remedy_before_anything_starts() {
     let taken = testbed.inside(1, || UdpSocket::bind((address, 5000)));
     let hosts = sick_hosts(&testbed);
     let inventory: String = hosts.iter().map(|host| format!("{} {}\n", host.name, host.line)).collect();
-    let (code, said) = testbed.doctor(&inventory);
-    assert_eq!(code, Some(1), "{said}");
+    let (code, printed) = testbed.doctor(&inventory);
+    assert_eq!(code, Some(1), "{printed}");
     let data = foreign_shard(&testbed);
     let (code, _, refused) = ended(testbed.run(&["--data", data.to_str().unwrap()]));
     drop(taken);
@@ -144,11 +144,11 @@ fn every_problem_is_named_with_its_host_and_remedy_before_anything_starts() {
                  not of node 3 of 10 (seed 7,";
     let refused_shard = |line: &str| line.contains("host otherwise: --data ") && line.contains(other);
     assert!(refused.lines().any(refused_shard), "{refused}");
-    for Sick { name, wrong, remedy, .. } in hosts {
-        let named = |line: &str| line.contains(wrong) && line.contains(remedy);
+    for Sick { name, problem, remedy, .. } in hosts {
+        let named = |line: &str| line.contains(problem) && line.contains(remedy);
         let row = format!(" {name} ");
         let found = |line: &str| line.contains(&row) && line.contains("FAILED") && named(line);
-        assert!(said.lines().any(found), "{name}: {wrong}:\n{said}");
+        assert!(printed.lines().any(found), "{name}: {problem}:\n{printed}");
         let host = format!("host {name}: ");
         assert!(refused.lines().any(|line| line.contains(&host) && named(line)), "{name}: {refused}");
     }
@@ -169,9 +169,9 @@ fn an_invalid_inventory_is_refused_before_any_host_is_contacted() {
         String::from_utf8(output.stderr).unwrap()
     };
     for words in [&["doctor"][..], &["run", "--placement", "ssh"]] {
-        let said = refused(words, "a ansible_host=10.0.0.1\nb ansible_host=10.0.0.1\n");
+        let printed = refused(words, "a ansible_host=10.0.0.1\nb ansible_host=10.0.0.1\n");
         let named = "hosts.ini: hosts a and b have the same address 10.0.0.1; correct";
-        assert!(said.starts_with("error: --inventory ") && said.contains(named), "{said}");
+        assert!(printed.starts_with("error: --inventory ") && printed.contains(named), "{printed}");
         assert!(refused(words, "").contains("it lists no host"));
     }
 }

@@ -53,8 +53,8 @@ fn a_stopped_aggregator_and_one_that_is_cut_off_are_replaced_on_other_hosts() {
     side_by_side(["stop", "partition"], |fault| {
         let testbed = testbed();
         let options = [&CALM[..], &["--trials", "2", "--fault", fault]].concat();
-        let (code, summary, said) = ended(testbed.start("election", &options));
-        assert_eq!((code, &summary["nodes"]), (Some(0), &HOSTS.into()), "{said}");
+        let (code, summary, printed) = ended(testbed.start("election", &options));
+        assert_eq!((code, &summary["nodes"]), (Some(0), &HOSTS.into()), "{printed}");
         assert_eq!(assert_right(&testbed.results(OUT).unwrap()), 2);
         testbed.assert_nothing_left_now(1..=HOSTS);
     });
@@ -79,8 +79,8 @@ fn repeatedly_killed_aggregators_come_back_and_leave_no_connections() {
         (1..=HOSTS).all(|host| agents(host) <= 2).then_some(())
     });
     kill_process(Pid::from_raw(run.id().try_into().unwrap()).unwrap(), Signal::INT).unwrap();
-    let (code, _, said) = ended(run);
-    assert_eq!(code, Some(130), "{said}");
-    assert!(assert_right(&results) >= 4, "{said}");
+    let (code, _, printed) = ended(run);
+    assert_eq!(code, Some(130), "{printed}");
+    assert!(assert_right(&results) >= 4, "{printed}");
     testbed.assert_nothing_left_now(1..=HOSTS);
 }

@@ -44,16 +44,16 @@ fn nothing_is_left_behind_when_a_run_is_interrupted_killed_or_cut_off() {
         if name == "int" {
             // After SIGINT the controller waits for its hosts to clean up, so nothing may be left once it has
             // exited.
-            let (code, _, said) = ended(run);
-            assert_eq!(code, expected, "{said}");
+            let (code, _, printed) = ended(run);
+            assert_eq!(code, expected, "{printed}");
             testbed.assert_nothing_left_now(1..=HOSTS);
             return;
         }
         // Give the hosts time to clean up by themselves, because a killed or disconnected controller cannot
         // wait for them.
         testbed.assert_nothing_left(1..=HOSTS, Duration::from_secs(within_s));
-        let (code, _, said) = ended(run);
-        assert_eq!(code, expected, "{name}: {said}");
+        let (code, _, printed) = ended(run);
+        assert_eq!(code, expected, "{name}: {printed}");
     });
 }
 

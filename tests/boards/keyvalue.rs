@@ -23,8 +23,8 @@ fn clients_on_a_host_of_their_own_load_a_store_on_others() {
     fs::write(testbed.path("hosts.ini"), testbed.inventory(3, |_| String::new())).unwrap();
     let test = ["--workload", "kv", "--entries", "20", "--duration", "2"];
     // The controller and its clients run on a separate host.
-    let (code, summary, said) = ended(testbed.run(&[&test[..], &["--clients", "4"]].concat()));
-    assert_eq!(code, Some(0), "{said}");
+    let (code, summary, printed) = ended(testbed.run(&[&test[..], &["--clients", "4"]].concat()));
+    assert_eq!(code, Some(0), "{printed}");
     assert!(summary["valid"] == true && summary["operations"].as_u64() > Some(0), "{summary}");
     let results = testbed.path(summary["results"].as_str().unwrap());
     let hosts = json(&results.join("manifest.json"))["hosts"].clone();
@@ -36,7 +36,7 @@ fn clients_on_a_host_of_their_own_load_a_store_on_others() {
     let served = ["--clients", "0", "--cluster", "cluster.json", "--metrics", "9464", "--out", "served"];
     let mut run = testbed.run(&[&test[..], &served[..]].concat());
     await_some_for("the cluster", LONG, || testbed.path("cluster.json").exists().then_some(()));
-    let said = await_some_for("a load", LONG, || {
+    let printed = await_some_for("a load", LONG, || {
         let load = testbed.inside(4, || {
             let mut command = Command::new(PROGRAM);
             command.args(["kv", "load", "--clients", "3", "--cluster", "cluster.json"]);
@@ -53,7 +53,7 @@ fn clients_on_a_host_of_their_own_load_a_store_on_others() {
     kill_process(controller, Signal::INT).unwrap();
     assert_eq!(run.wait().unwrap().code(), Some(130));
     testbed.assert_nothing_left_now(1..=3);
-    assert!(said.contains(" operations by 3 clients in 2.0"), "{said}");
+    assert!(printed.contains(" operations by 3 clients in 2.0"), "{printed}");
 }
 
 #[test]
@@ -70,8 +70,8 @@ fn etcd_on_other_hosts_has_faults_and_figures_and_leaves_nothing_behind() {
     symlink(crate::require("ansible-inventory"), programs.join("ansible-inventory")).unwrap();
     let mut command = testbed.command("run", &ETCD.split_whitespace().collect::<Vec<_>>());
     command.env("PATH", &programs);
-    let (code, summary, said) = ended(testbed.inside(0, || command.spawn()));
-    assert_eq!(code, Some(0), "{said}");
+    let (code, summary, printed) = ended(testbed.inside(0, || command.spawn()));
+    assert_eq!(code, Some(0), "{printed}");
     testbed.assert_nothing_left_now(1..=3);
     let server = summary["server"].as_str().unwrap();
     assert!(summary["valid"] == true && server.starts_with("etcd 3."), "{summary}");
@@ -103,9 +103,9 @@ fn a_host_without_etcd_is_named_before_anything_starts() {
     fs::write(testbed.path("hosts.ini"), testbed.inventory(2, |_| String::new())).unwrap();
     // Hide etcd behind a file that cannot be executed.
     testbed.mount(2, &["--bind", "/dev/null", "/usr/bin/etcd"]);
-    let (code, _, said) = ended(testbed.run(&["--workload", "kv", "--peer", "etcd"]));
-    assert_eq!(code, Some(2), "{said}");
-    assert!(said.contains("host pi2: no program etcd is on its PATH; install it"), "{said}");
-    assert!(!said.contains("host pi1: no program"), "{said}");
+    let (code, _, printed) = ended(testbed.run(&["--workload", "kv", "--peer", "etcd"]));
+    assert_eq!(code, Some(2), "{printed}");
+    assert!(printed.contains("host pi2: no program etcd is on its PATH; install it"), "{printed}");
+    assert!(!printed.contains("host pi1: no program"), "{printed}");
     assert!(!testbed.path("results").exists(), "nothing was written");
 }

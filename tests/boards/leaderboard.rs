@@ -19,8 +19,8 @@ fn no_vote_is_lost_or_doubled_when_the_leader_is_killed_on_its_board() {
     crate::require("haproxy");
     let fault = ["--balancer", "haproxy", "--fault", "kill@aggregator,time:1500ms"];
     let options: Vec<&str> = VOTES.split(' ').chain(fault).collect();
-    let (code, summary, said) = ended(testbed.run(&options));
-    assert_eq!(code, Some(0), "{said}");
+    let (code, summary, printed) = ended(testbed.run(&options));
+    assert_eq!(code, Some(0), "{printed}");
     let count = |name: &str| summary[name].as_u64().unwrap();
     assert_eq!((count("operations"), count("faults_injected")), (400, 1), "{summary}");
     assert_eq!((count("failed"), count("unknown")), (0, 0), "{summary}");
@@ -44,15 +44,18 @@ fn a_port_in_use_is_named_before_anything_starts() {
         let address = testbed.address(host);
         let _taken = testbed.inside(host, || TcpListener::bind((address, port)));
         let options: Vec<&str> = VOTES.split(' ').chain(["--balancer", balancer]).collect();
-        let (code, _, said) = ended(testbed.run(&options));
-        assert_eq!(code, Some(2), "{said}");
+        let (code, _, printed) = ended(testbed.run(&options));
+        assert_eq!(code, Some(2), "{printed}");
         assert!(!testbed.path("results").exists(), "nothing was written");
-        said
+        printed
     };
-    let said = refused("none", 2, 8080);
-    assert!(said.contains("host pi2: TCP port 8080 cannot be used") && said.contains("ss -tlpn"), "{said}");
+    let printed = refused("none", 2, 8080);
+    assert!(
+        printed.contains("host pi2: TCP port 8080 cannot be used") && printed.contains("ss -tlpn"),
+        "{printed}"
+    );
     crate::require("haproxy");
-    let said = refused("haproxy", 0, 8000);
-    let wrong = format!("--balancer haproxy: TCP address {}:8000 cannot be used", testbed.address(0));
-    assert!(said.contains(&wrong), "{said}");
+    let printed = refused("haproxy", 0, 8000);
+    let problem = format!("--balancer haproxy: TCP address {}:8000 cannot be used", testbed.address(0));
+    assert!(printed.contains(&problem), "{printed}");
 }

@@ -73,12 +73,12 @@ fn hosts_that_are_lost_are_survived_and_one_comes_back_with_what_it_stored() {
     testbed.servers[4].kill().unwrap();
     testbed.servers[4].wait().unwrap();
     assert!(Command::new(&off).arg(&sshd).status().unwrap().success());
-    let (code, summary, said) = ended(run);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, summary, printed) = ended(run);
+    assert_eq!(code, Some(0), "{printed}");
     assert_eq!(
         (&summary["faults_injected"], &summary["unexpected_deaths"]),
         (&3.into(), &1.into()),
-        "{said}"
+        "{printed}"
     );
     let nodes = rows(&results.join("nodes.csv"));
     let state = |node: &str, life: &str| {
@@ -106,8 +106,8 @@ fn a_run_whose_hook_fails_after_the_last_round_has_failed() {
     fs::write(testbed.path("hosts.ini"), testbed.inventory(3, hook)).unwrap();
     let options =
         ["--rounds", "2", "--out", "out", "--capture", "off", "--fault", "power-off@node:3,round:2"];
-    let (code, summary, said) = ended(testbed.run(&options));
-    assert_eq!((code, &summary["outcome"]), (Some(1), &"failed".into()), "{said}");
+    let (code, summary, printed) = ended(testbed.run(&options));
+    assert_eq!((code, &summary["outcome"]), (Some(1), &"failed".into()), "{printed}");
     let message = summary["message"].as_str().unwrap();
     assert!(message.contains("harness_power_off of pi3: sh failed (exit code 9)"), "{message}");
     assert_eq!(summary["rounds_finished"], 2, "{message}");
@@ -128,15 +128,15 @@ fn an_emulated_board_and_two_others_run_a_job() {
     fs::write(testbed.path("hosts.ini"), testbed.inventory(3, more)).unwrap();
     let options =
         ["--rounds", "3", "--capture", "off", "--fault", "kill@node:1,round:2", "--min-fit-clients", "1"];
-    let (code, summary, said) = ended(testbed.run(&options));
-    assert_eq!(code, Some(0), "{said}");
+    let (code, summary, printed) = ended(testbed.run(&options));
+    assert_eq!(code, Some(0), "{printed}");
     let results = testbed.path(summary["results"].as_str().unwrap());
     let hosts = json(&results.join("manifest.json"))["hosts"].clone();
     let architecture = |host: usize| hosts[host]["before"]["machine"]["architecture"].clone();
     println!("{} and {}: {summary}", architecture(0), architecture(2));
     assert_eq!(architecture(2), "aarch64");
     assert_ne!(architecture(0), "aarch64");
-    assert_eq!(summary["unexpected_deaths"], 0, "{said}");
+    assert_eq!(summary["unexpected_deaths"], 0, "{printed}");
     let fits = crate::federated::events_in(&results, "fit_finished");
     assert!(fits.iter().any(|fit| fit["node"] == 3), "the emulated one has trained");
     testbed.assert_nothing_left_now(1..=3);

@@ -62,10 +62,10 @@ impl Stage {
         command.env("ANSIBLE_PIPELINING", "1").env("ANSIBLE_NOCOLOR", "1").env("PWD", dir);
         command.env("HOME", dir).env("ANSIBLE_SSH_CONTROL_PATH_DIR", self.sockets.path());
         let output = self.testbed.inside(0, || command.output());
-        let said = String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.success(), "{name}: {said}");
+        let printed = String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.success(), "{name}: {printed}");
         println!("{name} on {} boards: {:?}", self.boards, begun.elapsed());
-        said
+        printed
     }
 
     fn deploy_twice(&self) {
@@ -88,11 +88,12 @@ impl Stage {
         let options = "--monitor 0.0.0.0:9466";
         let serve = json!({"ansible_service_mgr": "none", "cluster": cluster, "binary": binary, "serve_options": options});
         self.play("serve.yml", &serve);
-        let copied = self.testbed.seen_from(1, "/var/lib/checkpoint-store/cluster.toml");
+        let copied = self.testbed.relative_to(1, "/var/lib/checkpoint-store/cluster.toml");
         assert_eq!(fs::read(copied).unwrap(), fs::read(cluster).unwrap());
-        let installed = self.testbed.seen_from(1, "/usr/local/bin/checkpoint-store");
+        let installed = self.testbed.relative_to(1, "/usr/local/bin/checkpoint-store");
         assert_eq!(fs::read(installed).unwrap(), fs::read(binary).unwrap());
-        let written = fs::read_to_string(self.testbed.seen_from(1, "/etc/default/checkpoint-store")).unwrap();
+        let written =
+            fs::read_to_string(self.testbed.relative_to(1, "/etc/default/checkpoint-store")).unwrap();
         assert_eq!(written, "SERVE_OPTIONS=--monitor 0.0.0.0:9466\n");
     }
 
@@ -108,17 +109,17 @@ impl Stage {
 
     fn assert_set_up(&self) {
         for host in 1..=self.boards {
-            let names_it = self.testbed.seen_from(host, SETTINGS);
+            let names_it = self.testbed.relative_to(host, SETTINGS);
             assert_eq!(fs::read_to_string(names_it).unwrap(), "HARNESS_INTERFACE=eth0\n");
-            assert!(self.testbed.seen_from(host, SCRIPT).exists());
+            assert!(self.testbed.relative_to(host, SCRIPT).exists());
         }
     }
 
     fn assert_taken_back(&self) {
         for host in 1..=self.boards {
             assert!(!self.program(host).exists());
-            assert!(!self.testbed.seen_from(host, SETTINGS).exists());
-            assert!(!self.testbed.seen_from(host, SCRIPT).exists());
+            assert!(!self.testbed.relative_to(host, SETTINGS).exists());
+            assert!(!self.testbed.relative_to(host, SCRIPT).exists());
         }
         self.testbed.assert_nothing_left(1..=self.boards, TIMEOUT);
     }

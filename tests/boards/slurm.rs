@@ -90,8 +90,8 @@ impl Slurm {
         all.push(script.to_str().unwrap());
         all.extend(words);
         let output = self.run("sbatch", &all);
-        let said = fs::read_to_string(self.testbed.path("said")).unwrap_or_default();
-        (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned() + &said)
+        let printed = fs::read_to_string(self.testbed.path("said")).unwrap_or_default();
+        (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned() + &printed)
     }
 }
 
@@ -101,11 +101,16 @@ fn slurm_gives_hosts_to_a_job_and_to_the_shares_of_an_experiment() {
     let slurm = Slurm::new(4);
     let options = ["--rounds", "3", "--fault", "kill@aggregator,round:2", "--capture", "off", "--out", "out"];
     let small = ["--examples-per-node", "64", "--test-examples-per-node", "32"];
-    let (succeeded, said) = slurm.submit(&["--nodes=4"], "run.sbatch", &[&options[..], &small[..]].concat());
-    assert!(succeeded, "{said}");
+    let (succeeded, printed) =
+        slurm.submit(&["--nodes=4"], "run.sbatch", &[&options[..], &small[..]].concat());
+    assert!(succeeded, "{printed}");
     let results = slurm.testbed.results("out").unwrap();
     let summary = json(&results.join("summary.json"));
-    assert_eq!((&summary["rounds_finished"], &summary["faults_injected"]), (&3.into(), &1.into()), "{said}");
+    assert_eq!(
+        (&summary["rounds_finished"], &summary["faults_injected"]),
+        (&3.into(), &1.into()),
+        "{printed}"
+    );
     let manifest = json(&results.join("manifest.json"));
     let hosts: Vec<&str> =
         manifest["hosts"].as_array().unwrap().iter().map(|host| host["name"].as_str().unwrap()).collect();
@@ -113,12 +118,12 @@ fn slurm_gives_hosts_to_a_job_and_to_the_shares_of_an_experiment() {
     slurm.testbed.assert_nothing_left(1..=4, LONG);
 
     fs::write(slurm.testbed.path("small.toml"), SMALL).unwrap();
-    let (succeeded, said) =
+    let (succeeded, printed) =
         slurm.submit(&["--array=1-2"], "experiment.sbatch", &["small.toml", "--out", "shares"]);
-    assert!(succeeded, "{said}");
+    assert!(succeeded, "{printed}");
     let shares = fs::read_dir(slurm.testbed.path("shares/small")).unwrap();
     let mut shares: Vec<String> =
         shares.map(|share| json(&share.unwrap().path().join("manifest.json"))["part"].to_string()).collect();
     shares.sort_unstable();
-    assert_eq!(shares, ["\"1/2\"", "\"2/2\""], "{said}");
+    assert_eq!(shares, ["\"1/2\"", "\"2/2\""], "{printed}");
 }

@@ -46,12 +46,12 @@ fn write(target: &str, name: &str, bytes: &[u8]) {
 
 /// The recorded messages, keyed by message tag and by whether they are responses. For each key, only the
 /// shortest message and the longest one within the size limit are kept.
-type Heard = BTreeMap<(u8, bool), [Frame; 2]>;
+type Step = BTreeMap<(u8, bool), [Frame; 2]>;
 
 /// A transport wrapper that records messages.
 #[derive(Debug, Clone)]
 struct Tap {
-    heard: Arc<Mutex<Heard>>,
+    heard: Arc<Mutex<Step>>,
 }
 
 impl Tap {
@@ -154,8 +154,8 @@ fn checkpoint(epoch: Epoch, round: u64, slot: Slot) -> Checkpoint {
 /// Runs a cluster through an election, writes by the aggregator and by workers, reads, a leadership transfer,
 /// the departure of a member, and a crash of the aggregator. Returns the recorded messages, and the encoded
 /// contents of one node's storage before the crash: the largest that fits in a seed.
-async fn live(backend: StoreConfig) -> (Heard, Vec<u8>) {
-    let heard: Arc<Mutex<Heard>> = Arc::default();
+async fn live(backend: StoreConfig) -> (Step, Vec<u8>) {
+    let heard: Arc<Mutex<Step>> = Arc::default();
     let network = ChannelNetwork::new(7, link(), nodes());
     let mut stores: BTreeMap<NodeId, AnyStore> = BTreeMap::new();
     let mut storages = BTreeMap::new();
@@ -264,7 +264,7 @@ fn of_the_replication_plane_and_storage() {
 }
 
 /// Returns the messages that nodes exchange in a federated job of two rounds.
-async fn job() -> Heard {
+async fn job() -> Step {
     let config = Config {
         rounds: 2,
         training: Training { local_epochs: 1, batch_size: 32, lr: 0.001, momentum: 0.9 },
@@ -287,7 +287,7 @@ async fn job() -> Heard {
         parameter_bytes: 64,
         fit_ms: 0,
     };
-    let heard: Arc<Mutex<Heard>> = Arc::default();
+    let heard: Arc<Mutex<Step>> = Arc::default();
     let (replication, learning) =
         (ChannelNetwork::new(1, link(), nodes()), ChannelNetwork::new(2, link(), nodes()));
     let mut jobs = tokio::task::JoinSet::new();

@@ -26,7 +26,7 @@ pub(super) struct Answer {
     /// Unknown values are dashes.
     pub(super) brief: [String; 5],
     /// The findings, as independent sentences.
-    pub(super) says: Vec<String>,
+    pub(super) caption: Vec<String>,
     /// A table with each store's traffic, recovery time and fault tolerance.
     pub(super) stores: Table,
     /// A plot of each store's traffic against its recovery time, if both were measured.
@@ -134,11 +134,11 @@ fn answer(
         None => ["-".to_owned(), "-".to_owned()],
     };
     let ([least, bytes], [first, time]) = (brief(&cheapest, show_bytes), brief(&soonest, show_ns));
-    let mut says = Vec::new();
-    says.extend(cheapest.map(|Best { store, alike, .. }| {
+    let mut caption = Vec::new();
+    caption.extend(cheapest.map(|Best { store, alike, .. }| {
         format!("{}{store} sends the least data{without}{alike}.", at(place, &trials))
     }));
-    says.extend(stores.iter().find(|store| store.omits_replacement && !store.bytes.is_empty()).map(
+    caption.extend(stores.iter().find(|store| store.omits_replacement && !store.bytes.is_empty()).map(
         |store| {
             format!(
                 "The traffic of {} excludes the cost of replacing a failed voter, because no run replaced \
@@ -147,19 +147,19 @@ fn answer(
             )
         },
     ));
-    says.extend((!failures.is_empty()).then(|| format!("Note that {}.", failures.join(", and "))));
-    says.extend(soonest.map(|Best { store, alike, .. }| {
+    caption.extend((!failures.is_empty()).then(|| format!("Note that {}.", failures.join(", and "))));
+    caption.extend(soonest.map(|Best { store, alike, .. }| {
         let mut sentence = format!("{store} recovers fastest{alike}.");
         if let Some(initial) = sentence.get_mut(..1) {
             initial.make_ascii_uppercase();
         }
         sentence
     }));
-    says.extend(losses(&trials));
-    says.extend(byzantine_cost(&stores));
+    caption.extend(losses(&trials));
+    caption.extend(byzantine_cost(&stores));
     let few = stores.iter().map(|store| store.bytes.len().max(store.recovery_ns.len())).min().unwrap_or(0);
     if few < LEAST_TRIALS {
-        says.push(format!(
+        caption.push(format!(
             "These results are preliminary: a store has only {few} of the {LEAST_TRIALS} \
             trials needed for a reliable comparison."
         ));
@@ -171,7 +171,7 @@ fn answer(
         ..drawn
     });
     let nodes = nodes(place).map_or("-".into(), |nodes| nodes.to_string());
-    Some(Answer { brief: [nodes, least, bytes, first, time], says, stores: table(&stores), figure })
+    Some(Answer { brief: [nodes, least, bytes, first, time], caption, stores: table(&stores), figure })
 }
 
 /// Returns the overview table, with one row for each entry of `answers`. Returns `None` if there are fewer
@@ -218,8 +218,8 @@ fn table(stores: &[Store<'_>]) -> Table {
 }
 
 /// Joins the non-empty phrases with commas.
-fn words(said: &[&str]) -> String {
-    said.iter().copied().filter(|words| !words.is_empty()).collect::<Vec<_>>().join(", ")
+fn words(phrases: &[&str]) -> String {
+    phrases.iter().copied().filter(|words| !words.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
 fn store<'a>(series: &'a Series<'_>, trials: &[&Trial]) -> Store<'a> {
@@ -250,10 +250,10 @@ fn failure(series: &Series<'_>, trials: &[&Trial]) -> Option<String> {
     let unfinished = own.iter().filter(|trial| !trial.completed()).count();
     let safety = Safety::of(&own);
     let lost = safety.lost.sum + safety.superseded.sum;
-    let mut said = Vec::new();
-    said.extend((unfinished > 0).then(|| format!("did not finish {unfinished} of {} runs", own.len())));
-    said.extend((lost > 0).then(|| format!("lost or replaced {lost} acknowledged checkpoints")));
-    (!said.is_empty()).then(|| said.join(" and "))
+    let mut phrases = Vec::new();
+    phrases.extend((unfinished > 0).then(|| format!("did not finish {unfinished} of {} runs", own.len())));
+    phrases.extend((lost > 0).then(|| format!("lost or replaced {lost} acknowledged checkpoints")));
+    (!phrases.is_empty()).then(|| phrases.join(" and "))
 }
 
 /// Returns how many simultaneous node failures the trial's store tolerates. The number is derived from the
@@ -301,13 +301,13 @@ fn at(place: &Largest<'_>, trials: &[&Trial]) -> String {
     };
     let rounds: Vec<u64> = here.filter_map(|trial| trial.figure("round_ns_median")).collect();
     let rounds = median(&rounds).map(|ns| format!("rounds of {}", show_ns(ns)));
-    let mut said: Vec<String> = nodes(place).map(|nodes| format!("{nodes} nodes")).into_iter().collect();
-    said.extend([&*place.at].into_iter().chain(place.facet.split(", ")).filter_map(plainly));
-    said.extend([size, rounds.unwrap_or_default()]);
-    said.retain(|words| !words.is_empty());
-    match said.split_last() {
+    let mut phrases: Vec<String> = nodes(place).map(|nodes| format!("{nodes} nodes")).into_iter().collect();
+    phrases.extend([&*place.at].into_iter().chain(place.facet.split(", ")).filter_map(plainly));
+    phrases.extend([size, rounds.unwrap_or_default()]);
+    phrases.retain(|words| !words.is_empty());
+    match phrases.split_last() {
         Some((last, rest)) if !rest.is_empty() => format!("With {} and {last}, ", rest.join(", ")),
-        _ => format!("With {}, ", said.concat()),
+        _ => format!("With {}, ", phrases.concat()),
     }
 }
 
@@ -425,7 +425,7 @@ fn figure<'a>(experiment: &'a Experiment, at_largest: &[Series<'a>]) -> Option<F
     Some(Figure {
         id: String::new(),
         title: "Traffic versus recovery time".into(),
-        says: "Stores further left send less; stores further down recover faster.".into(),
+        caption: "Stores further left send less; stores further down recover faster.".into(),
         how: format!(
             "Traffic is the replication bytes sent by all nodes per round, including headers and excluding \
              start-up. Recovery time runs from the aggregator's failure to the next acknowledged \
@@ -529,11 +529,11 @@ mod tests {
     fn a_store_that_failed_is_not_recommended() {
         let failed = Trial { outcome: "failed".into(), ..trial("raft-subset", 1) };
         let trials = vec![trial("raft", 9), trial("raft-subset", 1), failed];
-        let says = answer(trials).unwrap().says.join(" ");
+        let caption = answer(trials).unwrap().caption.join(" ");
         let expected = "With 10 nodes, raft sends the least data among the stores that finished every run without data loss. The traffic of \
                         raft-subset excludes the cost of replacing a failed voter, because no run replaced one. Note that \
                         raft-subset did not finish 1 of 2 runs.";
-        assert!(says.starts_with(expected), "{says}");
+        assert!(caption.starts_with(expected), "{caption}");
     }
 
     #[test]
@@ -546,7 +546,7 @@ mod tests {
             [("lan", "raft", 9), ("lan", "gossip", 90), ("wifi-pi3", "raft", 80), ("wifi-pi3", "gossip", 8)];
         let trials = trials.map(|(link, backend, bytes)| over(link, trial(backend, bytes)));
         let found = answers(trials.into());
-        let first = |index: usize| (found[index].0.as_str(), found[index].1.says[0].as_str());
+        let first = |index: usize| (found[index].0.as_str(), found[index].1.caption[0].as_str());
         assert_eq!(found.len(), 2);
         let expected = "With 10 nodes and Ethernet (lan), raft sends the least data.";
         assert_eq!(first(0), ("own, Ethernet (lan)", expected));
@@ -562,18 +562,18 @@ mod tests {
             })
         };
         let found = answer(trials(5).collect()).unwrap();
-        let (says, rows) = (found.says.join(" "), &found.stores.rows);
-        assert!(says.starts_with("With 10 nodes, raft sends the least data."), "{says}");
+        let (caption, rows) = (found.caption.join(" "), &found.stores.rows);
+        assert!(caption.starts_with("With 10 nodes, raft sends the least data."), "{caption}");
         assert!(
-            says.contains(
+            caption.contains(
                 "Byzantine nodes, at 5.0 times the traffic of raft and 0.5 times the traffic of gossip."
             ),
-            "{says}"
+            "{caption}"
         );
         let of = |row: usize| [rows[row][0].as_str(), rows[row][1].as_str()];
         assert_eq!([of(0), of(1), of(2)], [["raft", "9.0 kB"], ["ledger", "45.0 kB"], ["gossip", "90.0 kB"]]);
-        assert!(!says.contains("preliminary"), "{says}");
-        let few = answer(trials(1).collect()).unwrap().says.join(" ");
+        assert!(!caption.contains("preliminary"), "{caption}");
+        let few = answer(trials(1).collect()).unwrap().caption.join(" ");
         assert!(few.contains("has only 1 of the 5 trials"), "{few}");
     }
 

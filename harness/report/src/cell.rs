@@ -189,7 +189,7 @@ pub fn facets<'a>(trials: &[&'a Trial], x: &str) -> Vec<Facet<'a>> {
     let facets = groups.into_values().map(|group| {
         let first = group.values().next().and_then(|of| of.first());
         Facet {
-            label: first.map(|trial| say(&trial.cell, &of_facet)).unwrap_or_default(),
+            label: first.map(|trial| describe_factors(&trial.cell, &of_facet)).unwrap_or_default(),
             series: group.into_values().map(|trials| series(trials, &of_series)).collect(),
         }
     });
@@ -198,7 +198,7 @@ pub fn facets<'a>(trials: &[&'a Trial], x: &str) -> Vec<Facet<'a>> {
 
 fn series<'a>(trials: Vec<&'a Trial>, own: &[&String]) -> Series<'a> {
     let cell = trials.first().map(|trial| trial.cell.clone()).unwrap_or_default();
-    let mut words = vec![cell.store(), say(&cell, own)];
+    let mut words = vec![cell.store(), describe_factors(&cell, own)];
     words.retain(|word| !word.is_empty());
     Series {
         backend: cell.get("backend").to_owned(),
@@ -221,7 +221,7 @@ pub fn link_unit(setting: &str) -> &str {
 
 /// Describes the settings `names` of `cell` in words, such as `10 workers, 5 rounds`.
 #[must_use]
-pub fn say(cell: &Cell, names: &[&String]) -> String {
+pub fn describe_factors(cell: &Cell, names: &[&String]) -> String {
     let numbered = names.iter().any(|name| *name == "link_value");
     let words = names.iter().map(|name| match (name.as_str(), cell.get(name)) {
         ("fault", "") => "no fault".into(),

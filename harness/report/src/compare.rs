@@ -215,7 +215,7 @@ fn samples_of(trial: &Trial) -> Vec<(&'static str, u64)> {
     // Key-value trials record no rounds, so their metrics are read from the trial's summary.
     let figure = |name| trial.figure(name).filter(|_| trial.valid);
     // Treat 0 as missing: it is recorded for nodes that did not report a value.
-    let told = |value: u64| (value > 0).then_some(value);
+    let nonzero = |value: u64| (value > 0).then_some(value);
     let values = [
         ("agreed_ns", stage(|row| row.agreed_ns)),
         ("serving_ns", stage(|row| row.serving_ns)),
@@ -226,9 +226,9 @@ fn samples_of(trial: &Trial) -> Vec<(&'static str, u64)> {
         ("replication_bytes_per_round", planes.as_ref().and_then(|planes| per_round(planes.replication))),
         (
             "cpu_ns_per_round",
-            told(trial.nodes.iter().filter_map(|node| node.cpu_ns).sum()).and_then(per_round),
+            nonzero(trial.nodes.iter().filter_map(|node| node.cpu_ns).sum()).and_then(per_round),
         ),
-        ("rss_peak_bytes", trial.nodes.iter().filter_map(|node| node.rss_peak_bytes).max().and_then(told)),
+        ("rss_peak_bytes", trial.nodes.iter().filter_map(|node| node.rss_peak_bytes).max().and_then(nonzero)),
         ("requests_per_s", figure("requests_per_s")),
         ("writes_per_s", figure("writes_per_s")),
         ("latency_p50_ns", figure("latency_p50_ns")),

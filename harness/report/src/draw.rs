@@ -20,7 +20,7 @@ pub struct Figure {
     pub id: String,
     pub title: String,
     /// The main result, as a sentence with numbers.
-    pub says: String,
+    pub caption: String,
     /// The caption, which explains how the data was measured and how to read the figure.
     pub how: String,
     /// The command that produced the data.
@@ -55,7 +55,7 @@ impl Figure {
             svg xmlns="http://www.w3.org/2000/svg" class="figure" role="img"
                 viewBox={ (n(-margin)) " " (n(-margin)) " " (width) " " (height) } width=(width) height=(height) {
                 title { (self.title) }
-                desc { (self.says) }
+                desc { (self.caption) }
                 (head)
                 (self.body)
             }

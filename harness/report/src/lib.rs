@@ -180,7 +180,7 @@ impl Report {
 
     /// Returns each experiment's findings and its table of stores.
     pub fn findings(&self) -> impl Iterator<Item = (String, &Table)> {
-        let words = |name: &str, answer: &Answer| format!("{name}. {}", answer.says.join(" "));
+        let words = |name: &str, answer: &Answer| format!("{name}. {}", answer.caption.join(" "));
         self.answers.iter().map(move |(name, answer)| (words(name, answer), &answer.stores))
     }
 
@@ -274,7 +274,7 @@ fn warnings(study: &Study, sources: &[(String, Vec<Provenance>)]) -> Vec<String>
         }
         warnings.extend(unlike_ones);
     }
-    let left_out = study.left_out.iter().map(|(folder, wrong)| format!("Left out: {folder} {wrong}."));
+    let left_out = study.left_out.iter().map(|(folder, problem)| format!("Left out: {folder} {problem}."));
     warnings.extend(left_out);
     let all = || sources.iter().flat_map(|(_, sources)| sources);
     if all().any(|source| source.debug_build) {
@@ -320,8 +320,8 @@ mod tests {
             Trial { cell, ..Trial::default() }
         };
         let mixed = [trial("raft", "inline"), trial("gossip", "digest"), trial("none", "inline")];
-        let said = unlike("own", &mixed, "payload").unwrap();
-        assert!(said.contains("(gossip digest, raft inline)"), "{said}");
+        let printed = unlike("own", &mixed, "payload").unwrap();
+        assert!(printed.contains("(gossip digest, raft inline)"), "{printed}");
         let alike = [trial("raft", "inline"), trial("raft", "digest"), trial("gossip", "digest")];
         assert_eq!(unlike("own", &alike, "payload"), None);
         let within = |backend: &str, election_timeout: &str| {
@@ -330,11 +330,12 @@ mod tests {
             );
             Trial { figures: [("repeat".into(), repeat)].into(), ..trial(backend, "digest") }
         };
-        let said =
+        let printed =
             unlike("own", &[within("raft", "1-2s"), within("gossip", "2-4s")], "election-timeout").unwrap();
         assert!(
-            said.contains("(gossip 2-4s, raft 1-2s): measure all stores with the same --election-timeout."),
-            "{said}"
+            printed
+                .contains("(gossip 2-4s, raft 1-2s): measure all stores with the same --election-timeout."),
+            "{printed}"
         );
     }
 }

@@ -37,7 +37,7 @@ enum Kind {
 
 /// Why a folder has no results, and the remedy.
 struct Lacking {
-    wrong: &'static str,
+    problem: &'static str,
     remedy: String,
 }
 
@@ -72,15 +72,15 @@ pub fn read(dirs: &[PathBuf]) -> anyhow::Result<Study> {
             Err(lacking) => bare.push((dir, lacking)),
         }
     }
-    if let (true, Some((dir, Lacking { wrong, remedy }))) = (folders.is_empty(), bare.first()) {
-        return Err(refuse(dir, wrong, remedy));
+    if let (true, Some((dir, Lacking { problem, remedy }))) = (folders.is_empty(), bare.first()) {
+        return Err(refuse(dir, problem, remedy));
     }
     let of_kind = |kind| folders.iter().filter(move |folder: &&Folder| folder.kind == kind);
     if let (Some(run), Some(experiment)) = (of_kind(Kind::Run).next(), of_kind(Kind::Experiment).next()) {
-        let wrong = format!("is a single run, but {} is an experiment", experiment.dir.display());
-        return Err(refuse(&run.dir, wrong, "report them separately"));
+        let problem = format!("is a single run, but {} is an experiment", experiment.dir.display());
+        return Err(refuse(&run.dir, problem, "report them separately"));
     }
-    let left_out = bare.into_iter().map(|(dir, lacking)| (folder_name(dir), lacking.wrong));
+    let left_out = bare.into_iter().map(|(dir, lacking)| (folder_name(dir), lacking.problem));
     let mut study = Study { left_out: left_out.collect(), ..Study::default() };
     for folder in of_kind(Kind::Experiment) {
         let mut experiment = folder.experiment()?;
@@ -123,8 +123,8 @@ fn runs(folders: &[&Folder]) -> anyhow::Result<Option<Experiment>> {
             ("host", "/machine/host"),
         ] {
             if folder.manifest.pointer(at) != first.manifest.pointer(at) {
-                let wrong = format!("comes from a different {what} than {}", first.dir.display());
-                return Err(refuse(&folder.dir, wrong, "report them separately, or use `harness compare`"));
+                let problem = format!("comes from a different {what} than {}", first.dir.display());
+                return Err(refuse(&folder.dir, problem, "report them separately, or use `harness compare`"));
             }
         }
         experiment.provenance.push(folder.provenance());
@@ -138,15 +138,15 @@ impl Folder {
         let text = match files::text(&dir.join("manifest.json")) {
             Ok(text) => text,
             Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {
-                let wrong = "is not a results folder (no manifest.json) and contains none";
+                let problem = "is not a results folder (no manifest.json) and contains none";
                 let remedy =
                     "name a folder made by `harness run`, `harness experiment` or `harness election`"
                         .to_owned();
                 // A path that does not exist is probably a typo, so do not skip it.
                 return if dir.exists() {
-                    Ok(Err(Lacking { wrong, remedy }))
+                    Ok(Err(Lacking { problem, remedy }))
                 } else {
-                    Err(refuse(dir, wrong, remedy))
+                    Err(refuse(dir, problem, remedy))
                 };
             }
             Err(error) => {
@@ -163,8 +163,8 @@ impl Folder {
         let layout = manifest.get("layout").and_then(Value::as_u64);
         if layout != Some(u64::from(LAYOUT)) {
             let layout = layout.map_or("an unknown layout".into(), |layout| format!("layout {layout}"));
-            let wrong = format!("uses {layout}, but this program reads layout {LAYOUT}");
-            return Err(refuse(dir, wrong, "use the program that made it"));
+            let problem = format!("uses {layout}, but this program reads layout {LAYOUT}");
+            return Err(refuse(dir, problem, "use the program that made it"));
         }
         let kind = match manifest.get("kind").and_then(Value::as_str) {
             None | Some("run") => Kind::Run,
@@ -185,7 +185,7 @@ impl Folder {
 
     /// Returns why the folder has no results, if the controller stopped before writing them.
     fn lacking(&self) -> Option<Lacking> {
-        let (there, wrong, remedy) = match self.kind {
+        let (there, problem, remedy) = match self.kind {
             Kind::Run => (
                 self.dir.join("summary.json").exists(),
                 "holds an unfinished run (it has no summary.json)",
@@ -205,7 +205,7 @@ impl Folder {
                 "run `harness election` first",
             ),
         };
-        (!there).then(|| Lacking { wrong, remedy: remedy.into() })
+        (!there).then(|| Lacking { problem, remedy: remedy.into() })
     }
 
     /// Returns whether a table has rows after its header. Also returns true for an unreadable table, so that
@@ -438,8 +438,8 @@ impl Table {
     }
 }
 
-fn refuse(dir: &Path, wrong: impl std::fmt::Display, remedy: impl std::fmt::Display) -> anyhow::Error {
-    Usage(format!("{} {wrong}; {remedy}", dir.display())).into()
+fn refuse(dir: &Path, problem: impl std::fmt::Display, remedy: impl std::fmt::Display) -> anyhow::Error {
+    Usage(format!("{} {problem}; {remedy}", dir.display())).into()
 }
 
 /// Returns the results folders up to two levels below `dir`. Returns only `dir` if it is itself a results

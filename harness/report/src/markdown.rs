@@ -47,7 +47,7 @@ pub(super) fn report(report: &Report) -> String {
         for figure in figures {
             text += &format!(
                 "\n### {}\n\n{}\n\n![{}](figures/{}.svg)\n\n{}\n",
-                figure.title, figure.says, figure.title, figure.id, figure.how
+                figure.title, figure.caption, figure.title, figure.id, figure.how
             );
         }
     }
@@ -64,8 +64,8 @@ pub(super) fn report(report: &Report) -> String {
 #[must_use]
 pub(super) fn answers(answers: &[(String, Answer)], with_figures: bool) -> String {
     let mut text = String::new();
-    for (name, Answer { says, stores, figure, .. }) in answers {
-        text += &format!("\n**{name}.** {}\n\n{}", says.join(" "), rows(stores));
+    for (name, Answer { caption, stores, figure, .. }) in answers {
+        text += &format!("\n**{name}.** {}\n\n{}", caption.join(" "), rows(stores));
         if let Some(figure) = figure.as_ref().filter(|_| with_figures) {
             text += &format!("\n![{}](figures/{}.svg)\n\n{}\n", figure.title, figure.id, figure.how);
         }

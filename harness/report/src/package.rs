@@ -63,7 +63,7 @@ struct Field {
 /// # Errors
 /// Returns [`Usage`] if there are no files or the existing description is invalid. Also fails on I/O errors.
 pub fn describe(dir: &Path) -> anyhow::Result<String> {
-    let refuse = |wrong: &str, remedy: &str| Usage(format!("{}: {wrong}; {remedy}", dir.display()));
+    let refuse = |problem: &str, remedy: &str| Usage(format!("{}: {problem}; {remedy}", dir.display()));
     if !dir.is_dir() {
         return Err(refuse("not a folder", "name a folder with recorded results").into());
     }

@@ -71,7 +71,7 @@ fn fonts() -> String {
 fn answered(name: &str, answer: &Answer, one_of_several: bool) -> Markup {
     html! {
         @if one_of_several { h3 { (name) } }
-        @for says in &answer.says { p class="answer" { (says) } }
+        @for caption in &answer.caption { p class="answer" { (caption) } }
         (rows(&answer.stores))
         @if let Some(drawn) = &answer.figure { (figure(drawn)) }
     }
@@ -123,7 +123,7 @@ fn figure(drawn: &Figure) -> Markup {
     html! {
         section id=(drawn.id) {
             h3 { (drawn.title) }
-            p { (drawn.says) }
+            p { (drawn.caption) }
             figure {
                 div class="scroll" { (drawn.inline()) }
                 figcaption {

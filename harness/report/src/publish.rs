@@ -37,8 +37,8 @@ pub fn publish(out: &Path, files: &[File]) -> anyhow::Result<()> {
 /// # Errors
 /// Returns [`Usage`] if it contains something other than a report.
 pub fn check(out: &Path) -> anyhow::Result<()> {
-    let refuse = |wrong: &str| {
-        Err(Usage::option("--out", out.display(), wrong, "name a new folder, or that of an earlier report")
+    let refuse = |problem: &str| {
+        Err(Usage::option("--out", out.display(), problem, "name a new folder, or that of an earlier report")
             .into())
     };
     match fs::read_dir(out) {

@@ -82,9 +82,9 @@ fn lost(trial: &Trial) -> Option<u64> {
     let held = trial.survivors().filter_map(position).max();
     let missing: BTreeSet<(u64, u8)> =
         states(trial).map(Checkpoint::position).filter(|position| Some(*position) > held).collect();
-    let told = |node: &Node| matches!(trial.at_end(node), AtEnd::Told | AtEnd::Gone);
-    let all_told = !trial.nodes.is_empty() && trial.nodes.iter().all(told);
-    (missing.is_empty() || all_told).then_some(missing.len() as u64)
+    let is_known = |node: &Node| matches!(trial.at_end(node), AtEnd::Told | AtEnd::Gone);
+    let all_known = !trial.nodes.is_empty() && trial.nodes.iter().all(is_known);
+    (missing.is_empty() || all_known).then_some(missing.len() as u64)
 }
 
 fn superseded(trial: &Trial) -> Option<u64> {

@@ -6,7 +6,7 @@ use schema::rows::{Failover, Source};
 use schema::stats::{estimate, median, quantile};
 use schema::units::{show_bytes, show_ns};
 
-use super::cell::{Series, rank, say, varying};
+use super::cell::{Series, describe_factors, rank, varying};
 use super::figures::{CONFIDENCE, Largest, largest};
 use super::keyvalue;
 use super::reference::Reference;
@@ -271,7 +271,7 @@ fn flower_memory(experiment: &Experiment) -> Option<Table> {
         varied.iter().filter(|name| *name != "backend" && *name != "payload").collect();
     let mut groups: BTreeMap<(String, String), Vec<&Trial>> = BTreeMap::new();
     for trial in trials {
-        groups.entry((say(&trial.cell, &settings), trial.cell.store())).or_default().push(trial);
+        groups.entry((describe_factors(&trial.cell, &settings), trial.cell.store())).or_default().push(trial);
     }
     let row = |((setting, store), trials): ((String, String), Vec<&Trial>)| {
         let peaks = COLUMNS.map(|(_, name)| trials.iter().filter_map(|trial| trial.figure(name)).max());

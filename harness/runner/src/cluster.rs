@@ -416,7 +416,7 @@ impl Cluster {
 
     pub fn observe(&mut self, node: NodeId, event: &NodeEvent) {
         if let Some(view) = self.nodes.get_mut(&node) {
-            view.last = in_words(event);
+            view.last = describe_event(event);
             match event {
                 NodeEvent::Federated(Event::Ready { synthetic, .. })
                     if view.state == ProcessState::Starting =>
@@ -527,7 +527,7 @@ impl Cluster {
 }
 
 /// Describes an event in plain words, for error messages. Truncates long descriptions.
-fn in_words(event: &NodeEvent) -> String {
+fn describe_event(event: &NodeEvent) -> String {
     const LONGEST: usize = 160;
     let text = match event {
         NodeEvent::Federated(event) => describe_job_event(event),

@@ -67,7 +67,7 @@ impl Label {
     /// # Errors
     /// If the file cannot be read or has another layout version.
     pub fn read(dir: &Path) -> Result<Option<Self>, Usage> {
-        let refuse = |wrong: String| Usage::option("--store", dir.display(), wrong, OTHER_FOLDER);
+        let refuse = |problem: String| Usage::option("--store", dir.display(), problem, OTHER_FOLDER);
         let text = match files::bytes(&dir.join(CLUSTER_FILE)) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -158,7 +158,7 @@ impl Folder {
     /// relative if the stores are inside or next to that folder, so that a copy of the results refers to the
     /// copied stores.
     #[must_use]
-    pub fn seen_from(&self, results: &Path) -> DiskStore {
+    pub fn relative_to(&self, results: &Path) -> DiskStore {
         let results = fs::canonicalize(results).unwrap_or_else(|_| results.to_owned());
         let DiskStore { dir, cluster } = self.disk.clone();
         let beside = || Some(Path::new("..").join(dir.strip_prefix(results.parent()?).ok()?));
@@ -220,7 +220,7 @@ pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<F
 /// # Errors
 /// If another controller holds the lock, or the folder does not exist.
 pub fn lock(dir: &Path) -> Result<File, Usage> {
-    let refuse = |wrong: String, remedy: &str| Usage::option("--store", dir.display(), wrong, remedy);
+    let refuse = |problem: String, remedy: &str| Usage::option("--store", dir.display(), problem, remedy);
     // Lock the folder itself, because the files in it may be replaced.
     let folder =
         File::open(dir).map_err(|error| refuse(format!("it cannot be opened ({error})"), OTHER_FOLDER))?;
@@ -249,15 +249,16 @@ pub fn check(dir: &Path, plan: &Plan, members_change: bool) -> Result<(), Usage>
 /// Checks that a run of `plan` can resume from the stores in `dir`, and returns the contents of their
 /// `cluster.json`. Returns `None` if there are no stores.
 fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>, Usage> {
-    let refuse = |wrong: String, remedy: &str| Err(Usage::option("--store", dir.display(), wrong, remedy));
+    let refuse =
+        |problem: String, remedy: &str| Err(Usage::option("--store", dir.display(), problem, remedy));
     let nodes = plan.initial_members();
     let stores = DiskStore { dir: dir.into(), cluster: String::new() };
     if let Some(peer) = plan.peer() {
         if !nodes.iter().any(|node| stores.folder(*node).exists()) {
             return Ok(None);
         }
-        let wrong = format!("it holds existing {} data, which the members would reuse", peer.name());
-        return refuse(wrong, "name a new folder, or omit the option");
+        let problem = format!("it holds existing {} data, which the members would reuse", peer.name());
+        return refuse(problem, "name a new folder, or omit the option");
     }
     let missing: Vec<_> = nodes.iter().filter(|node| !stores.file(**node).exists()).collect();
     let Some(label) = Label::read(dir)? else {
@@ -268,8 +269,8 @@ fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>,
         };
     };
     if label.members_change || members_change {
-        let wrong = "existing stores cannot be reused once nodes join or leave";
-        return refuse(wrong.into(), OTHER_FOLDER);
+        let problem = "existing stores cannot be reused once nodes join or leave";
+        return refuse(problem.into(), OTHER_FOLDER);
     }
     let (backend, count) = (plan.backend.name(), nodes.len() as u64);
     if label.backend != backend {
@@ -281,10 +282,10 @@ fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>,
         return refuse(format!("it holds the stores of {} nodes, not of {count}", label.nodes), &remedy);
     }
     if let (Some(node), true) = (missing.first(), label.stores_made) {
-        let wrong = format!(
+        let problem = format!(
             "the store of node {node} is missing: a node that lost its votes must not rejoin with the same id"
         );
-        return refuse(wrong, "restore the file, or use --resume with --accept-loss");
+        return refuse(problem, "restore the file, or use --resume with --accept-loss");
     }
     Ok(Some(label))
 }
@@ -372,7 +373,7 @@ mod tests {
         let seen = |store: &Path| {
             let folder = Folder::open(store, &plan(3), false).unwrap();
             fs::create_dir_all(all.join("run/b")).unwrap();
-            folder.seen_from(&all.join("run/b")).dir
+            folder.relative_to(&all.join("run/b")).dir
         };
         assert_eq!(seen(&all.join("run/b/store")), Path::new("store"));
         assert_eq!(seen(&all.join("run/a/store")), Path::new("../a/store"));

@@ -19,7 +19,7 @@ use workloads::federated::shard::{ShardId, ShardPlan};
 use crate::capability::CAPTURE_SETCAP;
 use crate::host_info::{HostInfo, Needs};
 use crate::probe::{Answer, Question};
-use crate::reach::{Reach, Trouble};
+use crate::reach::{Problem, Reach};
 
 /// Timeout for all checks of one host.
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -36,7 +36,7 @@ const MAX_UTC_OFFSET_NS: u64 = 1_000_000_000;
 /// Number of hexadecimal digits of a binary's digest that error messages show.
 const SHOWN_DIGITS: usize = 12;
 /// Maximum number of stderr bytes kept per host.
-const MAX_SAID_BYTES: u64 = 64 * 1024;
+const MAX_ERROR_BYTES: u64 = 64 * 1024;
 
 /// The result of probing a host.
 #[derive(Debug, Clone)]
@@ -53,12 +53,12 @@ pub struct Checked {
 pub struct Finding {
     /// Whether the problem would make a run fail. If not, it may still distort the measurements.
     pub fatal: bool,
-    pub trouble: Trouble,
+    pub diagnosis: Problem,
 }
 
 /// What a run requires of every host.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Wanted {
+pub struct Requirements {
     /// UDP ports that must be free.
     pub ports: Vec<u16>,
     pub tcp_ports: Vec<u16>,
@@ -73,7 +73,11 @@ pub struct Wanted {
 }
 
 /// Probes all `hosts` and returns the results in the same order.
-pub async fn check_all(hosts: &[Host], reach: &Reach, wanted: &Wanted) -> Vec<Result<Checked, Trouble>> {
+pub async fn check_all(
+    hosts: &[Host],
+    reach: &Reach,
+    wanted: &Requirements,
+) -> Vec<Result<Checked, Problem>> {
     let mut tasks = Vec::new();
     for (host, place) in hosts.iter().zip(1..) {
         let needs = Needs {
@@ -88,7 +92,7 @@ pub async fn check_all(hosts: &[Host], reach: &Reach, wanted: &Wanted) -> Vec<Re
     }
     let mut checked = Vec::new();
     for (host, task) in tasks {
-        let lost = |_| Err(reach.trouble(host, None, "the check was aborted"));
+        let lost = |_| Err(reach.diagnosis(host, None, "the check was aborted"));
         checked.push(task.await.unwrap_or_else(lost));
     }
     checked
@@ -96,10 +100,14 @@ pub async fn check_all(hosts: &[Host], reach: &Reach, wanted: &Wanted) -> Vec<Re
 
 /// Returns the problems of each host, including differences from the other hosts.
 #[must_use]
-pub fn findings(hosts: &[Host], checked: &[Result<Checked, Trouble>], wanted: &Wanted) -> Vec<Vec<Finding>> {
-    let of = |(host, checked): (&Host, &Result<Checked, Trouble>)| match checked {
+pub fn findings(
+    hosts: &[Host],
+    checked: &[Result<Checked, Problem>],
+    wanted: &Requirements,
+) -> Vec<Vec<Finding>> {
+    let of = |(host, checked): (&Host, &Result<Checked, Problem>)| match checked {
         Ok(checked) => judge(host, checked, wanted),
-        Err(trouble) => vec![Finding { fatal: true, trouble: trouble.clone() }],
+        Err(diagnosis) => vec![Finding { fatal: true, diagnosis: diagnosis.clone() }],
     };
     let mut all: Vec<Vec<Finding>> = hosts.iter().zip(checked).map(of).collect();
     let info: Vec<(&Host, Option<&HostInfo>)> = hosts
@@ -125,9 +133,9 @@ fn compare(hosts: &[(&Host, Option<&HostInfo>)]) -> Vec<Option<Finding>> {
         let build = |info: &HostInfo| (info.program_bytes, info.program_digest);
         (build(other) != build(info)).then(|| {
             let (ours, theirs) = (build_of(info), build_of(other));
-            let wrong = format!("its binary differs from the one on {} ({ours}, not {theirs})", first.name);
+            let problem = format!("its binary differs from the one on {} ({ours}, not {theirs})", first.name);
             let remedy = "copy the same binary to all hosts of an architecture".into();
-            Finding { fatal: true, trouble: Trouble { wrong, remedy } }
+            Finding { fatal: true, diagnosis: Problem { problem, remedy } }
         })
     };
     hosts.iter().enumerate().map(differs).collect()
@@ -139,7 +147,7 @@ fn build_of(info: &HostInfo) -> String {
     format!("{} B, BLAKE3 {}", info.program_bytes, digest.get(..SHOWN_DIGITS).unwrap_or(&digest))
 }
 
-async fn doctor(host: Host, reach: Reach, needs: Needs) -> Result<Checked, Trouble> {
+async fn doctor(host: Host, reach: Reach, needs: Needs) -> Result<Checked, Problem> {
     let words = reach.command(&host, &["probe"]);
     let (program, arguments) = words.split_first().unwrap_or((&host.program, &[]));
     let mut command = Command::new(program);
@@ -161,15 +169,15 @@ async fn doctor(host: Host, reach: Reach, needs: Needs) -> Result<Checked, Troub
             let _ = child.start_kill();
         }
     }
-    let last_words = async {
-        let mut said = String::new();
+    let exit = async {
+        let mut error_output = String::new();
         if let Some(stderr) = child.stderr.take() {
-            let _ = stderr.take(MAX_SAID_BYTES).read_to_string(&mut said).await;
+            let _ = stderr.take(MAX_ERROR_BYTES).read_to_string(&mut error_output).await;
         }
-        (child.wait().await.ok().and_then(|status| status.code()), said)
+        (child.wait().await.ok().and_then(|status| status.code()), error_output)
     };
-    let (code, said) = tokio::time::timeout(TIMEOUT, last_words).await.unwrap_or_default();
-    Err(reach.trouble(&host, code, &said))
+    let (code, error_output) = tokio::time::timeout(TIMEOUT, exit).await.unwrap_or_default();
+    Err(reach.diagnosis(&host, code, &error_output))
 }
 
 /// Asks the `harness probe` process `child` for its clocks and its host information. Returns `None` if its
@@ -183,8 +191,8 @@ async fn ask(child: &mut Child, needs: Needs) -> Option<Checked> {
         let answer = question(&mut stdin, &mut lines, &Question::Clocks).await?;
         let answered = (clock::monotonic_ns(), clock::utc_ns());
         let Answer::Clocks { monotonic_ns, utc_ns } = answer else { return None };
-        monotonic.push(ClockSample { asked_ns: asked.0, shown_ns: monotonic_ns, answered_ns: answered.0 });
-        utc.push(ClockSample { asked_ns: asked.1, shown_ns: utc_ns, answered_ns: answered.1 });
+        monotonic.push(ClockSample { asked_ns: asked.0, node_ns: monotonic_ns, answered_ns: answered.0 });
+        utc.push(ClockSample { asked_ns: asked.1, node_ns: utc_ns, answered_ns: answered.1 });
     }
     let Answer::HostInfo(info) = question(&mut stdin, &mut lines, &Question::HostInfo(needs)).await? else {
         return None;
@@ -202,14 +210,14 @@ async fn question(
     lines.next().await.ok()?
 }
 
-fn judge(host: &Host, checked: &Checked, wanted: &Wanted) -> Vec<Finding> {
-    let finding = |fatal| move |(wrong, remedy)| Finding { fatal, trouble: Trouble { wrong, remedy } };
+fn judge(host: &Host, checked: &Checked, wanted: &Requirements) -> Vec<Finding> {
+    let finding = |fatal| move |(problem, remedy)| Finding { fatal, diagnosis: Problem { problem, remedy } };
     let fatal = hindrances(host, &checked.info, wanted).into_iter().map(finding(true));
     fatal.chain(doubts(host, checked).into_iter().map(finding(false))).collect()
 }
 
 /// Returns the problems that prevent a node from running on the host, with their remedies.
-fn hindrances(host: &Host, info: &HostInfo, wanted: &Wanted) -> Vec<(String, String)> {
+fn hindrances(host: &Host, info: &HostInfo, wanted: &Requirements) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let ours = (env!("CARGO_PKG_VERSION"), runtime::control::VERSION);
     if (info.version.as_str(), info.protocol) != ours {
@@ -232,8 +240,8 @@ fn hindrances(host: &Host, info: &HostInfo, wanted: &Wanted) -> Vec<(String, Str
         [("UDP", 'u', &info.refused_ports), ("TCP", 't', &info.refused_tcp_ports)]
     {
         for (port, reason) in refused {
-            let wrong = format!("{protocol} port {port} cannot be used ({reason})");
-            found.push((wrong, format!("find the process that uses it: ss -{letter}lpn sport = :{port}")));
+            let problem = format!("{protocol} port {port} cannot be used ({reason})");
+            found.push((problem, format!("find the process that uses it: ss -{letter}lpn sport = :{port}")));
         }
     }
     if let Some(refused) = &info.data_refused {
@@ -252,8 +260,8 @@ fn hindrances(host: &Host, info: &HostInfo, wanted: &Wanted) -> Vec<(String, Str
         ("space in /var/tmp", info.board.disk_available_bytes, MIN_DISK_BYTES),
     ] {
         if available < least {
-            let wrong = format!("only {} of {what} are free", show_bytes(available));
-            found.push((wrong, format!("free at least {}", show_bytes(least))));
+            let problem = format!("only {} of {what} are free", show_bytes(available));
+            found.push((problem, format!("free at least {}", show_bytes(least))));
         }
     }
     found
@@ -264,14 +272,14 @@ fn doubts(host: &Host, checked: &Checked) -> Vec<(String, String)> {
     let Checked { info, utc, .. } = checked;
     let mut found = Vec::new();
     if let Some(missing) = &info.missing_capabilities {
-        let wrong = format!("it cannot capture packets: {missing} is missing");
-        found.push((wrong, format!("{CAPTURE_SETCAP} {}", host.program)));
+        let problem = format!("it cannot capture packets: {missing} is missing");
+        found.push((problem, format!("{CAPTURE_SETCAP} {}", host.program)));
     }
     if let (Some(interface), false) = (&info.interface, info.offloads.is_empty()) {
         let on = &info.offloads;
         let off: Vec<_> = on.iter().map(|name| format!("{name} off")).collect();
-        let wrong = format!("{} of {interface} is on: captures will see merged packets", on.join(", "));
-        found.push((wrong, format!("sudo ethtool -K {interface} {}", off.join(" "))));
+        let problem = format!("{} of {interface} is on: captures will see merged packets", on.join(", "));
+        found.push((problem, format!("sudo ethtool -K {interface} {}", off.join(" "))));
     }
     let away_ns = utc.offset_ns.unsigned_abs();
     if away_ns > MAX_UTC_OFFSET_NS + utc.uncertainty_ns {
@@ -317,25 +325,25 @@ mod tests {
         Checked { info, utc: exact, monotonic: exact }
     }
 
-    fn wrong(change: impl FnOnce(&mut Checked)) -> Vec<(bool, String)> {
+    fn problem(change: impl FnOnce(&mut Checked)) -> Vec<(bool, String)> {
         let text = "pi1 ansible_host=10.0.0.1 harness_interface=wlan0";
         let host = example::host(text);
         let mut checked = checked();
         change(&mut checked);
-        let wanted = Wanted { torch: true, peer: Some(Peer::Etcd), ..Wanted::default() };
+        let wanted = Requirements { torch: true, peer: Some(Peer::Etcd), ..Requirements::default() };
         let findings = judge(&host, &checked, &wanted).into_iter();
-        findings.map(|finding| (finding.fatal, finding.trouble.wrong)).collect()
+        findings.map(|finding| (finding.fatal, finding.diagnosis.problem)).collect()
     }
 
     #[test]
     fn a_healthy_host_has_no_findings() {
-        assert_eq!(wrong(|_| {}), []);
+        assert_eq!(problem(|_| {}), []);
     }
 
     #[test]
     fn fatal_findings_are_distinguished_from_warnings() {
         let one = |change: fn(&mut Checked)| {
-            let findings = wrong(change);
+            let findings = problem(change);
             assert_eq!(findings.len(), 1, "{findings:?}");
             findings.into_iter().next().unwrap()
         };
@@ -392,9 +400,13 @@ mod tests {
         let info = [info("aarch64", 5), info("armv7l", 4), info("aarch64", 5), info("aarch64", 6)];
         let pairs: Vec<_> = hosts.iter().zip(info.iter().map(Some)).collect();
         let found = compare(&pairs);
-        let wrong: Vec<_> = found.iter().flatten().map(|finding| finding.trouble.wrong.as_str()).collect();
-        let [wrong] = wrong[..] else { panic!("{wrong:?}") };
-        assert!(wrong.starts_with("its binary differs from the one on 10.0.0.1 (5 B, BLAKE3 "), "{wrong}");
+        let problem: Vec<_> =
+            found.iter().flatten().map(|finding| finding.diagnosis.problem.as_str()).collect();
+        let [problem] = problem[..] else { panic!("{problem:?}") };
+        assert!(
+            problem.starts_with("its binary differs from the one on 10.0.0.1 (5 B, BLAKE3 "),
+            "{problem}"
+        );
         assert!(found[3].is_some());
     }
 }

@@ -8,13 +8,13 @@ use workloads::federated::EngineKind;
 use workloads::federated::shard::ShardPlan;
 
 use crate::capability::CAPTURE_SETCAP;
-use crate::doctor::{self, Checked, Finding, Wanted};
+use crate::doctor::{self, Checked, Finding, Requirements};
 use crate::place::hosts::Hosts;
 use crate::place::netns::Namespaces;
 use crate::place::process::Processes;
 use crate::place::{HostRecord, Placement};
 use crate::progress::Progress;
-use crate::reach::{Reach, Trouble};
+use crate::reach::{Problem, Reach};
 use crate::run::{Controller, Setup, Stop};
 
 /// Prepares the controller of a trial without starting its nodes. They will run as `processes` on this
@@ -46,7 +46,7 @@ async fn hosts(trial: &Trial, progress: &Progress) -> anyhow::Result<Hosts> {
     let hosts = &inventory.hosts[..plan.members.len().min(inventory.hosts.len())];
     let reads = plan.job().filter(|job| job.data.is_some() && job.engine != EngineKind::None);
     let listening = plan.tcp_ports().into_iter().map(|tcp| tcp.port);
-    let wanted = Wanted {
+    let wanted = Requirements {
         ports: plan.udp_ports().into_iter().map(|(_, port)| port).collect(),
         tcp_ports: listening.chain(plan.metrics.map(|at| at.port)).collect(),
         data: reads.and_then(|job| job.data.clone()),
@@ -58,8 +58,8 @@ async fn hosts(trial: &Trial, progress: &Progress) -> anyhow::Result<Hosts> {
     let checked = doctor::check_all(hosts, &reach, &wanted).await;
     let mut refusals = Vec::new();
     for (host, findings) in hosts.iter().zip(doctor::findings(hosts, &checked, &wanted)) {
-        for Finding { fatal, trouble: Trouble { wrong, remedy } } in findings {
-            let line = format!("host {}: {wrong}; {remedy}", host.name);
+        for Finding { fatal, diagnosis: Problem { problem, remedy } } in findings {
+            let line = format!("host {}: {problem}; {remedy}", host.name);
             if fatal { refusals.push(line) } else { progress.warn(&line) }
         }
     }

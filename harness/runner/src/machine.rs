@@ -75,11 +75,13 @@ impl Program {
         let current = Some(Path::new(".").to_path_buf());
         let git = |words: &[&str]| {
             let folders = [&own_folder, &current].into_iter().flatten();
-            folders.into_iter().find_map(|folder| said(Command::new("git").arg("-C").arg(folder).args(words)))
+            folders
+                .into_iter()
+                .find_map(|folder| output_of(Command::new("git").arg("-C").arg(folder).args(words)))
         };
         Self {
             version: env!("CARGO_PKG_VERSION").into(),
-            rustc: said(Command::new("rustc").arg("--version")),
+            rustc: output_of(Command::new("rustc").arg("--version")),
             debug_build: cfg!(debug_assertions),
             git_revision: git(&["rev-parse", "HEAD"]),
             git_dirty: git(&["status", "--porcelain"]).map(|changes| !changes.is_empty()),
@@ -88,7 +90,7 @@ impl Program {
 }
 
 /// Runs a command and returns its output if it succeeds.
-fn said(command: &mut Command) -> Option<String> {
+fn output_of(command: &mut Command) -> Option<String> {
     let output = command.stdin(Stdio::null()).stderr(Stdio::null()).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
@@ -111,6 +113,6 @@ mod tests {
         assert_eq!(file_name(""), "host");
         assert_eq!(cpu_model("processor\t: 0\nModel\t\t: Raspberry Pi 4\n"), "Raspberry Pi 4");
         assert_eq!(cpu_model(""), "");
-        assert_eq!(said(&mut Command::new("/nonexistent/program")), None);
+        assert_eq!(output_of(&mut Command::new("/nonexistent/program")), None);
     }
 }

@@ -66,17 +66,18 @@ impl Reach {
     /// Diagnoses a failed command for `host` from its exit code (`None` if killed by a signal) and its
     /// stderr.
     #[must_use]
-    pub fn trouble(&self, host: &Host, code: Option<i32>, said: &str) -> Trouble {
-        let said = said.trim();
+    pub fn diagnosis(&self, host: &Host, code: Option<i32>, error_output: &str) -> Problem {
+        let error_output = error_output.trim();
         match self {
-            Self::Ssh(_) => ssh_trouble(host, code, said),
+            Self::Ssh(_) => ssh_diagnosis(host, code, error_output),
             Self::Launcher(_) => {
                 // Keep all lines, because the last one may be a generic error that follows the cause.
-                let said: Vec<&str> = said.lines().map(str::trim).collect();
-                let said = if said.is_empty() { "no error output".into() } else { said.join("; ") };
+                let error_output: Vec<&str> = error_output.lines().map(str::trim).collect();
+                let error_output =
+                    if error_output.is_empty() { "no error output".into() } else { error_output.join("; ") };
                 let by_hand = shell::line(&self.command(host, &["--version"]));
-                Trouble {
-                    wrong: format!("its program was not started ({said})"),
+                Problem {
+                    problem: format!("its program was not started ({error_output})"),
                     remedy: format!("try it: {by_hand}"),
                 }
             }
@@ -85,12 +86,12 @@ impl Reach {
 
     /// Diagnoses a command that cannot be started locally.
     #[must_use]
-    pub fn missing(&self, command: &str, cause: &io::Error) -> Trouble {
+    pub fn missing(&self, command: &str, cause: &io::Error) -> Problem {
         let remedy = match self {
             Self::Ssh(_) => "install openssh-client",
             Self::Launcher(_) => "install it, or correct --launcher",
         };
-        Trouble { wrong: format!("{command} cannot be started here ({cause})"), remedy: remedy.into() }
+        Problem { problem: format!("{command} cannot be started here ({cause})"), remedy: remedy.into() }
     }
 }
 
@@ -124,13 +125,13 @@ fn ssh(host: &Host, config: Option<&Path>, options: &[&str], words: &[&str]) -> 
 
 /// A problem and its remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Trouble {
-    pub wrong: String,
+pub struct Problem {
+    pub problem: String,
     pub remedy: String,
 }
 
-fn ssh_trouble(host: &Host, code: Option<i32>, said: &str) -> Trouble {
-    let last = said.lines().next_back().unwrap_or("no error output").trim();
+fn ssh_diagnosis(host: &Host, code: Option<i32>, error_output: &str) -> Problem {
+    let last = error_output.lines().next_back().unwrap_or("no error output").trim();
     let by_hand = {
         let mut words: Vec<String> = vec!["ssh".into()];
         words.extend(host.port.map(|port| format!("-p {port}")));
@@ -138,26 +139,26 @@ fn ssh_trouble(host: &Host, code: Option<i32>, said: &str) -> Trouble {
             .push(host.user.as_ref().map_or_else(String::new, |user| format!("{user}@")) + &host.destination);
         words.join(" ")
     };
-    let means = |wrong: &str, remedy: String| Trouble { wrong: format!("{wrong} ({last})"), remedy };
+    let means = |problem: &str, remedy: String| Problem { problem: format!("{problem} ({last})"), remedy };
     let program = &host.program;
     match code {
-        Some(SSH_FAILED) if said.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") => means(
+        Some(SSH_FAILED) if error_output.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") => means(
             "its host key has changed",
             format!("if the change is expected, run: ssh-keygen -R {}", host.destination),
         ),
-        Some(SSH_FAILED) if said.contains("Host key verification failed") => {
+        Some(SSH_FAILED) if error_output.contains("Host key verification failed") => {
             means("its host key is not known", format!("connect once by hand and accept it: {by_hand}"))
         }
-        Some(SSH_FAILED) if said.contains("Permission denied") => {
+        Some(SSH_FAILED) if error_output.contains("Permission denied") => {
             means("ssh authentication failed", format!("install your key: ssh-copy-id {}", &by_hand[4..]))
         }
         Some(SSH_FAILED) => means("it cannot be reached", format!("check that it is up: {by_hand}")),
-        Some(CANNOT_EXECUTE) if said.contains("Permission denied") => {
+        Some(CANNOT_EXECUTE) if error_output.contains("Permission denied") => {
             means(&format!("{program} cannot be executed"), format!("chmod a+x {program}"))
         }
         // A syntax error also indicates the wrong architecture, because a shell tries to run a binary of an
         // unknown format as a script.
-        Some(code) if code == CANNOT_EXECUTE || said.contains("Syntax error") => means(
+        Some(code) if code == CANNOT_EXECUTE || error_output.contains("Syntax error") => means(
             &format!("{program} is for another architecture"),
             "build for it (scripts/cross-build) and copy that binary".into(),
         ),
@@ -165,7 +166,7 @@ fn ssh_trouble(host: &Host, code: Option<i32>, said: &str) -> Trouble {
             &format!("there is no {program}"),
             "copy the binary there, or set harness_program in the inventory".into(),
         ),
-        Some(2) if said.contains("unrecognized subcommand") => means(
+        Some(2) if error_output.contains("unrecognized subcommand") => means(
             "its program is of another version",
             format!("copy this one there: {}", env!("CARGO_PKG_VERSION")),
         ),
@@ -199,15 +200,15 @@ mod tests {
             reach.session(&host, &["agent"]),
             ["srun", "-w", "pi1", "--", "/opt/my dir/$(x)", "agent"]
         );
-        let trouble = reach.trouble(&host, Some(1), "srun: error: no such node\nsrun: ended\n");
-        assert_eq!(trouble.wrong, "its program was not started (srun: error: no such node; srun: ended)");
-        assert_eq!(trouble.remedy, "try it: srun -w pi1 -- '/opt/my dir/$(x)' --version");
+        let diagnosis = reach.diagnosis(&host, Some(1), "srun: error: no such node\nsrun: ended\n");
+        assert_eq!(diagnosis.problem, "its program was not started (srun: error: no such node; srun: ended)");
+        assert_eq!(diagnosis.remedy, "try it: srun -w pi1 -- '/opt/my dir/$(x)' --version");
     }
 
     #[test]
     fn ssh_failures_are_diagnosed() {
         let host = host("pi1 ansible_host=10.0.0.1 ansible_user=pi ansible_port=2222");
-        for (code, said, wrong, remedy) in [
+        for (code, error_output, problem, remedy) in [
             (255, "Host key verification failed.", "its host key is not known", "ssh -p 2222 pi@10.0.0.1"),
             (
                 255,
@@ -249,8 +250,11 @@ mod tests {
             (2, "error: unrecognized subcommand 'probe'", "another version", "copy this one"),
             (1, "", "its program failed (no error output)", "--version"),
         ] {
-            let trouble = Reach::Ssh(None).trouble(&host, Some(code), said);
-            assert!(trouble.wrong.contains(wrong) && trouble.remedy.contains(remedy), "{said}: {trouble:?}");
+            let diagnosis = Reach::Ssh(None).diagnosis(&host, Some(code), error_output);
+            assert!(
+                diagnosis.problem.contains(problem) && diagnosis.remedy.contains(remedy),
+                "{error_output}: {diagnosis:?}"
+            );
         }
     }
 }

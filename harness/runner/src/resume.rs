@@ -27,14 +27,15 @@ impl Earlier {
     /// # Errors
     /// If the run cannot be resumed.
     pub fn read(dir: &Path, store: Option<&Path>) -> Result<Self, Usage> {
-        let refuse = |wrong: String, remedy: &str| Usage::option("--resume", dir.display(), wrong, remedy);
+        let refuse =
+            |problem: String, remedy: &str| Usage::option("--resume", dir.display(), problem, remedy);
         let another = "name the folder of a run, with its manifest.json";
         let text = files::bytes(&dir.join("manifest.json"))
             .map_err(|error| refuse(format!("not a results folder (manifest.json: {error})"), another))?;
         let damaged =
             |error: serde_json::Error| refuse(format!("its manifest is invalid ({error})"), another);
         let versions: Versions = serde_json::from_slice(&text).map_err(damaged)?;
-        versions.check().map_err(|wrong| refuse(wrong, "use the program that wrote it"))?;
+        versions.check().map_err(|problem| refuse(problem, "use the program that wrote it"))?;
         let manifest: Manifest = serde_json::from_slice(&text).map_err(damaged)?;
         if manifest.outcome == Outcome::Completed {
             return Err(refuse("the run is complete".into(), "start a new run"));
@@ -53,12 +54,12 @@ impl Earlier {
             return Err(refuse("a simulation leaves no stores".into(), "start a new run"));
         }
         if !trial.changes.is_empty() {
-            let wrong = "nodes joined or left during the run, so its membership is unknown".into();
-            return Err(refuse(wrong, "start a new run"));
+            let problem = "nodes joined or left during the run, so its membership is unknown".into();
+            return Err(refuse(problem, "start a new run"));
         }
         let Some(disk) = trial.plan.disk.take() else {
-            let wrong = "the run kept its checkpoints in memory only".into();
-            return Err(refuse(wrong, "start a new run, with --durability disk"));
+            let problem = "the run kept its checkpoints in memory only".into();
+            return Err(refuse(problem, "start a new run, with --durability disk"));
         };
         let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.into());
         // Prefer the stores inside this results folder over those at the recorded path, because the folder
@@ -74,7 +75,7 @@ impl Earlier {
             refuse(format!("its stores cannot be used ({reason})"), "stop that run first")
         })?;
         trial.durability = Durability::Disk { dir: Some(store) };
-        trial.check_members().map_err(|wrong| refuse(wrong, another))?;
+        trial.check_members().map_err(|problem| refuse(problem, another))?;
         let rounds = manifest.rounds_before.max(newest_round(&dir));
         Ok(Self { dir, trial, rounds })
     }
@@ -117,26 +118,26 @@ mod tests {
         let all = tempfile::tempdir().unwrap();
         let [first, copy, without] = ["first", "copy", "without"].map(|name| all.path().join(name));
         let folder = Folder::open(&first.join(STORE), &plan(3), false).unwrap();
-        let in_words = |of: &Path| {
+        let read_earlier = |of: &Path| {
             Earlier::read(of, None).map(|earlier| earlier.trial.durability).map_err(|error| error.to_string())
         };
         let label = fs::read(first.join(STORE).join(disk::CLUSTER_FILE)).unwrap();
         // Test both a relative store path and an absolute one.
-        for named in [folder.seen_from(&first), folder.disk().clone()] {
+        for named in [folder.relative_to(&first), folder.disk().clone()] {
             let text = manifest(named);
             fs::create_dir_all(copy.join(STORE)).unwrap();
             fs::write(copy.join("manifest.json"), &text).unwrap();
             fs::write(copy.join(STORE).join(disk::CLUSTER_FILE), &label).unwrap();
             fs::write(first.join("manifest.json"), text).unwrap();
             assert_eq!(
-                in_words(&copy),
+                read_earlier(&copy),
                 Ok(Durability::Disk { dir: Some(fs::canonicalize(&copy).unwrap().join(STORE)) })
             );
-            assert!(in_words(&first).unwrap_err().contains("it is in use by another run"));
+            assert!(read_earlier(&first).unwrap_err().contains("it is in use by another run"));
         }
         fs::create_dir(&without).unwrap();
-        fs::write(without.join("manifest.json"), manifest(folder.seen_from(&first))).unwrap();
-        assert!(in_words(&without).unwrap_err().contains("its stores are not in"));
+        fs::write(without.join("manifest.json"), manifest(folder.relative_to(&first))).unwrap();
+        assert!(read_earlier(&without).unwrap_err().contains("its stores are not in"));
     }
 
     #[test]

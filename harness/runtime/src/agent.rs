@@ -185,7 +185,7 @@ impl Supervisor {
                     killed_at = None;
                 }
                 order = self.order(reader), if self.orders.is_some() => match order {
-                    Some(order) => self.obey(order, child).await,
+                    Some(order) => self.forward_commands(order, child).await,
                     None => {
                         // Closing the node's stdin makes it exit.
                         self.orders = None;
@@ -228,7 +228,7 @@ impl Supervisor {
         }
     }
 
-    async fn obey(&mut self, mut order: ToNode, child: &mut Child) {
+    async fn forward_commands(&mut self, mut order: ToNode, child: &mut Child) {
         match order {
             ToNode::ClockProbe { request_id } => {
                 self.say(&FromNode::Clock { request_id, at_ns: clock::monotonic_ns() });

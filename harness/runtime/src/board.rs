@@ -79,11 +79,11 @@ impl Board {
                 .and_then(|text| text.parse().ok()),
             throttled_bits: text("sys/devices/platform/soc/soc:firmware/get_throttled")
                 .or_else(|| {
-                    said(&["vcgencmd"], &["get_throttled"])?.strip_prefix("throttled=").map(Into::into)
+                    output_of(&["vcgencmd"], &["get_throttled"])?.strip_prefix("throttled=").map(Into::into)
                 })
                 .and_then(bits),
             wifi: text("proc/net/wireless").and_then(|table| wireless(&table)).map(|wifi| Wifi {
-                sent_bits_per_s: said(&["iw", "/usr/sbin/iw"], &["dev", &wifi.interface, "link"])
+                sent_bits_per_s: output_of(&["iw", "/usr/sbin/iw"], &["dev", &wifi.interface, "link"])
                     .and_then(|words| sent_bits_per_s(&words)),
                 ..wifi
             }),
@@ -102,7 +102,7 @@ impl Board {
 
 /// Runs the first of `programs` that exists and returns its output. Uses a timeout, because some of them
 /// hang.
-fn said(programs: &[&str], arguments: &[&str]) -> Option<String> {
+fn output_of(programs: &[&str], arguments: &[&str]) -> Option<String> {
     let start = |program: &&str| {
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()
@@ -213,10 +213,10 @@ mod tests {
 
     #[test]
     fn a_program_that_hangs_times_out() {
-        assert_eq!(said(&["/nonexistent/iw", "echo"], &["hello"]).as_deref(), Some("hello"));
-        assert_eq!(said(&["false"], &[]), None);
+        assert_eq!(output_of(&["/nonexistent/iw", "echo"], &["hello"]).as_deref(), Some("hello"));
+        assert_eq!(output_of(&["false"], &[]), None);
         let begun = Instant::now();
-        assert_eq!(said(&["sleep"], &["1000"]), None);
+        assert_eq!(output_of(&["sleep"], &["1000"]), None);
         assert!(begun.elapsed() >= SAYS_WITHIN);
     }
 

@@ -62,7 +62,7 @@ pub struct ClockSample {
     /// When the probe was sent, on the local clock.
     pub asked_ns: u64,
     /// The time that the remote clock reported.
-    pub shown_ns: u64,
+    pub node_ns: u64,
     /// When the response arrived, on the local clock.
     pub answered_ns: u64,
 }
@@ -83,7 +83,7 @@ pub fn offset(samples: &[ClockSample]) -> Option<Offset> {
     let span = |sample: &&ClockSample| sample.answered_ns.saturating_sub(sample.asked_ns);
     let best = samples.iter().min_by_key(span)?;
     let half = span(&best).div_ceil(2);
-    let offset = i128::from(best.shown_ns) - i128::from(best.asked_ns) - i128::from(half);
+    let offset = i128::from(best.node_ns) - i128::from(best.asked_ns) - i128::from(half);
     let limit = i128::from(i64::MAX);
     let offset_ns = i64::try_from(offset.clamp(-limit, limit)).unwrap_or(i64::MAX);
     Some(Offset { offset_ns, uncertainty_ns: half })
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn the_offset_is_that_of_the_shortest_exchange() {
-        let sample = |asked_ns, shown_ns, answered_ns| ClockSample { asked_ns, shown_ns, answered_ns };
+        let sample = |asked_ns, node_ns, answered_ns| ClockSample { asked_ns, node_ns, answered_ns };
         let samples = [sample(0, 1_000_000, 500), sample(1000, 5050, 1100), sample(2000, 9000, 2400)];
         assert_eq!(offset(&samples), Some(Offset { offset_ns: 4000, uncertainty_ns: 50 }));
         let behind = [sample(1_000_000, 10, 1_000_001)];

@@ -47,16 +47,16 @@ pub struct Usage(pub String);
 
 impl Usage {
     /// Creates an error about a command-line option, such as `--rounds 0: out of range; use 1 to 1000000`.
-    /// `wrong` states the problem and `remedy` the fix. Pass an empty `value` for a flag.
+    /// `problem` states the problem and `remedy` the fix. Pass an empty `value` for a flag.
     #[must_use]
     pub fn option(
         option: &str,
         value: impl std::fmt::Display,
-        wrong: impl std::fmt::Display,
+        problem: impl std::fmt::Display,
         remedy: impl std::fmt::Display,
     ) -> Self {
         let given = format!("{option} {value}");
-        Self(format!("{}: {wrong}; {remedy}", given.trim_end()))
+        Self(format!("{}: {problem}; {remedy}", given.trim_end()))
     }
 }
 

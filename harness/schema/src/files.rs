@@ -99,8 +99,8 @@ fn read(from: impl io::Read, most: u64) -> io::Result<Vec<u8>> {
     // The extra byte distinguishes a file of exactly the limit from a longer one.
     from.take(most + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > most {
-        let wrong = format!("it is longer than {}", show_bytes(most));
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, wrong));
+        let problem = format!("it is longer than {}", show_bytes(most));
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, problem));
     }
     Ok(bytes)
 }

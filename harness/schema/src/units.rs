@@ -13,12 +13,12 @@ pub use replication::support::duration::{Bare, MAX_DURATION, parse_duration};
 /// # Errors
 /// If the text is not a range. The error shows the valid form.
 pub fn parse_duration_range(text: &str) -> Result<(Duration, Duration), String> {
-    let wrong = || "not a range; write LO-HI with a unit, for example 1000-2000ms".to_string();
-    let (low, high) = text.split_once('-').ok_or_else(wrong)?;
+    let problem = || "not a range; write LO-HI with a unit, for example 1000-2000ms".to_string();
+    let (low, high) = text.split_once('-').ok_or_else(problem)?;
     let unit: String = high.chars().skip_while(|c| !c.is_ascii_alphabetic()).collect();
     let low_has_unit = low.ends_with(|c: char| c.is_ascii_alphabetic());
     let low = if low_has_unit { low.to_owned() } else { format!("{low}{unit}") };
-    let parse = |text: &str| parse_duration(text, Bare::Milliseconds).map_err(|_| wrong());
+    let parse = |text: &str| parse_duration(text, Bare::Milliseconds).map_err(|_| problem());
     Ok((parse(&low)?, parse(high)?))
 }
 
@@ -28,7 +28,7 @@ pub fn parse_duration_range(text: &str) -> Result<(Duration, Duration), String> 
 /// If the text is not a whole number of bytes. The error lists the valid forms.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     let text = text.trim();
-    let wrong = || "not a number of bytes; write for example 248024, 64kB, 45MB or 4MiB".to_owned();
+    let problem = || "not a number of bytes; write for example 248024, 64kB, 45MB or 4MiB".to_owned();
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit: f64 = match text[digits.len()..].to_ascii_lowercase().as_str() {
         "" | "b" => 1.0,
@@ -37,13 +37,13 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
         "gb" => 1e9,
         "kib" => 1024.0,
         "mib" => 1_048_576.0,
-        _ => return Err(wrong()),
+        _ => return Err(problem()),
     };
-    let number: f64 = digits.trim().parse().map_err(|_| wrong())?;
+    let number: f64 = digits.trim().parse().map_err(|_| problem())?;
     let bytes = number * unit;
     // The value must be an integer that a float represents exactly.
     if !(bytes >= 0.0 && bytes <= 2f64.powi(53) && bytes.fract() == 0.0) {
-        return Err(wrong());
+        return Err(problem());
     }
     Ok(bytes as u64)
 }

@@ -277,11 +277,11 @@ impl BackendArgs {
             return Ok(());
         }
         let name = settings.name();
-        let wrong = format!("with {nodes} nodes and these options {name} survives the loss of {survived}");
+        let problem = format!("with {nodes} nodes and these options {name} survives the loss of {survived}");
         Err(Usage::option(
             "--survive",
             losses,
-            wrong,
+            problem,
             "use a lower number, more --nodes or another --backend",
         ))
     }
@@ -297,9 +297,9 @@ impl BackendArgs {
     ) -> Result<(), Usage> {
         let all = replication::backends().iter().map(|choice| choice.description);
         let allowed: Vec<_> = all.filter(|backend| uses(backend)).map(|backend| backend.name).collect();
-        let wrong = format!("not supported by --backend {}: {why}", self.backend.description().name);
+        let problem = format!("not supported by --backend {}: {why}", self.backend.description().name);
         let remedy = format!("leave it out, or use --backend {}", allowed.join(" or "));
-        Err(Usage::option(&format!("--{option}"), value, wrong, remedy))
+        Err(Usage::option(&format!("--{option}"), value, problem, remedy))
     }
 
     /// Rejects shared options that the chosen backend does not support.
@@ -405,8 +405,11 @@ mod tests {
             ("--backend gossip --survive 5", 4),
             ("--backend ledger --survive 4", 3),
         ] {
-            let said = refused(words);
-            assert!(said.contains(&format!("survives the loss of {survived}; use a lower number")), "{said}");
+            let printed = refused(words);
+            assert!(
+                printed.contains(&format!("survives the loss of {survived}; use a lower number")),
+                "{printed}"
+            );
         }
         assert!(refused("--backend none --survive 1").contains("it has no failover"));
     }

@@ -47,19 +47,19 @@ impl RunArgs {
         let network = self.effective_network();
         check_network(network)?;
         if let (Some(file), PlacementKind::Netns) = (&self.workload.kv.cluster_file, self.placement) {
-            let wrong = "nodes in network namespaces cannot be reached from outside";
-            return Err(Usage::option("--cluster", file.display(), wrong, "use --placement process"));
+            let problem = "nodes in network namespaces cannot be reached from outside";
+            return Err(Usage::option("--cluster", file.display(), problem, "use --placement process"));
         }
         let durability = self.durability()?;
         let (newcomers, spares) = (self.newcomers(), self.spares(&durability));
         let members = self.nodes() + newcomers + spares;
         if members > placement.most_nodes() {
-            let wrong = format!(
+            let problem = format!(
                 "with {newcomers} joining and {spares} rejoining under a new ID, the nodes do not fit in a \
                  /24 network"
             );
             let most = placement.most_nodes().saturating_sub(newcomers + spares);
-            return Err(Usage::option("--nodes", self.nodes(), wrong, format_args!("use at most {most}")));
+            return Err(Usage::option("--nodes", self.nodes(), problem, format_args!("use at most {most}")));
         }
         let link = self.link.as_deref().map_or(Ok(Link::default()), link::load)?;
         let checkpoint_bytes =
@@ -97,7 +97,7 @@ impl RunArgs {
 
     /// Resolves relative paths against `folder`, so that the options work from any directory.
     #[must_use]
-    pub fn seen_from(mut self, folder: &Path) -> Self {
+    pub fn relative_to(mut self, folder: &Path) -> Self {
         // With a remote placement, leave the paths of the dataset, the initial model and the Flower app
         // unchanged, because they refer to files on the remote hosts.
         let here = !self.placement.is_remote();
@@ -145,8 +145,8 @@ impl RunArgs {
                 Replay::load(trace, self.nodes, self.availability_speed.unwrap_or(1.0))?;
             let most = self.placement.most_nodes();
             if self.nodes.is_none() && nodes > most {
-                let wrong = format!("it starts with {nodes} machines, but at most {most} nodes can run");
-                return Err(Usage::option("--availability", trace, wrong, "use some of them with --nodes"));
+                let problem = format!("it starts with {nodes} machines, but at most {most} nodes can run");
+                return Err(Usage::option("--availability", trace, problem, "use some of them with --nodes"));
             }
             (self.nodes, self.fault, self.member) = (Some(nodes), faults, joins);
             self.durability = self.durability.or(Some(DurabilityArg::Disk));
@@ -157,16 +157,16 @@ impl RunArgs {
     /// Returns the hosts if the placement is remote.
     fn inventory(&self) -> Result<Option<Inventory>, Usage> {
         let placement = word(self.placement);
-        let refuse = |option, value: &dyn Display, wrong: &str, remedy: &str| {
-            Err(Usage::option(option, value, wrong, remedy))
+        let refuse = |option, value: &dyn Display, problem: &str, remedy: &str| {
+            Err(Usage::option(option, value, problem, remedy))
         };
         if let (Some(launcher), false) = (&self.hosts.launcher, self.placement == PlacementKind::Command) {
-            let wrong = format!("not supported by --placement {placement}");
-            return refuse("--launcher", launcher, &wrong, "add --placement command");
+            let problem = format!("not supported by --placement {placement}");
+            return refuse("--launcher", launcher, &problem, "add --placement command");
         }
         if let (Some(file), false) = (&self.hosts.ssh_config, self.placement == PlacementKind::Ssh) {
-            let wrong = format!("not supported by --placement {placement}");
-            return refuse("--ssh-config", &file.display(), &wrong, "add --placement ssh");
+            let problem = format!("not supported by --placement {placement}");
+            return refuse("--ssh-config", &file.display(), &problem, "add --placement ssh");
         }
         let Some(source) = self.hosts.source() else {
             if self.placement.is_remote() {
@@ -177,15 +177,15 @@ impl RunArgs {
         };
         let (option, listed) = source.option();
         if !self.placement.is_remote() {
-            let wrong = format!("not supported by --placement {placement}");
-            return refuse(option, &listed, &wrong, "add --placement ssh");
+            let problem = format!("not supported by --placement {placement}");
+            return refuse(option, &listed, &problem, "add --placement ssh");
         }
         if self.placement == PlacementKind::Command && self.hosts.launcher.is_none() {
-            let wrong = "no launcher given";
+            let problem = "no launcher given";
             return refuse(
                 "--placement",
                 &placement,
-                wrong,
+                problem,
                 "add --launcher, for example 'srun --overlap -N1 -n1 -w {host}'",
             );
         }
@@ -262,11 +262,11 @@ pub(super) fn check_network(network: Ipv4Addr) -> Result<(), Usage> {
 fn members_on(inventory: &Inventory, count: u64) -> Result<Vec<Member>, Usage> {
     let hosts = inventory.hosts.len() as u64;
     if hosts < count {
-        let wrong = format!(
+        let problem = format!(
             "it lists {hosts} hosts, and the run needs {count} (including nodes that join or rejoin)"
         );
         let (option, listed) = inventory.source.option();
-        return Err(Usage::option(option, listed, wrong, "use fewer --nodes, or add hosts"));
+        return Err(Usage::option(option, listed, problem, "use fewer --nodes, or add hosts"));
     }
     let nodes = (1..=count).map(NodeId).zip(&inventory.hosts);
     Ok(nodes.map(|(node, host)| Member { node, ip: host.address }).collect())
@@ -306,12 +306,12 @@ pub(super) mod tests {
     fn local_paths_in_a_plan_are_absolute() {
         let begun = |words: &str| {
             let words: Vec<&str> = words.split(' ').collect();
-            parse(&words).seen_from(Path::new("/begun"))
+            parse(&words).relative_to(Path::new("/begun"))
         };
         let args = begun("--data cifar --link a/b.toml");
         assert_eq!(args.link.as_deref(), Some("/begun/a/b.toml"));
         assert_eq!(args.data.as_deref(), Some(Path::new("/begun/cifar")));
-        assert_eq!(args.clone().seen_from(Path::new("/elsewhere")), args);
+        assert_eq!(args.clone().relative_to(Path::new("/elsewhere")), args);
         let on_hosts = begun("--data cifar --placement ssh --inventory pis.ini");
         assert_eq!(on_hosts.data.as_deref(), Some(Path::new("cifar")));
         assert_eq!(on_hosts.hosts.inventory.as_deref(), Some(Path::new("/begun/pis.ini")));

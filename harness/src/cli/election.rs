@@ -85,7 +85,7 @@ impl ElectionArgs {
     /// Returns the first invalid option, with a remedy.
     pub fn to_trial(&self, random_seed: u64) -> Result<Trial, Usage> {
         let here = std::env::current_dir().unwrap_or_default();
-        let mut trial = self.run_args()?.seen_from(&here).with_hosts()?.unchecked(random_seed)?;
+        let mut trial = self.run_args()?.relative_to(&here).with_hosts()?.unchecked(random_seed)?;
         trial.durability = match (self.placement, &self.store_dir) {
             (PlacementKind::Simulated, None) => Durability::Memory,
             (_, dir) => Durability::Disk { dir: dir.clone() },

@@ -91,17 +91,17 @@ pub enum Arity {
 
 /// An option that an experiment file can set.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Known {
+pub struct RunOption {
     /// The option's long name, without the leading dashes.
     pub name: String,
     pub arity: Arity,
     /// Whether the option configures the store, the placement or the network. Trials that differ only in such
     /// options get the same seed, so that they are compared on the same data and faults.
-    pub of_store_or_network: bool,
+    pub is_store_or_network: bool,
 }
 
 #[must_use]
-pub fn run_options() -> Vec<Known> {
+pub fn run_options() -> Vec<RunOption> {
     let command = Cli::command();
     let run = command.find_subcommand("run");
     let arguments = run.into_iter().flat_map(clap::Command::get_arguments);
@@ -113,9 +113,9 @@ pub fn run_options() -> Vec<Known> {
             _ => return None,
         };
         let heading = argument.get_help_heading().unwrap_or_default();
-        let of_store_or_network =
+        let is_store_or_network =
             ["Replication", "Placement"].contains(&heading) || heading.starts_with("Backend ");
-        Some(Known { name: argument.get_long()?.to_owned(), arity, of_store_or_network })
+        Some(RunOption { name: argument.get_long()?.to_owned(), arity, is_store_or_network })
     });
     known.collect()
 }
@@ -125,7 +125,7 @@ impl RunArgs {
     ///
     /// # Errors
     /// Returns a one-line message if the arguments are invalid.
-    pub fn of_words(words: &[String], folder: &Path) -> Result<Self, Usage> {
+    pub fn from_arguments(words: &[String], folder: &Path) -> Result<Self, Usage> {
         let all = ["harness", "run"].map(str::to_owned).into_iter().chain(words.iter().cloned());
         let in_a_line = |error: clap::Error| {
             let text = error.to_string();
@@ -133,7 +133,7 @@ impl RunArgs {
             Usage(first.trim_start_matches("error: ").split_whitespace().collect::<Vec<_>>().join(" "))
         };
         match Cli::try_parse_from(all).map_err(in_a_line)?.command {
-            Command::Run(args) => args.seen_from(folder).with_hosts(),
+            Command::Run(args) => args.relative_to(folder).with_hosts(),
             _ => Err(Usage("not a command line of `harness run`".into())),
         }
     }
@@ -147,10 +147,10 @@ mod tests {
     fn run_options_have_an_arity_and_a_category() {
         let options = run_options();
         let of = |name: &str| options.iter().find(|known| known.name == name).cloned().unwrap();
-        assert_eq!((of("backend").arity, of("backend").of_store_or_network), (Arity::Once, true));
-        assert_eq!((of("replicas").arity, of("replicas").of_store_or_network), (Arity::Once, true));
-        assert_eq!((of("fault").arity, of("fault").of_store_or_network), (Arity::Repeatable, false));
-        assert_eq!((of("resend").arity, of("resend").of_store_or_network), (Arity::Flag, false));
+        assert_eq!((of("backend").arity, of("backend").is_store_or_network), (Arity::Once, true));
+        assert_eq!((of("replicas").arity, of("replicas").is_store_or_network), (Arity::Once, true));
+        assert_eq!((of("fault").arity, of("fault").is_store_or_network), (Arity::Repeatable, false));
+        assert_eq!((of("resend").arity, of("resend").is_store_or_network), (Arity::Flag, false));
         assert!(options.iter().all(|known| known.name != "help"));
     }
 
@@ -158,7 +158,7 @@ mod tests {
     fn parse_errors_fit_on_one_line() {
         let error = |words: &[&str]| {
             let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-            RunArgs::of_words(&words, Path::new("")).unwrap_err().to_string()
+            RunArgs::from_arguments(&words, Path::new("")).unwrap_err().to_string()
         };
         assert!(error(&["--nodes=x"]).starts_with("invalid value 'x' for '--nodes <N>'"));
         assert!(!error(&["--backend=paxos"]).contains('\n'));

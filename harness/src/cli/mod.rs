@@ -24,7 +24,8 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 pub use election::ElectionArgs;
 pub use experiment::{
-    Arity, ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs, Known, run_options,
+    Arity, ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs, RunOption,
+    run_options,
 };
 pub use hosts::HostArgs;
 pub use map::MapArgs;

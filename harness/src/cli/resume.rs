@@ -34,13 +34,13 @@ impl RunArgs {
                 continue;
             }
             let whose = if resumes { "the resumed run" } else { "the plan" };
-            let wrong = format!("{whose} has {}", had.flatten().unwrap_or("another value"));
+            let problem = format!("{whose} has {}", had.flatten().unwrap_or("another value"));
             let remedy = if resumes {
                 "leave it out, or start a new run"
             } else {
                 "leave it out, or edit a copy of the plan"
             };
-            return Err(Usage::option(&format!("--{name}"), value.unwrap_or_default(), wrong, remedy));
+            return Err(Usage::option(&format!("--{name}"), value.unwrap_or_default(), problem, remedy));
         }
         let out = given(words).iter().any(|(name, _)| name == "out");
         if out {
@@ -55,21 +55,21 @@ impl RunArgs {
         if let (Some(network), false) = (self.network, resumes) {
             check_network(network)?;
             if trial.plan.placement.is_remote() {
-                let wrong = "remote hosts use their own addresses";
-                return Err(Usage::option("--network", network, wrong, "leave it out"));
+                let problem = "remote hosts use their own addresses";
+                return Err(Usage::option("--network", network, problem, "leave it out"));
             }
             trial.plan.members = Plan::members_in(network, trial.plan.members.len() as u64);
         }
         if let (Some(file), true) =
             (&self.workload.kv.cluster_file, trial.plan.service().is_none() || trial.plan.peer().is_some())
         {
-            let wrong = "only applies to the key-value workload without --peer";
-            return Err(Usage::option("--cluster", file.display(), wrong, "leave it out"));
+            let problem = "only applies to the key-value workload without --peer";
+            return Err(Usage::option("--cluster", file.display(), problem, "leave it out"));
         }
         if let Some(dir) = &self.store_dir {
             let Durability::Disk { dir: stores } = &mut trial.durability else {
-                let wrong = "nothing is stored on disk";
-                return Err(Usage::option("--store", dir.display(), wrong, "leave it out"));
+                let problem = "nothing is stored on disk";
+                return Err(Usage::option("--store", dir.display(), problem, "leave it out"));
             };
             *stores = Some(dir.clone());
         }
@@ -83,7 +83,7 @@ impl RunArgs {
 fn in_full(name: &str, value: Option<&str>) -> Option<String> {
     let words: Vec<String> = [format!("--{name}")].into_iter().chain(value.map(str::to_owned)).collect();
     let here = std::env::current_dir().unwrap_or_default();
-    let trial = RunArgs::of_words(&words, &here).ok()?.to_trial(0).ok()?;
+    let trial = RunArgs::from_arguments(&words, &here).ok()?.to_trial(0).ok()?;
     trial.options().into_iter().find(|(option, _)| *option == name)?.1
 }
 

@@ -110,11 +110,11 @@ impl FromStr for Part {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || "expected K/N with K from 1 to N, for example 3/8".to_owned();
-        let (number, of) = text.split_once('/').ok_or_else(wrong)?;
-        let read = |text: &str| text.parse().map_err(|_| wrong());
+        let problem = || "expected K/N with K from 1 to N, for example 3/8".to_owned();
+        let (number, of) = text.split_once('/').ok_or_else(problem)?;
+        let read = |text: &str| text.parse().map_err(|_| problem());
         let part = Self { number: read(number)?, of: read(of)? };
-        if (1..=part.of).contains(&part.number) { Ok(part) } else { Err(wrong()) }
+        if (1..=part.of).contains(&part.number) { Ok(part) } else { Err(problem()) }
     }
 }
 
@@ -157,8 +157,8 @@ mod tests {
         for repetition in 1..=10 {
             assert_eq!(parts.iter().filter(|part| part.has(repetition)).count(), 1);
         }
-        for wrong in ["0/3", "4/3", "1/0", "1", "a/b", ""] {
-            assert!(wrong.parse::<Part>().unwrap_err().contains("3/8"), "{wrong}");
+        for problem in ["0/3", "4/3", "1/0", "1", "a/b", ""] {
+            assert!(problem.parse::<Part>().unwrap_err().contains("3/8"), "{problem}");
         }
         assert_eq!(parts[1].to_string(), "2/3");
     }

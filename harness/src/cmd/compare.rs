@@ -36,7 +36,7 @@ pub(super) fn run(args: &CompareArgs) -> anyhow::Result<Exit> {
         text.push(b'\n');
         print(&text)?;
     } else {
-        print(in_words(&comparison, width()).as_bytes())?;
+        print(to_text(&comparison, width()).as_bytes())?;
     }
     Ok(Exit::Success)
 }
@@ -76,7 +76,7 @@ fn nothing_in_common(args: &CompareArgs, comparison: &Comparison) -> anyhow::Err
 /// many of them per folder.
 const MOST_UNMATCHED: usize = 3;
 
-fn in_words(comparison: &Comparison, width: Option<u16>) -> String {
+fn to_text(comparison: &Comparison, width: Option<u16>) -> String {
     let mut text = String::new();
     for Across { factor, a, b } in &comparison.across {
         let words = |values: &BTreeSet<String>| {

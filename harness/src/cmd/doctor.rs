@@ -1,7 +1,7 @@
 //! `harness doctor`: finds problems that would keep hosts from running nodes, and suggests fixes.
 
 use comfy_table::{Table, presets};
-use runner::doctor::{self, Checked, Finding, Wanted};
+use runner::doctor::{self, Checked, Finding, Requirements};
 use runner::progress::Progress;
 use runner::reach::Reach;
 use schema::exit::Exit;
@@ -16,7 +16,7 @@ use crate::signals::block_on;
 pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
     let inventory = args.hosts.listed()?;
     let hosts = &inventory.hosts;
-    let wanted = Wanted {
+    let wanted = Requirements {
         ports: vec![args.learning_port, args.replication_port],
         // The TCP ports that a run needs depend on its options, so they are checked when the run starts.
         tcp_ports: Vec::new(),
@@ -42,9 +42,9 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
         if let (true, Ok(checked)) = (findings.is_empty(), checked) {
             table.add_row([&host.name, "ok", &describe(checked), ""]);
         }
-        for Finding { fatal, trouble } in findings {
+        for Finding { fatal, diagnosis } in findings {
             let mark = if fatal { "FAILED" } else { "warning" };
-            table.add_row([&host.name, mark, &trouble.wrong, &trouble.remedy]);
+            table.add_row([&host.name, mark, &diagnosis.problem, &diagnosis.remedy]);
         }
     }
     let table = fit(table, width());

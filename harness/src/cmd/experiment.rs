@@ -81,8 +81,8 @@ impl ExperimentShowArgs {
     fn read(&self, path: &Path) -> Result<String, Usage> {
         files::text(path).map_err(|error| {
             let names = shipped::SHIPPED.map(|(name, _)| name).join(", ");
-            let wrong = format!("not a built-in experiment or a readable file ({error})");
-            Usage::option("experiment", &self.source, wrong, format!("name a file, or one of {names}"))
+            let problem = format!("not a built-in experiment or a readable file ({error})");
+            Usage::option("experiment", &self.source, problem, format!("name a file, or one of {names}"))
         })
     }
 
@@ -126,7 +126,7 @@ fn levels(option: &str, text: &str) -> Levels {
     let is_valid = |value: &str| {
         let named = option != "link" || link::load(value).is_ok();
         value.parse::<bool>().is_ok()
-            || named && RunArgs::of_words(&[format!("--{option}={value}")], Path::new("")).is_ok()
+            || named && RunArgs::from_arguments(&[format!("--{option}={value}")], Path::new("")).is_ok()
     };
     let values: Vec<&str> = text.split(',').collect();
     if values.len() > 1 && !is_valid(text) && values.iter().copied().all(is_valid) {
@@ -160,10 +160,10 @@ fn run_experiment(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
         (Source::Definition(definition) | Source::Folder(_, definition), Some(dir)) => {
             let begun = definition_in(dir)?;
             if begun != definition {
-                let wrong =
+                let problem =
                     format!("it was started with a definition that differs from {}", args.which.source);
                 let remedy = format!("use `harness experiment run {}` to resume it", dir.display());
-                return Err(Usage::option("--resume", dir.display(), wrong, remedy).into());
+                return Err(Usage::option("--resume", dir.display(), problem, remedy).into());
             }
             (Some(dir.clone()), begun)
         }
@@ -173,10 +173,14 @@ fn run_experiment(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
         Some(dir) => {
             let begun = Manifest::read(dir)?.part;
             if let Some(part) = args.part.filter(|part| begun != Some(*part)) {
-                let wrong = format!("{} was started without it", dir.display());
-                return Err(
-                    Usage::option("--part", part, wrong, "leave it out, or start a new experiment").into()
-                );
+                let problem = format!("{} was started without it", dir.display());
+                return Err(Usage::option(
+                    "--part",
+                    part,
+                    problem,
+                    "leave it out, or start a new experiment",
+                )
+                .into());
             }
             begun
         }

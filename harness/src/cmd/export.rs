@@ -66,8 +66,8 @@ async fn parameters(blob: &PinnedBlob, survivor: &Survivor) -> anyhow::Result<By
     Ok(federated::assembled(&bytes, |id: CheckpointId| parts.get(&id).cloned()).unwrap_or(bytes))
 }
 
-fn refuse(args: &ExportArgs, wrong: impl std::fmt::Display, remedy: &str) -> anyhow::Error {
-    Usage(format!("{}: {wrong}; {remedy}", args.from)).into()
+fn refuse(args: &ExportArgs, problem: impl std::fmt::Display, remedy: &str) -> anyhow::Error {
+    Usage(format!("{}: {problem}; {remedy}", args.from)).into()
 }
 
 /// Returns an error if `--job` was given. Called when exporting from a benchmark run, whose job has no name.
@@ -81,8 +81,8 @@ fn learned(args: &ExportArgs) -> anyhow::Result<(String, Vec<Tensor>)> {
     refuse_name(args)?;
     let file = Path::new(&args.from).join(MODEL);
     if !file.is_file() {
-        let wrong = format!("there is neither a store (node-N.redb) nor {MODEL}");
-        return Err(refuse(args, wrong, "name the folder of a run that trained a model on this machine"));
+        let problem = format!("there is neither a store (node-N.redb) nor {MODEL}");
+        return Err(refuse(args, problem, "name the folder of a run that trained a model on this machine"));
     }
     let arrays = tensors::read(&file).map_err(|error| refuse(args, error, "name another folder"))?;
     Ok(("the last round".into(), arrays))
@@ -205,8 +205,8 @@ async fn get(args: &ExportArgs, address: SocketAddr, path: &str) -> anyhow::Resu
     let answer = answer.map_err(|error| {
         refuse(args, format_args!("{error:#}"), "is `checkpoint-store serve` running there?")
     })?;
-    let said: Option<Value> = serde_json::from_slice(&answer.body).ok();
-    let reason = said.as_ref().and_then(|said| said["reason"].as_str()).unwrap_or("not found");
+    let body: Option<Value> = serde_json::from_slice(&answer.body).ok();
+    let reason = body.as_ref().and_then(|body| body["reason"].as_str()).unwrap_or("not found");
     ensure!(answer.status.is_success(), Usage(format!("{}{path}: {reason}", args.from)));
     Ok(answer)
 }

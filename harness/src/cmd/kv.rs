@@ -10,7 +10,7 @@ use replication::transport::Transport as _;
 use replication::transport::quic::QuicTransport;
 use runner::workload::kv::record::{Figures, missed_rate, per_second};
 use runtime::kv::cluster::ClusterAddress;
-use runtime::kv::load::{Clients, News, Order};
+use runtime::kv::load::{ClientCommand, ClientEvent, Clients};
 use rustyline::DefaultEditor;
 use rustyline::error::ReadlineError;
 use schema::exit::{Exit, Usage, print_error};
@@ -175,18 +175,18 @@ async fn load(session: &mut Session<'_>, clients: Option<u32>) -> anyhow::Result
     let (mut begin_ns, mut missed) = (0, 0);
     loop {
         let next = match clients.thread.news.recv().await.context("the clients exited unexpectedly")? {
-            News::Connected => Order::Fill,
-            News::Filled => Order::Load,
-            News::Ended { not_begun } => {
+            ClientEvent::Connected => ClientCommand::Fill,
+            ClientEvent::Filled => ClientCommand::Load,
+            ClientEvent::Ended { not_begun } => {
                 missed = not_begun;
-                Order::Verify(session.cluster.ids())
+                ClientCommand::Verify(session.cluster.ids())
             }
-            News::Begins { at_ns } => {
+            ClientEvent::Begins { at_ns } => {
                 begin_ns = at_ns;
                 continue;
             }
-            News::Failed { reason } => anyhow::bail!(reason),
-            News::Verified(_) => {
+            ClientEvent::Failed { reason } => anyhow::bail!(reason),
+            ClientEvent::Verified(_) => {
                 let figures = Figures::of(&log.take(), begin_ns);
                 let latency = figures.latency;
                 let rate = per_second(latency.count, figures.load_ns);

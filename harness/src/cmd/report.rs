@@ -23,24 +23,24 @@ pub(super) fn run(args: &ReportArgs) -> anyhow::Result<Exit> {
     // Build the `--splice` document first, so that an error in it is reported before any file is written.
     let spliced = match args.splice.as_deref().zip(document) {
         Some((file, document)) => {
-            let refuse = |wrong| Usage::option("--splice", file.display(), wrong, "rename it");
+            let refuse = |problem| Usage::option("--splice", file.display(), problem, "rename it");
             let section = if document.answers_only { report.answers() } else { report.section() };
             Some((file, document.with(&args.dirs, &section).map_err(refuse)?))
         }
         None => None,
     };
     publish(&out, &report.files())?;
-    let left_out = study.left_out.iter().map(|(folder, wrong)| format!("left out: {folder} {wrong}\n"));
-    let mut said: String = left_out.collect();
+    let left_out = study.left_out.iter().map(|(folder, problem)| format!("left out: {folder} {problem}\n"));
+    let mut printed: String = left_out.collect();
     for (name, needs) in report.missing() {
-        said += &format!("left out: {name} ({needs})\n");
+        printed += &format!("left out: {name} ({needs})\n");
     }
     if let Some((file, text)) = spliced {
         splice(file, &text)?;
-        said += &format!("tables: {}\n", file.display());
+        printed += &format!("tables: {}\n", file.display());
     }
-    said += &format!("report: {}\n", out.join("index.html").display());
-    print(said.as_bytes())?;
+    printed += &format!("report: {}\n", out.join("index.html").display());
+    print(printed.as_bytes())?;
     Ok(Exit::Success)
 }
 
@@ -52,8 +52,9 @@ fn default_out(dirs: &[PathBuf]) -> PathBuf {
 }
 
 fn read_document(file: &Path) -> anyhow::Result<Document> {
-    let refuse =
-        |wrong: String| Usage::option("--splice", file.display(), wrong, "name a file with these two lines");
+    let refuse = |problem: String| {
+        Usage::option("--splice", file.display(), problem, "name a file with these two lines")
+    };
     let text = files::text(file).map_err(|error| refuse(format!("cannot be read ({error})")))?;
     Ok(Document::parse(&text).map_err(refuse)?)
 }

@@ -41,7 +41,7 @@ pub(super) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
         (None, Some(file)) => (args.amend(Trial::read(file)?, &words)?, None),
         (None, None) => {
             let here = std::env::current_dir().unwrap_or_default();
-            (args.clone().seen_from(&here).with_hosts()?.to_trial(random_seed())?, None)
+            (args.clone().relative_to(&here).with_hosts()?.to_trial(random_seed())?, None)
         }
     };
     start(trial, earlier, args.workload.kv.cluster_file.clone(), Shown { json: args.json, quiet: args.quiet })

@@ -25,8 +25,8 @@ const SHORTEST_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) fn run(args: &WatchArgs) -> anyhow::Result<Exit> {
     let interval = args.interval.0;
     if interval < SHORTEST_INTERVAL {
-        let wrong = "too short";
-        return Err(Usage::option("--interval", args.interval, wrong, "use 100ms or more").into());
+        let problem = "too short";
+        return Err(Usage::option("--interval", args.interval, problem, "use 100ms or more").into());
     }
     let targets = if args.metrics.is_empty() {
         Targets::of_run(args.of.as_deref().unwrap_or(Path::new(RUNS)))?

@@ -9,7 +9,7 @@ use rand_chacha::ChaCha8Rng;
 use sha2::{Digest as _, Sha256};
 
 use super::definition::{Definition, Levels};
-use crate::cli::Known;
+use crate::cli::RunOption;
 use crate::cli::options::{Level, Options};
 
 /// One scheduled trial of an experiment: which cell (combination of settings) to run, and with which seed.
@@ -87,7 +87,7 @@ pub fn count(definition: &Definition) -> Option<u64> {
 /// Returns the trials in run order. Each repetition runs every cell once, in a seeded random order, so that
 /// gradual changes in the machine's speed affect all cells equally.
 #[must_use]
-pub fn order(definition: &Definition, cells: &[Options], known: &[Known]) -> Vec<Scheduled> {
+pub fn order(definition: &Definition, cells: &[Options], known: &[RunOption]) -> Vec<Scheduled> {
     let mut schedule = Vec::new();
     for repetition in 1..=definition.repetitions {
         let mut block: Vec<usize> = (0..cells.len()).collect();
@@ -106,8 +106,8 @@ pub fn order(definition: &Definition, cells: &[Options], known: &[Known]) -> Vec
 /// Returns the seed for one repetition of a cell. Cells that differ only in their store or network get the
 /// same seed, so that backends are compared on the same data and faults. The seed is below 2^53, so that JSON
 /// readers that parse numbers as `f64` do not round it.
-fn seed(experiment: u64, repetition: u64, cell: &Options, known: &[Known]) -> u64 {
-    let left_out = |option: &str| known.iter().any(|known| known.name == option && known.of_store_or_network);
+fn seed(experiment: u64, repetition: u64, cell: &Options, known: &[RunOption]) -> u64 {
+    let left_out = |option: &str| known.iter().any(|known| known.name == option && known.is_store_or_network);
     let mut parts = vec!["seed".to_owned(), experiment.to_string(), repetition.to_string()];
     for (option, level) in cell.iter().filter(|(option, _)| !left_out(option)) {
         parts.push(format!("{option}={level}"));

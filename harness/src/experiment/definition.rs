@@ -8,7 +8,7 @@ use schema::exit::Usage;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::options::{Level, Options, Scalar};
-use crate::cli::{Arity, Known};
+use crate::cli::{Arity, RunOption};
 
 /// Options that an experiment file cannot set, with the reason.
 const RESERVED: [(&str, &str); 7] = [
@@ -85,14 +85,14 @@ impl Definition {
     /// # Errors
     /// Returns [`Usage`] for the first problem: an unknown key (with the closest valid one), a value of the
     /// wrong type, or an option set in two places.
-    pub fn parse(text: &str, origin: &str, known: &[Known]) -> Result<Self, Usage> {
-        let wrong = |error: &dyn fmt::Display| Usage(format!("{origin}: {}", error.to_string().trim_end()));
-        let table: toml::Table = toml::from_str(text).map_err(|error| wrong(&error))?;
+    pub fn parse(text: &str, origin: &str, known: &[RunOption]) -> Result<Self, Usage> {
+        let problem = |error: &dyn fmt::Display| Usage(format!("{origin}: {}", error.to_string().trim_end()));
+        let table: toml::Table = toml::from_str(text).map_err(|error| problem(&error))?;
         if let Some(key) = table.keys().find(|key| !KEYS.contains(&key.as_str())) {
-            return Err(wrong(&unknown(key, "key", KEYS.into_iter())));
+            return Err(problem(&unknown(key, "key", KEYS.into_iter())));
         }
-        let definition: Self = table.try_into().map_err(|error| wrong(&error))?;
-        definition.check(known).map_err(|error| wrong(&error))?;
+        let definition: Self = table.try_into().map_err(|error| problem(&error))?;
+        definition.check(known).map_err(|error| problem(&error))?;
         Ok(definition)
     }
 
@@ -143,11 +143,11 @@ impl Definition {
     ///
     /// # Errors
     /// Returns the first problem. The message does not include the file name.
-    pub fn check(&self, known: &[Known]) -> Result<(), Usage> {
+    pub fn check(&self, known: &[RunOption]) -> Result<(), Usage> {
         let allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         if self.name.is_empty() || !self.name.chars().all(allowed) {
-            let wrong = "not a valid folder name";
-            return Err(Usage::option("name", &self.name, wrong, "use letters, digits, - and _"));
+            let problem = "not a valid folder name";
+            return Err(Usage::option("name", &self.name, problem, "use letters, digits, - and _"));
         }
         if self.repetitions == 0 {
             return Err(Usage::option("repetitions", 0, "nothing would be run", "use 1 or more"));
@@ -193,7 +193,7 @@ impl Definition {
     }
 }
 
-fn check_level(option: &str, level: &Level, known: &[Known]) -> Result<(), Usage> {
+fn check_level(option: &str, level: &Level, known: &[RunOption]) -> Result<(), Usage> {
     if let Some((_, why)) = RESERVED.iter().find(|(name, _)| *name == option) {
         return Err(Usage(format!("{option}: not allowed in an experiment, because {why}; leave it out")));
     }

@@ -113,7 +113,7 @@ impl Manifest {
     /// # Errors
     /// Fails if it is missing, invalid or from an incompatible version.
     pub fn read(dir: &Path) -> Result<Self, Usage> {
-        let refuse = |wrong: String, remedy: &str| Usage(format!("{}: {wrong}; {remedy}", dir.display()));
+        let refuse = |problem: String, remedy: &str| Usage(format!("{}: {problem}; {remedy}", dir.display()));
         let another = "name the folder of an experiment, with its manifest.json";
         let text = files::bytes(&dir.join("manifest.json")).map_err(|error| {
             refuse(format!("not an experiment's folder (manifest.json: {error})"), another)
@@ -125,7 +125,7 @@ impl Manifest {
             let kind = versions.kind.as_deref().unwrap_or("run");
             return Err(refuse(format!("the results of a single {kind}, not of an experiment"), another));
         }
-        versions.check().map_err(|wrong| refuse(wrong, "use the program that wrote it"))?;
+        versions.check().map_err(|problem| refuse(problem, "use the program that wrote it"))?;
         serde_json::from_slice(&text).map_err(damaged)
     }
 

@@ -34,25 +34,25 @@ impl Parts {
 
     fn add(&mut self, dir: &Path) -> anyhow::Result<()> {
         let manifest = Manifest::read(dir)?;
-        let refuse = |wrong: String, remedy: &str| Usage(format!("{}: {wrong}; {remedy}", dir.display()));
+        let refuse = |problem: String, remedy: &str| Usage(format!("{}: {problem}; {remedy}", dir.display()));
         if let Some((first_dir, first)) = self.manifests.first() {
             let first_dir = first_dir.display();
             if first.definition != manifest.definition {
-                let wrong = format!("its experiment.toml differs from that of {first_dir}");
-                return Err(refuse(wrong, "merge parts of one experiment, with the same --set").into());
+                let problem = format!("its experiment.toml differs from that of {first_dir}");
+                return Err(refuse(problem, "merge parts of one experiment, with the same --set").into());
             }
             let build = |program: &Program| {
                 (program.version.clone(), program.git_revision.clone(), program.debug_build)
             };
             if build(&first.program) != build(&manifest.program) {
-                let wrong = format!("it was written by a different build than {first_dir}");
-                return Err(refuse(wrong, "run all parts with the same program").into());
+                let problem = format!("it was written by a different build than {first_dir}");
+                return Err(refuse(problem, "run all parts with the same program").into());
             }
         }
         for (trial, row) in rows_of(dir)? {
             if let Some((other, _)) = self.trials.insert(trial, (dir.to_owned(), row)) {
-                let wrong = format!("trial {trial} is in {}, too", other.display());
-                return Err(refuse(wrong, "name each part once").into());
+                let problem = format!("trial {trial} is in {}, too", other.display());
+                return Err(refuse(problem, "name each part once").into());
             }
         }
         self.manifests.push((dir.to_owned(), manifest));

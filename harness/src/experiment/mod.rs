@@ -80,7 +80,7 @@ impl Experiment {
         let mut bad: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for options in cells::cells(&definition) {
             let words = arguments(&options);
-            match RunArgs::of_words(&words, folder).and_then(|args| args.to_trial(0)) {
+            match RunArgs::from_arguments(&words, folder).and_then(|args| args.to_trial(0)) {
                 Ok(trial) => {
                     let estimate_ns = trial.estimate_ns(cores);
                     cells.push(Cell { options, trial, estimate_ns });
@@ -120,10 +120,10 @@ impl Experiment {
     pub fn take(&mut self, part: Part) -> Result<(), Usage> {
         let repetitions = self.definition.repetitions;
         if part.of > repetitions {
-            let wrong =
+            let problem =
                 format!("each part needs at least one whole repetition, and there are only {repetitions}");
             let remedy = format!("use at most {repetitions} parts, or more --repetitions");
-            return Err(Usage::option("--part", part, wrong, remedy));
+            return Err(Usage::option("--part", part, problem, remedy));
         }
         self.schedule.retain(|scheduled| part.has(scheduled.repetition));
         Ok(())

@@ -138,7 +138,7 @@ mod tests {
     /// Returns the columns for the given options and checks that they are unique.
     fn columns_of(words: &[&str], varied: &[&str]) -> String {
         let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-        let trial = RunArgs::of_words(&words, Path::new("")).unwrap().to_trial(0).unwrap();
+        let trial = RunArgs::from_arguments(&words, Path::new("")).unwrap().to_trial(0).unwrap();
         let columns = columns(&trial, varied);
         assert_eq!(columns.iter().collect::<BTreeSet<_>>().len(), columns.len(), "{columns:?}");
         format!("{},", columns.join(","))

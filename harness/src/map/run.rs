@@ -42,7 +42,7 @@ impl Run {
         let fixed =
             ["--placement", placement, "--engine", "none", "--capture", "off", "--seed", &seed.to_string()];
         let arguments = [arguments(options), fixed.map(String::from).into()].concat();
-        let trial = RunArgs::of_words(&arguments, Path::new(""))?.to_trial(seed)?;
+        let trial = RunArgs::from_arguments(&arguments, Path::new(""))?.to_trial(seed)?;
         let (rules, nodes) = (trial.plan.backend.rules(), trial.plan.initial_members);
         let sample = Sample {
             setting: setting.into(),

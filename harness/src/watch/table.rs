@@ -66,7 +66,7 @@ impl Row {
     }
 
     fn is_shown(&self) -> bool {
-        self.has_answered || !self.target.may_come
+        self.has_answered || !self.target.joins_later
     }
 
     fn name(&self) -> String {
@@ -166,8 +166,8 @@ mod tests {
 
     use super::*;
 
-    fn row(node: u64, may_come: bool) -> Row {
-        Row::of(Target { at: "127.9.9.11:9464".parse().unwrap(), node: Some(NodeId(node)), may_come })
+    fn row(node: u64, joins_later: bool) -> Row {
+        Row::of(Target { at: "127.9.9.11:9464".parse().unwrap(), node: Some(NodeId(node)), joins_later })
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub struct Target {
     pub node: Option<NodeId>,
     /// Whether this address is reserved for a node that may join later. The table hides such a node until it
     /// first responds.
-    pub may_come: bool,
+    pub joins_later: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct Targets {
 impl Targets {
     #[must_use]
     pub fn at(addresses: &[SocketAddr]) -> Self {
-        let target = |at: &SocketAddr| Target { at: *at, node: None, may_come: false };
+        let target = |at: &SocketAddr| Target { at: *at, node: None, joins_later: false };
         Self { all: addresses.iter().map(target).collect(), hint: None }
     }
 
@@ -40,7 +40,7 @@ impl Targets {
     /// # Errors
     /// Fails if there is no run in progress, or if the run serves no metrics.
     pub fn of_run(dir: &Path) -> Result<Self, Usage> {
-        let refuse = |wrong: String, remedy: &str| Usage(format!("{}: {wrong}; {remedy}", dir.display()));
+        let refuse = |problem: String, remedy: &str| Usage(format!("{}: {problem}; {remedy}", dir.display()));
         let another = "name the results folder of a run in progress, or addresses with --metrics";
         let folder = if dir.join("manifest.json").exists() {
             dir.to_owned()
@@ -65,7 +65,7 @@ impl Targets {
         let target = |(node, at): (NodeId, SocketAddr)| Target {
             at: reachable(at),
             node: Some(node),
-            may_come: !initial_members.contains(&node),
+            joins_later: !initial_members.contains(&node),
         };
         let all = plan.metrics?.all(plan).into_iter().map(target).collect();
         let hint = (plan.placement == PlacementKind::Netns).then(|| {

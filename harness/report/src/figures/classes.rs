@@ -49,7 +49,7 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
     largest::figures(experiment, ("classes", "Bytes per round by class"), &trials, |series| {
         let rows: Vec<Row> = series.iter().map(row_of).collect();
         Content {
-            says: says(&rows),
+            caption: caption(&rows),
             how: format!(
                 "Encoded frames sent by all nodes per round, excluding start-up and QUIC, TLS, UDP and IP \
                  overhead. A response counts in the class of its request. Medians over {} per bar.",
@@ -74,7 +74,7 @@ fn row_of(series: &Series<'_>) -> Row {
     Row { label: series.label.clone(), bytes: bytes.into(), n: series.trials.len() }
 }
 
-fn says(rows: &[Row]) -> String {
+fn caption(rows: &[Row]) -> String {
     let replication: Vec<(&str, u64)> =
         rows.iter().map(|row| (row.label.as_str(), row.bytes[..REPLICATION].iter().sum())).collect();
     format!("Replication sends {} per round.", range_words(&replication, show_bytes))

@@ -66,7 +66,7 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
     largest::figures(experiment, ("cost", "Resource usage per node"), &trials, |series| {
         let rows: Vec<Row> = series.iter().map(row_of).collect();
         Content {
-            says: says(&rows),
+            caption: caption(&rows),
             how: format!(
                 "Kernel counters of each node's process up to its last status report, including training. \
                  CPU time counts from the start of the job, memory from the start of the process. Nodes \
@@ -95,7 +95,7 @@ fn row_of(series: &Series<'_>) -> Row {
     }
 }
 
-fn says(rows: &[Row]) -> String {
+fn caption(rows: &[Row]) -> String {
     let range = |quantity: usize, show: fn(u64) -> String| {
         let medians: Vec<(&str, u64)> = rows
             .iter()

@@ -35,7 +35,7 @@ pub(super) fn draw(folders: &[Elections]) -> Option<Figure> {
     Some(Figure {
         id: "elections".into(),
         title: "Distribution of election times".into(),
-        says: says(&curves),
+        caption: caption(&curves),
         how: format!(
             "Share of elections in which all survivors agreed within a given time after the fault; {} \
              per curve. Thin lines show the lower bound: the earliest time at which an eligible \
@@ -96,7 +96,7 @@ fn setting(row: &Election) -> String {
     )
 }
 
-fn says(curves: &[Curve]) -> String {
+fn caption(curves: &[Curve]) -> String {
     let words = curves.iter().filter_map(|curve| {
         let agreed = estimate(&curve.agreed, CONFIDENCE)?;
         let shares = MARKS_MS.into_iter().filter_map(|ms| {

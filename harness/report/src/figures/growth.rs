@@ -84,7 +84,7 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
         Figure {
             id: id(experiment, "growth", index, found.len()),
             title: titled("Scaling with cluster size", &[&facet.label]),
-            says: says(&curves, &panels),
+            caption: caption(&curves, &panels),
             how: format!(
                 "Dots are trials, lines join medians; {} per point.",
                 count_words(counts.map(|(_, trials)| trials.len()).collect::<Vec<_>>().into_iter(), "trial")
@@ -110,7 +110,7 @@ fn curve(series: &Series<'_>) -> Curve {
     }
 }
 
-fn says(curves: &[Curve], panels: &[&Panel]) -> String {
+fn caption(curves: &[Curve], panels: &[&Panel]) -> String {
     let of_panel = panels.iter().enumerate();
     let of_panel =
         of_panel.map(|(index, panel)| format!("{}: {}", panel.title, at_greatest(curves, index, panel.show)));
@@ -145,6 +145,6 @@ mod tests {
         assert!(drawn(vec![trial("raft", 2), trial("raft", 10)]).is_empty());
         let figures = drawn(vec![trial("raft", 9), trial("raft", 99), trial("gossip", 9)]);
         assert_eq!(figures.iter().map(|figure| figure.id.as_str()).collect::<Vec<_>>(), ["scale-growth"]);
-        assert_eq!(figures[0].says, "With 99 workers, replication per node and round: 1.0 kB (raft).");
+        assert_eq!(figures[0].caption, "With 99 workers, replication per node and round: 1.0 kB (raft).");
     }
 }

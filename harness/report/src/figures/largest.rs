@@ -4,7 +4,7 @@
 use maud::Markup;
 
 use super::{command, id, sweep, titled};
-use crate::cell::{Facet, Series, facets, say, swept};
+use crate::cell::{Facet, Series, describe_factors, facets, swept};
 use crate::draw::Figure;
 use crate::study::{Cell, Experiment, Trial};
 
@@ -23,7 +23,7 @@ pub struct Largest<'a> {
 /// The caption and drawing of one figure, which each kind of figure supplies to [`figures`].
 pub(super) struct Content {
     /// One sentence that states the figure's main result.
-    pub says: String,
+    pub caption: String,
     /// Explains how the figure's data was measured.
     pub how: String,
     /// The drawing and its height.
@@ -39,12 +39,12 @@ pub(super) fn figures(
 ) -> Vec<Figure> {
     let found = largest(trials);
     let figures = found.iter().enumerate().map(|(index, place)| {
-        let Content { says, how, drawn: (body, height) } = content(&place.series);
+        let Content { caption, how, drawn: (body, height) } = content(&place.series);
         let title = titled(title, &[&place.at, &place.facet]);
         Figure {
             id: id(experiment, kind, index, found.len()),
             title,
-            says,
+            caption,
             how,
             command: command(experiment),
             height,
@@ -97,7 +97,8 @@ fn at_greatest<'a>(facet: Facet<'a>, factor: &str) -> Largest<'a> {
     let cell = Cell([(factor.to_owned(), shared.to_string()), ("link".to_owned(), link.to_owned())].into());
     // Omit the facet's label if it only names the varied link setting. Otherwise a title would read "25 ms of
     // delay, delay".
-    let said = factor == "link_value" && facet.label == say(&cell, &[&"link".to_owned()]);
-    let label = if said { String::new() } else { facet.label };
-    Largest { facet: label, at: say(&cell, &[&factor.to_owned()]), series }
+    let is_redundant =
+        factor == "link_value" && facet.label == describe_factors(&cell, &[&"link".to_owned()]);
+    let label = if is_redundant { String::new() } else { facet.label };
+    Largest { facet: label, at: describe_factors(&cell, &[&factor.to_owned()]), series }
 }

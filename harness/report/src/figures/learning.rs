@@ -38,7 +38,7 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
     largest::figures(experiment, ("learning", "Loss and accuracy over time"), &trials, |series| {
         let lines: Vec<Line> = series.iter().map(line_of).collect();
         Content {
-            says: says(&lines),
+            caption: caption(&lines),
             how: format!(
                 "Means over all of the workers' test examples; medians over {} per line. If a round \
                  was evaluated again after a failover, the last evaluation is used. Dashed lines mark \
@@ -93,7 +93,7 @@ fn medians(series: &Series<'_>, pick: fn(&Round) -> Option<f64>) -> Vec<Point> {
     by_round.into_iter().map(point).collect()
 }
 
-fn says(lines: &[Line]) -> String {
+fn caption(lines: &[Line]) -> String {
     let ends = lines.iter().filter_map(|line| {
         let Point { round, time_s, value } = line.accuracy.last()?;
         Some(format!("{} {value:.1} % (round {round}, {time_s:.1} s)", line.label))

@@ -35,7 +35,7 @@ pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure
     let figures = facets.iter().enumerate().map(|(index, facet)| {
         let mut curves: Vec<Curve> = facet.series.iter().map(|series| measured(series, &factor)).collect();
         let axis = axis_of(&factor, facet);
-        let says = says(&curves, &axis);
+        let caption = caption(&curves, &axis);
         let by_workers = factor == "workers";
         if by_workers {
             curves.push(prototype(reference));
@@ -53,7 +53,7 @@ pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure
         Figure {
             id: id(experiment, "reelection", index, facets.len()),
             title: titled("Recovery time after an aggregator failure", &[&facet.label]),
-            says,
+            caption,
             how: how(&curves[..facet.series.len()], &factor),
             command: command(experiment),
             height,
@@ -93,7 +93,7 @@ fn prototype(reference: &Reference) -> Curve {
     }
 }
 
-fn says(curves: &[Curve], factor: &str) -> String {
+fn caption(curves: &[Curve], factor: &str) -> String {
     let at = format!("{} {}", n(greatest(curves)), axis_name(factor));
     format!(
         "With {at}, survivors agree after {}, and the first worker is accepted after {}.",

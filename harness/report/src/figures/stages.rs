@@ -28,7 +28,7 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
     largest::figures(experiment, ("stages", "Stages of recovery"), &trials, |series| {
         let rows: Vec<Row> = series.iter().map(row_of).collect();
         Content {
-            says: says(&rows),
+            caption: caption(&rows),
             how: format!(
                 "Each boundary is the median time from the fault to a stage: the first survivor suspects \
                  the aggregator, a new aggregator is elected, all survivors agree, the parameters are \
@@ -52,7 +52,7 @@ fn row_of(series: &Series<'_>) -> Row {
     Row { label: series.label.clone(), medians, n: rows.len() }
 }
 
-fn says(rows: &[Row]) -> String {
+fn caption(rows: &[Row]) -> String {
     let stage = |index: usize| {
         let values: Vec<(&str, u64)> =
             rows.iter().filter_map(|row| Some((row.label.as_str(), row.medians[index]?))).collect();

@@ -59,7 +59,7 @@ pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure
     drawn.retain(|(_, _, panels, _)| panels.iter().any(|panel| !panel.bars.is_empty()));
     let of = drawn.len();
     let figures = drawn.into_iter().enumerate().map(|(index, (factor, facet, mut panels, trials))| {
-        let says = says(&panels, factor);
+        let caption = caption(&panels, factor);
         let how = how(&panels, &trials);
         if factor == "workers" && trials.iter().all(|trial| trial.matches_reference()) {
             panels.extend(prototype(reference));
@@ -68,7 +68,7 @@ pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure
         Figure {
             id: id(experiment, "traffic", index, of),
             title: titled("Bytes per port", &[&facet]),
-            says,
+            caption,
             how,
             command: command(experiment),
             height,
@@ -132,7 +132,7 @@ fn factor_words(bar: &Bar) -> String {
     if factor < 0.1 { format!("{factor:.2}") } else { format!("{factor:.1}") }
 }
 
-fn says(panels: &[Panel], factor: &str) -> String {
+fn caption(panels: &[Panel], factor: &str) -> String {
     let largest =
         panels.iter().filter_map(|panel| panel.bars.last()).map(|bar| bar.number).fold(0.0, f64::max);
     let added: Vec<(&str, u64)> = panels

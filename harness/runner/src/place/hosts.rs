@@ -328,10 +328,10 @@ mod tests {
         let (mut orders, near) = tokio::io::duplex(1024);
         let (signals, waiting) = mpsc::channel(4);
         let passing = tokio::spawn(pass_orders(near, waiting, cat.stdin.take().unwrap()));
-        let mut said = BufReader::new(cat.stdout.take().unwrap()).lines();
+        let mut printed = BufReader::new(cat.stdout.take().unwrap()).lines();
         // Skip heartbeats, which arrive between the expected lines on a slow machine.
         let mut next = async || loop {
-            let line = said.next_line().await.unwrap();
+            let line = printed.next_line().await.unwrap();
             if line.as_deref() != Some(SIGN) {
                 return line;
             }
@@ -344,10 +344,10 @@ mod tests {
         drop(orders);
         signals.send(Signal::Kill).await.unwrap();
         assert_eq!(next().await.unwrap(), r#"{"type":"signal","signal":"kill"}"#);
-        assert_eq!(said.next_line().await.unwrap().unwrap(), SIGN, "the controller lives");
+        assert_eq!(printed.next_line().await.unwrap().unwrap(), SIGN, "the controller lives");
         drop(signals);
         passing.await.unwrap();
-        while said.next_line().await.unwrap().is_some_and(|line| line == SIGN) {}
-        assert_eq!(said.next_line().await.unwrap(), None);
+        while printed.next_line().await.unwrap().is_some_and(|line| line == SIGN) {}
+        assert_eq!(printed.next_line().await.unwrap(), None);
     }
 }

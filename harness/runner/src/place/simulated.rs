@@ -47,16 +47,16 @@ impl Tasks {
 impl Placement for Tasks {
     fn start(&mut self, node: NodeId, log: &Path) -> anyhow::Result<Pipes> {
         let (stdin, orders) = duplex(PIPE_BYTES);
-        let (said, told) = duplex(PIPE_BYTES);
-        let (mut heard, stdout) = duplex(PIPE_BYTES);
+        let (node_output, relayed) = duplex(PIPE_BYTES);
+        let (mut relay_output, stdout) = duplex(PIPE_BYTES);
         let (kill, killed) = oneshot::channel();
         let ended = Rc::new(RefCell::new(None));
         let (how, simulation, log) = (ended.clone(), self.simulation.clone(), log.to_owned());
-        let serving = serve_over(Box::new(orders), Box::new(said));
+        let serving = serve_over(Box::new(orders), Box::new(node_output));
         spawn_local(async move {
             // Relay the output through this task, so that nothing from a killed node reaches the controller.
-            let mut told = told;
-            let mut passing = std::pin::pin!(tokio::io::copy(&mut told, &mut heard));
+            let mut relayed = relayed;
+            let mut passing = std::pin::pin!(tokio::io::copy(&mut relayed, &mut relay_output));
             let mut serving = std::pin::pin!(serving);
             let living = async {
                 let outcome = tokio::select! {

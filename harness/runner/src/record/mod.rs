@@ -150,7 +150,7 @@ impl Recorder {
     }
 
     /// Writes an event of `node` to events.jsonl and to any CSV table that has a row for it. `at_ns` is the
-    /// event's time on the controller's clock, and `shown_ns` its time on the node's clock.
+    /// event's time on the controller's clock, and `node_ns` its time on the node's clock.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -158,10 +158,10 @@ impl Recorder {
         &mut self,
         node: NodeId,
         at_ns: u64,
-        shown_ns: u64,
+        node_ns: u64,
         event: &NodeEvent,
     ) -> anyhow::Result<()> {
-        let node_at_ns = Some(shown_ns).filter(|shown_ns| *shown_ns != at_ns);
+        let node_at_ns = Some(node_ns).filter(|node_ns| *node_ns != at_ns);
         self.line(&Line { at_ns, node_at_ns, node: Some(node), event })?;
         if let Some(row) = rows::rare_event_of(node, at_ns, self.started_ns, event) {
             write_row(&mut self.store_events, row)?;

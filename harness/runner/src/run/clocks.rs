@@ -69,13 +69,13 @@ impl ClockBook {
     }
 
     /// Records a response. Returns `None` if it matches no pending probe.
-    fn answered(&mut self, node: NodeId, request_id: u64, shown_ns: u64, now_ns: u64) -> Option<Next> {
+    fn answered(&mut self, node: NodeId, request_id: u64, node_ns: u64, now_ns: u64) -> Option<Next> {
         let clock = self.nodes.get_mut(&node)?;
         let asked = clock.asked.take_if(|asked| asked.request_id == request_id)?;
         if clock.samples.len() == KEPT {
             clock.samples.pop_front();
         }
-        clock.samples.push_back(ClockSample { asked_ns: asked.at_ns, shown_ns, answered_ns: now_ns });
+        clock.samples.push_back(ClockSample { asked_ns: asked.at_ns, node_ns, answered_ns: now_ns });
         clock.answered_ns = now_ns;
         let starts = asked.starts;
         Some(asked.left.checked_sub(1).map_or(Next::Over { starts }, |left| Next::Ask { left, starts }))
@@ -90,25 +90,25 @@ impl ClockBook {
     }
 
     /// Returns the best estimate of the clock offset of `node` for the moment when its clock showed
-    /// `shown_ns`.
-    fn offset(&self, node: NodeId, shown_ns: u64) -> Option<Offset> {
+    /// `node_ns`.
+    fn offset(&self, node: NodeId, node_ns: u64) -> Option<Offset> {
         let samples = self.nodes.get(&node)?.samples.iter();
         let offsets = samples.filter_map(|sample| {
             let Offset { offset_ns, uncertainty_ns } = clock::offset(&[*sample])?;
-            let age_ns = shown_ns.abs_diff(sample.shown_ns);
+            let age_ns = node_ns.abs_diff(sample.node_ns);
             Some(Offset { offset_ns, uncertainty_ns: uncertainty_ns + age_ns / DRIFT_PER_NS })
         });
         offsets.min_by_key(|offset| offset.uncertainty_ns)
     }
 
-    /// Translates the timestamp `shown_ns` of `node` to our clock. Returns it unchanged if the offset is
+    /// Translates the timestamp `node_ns` of `node` to our clock. Returns it unchanged if the offset is
     /// unknown.
-    pub(super) fn here(&mut self, node: NodeId, shown_ns: u64) -> u64 {
-        let Some(Offset { offset_ns, uncertainty_ns }) = self.offset(node, shown_ns) else { return shown_ns };
+    pub(super) fn here(&mut self, node: NodeId, node_ns: u64) -> u64 {
+        let Some(Offset { offset_ns, uncertainty_ns }) = self.offset(node, node_ns) else { return node_ns };
         if let Some(clock) = self.nodes.get_mut(&node) {
             clock.worst_ns = clock.worst_ns.max(uncertainty_ns);
         }
-        shown_ns.saturating_add_signed(offset_ns.saturating_neg())
+        node_ns.saturating_add_signed(offset_ns.saturating_neg())
     }
 
     /// Returns the maximum timestamp error of each node.
@@ -142,9 +142,9 @@ impl Controller {
 
     /// Records a node's response to a clock probe, and sends the next probe of the burst. After the last
     /// probe, records the node's clock offset and sends the start command if the node is waiting for it.
-    pub(super) fn clock(&mut self, node: NodeId, request_id: u64, shown_ns: u64) -> anyhow::Result<()> {
+    pub(super) fn clock(&mut self, node: NodeId, request_id: u64, node_ns: u64) -> anyhow::Result<()> {
         let now_ns = clock::monotonic_ns();
-        let starts = match self.clocks.answered(node, request_id, shown_ns, now_ns) {
+        let starts = match self.clocks.answered(node, request_id, node_ns, now_ns) {
             None => return Ok(()),
             Some(Next::Ask { left, starts }) => {
                 self.ask_clock(node, left, starts);
@@ -152,7 +152,7 @@ impl Controller {
             }
             Some(Next::Over { starts }) => starts,
         };
-        let Some(Offset { offset_ns, uncertainty_ns }) = self.clocks.offset(node, shown_ns) else {
+        let Some(Offset { offset_ns, uncertainty_ns }) = self.clocks.offset(node, node_ns) else {
             return Ok(());
         };
         if !self.placement.shares_clock() {
@@ -177,9 +177,9 @@ impl Controller {
         self.ask_clock(node, 0, false);
     }
 
-    /// Translates the timestamp `shown_ns` of `node` to our clock.
-    pub(super) fn here(&mut self, node: NodeId, shown_ns: u64) -> u64 {
-        if self.placement.shares_clock() { shown_ns } else { self.clocks.here(node, shown_ns) }
+    /// Translates the timestamp `node_ns` of `node` to our clock.
+    pub(super) fn here(&mut self, node: NodeId, node_ns: u64) -> u64 {
+        if self.placement.shares_clock() { node_ns } else { self.clocks.here(node, node_ns) }
     }
 }
 

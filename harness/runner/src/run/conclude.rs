@@ -12,7 +12,7 @@ use schema::units::nanoseconds;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Controller, Ending, Heard, Workload};
+use super::{Controller, Ending, Step, Workload};
 use crate::cluster::{NodeView, list};
 use crate::record::{
     ControllerEvent, FailoverSummary, Last, Outcome, Ports, RunSummary, TrafficSummary,
@@ -203,7 +203,7 @@ impl Controller {
             tokio::select! {
                 biased;
                 () = sleep_until(deadline) => return Ok(()),
-                heard = self.step() => if let Heard::Stop(_) = heard? {
+                heard = self.step() => if let Step::Stop(_) = heard? {
                     return Ok(());
                 },
             }
@@ -240,7 +240,7 @@ impl Controller {
                     self.progress.warn(&format!("{} did not finish in time: killed", list(&self.cluster.alive())));
                     break;
                 }
-                heard = self.step() => if let Heard::Stop(_) = heard? {
+                heard = self.step() => if let Step::Stop(_) = heard? {
                     break;
                 },
             }

@@ -35,7 +35,7 @@ use replication::settings::Shortfall;
 use replication::transport::identity::CLIENT;
 use runtime::board::Board;
 use runtime::clock;
-use runtime::control::controller_end::{Links, News};
+use runtime::control::controller_end::{Incoming, Links};
 use runtime::control::{
     Captured, Entry, FromNode, Impair, Lifecycle, NodeEvent, Signal, Start, ToNode, VERSION,
 };
@@ -168,7 +168,7 @@ pub enum Ending {
 
 /// The result of one controller step.
 #[derive(Debug)]
-pub enum Heard {
+pub enum Step {
     Stop(Stop),
     /// A node event, which the controller has already processed.
     Event {
@@ -291,7 +291,7 @@ impl Controller {
         (manifest.resumed_from, manifest.rounds_before) = (resumed_from, rounds_before);
         manifest.hosts = placement.hosts();
         if let Some(folder) = &folder {
-            manifest.trial.plan.disk = Some(folder.seen_from(&dir));
+            manifest.trial.plan.disk = Some(folder.relative_to(&dir));
         }
         let recorder = Recorder::create_in(&dir, &manifest)?;
         progress.note(&format!("results go to {}", dir.display()));
@@ -395,45 +395,47 @@ impl Controller {
     ///
     /// # Errors
     /// If the run cannot continue.
-    pub(crate) async fn step(&mut self) -> anyhow::Result<Heard> {
+    pub(crate) async fn step(&mut self) -> anyhow::Result<Step> {
         self.reap()?;
         self.bring_back()?;
         let next_ns = self.timeline.next_ns().filter(|_| !self.cluster.is_over());
         tokio::select! {
             biased;
-            Some(stop) = self.stops.recv() => return Ok(Heard::Stop(stop)),
+            Some(stop) = self.stops.recv() => return Ok(Step::Stop(stop)),
             _ = self.ticks.tick() => self.tick()?,
             () = inject::until(next_ns) => {
                 let actions = self.timeline.advance(clock::monotonic_ns());
                 self.carry_out(actions)?;
             }
             Some(cut) = self.power_cuts.join_next() => self.power_is_cut(cut?)?,
-            Some((node, news)) = self.links.next() => return self.take(node, news),
+            Some((node, incoming)) = self.links.next() => return self.take(node, incoming),
             () = sleep(REAP_INTERVAL), if !self.reaping.is_empty() => {}
         }
-        Ok(Heard::Nothing)
+        Ok(Step::Nothing)
     }
 
-    fn take(&mut self, node: NodeId, news: News) -> anyhow::Result<Heard> {
-        match news {
-            News::Message(FromNode::Hello { version, pid }) => {
+    fn take(&mut self, node: NodeId, incoming: Incoming) -> anyhow::Result<Step> {
+        match incoming {
+            Incoming::Message(FromNode::Hello { version, pid }) => {
                 tracing::debug!("node {node} is process {pid}");
                 self.greet(node, version)?;
             }
-            News::Message(FromNode::Event { at_ns: shown_ns, event }) => {
-                let at_ns = self.here(node, shown_ns);
-                self.event(node, at_ns, shown_ns, &event)?;
-                return Ok(Heard::Event { node, at_ns, event: Box::new(event) });
+            Incoming::Message(FromNode::Event { at_ns: node_ns, event }) => {
+                let at_ns = self.here(node, node_ns);
+                self.event(node, at_ns, node_ns, &event)?;
+                return Ok(Step::Event { node, at_ns, event: Box::new(event) });
             }
-            News::Message(FromNode::Status(status)) => self.cluster.status(node, *status),
-            News::Message(FromNode::Clock { request_id, at_ns }) => self.clock(node, request_id, at_ns)?,
-            News::Message(FromNode::Capture(mut captured)) => {
+            Incoming::Message(FromNode::Status(status)) => self.cluster.status(node, *status),
+            Incoming::Message(FromNode::Clock { request_id, at_ns }) => {
+                self.clock(node, request_id, at_ns)?
+            }
+            Incoming::Message(FromNode::Capture(mut captured)) => {
                 let interval = &mut captured.interval;
                 interval.from_ns = self.here(node, interval.from_ns);
                 interval.until_ns = self.here(node, interval.until_ns);
                 self.captured(node, &captured)?;
             }
-            News::Message(FromNode::Signalled { signal, at_ns, usage }) => {
+            Incoming::Message(FromNode::Signalled { signal, at_ns, usage }) => {
                 let at_ns = self.here(node, at_ns);
                 tracing::debug!("node {node} was sent {signal:?}");
                 // Record the memory and CPU usage only for members of an external system such as etcd. The
@@ -448,18 +450,18 @@ impl Controller {
                     self.leaderless.reached(at_ns, node);
                 }
             }
-            News::Message(FromNode::Board { board, throttled }) => self.board(node, *board, throttled),
-            News::Unreadable(reason) => {
+            Incoming::Message(FromNode::Board { board, throttled }) => self.board(node, *board, throttled),
+            Incoming::Unreadable(reason) => {
                 self.progress.warn(&format!("node {node} sent an invalid message: {reason}"));
                 self.recorder.controller_event(&ControllerEvent::UnreadableLine { target: node, reason })?;
             }
-            News::Gone => {
+            Incoming::Gone => {
                 self.links.close(node);
                 self.reaping.insert(node, Instant::now() + REAP_TIMEOUT);
                 self.reap()?;
             }
         }
-        Ok(Heard::Nothing)
+        Ok(Step::Nothing)
     }
 
     fn greet(&mut self, node: NodeId, version: u32) -> anyhow::Result<()> {
@@ -520,16 +522,16 @@ impl Controller {
     }
 
     /// Records an event of `node`, updates the controller's view of the cluster, and injects any faults that
-    /// the event triggers. `at_ns` is the event's time on the controller's clock, and `shown_ns` its time on
+    /// the event triggers. `at_ns` is the event's time on the controller's clock, and `node_ns` its time on
     /// the reporting node's clock.
     pub(crate) fn event(
         &mut self,
         node: NodeId,
         at_ns: u64,
-        shown_ns: u64,
+        node_ns: u64,
         event: &NodeEvent,
     ) -> anyhow::Result<()> {
-        self.recorder.node_event(node, at_ns, shown_ns, event)?;
+        self.recorder.node_event(node, at_ns, node_ns, event)?;
         let aggregator = self.cluster.aggregator;
         self.cluster.observe(node, event);
         self.failovers.observe(at_ns, node, event);

@@ -12,7 +12,7 @@ use crate::control::codec::{LineReader, LineWriter};
 use crate::control::{FromNode, ToNode};
 
 /// Capacity of the incoming queue. When it is full, nodes block.
-const WAITING_NEWS: usize = 1024;
+const INCOMING_MESSAGES: usize = 1024;
 /// Capacity of each node's command queue. When it is full, commands are rejected.
 const WAITING_ORDERS: usize = 64;
 
@@ -30,7 +30,7 @@ impl fmt::Debug for Pipes {
 }
 
 #[derive(Debug)]
-pub enum News {
+pub enum Incoming {
     Message(FromNode),
     Unreadable(String),
     /// The node's output stream has ended.
@@ -42,14 +42,14 @@ pub enum News {
 #[derive(Debug)]
 pub struct Links {
     orders: BTreeMap<NodeId, mpsc::Sender<ToNode>>,
-    news: mpsc::Receiver<(NodeId, News)>,
-    report: mpsc::Sender<(NodeId, News)>,
+    incoming: mpsc::Receiver<(NodeId, Incoming)>,
+    report: mpsc::Sender<(NodeId, Incoming)>,
 }
 
 impl Default for Links {
     fn default() -> Self {
-        let (report, news) = mpsc::channel(WAITING_NEWS);
-        Self { orders: BTreeMap::new(), news, report }
+        let (report, incoming) = mpsc::channel(INCOMING_MESSAGES);
+        Self { orders: BTreeMap::new(), incoming, report }
     }
 }
 
@@ -61,14 +61,14 @@ impl Links {
         tokio::spawn(async move {
             let mut reader = LineReader::new(BufReader::new(pipes.stdout));
             loop {
-                let news = match reader.next().await {
-                    Ok(Some(message)) => News::Message(message),
-                    Ok(None) => News::Gone,
-                    Err(error) if error.is_skippable() => News::Unreadable(error.to_string()),
-                    Err(_) => News::Gone,
+                let incoming = match reader.next().await {
+                    Ok(Some(message)) => Incoming::Message(message),
+                    Ok(None) => Incoming::Gone,
+                    Err(error) if error.is_skippable() => Incoming::Unreadable(error.to_string()),
+                    Err(_) => Incoming::Gone,
                 };
-                let gone = matches!(news, News::Gone);
-                if report.send((node, news)).await.is_err() || gone {
+                let gone = matches!(incoming, Incoming::Gone);
+                if report.send((node, incoming)).await.is_err() || gone {
                     return;
                 }
             }
@@ -95,7 +95,7 @@ impl Links {
     }
 
     /// Returns the next message from any node. Cancel safe.
-    pub async fn next(&mut self) -> Option<(NodeId, News)> {
-        self.news.recv().await
+    pub async fn next(&mut self) -> Option<(NodeId, Incoming)> {
+        self.incoming.recv().await
     }
 }

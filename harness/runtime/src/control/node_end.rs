@@ -93,7 +93,7 @@ impl Outbox {
     }
 
     fn push(&self, message: FromNode) {
-        let room = self.lines.capacity() > KEPT_FREE || steers(&message);
+        let room = self.lines.capacity() > KEPT_FREE || is_essential(&message);
         if !room || self.lines.try_send(Line::Message(message)).is_err() {
             self.lost.fetch_add(1, Ordering::Relaxed);
         }
@@ -113,7 +113,7 @@ impl Outbox {
 
 /// Returns whether the controller needs `message` to direct the run. Such messages may use the reserved
 /// places in the queue; routine per-round events may not.
-fn steers(message: &FromNode) -> bool {
+fn is_essential(message: &FromNode) -> bool {
     use federated::Event::{Completed, JobFailed, Ready};
     match message {
         FromNode::Event { event: NodeEvent::Federated(event), .. } => {
@@ -156,7 +156,7 @@ where
     let mut body = std::pin::pin!(body(start, outbox.clone(), orders));
     let outcome = tokio::select! {
         outcome = &mut body => outcome,
-        grace = obey(&mut reader, &outbox, commands) => {
+        grace = forward_commands(&mut reader, &outbox, commands) => {
             tokio::time::timeout(grace, body).await.unwrap_or_else(|_| bail!("did not exit within {EOF_GRACE:?}"))
         }
     };
@@ -207,7 +207,7 @@ fn answer_clock(outbox: &Outbox, request_id: u64) {
 
 /// Forwards the controller's commands to the node's main future until the controller's stream ends, then
 /// drops `commands` to notify that future. Returns how much time the future has left to return.
-async fn obey<R: AsyncBufRead + Unpin>(
+async fn forward_commands<R: AsyncBufRead + Unpin>(
     reader: &mut LineReader<R>,
     outbox: &Outbox,
     commands: mpsc::Sender<Command>,
@@ -230,7 +230,7 @@ async fn obey<R: AsyncBufRead + Unpin>(
             Ok(Some(ToNode::Finish)) => {
                 // If the node's main future does not accept the command in time, assume that the node is
                 // still starting. It then has nothing to shut down, so it gets no further time.
-                if tokio::time::timeout(EOF_GRACE, heeded(&commands, Command::Finish)).await.is_err() {
+                if tokio::time::timeout(EOF_GRACE, deliver(&commands, Command::Finish)).await.is_err() {
                     return Duration::ZERO;
                 }
                 continue;
@@ -256,7 +256,7 @@ async fn obey<R: AsyncBufRead + Unpin>(
 }
 
 /// Waits until the node's main future has received `command` and all earlier commands, or has returned.
-async fn heeded(commands: &mpsc::Sender<Command>, command: Command) {
+async fn deliver(commands: &mpsc::Sender<Command>, command: Command) {
     if commands.send(command).await.is_ok() {
         let _ = commands.reserve_many(WAITING_COMMANDS).await;
     }

@@ -66,9 +66,9 @@ impl ClusterAddress {
     /// # Errors
     /// If the file is unreadable, malformed, or from another version.
     pub fn read(file: &Path) -> Result<Self, Usage> {
-        let refuse = |wrong: String| {
+        let refuse = |problem: String| {
             let remedy = "name the file that `harness run --workload kv --cluster FILE` writes while it runs";
-            Usage::option("--cluster", file.display(), wrong, remedy)
+            Usage::option("--cluster", file.display(), problem, remedy)
         };
         let text = files::bytes(file).map_err(|error| refuse(format!("cannot be read ({error})")))?;
         // Discard the parse error, which could quote the private key.
@@ -153,8 +153,8 @@ impl AddressFile {
 /// Writes `cluster` to `file` atomically.
 fn write_private(file: &Path, cluster: &ClusterAddress) -> anyhow::Result<()> {
     let refuse = |error: std::io::Error| {
-        let wrong = format!("cannot be written ({error})");
-        Usage::option("--cluster", file.display(), wrong, "use a file in a writable folder")
+        let problem = format!("cannot be written ({error})");
+        Usage::option("--cluster", file.display(), problem, "use a file in a writable folder")
     };
     let folder = match file.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,

@@ -35,7 +35,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// A command to the client thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Order {
+pub enum ClientCommand {
     /// Write the initial entries.
     Fill,
     /// Run the measured load.
@@ -46,7 +46,7 @@ pub enum Order {
 
 /// A progress report from the client thread.
 #[derive(Debug)]
-pub enum News {
+pub enum ClientEvent {
     /// All clients are connected.
     Connected,
     /// The clients have finished writing the initial entries, even if some writes failed.
@@ -120,9 +120,9 @@ pub trait Stages: Send + 'static {
 #[derive(Debug)]
 pub struct Clients {
     /// Sends orders, which are executed one at a time.
-    pub orders: mpsc::UnboundedSender<Order>,
+    pub orders: mpsc::UnboundedSender<ClientCommand>,
     /// Receives progress reports.
-    pub thread: ClientThread<News>,
+    pub thread: ClientThread<ClientEvent>,
 }
 
 impl Clients {
@@ -135,7 +135,7 @@ impl Clients {
         let (orders, taken) = mpsc::unbounded_channel();
         let thread = ClientThread::start(S::THREADS, network, move |tell| async move {
             if let Err(error) = drive(stages, taken, &tell).await {
-                let _ = tell.send(News::Failed { reason: format!("{error:#}") });
+                let _ = tell.send(ClientEvent::Failed { reason: format!("{error:#}") });
             }
         })?;
         Ok(Self { orders, thread })
@@ -158,24 +158,26 @@ impl Clients {
 
 async fn drive(
     mut stages: impl Stages,
-    mut orders: mpsc::UnboundedReceiver<Order>,
-    news: &mpsc::UnboundedSender<News>,
+    mut orders: mpsc::UnboundedReceiver<ClientCommand>,
+    news: &mpsc::UnboundedSender<ClientEvent>,
 ) -> anyhow::Result<()> {
     let connected = timeout(CONNECT_TIMEOUT, stages.connect()).await;
     connected.context("not every client reached a node in time")??;
-    let _ = news.send(News::Connected);
+    let _ = news.send(ClientEvent::Connected);
     while let Some(order) = orders.recv().await {
         let done = match order {
-            Order::Fill => {
+            ClientCommand::Fill => {
                 stages.fill().await?;
-                News::Filled
+                ClientEvent::Filled
             }
-            Order::Load => {
+            ClientCommand::Load => {
                 let at_ns = clock::monotonic_ns() + LEAD.as_nanos() as u64;
-                let _ = news.send(News::Begins { at_ns });
-                News::Ended { not_begun: stages.load(Begin { at: Instant::now() + LEAD, at_ns }).await? }
+                let _ = news.send(ClientEvent::Begins { at_ns });
+                ClientEvent::Ended {
+                    not_begun: stages.load(Begin { at: Instant::now() + LEAD, at_ns }).await?,
+                }
             }
-            Order::Verify(nodes) => News::Verified(stages.verify(&nodes).await?),
+            ClientCommand::Verify(nodes) => ClientEvent::Verified(stages.verify(&nodes).await?),
         };
         let _ = news.send(done);
     }

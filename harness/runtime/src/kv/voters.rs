@@ -274,8 +274,8 @@ fn judge(answer: &Answer) -> Attempt {
     let text = |name: &str| answer.headers.get(name).and_then(|value| value.to_str().ok());
     match answer.status {
         StatusCode::OK => {
-            let told: Option<serde_json::Value> = serde_json::from_slice(&answer.body).ok();
-            let votes = told.and_then(|told| told["votes"].as_u64());
+            let returned: Option<serde_json::Value> = serde_json::from_slice(&answer.body).ok();
+            let votes = returned.and_then(|returned| returned["votes"].as_u64());
             let node = text(SERVED_BY).and_then(node_of).unwrap_or(0);
             // If the response lacks the player's vote count, retry. The idempotency key ensures that the vote
             // is not counted twice.
@@ -287,8 +287,9 @@ fn judge(answer: &Answer) -> Attempt {
             Attempt::Refused(format!("{status}: {}", String::from_utf8_lossy(&answer.body)))
         }
         _ => {
-            let told = text("retry-after").and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
-            Attempt::Again { after: told.unwrap_or(PAUSE).min(MAX_PAUSE) }
+            let returned =
+                text("retry-after").and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
+            Attempt::Again { after: returned.unwrap_or(PAUSE).min(MAX_PAUSE) }
         }
     }
 }
@@ -338,8 +339,8 @@ async fn judge_boards(ballot: &Ballot, votes: &[Vote], nodes: BTreeMap<NodeId, S
     }
     let until = Instant::now() + CONVERGE_TIMEOUT;
     for (node, at) in nodes {
-        if let Err(wrong) = agrees(at, &cast, until).await {
-            tally.failure.get_or_insert_with(|| format!("node {node}: {wrong:#}"));
+        if let Err(problem) = agrees(at, &cast, until).await {
+            tally.failure.get_or_insert_with(|| format!("node {node}: {problem:#}"));
         }
     }
     tally
@@ -348,20 +349,20 @@ async fn judge_boards(ballot: &Ballot, votes: &[Vote], nodes: BTreeMap<NodeId, S
 /// Waits until the leaderboard on the node at address `at` matches the votes in `cast`.
 async fn agrees(at: SocketAddr, cast: &BTreeMap<String, VotesCast>, until: Instant) -> anyhow::Result<()> {
     loop {
-        let board = fetch(at, "/player_rankings")
-            .await
-            .and_then(|mut told| Ok(serde_json::from_value::<Vec<RankingEntry>>(told["standings"].take())?));
-        let wrong = match board {
+        let board = fetch(at, "/player_rankings").await.and_then(|mut returned| {
+            Ok(serde_json::from_value::<Vec<RankingEntry>>(returned["standings"].take())?)
+        });
+        let problem = match board {
             Ok(board) => match check(&board, cast) {
                 Ok(()) => return Ok(()),
                 // A vote was counted twice. Fail at once: counts only grow, so waiting cannot correct this.
-                Err(wrong @ RankingMismatch::Doubled { .. }) => return Err(wrong.into()),
-                Err(wrong) => wrong.into(),
+                Err(problem @ RankingMismatch::Doubled { .. }) => return Err(problem.into()),
+                Err(problem) => problem.into(),
             },
             Err(error) => error,
         };
         if Instant::now() >= until {
-            return Err(wrong);
+            return Err(problem);
         }
         sleep(PAUSE).await;
     }

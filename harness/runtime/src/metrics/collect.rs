@@ -23,20 +23,20 @@ pub type Source = Arc<dyn Fn() -> Snapshot + Send + Sync>;
 
 /// A collector that takes a snapshot at each scrape.
 #[derive(Clone)]
-pub(super) struct Asked {
+pub(super) struct NodeCollector {
     pub(super) plan: Arc<Plan>,
     pub(super) node: NodeId,
     pub(super) source: Source,
     pub(super) observed: Arc<Observed>,
 }
 
-impl fmt::Debug for Asked {
+impl fmt::Debug for NodeCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Asked").finish_non_exhaustive()
     }
 }
 
-impl Asked {
+impl NodeCollector {
     pub(super) fn status(&self) -> NodeStatus {
         self.status_at(&(self.source)())
     }
@@ -46,7 +46,7 @@ impl Asked {
     }
 }
 
-impl Collector for Asked {
+impl Collector for NodeCollector {
     fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
         let mut to = Metrics(encoder);
         let snapshot = (self.source)();

@@ -25,7 +25,7 @@ use axum::extract::State;
 use axum::response::IntoResponse;
 use axum::routing::get;
 pub use collect::Source;
-use collect::{Asked, Process};
+use collect::{NodeCollector, Process};
 use common::server::{Listener, REQUEST_TIMEOUT};
 use http::{StatusCode, header};
 pub use observed::Observed;
@@ -62,7 +62,7 @@ impl Drop for Serving {
 #[derive(Debug)]
 pub struct Shown {
     registry: Registry,
-    asked: Asked,
+    collector: NodeCollector,
 }
 
 #[must_use]
@@ -88,9 +88,9 @@ pub fn shown(plan: &Plan, node: NodeId, source: Source, observed: Arc<Observed>)
         Some(KvPlan { board: Some(_), .. }) => &["put", "vote"],
     };
     observed.register(registry, operations);
-    let asked = Asked { plan: Arc::new(plan.clone()), node, source, observed };
-    registry.register_collector(Box::new(asked.clone()));
-    Shown { registry: everything, asked }
+    let collector = NodeCollector { plan: Arc::new(plan.clone()), node, source, observed };
+    registry.register_collector(Box::new(collector.clone()));
+    Shown { registry: everything, collector }
 }
 
 /// Starts an HTTP server for the node's metrics and status at the address `at`, on the threads of `runtime`.
@@ -109,7 +109,7 @@ pub fn serve(at: SocketAddr, shown: Shown, runtime: &Handle) -> anyhow::Result<S
 
 #[must_use]
 pub fn in_use(at: SocketAddr, error: &io::Error) -> Usage {
-    let (wrong, remedy) = match error.kind() {
+    let (problem, remedy) = match error.kind() {
         io::ErrorKind::AddrInUse => (
             format!("TCP address {at} is in use by another process"),
             "use another port, or another --network",
@@ -122,7 +122,7 @@ pub fn in_use(at: SocketAddr, error: &io::Error) -> Usage {
         }
         _ => (format!("TCP address {at}: {error}"), "use another port"),
     };
-    Usage::option(metrics_at::OPTION, at.port(), wrong, remedy)
+    Usage::option(metrics_at::OPTION, at.port(), problem, remedy)
 }
 
 fn router(shown: Shown) -> Router {
@@ -145,7 +145,7 @@ async fn page(State(shown): State<Arc<Shown>>) -> impl IntoResponse {
 }
 
 async fn status(State(shown): State<Arc<Shown>>) -> impl IntoResponse {
-    match serde_json::to_string(&shown.asked.status()) {
+    match serde_json::to_string(&shown.collector.status()) {
         Ok(text) => (StatusCode::OK, [(header::CONTENT_TYPE, "application/json")], text),
         Err(error) => {
             (StatusCode::INTERNAL_SERVER_ERROR, [(header::CONTENT_TYPE, "text/plain")], format!("{error}\n"))

@@ -157,7 +157,7 @@ fn every_query_of_the_dashboard_and_every_name_of_its_readme_exists() {
     let mut names: BTreeSet<String> = samples.iter().map(|sample| sample.name.clone()).collect();
     let dashboard: serde_json::Value =
         serde_json::from_slice(&fs::read(folder.join("dashboard.json")).unwrap()).unwrap();
-    let (mut queries, mut asked) = (0, BTreeSet::new());
+    let (mut queries, mut collector) = (0, BTreeSet::new());
     for panel in dashboard["panels"].as_array().unwrap() {
         assert!(panel["title"].is_string() && panel["gridPos"].is_object(), "{panel}");
         for target in panel["targets"].as_array().unwrap_or(&Vec::new()) {
@@ -166,12 +166,12 @@ fn every_query_of_the_dashboard_and_every_name_of_its_readme_exists() {
             assert!(!found.is_empty(), "{query}");
             for name in found {
                 assert!(names.contains(&name), "{query}: there is no {name}");
-                asked.insert(name);
+                collector.insert(name);
             }
             queries += 1;
         }
     }
-    assert!(queries >= 12 && asked.len() >= 12, "{queries} queries, {asked:?}");
+    assert!(queries >= 12 && collector.len() >= 12, "{queries} queries, {collector:?}");
     for variable in dashboard["templating"]["list"].as_array().unwrap() {
         assert!(
             named(variable["query"].as_str().unwrap()).iter().all(|name| names.contains(name)),

@@ -144,7 +144,7 @@ impl Observer for Changes {
 
 /// Executes the controller's commands while the store is still opening, and rejects those that need the
 /// store. Returns when the controller tells the node to finish, or disconnects.
-async fn obey_without_store(
+async fn serve_without_store(
     plan: &Plan,
     (planes, links): (&Planes, &Links),
     outbox: &Outbox,
@@ -216,7 +216,7 @@ impl Node {
 
         let (planes, mut obeyed) = (starting.planes.clone(), Ok(()));
         let finish = Box::pin(async {
-            obeyed = obey_without_store(plan, (&planes, &links), outbox, commands).await;
+            obeyed = serve_without_store(plan, (&planes, &links), outbox, commands).await;
         });
         let Some(inner) = starting.open_unless(finish).await? else { return obeyed.map(|()| None) };
         if let Some(simulation) = simulation {
@@ -257,7 +257,7 @@ impl Node {
                     outbox.event(NodeEvent::Node(Lifecycle::LeaveFailed { reason: error.to_string() }));
                     leaving = Box::pin(std::future::pending());
                 }
-                ended = &mut job => break self.because_of_its_disk(ended).await,
+                ended = &mut job => break self.prefer_disk_error(ended).await,
                 command = commands.recv() => match command {
                     Some(Command::Put { round }) => put(round),
                     Some(Command::Status { request_id }) => outbox.status(self.status(request_id)),
@@ -368,7 +368,7 @@ impl Node {
 
     /// Returns the node's disk error if there is one, otherwise the job's result `ended`. A disk failure also
     /// makes the job fail, but the job's error would not name the cause.
-    pub(crate) async fn because_of_its_disk(&self, ended: anyhow::Result<()>) -> anyhow::Result<()> {
+    pub(crate) async fn prefer_disk_error(&self, ended: anyhow::Result<()>) -> anyhow::Result<()> {
         self.check_disk().await?;
         ended
     }

@@ -90,7 +90,7 @@ async fn serve(
                     if server.has_left() {
                         outbox.event(NodeEvent::Node(Lifecycle::Left));
                     }
-                    break node.because_of_its_disk(ended).await;
+                    break node.prefer_disk_error(ended).await;
                 }
                 Some(admission) = asked.recv() => {
                     waiting.push_back(admission);

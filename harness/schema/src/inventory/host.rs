@@ -59,10 +59,10 @@ const KEYS: [&str; 8] = [
 
 impl Host {
     pub(crate) fn of(name: &str, variables: &Variables) -> Result<Self, InventoryError> {
-        let wrong = |what: String| error(format!("host {name}: {what}"));
+        let problem = |what: String| error(format!("host {name}: {what}"));
         let unknown = variables.keys().find(|key| key.starts_with(PREFIX) && !KEYS.contains(&key.as_str()));
         if let Some(key) = unknown {
-            return Err(wrong(format!("unknown variable {key}; use one of {}", KEYS.join(", "))));
+            return Err(problem(format!("unknown variable {key}; use one of {}", KEYS.join(", "))));
         }
         // Looks up a setting that has several synonymous Ansible variables. The first of `keys` that is set
         // wins.
@@ -72,42 +72,42 @@ impl Host {
                 .find_map(|key| Some((*key, variables.get(*key).filter(|value| !value.is_null())?)));
             let Some((key, value)) = found else { return Ok(None) };
             match value {
-                Value::String(text) if text.contains("{{") => Err(wrong(format!(
+                Value::String(text) if text.contains("{{") => Err(problem(format!(
                     "{key} {text:?} is a template, which is not supported; write the literal value"
                 ))),
                 Value::String(text) => Ok(Some((key.into(), text.clone()))),
                 // Spell booleans as Python does.
                 Value::Bool(value) => Ok(Some((key.into(), if *value { "True" } else { "False" }.into()))),
                 Value::Number(number) => Ok(Some((key.into(), number.to_string()))),
-                _ => Err(wrong(format!("{key} is not a string"))),
+                _ => Err(problem(format!("{key} is not a string"))),
             }
         };
         let text = |key: &str| Ok(given(&[key])?.map(|(_, text)| text));
         let itself = ("its name".to_owned(), name.to_owned());
         let reached = given(&["ansible_ssh_host", "ansible_host"])?.unwrap_or_else(|| itself.clone());
         if let Some((key, value)) = [&itself, &reached].into_iter().find(|(_, value)| !is_host_name(value)) {
-            return Err(wrong(format!("{key} {value:?} is not a valid host name or address")));
+            return Err(problem(format!("{key} {value:?} is not a valid host name or address")));
         }
         let destination = reached.1;
         let user = given(&["ansible_ssh_user", "ansible_user"])?;
         if let Some((key, user)) = user.as_ref().filter(|(_, user)| !is_user_name(user)) {
-            return Err(wrong(format!("{key} {user:?} is not a valid user name")));
+            return Err(problem(format!("{key} {user:?} is not a valid user name")));
         }
         let address = match given(&["harness_address"])? {
             None => destination.parse().ok(),
             given => parsed(name, given, "an IPv4 address")?,
         };
         let address =
-            address.ok_or_else(|| wrong("no node address; set harness_address=A.B.C.D".to_owned()))?;
+            address.ok_or_else(|| problem("no node address; set harness_address=A.B.C.D".to_owned()))?;
         let program = text("harness_program")?.unwrap_or_else(|| DEFAULT_PROGRAM.into());
         if program.is_empty() || program.contains('\0') {
-            return Err(wrong("harness_program is not a valid path".into()));
+            return Err(problem("harness_program is not a valid path".into()));
         }
-        let unclosed = || wrong("harness_power_off has an unclosed quote".into());
+        let unclosed = || problem("harness_power_off has an unclosed quote".into());
         let power_off =
             text("harness_power_off")?.map(|line| shlex::split(&line).ok_or_else(unclosed)).transpose()?;
         if power_off.as_ref().is_some_and(Vec::is_empty) {
-            return Err(wrong("harness_power_off is empty; write a command".into()));
+            return Err(problem("harness_power_off is empty; write a command".into()));
         }
         Ok(Self {
             name: name.into(),

@@ -124,14 +124,14 @@ impl Inventory {
         if let (None, Some(host)) = (&self.launcher, hosts.iter().find(|host| host.connection.is_some())) {
             let (option, listed) = self.source.option();
             let connection = host.connection.as_deref().unwrap_or_default();
-            let wrong = format!(
+            let problem = format!(
                 "host {}: ansible_connection is {connection}, but nodes are reached over ssh",
                 host.name
             );
             return Err(Usage::option(
                 option,
                 listed,
-                wrong,
+                problem,
                 "choose a --group without it, or add a --launcher",
             ));
         }
@@ -252,7 +252,7 @@ mod tests {
         let hosts = named("a=10.0.0.1\nb=10.0.0.2 ").unwrap();
         let found: Vec<_> = hosts.iter().map(|host| (host.name.as_str(), host.address.octets()[3])).collect();
         assert_eq!((found, hosts[1].program.as_str()), (vec![("a", 1), ("b", 2)], "/h"));
-        for (names, wrong) in [
+        for (names, problem) in [
             ("-a=10.0.0.1", "\"-a\" is not a valid host name"),
             ("a=b", "\"b\" is not an IPv4 address"),
             ("a=10.0.0.1,b=10.0.0.1", "have the same address"),
@@ -260,7 +260,7 @@ mod tests {
             (",", "it lists no host"),
         ] {
             let error = named(names).unwrap_err();
-            assert!(error.starts_with("--hosts") && error.contains(wrong), "{names}: {error}");
+            assert!(error.starts_with("--hosts") && error.contains(problem), "{names}: {error}");
         }
     }
 

@@ -114,7 +114,7 @@ impl Link {
     /// Returns the `--link` value that reproduces these settings: a profile name, or the settings that differ
     /// from the default. Returns `None` for the default link.
     #[must_use]
-    pub fn in_words(&self) -> Option<String> {
+    pub fn to_option(&self) -> Option<String> {
         if let Some((name, _)) = BUILT_IN.iter().find(|(name, text)| parse(name, text).as_ref() == Ok(self)) {
             return Some((*name).to_owned());
         }
@@ -263,15 +263,15 @@ pub fn parse(name: &str, text: &str) -> Result<Link, Usage> {
     let link: Link = toml::from_str(text).map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or("");
         let line = before.matches('\n').count() + 1;
-        let wrong = error.message().replace('\n', " ").replace("expected f64", "expected a number");
-        Usage::option("--link", name, format_args!("line {line}: {wrong}"), "see docs/NETWORKS.md")
+        let problem = error.message().replace('\n', " ").replace("expected f64", "expected a number");
+        Usage::option("--link", name, format_args!("line {line}: {problem}"), "see docs/NETWORKS.md")
     })?;
-    let Some(wrong) = link.contradiction() else { return Ok(link) };
+    let Some(problem) = link.contradiction() else { return Ok(link) };
     // Find the line to name in the error. Most error messages start with the name of the invalid setting, so
     // look for the line that assigns it.
-    let sets_it = |line: &str| line.split('=').next().map(str::trim) == wrong.split(' ').next();
+    let sets_it = |line: &str| line.split('=').next().map(str::trim) == problem.split(' ').next();
     let line = text.lines().position(sets_it).map(|index| format!("line {}: ", index + 1));
-    Err(Usage::option("--link", name, line.unwrap_or_default() + &wrong, "correct it"))
+    Err(Usage::option("--link", name, line.unwrap_or_default() + &problem, "correct it"))
 }
 
 /// Returns whether `name` is the path of a profile or a trace.
@@ -384,9 +384,9 @@ mod tests {
             "netem=true,rate_mbit_per_s=0.5,reorder=0.1,delay_ms=2",
         ] {
             let link = load(name).unwrap();
-            assert_eq!(load(&link.in_words().unwrap()), Ok(link), "{name}");
+            assert_eq!(load(&link.to_option().unwrap()), Ok(link), "{name}");
         }
-        assert_eq!(Link::default().in_words(), None);
+        assert_eq!(Link::default().to_option(), None);
     }
 
     #[test]

@@ -26,7 +26,7 @@ impl Trial {
     /// # Errors
     /// If the file is unreadable or does not describe a valid trial.
     pub fn read(file: &Path) -> Result<Self, Usage> {
-        let refuse = |wrong: String| Usage::option("--plan", file.display(), wrong, REMEDY);
+        let refuse = |problem: String| Usage::option("--plan", file.display(), problem, REMEDY);
         let text = files::bytes(file).map_err(|error| refuse(format!("cannot be read ({error})")))?;
         let mut trial: Self = serde_json::from_slice(&text)
             .map_err(|error| refuse(format!("it does not describe a run ({error})")))?;

@@ -91,14 +91,14 @@ impl MetricsAt {
     /// # Errors
     /// If the address cannot be shared, or a port is out of range or already used.
     pub fn validate(&self, plan: &Plan) -> Result<(), Usage> {
-        let refuse = |wrong: &str, remedy: &str| Err(Usage::option(OPTION, self, wrong, remedy));
+        let refuse = |problem: &str, remedy: &str| Err(Usage::option(OPTION, self, problem, remedy));
         if self.ip.is_some() && plan.placement != PlacementKind::Process {
             let remedy = "give only the port, so that each node uses its own address";
             return refuse("nodes on separate hosts or namespaces cannot share an address", remedy);
         }
         if self.all(plan).len() < plan.members.len() {
-            let wrong = format!("{} consecutive ports would exceed 65535", plan.members.len());
-            return refuse(&wrong, "use a lower port");
+            let problem = format!("{} consecutive ports would exceed 65535", plan.members.len());
+            return refuse(&problem, "use a lower port");
         }
         match plan.tcp_ports().into_iter().find(|taken| self.ip.is_none() && taken.port == self.port) {
             Some(TcpPort { whose, option, .. }) => {

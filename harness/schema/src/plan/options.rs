@@ -78,7 +78,7 @@ impl Trial {
             }
             (None, None) => {}
         }
-        options.maybe("link", plan.link.in_words());
+        options.maybe("link", plan.link.to_option());
         options.maybe("topology", plan.topology.as_ref().map(|topology| &topology.source));
         options.add("capture", word(plan.capture));
         options.add("replication-port", plan.replication_port);

@@ -21,14 +21,14 @@ impl Trial {
         self.validate_wipes()?;
         let backend = self.plan.backend.description();
         if self.durability != Durability::Memory && backend.medium == StorageMedium::Memory {
-            let wrong = format!("{} keeps its state in memory only", backend.name);
+            let problem = format!("{} keeps its state in memory only", backend.name);
             let remedy = "use --durability memory, or another --backend";
-            return Err(Usage::option("--durability", "disk", wrong, remedy));
+            return Err(Usage::option("--durability", "disk", problem, remedy));
         }
         if self.durability == Durability::Memory && backend.medium == StorageMedium::Disk {
-            let wrong = "this backend resumes from the aggregator's own disk";
+            let problem = "this backend resumes from the aggregator's own disk";
             let remedy = "use --durability disk, or --backend none for an aggregator without a disk";
-            return Err(Usage::option("--durability", "memory", wrong, remedy));
+            return Err(Usage::option("--durability", "memory", problem, remedy));
         }
         self.validate_hosts()?;
         self.validate_simulated()?;
@@ -37,11 +37,11 @@ impl Trial {
                 && (fault.duration_ns() == 0 && !matches!(fault.kind, Kind::Kill | Kind::PowerOff)
                     || fault.duration_ns() >= every_ns)
             {
-                let wrong = "a repeated fault must end before its next injection";
+                let problem = "a repeated fault must end before its next injection";
                 return Err(Usage::option(
                     "--fault",
                     fault,
-                    wrong,
+                    problem,
                     "give it a shorter for:T, or a longer every:T",
                 ));
             }
@@ -61,13 +61,13 @@ impl Trial {
     fn validate_hosts(&self) -> Result<(), Usage> {
         let is_remote = self.plan.placement.is_remote();
         if let (true, Durability::Disk { dir: Some(dir) }) = (is_remote, &self.durability) {
-            let wrong = "remote hosts keep no files after a run";
-            return Err(Usage::option("--store", dir.display(), wrong, "leave it out"));
+            let problem = "remote hosts keep no files after a run";
+            return Err(Usage::option("--store", dir.display(), problem, "leave it out"));
         }
         for fault in self.faults.iter().filter(|fault| fault.kind == Kind::PowerOff) {
             let Some(inventory) = &self.inventory else {
-                let wrong = "power can be cut only on hosts of an inventory";
-                return Err(Usage::option("--fault", fault, wrong, "use kill, or --placement ssh"));
+                let problem = "power can be cut only on hosts of an inventory";
+                return Err(Usage::option("--fault", fault, problem, "use kill, or --placement ssh"));
             };
             let affected = |(at, _): &(usize, &Host)| match fault.who {
                 Who::Node(node) => node.0 == *at as u64 + 1,
@@ -75,8 +75,13 @@ impl Trial {
             };
             let hosts = inventory.hosts.iter().enumerate().filter(affected);
             if let Some((_, host)) = hosts.into_iter().find(|(_, host)| host.power_off.is_none()) {
-                let wrong = format!("no power-off command for host {}", host.name);
-                return Err(Usage::option("--fault", fault, wrong, "set harness_power_off in the inventory"));
+                let problem = format!("no power-off command for host {}", host.name);
+                return Err(Usage::option(
+                    "--fault",
+                    fault,
+                    problem,
+                    "set harness_power_off in the inventory",
+                ));
             }
         }
         Ok(())
@@ -88,8 +93,8 @@ impl Trial {
         if plan.placement != PlacementKind::Simulated {
             return Ok(());
         }
-        let refuse = |option: &str, value: &dyn std::fmt::Display, wrong: &str, remedy: &str| {
-            Err(Usage::option(option, value, wrong, remedy))
+        let refuse = |option: &str, value: &dyn std::fmt::Display, problem: &str, remedy: &str| {
+            Err(Usage::option(option, value, problem, remedy))
         };
         plan.workload.settings().validate_simulated()?;
         if let Durability::Disk { dir: Some(dir) } = &self.durability {
@@ -102,8 +107,8 @@ impl Trial {
             return refuse("--metrics", &at, "a simulation cannot serve metrics", "leave it out");
         }
         if plan.link.reorder > 0.0 {
-            let wrong = "a simulation reorders messages only through jitter";
-            return refuse("--link", &"with reorder", wrong, "use jitter_ms instead");
+            let problem = "a simulation reorders messages only through jitter";
+            return refuse("--link", &"with reorder", problem, "use jitter_ms instead");
         }
         Ok(())
     }
@@ -112,7 +117,7 @@ impl Trial {
     /// from which the wiped node can restore its data.
     fn validate_wipes(&self) -> Result<(), Usage> {
         let Some(fault) = self.faults.iter().find(|fault| fault.kind.wipes()) else { return Ok(()) };
-        let (wrong, remedy) = if !self.plan.backend.description().elects {
+        let (problem, remedy) = if !self.plan.backend.description().elects {
             ("this backend has no replicas to refill a node from", "use for example --backend raft")
         } else if self.durability == Durability::Memory {
             ("there is no store on disk to delete", "use --durability disk")
@@ -121,7 +126,7 @@ impl Trial {
         } else {
             return Ok(());
         };
-        Err(Usage::option("--fault", fault, wrong, remedy))
+        Err(Usage::option("--fault", fault, problem, remedy))
     }
 
     /// Checks a `restart` fault in a run whose stores are in memory. The restarted node loses its state and
@@ -141,15 +146,15 @@ impl Trial {
         let takes_newcomers = self.plan.workload.settings().takes_newcomers();
         if !takes_newcomers || !backend.elects {
             let taker = if takes_newcomers { backend.name } else { "this workload" };
-            let wrong = format!(
+            let problem = format!(
                 "a node without a disk forgets its votes and must rejoin under a new id, but {taker} \
                  accepts no new members"
             );
-            return Err(Usage::option("--fault", fault, wrong, remedy));
+            return Err(Usage::option("--fault", fault, problem, remedy));
         }
         if matches!(fault.who, Who::All | Who::Majority) {
-            let wrong = "restarting a majority without disks leaves no cluster to rejoin";
-            return Err(Usage::option("--fault", fault, wrong, remedy));
+            let problem = "restarting a majority without disks leaves no cluster to rejoin";
+            return Err(Usage::option("--fault", fault, problem, remedy));
         }
         Ok(())
     }
@@ -163,14 +168,14 @@ impl Trial {
     ) -> Result<(), Usage> {
         let backend = self.plan.backend.description();
         if when == When::VotersChanged && !backend.replaces_voters {
-            let wrong = format!("{} replaces no voters", backend.name);
-            return Err(Usage::option(option, given, wrong, "use --backend raft-subset or round:N"));
+            let problem = format!("{} replaces no voters", backend.name);
+            return Err(Usage::option(option, given, problem, "use --backend raft-subset or round:N"));
         }
         if let When::Round(round) | When::Random(round) = when
             && let Some(job) = self.plan.job().filter(|job| round > job.rounds)
         {
-            let wrong = format!("the run has {} rounds", job.rounds);
-            return Err(Usage::option(option, given, wrong, "name an earlier round or use more --rounds"));
+            let problem = format!("the run has {} rounds", job.rounds);
+            return Err(Usage::option(option, given, problem, "name an earlier round or use more --rounds"));
         }
         let devices = self.plan.devices();
         if let Some(Who::Node(node)) = who
@@ -189,8 +194,8 @@ impl Trial {
         let mut nodes = plan.initial_members;
         for change in &self.changes {
             if !plan.backend.description().elects {
-                let wrong = format!("--backend {} has a fixed membership", plan.backend.name());
-                return Err(Usage::option("--member", change, wrong, "use for example --backend raft"));
+                let problem = format!("--backend {} has a fixed membership", plan.backend.name());
+                return Err(Usage::option("--member", change, problem, "use for example --backend raft"));
             }
             self.validate_moment("--member", change, change.when(), change.leaver())?;
             match change {
@@ -199,15 +204,15 @@ impl Trial {
             }
             let least = plan.backend.rules().least_members(plan.initial_members);
             if nodes < least {
-                let wrong = format!("it leaves {nodes} nodes, but a checkpoint needs {least} replicas");
+                let problem = format!("it leaves {nodes} nodes, but a checkpoint needs {least} replicas");
                 let remedy = "remove fewer nodes, or use fewer replicas";
-                return Err(Usage::option("--member", change, wrong, remedy));
+                return Err(Usage::option("--member", change, problem, remedy));
             }
             let workers = workers_of(nodes, job.aggregator_trains);
             if nodes < 2 || workers < u64::from(job.min_fit_clients) {
-                let wrong = format!("it leaves {nodes} nodes, {workers} of them workers");
+                let problem = format!("it leaves {nodes} nodes, {workers} of them workers");
                 let remedy = "remove fewer nodes, or use a lower --min-fit-clients";
-                return Err(Usage::option("--member", change, wrong, remedy));
+                return Err(Usage::option("--member", change, problem, remedy));
             }
         }
         Ok(())

@@ -14,8 +14,8 @@ impl Plan {
     /// # Errors
     /// Returns the first invalid setting, with its option and a remedy.
     pub fn validate(&self) -> Result<(), Usage> {
-        if let Some(wrong) = self.link.contradiction() {
-            return Err(Usage::option("--link", "of the plan", wrong, "correct it"));
+        if let Some(problem) = self.link.contradiction() {
+            return Err(Usage::option("--link", "of the plan", problem, "correct it"));
         }
         self.backend.check(self.initial_members).map_err(|invalid| Usage(invalid.to_string()))?;
         validate_suitability(&self.suitability, &self.devices())?;
@@ -24,7 +24,7 @@ impl Plan {
 
     fn validate_addresses(&self) -> Result<(), Usage> {
         validate_ports(self.learning_port, self.replication_port)?;
-        let (fits, wrong, remedy): (fn(&Ipv4Addr) -> bool, _, _) = match self.placement {
+        let (fits, problem, remedy): (fn(&Ipv4Addr) -> bool, _, _) = match self.placement {
             PlacementKind::Process => (
                 Ipv4Addr::is_loopback,
                 "not a loopback network, which --placement process needs",
@@ -46,9 +46,9 @@ impl Plan {
                 self.validate_link()
             }
             Some(member) if self.placement.is_remote() => {
-                Err(Usage(format!("{}: {wrong}; {remedy}", member.ip)))
+                Err(Usage(format!("{}: {problem}; {remedy}", member.ip)))
             }
-            Some(member) => Err(Usage::option("--network", member.ip, wrong, remedy)),
+            Some(member) => Err(Usage::option("--network", member.ip, problem, remedy)),
         }
     }
 
@@ -81,9 +81,9 @@ impl Plan {
         self.validate_topology()?;
         let (slow_nodes, nodes) = (self.link.slow_nodes, self.members.len());
         if slow_nodes > nodes {
-            let wrong = format!("the run has only {nodes} nodes");
+            let problem = format!("the run has only {nodes} nodes");
             let value = format!("with slow_nodes={slow_nodes}");
-            return Err(Usage::option("--link", value, wrong, "lower slow_nodes, or use more --nodes"));
+            return Err(Usage::option("--link", value, problem, "lower slow_nodes, or use more --nodes"));
         }
         if self.link.has_trace() {
             if self.placement != PlacementKind::Simulated {
@@ -97,19 +97,20 @@ impl Plan {
             self.links()?;
         }
         if self.placement != PlacementKind::Netns && self.link.netem {
-            let wrong = "netem needs network namespaces";
+            let problem = "netem needs network namespaces";
             return Err(Usage::option(
                 "--link",
                 "with netem",
-                wrong,
+                problem,
                 "use --placement netns, or leave netem out",
             ));
         }
         if let (PlacementKind::Process | PlacementKind::Ssh | PlacementKind::Command, Some(rate)) =
             (self.placement, self.link.rate_mbit_per_s.or(self.link.slow_rate_mbit_per_s))
         {
-            let wrong = format!("its rate of {rate} Mbit/s needs a separate virtual interface for each node");
-            return Err(Usage::option("--link", "with a rate", wrong, "use --placement netns"));
+            let problem =
+                format!("its rate of {rate} Mbit/s needs a separate virtual interface for each node");
+            return Err(Usage::option("--link", "with a rate", problem, "use --placement netns"));
         }
         Ok(())
     }
@@ -124,12 +125,12 @@ fn validate_suitability(overrides: &[Override], devices: &[NodeId]) -> Result<()
     for (index, given) in overrides.iter().enumerate() {
         if !devices.contains(&given.node) {
             let remedy = format!("nodes are 1 to {}", devices.len());
-            let wrong = format!("there is no node {}", given.node);
-            return Err(Usage::option("--suitability", given, wrong, remedy));
+            let problem = format!("there is no node {}", given.node);
+            return Err(Usage::option("--suitability", given, problem, remedy));
         }
         if overrides[..index].iter().any(|other| other.node == given.node) {
-            let wrong = format!("node {} is given twice", given.node);
-            return Err(Usage::option("--suitability", given, wrong, "combine its values in one option"));
+            let problem = format!("node {} is given twice", given.node);
+            return Err(Usage::option("--suitability", given, problem, "combine its values in one option"));
         }
     }
     Ok(())
@@ -169,13 +170,13 @@ pub fn validate_nodes(nodes: u64, placement: PlacementKind) -> Result<(), Usage>
     if nodes <= most {
         return Ok(());
     }
-    let (wrong, remedy) = if placement == PlacementKind::Simulated {
+    let (problem, remedy) = if placement == PlacementKind::Simulated {
         ("too many for a simulation", format!("use at most {most}"))
     } else {
         let remedy = format!("use at most {most}, or `harness simulate` for up to {MAX_SIMULATED_NODES}");
         ("too many for a /24 network", remedy)
     };
-    Err(Usage::option("--nodes", nodes, wrong, remedy))
+    Err(Usage::option("--nodes", nodes, problem, remedy))
 }
 
 #[cfg(test)]

@@ -43,8 +43,8 @@ impl FlowerArgs {
         ];
         match given.into_iter().find_map(|(option, value)| Some((option, value?))) {
             Some((option, value)) if kind != WorkloadArg::Flower => {
-                let wrong = "only applies to the Flower workload";
-                Err(Usage::option(option, value, wrong, "leave it out, or use --workload flower"))
+                let problem = "only applies to the Flower workload";
+                Err(Usage::option(option, value, problem, "leave it out, or use --workload flower"))
             }
             _ => Ok(()),
         }
@@ -65,8 +65,13 @@ impl RunArgs {
         let bytes = self.effective_parameter_bytes();
         if app.is_built_in() {
             let Some(more) = bytes.checked_sub(ENCODED_BYTES as u64) else {
-                let wrong = format!("the built-in app trains a model of {ENCODED_BYTES} bytes");
-                return Err(Usage::option("--parameter-bytes", bytes, wrong, "use at least that, or --app"));
+                let problem = format!("the built-in app trains a model of {ENCODED_BYTES} bytes");
+                return Err(Usage::option(
+                    "--parameter-bytes",
+                    bytes,
+                    problem,
+                    "use at least that, or --app",
+                ));
             };
             app.run_config.insert(0, format!("num-server-rounds={} parameter-bytes={more}", self.rounds));
         }

@@ -107,8 +107,8 @@ impl ServiceArgs {
         seed: u64,
     ) -> Result<KvPlan, Usage> {
         if let (Some(peer), Some(file)) = (self.peer, &self.cluster_file) {
-            let wrong = format!("{} does not use a cluster file", peer.name());
-            return Err(Usage::option("--cluster", file.display(), wrong, "leave it out"));
+            let problem = format!("{} does not use a cluster file", peer.name());
+            return Err(Usage::option("--cluster", file.display(), problem, "leave it out"));
         }
         Ok(self.effective(workload == WorkloadArg::Leaderboard, backend, seed))
     }
@@ -125,14 +125,14 @@ impl ServiceArgs {
         };
         let given = self.given();
         let Some((option, value)) = given.iter().find(foreign) else { return Ok(()) };
-        let (wrong, remedy) = match workload {
+        let (problem, remedy) = match workload {
             WorkloadArg::Kv => {
                 ("only applies to the leaderboard", "use --workload leaderboard, or leave it out")
             }
             WorkloadArg::Leaderboard => ("does not apply to the leaderboard", "leave it out"),
             _ => ("only applies to the key-value workload", "add --workload kv, or leave it out"),
         };
-        Err(Usage::option(&format!("--{option}"), value, wrong, remedy))
+        Err(Usage::option(&format!("--{option}"), value, problem, remedy))
     }
 
     fn effective(&self, is_leaderboard: bool, backend: &Description, seed: u64) -> KvPlan {

@@ -272,8 +272,8 @@ fn inside(namespace: &Namespace, program: &str) -> anyhow::Result<Command> {
 
 fn succeeded(line: &str, output: &Output) -> anyhow::Result<()> {
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-        bail!("`{line}` failed: {said}");
+        let error_output = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+        bail!("`{line}` failed: {error_output}");
     }
     Ok(())
 }

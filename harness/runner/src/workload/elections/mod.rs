@@ -41,7 +41,7 @@ use self::trial::{Cluster, Election, Injection};
 use super::nodes_of;
 use crate::progress::Progress;
 use crate::record::write_row;
-use crate::run::{self, Controller, Ending, Heard, Setup, Stop, Workload};
+use crate::run::{self, Controller, Ending, Setup, Step, Stop, Workload};
 
 /// Time limit for the cluster to become fully healthy, at the start and after each trial.
 const WHOLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -347,9 +347,9 @@ impl Repeated {
             heard = run.step() => heard?,
         };
         match heard {
-            Heard::Stop(stop) => return Err(Halt::Stopped(stop)),
-            Heard::Event { node, at_ns, event } => self.cluster.observe(node, at_ns, &event),
-            Heard::Nothing => {}
+            Step::Stop(stop) => return Err(Halt::Stopped(stop)),
+            Step::Event { node, at_ns, event } => self.cluster.observe(node, at_ns, &event),
+            Step::Nothing => {}
         }
         if let Some((node, view)) = run.cluster.unexpectedly_gone().first() {
             let why = view.failure.clone().unwrap_or_else(|| view.state());

@@ -117,7 +117,7 @@ impl Summary {
         }
     }
 
-    fn in_words(&self) -> String {
+    fn to_text(&self) -> String {
         let mut text = String::new();
         let (done, of) = (self.trials_finished, self.trials);
         let _ = writeln!(
@@ -164,7 +164,7 @@ impl AnySummary for Summary {
     }
 
     fn text(&self) -> String {
-        self.in_words()
+        self.to_text()
     }
 
     fn json(&self) -> anyhow::Result<Vec<u8>> {

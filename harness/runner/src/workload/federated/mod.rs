@@ -26,7 +26,7 @@ use crate::cluster::{AcknowledgedPut, is_same, list};
 use crate::progress::Progress;
 use crate::record::cost::Totals;
 use crate::record::{FailoverSummary, FinalCheckpoint, RunSummary, Sent, Summary, is_progress};
-use crate::run::{self, Awake, Controller, Ending, Heard, Setup, Stop, Workload};
+use crate::run::{self, Awake, Controller, Ending, Setup, Step, Stop, Workload};
 
 /// Runs the job of a trial to completion.
 ///
@@ -92,13 +92,13 @@ impl Workload for Federated {
         loop {
             let was_ready = run.start_ns.is_some();
             match run.step().await? {
-                Heard::Stop(stop) => return Ok(Ending::Stopped(stop)),
-                Heard::Event { event, .. } => {
+                Step::Stop(stop) => return Ok(Ending::Stopped(stop)),
+                Step::Event { event, .. } => {
                     if let Some(ending) = self.observe(run, &event)? {
                         return Ok(ending);
                     }
                 }
-                Heard::Nothing => {}
+                Step::Nothing => {}
             }
             if run.start_ns.is_some() && !was_ready {
                 (self.heard, self.started) = (self.now(), Some(Instant::now()));
@@ -117,7 +117,7 @@ impl Workload for Federated {
         let last = cluster.finished.values().next_back();
         let (leadership_transfers, crash_failovers) =
             (run.leaderless.leadership_transfers_ns(), run.leaderless.crash_failovers_ns());
-        let message = in_words(run, &self.job, ending);
+        let message = describe_ending(run, &self.job, ending);
         Summary {
             run: run.summary(ending, message),
             level: plan.level(),
@@ -356,7 +356,7 @@ fn totals(run: &Controller) -> Totals {
     Totals::of(&run.cluster.lives(), run.cluster.puts.len() as u64)
 }
 
-fn in_words(run: &Controller, job: &Config, ending: &Ending) -> String {
+fn describe_ending(run: &Controller, job: &Config, ending: &Ending) -> String {
     let cluster = &run.cluster;
     match ending {
         Ending::Completed => {

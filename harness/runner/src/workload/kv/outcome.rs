@@ -17,7 +17,7 @@ use super::record::{Checks, Figures, Summary, per_second, weight_bytes};
 use crate::record::{Outcome, Recorder, RunSummary};
 
 /// The operations that the clients have performed, and the results of checking them.
-pub(super) struct Seen {
+pub(super) struct Observations {
     pub(super) history: History,
     /// When the load started, if it did.
     pub(super) begin_ns: Option<u64>,
@@ -33,12 +33,12 @@ pub(super) struct Seen {
     unsaved: Option<anyhow::Error>,
 }
 
-impl Seen {
+impl Observations {
     /// Creates an empty history.
     ///
     /// # Errors
     /// If operations.csv cannot be written.
-    pub(super) fn nothing(recorder: &Recorder) -> anyhow::Result<Self> {
+    pub(super) fn empty(recorder: &Recorder) -> anyhow::Result<Self> {
         Ok(Self {
             history: History::new(recorder.growing("operations.csv", Operation::header())?),
             begin_ns: None,
@@ -95,8 +95,8 @@ impl Seen {
         if summary.run.outcome == Outcome::Completed {
             let failure = summary.checks.as_ref().and_then(|checks| checks.failure.clone());
             let served = self.history.operations.iter().any(|operation| operation.ended == Ended::Ok);
-            let nothing = || "no operation was acknowledged".to_owned();
-            let failure = failure.or_else(|| (load.clients > 0 && !served).then(nothing));
+            let empty = || "no operation was acknowledged".to_owned();
+            let failure = failure.or_else(|| (load.clients > 0 && !served).then(empty));
             failure.into_iter().for_each(|failure| summary.mark_failed(failure));
         }
         summary

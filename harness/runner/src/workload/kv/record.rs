@@ -308,7 +308,7 @@ impl AnySummary for Summary {
     }
 
     fn text(&self) -> String {
-        self.in_words()
+        self.to_text()
     }
 
     fn json(&self) -> anyhow::Result<Vec<u8>> {
@@ -325,7 +325,7 @@ impl Summary {
         self.run.mark_failed(message);
     }
 
-    fn in_words(&self) -> String {
+    fn to_text(&self) -> String {
         let payload = self.run.payload.map(|payload| format!(", {payload}")).unwrap_or_default();
         let mut text = line("outcome", &self.run.message);
         text += &line("backend, payload", format!("{}{payload}", self.run.backend));

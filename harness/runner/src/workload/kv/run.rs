@@ -11,7 +11,7 @@ use replication::NodeId;
 use runtime::control::{Lifecycle, NodeEvent};
 use runtime::kv::cluster::{AddressFile, ClusterAddress};
 use runtime::kv::etcd::{self, Observation};
-use runtime::kv::load::{Clients, News, Order};
+use runtime::kv::load::{ClientCommand, ClientEvent, Clients};
 use runtime::kv::thread::ClientThread;
 use runtime::kv::voters;
 use schema::exit::Usage;
@@ -21,10 +21,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until};
 
 use super::leaderboard::LoadBalancer;
-use super::outcome::Seen;
+use super::outcome::Observations;
 use super::record::Summary;
 use crate::progress::Progress;
-use crate::run::{self, Controller, Ending, Heard, Setup, Stop, Workload};
+use crate::run::{self, Controller, Ending, Setup, Step, Stop, Workload};
 use crate::workload::nodes_of;
 
 /// How long the cluster may recover after the last fault has ended, before its contents are verified.
@@ -61,7 +61,7 @@ pub(crate) struct Service {
     file: Option<AddressFile>,
     /// Polls the members of an external system, which send no events.
     others: Option<ClientThread<Observation>>,
-    seen: Seen,
+    observations: Observations,
     saves: Interval,
 }
 
@@ -83,7 +83,7 @@ impl Service {
             file: cluster.map(|file| AddressFile::write(&file, &address)).transpose()?,
             address,
             others: None,
-            seen: Seen::nothing(&run.recorder)?,
+            observations: Observations::empty(&run.recorder)?,
             saves,
         })
     }
@@ -93,7 +93,7 @@ impl Service {
         let heard = tokio::select! {
             biased;
             _ = self.saves.tick() => {
-                self.seen.save()?;
+                self.observations.save()?;
                 return Ok(None);
             }
             Some(Observation { node, at_ns, event }) = next_of(&mut self.others) => {
@@ -107,8 +107,8 @@ impl Service {
             heard = run.step() => heard?,
         };
         match heard {
-            Heard::Stop(stop) => return Ok(Some(Ending::Stopped(stop))),
-            Heard::Event { node, event, .. } => match *event {
+            Step::Stop(stop) => return Ok(Some(Ending::Stopped(stop))),
+            Step::Event { node, event, .. } => match *event {
                 NodeEvent::Node(Lifecycle::NodeWanted) => {
                     run.admit(node)?;
                     self.members_change(run)?;
@@ -116,7 +116,7 @@ impl Service {
                 NodeEvent::Node(Lifecycle::Left) => self.members_change(run)?,
                 _ => {}
             },
-            Heard::Nothing => {}
+            Step::Nothing => {}
         }
         Ok(None)
     }
@@ -138,7 +138,7 @@ impl Service {
     }
 
     /// Runs `work` while handling node events, faults and stop requests.
-    async fn along<T>(
+    async fn step_during<T>(
         &mut self,
         run: &mut Controller,
         balancer: &mut LoadBalancer,
@@ -164,7 +164,7 @@ impl Service {
         nodes: BTreeMap<NodeId, SocketAddr>,
         targets: Vec<SocketAddr>,
     ) -> anyhow::Result<Clients> {
-        let (load, log) = (self.kv.load, self.seen.history.log.clone());
+        let (load, log) = (self.kv.load, self.observations.history.log.clone());
         let network = run.placement.clients_network()?;
         if self.kv.board.is_some() {
             return voters::start(load, targets, nodes, log, network);
@@ -176,42 +176,42 @@ impl Service {
     }
 
     /// Drives the clients through the fill, load and verify stages.
-    async fn attend(
+    async fn drive_clients(
         &mut self,
         run: &mut Controller,
         balancer: &mut LoadBalancer,
         clients: &mut Clients,
     ) -> anyhow::Result<Ending> {
         loop {
-            let news = match self.along(run, balancer, clients.thread.news.recv()).await? {
+            let news = match self.step_during(run, balancer, clients.thread.news.recv()).await? {
                 Ok(news) => news,
                 Err(ending) => return Ok(ending),
             };
             let order = match news {
-                Some(News::Connected) => Order::Fill,
-                Some(News::Filled) => {
+                Some(ClientEvent::Connected) => ClientCommand::Fill,
+                Some(ClientEvent::Filled) => {
                     if self.kv.board.is_none() {
                         run.progress.note(&format!("{} entries are written", self.kv.load.entries));
                     }
-                    Order::Load
+                    ClientCommand::Load
                 }
-                Some(News::Begins { at_ns }) => {
-                    self.seen.begin_ns = Some(at_ns);
+                Some(ClientEvent::Begins { at_ns }) => {
+                    self.observations.begin_ns = Some(at_ns);
                     run.timeline.begin_load(at_ns);
                     continue;
                 }
-                Some(News::Ended { not_begun }) => {
-                    self.seen.not_begun = not_begun;
+                Some(ClientEvent::Ended { not_begun }) => {
+                    self.observations.not_begun = not_begun;
                     if let Some(ending) = self.recover(run).await? {
                         return Ok(ending);
                     }
-                    Order::Verify(run.cluster.membership().alive)
+                    ClientCommand::Verify(run.cluster.membership().alive)
                 }
-                Some(News::Verified(verified)) => {
-                    self.seen.verified = Some(verified);
+                Some(ClientEvent::Verified(verified)) => {
+                    self.observations.verified = Some(verified);
                     return Ok(Ending::Completed);
                 }
-                Some(News::Failed { reason }) => return Ok(Ending::Failed(reason)),
+                Some(ClientEvent::Failed { reason }) => return Ok(Ending::Failed(reason)),
                 None => return Ok(Ending::Failed("the clients stopped unexpectedly".into())),
             };
             // Ignore a send error. If the clients have stopped, the next iteration reports that.
@@ -259,7 +259,7 @@ impl Service {
                 None => std::future::pending().await,
             }
         };
-        Ok(self.along(run, balancer, over).await?.err().unwrap_or(Ending::Completed))
+        Ok(self.step_during(run, balancer, over).await?.err().unwrap_or(Ending::Completed))
     }
 }
 
@@ -286,11 +286,11 @@ impl Workload for Service {
             return self.serve(run, &mut balancer).await;
         }
         let mut clients = self.clients(run, nodes, balancer.targets.clone())?;
-        let ended = self.attend(run, &mut balancer, &mut clients).await;
+        let ended = self.drive_clients(run, &mut balancer, &mut clients).await;
         if !matches!(ended, Ok(Ending::Completed)) {
             clients.thread.stop().await;
         }
-        self.seen.balancer = balancer.version;
+        self.observations.balancer = balancer.version;
         ended
     }
 
@@ -303,7 +303,7 @@ impl Workload for Service {
             Ending::Stopped(stop) => format!("ended by {stop}"),
         };
         let servers = self.servers.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-        let mut summary = self.seen.summary(&self.kv, servers, run.summary(ending, message));
+        let mut summary = self.observations.summary(&self.kv, servers, run.summary(ending, message));
         let unexpected = run.cluster.unexpectedly_gone();
         if let (Ending::Completed, Some((node, view))) = (ending, unexpected.first()) {
             let how = view.failure.clone().unwrap_or_else(|| view.state());
@@ -313,7 +313,7 @@ impl Workload for Service {
     }
 
     fn finish(&mut self, run: &Controller, summary: &mut Summary) -> anyhow::Result<()> {
-        self.seen.write(&run.recorder, summary)
+        self.observations.write(&run.recorder, summary)
     }
 }
 
@@ -340,8 +340,8 @@ pub fn check(plan: &Plan) -> Result<(), Usage> {
     // hosts.
     let here = kv.peer.filter(|_| !plan.placement.is_remote());
     if let Some(peer) = here.filter(|peer| !peer.is_installed()) {
-        let wrong = format!("no program {} is on the PATH", peer.name());
-        return Err(Usage::option("--peer", peer.name(), wrong, peer.remedy()));
+        let problem = format!("no program {} is on the PATH", peer.name());
+        return Err(Usage::option("--peer", peer.name(), problem, peer.remedy()));
     }
     super::leaderboard::check(plan, kv)
 }

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     /// Returns a response in which member `10 * node` follows `leader`.
-    fn said(node: u64, is_first: bool, leader: u64, term: u64) -> Answer {
+    fn answer_of(node: u64, is_first: bool, leader: u64, term: u64) -> Answer {
         let status = MemberStatus { member: 10 * node, leader, term };
         Answer { node: NodeId(node), at_ns: 0, version: is_first.then(|| "3.4.23".into()), status }
     }
@@ -154,17 +154,21 @@ mod tests {
     fn member_statuses_become_node_events() {
         let mut view = View::default();
         let answering = || NodeEvent::Node(Lifecycle::Answering { version: "3.4.23".into() });
-        assert_eq!(view.take(&said(1, true, 20, 2)), [answering()], "member 20 is not known yet");
-        assert_eq!(view.take(&said(2, true, 20, 2)), [answering(), follows(2, 2)]);
-        assert_eq!(view.take(&said(1, false, 20, 2)), [follows(2, 2)]);
-        assert!(view.take(&said(1, false, 20, 2)).is_empty());
+        assert_eq!(view.take(&answer_of(1, true, 20, 2)), [answering()], "member 20 is not known yet");
+        assert_eq!(view.take(&answer_of(2, true, 20, 2)), [answering(), follows(2, 2)]);
+        assert_eq!(view.take(&answer_of(1, false, 20, 2)), [follows(2, 2)]);
+        assert!(view.take(&answer_of(1, false, 20, 2)).is_empty());
         let no_leader = NodeEvent::Store(StoreEvent::AggregatorChanged { epoch: None });
-        assert_eq!(view.take(&said(1, false, 0, 2)), [no_leader]);
+        assert_eq!(view.take(&answer_of(1, false, 0, 2)), [no_leader]);
         assert!(
-            view.take(&said(1, false, 10, 2)).is_empty(),
+            view.take(&answer_of(1, false, 10, 2)).is_empty(),
             "it leads, but not in the term of its last entry"
         );
-        assert_eq!(view.take(&said(1, false, 10, 3)), [follows(3, 1)]);
-        assert_eq!(view.take(&said(2, true, 10, 3)), [answering(), follows(3, 1)], "member 20 restarted");
+        assert_eq!(view.take(&answer_of(1, false, 10, 3)), [follows(3, 1)]);
+        assert_eq!(
+            view.take(&answer_of(2, true, 10, 3)),
+            [answering(), follows(3, 1)],
+            "member 20 restarted"
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! The node side of `--workload flower`: runs the daemon's job service and a Flower app, and reports to the
 //! controller.
 
-mod course;
+mod reporter;
 mod stock;
 
 use std::fs;
@@ -23,7 +23,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use workloads::federated::Event;
 
-use self::course::Course;
+use self::reporter::Reporter;
 use crate::control::Start;
 use crate::control::node_end::{Command, Outbox};
 use crate::flower_memory;
@@ -107,8 +107,9 @@ pub(crate) async fn run(
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
     let _metrics = node.show_metrics(&start, &Handle::current(), || 0)?;
     node.await_peers(&start).await;
-    let course = Arc::new(Course::new(node.clone(), outbox.clone(), flower.job.rounds, plan.members.len()));
-    let (observer, mut tasks) = (course.clone(), JoinSet::new());
+    let reporter =
+        Arc::new(Reporter::new(node.clone(), outbox.clone(), flower.job.rounds, plan.members.len()));
+    let (observer, mut tasks) = (reporter.clone(), JoinSet::new());
     let jobs = jobs_on(&node, &plan.backend, Arc::new(move |used| observer.used(used)))?;
     tasks.spawn(flower_memory::sample(node.flower_memory.clone()));
     let leases = jobs.clone();
@@ -131,14 +132,14 @@ pub(crate) async fn run(
             plan.members.iter().map(|member| member.node).chain(crate::identity::trainers_of(plan)).collect();
         if flower.trainers > 0 {
             // No training message will mark the start of this node's work.
-            course.begin();
+            reporter.begin();
         }
         let (_participants, watched) = watch::channel(Participants { nodes, ..Participants::default() });
         let (log, gave_up) = (Arc::new(|line: String| tracing::info!("{line}")), Arc::new(Notify::new()));
         let giving_up = gave_up.clone();
         let observer = Arc::new(move |event| match event {
-            flower::Event::Sent { to, trains } => course.sent(to, trains),
-            flower::Event::Training => course.trains(),
+            flower::Event::Sent { to, trains } => reporter.sent(to, trains),
+            flower::Event::Training => reporter.trains(),
             flower::Event::GaveUp => giving_up.notify_one(),
         });
         let (runtime, running) = loaded.start(jobs.clone(), watched, log, observer);

@@ -72,12 +72,17 @@ impl WorkloadSettings for Elections {
     fn validate(&self, trial: &Trial) -> Result<(), Usage> {
         let (nodes, backend) = (trial.plan.initial_members, trial.plan.backend.description());
         if nodes < MIN_ELECTING_NODES {
-            let wrong = "too few to elect a new aggregator after one fails";
-            return Err(Usage::option("--nodes", nodes, wrong, format!("use {MIN_ELECTING_NODES} or more")));
+            let problem = "too few to elect a new aggregator after one fails";
+            return Err(Usage::option(
+                "--nodes",
+                nodes,
+                problem,
+                format!("use {MIN_ELECTING_NODES} or more"),
+            ));
         }
         if !(1..=MAX_ELECTIONS).contains(&self.trials) {
-            let wrong = "out of range";
-            return Err(Usage::option("--trials", self.trials, wrong, format!("use 1 to {MAX_ELECTIONS}")));
+            let problem = "out of range";
+            return Err(Usage::option("--trials", self.trials, problem, format!("use 1 to {MAX_ELECTIONS}")));
         }
         if !backend.elects {
             return Err(Usage::option(
@@ -88,19 +93,19 @@ impl WorkloadSettings for Elections {
             ));
         }
         if self.logs == Logs::Unequal && !backend.has_log {
-            let wrong = format!("--backend {} has no log", backend.name);
-            return Err(Usage::option("--logs", "unequal", wrong, "use --logs equal, or --backend raft"));
+            let problem = format!("--backend {} has no log", backend.name);
+            return Err(Usage::option("--logs", "unequal", problem, "use --logs equal, or --backend raft"));
         }
         // Simulated elections restart no node, so they need no disks.
         let simulated = trial.plan.placement == PlacementKind::Simulated;
         let remembers = simulated || trial.durability != Durability::Memory;
         let alone = trial.faults.is_empty() && trial.changes.is_empty();
         if !remembers || !alone || trial.plan.members.len() as u64 != nodes {
-            let wrong = "elections need stores on disk, and allow no other faults or membership changes";
+            let problem = "elections need stores on disk, and allow no other faults or membership changes";
             return Err(Usage::option(
                 "--plan",
                 "with elections",
-                wrong,
+                problem,
                 "start from a manifest of `harness election`",
             ));
         }
@@ -109,11 +114,11 @@ impl WorkloadSettings for Elections {
         let voters = trial.plan.backend.rules().electorate(&members).to_vec();
         let membership = Membership { initial_members: members.len(), alive, members, voters };
         if let Some(shortfall) = trial.plan.backend.shortfall(&membership) {
-            let wrong = format!("after one node fails, {shortfall}");
+            let problem = format!("after one node fails, {shortfall}");
             return Err(Usage::option(
                 "--nodes",
                 nodes,
-                wrong,
+                problem,
                 "use more --nodes or --voters, or fewer --backups or --replicas",
             ));
         }
@@ -124,8 +129,8 @@ impl WorkloadSettings for Elections {
         if self.fault != ElectionFault::Kill {
             return Ok(());
         }
-        let wrong = "a killed node restarts from its disk, but simulated elections have no disks";
-        Err(Usage::option("--fault", "kill", wrong, "use --fault partition or stop"))
+        let problem = "a killed node restarts from its disk, but simulated elections have no disks";
+        Err(Usage::option("--fault", "kill", problem, "use --fault partition or stop"))
     }
 
     /// Connects no peers or clients for training traffic, because the election benchmark runs no job.

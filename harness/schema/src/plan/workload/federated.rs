@@ -49,9 +49,9 @@ impl WorkloadSettings for Config {
         if self.engine == EngineKind::None {
             return Ok(());
         }
-        let wrong = "a simulation does not run real training";
+        let problem = "a simulation does not run real training";
         let remedy = "use --engine none, and --fit-time for the training time";
-        Err(Usage::option("--engine", word(self.engine), wrong, remedy))
+        Err(Usage::option("--engine", word(self.engine), problem, remedy))
     }
 
     /// Limits requests to the size of the model, because no training message is larger.
@@ -141,38 +141,38 @@ impl WorkloadSettings for Config {
 /// allowed.
 fn check_size(job: &Config) -> Result<(), Usage> {
     let bytes = job.parameter_bytes;
-    let refuse = |wrong: &dyn std::fmt::Display, remedy: &str| {
-        Err(Usage::option("--parameter-bytes", bytes, wrong, remedy))
+    let refuse = |problem: &dyn std::fmt::Display, remedy: &str| {
+        Err(Usage::option("--parameter-bytes", bytes, problem, remedy))
     };
     if job.engine != EngineKind::None {
         if bytes != ENCODED_BYTES as u64 {
-            let wrong = format!("the trained model has {ENCODED_BYTES} bytes");
-            return refuse(&wrong, "leave it out, or use --engine none");
+            let problem = format!("the trained model has {ENCODED_BYTES} bytes");
+            return refuse(&problem, "leave it out, or use --engine none");
         }
         return Ok(());
     }
     for (option, file) in [("--data", &job.data), ("--initial", &job.initial)] {
         if let Some(file) = file {
-            let wrong = "not used with --engine none";
+            let problem = "not used with --engine none";
             return Err(Usage::option(
                 option,
                 file.display(),
-                wrong,
+                problem,
                 "leave it out, or choose another engine",
             ));
         }
     }
     if !bytes.is_multiple_of(4) || bytes == 0 || bytes > MAX_PARAMETER_BYTES {
-        let wrong = format!("not a multiple of 4 from 4 to {MAX_PARAMETER_BYTES}");
-        return refuse(&wrong, "use for example 64kB or 45MB");
+        let problem = format!("not a multiple of 4 from 4 to {MAX_PARAMETER_BYTES}");
+        return refuse(&problem, "use for example 64kB or 45MB");
     }
     Ok(())
 }
 
 /// Checks that `--fit-time` is used only without real training, and is shorter than the round deadline.
 fn check_fit_time(job: &Config) -> Result<(), Usage> {
-    let refuse = |wrong: &str, remedy: &str| {
-        Err(Usage::option("--fit-time", exact_ms(job.fit_ms.saturating_mul(NS_PER_MS)), wrong, remedy))
+    let refuse = |problem: &str, remedy: &str| {
+        Err(Usage::option("--fit-time", exact_ms(job.fit_ms.saturating_mul(NS_PER_MS)), problem, remedy))
     };
     if job.fit_ms > 0 && job.engine != EngineKind::None {
         return refuse("not used with real training", "leave it out, or use --engine none");
@@ -217,11 +217,11 @@ fn check_training(job: &Config) -> Result<(), Usage> {
     if let Partition::Dirichlet { alpha } = job.partition
         && !(alpha.is_finite() && alpha > 0.0)
     {
-        let wrong = "alpha must be a number greater than 0";
+        let problem = "alpha must be a number greater than 0";
         return Err(Usage::option(
             "--partition",
             format_args!("dirichlet:{alpha}"),
-            wrong,
+            problem,
             "use for example 0.5, or iid",
         ));
     }
@@ -293,12 +293,12 @@ fn check_rounds(job: &Config, plan: &Plan) -> Result<(), Usage> {
 
 fn check_policy(job: &Config) -> Result<(), Usage> {
     if job.policy == (Policy::Rotate { every_ms: 0 }) {
-        let wrong = "no aggregator would lead for a whole round";
-        return Err(Usage::option("--policy", "rotate:0", wrong, "use for example rotate:10"));
+        let problem = "no aggregator would lead for a whole round";
+        return Err(Usage::option("--policy", "rotate:0", problem, "use for example rotate:10"));
     }
     if job.stateless && job.profile == Profile::Workers {
-        let wrong = "a stateless job writes no checkpoints";
-        return Err(Usage::option("--stateless", "with --profile workers", wrong, "leave one of them out"));
+        let problem = "a stateless job writes no checkpoints";
+        return Err(Usage::option("--stateless", "with --profile workers", problem, "leave one of them out"));
     }
     Ok(())
 }

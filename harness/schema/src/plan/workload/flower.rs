@@ -121,40 +121,40 @@ impl WorkloadSettings for Flower {
     fn validate(&self, trial: &Trial) -> Result<(), Usage> {
         self.job.validate(trial)?;
         if let Some(change) = trial.changes.first() {
-            let wrong = "the Flower workload does not support membership changes";
-            return Err(Usage::option("--member", change, wrong, "leave it out"));
+            let problem = "the Flower workload does not support membership changes";
+            return Err(Usage::option("--member", change, problem, "leave it out"));
         }
         let backend = trial.plan.backend.description();
         if !backend.elects && backend.medium != StorageMedium::Memory {
-            let wrong = "it has no failover, which the Flower runtime needs";
-            return Err(Usage::option("--backend", backend.name, wrong, "use for example raft"));
+            let problem = "it has no failover, which the Flower runtime needs";
+            return Err(Usage::option("--backend", backend.name, problem, "use for example raft"));
         }
         if self.trainers > 0 && (Self::is_stock(&trial.plan) || trial.plan.placement.is_remote()) {
-            let wrong = "training-only machines run only on this machine, and not with stock Flower";
+            let problem = "training-only machines run only on this machine, and not with stock Flower";
             let remedy = "leave it out, or use --backend raft --placement netns";
-            return Err(Usage::option("--trainers", self.trainers, wrong, remedy));
+            return Err(Usage::option("--trainers", self.trainers, problem, remedy));
         }
         if !Self::is_stock(&trial.plan) {
             return Ok(());
         }
         if !self.app.is_built_in() {
-            let wrong = "stock Flower is measured with the built-in app only";
+            let problem = "stock Flower is measured with the built-in app only";
             return Err(Usage::option(
                 "--app",
                 self.app.dir.display(),
-                wrong,
+                problem,
                 "leave it out, or use --backend raft",
             ));
         }
         // Reject faults: stock Flower has a single server (the SuperLink), and the harness does not track its
         // failures or restarts.
         if let Some(fault) = trial.faults.first() {
-            let wrong = "a run of stock Flower does not survive faults";
-            return Err(Usage::option("--fault", fault, wrong, "leave it out, or use --backend raft"));
+            let problem = "a run of stock Flower does not survive faults";
+            return Err(Usage::option("--fault", fault, problem, "leave it out, or use --backend raft"));
         }
         if trial.plan.placement.is_remote() {
-            let wrong = "stock Flower would accept unauthenticated connections on the hosts";
-            return Err(Usage::option("--backend", backend.name, wrong, "use for example raft"));
+            let problem = "stock Flower would accept unauthenticated connections on the hosts";
+            return Err(Usage::option("--backend", backend.name, problem, "use for example raft"));
         }
         Ok(())
     }

@@ -98,14 +98,14 @@ impl KvPlan {
         if self.load.clients == 0 || self.votes() <= MAX_IDEMPOTENCY_KEYS as f64 {
             return Ok(());
         }
-        let wrong = format!(
+        let problem = format!(
             "{:.0} votes; nodes remember only {MAX_IDEMPOTENCY_KEYS}, so a retried vote could count twice",
             self.votes()
         );
         Err(Usage::option(
             "--duration",
             exact_ms(self.load.duration_ns),
-            wrong,
+            problem,
             "use a shorter duration, or a lower --rate",
         ))
     }
@@ -113,8 +113,13 @@ impl KvPlan {
     /// Checks that clients can reach the nodes.
     fn check_placement(&self, placement: PlacementKind) -> Result<(), Usage> {
         if placement == PlacementKind::Netns && self.load.clients == 0 {
-            let wrong = "external clients cannot reach nodes in network namespaces";
-            return Err(Usage::option("--clients", 0, wrong, "use --placement process, or 1 client or more"));
+            let problem = "external clients cannot reach nodes in network namespaces";
+            return Err(Usage::option(
+                "--clients",
+                0,
+                problem,
+                "use --placement process, or 1 client or more",
+            ));
         }
         Ok(())
     }
@@ -122,14 +127,14 @@ impl KvPlan {
     /// Checks that the settings are consistent with each other.
     fn check(&self) -> Result<(), Usage> {
         self.load.validate().map_err(|error| {
-            let wrong = format!("must be {}", error.range);
-            Usage::option(&format!("--{}", error.what), error.given, wrong, "use a value in that range")
+            let problem = format!("must be {}", error.range);
+            Usage::option(&format!("--{}", error.what), error.given, problem, "use a value in that range")
         })?;
         if self.board.is_some() {
             self.validate_votes()?;
         }
         let Some(peer) = self.peer else { return Ok(()) };
-        let refuse = |wrong: &str| Err(Usage::option("--peer", peer.name(), wrong, "leave it out"));
+        let refuse = |problem: &str| Err(Usage::option("--peer", peer.name(), problem, "leave it out"));
         if self.load.clients == 0 {
             return refuse("it needs the built-in clients, but --clients is 0");
         }
@@ -159,15 +164,15 @@ impl WorkloadSettings for KvPlan {
         self.check()?;
         self.check_placement(trial.plan.placement)?;
         if let Some(change) = trial.changes.first() {
-            let wrong = "not supported by this workload, which has no rounds";
-            return Err(Usage::option("--member", change, wrong, "leave it out"));
+            let problem = "not supported by this workload, which has no rounds";
+            return Err(Usage::option("--member", change, problem, "leave it out"));
         }
         if let (Some(peer), Durability::Memory) = (self.peer, &trial.durability) {
-            let wrong = format!("{} keeps its log on disk", peer.name());
+            let problem = format!("{} keeps its log on disk", peer.name());
             return Err(Usage::option(
                 "--durability",
                 "memory",
-                wrong,
+                problem,
                 "use --durability disk, or leave --peer out",
             ));
         }
@@ -180,22 +185,22 @@ impl WorkloadSettings for KvPlan {
         };
         if let (Some(peer), Some(fault)) = (self.peer, trial.faults.iter().find(|fault| !is_possible(fault)))
         {
-            let wrong = format!("this fault is not supported with {}", peer.name());
+            let problem = format!("this fault is not supported with {}", peer.name());
             let remedy =
                 "use kill, restart or stop, or partition with --placement netns, or leave --peer out";
-            return Err(Usage::option("--fault", fault, wrong, remedy));
+            return Err(Usage::option("--fault", fault, problem, remedy));
         }
         for fault in &trial.faults {
             let (When::Time(begins_ns) | When::Every(begins_ns)) = fault.when else {
-                let wrong = format!("{} has no rounds", self.name());
-                return Err(Usage::option("--fault", fault, wrong, "use time:T or every:T"));
+                let problem = format!("{} has no rounds", self.name());
+                return Err(Usage::option("--fault", fault, problem, "use time:T or every:T"));
             };
             if begins_ns >= self.load.duration_ns && self.load.clients > 0 {
-                let wrong = "the load ends before that time";
+                let problem = "the load ends before that time";
                 return Err(Usage::option(
                     "--fault",
                     fault,
-                    wrong,
+                    problem,
                     "use an earlier time or a longer --duration",
                 ));
             }

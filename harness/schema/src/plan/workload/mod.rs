@@ -107,8 +107,8 @@ pub trait WorkloadSettings {
     /// # Errors
     /// Returns the reason and a remedy if it cannot.
     fn validate_simulated(&self) -> Result<(), Usage> {
-        let wrong = format!("the workload {} cannot be simulated", self.name());
-        Err(Usage::option("--placement", "simulated", wrong, "use --placement process"))
+        let problem = format!("the workload {} cannot be simulated", self.name());
+        Err(Usage::option("--placement", "simulated", problem, "use --placement process"))
     }
 
     fn learning_plane(&self) -> LearningPlane;

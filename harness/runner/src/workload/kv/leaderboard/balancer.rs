@@ -87,7 +87,7 @@ pub(in crate::workload::kv) fn check(plan: &Plan, kv: &KvPlan) -> Result<(), Usa
     if plan.placement == PlacementKind::Netns {
         return Ok(());
     }
-    let refuse = |wrong: String, remedy: &str| Usage::option("--balancer", "haproxy", wrong, remedy);
+    let refuse = |problem: String, remedy: &str| Usage::option("--balancer", "haproxy", problem, remedy);
     let at = address(plan).map_err(|error| {
         refuse(format!("this machine cannot reach the nodes ({error})"), "correct the hosts' addresses")
     })?;

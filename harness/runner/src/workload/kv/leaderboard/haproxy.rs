@@ -53,8 +53,8 @@ impl Haproxy {
 /// Returns the HAProxy version, or `None` if it is not installed.
 #[must_use]
 pub fn version() -> Option<String> {
-    let told = Command::new(PROGRAM).arg("-v").output().ok()?;
-    let text = String::from_utf8_lossy(&told.stdout);
+    let output = Command::new(PROGRAM).arg("-v").output().ok()?;
+    let text = String::from_utf8_lossy(&output.stdout);
     let version = text.lines().next()?.split_whitespace().nth(2)?.to_owned();
     Some(format!("{PROGRAM} {version}"))
 }

@@ -35,10 +35,10 @@ struct Idle {
 impl Placement for Idle {
     fn start(&mut self, node: NodeId, _log: &Path) -> anyhow::Result<Pipes> {
         let ((near, far), (process, pipe)) = (duplex(PIPE_BYTES), duplex(PIPE_BYTES));
-        let ((stdout, stdin), (said, told)) = (split(near), split(far));
+        let ((stdout, stdin), (node_output, relayed)) = (split(near), split(far));
         let (says, hears) = split(pipe);
-        tokio::spawn(carry(said, hears, Duration::ZERO));
-        tokio::spawn(carry(says, told, LATE));
+        tokio::spawn(carry(node_output, hears, Duration::ZERO));
+        tokio::spawn(carry(says, relayed, LATE));
         let ends = self.ends.clone();
         let serving = tokio::spawn(async move {
             let (read, write) = split(process);
@@ -147,7 +147,7 @@ async fn the_late_exit_of_a_killed_node_is_not_attributed_to_its_restart() {
 async fn operations_are_summarized_even_if_results_cannot_be_written() {
     let dir = tempfile::tempdir().unwrap();
     let (run, service) = serving(dir.path(), Idle::default(), &[], Duration::from_secs(1));
-    service.seen.history.log.add(Operation {
+    service.observations.history.log.add(Operation {
         stage: Stage::Load,
         client: 0,
         key: 0,

@@ -13,7 +13,7 @@ use crate::control::node_end::Outbox;
 use crate::node::Node;
 
 /// Reports the job's progress to the controller.
-pub(crate) struct Course {
+pub(crate) struct Reporter {
     node: Node,
     outbox: Outbox,
     rounds: u64,
@@ -41,7 +41,7 @@ fn nanoseconds(since: Instant) -> u64 {
     u64::try_from(since.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }
 
-impl Course {
+impl Reporter {
     pub(super) fn new(node: Node, outbox: Outbox, rounds: u64, worker_count: usize) -> Self {
         Self { node, outbox, rounds, worker_count, begun: Once::new(), seen: Mutex::default() }
     }
