@@ -21,7 +21,7 @@ jobs:
         # The gate, and in parallel the lints and tests with libtorch.
         steps: ["", torch]
     container:
-      # The oldest supported system. It also has the libtorch version that the `torch` feature needs.
+      # The oldest supported system.
       image: debian:12
       # Tests create namespaces, mount file systems and use the IPv6 loopback address.
       options: --privileged --sysctl net.ipv6.conf.all.disable_ipv6=0

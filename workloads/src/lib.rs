@@ -65,7 +65,7 @@
 //!
 //! # Feature flags
 //!
-//! - `torch` adds a training engine based on libtorch 1.13. The default engine is pure Rust.
+//! - `torch` adds a training engine based on libtorch 2.16. The default engine is pure Rust.
 //! - `fuzz` exposes private decoders to fuzz targets.
 
 pub mod federated;

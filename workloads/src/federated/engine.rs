@@ -21,8 +21,7 @@ pub fn open_engine(kind: EngineKind) -> Result<Box<dyn Engine>, EngineError> {
         #[cfg(not(feature = "torch"))]
         EngineKind::Torch => Err(EngineError::Unavailable {
             engine: "torch",
-            remedy: "install libtorch 1.13 (Debian 12: apt-get install libtorch-dev) and build with \
-                     LIBTORCH=/usr cargo build --features torch, or choose the engine 'builtin'",
+            remedy: "install libtorch with scripts/install-libtorch and build with --features torch, or choose the engine 'builtin'",
         }),
     }
 }

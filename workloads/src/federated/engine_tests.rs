@@ -30,7 +30,7 @@ fn the_default_engine_is_always_available() {
     assert!(open_engine(EngineKind::Builtin).is_ok());
     if cfg!(not(feature = "torch")) {
         let error = open_engine(EngineKind::Torch).map(|_| ()).unwrap_err().to_string();
-        assert!(error.contains("--features torch") && error.contains("libtorch-dev"), "{error}");
+        assert!(error.contains("--features torch") && error.contains("scripts/install-libtorch"), "{error}");
     }
 }
 

@@ -11,7 +11,7 @@ use super::train::{
     run_fit,
 };
 
-const NAME: &str = "libtorch 1.13";
+const NAME: &str = "libtorch 2.16";
 
 /// The libtorch engine, used as a reference for the pure Rust engine. Requires the feature `torch`.
 #[derive(Debug, Default)]
@@ -35,12 +35,12 @@ impl From<tch::TchError> for EngineError {
 /// Computes the logits `[n, 10]` of a batch from the model's ten tensors.
 fn forward(tensors: &[Tensor], batch: &Batch) -> Result<Tensor, tch::TchError> {
     let n = batch.len() as i64;
-    let mut x = Tensor::f_of_slice(&batch.pixels)?.f_reshape(&[n, 3, 32, 32])?;
+    let mut x = Tensor::f_from_slice(&batch.pixels)?.f_reshape([n, 3, 32, 32])?;
     for layer in tensors[..4].chunks_exact(2) {
-        x = x.f_conv2d(&layer[0], Some(&layer[1]), &[1, 1], &[0, 0], &[1, 1], 1)?;
-        x = x.f_relu()?.f_max_pool2d(&[2, 2], &[2, 2], &[0, 0], &[1, 1], false)?;
+        x = x.f_conv2d(&layer[0], Some(&layer[1]), [1, 1], [0, 0], [1, 1], 1)?;
+        x = x.f_relu()?.f_max_pool2d([2, 2], [2, 2], [0, 0], [1, 1], false)?;
     }
-    x = x.f_reshape(&[n, 400])?;
+    x = x.f_reshape([n, 400])?;
     for layer in tensors[4..8].chunks_exact(2) {
         x = x.f_linear(&layer[0], Some(&layer[1]))?.f_relu()?;
     }
@@ -51,7 +51,7 @@ fn forward(tensors: &[Tensor], batch: &Batch) -> Result<Tensor, tch::TchError> {
 fn tensors(parameters: &[f32], trained: bool) -> Result<Vec<Tensor>, tch::TchError> {
     let tensor = |spec: &super::model::TensorSpec| {
         let shape: Vec<i64> = spec.shape.iter().map(|side| *side as i64).collect();
-        Tensor::f_of_slice(&parameters[spec.range()])?.f_reshape(&shape)?.f_set_requires_grad(trained)
+        Tensor::f_from_slice(&parameters[spec.range()])?.f_reshape(&shape)?.f_set_requires_grad(trained)
     };
     TENSORS.iter().map(tensor).collect()
 }
@@ -68,7 +68,7 @@ fn step(
     batch: &Batch,
     training: Training,
 ) -> Result<f64, tch::TchError> {
-    let labels = Tensor::f_of_slice(&batch.labels)?.f_to_kind(Kind::Int64)?;
+    let labels = Tensor::f_from_slice(&batch.labels)?.f_to_kind(Kind::Int64)?;
     let loss =
         forward(tensors, batch)?.f_cross_entropy_loss::<Tensor>(&labels, None, Reduction::Mean, -100, 0.0)?;
     loss.f_backward()?;
