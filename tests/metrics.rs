@@ -5,12 +5,12 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
+use samples::{Sample, parse};
 
 use crate::federated::{Running, start, start_in};
 use crate::keyvalue::at_a_terminal;
 use crate::leaderboard::{agent, leader, wait_for};
 use crate::network;
-use samples::{Sample, parse};
 
 #[path = "../harness/runtime/src/metrics/samples.rs"]
 mod samples;

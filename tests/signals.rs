@@ -7,8 +7,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::network;
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::network;
 
 const NODES: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use futures_util::future::{BoxFuture, LocalBoxFuture, OptionFuture};
+use replication::net::transport::identity;
 use replication::node::{Disk, LearningPlane, Network, QuicNetwork, Starting};
-use replication::transport::identity;
 use replication::{
     AdmissionState, Bootstrap, CheckpointStoreExt as _, Node, NodeConfig, NodeId, Observer, Settings,
     StoreConfig, StoreEvent,

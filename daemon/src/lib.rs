@@ -24,9 +24,9 @@ pub mod jobs;
 mod rpc;
 mod view;
 
-pub use error::{BadInput, Error};
-
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub use error::{BadInput, Error};
 
 /// Locks `mutex` even if it is poisoned, so that a panic in one task does not make the daemon's other
 /// requests fail.

@@ -8,7 +8,7 @@ use clap::Parser as _;
 common::use_allocator!();
 
 fn main() -> ExitCode {
-    replication::supervisor::silence_supervised_panics();
+    replication::support::supervisor::silence_supervised_panics();
     #[cfg(target_pointer_width = "64")]
     // SAFETY: no thread has been started yet.
     unsafe {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use replication::transport::{Class, Frame, Refusal, Transport};
+use replication::net::transport::{Class, Frame, Refusal, Transport};
 use replication::{Epoch, Node, NodeId, Timers};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -7,12 +7,11 @@ use axum::body::Body;
 use axum::http::{Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
 use replication::NodeId;
-use replication::memory::MemoryCluster;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::testkit::memory::MemoryCluster;
 use runner::probe::{Answer, Question};
 use runtime::control::codec::{LineError, LineReader, LineWriter, MAX_LINE_BYTES};
 use runtime::control::{FromNode, ToNode};
-
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

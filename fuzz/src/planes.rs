@@ -4,9 +4,9 @@ use bytes::Bytes;
 use protocols::gossip::fuzz::{gossip_message, gossip_value};
 use protocols::{backup, gossip, ledger, local, raft};
 use replication::fuzz::{again, greeting, stable};
-use replication::transport::Frame;
-use replication::transport::Refusal;
-use replication::transport::frame::{
+use replication::net::transport::Frame;
+use replication::net::transport::Refusal;
+use replication::net::transport::frame::{
     Decoder, HEADER_BYTES, MAX_UNPROVEN_BYTES, encode, encoded_len, refusal, refusal_text,
 };
 use replication::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};

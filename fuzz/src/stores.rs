@@ -9,7 +9,7 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use redb::backends::InMemoryBackend;
-use replication::storage::Batch;
+use replication::blobs::storage::Batch;
 use replication::{Digest, NodeId, Storage, Survivor};
 use workloads::federated::{self, SHARD_FILE, Source, Split};
 use workloads::tensors;

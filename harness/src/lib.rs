@@ -38,7 +38,7 @@ use schema::exit;
 /// program, or its measurements are not comparable with those of `harness`.
 #[must_use]
 pub fn main() -> ExitCode {
-    replication::supervisor::silence_supervised_panics();
+    replication::support::supervisor::silence_supervised_panics();
     // The trainers of a Flower run are daemons, which the controller starts from this executable.
     #[cfg(feature = "flower")]
     if std::env::args_os().next().is_some_and(|name| name == runner::workload::flower::DAEMON_NAME) {

@@ -111,38 +111,26 @@ pub mod store;
 pub mod support;
 pub mod testkit;
 
-// TRANSITIONAL
-// END
 pub use acknowledged::Query;
-pub use admission::{Bootstrap, admit};
-pub use backend::{AnyOptions, Backend, Options, Settings, StoreConfig, backends, described};
+pub use blobs::storage::{Storage, StorageError};
+pub use blobs::transfer::{Announcement, BlobRef, Courier, swarm};
 pub use blobs::{Blobs, PinnedBlob, Upload, UploadError};
-pub use blobs::{storage, transfer};
 pub use checkpoint::{
     Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, EPOCH_BOUND_KEY, Epoch, FileEntry, FileKind,
     HeldCheckpoint, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Metadata, NodeId, Paths,
     Phase, RETAIN_KEY, Record, Slot,
 };
-pub use config::{Compression, ConfigError, ElectionTimeout, Exchange, Payload, Site};
 pub use error::{Outcome, StoreError};
 pub use event::{AdmissionState, Observer, Silent, StoreEvent};
-pub use net::{liveness, timers, transport, wire};
+pub use net::timers::Timers;
+pub use node::admission::{Bootstrap, admit};
 pub use node::{Node, NodeConfig, NodeError};
-pub use node::{admission, recover};
-pub use storage::{Storage, StorageError};
+pub use store::backend::{AnyOptions, Backend, Options, Settings, StoreConfig, backends, described};
+pub use store::config::{Compression, ConfigError, ElectionTimeout, Exchange, Payload, Site};
 pub use store::survivor::Survivor;
+pub use store::suspicion::Suspicion;
 pub use store::{
     AnyStore, CheckpointStore, CheckpointStoreExt, Confirmation, Context, Guarantee, Guarantees,
     MemberChange, Protocol, Receipt, Status, Store, open,
 };
-pub use store::{
-    archive, backend, byzantine, config, handover, members, records, refill, settings, suitability, suspicion,
-};
-pub use supervisor::Supervisor;
-pub use support::{changes, limit, supervisor, work};
-pub use suspicion::Suspicion;
-#[cfg(feature = "conformance")]
-pub use testkit::conformance;
-pub use testkit::memory;
-pub use timers::Timers;
-pub use transfer::{Announcement, BlobRef, Courier, swarm};
+pub use support::supervisor::Supervisor;

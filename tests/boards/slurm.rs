@@ -6,11 +6,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use super::json;
 use crate::experiment::SMALL;
 use crate::netns::await_some_for;
 use crate::testbed::{LONG, PROGRAM, Testbed};
-
-use super::json;
 
 /// A Slurm cluster on the hosts of a testbed, named pi1, pi2 and so on.
 struct Slurm {

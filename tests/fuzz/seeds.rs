@@ -14,9 +14,9 @@ use bytes::Bytes;
 use protocols::gossip::{Detector, Thousandths};
 use protocols::{Backup, Gossip, Ledger, Local, Raft, RaftSubset};
 use redb::backends::InMemoryBackend;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::intercept::{Intercepted, Interceptor};
-use replication::transport::{Class, Frame, Transport, TransportError, frame, head};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::intercept::{Intercepted, Interceptor};
+use replication::net::transport::{Class, Frame, Transport, TransportError, frame, head};
 use replication::{
     AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, DEFAULT_RETAINED, ElectionTimeout, Epoch,
     Exchange, Metadata, NodeId, Payload, Phase, Settings, Silent, Site, Slot, Storage, StoreConfig, open,

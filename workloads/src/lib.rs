@@ -23,8 +23,8 @@
 //! use std::sync::Arc;
 //!
 //! use replication::NodeId;
-//! use replication::memory::MemoryCluster;
-//! use replication::transport::channel::{ChannelNetwork, LinkSpec};
+//! use replication::testkit::memory::MemoryCluster;
+//! use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 //! use workloads::keyvalue::Server;
 //! use workloads::leaderboard::{VoteError, VoteService};
 //!

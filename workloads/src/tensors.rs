@@ -10,7 +10,6 @@ use replication::MAX_PARAMETER_BYTES;
 pub use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 use safetensors::{SafeTensors, serialize};
-
 use tempfile::NamedTempFile;
 use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};

@@ -15,11 +15,11 @@ use protocols::{Backup, Gossip, Raft};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use replication::conformance::simulate;
-use replication::memory::MemoryCluster;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::intercept::{Intercepted, Interceptor};
-use replication::transport::{Class, Frame, Handler, Transport, TransportError};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::intercept::{Intercepted, Interceptor};
+use replication::net::transport::{Class, Frame, Handler, Transport, TransportError};
+use replication::testkit::conformance::simulate;
+use replication::testkit::memory::MemoryCluster;
 use replication::{AnyStore, ElectionTimeout, NodeId, Payload, Silent, Site, StoreConfig, open};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -409,7 +409,11 @@ struct Misleading(Option<NodeId>);
 
 #[async_trait]
 impl Handler for Misleading {
-    async fn handle(&self, _from: NodeId, request: Frame) -> Result<Frame, replication::transport::Refusal> {
+    async fn handle(
+        &self,
+        _from: NodeId,
+        request: Frame,
+    ) -> Result<Frame, replication::net::transport::Refusal> {
         let _: Request = workloads::keyvalue::message::decode(request)?;
         Ok(workloads::keyvalue::message::encode(&Response::Redirect { leader: self.0 }))
     }

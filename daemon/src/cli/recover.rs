@@ -5,7 +5,7 @@ use std::cell::Cell;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use futures_util::FutureExt as _;
-use replication::recover::{StoreFile, recover};
+use replication::node::recover::{StoreFile, recover};
 use replication::{Bootstrap, StorageError, Survivor};
 use tokio::time::sleep;
 

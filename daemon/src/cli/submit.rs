@@ -77,7 +77,7 @@ impl SubmitArgs {
         package: &Package,
         source: &Arc<Source>,
     ) -> anyhow::Result<JobName> {
-        let random = replication::transport::identity::secret()?;
+        let random = replication::net::transport::identity::secret()?;
         let (id, bar) = (u64::from_le_bytes(std::array::from_fn(|index| random[index])), progress_bar());
         let send = async |job: &JobName, replaces: bool| {
             let path = format!("/v1/jobs/{job}/app?id={id}&replaces={replaces}");

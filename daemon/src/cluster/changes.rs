@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use replication::transport::identity;
+use replication::net::transport::identity;
 use replication::{Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Metadata, Node, NodeId, Slot};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};

@@ -4,7 +4,7 @@ use std::fmt::{self, Write as _};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use replication::transport::identity::{self, Authority, Identity, IdentityError};
+use replication::net::transport::identity::{self, Authority, Identity, IdentityError};
 use replication::{Digest, NodeId};
 use serde::{Deserialize, Serialize};
 

@@ -28,8 +28,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use async_trait::async_trait;
+use replication::net::transport::{Frame, Handler, Refusal};
 use replication::node::{Addresses, Planes};
-use replication::transport::{Frame, Handler, Refusal};
 use replication::{Node, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -43,7 +43,6 @@ pub use self::roster::{Host, MAX_HOSTS, Roster, Trainers};
 pub(crate) use self::survey::running_peers;
 pub use self::trainer::{Directory, TrainerFile};
 use crate::Error;
-
 use crate::jobs::{self, Jobs, Readiness};
 use crate::rpc::{self, Reply, reply};
 

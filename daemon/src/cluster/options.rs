@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use replication::settings::Shared;
+use replication::store::settings::Shared;
 use replication::{Compression, Exchange, Payload, Settings};
 use serde::{Deserialize, Serialize};
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all};
 use replication::NodeId;
-use replication::admission::ClusterId;
-use replication::transport::Transport as _;
-use replication::transport::identity::Plane;
-use replication::transport::quic::{ConnectFailure, QuicConfig, QuicTransport};
+use replication::net::transport::Transport as _;
+use replication::net::transport::identity::Plane;
+use replication::net::transport::quic::{ConnectFailure, QuicConfig, QuicTransport};
+use replication::node::admission::ClusterId;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 

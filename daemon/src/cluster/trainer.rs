@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use replication::NodeId;
-use replication::transport::identity::Identity;
+use replication::net::transport::identity::Identity;
 use serde::{Deserialize, Serialize};
 
 use super::file::{parse_secret_toml, write_secret};

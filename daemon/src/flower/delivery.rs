@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use replication::NodeId;
-use replication::transport::Transport;
+use replication::net::transport::Transport;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

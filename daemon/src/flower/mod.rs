@@ -45,7 +45,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use replication::transport::{Frame, Handler, Refusal};
+use replication::net::transport::{Frame, Handler, Refusal};
 use replication::{Courier, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;

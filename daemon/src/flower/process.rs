@@ -14,7 +14,6 @@ use anyhow::{Context as _, ensure};
 use futures_util::TryStreamExt as _;
 use replication::{Blobs, PinnedBlob};
 use rustix::process::{Pid, Signal, kill_process_group};
-
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};

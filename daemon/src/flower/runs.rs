@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use replication::transport::{Frame, Handler, Refusal};
+use replication::net::transport::{Frame, Handler, Refusal};
 use replication::{Courier, Epoch, NodeId, PinnedBlob};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};

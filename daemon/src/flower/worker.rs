@@ -8,9 +8,8 @@ use std::time::Duration;
 use anyhow::bail;
 use async_trait::async_trait;
 use futures_util::future::{FutureExt as _, Shared};
-use replication::transport::{Frame, Handler, Refusal};
+use replication::net::transport::{Frame, Handler, Refusal};
 use replication::{BlobRef, Courier, NodeId, PinnedBlob};
-
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
 

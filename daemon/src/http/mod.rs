@@ -31,8 +31,8 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use axum::routing::get;
+pub use common::server::Endpoint;
 use futures_util::{StreamExt as _, stream};
-
 use tokio::time::timeout;
 use utoipa::openapi::{ComponentsBuilder, Info, OpenApi, Paths};
 use utoipa::{PartialSchema as _, ToSchema as _};
@@ -40,8 +40,6 @@ use utoipa::{PartialSchema as _, ToSchema as _};
 pub(crate) use self::cluster::{ClusterInfo, NewMember};
 pub(crate) use self::extract::{Code, Problem};
 pub(crate) use self::jobs::{CheckpointInfo, FileInfo};
-pub use common::server::Endpoint;
-
 use crate::cluster::Cluster;
 use crate::jobs::Readiness;
 

@@ -43,7 +43,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use replication::transport::{Frame, Handler, Refusal};
+use replication::net::transport::{Frame, Handler, Refusal};
 use replication::{
     AnyStore, BlobRef, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Digest, Epoch, Guarantee,
     HeldCheckpoint, Node, NodeId, PinnedBlob, Query, Receipt, Record, Slot, StoreError, Timers,

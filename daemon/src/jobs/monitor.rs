@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::transport::{Class, TransportError};
+use replication::net::transport::{Class, TransportError};
 use replication::{CheckpointStoreExt as _, NodeId, Timers};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

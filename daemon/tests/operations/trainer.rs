@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use checkpoint_store::cluster::{ClusterFile, Directory, Ports, TrainerFile};
 use checkpoint_store::flower::protocol;
-use replication::transport::identity::{Authority, Identity, Plane};
-use replication::transport::quic::{QuicConfig, QuicTransport};
-use replication::transport::{Class, Frame, Transport};
+use replication::net::transport::identity::{Authority, Identity, Plane};
+use replication::net::transport::quic::{QuicConfig, QuicTransport};
+use replication::net::transport::{Class, Frame, Transport};
 use replication::{BlobRef, Courier, Digest, NodeId};
 use serde_json::json;
 use tokio::time::timeout;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use checkpoint_store::Error;
 use checkpoint_store::jobs::Fence;
 use checkpoint_store::jobs::{JobName, Stored};
-use replication::conformance::{parameters, simulate};
+use replication::testkit::conformance::{parameters, simulate};
 use replication::{CheckpointStoreExt as _, NodeId, Upload};
 use tokio::time::{Instant, sleep, timeout};
 

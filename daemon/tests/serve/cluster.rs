@@ -10,13 +10,13 @@ use checkpoint_store::Error;
 use checkpoint_store::daemon::LEARNING_PLANE;
 use checkpoint_store::jobs::Fence;
 use checkpoint_store::jobs::{JobName, Jobs, Stored};
-use replication::conformance::parameters;
+use replication::blobs::storage::SimulatedDisk;
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::intercept::Intercepted;
+use replication::net::transport::{Class, Lane, Transport};
 use replication::node::{Disk, Network, Planes};
-use replication::settings::{Conditions, Shared};
-use replication::storage::SimulatedDisk;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::intercept::Intercepted;
-use replication::transport::{Class, Lane, Transport};
+use replication::store::settings::{Conditions, Shared};
+use replication::testkit::conformance::parameters;
 use replication::{
     AdmissionState, Backend, Blobs, Bootstrap, Compression, Digest, Epoch, Exchange, MAX_PARAMETER_BYTES,
     Node, NodeConfig, NodeError, NodeId, Observer, Payload, Settings, StoreConfig, StoreEvent,

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use checkpoint_store::Error;
 use checkpoint_store::jobs::{Catalog, Change, Jobs};
-use replication::conformance::{parameters, simulate};
-use replication::storage::DiskFault;
+use replication::blobs::storage::DiskFault;
+use replication::testkit::conformance::{parameters, simulate};
 use replication::{
     Bootstrap, Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, Metadata, NodeId, RETAIN_KEY,
     StoreError, Survivor,

@@ -1,7 +1,7 @@
 //! Tests hosts that start with an empty disk, a wiped disk or a disk restored from an old backup.
 
 use replication::AdmissionState::{Empty, NoQuorum, OtherCluster, Recovered, Refilling, RolledBack};
-use replication::conformance::simulate;
+use replication::testkit::conformance::simulate;
 use replication::{Bootstrap, CheckpointStoreExt as _, NodeId};
 
 use crate::cluster::{Cluster, STORES, job, latest};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use checkpoint_store::Error;
 use checkpoint_store::jobs::{Change, Fence, JobName, Jobs, LeaseClaim, LeaseState, Terms};
 use replication::NodeId;
-use replication::conformance::simulate;
+use replication::testkit::conformance::simulate;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{BOUND, Cluster, STORES, job, read, value};

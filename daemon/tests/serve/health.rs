@@ -5,8 +5,8 @@ use std::time::Duration;
 use checkpoint_store::Error;
 use checkpoint_store::jobs::{Fence, LeaseState, Terms};
 use replication::NodeId;
-use replication::conformance::{parameters, simulate};
-use replication::storage::DiskFault;
+use replication::blobs::storage::DiskFault;
+use replication::testkit::conformance::{parameters, simulate};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{BOUND, Cluster, RETRY_PAUSE, STORES, job};

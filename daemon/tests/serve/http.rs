@@ -9,7 +9,7 @@ use checkpoint_store::jobs::{Jobs, Readiness};
 use futures_util::stream;
 use http_body_util::BodyExt as _;
 use replication::NodeId;
-use replication::conformance::parameters;
+use replication::testkit::conformance::parameters;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
@@ -71,7 +71,7 @@ async fn a_job_writes_on_the_leader_and_is_read_on_every_host() {
 
     let (status, leader) = call_json(&two, "POST", "/v1/leader/claim", "{}").await;
     assert_eq!((status, &leader["node"], &leader["here"]), (200, &2.into(), &true.into()));
-    replication::conformance::until("node 1 to follow", || one.leader() == two.leader()).await;
+    replication::testkit::conformance::until("node 1 to follow", || one.leader() == two.leader()).await;
     let (status, refused) = call_json(&one, "PUT", &path(5, epoch), "older").await;
     assert_eq!((status, &refused["leader"]["node"]), (409, &2.into()), "{refused}");
 

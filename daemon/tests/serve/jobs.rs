@@ -3,7 +3,7 @@
 use checkpoint_store::Error;
 use checkpoint_store::jobs::{Change, Fence, JobName, Jobs, MAX_NAME_BYTES, Mode, Retention};
 use replication::CheckpointStoreExt as _;
-use replication::conformance::{parameters, simulate};
+use replication::testkit::conformance::{parameters, simulate};
 
 use crate::cluster::{Cluster, STORES, job, latest, read, value};
 

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use async_trait::async_trait;
 use replication::NodeId;
-use replication::transport::intercept::Interceptor;
-use replication::transport::{Class, Frame, Transport, TransportError};
+use replication::net::transport::intercept::Interceptor;
+use replication::net::transport::{Class, Frame, Transport, TransportError};
 use tokio::sync::watch;
 
 /// The hosts that currently receive no records.

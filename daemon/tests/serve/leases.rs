@@ -8,7 +8,7 @@ use checkpoint_store::jobs::{
     Change, Control, Fence, JobName, JobState, JobStatus, Jobs, LeaseClaim, LeaseState, Release, Terms,
 };
 use replication::NodeId;
-use replication::conformance::simulate;
+use replication::testkit::conformance::simulate;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{BOUND, Cluster, STORES, job, read, value};
@@ -214,7 +214,7 @@ fn a_lease_is_kept_for_ten_minutes_on_a_slow_link_that_is_busy() {
         let (begun, mut round) = (Instant::now(), 1);
         while begun.elapsed() < Duration::from_secs(600) {
             round += 1;
-            let bytes = replication::conformance::parameters(round, 4_000_000);
+            let bytes = replication::testkit::conformance::parameters(round, 4_000_000);
             holder.jobs.put(&job(), round, Fence::Lease(token), bytes).await.unwrap();
         }
         assert_eq!(*standby.claim.state.borrow(), LeaseState::Waiting);

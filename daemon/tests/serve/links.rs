@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use replication::CheckpointStoreExt as _;
-use replication::conformance::{parameters, simulate};
+use replication::testkit::conformance::{parameters, simulate};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, STORES, value};

@@ -26,9 +26,9 @@ use checkpoint_store::jobs::{Copies, Fence, JobName, Jobs, LeaseState, Retention
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use replication::conformance::{parameters, simulate, with_random_limits};
-use replication::storage::DiskFault;
+use replication::blobs::storage::DiskFault;
 use replication::swarm::LEAST_BYTES;
+use replication::testkit::conformance::{parameters, simulate, with_random_limits};
 use replication::{Bootstrap, CheckpointStoreExt as _, Digest, NodeId};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};

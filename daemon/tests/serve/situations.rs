@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use replication::conformance::{parameters, simulate};
-use replication::transport::Class;
+use replication::net::transport::Class;
+use replication::testkit::conformance::{parameters, simulate};
 use replication::{CheckpointStoreExt as _, Digest, Epoch, NodeId};
 use tokio::time::{sleep, timeout};
 

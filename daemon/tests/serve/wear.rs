@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use checkpoint_store::jobs::{Change, Fence, MAX_RETAINED, Mode, Retention};
-use replication::conformance::{parameters, simulate};
+use replication::testkit::conformance::{parameters, simulate};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, STORES, job, read};

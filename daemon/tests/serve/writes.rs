@@ -5,7 +5,7 @@ use std::time::Duration;
 use checkpoint_store::Error;
 use checkpoint_store::jobs::Fence;
 use replication::CheckpointStoreExt as _;
-use replication::conformance::{parameters, simulate};
+use replication::testkit::conformance::{parameters, simulate};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, STORES, job, latest, value};

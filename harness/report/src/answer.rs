@@ -256,6 +256,10 @@ fn failure(series: &Series<'_>, trials: &[&Trial]) -> Option<String> {
     (!phrases.is_empty()).then(|| phrases.join(" and "))
 }
 
+fn is_byzantine_tolerant(backend: &str) -> bool {
+    replication::described(backend).is_some_and(|backend| backend.is_byzantine_tolerant)
+}
+
 /// Returns how many simultaneous node failures the trial's store tolerates. The number is derived from the
 /// replication guarantee recorded with the first checkpoint, such as `majority_of_5`.
 fn survived_losses(trial: &Trial) -> Option<u64> {
@@ -263,7 +267,7 @@ fn survived_losses(trial: &Trial) -> Option<u64> {
     if let Some(voters) = promise.strip_prefix("majority_of_") {
         let others = voters.parse::<u64>().ok()?.checked_sub(1)?;
         // Byzantine fault tolerance needs 3f + 1 nodes instead of 2f + 1.
-        return Some(others / if trial.cell.get("backend") == "ledger" { 3 } else { 2 });
+        return Some(others / if is_byzantine_tolerant(trial.cell.get("backend")) { 3 } else { 2 });
     }
     let replicas: u64 = promise.strip_suffix("_holders")?.parse().ok()?;
     Some(replicas.checked_sub(1)?.min(nodes_of(trial)?.saturating_sub(replicas)))
@@ -357,7 +361,11 @@ fn losses(trials: &[&Trial]) -> Option<String> {
 /// multiple of that of Raft and gossip.
 fn byzantine_cost(stores: &[Store<'_>]) -> Option<String> {
     let of = |backend: &str| stores.iter().rfind(|store| store.backend == backend);
-    let ledger = of("ledger")?;
+    // The sentence holds only if no other backend of the comparison tolerates Byzantine nodes.
+    let is_alone = |ledger: &&Store<'_>| {
+        stores.iter().all(|other| other.backend == ledger.backend || !is_byzantine_tolerant(&other.backend))
+    };
+    let ledger = of("ledger").filter(is_alone)?;
     let beside = |name: &str| {
         let found = ratio(&ledger.bytes, &of(name)?.bytes, CONFIDENCE)?;
         Some(format!("{:.1} times the traffic of {name}", found.ratio))

@@ -35,13 +35,12 @@ pub mod table;
 mod tables;
 
 // Registers the backends.
-#[cfg(test)]
-use protocols as _;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use answer::Answer;
 use figures::Drawn;
+#[cfg(test)]
+use protocols as _;
 pub use publish::{check, publish};
 use reference::Reference;
 use schema::rows::Source;

@@ -148,8 +148,9 @@ fn push(values: &mut VecDeque<u64>, value: u64) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use runtime::capture::Count;
+
+    use super::*;
 
     #[test]
     fn ports_without_packets_have_rows_and_rates_are_of_the_last_interval() {

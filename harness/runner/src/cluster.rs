@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use replication::settings::{Membership, Replicas};
-use replication::suitability::Resources;
+use replication::store::settings::{Membership, Replicas};
+use replication::store::suitability::Resources;
 use replication::{CheckpointId, Epoch, NodeId, Slot, StoreEvent};
 use runtime::control::{Counted, HeldCheckpoint, Lifecycle, NodeEvent, Status, UNASKED};
 use runtime::meter::Usage;

@@ -299,10 +299,10 @@ fn doubts(host: &Host, checked: &Checked) -> Vec<(String, String)> {
 #[cfg(test)]
 mod tests {
     use replication::Digest;
+    use runtime::board::Board;
     use schema::example;
 
     use super::*;
-    use runtime::board::Board;
 
     fn checked() -> Checked {
         let board = Board {

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use replication::recover::{StoreFile, recover};
+use replication::node::recover::{StoreFile, recover};
 use replication::{NodeId, StorageError, Survivor};
 use schema::exit::Usage;
 use schema::plan::DiskStore;

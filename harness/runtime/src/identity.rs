@@ -5,7 +5,7 @@ use std::fmt;
 
 use common::flower::TRAINER_BASE;
 use replication::NodeId;
-use replication::transport::identity as transport;
+use replication::net::transport::identity as transport;
 use schema::plan::{Plan, WorkloadPlan};
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use replication::work::{self, WorkTime};
+use replication::support::work::{self, WorkTime};
 use serde::{Deserialize, Serialize};
 
 use crate::clock;

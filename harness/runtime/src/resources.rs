@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use replication::Digest;
-use replication::suitability::Resources;
+use replication::store::suitability::Resources;
 
 use crate::clock;
 use crate::meter;

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use replication::settings::Shared;
+use replication::store::settings::Shared;
 use replication::{Exchange, Payload, Settings};
 use workloads::federated::{Config, EngineKind, Partition, Policy, Profile, Training};
 use workloads::keyvalue::Freshness;

@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-pub use replication::settings::exact_ms;
-
+pub use replication::store::settings::exact_ms;
 pub use replication::support::duration::{Bare, MAX_DURATION, parse_duration};
 
 /// Parses a range such as `1000-2000ms` or `1s-2s`. A lower bound without a unit uses the unit of the upper

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
-use replication::settings::{Conditions, Description, Shared};
+use replication::store::settings::{Conditions, Description, Shared};
 use replication::{Backend, Compression, Exchange, Payload, Settings};
 use schema::exit::Usage;
 use schema::link::Link;

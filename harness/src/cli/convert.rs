@@ -7,7 +7,7 @@ use std::path::Path;
 
 use clap::ValueEnum;
 use replication::NodeId;
-use replication::settings::StorageMedium;
+use replication::store::settings::StorageMedium;
 use schema::exit::Usage;
 use schema::fault::replay::{self, Replay};
 use schema::inventory::Inventory;
@@ -211,7 +211,7 @@ impl RunArgs {
         let joining = self.member.iter().filter(|change| change.leaver().is_none()).count() as u64;
         // Reserve addresses for `harness kv add-node` only if the nodes run on this machine. With remote
         // hosts, each added node would need a host of its own.
-        let adds = self.store.backend.description().name == "raft" && !self.placement.is_remote();
+        let adds = self.store.backend.description().removes_members && !self.placement.is_remote();
         let addable = if adds && self.workload.kv.cluster_file.is_some() { ADDABLE } else { 0 };
         joining + addable
     }

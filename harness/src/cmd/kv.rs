@@ -4,10 +4,9 @@ use std::io::{self, BufRead, IsTerminal as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::kv::{Action, HELP};
 use anyhow::Context as _;
-use replication::transport::Transport as _;
-use replication::transport::quic::QuicTransport;
+use replication::net::transport::Transport as _;
+use replication::net::transport::quic::QuicTransport;
 use runner::workload::kv::record::{Figures, missed_rate, per_second};
 use runtime::kv::cluster::ClusterAddress;
 use runtime::kv::load::{ClientCommand, ClientEvent, Clients};
@@ -23,6 +22,7 @@ use workloads::keyvalue::{Client, Delivery, Freshness};
 
 use super::print;
 use crate::cli::{KvArgs, KvCommand};
+use crate::kv::{Action, HELP};
 
 pub(super) fn run(args: &KvArgs) -> anyhow::Result<Exit> {
     if let Some(KvCommand::Action(action)) = &args.command {

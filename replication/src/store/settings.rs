@@ -55,6 +55,8 @@ pub struct Description {
     pub changes_members: bool,
     /// Whether a store can be reopened with a different set of nodes.
     pub removes_members: bool,
+    /// Whether the backend tolerates Byzantine nodes: `f` of `3f + 1`.
+    pub is_byzantine_tolerant: bool,
     /// Whether the backend stores signatures, in which case the nodes' signing keys must never change.
     pub stores_signatures: bool,
     /// Whether the store forwards a worker's writes to the leader. If not, the worker proposes them itself.
@@ -82,6 +84,7 @@ impl Description {
             replaces_voters: false,
             changes_members: false,
             removes_members: false,
+            is_byzantine_tolerant: false,
             stores_signatures: false,
             forwards_writes: true,
             limits_uploads: false,

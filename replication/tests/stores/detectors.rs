@@ -9,9 +9,8 @@ use std::time::Duration;
 use protocols::Gossip;
 use protocols::gossip::{Detector, Thousandths};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::{
-    AnyStore, CheckpointStoreExt as _, NodeId, Settings, Silent, Site, StoreConfig, conformance, open,
-};
+use replication::testkit::conformance;
+use replication::{AnyStore, CheckpointStoreExt as _, NodeId, Settings, Silent, Site, StoreConfig, open};
 use tokio::time::{Instant, sleep, sleep_until};
 
 const NODES: u64 = 5;

@@ -8,6 +8,8 @@ use std::time::Duration;
 use protocols::{Raft, RaftSubset};
 use replication::Store;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::intercept::{Intercepted, Interceptor};
+use replication::net::transport::{Class, Frame, Transport, TransportError};
 use replication::testkit::conformance::{parameters, until};
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt as _, ElectionTimeout, Epoch, Guarantee,
@@ -30,7 +32,26 @@ impl Observer for EventLog {
     }
 }
 
+/// Holds back all requests to one node. Unlike a cut link, this lets the node get answers to its own requests.
+#[derive(Debug, Clone, Default)]
+struct Muted(watch::Sender<Option<NodeId>>);
+
+#[async_trait::async_trait]
+impl Interceptor for Muted {
+    async fn request(
+        &self,
+        inner: &dyn Transport,
+        to: NodeId,
+        class: Class,
+        request: Frame,
+    ) -> Result<Frame, TransportError> {
+        self.0.subscribe().wait_for(|muted| *muted != Some(to)).await.map(drop).unwrap();
+        inner.request(to, class, request).await
+    }
+}
+
 struct Cluster {
+    muted: Muted,
     network: ChannelNetwork,
     config: StoreConfig,
     stores: BTreeMap<NodeId, Arc<Store>>,
@@ -56,8 +77,14 @@ impl Cluster {
         };
         let link = LinkSpec { delay: Duration::from_millis(1), ..LinkSpec::default() };
         let network = ChannelNetwork::new(seed, link, config.nodes.iter().copied());
-        let mut cluster =
-            Self { network, config, stores: BTreeMap::new(), events: BTreeMap::new(), round: 0 };
+        let mut cluster = Self {
+            muted: Muted::default(),
+            network,
+            config,
+            stores: BTreeMap::new(),
+            events: BTreeMap::new(),
+            round: 0,
+        };
         for node in 1..=nodes {
             cluster.open(node, false, None).await;
         }
@@ -69,7 +96,10 @@ impl Cluster {
         let mut config = self.config.clone();
         config.nodes.insert(node);
         let events = EventLog(watch::Sender::new(Vec::new()));
-        let mut site = Site::new(self.network.join(node), Arc::new(events.clone()));
+        let mut site = Site::new(
+            Intercepted::new(self.network.join(node), self.muted.clone()),
+            Arc::new(events.clone()),
+        );
         (site.joins, site.replaces) = (joins, replaces.map(NodeId));
         // Give nodes with higher IDs faster CPUs, so that they rank higher when voters are chosen.
         site.resources.cpu_mb_per_s = 1000 * node.0;
@@ -216,14 +246,9 @@ async fn a_member_that_lost_its_state_cannot_rejoin_under_its_old_id() {
     let follower = (1..=3).find(|node| leader.0 != *node).unwrap();
     cluster.network.crash(NodeId(follower));
     cluster.stores.remove(&NodeId(follower)).unwrap().close().await;
-    // Cut the link to the leader while the follower restarts, so that the follower's log is still empty when
-    // it asks to join.
-    cluster.network.cut(leader, NodeId(follower));
+    // Keep the leader's messages away, so that the follower's log is still empty when it asks to join.
+    cluster.muted.0.send_replace(Some(NodeId(follower)));
     cluster.open(follower, true, None).await;
-    cluster.network.repair();
-    // Keep the leader's entries away from it too: in a debug build, openraft 0.10.0-alpha.37 asserts that no
-    // follower's log shrinks.
-    cluster.network.omit(NodeId(follower), false, true);
     let refused = || {
         cluster.events[&leader].0.borrow().iter().any(|event| {
             matches!(event, StoreEvent::Refused { from, reason }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join};
-use replication::transport::Class;
+use replication::net::transport::Class;
 use replication::{
     CheckpointId, CheckpointStoreExt as _, Epoch, HeldCheckpoint, Metadata, NodeId, Phase, Slot, StoreError,
     Timers,

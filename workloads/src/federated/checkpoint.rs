@@ -3,7 +3,7 @@
 //! lists them.
 
 use bytes::Bytes;
-use replication::transport::head;
+use replication::net::transport::head;
 use replication::{
     Blob, Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Digest, EPOCH_BOUND_KEY,
     HeldCheckpoint, Metadata, Slot, StoreError,

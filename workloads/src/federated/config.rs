@@ -39,7 +39,7 @@ pub enum Policy {
     First,
     /// The node with the lowest mean round-trip time to its peers.
     Latency,
-    /// The node with the highest suitability score (see [`replication::suitability`]).
+    /// The node with the highest suitability score (see [`replication::store::suitability`]).
     Suitability,
     /// The aggregator role rotates through all nodes at a fixed interval (Behera et al. 2021).
     Rotate {

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use replication::fuzz::{again, stable};
-use replication::transport::{Frame, Refusal};
+use replication::net::transport::{Frame, Refusal};
 use replication::{Digest, Epoch, NodeId};
 
 use super::checkpoint;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use replication::transport::Transport;
+use replication::net::transport::Transport;
 use replication::{AnyStore, Blob, Courier, Digest, Epoch, NodeId, StoreError};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use replication::transport::Transport;
+use replication::net::transport::Transport;
 use replication::{AnyStore, Exchange};
 
 use super::config::Config;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::transport::{Class, Transport};
+use replication::net::transport::{Class, Transport};
 use replication::{NodeId, Timers};
 use tokio::time::{Instant, MissedTickBehavior};
 

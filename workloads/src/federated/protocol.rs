@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use replication::transport::{Frame, Refusal, head};
+use replication::net::transport::{Frame, Refusal, head};
 use replication::{Digest, Epoch, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

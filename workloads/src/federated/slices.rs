@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
-use replication::transport::{Class, Transport, TransportError};
+use replication::net::transport::{Class, Transport, TransportError};
 use replication::{NodeId, Timers};
 
 use super::average::Average;

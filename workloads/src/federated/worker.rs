@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use replication::transport::{Class, Frame, Handler, Refusal, Transport};
+use replication::net::transport::{Class, Frame, Handler, Refusal, Transport};
 use replication::{
     AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt as _, Courier, Digest, Epoch, Metadata,
     NodeId, Phase, PinnedBlob, Slot, Timers,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use replication::NodeId;
-use replication::transport::{Class, Transport, TransportError};
+use replication::net::transport::{Class, Transport, TransportError};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::message::{
@@ -431,7 +431,7 @@ impl Client {
     fn handle_response(
         &mut self,
         operation: &mut Operation,
-        answer: Result<replication::transport::Frame, TransportError>,
+        answer: Result<replication::net::transport::Frame, TransportError>,
     ) -> Result<Next, ClientError> {
         let protocol = |reason: String| Err(ClientError::Protocol { reason });
         let response = match answer {

@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use replication::net::transport::head;
 use serde::{Deserialize, Serialize};
 
 use super::message::{Change, Effect, Refused};
-use replication::transport::head;
 
 /// Maximum number of remembered keys. Beyond that the oldest key is evicted, and a retry of its change would
 /// be applied again.

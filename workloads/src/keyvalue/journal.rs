@@ -2,7 +2,7 @@
 //! due.
 
 use bytes::Bytes;
-use replication::transport::{Refusal, head};
+use replication::net::transport::{Refusal, head};
 use replication::{
     Checkpoint, CheckpointId, DEFAULT_RETAINED, EPOCH_BOUND_KEY, Epoch, Guarantee, Guarantees, Metadata,
     Phase, Slot,

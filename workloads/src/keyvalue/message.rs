@@ -5,7 +5,7 @@
 //! again before they execute it.
 
 use bytes::Bytes;
-use replication::transport::{Frame, Refusal, head};
+use replication::net::transport::{Frame, Refusal, head};
 use replication::{Epoch, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

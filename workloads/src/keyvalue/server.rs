@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use replication::transport::{Frame, Handler, Refusal};
+use replication::net::transport::{Frame, Handler, Refusal};
 use replication::{AnyStore, CheckpointStoreExt as _, Epoch, NodeId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};

@@ -33,9 +33,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use replication::NodeId;
 use serde::{Deserialize, Serialize};
-use workloads::keyvalue::message::Command;
-
 pub(crate) use server::FloodServer;
+use workloads::keyvalue::message::Command;
 
 /// Commands by the node that proposed them.
 pub(crate) type Known = BTreeMap<NodeId, Vec<Command>>;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use async_trait::async_trait;
 use bytes::Bytes;
 use replication::NodeId;
-use replication::transport::{Class, Frame, Handler, Refusal, Transport, head};
+use replication::net::transport::{Class, Frame, Handler, Refusal, Transport, head};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use workloads::keyvalue::machine::Machine;

@@ -8,9 +8,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use protocols::Raft;
+use replication::net::transport::Transport;
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::testkit::faults::Disk;
-use replication::transport::Transport;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
     AnyStore, CheckpointStoreExt as _, Digest, ElectionTimeout, Exchange, NodeId, Payload, Phase, Settings,
     Silent, Site, Slot, Storage, StoreConfig,

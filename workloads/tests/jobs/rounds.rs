@@ -215,10 +215,10 @@ async fn workers_reject_an_epoch_that_the_store_has_not_reported() {
     let epoch = replication::Epoch { counter: u64::MAX, node: impostor };
     let head = postcard::to_stdvec(&(epoch, 1_u64, Digest::of(b""))).unwrap();
     // 65 is the message tag of a fit instruction (the private constant `protocol::FIT`).
-    let instruction = replication::transport::Frame::new(65, head);
+    let instruction = replication::net::transport::Frame::new(65, head);
     let response = job.nodes[&impostor].learning.request(
         victim,
-        replication::transport::Class::LearningControl,
+        replication::net::transport::Class::LearningControl,
         instruction,
     );
     let refusal = response.await.unwrap_err().to_string();

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use replication::transport::Class;
+use replication::net::transport::Class;
 use replication::{Digest, Exchange, NodeId};
 use workloads::federated::{Config, EngineKind, Event, Profile};
 

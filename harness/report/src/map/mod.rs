@@ -7,7 +7,6 @@
 mod tables;
 
 use serde::{Deserialize, Serialize};
-
 pub use tables::{percent, show_bytes_or_dash, show_ns_or_dash};
 
 /// Name of the CSV file, with one row per run, in the results folder of `harness map`.

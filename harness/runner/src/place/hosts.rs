@@ -299,8 +299,9 @@ async fn pass_news(host: ChildStdout, mut news: DuplexStream) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use runtime::control::FromNode;
+
+    use super::*;
 
     const SIGN: &str = r#"{"type":"clock_probe","request_id":0}"#;
 

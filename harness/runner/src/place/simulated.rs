@@ -128,6 +128,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::time::Duration;
 
+    use runtime::simulation::block_on;
     use schema::example;
     use schema::plan::PlacementKind;
     use tokio::time::Instant;
@@ -138,7 +139,6 @@ mod tests {
     use crate::progress::Progress;
     use crate::record::Outcome;
     use crate::run::Setup;
-    use runtime::simulation::block_on;
 
     /// A `tracing` subscriber that causes a panic inside openraft. It panics once, when one of the leader's
     /// heartbeat tasks first logs after the given time.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use replication::NodeId;
-use replication::transport::{DatagramCount, Traffic};
+use replication::net::transport::{DatagramCount, Traffic};
 use runtime::capture::{Direction, InterfaceCounts};
 use runtime::control::{Captured, Status};
 use schema::rows::{self, CaptureTotal, Source};
@@ -279,8 +279,9 @@ impl TrafficSummary {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use runtime::capture::{Count, Interval};
+
+    use super::*;
 
     fn captured(bytes: u64, dropped_packets: u64) -> Captured {
         let count = |port, direction, bytes| Count { port, direction, packets: 2, bytes };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use replication::NodeId;
-use replication::transport::{Class, DatagramCount, Lane, Traffic};
+use replication::net::transport::{Class, DatagramCount, Lane, Traffic};
 use runtime::control::Counted;
 use schema::rows::DATAGRAM_HEADER_BYTES;
 use serde::{Deserialize, Serialize};

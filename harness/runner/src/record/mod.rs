@@ -18,7 +18,6 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-pub use self::cost::Cost;
 use anyhow::Context as _;
 pub use capture::{CaptureBook, Ports, TrafficSummary};
 pub use event::ControllerEvent;
@@ -39,6 +38,8 @@ pub use summary::{AnySummary, FinalCheckpoint, RunSummary, Summary};
 use time::OffsetDateTime;
 pub use traffic::{Sent, traffic_of};
 use workloads::federated::Event;
+
+pub use self::cost::Cost;
 
 /// Maximum number of results folders with the same time and host in their name. A numeric suffix
 /// distinguishes them.
@@ -354,9 +355,9 @@ pub(crate) fn is_progress(event: &NodeEvent) -> bool {
 #[cfg(test)]
 mod tests {
     use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot, StoreEvent};
+    use runtime::control::Status;
 
     use super::*;
-    use runtime::control::Status;
 
     fn finished(round: u64) -> NodeEvent {
         NodeEvent::Federated(Event::RoundFinished {

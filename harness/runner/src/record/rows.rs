@@ -1,6 +1,6 @@
 //! Converts node events and statuses to table rows.
 
-use replication::suitability::Resources;
+use replication::store::suitability::Resources;
 use replication::{Guarantee, NodeId, Slot, StoreEvent};
 use runtime::control::{NodeEvent, Status};
 use schema::rows::{AsOf, Checkpoint, Node, RareEvent, Round};

@@ -4,13 +4,12 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use replication::Payload;
 use runtime::flower_memory::FlowerMemory;
 use serde::{Deserialize, Serialize};
 
 use super::Cost;
-
 use super::{FailoverSummary, Outcome, TrafficSummary};
-use replication::Payload;
 
 /// The newest acknowledged global checkpoint of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

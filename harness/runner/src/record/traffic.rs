@@ -2,8 +2,8 @@
 //! class and by connection.
 
 use replication::NodeId;
-use replication::liveness::LivenessCount;
-use replication::transport::{Class, Traffic};
+use replication::net::liveness::LivenessCount;
+use replication::net::transport::{Class, Traffic};
 use runtime::control::{Counted, Status};
 use schema::rows;
 
@@ -119,7 +119,7 @@ impl std::iter::Sum for Sent {
 
 #[cfg(test)]
 mod tests {
-    use replication::transport::{DatagramCount, FrameCount};
+    use replication::net::transport::{DatagramCount, FrameCount};
 
     use super::*;
 

@@ -31,8 +31,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use replication::NodeId;
-use replication::settings::Shortfall;
-use replication::transport::identity::CLIENT;
+use replication::net::transport::identity::CLIENT;
+use replication::store::settings::Shortfall;
 use runtime::board::Board;
 use runtime::clock;
 use runtime::control::controller_end::{Incoming, Links};

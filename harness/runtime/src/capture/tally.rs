@@ -141,11 +141,10 @@ impl Tally {
 
 #[cfg(test)]
 mod tests {
+    use Direction::{Egress, Ingress};
     use proptest::prelude::*;
 
     use super::*;
-
-    use Direction::{Egress, Ingress};
 
     /// Counts a UDP packet of any length from its header alone.
     fn udp(tally: &mut Tally, direction: Direction, length: u16, id: u16, fragment: u16, ports: (u16, u16)) {

@@ -8,13 +8,12 @@ pub mod codec;
 pub mod controller_end;
 pub mod node_end;
 
-pub use replication::HeldCheckpoint;
-
 use std::path::PathBuf;
 
-use replication::liveness::LivenessCount;
-use replication::suitability::Resources;
-use replication::transport::{DatagramCount, FrameCount, Traffic};
+pub use replication::HeldCheckpoint;
+use replication::net::liveness::LivenessCount;
+use replication::net::transport::{DatagramCount, FrameCount, Traffic};
+use replication::store::suitability::Resources;
 use replication::{Bootstrap, Epoch, NodeId, StoreEvent};
 use schema::plan::Plan;
 use serde::{Deserialize, Serialize};

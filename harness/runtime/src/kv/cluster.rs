@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use replication::NodeId;
-use replication::transport::identity::Plane;
-use replication::transport::quic::{QuicConfig, QuicTransport};
+use replication::net::transport::identity::Plane;
+use replication::net::transport::quic::{QuicConfig, QuicTransport};
 use schema::exit::Usage;
 use schema::files;
 use schema::plan::Plan;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use replication::NodeId;
-use replication::transport::Transport as _;
-use replication::transport::quic::QuicTransport;
+use replication::net::transport::Transport as _;
+use replication::net::transport::quic::QuicTransport;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};

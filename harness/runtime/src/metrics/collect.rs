@@ -9,8 +9,8 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use replication::NodeId;
-use replication::transport::{DatagramCount, FrameCount, Traffic};
-use replication::work::WorkTime;
+use replication::net::transport::{DatagramCount, FrameCount, Traffic};
+use replication::support::work::WorkTime;
 use schema::plan::Plan;
 
 use super::observed::Observed;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use replication::transport::{FrameCount, Traffic};
+use replication::net::transport::{FrameCount, Traffic};
 use replication::{Epoch, Suspicion};
 use schema::plan::Plan;
 use schema::units::nanoseconds;

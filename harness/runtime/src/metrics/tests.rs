@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use replication::transport::{Class, FrameCount, Traffic};
+use replication::net::transport::{Class, FrameCount, Traffic};
 use replication::{
     CheckpointId, Digest, Epoch, Guarantee, Observer as _, Phase, Slot, StoreEvent, Suspicion,
 };

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use replication::NodeId;
-use replication::byzantine::falsify;
+use replication::net::transport::route::LinkModel as _;
 use replication::node::{Addresses, Faults, Network, QuicNetwork};
-use replication::transport::route::LinkModel as _;
+use replication::store::byzantine::falsify;
 use schema::plan::Plan;
 
 use super::simulated::Simulation;

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use replication::node::{Disk, Planes};
-use replication::suitability::Resources;
-use replication::work::{self, WorkTime};
+use replication::store::suitability::Resources;
+use replication::support::work::{self, WorkTime};
 use replication::{CheckpointStoreExt as _, NodeConfig, Observer, StoreConfig, StoreError, StoreEvent};
 use schema::plan::{CaptureMode, PlacementKind, Plan, WorkloadPlan};
 use tokio::runtime::Handle;

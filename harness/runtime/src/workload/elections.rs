@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use replication::transport::Transport;
+use replication::net::transport::Transport;
 use replication::{AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Metadata, Phase, Slot};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use common::server::{Listener, REQUEST_TIMEOUT};
-use replication::transport::Transport;
+use replication::net::transport::Transport;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use workloads::keyvalue::Server;

@@ -22,11 +22,10 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use replication::NodeId;
-use serde::{Deserialize, Serialize};
-
 pub use change::Change;
 pub use cut::CutLinks;
+use replication::NodeId;
+use serde::{Deserialize, Serialize};
 
 use crate::units::{Bare, exact_ms, nanoseconds, parse_duration};
 

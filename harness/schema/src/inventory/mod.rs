@@ -20,7 +20,6 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 
-use crate::resources::Override;
 use host::is_host_name;
 pub use host::{DEFAULT_PROGRAM, Host};
 pub use launcher::Launcher;
@@ -30,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::exit::Usage;
+use crate::resources::Override;
 
 /// The group that every host is in.
 const ALL: &str = "all";

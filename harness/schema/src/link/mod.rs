@@ -28,7 +28,7 @@ mod topology;
 use std::path::Path;
 use std::time::Duration;
 
-use replication::transport::quic::impair::Impairment;
+use replication::net::transport::quic::impair::Impairment;
 use serde::{Deserialize, Serialize};
 
 pub use self::model::{Links, parse_trace};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use replication::NodeId;
-use replication::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route, Trace};
+use replication::net::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route, Trace};
 
 use super::topology::{MeshRoutes, Shape};
 use super::{Link, Topology, read_input};
@@ -142,7 +142,6 @@ impl LinkModel for Links {
 #[cfg(test)]
 mod tests {
     use super::*;
-
     use crate::link::load;
 
     #[test]

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use replication::NodeId;
-use replication::transport::route::{Bottleneck, Capacity, Queue, Route};
+use replication::net::transport::route::{Bottleneck, Capacity, Queue, Route};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 

@@ -14,10 +14,9 @@ pub mod workload;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
-use crate::resources::Override;
 use clap::ValueEnum;
 pub use metrics_at::MetricsAt;
-use replication::settings::{Description, Membership, QuorumRule, Shortfall, StorageMedium};
+use replication::store::settings::{Description, Membership, QuorumRule, Shortfall, StorageMedium};
 use replication::{Exchange, NodeId, Settings};
 use serde::{Deserialize, Serialize};
 pub use validate::validate_nodes;
@@ -29,6 +28,7 @@ use crate::exit::Usage;
 use crate::fault::{Change, Fault, Kind};
 use crate::inventory::Inventory;
 use crate::link::{Link, Links, Topology};
+use crate::resources::Override;
 
 /// Number of training samples in CIFAR-10 and in the synthetic dataset.
 pub const TRAIN_EXAMPLES: u64 = 50_000;
@@ -424,7 +424,7 @@ pub fn workers_of(nodes: u64, aggregator_trains: bool) -> u64 {
 #[cfg(test)]
 mod tests {
     use protocols::{Local, Memory, Raft};
-    use replication::settings::majority_of;
+    use replication::store::settings::majority_of;
 
     use super::*;
     use crate::example::{job, plan};

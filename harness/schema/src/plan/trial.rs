@@ -3,7 +3,7 @@
 //!
 //! [`validate`]: super::validate
 
-use replication::settings::StorageMedium;
+use replication::store::settings::StorageMedium;
 
 use super::{CaptureMode, Durability, PlacementKind, Trial, workers_of};
 use crate::exit::Usage;

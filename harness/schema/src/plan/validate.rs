@@ -181,17 +181,15 @@ pub fn validate_nodes(nodes: u64, placement: PlacementKind) -> Result<(), Usage>
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
     use std::time::Duration;
 
     use protocols::gossip::{Detector, Thousandths};
     use protocols::{Backup, Gossip, RaftSubset};
-    use std::net::Ipv4Addr;
-
     use replication::Payload;
-
-    use super::*;
     use workloads::federated::{Partition, Policy};
 
+    use super::*;
     use crate::example::{job, plan, trial};
 
     fn refused(change: impl FnOnce(&mut Plan)) -> String {

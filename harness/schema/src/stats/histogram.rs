@@ -5,11 +5,12 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use crate::files::write_whole;
 use anyhow::Context as _;
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
+
+use crate::files::write_whole;
 
 /// Precision of the histograms. Three digits keep the relative error of a value below 0.1 %.
 const SIGNIFICANT_DIGITS: u8 = 3;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use replication::settings::Description;
+use replication::store::settings::Description;
 use runtime::kv::voters::DEFAULT_RATE;
 use schema::exit::Usage;
 use schema::plan::kv::{Balancer, BoardPlan, KvPlan, Peer};

@@ -5,7 +5,7 @@ mod flower;
 mod kv;
 
 use clap::{Args, ValueEnum};
-use replication::settings::Description;
+use replication::store::settings::Description;
 use schema::exit::Usage;
 use schema::plan::WorkloadPlan;
 

@@ -32,6 +32,7 @@ impl Options for Ledger {
         position: 6,
         has_log: true,
         changes_members: true,
+        is_byzantine_tolerant: true,
         stores_signatures: true,
         ..Description::new(
             "ledger",

@@ -52,7 +52,7 @@ use self::simulated::Gate;
 pub use self::simulated::{DiskFault, SimulatedDisk};
 use self::writer::{Lane, Mode, WhenFull, Writer};
 use crate::checkpoint::NodeId;
-use crate::wire;
+use crate::net::wire;
 
 const OWNER_KEY: &[u8] = b"owner";
 const CLUSTER_KEY: &[u8] = b"cluster";

@@ -10,7 +10,7 @@ use redb::StorageBackend;
 use rustix::io::Errno;
 
 use super::{Device, Storage, StorageError};
-use crate::changes::Changes;
+use crate::support::changes::Changes;
 
 /// The position of the chunk file among the [files of a device](Device::files).
 const CHUNK_FILE: usize = 1;

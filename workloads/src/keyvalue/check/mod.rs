@@ -3,10 +3,10 @@
 mod linear;
 mod stale;
 
+use std::collections::BTreeMap;
+
 pub use linear::{Verdict, linearizable};
 pub use stale::{Staleness, staleness};
-
-use std::collections::BTreeMap;
 
 use super::history::Operation;
 

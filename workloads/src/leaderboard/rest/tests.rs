@@ -7,8 +7,8 @@ use axum::body::Body;
 use axum::http::Request;
 use http_body_util::BodyExt as _;
 use replication::NodeId;
-use replication::memory::MemoryCluster;
-use replication::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::testkit::memory::MemoryCluster;
 use tower::ServiceExt as _;
 
 use super::*;

@@ -55,7 +55,7 @@ mod tests {
     use protocols::gossip::{Detector, Thousandths};
     use protocols::{Backup, Gossip, Raft, RaftSubset};
     use rand::SeedableRng as _;
-    use replication::settings::Shared;
+    use replication::store::settings::Shared;
     use schema::stats::median;
 
     use super::*;

@@ -21,7 +21,7 @@ use anyhow::bail;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use replication::settings::majority_of;
+use replication::store::settings::majority_of;
 use replication::{Epoch, NodeId};
 use runtime::clock;
 use runtime::control::{Impair, LinkLoss, ToNode};

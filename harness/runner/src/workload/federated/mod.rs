@@ -6,7 +6,7 @@ mod history;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use replication::settings::{Replicas, Shortfall};
+use replication::store::settings::{Replicas, Shortfall};
 use replication::{AdmissionState, CheckpointId, Digest, NodeId, Phase, StoreEvent};
 use runtime::control::{Lifecycle, NodeEvent};
 use runtime::flower_memory::FlowerMemory;

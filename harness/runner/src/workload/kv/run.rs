@@ -73,7 +73,7 @@ impl Service {
     /// If a file cannot be written.
     pub(crate) fn new(run: &Controller, kv: KvPlan, cluster: Option<PathBuf>) -> anyhow::Result<Self> {
         let plan = &run.trial.plan;
-        let address = ClusterAddress::new(plan, run.identity(replication::transport::identity::CLIENT)?);
+        let address = ClusterAddress::new(plan, run.identity(replication::net::transport::identity::CLIENT)?);
         let mut saves = interval(SAVE_EVERY);
         saves.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let ours = kv.peer.is_none().then(|| format!("harness {}", env!("CARGO_PKG_VERSION")));

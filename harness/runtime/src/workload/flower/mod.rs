@@ -15,7 +15,7 @@ use checkpoint_store::flower::{self, App, Environment, Options, Participants, Ru
 use checkpoint_store::http::{self, Endpoint};
 use checkpoint_store::jobs::{self, Jobs, Readiness};
 use replication::NodeId;
-use replication::transport::{Frame, Handler, Refusal};
+use replication::net::transport::{Frame, Handler, Refusal};
 use schema::plan::WorkloadPlan;
 use schema::plan::workload::flower::Flower;
 use tokio::runtime::Handle;

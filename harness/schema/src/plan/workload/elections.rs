@@ -4,7 +4,7 @@
 use std::fmt;
 
 use clap::ValueEnum;
-use replication::settings::Membership;
+use replication::store::settings::Membership;
 use serde::{Deserialize, Serialize};
 
 use super::{Factor, LearningPlane, WorkloadSettings};

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use replication::settings::StorageMedium;
+use replication::store::settings::StorageMedium;
 use serde::{Deserialize, Serialize};
 use workloads::federated::{Config, EngineKind, Partition, Policy, Profile, Training};
 

@@ -1,7 +1,7 @@
 //! Settings of a key-value run.
 
 use clap::ValueEnum;
-use replication::settings::Membership;
+use replication::store::settings::Membership;
 use serde::{Deserialize, Serialize};
 use workloads::keyvalue::Freshness;
 use workloads::keyvalue::idempotency::MAX_IDEMPOTENCY_KEYS;
