@@ -363,7 +363,7 @@ fn byzantine_cost(stores: &[Store<'_>]) -> Option<String> {
     let of = |backend: &str| stores.iter().rfind(|store| store.backend == backend);
     // The sentence holds only if no other backend of the comparison tolerates Byzantine nodes.
     let is_alone = |ledger: &&Store<'_>| {
-        stores.iter().all(|other| other.backend == ledger.backend || !is_byzantine_tolerant(&other.backend))
+        stores.iter().all(|other| other.backend == ledger.backend || !is_byzantine_tolerant(other.backend))
     };
     let ledger = of("ledger").filter(is_alone)?;
     let beside = |name: &str| {

@@ -57,6 +57,7 @@ impl Members {
         self.nodes.contains(&node)
     }
 
+    #[expect(clippy::len_without_is_empty, reason = "only `unknown` is empty")]
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
