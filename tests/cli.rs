@@ -111,8 +111,10 @@ fn usage_errors_name_option_value_and_remedy() {
         ),
         (
             "--voters 3",
-            "error: --voters 3: not supported by --backend raft: it does not select voters; leave it out, or use",
+            "error: --voters 3: not supported by --backend raft; leave it out, or use --backend raft-subset",
         ),
+        ("--backend gossip --suspicion soon", "error: --suspicion soon: not a number; use for example 6"),
+        ("--backend gossip --replicas 1.5", "error: --replicas 1.5: not a whole number; use for example 6"),
         ("--backend raft-subset --voters 0", "error: --voters 0: no node would vote; use 1 to 10"),
         ("--backend raft-subset --voters 11", "error: --voters 11: there are only 10 nodes; use 1 to 10"),
         (
@@ -194,7 +196,6 @@ fn parse_errors_name_the_option_and_the_valid_form() {
             "--member leave@all,round:1",
             "nodes must leave one by one; use aggregator, worker, random or node:ID",
         ),
-        ("--suspicion soon", "for '--suspicion <INTERVALS>': not a number of intervals; use for example 6"),
         ("--suitability 3:disk=1", "unknown resource 'disk'; write NODE:cpu=MB/s,memory=BYTES,"),
         ("--payload wrapped", "[possible values: inline, digest]"),
         ("--profile all", "[possible values: once, paper, prototype, workers]"),

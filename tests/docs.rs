@@ -37,7 +37,12 @@ fn check(document: &str, least_parts: usize) -> usize {
     let mut count = 0;
     for named in named.filter(|named| named.len() >= least_parts && named.last() != Some(&"")) {
         let (file, test) = source(&named);
-        let source = fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+        let mut source =
+            fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+        if named[0] == "simulation" {
+            // The test kit defines one of the macros.
+            source += include_str!("../replication/src/testkit/faults/mod.rs");
+        }
         assert!(source.contains(&format!("fn {test}()")), "{} has no test {test}", file.display());
         if let ["simulation", backend, test] = named[..] {
             // The macro that defines this test must be invoked for this backend.

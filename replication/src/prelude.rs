@@ -5,12 +5,14 @@ pub use crate::blobs::transfer::processing_time;
 pub use crate::net::transport::{Class, Frame, Refusal};
 pub use crate::net::wire;
 pub use crate::store::archive::Archive;
-pub use crate::store::config::{Config, InvalidSetting, Opening};
+pub use crate::store::config::{Config, ConfigError, InvalidSetting, Opening};
 pub use crate::store::majority::{NewestOfMajority, PROMISED, VERSION, Version};
 pub use crate::store::refill::Refill;
 pub use crate::store::retained::Retained;
-pub use crate::store::settings::{Conditions, Description, Flag, Rules, Shared};
+pub use crate::store::settings::{
+    Conditions, Description, Flag, Membership, Quorum, QuorumRule, Replicas, Rules, Shared,
+};
 pub use crate::{
-    Checkpoint, Confirmation, Context, Epoch, Guarantee, Guarantees, NodeId, Options, PinnedBlob, Protocol,
-    Query, Receipt, Record, Status, StoreError,
+    Checkpoint, Confirmation, Context, Digest, Epoch, Guarantee, Guarantees, NodeId, Options, PinnedBlob,
+    Protocol, Query, Receipt, Record, Status, StoreError,
 };

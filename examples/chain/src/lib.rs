@@ -29,24 +29,7 @@ impl Options for Chain {
     }
 
     fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>> {
-        Box::pin(async move {
-            let (retained, archive) = Retained::open(&context, "chain").await?;
-            let (promised, version) = (archive.load_state(PROMISED)?, archive.load_state(VERSION)?);
-            let (promised, version) = (promised.unwrap_or_default(), version.unwrap_or_default());
-            let state = State {
-                promised,
-                version,
-                retained,
-                contact: Instant::now(),
-                live: Vec::new(),
-                is_ahead: false,
-                failures: 0,
-            };
-            let (leader, elect, writing) = Default::default();
-            let node = Arc::new(Node { context, archive, leader, elect, writing, state: Mutex::new(state) });
-            node.context.spawn(node.clone().run());
-            Ok(node as _)
-        })
+        Box::pin(Node::start(context))
     }
 
     fn refill(&self, config: Config) -> Option<Box<dyn Refill>> {
@@ -65,20 +48,23 @@ enum Message {
         epoch: Epoch,
         forced: bool,
     },
-    /// The leader's records, to be stored and passed on to the `rest` of the chain.
-    Update {
-        version: Version,
-        records: Acknowledged,
-        rest: Vec<NodeId>,
-    },
+    /// The leader's records, to be stored and passed on to the rest of the chain.
+    Update(Update, Vec<NodeId>),
     /// The leader of this epoch asks the receiver to take over.
     Elect(Epoch),
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Update {
+    version: Version,
+    records: Acknowledged,
+    under_way: Option<Digest>,
 }
 
 #[derive(Serialize, Deserialize)]
 enum Reply {
     Done,
-    Promise(Version, Acknowledged),
+    Promise(Update),
     /// Contains the epoch that the node has promised.
     Refused(Epoch),
 }
@@ -97,6 +83,12 @@ struct State {
     failures: usize,
 }
 
+impl State {
+    fn update(&self, under_way: Option<Digest>) -> Update {
+        Update { version: self.version, records: self.retained.all().clone(), under_way }
+    }
+}
+
 struct Node {
     context: Context,
     archive: Archive,
@@ -113,13 +105,31 @@ impl fmt::Display for Node {
     }
 }
 
-async fn call(context: &Context, peer: NodeId, class: Class, message: &Message) -> Result<Reply, StoreError> {
+async fn call(context: &Context, peer: NodeId, message: &Message) -> Result<Reply, StoreError> {
+    // The reports split the traffic by class.
+    let class = match message {
+        Message::Heartbeat(_) => Class::Heartbeat,
+        Message::Update(..) => Class::Digest,
+        Message::Prepare { .. } | Message::Elect(_) => Class::Election,
+    };
     let request = Frame::new(0, Vec::new()).with_segment(wire::encode(message));
     let reply = context.transport.request(peer, class, request).await.map_err(StoreError::unavailable)?;
     wire::decode(&reply.into_body()).map_err(StoreError::unavailable)
 }
 
 impl Node {
+    async fn start(context: Context) -> Result<Arc<dyn Protocol>, ConfigError> {
+        let (retained, archive) = Retained::open(&context, "chain").await?;
+        let promised = archive.load_state(PROMISED)?.unwrap_or_default();
+        let version = archive.load_state(VERSION)?.unwrap_or_default();
+        let (contact, (live, is_ahead, failures)) = (Instant::now(), Default::default());
+        let state = Mutex::new(State { promised, version, retained, contact, live, is_ahead, failures });
+        let (leader, elect, writing) = Default::default();
+        let node = Arc::new(Self { context, archive, leader, elect, writing, state });
+        node.context.spawn(node.clone().run());
+        Ok(node)
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no panic under the lock")
     }
@@ -151,14 +161,12 @@ impl Node {
 
     /// Sends `message` to all peers. Returns the first replies that make a majority, unless too few agree in time.
     async fn ask_majority(&self, message: Message) -> Option<Vec<(NodeId, Reply)>> {
-        let (sender, mut replies) = mpsc::channel(self.context.config.nodes.len());
+        let ((sender, mut replies), limit) = (mpsc::channel(self.needed() * 2 + 1), self.min_timeout());
         for peer in self.context.peers() {
             // In tasks of their own, so that slow peers get the message too.
-            let (context, message, sender, limit) =
-                (self.context.clone(), message.clone(), sender.clone(), self.min_timeout());
+            let (context, message, sender) = (self.context.clone(), message.clone(), sender.clone());
             self.context.spawn(async move {
-                _ = sender
-                    .try_send((peer, timeout(limit, call(&context, peer, Class::Election, &message)).await));
+                _ = sender.try_send((peer, timeout(limit, call(&context, peer, &message)).await));
             });
         }
         drop(sender);
@@ -206,29 +214,25 @@ impl Node {
         let forced = std::mem::take(&mut self.state().is_ahead) || forced;
         let promises = self.ask_majority(Message::Prepare { epoch, forced }).await?;
         let _writing = self.writing.lock().await;
-        let mut newest = self.enter(epoch).map(|state| (state.version, state.retained.all().clone())).ok()?;
+        let mut newest = self.enter(epoch).ok()?.update(None);
         let voters: Vec<NodeId> = promises.iter().map(|(peer, _)| *peer).collect();
         for (_, reply) in promises {
             match reply {
-                Reply::Promise(version, records) if version > newest.0 => newest = (version, records),
+                Reply::Promise(update) if update.version > newest.version => newest = update,
                 _ => {}
             }
         }
         // The inherited records may never have been acknowledged, so replicate them before anybody reads them.
-        self.store(Version { epoch, sequence: 0 }, newest.1, &voters).await.ok()?;
+        self.store(Update { version: Version { epoch, sequence: 0 }, ..newest }, &voters).await.ok()?;
         self.state().live = voters;
-        self.replicate(epoch).await.ok()?;
+        self.replicate(epoch, None).await.ok()?;
         self.enter(epoch).map(|_state| self.context.publish_leader(&self.leader, epoch)).ok()
     }
 
     /// Fetches the bytes of `records` from `sources`, and makes the records durable unless newer ones are.
-    async fn store(
-        &self,
-        version: Version,
-        records: Acknowledged,
-        sources: &[NodeId],
-    ) -> Result<(), StoreError> {
-        let _pinned = self.context.fetch_all(&records, sources).await?;
+    async fn store(&self, update: Update, sources: &[NodeId]) -> Result<(), StoreError> {
+        let Update { version, records, under_way } = update;
+        let _pinned = self.context.fetch_all(&records, sources, under_way).await?;
         if self.enter(version.epoch)?.version < version {
             self.enter(version.epoch)?.retained.replace(records);
             // The records first: after a crash, a version must not promise more than the disk has.
@@ -239,37 +243,24 @@ impl Node {
         Ok(self.archive.flush_state().await?)
     }
 
-    async fn pass_on(
-        &self,
-        version: Version,
-        records: Acknowledged,
-        chain: &[NodeId],
-    ) -> Result<(), StoreError> {
+    async fn pass_on(&self, update: Update, chain: &[NodeId]) -> Result<(), StoreError> {
         let Some((next, rest)) = chain.split_first() else { return Ok(()) };
-        match call(
-            &self.context,
-            *next,
-            Class::Digest,
-            &Message::Update { version, records, rest: rest.to_vec() },
-        )
-        .await?
-        {
+        match call(&self.context, *next, &Message::Update(update, rest.to_vec())).await? {
             Reply::Done => Ok(()),
             _ => Err(StoreError::unavailable("the chain is broken")),
         }
     }
 
     /// Sends this node's records down a chain, until one has stored them. Returns the nodes of that chain.
-    async fn replicate(&self, epoch: Epoch) -> Result<Vec<NodeId>, StoreError> {
+    async fn replicate(&self, epoch: Epoch, under_way: Option<Digest>) -> Result<Vec<NodeId>, StoreError> {
         loop {
-            let (version, records, mut chain) = {
-                let state = self.enter(epoch)?;
+            let (update, mut chain): (_, Vec<_>) = self.enter(epoch).map(|state| {
                 let chain = state.live.iter().cycle().skip(state.failures).take(self.needed());
-                (state.version, state.retained.all().clone(), chain.copied().collect::<Vec<_>>())
-            };
-            let bytes = records.records().map(|record| record.bytes).max().unwrap_or(0);
+                (state.update(under_way), chain.copied().collect())
+            })?;
+            let bytes = update.records.records().map(|record| record.bytes).max().unwrap_or(0);
             let allowed = self.min_timeout() + processing_time(bytes) * chain.len() as u32;
-            let passing = self.pass_on(version, records, &chain);
+            let passing = self.pass_on(update, &chain);
             if let Ok(Ok(())) = self.context.timers.transfer(None, allowed, passing).await {
                 chain.push(self.context.local());
                 chain.sort();
@@ -296,16 +287,16 @@ impl Node {
                 }
                 let promise = self.enter(epoch).map(|mut state| {
                     state.contact = Instant::now();
-                    Reply::Promise(state.version, state.retained.all().clone())
+                    Reply::Promise(state.update(None))
                 })?;
                 return Ok(self.archive.flush_state().await.map(|()| promise)?);
             }
-            Message::Update { version, records, rest } => {
-                self.enter(version.epoch)?.contact = Instant::now();
+            Message::Update(update, rest) => {
+                self.enter(update.version.epoch)?.contact = Instant::now();
                 let writing = self.writing.lock().await;
-                self.store(version, records.clone(), &[from]).await?;
+                self.store(update.clone(), &[from]).await?;
                 drop(writing);
-                self.pass_on(version, records, &rest).await?;
+                self.pass_on(update, &rest).await?;
             }
             Message::Elect(epoch) => self.enter(epoch).map(|_| self.elect.notify_one())?,
         }
@@ -328,8 +319,8 @@ impl Protocol for Node {
         })?;
         self.archive.flush().await?;
         self.archive.save_state(VERSION, &version);
-        let (replicas, ()) =
-            tokio::try_join!(self.replicate(id.epoch), async { Ok(self.archive.flush_state().await?) })?;
+        self.archive.flush_state().await?;
+        let replicas = self.replicate(id.epoch, self.context.under_way(checkpoint)).await?;
         self.state().retained.acknowledge(id);
         Ok(Receipt { id, digest: checkpoint.digest(), guarantee: self.guarantees().acknowledged, replicas })
     }
@@ -360,7 +351,7 @@ impl Protocol for Node {
         let to = to
             .or(self.state().live.first().copied())
             .ok_or_else(|| StoreError::unavailable("no successor"))?;
-        call(&self.context, to, Class::Election, &Message::Elect(epoch)).await?;
+        call(&self.context, to, &Message::Elect(epoch)).await?;
         self.context.await_successor(self.leader(), epoch).await
     }
 

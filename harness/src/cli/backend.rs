@@ -451,14 +451,14 @@ mod tests {
                 "--voters 3: not supported by --backend raft; leave it out, or use --backend \
                  raft-subset",
             ),
-            ("--backend gossip --voter-grace 5", "--voter-grace 5000ms: not supported by --backend gossip:"),
-            ("--backend backup --replicas 2", "--replicas 2: not supported by --backend backup:"),
+            ("--backend gossip --voter-grace 5", "--voter-grace 5: not supported by --backend gossip;"),
+            ("--backend backup --replicas 2", "--replicas 2: not supported by --backend backup;"),
             (
                 "--backend raft-subset --suspicion 6",
-                "--suspicion 6: not supported by --backend raft-subset: its election timeout is set by --election-timeout",
+                "--suspicion 6: not supported by --backend raft-subset; leave it out, or use --backend gossip",
             ),
-            ("--backend raft --fan-out 2", "--fan-out 2: not supported by --backend raft:"),
-            ("--backend gossip --backups 1", "--backups 1: not supported by --backend gossip:"),
+            ("--backend raft --fan-out 2", "--fan-out 2: not supported by --backend raft;"),
+            ("--backend gossip --backups 1", "--backups 1: not supported by --backend gossip;"),
             (
                 "--backend none --payload digest",
                 "--payload digest: not supported by --backend none: it does not replicate",

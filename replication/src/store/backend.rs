@@ -120,9 +120,19 @@ impl AnyOptions {
                 remedy,
             ));
         };
-        let literal = serde_json::from_str(value).ok().filter(|_| !field.is_string());
-        *field = literal.unwrap_or_else(|| value.into());
-        Self::parse(name, fields).map_err(|error| InvalidSetting::new(flag, value, error, "see --help"))
+        let current = field.as_f64().map_or_else(|| field.to_string(), |number| number.to_string());
+        let (expected, literal) = match (&*field, serde_json::from_str::<Value>(value)) {
+            (Value::String(_), _) => ("", Some(value.into())),
+            (Value::Number(number), parsed) if number.is_f64() => {
+                ("a number", parsed.ok().filter(Value::is_number))
+            }
+            (Value::Number(_), parsed) => ("a whole number", parsed.ok().filter(Value::is_i64)),
+            (_, parsed) => ("", Some(parsed.unwrap_or_else(|_| value.into()))),
+        };
+        let invalid =
+            |problem: String| InvalidSetting::new(flag, value, problem, format!("use for example {current}"));
+        *field = literal.ok_or_else(|| invalid(format!("not {expected}")))?;
+        Self::parse(name, fields).map_err(|error| invalid(error.to_string()))
     }
 
     fn fields(&self) -> Map<String, Value> {
@@ -135,8 +145,11 @@ impl AnyOptions {
     fn parse(name: &str, fields: Map<String, Value>) -> serde_json::Result<Self> {
         let backend =
             backends().iter().find(|backend| field_name(backend.description.name) == field_name(name));
-        let backend =
-            backend.ok_or_else(|| serde_json::Error::custom(format!("unknown backend `{name}`")))?;
+        let backend = backend.ok_or_else(|| {
+            serde_json::Error::custom(format!(
+                "this program lacks the backend `{name}`: use the one that ran it"
+            ))
+        })?;
         // Options without fields may be a unit struct.
         (backend.parse)(Value::Null).or_else(|_| (backend.parse)(fields.into()))
     }

@@ -20,9 +20,9 @@ use super::members::{Answer, Request};
 use super::suitability::Resources;
 use crate::acknowledged::{Acknowledged, Query};
 use crate::blobs::storage::{Storage, StorageError};
-use crate::blobs::transfer::{Transfers, stall_timeout};
+use crate::blobs::transfer::{Transfers, provision_timeout, stall_timeout};
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Checkpoint, Epoch, MAX_CHECKPOINT_BYTES, NodeId, Record};
+use crate::checkpoint::{Checkpoint, Digest, Epoch, MAX_CHECKPOINT_BYTES, NodeId, Record};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent, publish_epoch};
 use crate::net::liveness::Liveness;
@@ -270,7 +270,15 @@ impl Context {
         })
     }
 
+    /// Returns the digest of `checkpoint` if the application is already sending its bytes to all nodes, as the
+    /// federated job does. Replicas should then wait for them; see [`fetch_all`](Self::fetch_all).
+    #[must_use]
+    pub fn under_way(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Option<Digest> {
+        self.transfers.spread(checkpoint, Vec::new()).then(|| checkpoint.digest())
+    }
+
     /// Fetches the bytes of all `records` that this node lacks from `sources`. They stay while the result exists.
+    /// The bytes that are [`under_way`](Self::under_way) are fetched only if their transfer stalls.
     ///
     /// # Errors
     /// As [`Transfers::fetch`].
@@ -278,9 +286,14 @@ impl Context {
         &self,
         records: &Acknowledged,
         sources: &[NodeId],
+        under_way: Option<Digest>,
     ) -> Result<Vec<PinnedBlob>, StoreError> {
         let mut pinned = Vec::new();
         for record in records.records() {
+            if under_way == Some(record.digest) {
+                let idle = provision_timeout(record.bytes, self.config.nodes.len());
+                self.transfers.is_overdue(record.digest, idle, || true).await;
+            }
             pinned.push(self.transfers.fetch(record, sources).await?);
         }
         Ok(pinned)

@@ -144,7 +144,7 @@ impl Trial {
         // Rejoining under a new id needs a workload that accepts new members, which only the federated job
         // does.
         let takes_newcomers = self.plan.workload.settings().takes_newcomers();
-        if !takes_newcomers || !backend.elects {
+        if !takes_newcomers || !backend.changes_members {
             let taker = if takes_newcomers { backend.name } else { "this workload" };
             let problem = format!(
                 "a node without a disk forgets its votes and must rejoin under a new id, but {taker} \
@@ -193,7 +193,7 @@ impl Trial {
         let Some(job) = plan.job() else { return Ok(()) };
         let mut nodes = plan.initial_members;
         for change in &self.changes {
-            if !plan.backend.description().elects {
+            if !plan.backend.description().changes_members {
                 let problem = format!("--backend {} has a fixed membership", plan.backend.name());
                 return Err(Usage::option("--member", change, problem, "use for example --backend raft"));
             }
