@@ -258,7 +258,7 @@ fn a_new_cluster_resumes_from_one_survivor() {
     let inverted: Vec<u8> = std::fs::read(&chunks).unwrap().iter().map(|byte| !byte).collect();
     std::fs::write(&chunks, inverted).unwrap();
     let resume = ["--resume", old.to_str().unwrap()];
-    let refused = run(&resume);
+    let refused = start_in(tempfile::tempdir().unwrap(), &resume).wait();
     assert!(refused.code() == 2 && refused.text().contains("with --accept-loss"), "{}", refused.text());
 
     let resumed = start_in(stopped.dir, &[&resume[..], &["--accept-loss"]].concat()).wait();
