@@ -4,12 +4,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId};
 
-/// Whether a failed [`put`](crate::CheckpointStore::put) may have taken effect. See [`StoreError::outcome`].
+/// Whether a failed [`put`](crate::CheckpointStoreExt::put) may have taken effect. See [`StoreError::outcome`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// The checkpoint was not written and never will be.
     DidNotHappen,
-    /// The checkpoint may have been written, now or later. Read [`latest`](crate::CheckpointStore::latest)
+    /// The checkpoint may have been written, now or later. Read [`latest`](crate::CheckpointStoreExt::latest)
     /// before writing again.
     Unknown,
 }

@@ -482,7 +482,7 @@ impl Blobs {
     }
 
     /// Returns the checkpoints that are kept because the bytes of newer ones are missing. At start-up, these
-    /// are the rows of the table [`FALLBACKS`].
+    /// are the rows of the table `FALLBACKS`.
     pub fn fallbacks(&self) -> Vec<Record> {
         self.index().fallbacks().cloned().collect()
     }

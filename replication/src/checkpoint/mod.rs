@@ -74,7 +74,7 @@ impl fmt::Display for Phase {
 
 /// Identifies a sequence of checkpoints. Ordering and retention apply to each slot separately.
 ///
-/// [`latest`](crate::CheckpointStore::latest) reads [`Slot::Global`].
+/// [`latest`](crate::CheckpointStoreExt::latest) reads [`Slot::Global`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Slot {

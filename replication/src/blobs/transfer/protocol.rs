@@ -2,13 +2,13 @@
 //!
 //! | tag | request | body | response |
 //! |---|---|---|---|
-//! | `BLOB_OFFER` | [`Subject`] | the root | [`Holding`] |
+//! | `BLOB_OFFER` | `Subject` | the root | `Holding` |
 //! | `BLOB_PIECE` | [`Piece`] | its chunks | whether the blob is stored now |
-//! | `BLOB_MISSING` | [`Subject`] | | [`Holding`], once no more chunks arrive |
-//! | `BLOB_AWAIT` | [`Await`] | | empty, once the blob is stored |
+//! | `BLOB_MISSING` | `Subject` | | `Holding`, once no more chunks arrive |
+//! | `BLOB_AWAIT` | `Await` | | empty, once the blob is stored |
 //! | `BLOB_PULL` | [`Pull`] | | [`Pulled`], with the root or chunks as body |
-//! | `BLOB_ABANDONED` | a list of [`Promise`] | | for each, whether the leader has abandoned its write |
-//! | `BLOB_AHEAD` | [`Batch`](super::ahead::Batch) | its chunks | empty, once the rest of the chain has them |
+//! | `BLOB_ABANDONED` | a list of `Promise` | | for each, whether the leader has abandoned its write |
+//! | `BLOB_AHEAD` | `Batch` | its chunks | empty, once the rest of the chain has them |
 //!
 //! The root is a small blob's bytes or a large blob's manifest, and a piece is a batch of chunks. On a node
 //! with a disk, "stored" means that the blob has been flushed to that disk. Under a backend with a log, it also
