@@ -28,10 +28,9 @@ mod texts;
 pub type Target = fn(&[u8]) -> bool;
 
 /// All targets by name. The name is also that of the target's folder in `corpus/`.
-pub const TARGETS: [(&str, Target); 22] = [
+pub const TARGETS: [(&str, Target); 21] = [
     ("frame", planes::frame),
     ("replication_plane", planes::replication),
-    ("gossip_state", planes::gossip),
     ("learning_plane", planes::learning),
     ("keyvalue", planes::keyvalue),
     ("storage", stores::storage),

@@ -1,7 +1,6 @@
 //! Targets for frames and for the messages between nodes.
 
 use bytes::Bytes;
-use protocols::gossip::fuzz::{gossip_message, gossip_value};
 use protocols::{backup, gossip, ledger, local, raft};
 use replication::fuzz::{again, greeting, stable};
 use replication::net::transport::Frame;
@@ -77,12 +76,6 @@ pub(crate) fn replication(bytes: &[u8]) -> bool {
     // Each decoder refuses the tags of the others.
     let read = |frame: &Frame| decoders.iter().find_map(|decode| decode(frame).ok()).ok_or(());
     read(&frame).is_ok()
-}
-
-/// Fuzzes the gossip backend's parsers. The input is parsed as a message of the gossip library chitchat, and
-/// as one of the values that nodes gossip.
-pub(crate) fn gossip(bytes: &[u8]) -> bool {
-    gossip_message(bytes).is_ok() || std::str::from_utf8(bytes).is_ok_and(gossip_value)
 }
 
 /// Fuzzes the messages of the learning plane. The input is a message tag as in [`replication`], then the

@@ -240,9 +240,6 @@ fn of_the_replication_plane_and_storage() {
                     let kind = if *answers { "answer" } else { "request" };
                     write("replication_plane", &format!("{name}-{tag}-{kind}-{which}"), &bytes);
                 }
-                if *tag == 32 {
-                    write("gossip_state", &format!("{name}-{answers}-{which}"), &frame.head);
-                }
             }
         }
         let frame = &heard.values().next().unwrap()[1];
@@ -260,7 +257,6 @@ fn of_the_replication_plane_and_storage() {
     write("replication_plane", "admission-24-request", &message(&survey, false, true));
     let report = Frame::new(24, head::encode(&(None::<()>, "raft", 0_u32, 7_u64, Some((1_u32, 9_u64)))));
     write("replication_plane", "admission-24-answer", &message(&report, true, true));
-    write("gossip_state", "epoch", b"12@3");
 }
 
 /// Returns the messages that nodes exchange in a federated job of two rounds.

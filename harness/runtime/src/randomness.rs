@@ -1,7 +1,8 @@
 //! Makes system randomness deterministic on a thread that runs a simulation.
 //!
-//! Some libraries use generators that cannot be seeded from outside. For example, chitchat 0.11.2 shuffles
-//! what it sends. These generators ultimately call the C library's `getrandom`, which this module overrides.
+//! Some libraries use generators that cannot be seeded from outside. For example, the standard library's
+//! hash maps draw their keys from one. These generators ultimately call the C library's `getrandom`, which
+//! this module overrides.
 //! Other threads still get randomness from the kernel. Cryptographic keys also stay unpredictable, because
 //! the `ring` crate that generates them bypasses the C library.
 

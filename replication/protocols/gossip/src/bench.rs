@@ -1,5 +1,5 @@
-//! Benchmark fixture that measures the CPU work of one gossip node in a large cluster. The node parses its
-//! peers' checkpoint announcements and plans what to fetch, but sends no messages.
+//! Benchmark fixture that measures the CPU work of one gossip node in a large cluster. The node applies an
+//! anti-entropy update from each peer and plans what to fetch, but sends no messages.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,6 +9,7 @@ use replication::Context;
 use replication::checkpoint::{CheckpointId, DEFAULT_RETAINED, Digest, Epoch, Metadata, NodeId, Phase, Slot};
 use replication::event::Silent;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::wire;
 use replication::store::config::Site;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
@@ -19,6 +20,7 @@ use super::config::GossipConfig;
 use super::core::{Core, Peer};
 use super::detector::Detector;
 use super::fetch::{Fetch, Step};
+use super::messages::Update;
 use super::recovery::Recovered;
 
 const LOCAL: NodeId = NodeId(1);
@@ -27,8 +29,8 @@ const WRITER: NodeId = NodeId(2);
 /// Node 1 of a cluster in which all other nodes are connected and announce the same checkpoints.
 pub struct Neighbourhood {
     core: Arc<Core>,
-    /// The announcements of each peer, as in gossip state.
-    announcements: Vec<(NodeId, Vec<String>)>,
+    /// The encoded update from each peer.
+    announcements: Vec<(NodeId, Vec<u8>)>,
     _runtime: Runtime,
 }
 
@@ -69,24 +71,27 @@ impl Neighbourhood {
             let context = Context::detached(config.common.clone(), site).expect("no storage, no error");
             let recovered = Recovered::read(&config, LOCAL, false, None, context.blobs()).await;
             let Ok(recovered) = recovered else { panic!("no storage, no error") };
-            Arc::new(Core::new(config, context, recovered, 1, tokio::sync::mpsc::channel(1).0))
+            Arc::new(Core::new(config, context, recovered, 1))
         });
         for peer in core.state().peers.values_mut() {
             *peer = Peer { connected: true, seen: true, ..Peer::default() };
         }
-        let texts: Vec<String> = (1..=DEFAULT_RETAINED as u64)
-            .map(|round| announced(round, Digest::of(&round.to_le_bytes()), bytes).to_text())
+        let holds = (1..=DEFAULT_RETAINED as u64)
+            .map(|round| core.rumour(announced(round, Digest::of(&round.to_le_bytes()), bytes), false))
             .collect();
+        let leadership = core.state().election.leadership();
+        let update = wire::encode(&Update { leadership, profiles: Vec::new(), holds }).to_vec();
         let others = all.into_iter().filter(|node| *node != LOCAL);
-        Self { core, announcements: others.map(|node| (node, texts.clone())).collect(), _runtime: runtime }
+        Self { core, announcements: others.map(|node| (node, update.clone())).collect(), _runtime: runtime }
     }
 
     /// Reads the announcements of all peers. Returns the number of checkpoints that are missing here.
     #[must_use]
     pub fn read_announcements(&self) -> usize {
-        for (node, texts) in &self.announcements {
-            let announced = texts.iter().filter_map(|text| Announcement::parse(text)).collect();
-            self.core.learn_all(*node, announced);
+        for (node, update) in &self.announcements {
+            if let Ok(update) = wire::decode(update) {
+                self.core.apply(*node, update);
+            }
         }
         self.core.missing().len()
     }

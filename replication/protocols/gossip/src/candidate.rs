@@ -18,7 +18,6 @@ use replication::store::members::Members;
 use tokio::time::Instant;
 
 use super::announce::Announcement;
-use super::catalogue::Learned;
 use super::core::{Core, State};
 use super::election::Decision;
 use super::messages::{PromiseRequest, PromiseResponse};
@@ -39,7 +38,9 @@ pub(super) async fn run(core: Arc<Core>) {
                 return None;
             }
             let live = state.live_members(core.local);
-            match state.election.decide(&live, &state.fitness, Instant::now(), &mut state.rng) {
+            let is_behind = state.is_behind();
+            state.election.set_behind(is_behind);
+            match state.election.decide(&live, &state.profiles, Instant::now(), &mut state.rng) {
                 Decision::Idle => None,
                 Decision::WaitUntil(until) => Some(Turn::WaitUntil(until)),
                 Decision::StartElection
@@ -224,15 +225,4 @@ async fn inherit(core: &Arc<Core>, newest: Announcement, replica: NodeId) -> boo
     core.learn(newest, None, Some(replica));
     let fetched = core.timers.transfer(None, stall_timeout(newest.bytes), core.bytes(&newest)).await;
     matches!(fetched, Ok(Some(_)))
-}
-
-impl Core {
-    /// Records the checkpoints that the peer `replica` announces in its gossip state.
-    pub(super) fn learn_all(self: &Arc<Self>, replica: NodeId, announced: Vec<Announcement>) {
-        for announced in announced {
-            if self.learn(announced, None, Some(replica)) == Learned::Refused {
-                tracing::debug!(%replica, id = %announced.id, "announcement discarded");
-            }
-        }
-    }
 }

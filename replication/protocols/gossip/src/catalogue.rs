@@ -10,11 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use replication::checkpoint::{CheckpointId, Digest, Metadata, NodeId, Record, Slot, retained_digests};
 
+use super::MAX_ANNOUNCED;
 use super::announce::{Announcement, Order, metadata_digest, order};
+use super::detector::{Fingerprint, fingerprint};
 
 /// Maximum number of slots that a node tracks. This is enough for every worker to use one slot per tensor of
 /// a large model.
-pub(super) const MAX_SLOTS: usize = 16_384;
+const MAX_SLOTS: usize = 16_384;
 
 /// Minimum number of checkpoints tracked per slot: the stored one, and the one being fetched.
 const LEAST_KNOWN: usize = 2;
@@ -57,11 +59,13 @@ pub(super) enum Learned {
 pub(super) struct Catalogue {
     retained: usize,
     slots: BTreeMap<Slot, BTreeMap<Order, Entry>>,
+    /// The result of [`Self::fingerprint`], unless the held checkpoints may have changed since.
+    fingerprint: Option<Fingerprint>,
 }
 
 impl Catalogue {
     pub(super) fn new(retained: usize) -> Self {
-        Self { retained: retained.max(1), slots: BTreeMap::new() }
+        Self { retained: retained.max(1), slots: BTreeMap::new(), fingerprint: None }
     }
 
     /// Returns how many checkpoints of `slot` are kept. Slots other than the global one keep at least two:
@@ -100,6 +104,7 @@ impl Catalogue {
         if is_oldest || newer_here >= if listed.is_some() { 1 } else { retained } {
             return Learned::Refused;
         }
+        self.fingerprint = None;
         let replicas = replica.into_iter().collect();
         slot.insert(
             announced.order(),
@@ -133,7 +138,7 @@ impl Catalogue {
         let mut held = Vec::new();
         for entry in self.slots.values_mut().flat_map(BTreeMap::values_mut) {
             if entry.announced.digest == digest && !entry.held && entry.metadata.is_some() {
-                entry.held = true;
+                (entry.held, self.fingerprint) = (true, None);
                 entry.replicas.insert(local);
                 held.push(entry.announced);
             }
@@ -144,6 +149,7 @@ impl Catalogue {
     /// Evicts the checkpoints older than `id` that exceed the retention limit. Returns the digests that are
     /// no longer referenced.
     pub(super) fn replace_older(&mut self, id: CheckpointId) -> Vec<Digest> {
+        self.fingerprint = None;
         let retained = self.retained_of(id.slot);
         let Some(slot) = self.slots.get_mut(&id.slot) else { return Vec::new() };
         let mut older: Vec<Order> = slot.range(..order(id)).rev().map(|(order, _)| *order).collect();
@@ -268,6 +274,14 @@ impl Catalogue {
             newest.map(|entry| entry.announced).partition(|announced| announced.id.slot.is_state());
         parts.sort_by_key(|announced| std::cmp::Reverse((announced.order(), announced.id.slot)));
         global.map(|entry| entry.announced).chain(parts).take(limit).chain(named).collect()
+    }
+
+    /// Returns a short hash of the checkpoints that this node [announces](Self::to_announce).
+    pub(super) fn fingerprint(&mut self) -> Fingerprint {
+        let hash = self.fingerprint.unwrap_or_else(|| {
+            fingerprint(self.to_announce(MAX_ANNOUNCED).iter().map(|held| u64::from_le_bytes(held.key())))
+        });
+        *self.fingerprint.insert(hash)
     }
 }
 

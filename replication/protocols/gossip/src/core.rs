@@ -20,7 +20,7 @@ use replication::store::archive::Archive;
 use replication::store::handover::Handover;
 use replication::store::members::{Members, Place};
 use replication::support::changes::Changes;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -28,8 +28,8 @@ use super::MAX_ANNOUNCED;
 use super::announce::Announcement;
 use super::catalogue::{Catalogue, Entry, Learned};
 use super::config::GossipConfig;
-use super::detector::{Health, Suspicions};
-use super::election::{Election, Fitness, Followed, Quorum};
+use super::detector::{Fingerprint, Health, ProbeTimeout, Suspicions};
+use super::election::{Election, Followed, Profile, Quorum};
 use super::fetch::Uploads;
 use super::messages::{Have, MAX_RUMOUR_METADATA_BYTES, Rumour, RumourResponse, Yield};
 use super::recovery::{Recovered, keep_promises, keep_slot};
@@ -62,8 +62,11 @@ pub(super) struct Peer {
     pub(super) answered_at: Option<Instant>,
     /// Whether a direct probe of the peer has failed since `answered_at`.
     pub(super) missed_probe: bool,
-    /// The peer's restart counter, and the last version of its gossip state that was read.
-    pub(super) version: (u64, u64),
+    /// Learned from this peer's answers.
+    pub(super) probe_timeout: ProbeTimeout<16>,
+    /// The fingerprints of this node and of the peer at an exchange that brought nothing of use. The exchange
+    /// is not repeated until one of them changes, because some differences are permanent.
+    pub(super) settled: Option<(Fingerprint, Fingerprint)>,
     /// The download progress counter that the peer last reported ([`RumourResponse::pulled`]). If the counter
     /// changes, the peer is still receiving checkpoint bytes.
     pub(super) pulled: u8,
@@ -96,14 +99,16 @@ pub(super) struct State {
     pub(super) broadcast_at: Option<Instant>,
     /// When a direct probe last failed.
     pub(super) probe_failed_at: Option<Instant>,
-    /// This node's restart counter, and the version of its gossip state.
-    pub(super) version: (u64, u64),
-    /// A hash of the versions of all live members' gossip states. Pings carry it, so that two nodes notice
-    /// when they need to exchange state.
-    pub(super) fingerprint: [u8; 4],
+    /// Learned from the answers of all peers.
+    pub(super) probe_timeout: ProbeTimeout<128>,
+    /// The peers from which an update is being pulled.
+    pub(super) exchanging: BTreeSet<NodeId>,
+    /// The last checkpoint whose bytes the application sends to all nodes, and when this node heard of it.
+    pub(super) carried: Option<(Digest, Instant)>,
     /// When this node last learned something that its peers may not know yet.
     pub(super) news_at: Option<Instant>,
-    pub(super) fitness: BTreeMap<NodeId, Fitness>,
+    pub(super) profiles: BTreeMap<NodeId, Profile>,
+    pub(super) profiles_fingerprint: Fingerprint,
     pub(super) members: Members,
     /// While this node is the aggregator: the membership configuration that each peer last confirmed.
     pub(super) confirmed: BTreeMap<NodeId, Place>,
@@ -136,8 +141,6 @@ pub(super) struct Core {
     pub(super) answers: Changes,
     /// Wakes the probe task when a node becomes suspected or a suspicion changes.
     pub(super) suspicions_changed: Notify,
-    /// Queue of the peers to exchange gossip state with, because their state differs from this node's.
-    pub(super) exchanges: mpsc::Sender<NodeId>,
     pub(super) aggregator: watch::Sender<Option<Epoch>>,
     state: Mutex<State>,
     background: Mutex<JoinSet<()>>,
@@ -163,6 +166,12 @@ impl State {
         entries
             .filter(move |entry| entry.held || Some(entry.announced.id.epoch) >= since || can_fetch(entry))
             .map(|entry| &entry.announced)
+    }
+
+    /// Returns whether a reachable node holds a newer global checkpoint than this node.
+    pub(super) fn is_behind(&self) -> bool {
+        let mut newer = self.catalogue.newest_first(Slot::Global).take_while(|entry| !entry.held);
+        newer.any(|entry| !self.reachable_of(entry.replicas.clone()).is_empty())
     }
 
     /// Returns the aggregator if its liveness connection indicates a crash.
@@ -217,15 +226,9 @@ impl Deref for Core {
 }
 
 impl Core {
-    pub(super) fn new(
-        config: GossipConfig,
-        context: Context,
-        recovered: Recovered,
-        score: u32,
-        exchanges: mpsc::Sender<NodeId>,
-    ) -> Self {
+    pub(super) fn new(config: GossipConfig, context: Context, recovered: Recovered, score: u32) -> Self {
         let (local, rng) = (context.local(), context.rng());
-        let Recovered { archive, catalogue, promises, members, .. } = recovered;
+        let Recovered { archive, catalogue, promises, members, life } = recovered;
         let quorum = if config.linear() {
             Quorum::Majority
         } else {
@@ -233,8 +236,7 @@ impl Core {
         };
         let cluster = (members.len(), quorum);
         let election = Election::new(local, cluster, config.interval(), promises, Instant::now());
-        let freshest = catalogue.held_global().map(|entry| entry.announced.order());
-        let state = State {
+        let mut state = State {
             election,
             catalogue,
             uploads: Uploads::default(),
@@ -255,10 +257,12 @@ impl Core {
             must_broadcast: false,
             broadcast_at: None,
             probe_failed_at: None,
-            version: (0, 0),
-            fingerprint: [0; 4],
+            probe_timeout: ProbeTimeout::default(),
+            exchanging: BTreeSet::new(),
+            carried: None,
             news_at: None,
-            fitness: BTreeMap::from([(local, Fitness { freshest, score: Some(score) })]),
+            profiles: BTreeMap::new(),
+            profiles_fingerprint: Fingerprint::default(),
             members,
             confirmed: BTreeMap::new(),
             committed: None,
@@ -271,6 +275,7 @@ impl Core {
             rivals: BTreeSet::new(),
             closed: false,
         };
+        state.merge_profiles(&[(local, Profile { life, score })]);
         Self {
             config,
             local,
@@ -281,7 +286,6 @@ impl Core {
             changes: Changes::default(),
             answers: Changes::default(),
             suspicions_changed: Notify::new(),
-            exchanges,
             aggregator: watch::Sender::new(None),
             state: Mutex::new(state),
             background: Mutex::default(),
@@ -371,6 +375,15 @@ impl Core {
         learned
     }
 
+    /// [Learns](Self::learn) of the checkpoint that `rumour` announces.
+    pub(super) fn hear(self: &Arc<Self>, rumour: &Rumour, replica: Option<NodeId>) -> Learned {
+        let learned = self.learn(rumour.announced, rumour.metadata.clone(), replica);
+        if rumour.carried && matches!(learned, Learned::New(_)) {
+            self.state().carried = Some((rumour.announced.digest, Instant::now()));
+        }
+        learned
+    }
+
     /// If the bytes of `digest` are stored, marks their checkpoints as held and acknowledges them to their
     /// writers.
     pub(super) fn bytes_arrived(self: &Arc<Self>, digest: Digest) {
@@ -389,8 +402,6 @@ impl Core {
                 }
                 keep_slot(&self.archive, &state.catalogue, announced.id.slot);
             }
-            let freshest = state.catalogue.held_global().map(|entry| entry.announced.order());
-            state.fitness.entry(self.local).or_default().freshest = freshest;
             held
         };
         for announced in held {

@@ -17,14 +17,17 @@ use replication::checkpoint::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::MAX_NODES;
 use super::announce::MAX_COUNTER;
-use super::network::MAX_NODES;
 
 /// With [`Detector::EventuallyPerfect`], a peer's timeout grows to at most this multiple of the initial one.
 pub const MAX_TIMEOUT_GROWTH: u32 = 32;
 
 /// The failure detection timeout is divided by this number to get the timeout of a single probe.
 const PROBES_PER_TIMEOUT: u32 = 6;
+
+/// Slow answers lengthen the timeout of a probe to at most this many detection timeouts.
+const MAX_PROBE_TIMEOUTS: u32 = 2;
 
 /// The kind of failure detector. It determines how long a suspected node has to show that it is alive before
 /// it is declared dead.
@@ -43,11 +46,36 @@ pub enum Detector {
 /// The incarnation numbers of all nodes that were ever suspected, by ascending id.
 pub(super) type Incarnations = Vec<(NodeId, u64)>;
 
-/// Returns a short hash that two nodes compare to check that their state is equal.
-pub(super) fn fingerprint(words: impl IntoIterator<Item = u64>) -> [u8; 4] {
+/// A short hash that two nodes compare to check that their state is equal.
+pub(super) type Fingerprint = [u8; 4];
+
+pub(super) fn fingerprint(words: impl IntoIterator<Item = u64>) -> Fingerprint {
     let bytes: Vec<u8> = words.into_iter().flat_map(u64::to_le_bytes).collect();
     let [a, b, c, d, ..] = *blake3::hash(&bytes).as_bytes();
     [a, b, c, d]
+}
+
+/// How long probes should wait, judging by the slowest recent answers. An answer is forgotten gradually, over
+/// about `MEMORY` later ones.
+///
+/// This serves the purpose of Lifeguard's local health multiplier (Dadgar, Phillips and Currey, "Lifeguard:
+/// local health awareness for more accurate failure detection", 2018): a node that is slow itself, or sits
+/// behind a bad link, waits longer before it blames a peer. Lifeguard has to count missed answers, because
+/// its datagrams get lost. Our transport is reliable, so loss shows as delay, which can be measured. And a
+/// crashed peer never answers, so crashes do not slow down the detection of further crashes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ProbeTimeout<const MEMORY: u32>(Duration);
+
+impl<const MEMORY: u32> ProbeTimeout<MEMORY> {
+    /// Records an answer that took `took`, to a probe whose timeout was `allowed`. The timeout at most
+    /// doubles, so that one pause or partition has little effect.
+    pub(super) fn record(&mut self, took: Duration, allowed: Duration) {
+        self.0 = (self.0 - self.0 / MEMORY).max(took.min(allowed) * 2);
+    }
+
+    pub(super) fn get(self) -> Duration {
+        self.0
+    }
 }
 
 /// The detector's verdict on a peer.
@@ -96,7 +124,7 @@ pub(super) struct Suspicions {
     /// The detection timeout: the intended mean time from a node's crash until it is declared dead.
     timeout: Duration,
     entries: BTreeMap<NodeId, Entry>,
-    fingerprint: [u8; 4],
+    fingerprint: Fingerprint,
     /// When [`Self::is_awake`] was last called. A long gap between calls shows that this process was paused.
     checked_at: Instant,
     /// When this process last resumed from a pause.
@@ -125,9 +153,11 @@ impl Suspicions {
         self.timeout
     }
 
-    /// How long a probe waits for a peer with this round-trip time.
-    pub(super) fn probe_timeout(&self, round_trip: Duration) -> Duration {
-        (self.timeout / PROBES_PER_TIMEOUT).max(round_trip * 2)
+    /// How long a probe waits for a peer with this round-trip time, given the `learned` [`ProbeTimeout`].
+    pub(super) fn probe_timeout(&self, round_trip: Duration, learned: Duration) -> Duration {
+        learned
+            .clamp(self.timeout / PROBES_PER_TIMEOUT, self.timeout * MAX_PROBE_TIMEOUTS)
+            .max(round_trip * 2)
     }
 
     /// Returns how long a suspected node has to refute the suspicion before it is declared dead.
@@ -206,11 +236,11 @@ impl Suspicions {
         self.entries.iter().map(|(node, entry)| (*node, entry.incarnation)).collect()
     }
 
-    pub(super) fn fingerprint(&self) -> [u8; 4] {
+    pub(super) fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
 
-    pub(super) fn fingerprint_of(table: &[(NodeId, u64)]) -> [u8; 4] {
+    pub(super) fn fingerprint_of(table: &[(NodeId, u64)]) -> Fingerprint {
         fingerprint(table.iter().flat_map(|(node, incarnation)| [node.0, *incarnation]))
     }
 

@@ -9,7 +9,7 @@
 //! aggregator. When the partition heals, the higher epoch stays, and [continues from the newest
 //! checkpoint](replication::store::handover) of both sides.
 //!
-//! This module does no I/O. The caller passes in the live nodes, their fitness, the time and a random
+//! This module does no I/O. The caller passes in the live nodes, their profiles, the time and a random
 //! generator, and carries out the decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::announce::MAX_COUNTER;
-use super::announce::Order;
 
 /// How many heartbeat intervals a node waits for another candidate to win before it becomes a candidate
 /// itself. After startup, a node also waits at most this long for its peers' suitability scores, which
@@ -34,13 +33,26 @@ const START_INTERVALS: u32 = 4;
 /// election of its own during this time.
 const TRANSFER_INTERVALS: u32 = 8;
 
-/// The criteria by which candidates are ranked.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Fitness {
-    /// Newest global checkpoint that the node holds.
-    pub(super) freshest: Option<Order>,
-    /// The node's suitability score, once it is known.
-    pub(super) score: Option<u32>,
+/// How many heartbeat intervals longer a candidate waits while it lacks the newest checkpoint, so that the
+/// next two candidates get their turns first.
+const BEHIND_INTERVALS: u32 = 5;
+
+/// What a node tells all others about itself when it starts. A later start has the greater profile.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Profile {
+    /// The node's restart counter.
+    pub(super) life: u64,
+    /// The node's suitability score, by which candidates are ranked.
+    pub(super) score: u32,
+}
+
+/// What a node knows of the aggregator. Newer knowledge compares as greater.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Leadership {
+    pub(super) epoch: Option<Epoch>,
+    /// How often the aggregator of `epoch` has resigned or withdrawn its resignation. So the number is odd
+    /// while it asks to be replaced.
+    pub(super) resignations: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,8 +109,10 @@ pub(super) struct Election {
     /// epoch that this node no longer leads.
     followed_in: Option<Epoch>,
     current: Option<Epoch>,
-    /// Set to an epoch when its aggregator has lost contact with the majority and asks to be replaced.
-    resigned: Option<Epoch>,
+    /// Odd while the current aggregator has lost contact with the majority; see [`Leadership`].
+    resignations: u64,
+    /// Whether a reachable node holds a newer global checkpoint than this node.
+    is_behind: bool,
     /// Epoch of the aggregator that asked this node to take over, and when the request expires.
     transfer: Option<(Epoch, Instant)>,
     /// When this node becomes a candidate if there is still no aggregator.
@@ -128,7 +142,8 @@ impl Election {
             fenced: Epoch::default(),
             followed_in: None,
             current: None,
-            resigned: None,
+            resignations: 0,
+            is_behind: false,
             transfer: None,
             due: None,
             back_off_until: None,
@@ -152,13 +167,31 @@ impl Election {
         news
     }
 
-    pub(super) fn set_resigned(&mut self, epoch: Option<Epoch>) {
-        self.resigned = epoch;
+    pub(super) fn set_behind(&mut self, is_behind: bool) {
+        self.is_behind = is_behind;
+    }
+
+    /// Resigns as the aggregator, or withdraws the resignation. Returns whether that is a change.
+    pub(super) fn set_resigned(&mut self, resigned: bool) -> bool {
+        let changes = resigned != self.has_resigned();
+        self.resignations += u64::from(changes);
+        changes
+    }
+
+    pub(super) fn leadership(&self) -> Leadership {
+        Leadership { epoch: self.current, resignations: self.resignations }
+    }
+
+    /// Adopts what a peer knows of the current aggregator's resignation, if that is newer.
+    pub(super) fn merge_resignations(&mut self, peer: Leadership) {
+        if peer.epoch == self.current && !self.is_aggregator() {
+            self.resignations = self.resignations.max(peer.resignations);
+        }
     }
 
     /// Whether the current aggregator asks to be replaced.
     pub(super) fn has_resigned(&self) -> bool {
-        self.resigned.is_some() && self.resigned == self.current
+        self.resignations % 2 == 1
     }
 
     /// Whether an election now would be a failover, as opposed to the first election or a leadership transfer
@@ -230,10 +263,15 @@ impl Election {
     }
 
     /// Whether there is no working aggregator, as far as this node can tell.
-    fn leaderless(&self, live: &BTreeSet<NodeId>, fitness: &BTreeMap<NodeId, Fitness>, now: Instant) -> bool {
+    fn leaderless(
+        &self,
+        live: &BTreeSet<NodeId>,
+        profiles: &BTreeMap<NodeId, Profile>,
+        now: Instant,
+    ) -> bool {
         match self.current {
             None => {
-                let known = |node| fitness.get(node).is_some_and(|fitness: &Fitness| fitness.score.is_some());
+                let known = |node| profiles.contains_key(node);
                 let waited = now >= self.started + self.interval * START_INTERVALS;
                 live.len() > self.nodes / 2 && (waited || live.iter().all(known))
             }
@@ -256,7 +294,7 @@ impl Election {
     pub(super) fn decide(
         &mut self,
         live: &BTreeSet<NodeId>,
-        fitness: &BTreeMap<NodeId, Fitness>,
+        profiles: &BTreeMap<NodeId, Profile>,
         now: Instant,
         rng: &mut ChaCha8Rng,
     ) -> Decision {
@@ -268,14 +306,14 @@ impl Election {
                 .filter(|until| now < *until)
                 .map_or(Decision::StartElection, Decision::WaitUntil);
         }
-        if !self.leaderless(live, fitness, now) {
+        if !self.leaderless(live, profiles, now) {
             self.due = None;
             let start = self.started + self.interval * START_INTERVALS;
             let starting = self.current.is_none() && now < start;
             return if starting { Decision::WaitUntil(start) } else { Decision::Idle };
         }
         let due = *self.due.get_or_insert_with(|| {
-            let rank = ranked(live, fitness).iter().position(|node| *node == self.local).unwrap_or(0) as u32;
+            let rank = ranked(live, profiles).iter().position(|node| *node == self.local).unwrap_or(0) as u32;
             let own = self.current.is_some_and(|epoch| epoch.node == self.local);
             // Candidates take turns: a node waits two intervals for each node that ranks higher. If this node
             // is the aggregator, it needs a new epoch only because a peer has promised one to another
@@ -290,6 +328,7 @@ impl Election {
             let spread = if rank == 0 && !own { 0.0 } else { rng.random_range(0.0..1.0) };
             turn + self.interval.mul_f64(spread)
         });
+        let due = if self.is_behind { due + self.interval * BEHIND_INTERVALS } else { due };
         if now >= due { Decision::StartElection } else { Decision::WaitUntil(due) }
     }
 
@@ -396,25 +435,22 @@ impl Election {
         self.due = None;
         self.back_off_until = None;
         self.transfer = None;
+        self.resignations = 0;
         Followed::New { previous: self.current.replace(epoch) }
     }
 }
 
-/// Sorts the `live` nodes so that the best candidate for aggregator comes first. The node with the newest
-/// checkpoint is best. Ties go to the higher suitability score, then to the lower id.
-pub(super) fn ranked(live: &BTreeSet<NodeId>, fitness: &BTreeMap<NodeId, Fitness>) -> Vec<NodeId> {
+/// Sorts the `live` nodes so that the best candidate for aggregator comes first: by suitability score, and
+/// then by the lower id.
+pub(super) fn ranked(live: &BTreeSet<NodeId>, profiles: &BTreeMap<NodeId, Profile>) -> Vec<NodeId> {
     let mut ranked: Vec<NodeId> = live.iter().copied().collect();
-    ranked.sort_by_key(|node| {
-        let Fitness { freshest, score } = fitness.get(node).copied().unwrap_or_default();
-        (std::cmp::Reverse((freshest, score)), *node)
-    });
+    ranked.sort_by_key(|node| (std::cmp::Reverse(profiles.get(node).map(|profile| profile.score)), *node));
     ranked
 }
 
 #[cfg(test)]
 mod tests {
     use rand::SeedableRng;
-    use replication::checkpoint::Phase;
 
     use super::*;
 
@@ -428,9 +464,8 @@ mod tests {
         Epoch { counter, node: NodeId(node) }
     }
 
-    fn scores(scores: &[(u64, u32)]) -> BTreeMap<NodeId, Fitness> {
-        let fitness = |score| Fitness { freshest: None, score: Some(score) };
-        scores.iter().map(|(node, score)| (NodeId(*node), fitness(*score))).collect()
+    fn scores(scores: &[(u64, u32)]) -> BTreeMap<NodeId, Profile> {
+        scores.iter().map(|&(node, score)| (NodeId(node), Profile { life: 1, score })).collect()
     }
 
     fn rng() -> ChaCha8Rng {
@@ -438,25 +473,56 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_ranked_by_newest_checkpoint_then_score_then_id() {
-        let mut fitness = scores(&[(1, 500), (2, 700), (3, 700), (4, 100)]);
-        assert_eq!(ranked(&nodes(&[1, 2, 3, 4]), &fitness), [2, 3, 1, 4].map(NodeId));
-        fitness.get_mut(&NodeId(4)).unwrap().freshest = Some((epoch(1, 1), 3, Phase::AggregateFit));
-        assert_eq!(ranked(&nodes(&[1, 2, 3, 4]), &fitness)[0], NodeId(4));
+    fn nodes_are_ranked_by_score_then_id() {
+        let profiles = scores(&[(1, 500), (2, 700), (3, 700), (4, 100)]);
+        assert_eq!(ranked(&nodes(&[1, 2, 3, 4]), &profiles), [2, 3, 1, 4].map(NodeId));
+    }
+
+    #[test]
+    fn a_candidate_that_lacks_the_newest_checkpoint_lets_the_next_ones_go_first() {
+        let (now, live, profiles) = (Instant::now(), nodes(&[1, 2, 3]), scores(&[(1, 3), (2, 2), (3, 1)]));
+        let [mut first, mut third] = [1, 3].map(|node| {
+            Election::new(NodeId(node), (5, Quorum::Majority), INTERVAL, Promises::default(), now)
+        });
+        first.set_behind(true);
+        let turns = [&mut first, &mut third].map(|node| node.decide(&live, &profiles, now, &mut rng()));
+        assert!(matches!(turns, [Decision::WaitUntil(first), Decision::WaitUntil(third)] if third < first));
+        first.set_behind(false);
+        assert_eq!(first.decide(&live, &profiles, now, &mut rng()), Decision::StartElection);
+    }
+
+    #[test]
+    fn a_withdrawn_resignation_is_not_revived_by_stale_gossip() {
+        let [mut aggregator, mut peer] = [1, 2].map(|node| {
+            Election::new(NodeId(node), (3, Quorum::Majority), INTERVAL, Promises::default(), Instant::now())
+        });
+        aggregator.follow(epoch(1, 1));
+        peer.follow(epoch(1, 1));
+        aggregator.set_resigned(true);
+        let stale = aggregator.leadership();
+        peer.merge_resignations(stale);
+        assert!(peer.has_resigned());
+        aggregator.set_resigned(false);
+        peer.merge_resignations(aggregator.leadership());
+        peer.merge_resignations(stale);
+        assert!(!peer.has_resigned());
+        peer.follow(epoch(2, 3));
+        peer.merge_resignations(stale);
+        assert!(!peer.has_resigned());
     }
 
     #[test]
     fn the_fittest_node_starts_an_election_once_a_majority_is_known() {
         let now = Instant::now();
-        let fitness = scores(&[(1, 500), (2, 400), (3, 300)]);
+        let profiles = scores(&[(1, 500), (2, 400), (3, 300)]);
         let mut first = Election::new(NodeId(1), (5, Quorum::Majority), INTERVAL, Promises::default(), now);
-        assert_ne!(first.decide(&nodes(&[1, 2]), &fitness, now, &mut rng()), Decision::StartElection);
-        assert_eq!(first.decide(&nodes(&[1, 2, 3]), &fitness, now, &mut rng()), Decision::StartElection);
+        assert_ne!(first.decide(&nodes(&[1, 2]), &profiles, now, &mut rng()), Decision::StartElection);
+        assert_eq!(first.decide(&nodes(&[1, 2, 3]), &profiles, now, &mut rng()), Decision::StartElection);
         let mut second = Election::new(NodeId(2), (5, Quorum::Majority), INTERVAL, Promises::default(), now);
-        let Decision::WaitUntil(turn) = second.decide(&nodes(&[1, 2, 3]), &fitness, now, &mut rng()) else {
+        let Decision::WaitUntil(turn) = second.decide(&nodes(&[1, 2, 3]), &profiles, now, &mut rng()) else {
             panic!("must wait for the fitter node")
         };
-        assert_eq!(second.decide(&nodes(&[1, 2, 3]), &fitness, turn, &mut rng()), Decision::StartElection);
+        assert_eq!(second.decide(&nodes(&[1, 2, 3]), &profiles, turn, &mut rng()), Decision::StartElection);
     }
 
     #[test]
@@ -516,31 +582,31 @@ mod tests {
     #[test]
     fn a_node_starts_no_election_while_another_candidate_may_win() {
         let now = Instant::now();
-        let fitness = scores(&[(1, 500), (2, 400), (3, 300)]);
+        let profiles = scores(&[(1, 500), (2, 400), (3, 300)]);
         let (known, unknown) = (nodes(&[1, 2, 3]), nodes(&[1, 2, 3, 4]));
         let mut election =
             Election::new(NodeId(1), (5, Quorum::Majority), INTERVAL, Promises::default(), now);
         assert!(election.promise(epoch(1, 2), None, &known, now));
         // Node 4 connects and its score is still unknown. That must not cut the back-off short.
         let soon = now + INTERVAL;
-        assert_ne!(election.decide(&known, &fitness, soon, &mut rng()), Decision::StartElection);
-        assert_ne!(election.decide(&unknown, &fitness, soon, &mut rng()), Decision::StartElection);
-        let Decision::WaitUntil(turn) = election.decide(&known, &fitness, soon, &mut rng()) else {
+        assert_ne!(election.decide(&known, &profiles, soon, &mut rng()), Decision::StartElection);
+        assert_ne!(election.decide(&unknown, &profiles, soon, &mut rng()), Decision::StartElection);
+        let Decision::WaitUntil(turn) = election.decide(&known, &profiles, soon, &mut rng()) else {
             panic!("must give the candidate time")
         };
         assert!(turn >= now + INTERVAL * START_INTERVALS);
-        assert_eq!(election.decide(&known, &fitness, turn, &mut rng()), Decision::StartElection);
+        assert_eq!(election.decide(&known, &profiles, turn, &mut rng()), Decision::StartElection);
         assert_eq!(election.start(turn).0, epoch(2, 1));
         election.defer_to(epoch(2, 3), None, turn);
         election.abandon(epoch(2, 1), epoch(1, 2), turn, &mut rng());
-        let Decision::WaitUntil(later) = election.decide(&known, &fitness, turn, &mut rng()) else {
+        let Decision::WaitUntil(later) = election.decide(&known, &profiles, turn, &mut rng()) else {
             panic!("must give the other candidate time")
         };
         assert!(later >= turn + INTERVAL * START_INTERVALS);
         election.follow(epoch(2, 3));
         let gone = nodes(&[1, 2, 4]);
         assert_eq!(
-            election.decide(&gone, &fitness, soon, &mut rng()),
+            election.decide(&gone, &profiles, soon, &mut rng()),
             Decision::StartElection,
             "a failed aggregator is replaced at once"
         );
@@ -619,10 +685,12 @@ mod tests {
             now,
         );
         election.follow(first);
-        let (live, fitness) = ([1, 2, 3].map(NodeId).into(), BTreeMap::new());
-        assert_eq!(election.decide(&live, &fitness, now, rng), Decision::Idle);
+        let (live, profiles) = ([1, 2, 3].map(NodeId).into(), BTreeMap::new());
+        assert_eq!(election.decide(&live, &profiles, now, rng), Decision::Idle);
         election.record_follower(own);
-        let Decision::WaitUntil(turn) = election.decide(&live, &fitness, now, rng) else { panic!("no turn") };
-        assert_eq!(election.decide(&live, &fitness, turn, rng), Decision::StartElection);
+        let Decision::WaitUntil(turn) = election.decide(&live, &profiles, now, rng) else {
+            panic!("no turn")
+        };
+        assert_eq!(election.decide(&live, &profiles, turn, rng), Decision::StartElection);
     }
 }

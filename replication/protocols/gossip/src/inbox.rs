@@ -12,13 +12,11 @@ use super::core::Core;
 use super::messages::{
     Have, LeadershipTransfer, MembersUpdate, PromiseRequest, PromiseResponse, Rumour, RumourResponse, Yield,
 };
-use super::network::Bridge;
 use super::tag;
 use super::writer::Writer;
 
 pub(super) struct Inbox {
     pub(super) core: Arc<Core>,
-    pub(super) bridge: Bridge,
 }
 
 impl Inbox {
@@ -29,7 +27,7 @@ impl Inbox {
                 let answered = self.core.on_ping_for(wire::decode(&request.head)?).await;
                 Ok(wire::response(&answered))
             }
-            tag::MESSAGE => self.bridge.on_message(from, request).await,
+            tag::SUMMARY => Ok(wire::response(&self.core.on_summary(from, &wire::decode(&request.head)?))),
             tag::RUMOUR => self.on_rumour(from, wire::decode(&request.head)?),
             tag::HAVE => self.on_have(from, wire::decode(&request.head)?),
             wire::BLOB_PULL => self.core.on_pull(from, wire::decode(&request.head)?).await,
@@ -59,7 +57,7 @@ impl Inbox {
         if fenced_by.is_some() {
             return respond(fenced_by);
         }
-        match self.core.learn(announced, rumour.metadata.clone(), None) {
+        match self.core.hear(&rumour, None) {
             Learned::New(_) => {
                 let informed = BTreeSet::from([from, announced.writer(), self.core.local]);
                 self.core.spread(&rumour, &informed);

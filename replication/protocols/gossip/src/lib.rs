@@ -1,9 +1,8 @@
 //! Checkpoint replication by gossip, configured by [`Gossip`].
 //!
-//! The gossip library chitchat spreads a few small values per node: its suitability as aggregator, its
-//! current epoch, and the ids of the checkpoints that it holds. It is almost silent while nothing changes, so
-//! failures are detected by separate SWIM-style probes. Nodes download the bytes of a checkpoint from any
-//! replica.
+//! A new checkpoint is announced by a rumour, which each node passes on once, and nodes download its bytes
+//! from any replica. SWIM-style probes detect failures. They also show when two nodes' states differ, for
+//! example because a rumour missed one of them, and anti-entropy then repairs the difference.
 //!
 //! A write is acknowledged once enough nodes hold it. A node counts only if it has not promised a later epoch
 //! to a candidate, which is this backend's equivalent of voting in a later term.
@@ -11,6 +10,7 @@
 //! This module is independent of the workload and of the transport implementation.
 
 mod announce;
+mod anti_entropy;
 #[cfg(feature = "bench")]
 #[doc(hidden)]
 pub mod bench;
@@ -19,7 +19,6 @@ mod catalogue;
 mod config;
 mod core;
 mod detector;
-mod driver;
 mod election;
 mod fetch;
 #[cfg(feature = "fuzz")]
@@ -28,7 +27,6 @@ pub mod fuzz;
 mod inbox;
 mod membership;
 mod messages;
-mod network;
 mod probe;
 mod pull;
 mod recovery;
@@ -37,7 +35,6 @@ mod settings;
 mod tag;
 mod writer;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,8 +54,7 @@ use replication::store::members::{Answer, Request};
 use replication::store::suspicion::Suspicion;
 use replication::store::{Context, Protocol, Status};
 use replication::store::{Guarantee, Guarantees, Receipt};
-use replication::support::limit::Limit;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::announce::Announcement;
@@ -69,15 +65,16 @@ pub use self::detector::{Detector, MAX_TIMEOUT_GROWTH};
 use self::messages::LeadershipTransfer;
 pub use self::settings::{Gossip, Thousandths};
 
-/// Maximum number of checkpoints that a node announces in its gossip state. The newest checkpoint of each
+/// Maximum number of checkpoints that a node announces to its peers. The newest checkpoint of each
 /// named job is announced in addition.
 const MAX_ANNOUNCED: usize = 64;
 
 /// A leadership transfer times out after twice the failure detection timeout plus this duration.
 const LEADERSHIP_TRANSFER_GRACE: Duration = Duration::from_secs(2);
 
-/// Capacity of the queue of peers with which this node still has to exchange gossip state.
-const MAX_EXCHANGES: Limit<usize> = Limit::new("queued exchanges", 16, 2);
+/// Maximum number of nodes in the tables of suspicions and profiles. This is far more than a cluster has
+/// members, because nodes that have left stay in the tables.
+const MAX_NODES: usize = 4096;
 
 /// The gossip protocol on one node.
 struct GossipProtocol {
@@ -96,38 +93,13 @@ impl GossipProtocol {
         let Context { transfers, supervisor, resources, storage, liveness, joins, .. } = context.clone();
         let (local, config) =
             (context.local(), GossipConfig { options, common: Config::clone(&context.config) });
-        let addresses = network::Addresses::new(&config.nodes);
-        addresses.learn(local);
         let recovered = recovery::Recovered::read(&config, local, joins, storage, transfers.blobs()).await?;
-        let id = network::Addresses::id(local, recovered.life);
-        let chitchat = driver::chitchat_config(id);
-        let (to_exchange, exchanges) = mpsc::channel(MAX_EXCHANGES.get());
-        let score = resources.score();
-        let core = Arc::new(Core::new(config, context.clone(), recovered, score, to_exchange));
-        let (bridge, ends) = network::Bridge::new(addresses.clone());
-        let inbox = inbox::Inbox { core: core.clone(), bridge: bridge.clone() };
-        let handle = network::start(chitchat, driver::first_values(score), bridge.clone(), ends, &context)
-            .await
-            .map_err(|reason| ConfigError::Library { library: "chitchat", reason })?;
-        let terminated = handle.termination_watcher();
-        let (closing, gossiping) = (core.clone(), supervisor.clone());
-        context.spawn(async move {
-            if let Err(error) = terminated.await
-                && !closing.is_closed()
-            {
-                supervisor.fail(&format!("chitchat has stopped: {error}"));
-            }
-        });
-        let driver = driver::Driver {
-            core: core.clone(),
-            handle,
-            bridge,
-            addresses,
-            places: BTreeMap::new(),
-            exchanges,
-        };
-        context.spawn(gossiping.clone().supervise("gossip", driver.run()));
-        context.spawn(gossiping.supervise("gossip probes", probe::run(core.clone())));
+        let core = Arc::new(Core::new(config, context.clone(), recovered, resources.score()));
+        let inbox = inbox::Inbox { core: core.clone() };
+        context.spawn(
+            supervisor.clone().supervise("gossip connections", probe::watch_connections(core.clone())),
+        );
+        context.spawn(supervisor.supervise("gossip probes", probe::run(core.clone())));
         if core.config.linear() {
             context.spawn(probe::check_quorum(core.clone()));
         } else {
@@ -213,14 +185,20 @@ impl GossipProtocol {
         self.core.config.linear() && away as u32 >= state.replicas(&self.core.config)
     }
 
-    /// Returns the nodes to offer leadership to: `to` if it is given, otherwise all reachable members, best
-    /// candidate first.
+    /// Returns the nodes to offer leadership to: `to` if it is given, otherwise all reachable members.
+    /// Those that hold the newest checkpoint come first, and then the best candidates.
     fn successors(&self, to: Option<NodeId>) -> Vec<NodeId> {
         let state = self.core.state();
         let others = || state.members.nodes().iter().copied().filter(|node| *node != self.core.local);
         match to {
             Some(to) => others().filter(|other| *other == to).collect(),
-            None => election::ranked(&state.reachable_of(others().collect()), &state.fitness),
+            None => {
+                let mut ranked = election::ranked(&state.reachable_of(others().collect()), &state.profiles);
+                if let Some(newest) = state.catalogue.held_global() {
+                    ranked.sort_by_key(|node| !newest.replicas.contains(node));
+                }
+                ranked
+            }
         }
     }
 

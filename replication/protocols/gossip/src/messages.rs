@@ -1,13 +1,13 @@
-//! The messages that nodes send directly rather than through chitchat. Each is encoded as the head of a
-//! frame.
+//! The messages of the protocol. Each is encoded as the head of a frame.
 
-use replication::checkpoint::{CheckpointId, Digest, Epoch, Metadata};
+use replication::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId};
 use replication::store::members::{Members, Place};
 use replication::support::limit::Limit;
 use serde::{Deserialize, Serialize};
 
-use super::announce::Announcement;
-use super::detector::Incarnations;
+use super::announce::{Announcement, Key};
+use super::detector::{Fingerprint, Incarnations};
+use super::election::{Leadership, Profile};
 
 /// Maximum size of the checkpoint metadata in a [`Rumour`], in bytes. Receivers request larger metadata
 /// separately.
@@ -20,10 +20,10 @@ pub(super) const MAX_REFERRALS: usize = 16;
 /// state, from which the receiver can tell whether the two nodes need to exchange updates.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Ping {
-    /// Fingerprint of the sender's gossip state.
-    pub(super) state: [u8; 4],
+    /// Fingerprint of the state that anti-entropy compares.
+    pub(super) state: Fingerprint,
     /// Fingerprint of its table of suspicions.
-    pub(super) suspicions: [u8; 4],
+    pub(super) suspicions: Fingerprint,
     /// Which nodes the sender suspects or has suspected. To keep pings small, this is empty unless the table
     /// has changed recently or is known to differ from the receiver's.
     pub(super) incarnations: Incarnations,
@@ -32,9 +32,32 @@ pub(super) struct Ping {
 /// The response to a [`Ping`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Ack {
-    pub(super) state_differs: bool,
+    /// The fingerprint of the responding node's state, if it differs from the one in the ping.
+    pub(super) state: Option<Fingerprint>,
     /// The responding node's table of suspicions, if its fingerprint differs from the one in the ping.
     pub(super) incarnations: Option<Incarnations>,
+}
+
+/// What a node has, so that a peer can send it the rest.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Summary {
+    pub(super) leadership: Leadership,
+    /// Fingerprint of the sender's table of profiles.
+    pub(super) profiles: Fingerprint,
+    /// The checkpoints that the sender holds.
+    pub(super) holds: Vec<Key>,
+    /// Whether the receiver should send its own summary in turn if it lacks something.
+    pub(super) reciprocate: bool,
+}
+
+/// The response to a [`Summary`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Update {
+    pub(super) leadership: Leadership,
+    /// The responding node's table of profiles. Empty if it has the fingerprint in the summary.
+    pub(super) profiles: Vec<(NodeId, Profile)>,
+    /// The checkpoints that the responding node holds and the summary does not list.
+    pub(super) holds: Vec<Rumour>,
 }
 
 /// Announces a new checkpoint. Each node that hears of the checkpoint for the first time passes the rumour on

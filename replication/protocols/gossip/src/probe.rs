@@ -1,4 +1,4 @@
-//! Probes peers, to detect failures and to find out whether gossip state has to be exchanged.
+//! Probes peers, to detect failures and to find out whether [anti-entropy](super::anti_entropy) is needed.
 //!
 //! An idle node pings one peer per interval, so its traffic does not depend on the size of the cluster. It
 //! alternates between a random peer and the live node with the next higher id. Probing the next id ensures
@@ -12,6 +12,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -25,12 +26,16 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::core::{Core, MESSAGE_TIMEOUT, State};
 use super::detector::{Incarnations, Suspicions};
 use super::messages::{Ack, Ping};
-use super::tag;
+use super::{MAX_NODES, tag};
 
 /// Number of peers that are asked to ping a node that did not answer a direct probe.
 const HELPERS: usize = 3;
 
-/// Whether to exchange gossip state with a peer when a ping shows that the peer's state differs.
+/// In a cluster with at most this many peers, a node probes each peer as soon as it connects. In a larger
+/// cluster, it does so only for suspected peers.
+const MAX_GREETED: usize = 16;
+
+/// Whether to exchange state with a peer when a ping shows that the peer's state differs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StateSync {
     IfDifferent,
@@ -53,6 +58,7 @@ pub(super) async fn run(core: Arc<Core>) {
                 (state.probe_targets(core.local, count, successor_is_next), state.rng.random_range(0.9..1.1))
             };
             targets.into_iter().for_each(|peer| core.probe(peer, StateSync::IfDifferent));
+            core.fetch_missing();
             next_probe = now + core.config.interval().mul_f64(jitter);
             successor_is_next = !successor_is_next;
         }
@@ -65,6 +71,36 @@ pub(super) async fn run(core: Arc<Core>) {
             () = core.suspicions_changed.notified() => {}
             () = sleep_until(change.map_or(next_probe, |at| at.min(next_probe))) => {}
         }
+    }
+}
+
+/// Tracks which peers are connected, and greets those that connect. Runs until the store closes.
+pub(super) async fn watch_connections(core: Arc<Core>) {
+    let mut connected = core.transport.connected();
+    connected.mark_changed();
+    while connected.changed().await.is_ok() {
+        let now: BTreeSet<NodeId> = connected.borrow_and_update().iter().copied().collect();
+        let (new, greeted) = {
+            let mut state = core.state();
+            let new = &now - &state.connected();
+            for node in &new {
+                // Track the node even if it is not a member, because it may be about to join.
+                if state.peers.len() < MAX_NODES {
+                    state.peers.entry(*node).or_default();
+                }
+            }
+            for (node, peer) in &mut state.peers {
+                peer.connected = now.contains(node);
+                peer.seen |= peer.connected;
+            }
+            let is_small = state.peers.len() <= MAX_GREETED;
+            let greeted = new.iter().copied().filter(|node| is_small || state.suspicions.is_suspected(*node));
+            let greeted: Vec<NodeId> = greeted.collect();
+            (new, greeted)
+        };
+        greeted.into_iter().for_each(|node| core.probe(node, StateSync::IfDifferent));
+        core.announce_leadership(new);
+        core.changes.notify();
     }
 }
 
@@ -81,8 +117,11 @@ pub(super) async fn check_quorum(core: Arc<Core>) {
         let has_quorum = core.reaches_quorum().await;
         {
             let state = &mut *core.state();
-            if state.election.current() == Some(epoch) && state.suspicions.is_awake(Instant::now()) {
-                state.election.set_resigned((!has_quorum).then_some(epoch));
+            if state.election.current() == Some(epoch)
+                && state.suspicions.is_awake(Instant::now())
+                && state.election.set_resigned(!has_quorum)
+            {
+                state.news_at = Some(Instant::now());
             }
         }
         if has_quorum {
@@ -98,14 +137,27 @@ impl State {
     fn probe_targets(&mut self, local: NodeId, count: usize, with_successor: bool) -> BTreeSet<NodeId> {
         let peers = self.peers.iter().filter(|(_, peer)| peer.connected || peer.lives());
         let peers: Vec<NodeId> = peers.map(|(node, _)| *node).collect();
-        let ring = self.peers.range(local..).chain(&self.peers);
-        let successor = ring.filter(|(_, peer)| with_successor && peer.lives()).map(|(node, _)| *node).next();
+        let successor = self.successor(local).filter(|_| with_successor);
         let random = peers.sample(&mut self.rng, count - usize::from(successor.is_some()));
         random.copied().chain(successor).collect()
     }
 
+    /// Returns the live peer with the next higher id, or else the one with the lowest.
+    fn successor(&self, local: NodeId) -> Option<NodeId> {
+        self.peers.range(local..).chain(&self.peers).find(|(_, peer)| peer.lives()).map(|(node, _)| *node)
+    }
+
+    /// Returns the timeout that past answers suggest for a probe of `target`.
+    ///
+    /// The successor is probed often enough to be judged by its own answers, so a bad link elsewhere does not
+    /// delay the detection of its crash. Any other peer may be as slow as the slowest one.
+    fn learned_timeout(&self, local: NodeId, target: NodeId) -> Duration {
+        let own = self.peers.get(&target).map(|peer| peer.probe_timeout.get()).unwrap_or_default();
+        if self.successor(local) == Some(target) { own } else { own.max(self.probe_timeout.get()) }
+    }
+
     /// Returns whether to broadcast a suspicion or refutation now, which happens at most once per interval.
-    fn take_broadcast(&mut self, now: Instant, interval: std::time::Duration) -> bool {
+    fn take_broadcast(&mut self, now: Instant, interval: Duration) -> bool {
         let due = self.must_broadcast && self.broadcast_at.is_none_or(|at| now >= at + interval);
         if due {
             (self.must_broadcast, self.broadcast_at) = (false, Some(now));
@@ -161,8 +213,13 @@ impl Core {
     async fn run_probe(self: Arc<Self>, peer: NodeId, exchange: StateSync) {
         let (began, round_trip) = (Instant::now(), self.timers.round_trip(peer));
         let (step, limit, was_suspected) = {
-            let suspicions = &self.state().suspicions;
-            (suspicions.probe_timeout(round_trip), suspicions.timeout(), suspicions.is_suspected(peer))
+            let state = self.state();
+            let (suspicions, learned) = (&state.suspicions, state.learned_timeout(self.local, peer));
+            (
+                suspicions.probe_timeout(round_trip, learned),
+                suspicions.timeout(),
+                suspicions.is_suspected(peer),
+            )
         };
         let unanswered = async {
             sleep(step).await;
@@ -186,6 +243,9 @@ impl Core {
             if !self.ping(peer, exchange).await {
                 std::future::pending::<()>().await;
             }
+            let (mut state, took) = (self.state(), began.elapsed());
+            state.probe_timeout.record(took, step);
+            state.peers.entry(peer).and_modify(|peer| peer.probe_timeout.record(took, step));
         };
         tokio::select! {
             biased;
@@ -228,8 +288,8 @@ impl Core {
         };
         let with_table = is_recent(&self.state());
         let Some(ack) = self.send_ping(peer, with_table).await else { return false };
-        if ack.state_differs && exchange == StateSync::IfDifferent {
-            let _ = self.exchanges.try_send(peer);
+        if let (Some(theirs), StateSync::IfDifferent) = (ack.state, exchange) {
+            self.reconcile(peer, theirs);
         }
         let theirs = ack.incarnations.as_deref().map(Suspicions::fingerprint_of);
         if theirs.is_some_and(|theirs| theirs != self.state().suspicions.fingerprint()) {
@@ -240,9 +300,9 @@ impl Core {
 
     async fn send_ping(self: &Arc<Self>, peer: NodeId, with_table: bool) -> Option<Ack> {
         let ping = {
-            let State { suspicions, fingerprint, .. } = &*self.state();
-            let incarnations = if with_table { suspicions.table() } else { Vec::new() };
-            Ping { state: *fingerprint, suspicions: suspicions.fingerprint(), incarnations }
+            let mut state = self.state();
+            let incarnations = if with_table { state.suspicions.table() } else { Vec::new() };
+            Ping { state: state.fingerprint(), suspicions: state.suspicions.fingerprint(), incarnations }
         };
         let frame = Frame::new(tag::PING, wire::encode(&ping));
         let response = self.transport.request(peer, Class::Heartbeat, frame).await.ok()?;
@@ -274,9 +334,10 @@ impl Core {
 
     pub(super) fn on_ping(self: &Arc<Self>, ping: &Ping) -> Ack {
         self.merge(&ping.incarnations);
-        let State { suspicions, fingerprint, .. } = &*self.state();
+        let mut state = self.state();
+        let (fingerprint, suspicions) = (state.fingerprint(), &state.suspicions);
         Ack {
-            state_differs: ping.state != *fingerprint,
+            state: (ping.state != fingerprint).then_some(fingerprint),
             incarnations: (ping.suspicions != suspicions.fingerprint()).then(|| suspicions.table()),
         }
     }
@@ -297,6 +358,10 @@ impl Core {
             state.suspicions.set_timeout(self.config.effective_timeout().mul_f64(scale));
             state.suspicions.is_awake(now);
             for (node, peer) in &mut state.peers {
+                // A node's profile can arrive before the news that it is a member.
+                if !peer.seen && state.profiles.contains_key(node) {
+                    (peer.seen, changed) = (true, true);
+                }
                 let health = state.suspicions.health(*node, now);
                 changed |= std::mem::replace(&mut peer.health, health) != health;
             }

@@ -195,7 +195,9 @@ impl Core {
                 (!replicas.is_empty(), pull.insist),
                 Instant::now(),
             ) {
-                let replicas = replicas.into_iter().take(MAX_REFERRALS).collect();
+                // A random choice, so that the peers that are turned away do not all go to the same replicas.
+                let replicas =
+                    Vec::from_iter(replicas).sample(&mut state.rng, MAX_REFERRALS).copied().collect();
                 return Ok(Frame::new(0, wire::encode(&Pulled::Busy { replicas })));
             }
             if pull.is_last {

@@ -28,7 +28,7 @@ pub(super) struct Recovered {
     pub(super) catalogue: Catalogue,
     pub(super) promises: Promises,
     pub(super) members: Members,
-    /// The restart counter, by which peers tell this node's new gossip state from that of an earlier start.
+    /// The restart counter, by which peers tell this node's profile from that of an earlier start.
     /// It begins at 1 and grows with every start. Always 0 if the node has no disk.
     pub(super) life: u64,
 }

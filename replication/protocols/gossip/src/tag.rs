@@ -1,7 +1,7 @@
 //! The types of this protocol's messages.
 
-/// A message of the gossip library, chitchat. The response carries chitchat's reply, if there is one.
-pub(crate) const MESSAGE: u8 = 32;
+/// Anti-entropy: summarises the sender's state. The response has what the sender lacks.
+pub(crate) const SUMMARY: u8 = 32;
 /// Announces a new checkpoint by its record, without the bytes.
 pub(crate) const RUMOUR: u8 = 33;
 /// Acknowledges a checkpoint: the sender has stored its bytes and accepted its record.

@@ -18,7 +18,7 @@ use super::announce::Announcement;
 use super::core::Core;
 use super::core::State;
 use super::election::Election;
-use super::messages::RumourResponse;
+use super::messages::{Rumour, RumourResponse};
 use super::tag;
 
 impl Core {
@@ -35,7 +35,7 @@ impl Core {
         // A handover may have written the slot during the wait.
         self.admit(&announced)?;
         let carried = epoch.node == self.local && self.transfers.spread(checkpoint, self.candidates());
-        self.learn(announced, Some(record.metadata), None);
+        self.hear(&Rumour { announced, metadata: Some(record.metadata), carried }, None);
         let deposed = self.changes.until(|| {
             let state = self.state();
             (state.election.current() != Some(epoch) || state.closed).then_some(state.closed)
@@ -136,7 +136,7 @@ impl Core {
         loop {
             let receipt = self.receipt(id, digest);
             // Announce the checkpoint to a few random nodes that have not acknowledged it yet. Nodes that
-            // these announcements miss learn of it through the regular gossip.
+            // these announcements miss learn of it by anti-entropy.
             self.spread(&rumour, &self.acknowledged(id));
             if let Some(receipt) = receipt {
                 return Ok(receipt);
@@ -160,7 +160,7 @@ impl Core {
 
     /// Announces a worker's write to the aggregator before the other peers, to check that `epoch` is still
     /// current.
-    async fn ask_aggregator(&self, rumour: &super::messages::Rumour, epoch: Epoch) -> Result<(), StoreError> {
+    async fn ask_aggregator(&self, rumour: &Rumour, epoch: Epoch) -> Result<(), StoreError> {
         let frame = Frame::new(tag::RUMOUR, wire::encode(rumour));
         let response = loop {
             match self.transport.request(epoch.node, Class::Digest, frame.clone()).await {

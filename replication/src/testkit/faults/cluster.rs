@@ -41,9 +41,7 @@ const CORRUPTION: f64 = 0.01;
 const BYZANTINE: [NodeId; 2] = [NodeId(2), NodeId(5)];
 const FALSIFIED: f64 = 0.2;
 
-/// A link without faults. Its bandwidth is unlimited to keep runs reproducible: the gossip library, chitchat,
-/// orders message contents with an unseeded random generator, so compressed sizes vary between runs and must
-/// not affect arrival times.
+/// A link without faults.
 const HEALTHY: LinkSpec = LinkSpec {
     delay: Duration::from_millis(2),
     jitter: Duration::from_millis(1),

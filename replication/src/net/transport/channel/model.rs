@@ -498,8 +498,6 @@ impl Model {
         let rng = self.rng(from, to);
         let jitter = jitter.mul_f64(rng.random::<f64>());
         // Treat a control message as one packet, so that its exact size does not affect the random losses.
-        // Otherwise runs would not be reproducible, because the gossip library (chitchat) sends messages
-        // whose size varies even with the same seed.
         let mut missing = if lane == Lane::Control { 1 } else { bytes.div_ceil(PACKET_BYTES) };
         let mut arrives = leaves + delay + jitter;
         let first_arrives = first + delay + jitter;
