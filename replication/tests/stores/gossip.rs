@@ -10,6 +10,7 @@ use protocols::Gossip;
 use protocols::gossip::{Detector, Thousandths};
 use replication::Store;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::route::{LinkModel, Route};
 use replication::net::transport::{Class, Frame, Handler, Refusal, Transport};
 use replication::testkit::conformance::{parameters, until};
 use replication::{
@@ -98,6 +99,10 @@ impl Cluster {
         (epoch, candidates[0])
     }
 
+    fn sent(&self, class: Class) -> u64 {
+        self.members.values().map(|member| member.sent(class)).sum()
+    }
+
     async fn all_hold(&self, digest: Digest) {
         for (node, member) in &self.members {
             let held = async {
@@ -157,6 +162,67 @@ async fn bytes_spread_without_a_hot_spot() {
         tokio::time::sleep(Duration::from_secs(2)).await;
         let sent = cluster.members.values().map(Member::sent_in_all).sum::<u64>() - before;
         assert!(sent <= 9 * S / 10, "seed {seed}: {sent} bytes although every node has them");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn announcing_a_checkpoint_costs_each_node_the_same_in_a_large_cluster() {
+    for nodes in [10, 60] {
+        let cluster = Cluster::start(nodes, config(nodes, nodes as u32 / 2 + 1, 1), 12_500_000).await;
+        let epoch = cluster.epoch().await;
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let before = cluster.sent(Class::Digest);
+        for round in 1..=5 {
+            let id = CheckpointId::of_round(round, epoch);
+            let written = Checkpoint::new(id, parameters(round, 1000), Metadata::new());
+            cluster.members[&epoch.node].store.put(written.clone()).await.unwrap();
+            cluster.all_hold(written.digest()).await;
+            tokio::time::sleep(Duration::from_secs(2)).await;
+        }
+        let after = cluster.sent(Class::Digest);
+        let each = (after - before) / 5 / nodes;
+        assert!(each <= 600, "{nodes} nodes: {each} bytes per node and checkpoint");
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert_eq!(cluster.sent(Class::Digest), after, "nodes that agree exchange no state");
+    }
+}
+
+/// A network in which nodes 9 and 10 reach the others over one link that loses most packets.
+#[derive(Debug)]
+struct BadLink;
+
+impl LinkModel for BadLink {
+    fn link(&self, from: NodeId, to: NodeId) -> Route {
+        let loss = if (from.0 >= 9) == (to.0 >= 9) { 0.0 } else { 0.97 };
+        Route { delay: Duration::from_millis(5), loss, ..Route::default() }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bad_link_causes_no_storm_and_does_not_prevent_a_failover() {
+    for seed in 1..=5 {
+        let mut config = config(10, 6, seed);
+        config.settings = config.settings.with_heartbeat_ms(250);
+        let timeout = Duration::from_nanos(config.settings.detection_ns().0);
+        let cluster = Cluster::start(10, config, 12_500_000).await;
+        let epoch = cluster.epoch().await;
+        let bytes_in_a_minute = async || {
+            let before = cluster.sent(Class::Heartbeat);
+            tokio::time::sleep(Duration::from_secs(60)).await;
+            cluster.sent(Class::Heartbeat) - before
+        };
+        let healthy = bytes_in_a_minute().await;
+        cluster.network.set_routes(Arc::new(BadLink));
+        let lossy = bytes_in_a_minute().await;
+        assert!(lossy <= 2 * healthy, "seed {seed}: {lossy} bytes instead of {healthy}");
+
+        // The aggregator's regular prober, node 10, is behind the link, so the random probes must find the crash.
+        assert_eq!(epoch.node, NodeId(1));
+        let mut aggregator = cluster.members[&NodeId(2)].store.aggregator();
+        assert_eq!(*aggregator.borrow(), Some(epoch), "seed {seed}");
+        cluster.network.pause(epoch.node);
+        let failover = tokio::time::timeout(timeout * 3, aggregator.wait_for(|now| *now > Some(epoch)));
+        assert!(failover.await.is_ok(), "seed {seed}");
     }
 }
 

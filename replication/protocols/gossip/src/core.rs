@@ -28,7 +28,7 @@ use super::MAX_ANNOUNCED;
 use super::announce::Announcement;
 use super::catalogue::{Catalogue, Entry, Learned};
 use super::config::GossipConfig;
-use super::detector::{Fingerprint, Health, ProbeTimeout, Suspicions};
+use super::detector::{Fingerprint, Health, Suspicions};
 use super::election::{Election, Followed, Profile, Quorum};
 use super::fetch::Uploads;
 use super::messages::{Have, MAX_RUMOUR_METADATA_BYTES, Rumour, RumourResponse, Yield};
@@ -62,8 +62,6 @@ pub(super) struct Peer {
     pub(super) answered_at: Option<Instant>,
     /// Whether a direct probe of the peer has failed since `answered_at`.
     pub(super) missed_probe: bool,
-    /// Learned from this peer's answers.
-    pub(super) probe_timeout: ProbeTimeout<16>,
     /// The fingerprints of this node and of the peer at an exchange that brought nothing of use. The exchange
     /// is not repeated until one of them changes, because some differences are permanent.
     pub(super) settled: Option<(Fingerprint, Fingerprint)>,
@@ -99,8 +97,8 @@ pub(super) struct State {
     pub(super) broadcast_at: Option<Instant>,
     /// When a direct probe last failed.
     pub(super) probe_failed_at: Option<Instant>,
-    /// Learned from the answers of all peers.
-    pub(super) probe_timeout: ProbeTimeout<128>,
+    /// The earliest time for the next regular probe of a slow peer.
+    pub(super) slow_probe_due: Instant,
     /// The peers from which an update is being pulled.
     pub(super) exchanging: BTreeSet<NodeId>,
     /// The last checkpoint whose bytes the application sends to all nodes, and when this node heard of it.
@@ -257,7 +255,7 @@ impl Core {
             must_broadcast: false,
             broadcast_at: None,
             probe_failed_at: None,
-            probe_timeout: ProbeTimeout::default(),
+            slow_probe_due: Instant::now(),
             exchanging: BTreeSet::new(),
             carried: None,
             news_at: None,

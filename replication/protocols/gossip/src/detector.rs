@@ -9,6 +9,12 @@
 //! Unlike in SWIM, nodes gossip only suspicions, never that a node is dead. Each node declares a suspect dead
 //! by its own timer, and a refutation revives the suspect at any time. If deaths were gossiped, each side of
 //! a healed partition would convince the other that its nodes are dead, including a healthy aggregator.
+//!
+//! As in Lifeguard (Dadgar, Phillips and Currey, "Lifeguard: local health awareness for more accurate failure
+//! detection", 2018), a node that is slow itself, or sits behind a bad link, probes less often and waits
+//! longer before it blames a peer. Lifeguard has to count missed answers, because its datagrams get lost. Our
+//! transport is reliable, so loss shows as delay, and the detector measures how long answers take. A crashed
+//! peer never answers, so crashes do not slow down the detection of further crashes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +33,10 @@ pub const MAX_TIMEOUT_GROWTH: u32 = 32;
 const PROBES_PER_TIMEOUT: u32 = 6;
 
 /// Slow answers lengthen the timeout of a probe to at most this many detection timeouts.
-const MAX_PROBE_TIMEOUTS: u32 = 2;
+const MAX_PROBE_TIMEOUTS: u32 = 4;
+
+/// A peer that has answered fewer probes than this is assumed to be as slow as the slowest peer.
+const MIN_ANSWERS: u8 = 3;
 
 /// The kind of failure detector. It determines how long a suspected node has to show that it is alive before
 /// it is declared dead.
@@ -55,26 +64,18 @@ pub(super) fn fingerprint(words: impl IntoIterator<Item = u64>) -> Fingerprint {
     [a, b, c, d]
 }
 
-/// How long probes should wait, judging by the slowest recent answers. An answer is forgotten gradually, over
-/// about `MEMORY` later ones.
-///
-/// This serves the purpose of Lifeguard's local health multiplier (Dadgar, Phillips and Currey, "Lifeguard:
-/// local health awareness for more accurate failure detection", 2018): a node that is slow itself, or sits
-/// behind a bad link, waits longer before it blames a peer. Lifeguard has to count missed answers, because
-/// its datagrams get lost. Our transport is reliable, so loss shows as delay, which can be measured. And a
-/// crashed peer never answers, so crashes do not slow down the detection of further crashes.
+/// The time that the slowest recent answer took. An answer is forgotten gradually, over about `MEMORY` later
+/// ones.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct ProbeTimeout<const MEMORY: u32>(Duration);
+struct SlowestAnswer<const MEMORY: u32> {
+    took: Duration,
+    answers: u8,
+}
 
-impl<const MEMORY: u32> ProbeTimeout<MEMORY> {
-    /// Records an answer that took `took`, to a probe whose timeout was `allowed`. The timeout at most
-    /// doubles, so that one pause or partition has little effect.
-    pub(super) fn record(&mut self, took: Duration, allowed: Duration) {
-        self.0 = (self.0 - self.0 / MEMORY).max(took.min(allowed) * 2);
-    }
-
-    pub(super) fn get(self) -> Duration {
-        self.0
+impl<const MEMORY: u32> SlowestAnswer<MEMORY> {
+    fn record(&mut self, took: Duration) {
+        self.took = (self.took - self.took / MEMORY).max(took);
+        self.answers = self.answers.saturating_add(1);
     }
 }
 
@@ -124,6 +125,8 @@ pub(super) struct Suspicions {
     /// The detection timeout: the intended mean time from a node's crash until it is declared dead.
     timeout: Duration,
     entries: BTreeMap<NodeId, Entry>,
+    slowest_of: BTreeMap<NodeId, SlowestAnswer<16>>,
+    slowest: SlowestAnswer<128>,
     fingerprint: Fingerprint,
     /// When [`Self::is_awake`] was last called. A long gap between calls shows that this process was paused.
     checked_at: Instant,
@@ -141,7 +144,18 @@ impl Suspicions {
         now: Instant,
     ) -> Self {
         let (entries, fingerprint) = (BTreeMap::new(), fingerprint([]));
-        Self { local, detector, interval, timeout, entries, fingerprint, checked_at: now, resumed_at: None }
+        Self {
+            local,
+            detector,
+            interval,
+            timeout,
+            entries,
+            slowest_of: BTreeMap::new(),
+            slowest: SlowestAnswer::default(),
+            fingerprint,
+            checked_at: now,
+            resumed_at: None,
+        }
     }
 
     /// Sets the detection timeout. The caller lengthens it when round trips are slow.
@@ -153,20 +167,45 @@ impl Suspicions {
         self.timeout
     }
 
-    /// How long a probe waits for a peer with this round-trip time, given the `learned` [`ProbeTimeout`].
-    pub(super) fn probe_timeout(&self, round_trip: Duration, learned: Duration) -> Duration {
-        learned
-            .clamp(self.timeout / PROBES_PER_TIMEOUT, self.timeout * MAX_PROBE_TIMEOUTS)
+    /// Records that `peer` answered after `took`, to a probe whose timeout was `allowed`. The answer counts as
+    /// no slower than that, so that one pause or partition at most doubles the timeout.
+    pub(super) fn record_answer(&mut self, peer: NodeId, took: Duration, allowed: Duration) {
+        self.slowest.record(took.min(allowed));
+        self.slowest_of.entry(peer).or_default().record(took.min(allowed));
+    }
+
+    /// How long the slowest recent answer of any peer took.
+    pub(super) fn slowest_answer(&self) -> Duration {
+        self.slowest.took
+    }
+
+    /// How long an answer of `peer` may take. A peer is judged by its own answers as soon as there are enough
+    /// of them, so that a bad link elsewhere does not delay the detection of its crash.
+    pub(super) fn slowest_answer_of(&self, peer: NodeId) -> Duration {
+        let own = self.slowest_of.get(&peer).copied().unwrap_or_default();
+        if own.answers >= MIN_ANSWERS { own.took } else { own.took.max(self.slowest.took) }
+    }
+
+    /// How long a probe waits for `peer`, given the round-trip time that the transport reports.
+    pub(super) fn probe_timeout(&self, peer: NodeId, round_trip: Duration) -> Duration {
+        (self.slowest_answer_of(peer) * 2)
+            .clamp(self.timeout / PROBES_PER_TIMEOUT, self.max_probe_timeout())
             .max(round_trip * 2)
+    }
+
+    pub(super) fn max_probe_timeout(&self) -> Duration {
+        self.timeout * MAX_PROBE_TIMEOUTS
     }
 
     /// Returns how long a suspected node has to refute the suspicion before it is declared dead.
     ///
-    /// This is the detection timeout minus the mean time that probing takes to raise the suspicion. One full
-    /// detection timeout is added for each time the node was wrongly declared dead.
-    fn time_to_refute(&self, entry: &Entry) -> Duration {
+    /// This is the detection timeout minus the mean time that probing takes to raise the suspicion, but at
+    /// least twice as long as the node's recent answers took. One full detection timeout is added for each
+    /// time the node was wrongly declared dead.
+    fn time_to_refute(&self, node: NodeId, entry: &Entry) -> Duration {
         let probing = self.interval * 3 / 4 + self.timeout * 2 / PROBES_PER_TIMEOUT;
-        self.timeout.saturating_sub(probing) + self.timeout * entry.mistakes
+        self.timeout.saturating_sub(probing).max(self.slowest_answer_of(node) * 2)
+            + self.timeout * entry.mistakes
     }
 
     /// Returns whether this node may suspect its peers. After this process was paused, the result is false
@@ -248,14 +287,18 @@ impl Suspicions {
         self.entries.get(&node).is_some_and(Entry::is_suspected)
     }
 
-    /// Returns when the suspected node of `entry` becomes [`Health::Doubted`], and when it is declared dead.
-    fn deadlines(&self, entry: &Entry) -> [Instant; 2] {
-        let time = self.time_to_refute(entry);
+    /// Returns when the suspected `node` becomes [`Health::Doubted`], and when it is declared dead.
+    fn deadlines(&self, node: NodeId, entry: &Entry) -> [Instant; 2] {
+        let time = self.time_to_refute(node, entry);
         [entry.since + time / 2, entry.since + time]
     }
 
     pub(super) fn health(&self, node: NodeId, now: Instant) -> Health {
-        match self.entries.get(&node).filter(|entry| entry.is_suspected()).map(|entry| self.deadlines(entry))
+        match self
+            .entries
+            .get(&node)
+            .filter(|entry| entry.is_suspected())
+            .map(|entry| self.deadlines(node, entry))
         {
             Some([_, dead]) if now >= dead => Health::Dead,
             Some([doubted, _]) if now >= doubted => Health::Doubted,
@@ -266,14 +309,14 @@ impl Suspicions {
     /// Returns the next time at which a suspected node becomes doubted or dead, unless it refutes the
     /// suspicion.
     pub(super) fn next_change(&self, now: Instant) -> Option<Instant> {
-        let suspected = self.entries.values().filter(|entry| entry.is_suspected());
-        suspected.flat_map(|entry| self.deadlines(entry)).filter(|at| *at > now).min()
+        let suspected = self.entries.iter().filter(|(_, entry)| entry.is_suspected());
+        suspected.flat_map(|(node, entry)| self.deadlines(*node, entry)).filter(|at| *at > now).min()
     }
 
     /// How long `node` has been suspected, and how long it has to refute; `None` if it is not suspected.
     pub(super) fn progress(&self, node: NodeId, now: Instant) -> Option<(Duration, Duration)> {
         let entry = self.entries.get(&node).filter(|entry| entry.is_suspected())?;
-        Some((now.duration_since(entry.since), self.time_to_refute(entry)))
+        Some((now.duration_since(entry.since), self.time_to_refute(node, entry)))
     }
 }
 
@@ -348,6 +391,29 @@ mod tests {
         );
         let awake: Vec<bool> = (1..=12).map(|tick| own.is_awake(resumed + ms(100 * tick))).collect();
         assert_eq!(awake.iter().position(|awake| *awake), Some(11));
+    }
+
+    #[test]
+    fn slow_answers_lengthen_the_timeouts_step_by_step_and_are_forgotten() {
+        let now = Instant::now();
+        let mut own = table(1, Detector::Swim, now);
+        let answer = |own: &mut Suspicions, took| {
+            let allowed = own.probe_timeout(PEER, ms(1));
+            own.record_answer(PEER, took, allowed);
+            allowed
+        };
+        assert_eq!(
+            [(); 7].map(|()| answer(&mut own, ms(5000))),
+            [200, 400, 800, 1600, 3200, 4800, 4800].map(ms)
+        );
+        assert_eq!(own.probe_timeout(NodeId(3), ms(1)), ms(4800), "nothing is known of this peer");
+        (0..MIN_ANSWERS).for_each(|_| own.record_answer(NodeId(3), ms(1), ms(4800)));
+        own.merge(&[(PEER, 1), (NodeId(3), 1)], now);
+        assert_eq!(
+            [PEER, NodeId(3)].map(|node| own.health(node, now + ms(725))),
+            [Health::Alive, Health::Dead]
+        );
+        assert_eq!([(); 64].map(|()| answer(&mut own, ms(1)))[63], ms(200));
     }
 
     #[test]

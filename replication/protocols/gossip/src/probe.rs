@@ -11,6 +11,7 @@
 //! check-quorum. Likewise, a candidate first checks that it can reach a quorum, like Raft's pre-vote.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,7 +56,9 @@ pub(super) async fn run(core: Arc<Core>) {
                 let state = &mut *core.state();
                 let had_news = state.news_at.is_some_and(|at| now < at + core.config.interval() * 2);
                 let count = if had_news { core.config.options.fan_out as usize } else { 1 };
-                (state.probe_targets(core.local, count, successor_is_next), state.rng.random_range(0.9..1.1))
+                let mut targets = state.probe_targets(core.local, count, successor_is_next);
+                targets.retain(|target| state.take_probe(*target, now, core.config.interval()));
+                (targets, state.rng.random_range(0.9..1.1))
             };
             targets.into_iter().for_each(|peer| core.probe(peer, StateSync::IfDifferent));
             core.fetch_missing();
@@ -137,28 +140,31 @@ impl State {
     fn probe_targets(&mut self, local: NodeId, count: usize, with_successor: bool) -> BTreeSet<NodeId> {
         let peers = self.peers.iter().filter(|(_, peer)| peer.connected || peer.lives());
         let peers: Vec<NodeId> = peers.map(|(node, _)| *node).collect();
-        let successor = self.successor(local).filter(|_| with_successor);
+        let ring = self.peers.range(local..).chain(&self.peers);
+        let successor = ring.filter(|(_, peer)| with_successor && peer.lives()).map(|(node, _)| *node).next();
         let random = peers.sample(&mut self.rng, count - usize::from(successor.is_some()));
         random.copied().chain(successor).collect()
     }
 
-    /// Returns the live peer with the next higher id, or else the one with the lowest.
-    fn successor(&self, local: NodeId) -> Option<NodeId> {
-        self.peers.range(local..).chain(&self.peers).find(|(_, peer)| peer.lives()).map(|(node, _)| *node)
+    /// Returns whether a regular probe of `target` may start. Peers that take more than two intervals to answer
+    /// are probed about one at a time, so that probes do not pile up on a bad link.
+    fn take_probe(&mut self, target: NodeId, now: Instant, interval: Duration) -> bool {
+        let slowest = self.suspicions.slowest_answer_of(target);
+        if slowest <= interval * 2 {
+            return true;
+        }
+        let due = now >= self.slow_probe_due;
+        if due {
+            self.slow_probe_due = now + slowest;
+        }
+        due
     }
 
-    /// Returns the timeout that past answers suggest for a probe of `target`.
-    ///
-    /// The successor is probed often enough to be judged by its own answers, so a bad link elsewhere does not
-    /// delay the detection of its crash. Any other peer may be as slow as the slowest one.
-    fn learned_timeout(&self, local: NodeId, target: NodeId) -> Duration {
-        let own = self.peers.get(&target).map(|peer| peer.probe_timeout.get()).unwrap_or_default();
-        if self.successor(local) == Some(target) { own } else { own.max(self.probe_timeout.get()) }
-    }
-
-    /// Returns whether to broadcast a suspicion or refutation now, which happens at most once per interval.
+    /// Returns whether to broadcast a suspicion or refutation now. That happens at most once per interval,
+    /// and not before the slowest peer can have answered the previous broadcast.
     fn take_broadcast(&mut self, now: Instant, interval: Duration) -> bool {
-        let due = self.must_broadcast && self.broadcast_at.is_none_or(|at| now >= at + interval);
+        let pause = interval.max(self.suspicions.slowest_answer());
+        let due = self.must_broadcast && self.broadcast_at.is_none_or(|at| now >= at + pause);
         if due {
             (self.must_broadcast, self.broadcast_at) = (false, Some(now));
         }
@@ -213,13 +219,9 @@ impl Core {
     async fn run_probe(self: Arc<Self>, peer: NodeId, exchange: StateSync) {
         let (began, round_trip) = (Instant::now(), self.timers.round_trip(peer));
         let (step, limit, was_suspected) = {
-            let state = self.state();
-            let (suspicions, learned) = (&state.suspicions, state.learned_timeout(self.local, peer));
-            (
-                suspicions.probe_timeout(round_trip, learned),
-                suspicions.timeout(),
-                suspicions.is_suspected(peer),
-            )
+            let suspicions = &self.state().suspicions;
+            let step = suspicions.probe_timeout(peer, round_trip);
+            (step, step * 2 + suspicions.max_probe_timeout(), suspicions.is_suspected(peer))
         };
         let unanswered = async {
             sleep(step).await;
@@ -237,22 +239,28 @@ impl Core {
                 self.suspect(peer, began);
             }
         };
+        // Keep the ping open well beyond its timeout, because a late answer still shows that the peer is alive,
+        // and how slow it is.
         let direct = async {
-            // Treat a refused or undeliverable ping like a lost one, so that only the timeout leads to a
-            // suspicion.
-            if !self.ping(peer, exchange).await {
-                std::future::pending::<()>().await;
+            let answered = timeout(limit, self.ping(peer, exchange)).await == Ok(true);
+            if answered {
+                self.state().suspicions.record_answer(peer, began.elapsed(), step);
             }
-            let (mut state, took) = (self.state(), began.elapsed());
-            state.probe_timeout.record(took, step);
-            state.peers.entry(peer).and_modify(|peer| peer.probe_timeout.record(took, step));
+            answered
         };
+        let (mut direct, mut unanswered) = (pin!(direct), pin!(unanswered));
         tokio::select! {
             biased;
-            () = direct => {}
-            // Keep the ping open for one more detection timeout, because a late answer still shows that the
-            // peer is alive.
-            () = async { unanswered.await; sleep(limit).await } => {}
+            // Treat a refused or undeliverable ping like a lost one, so that only the timeout leads to a
+            // suspicion.
+            answered = &mut direct => {
+                if !answered {
+                    unanswered.await;
+                }
+            }
+            () = &mut unanswered => {
+                direct.await;
+            }
         }
     }
 
@@ -275,6 +283,7 @@ impl Core {
             && !state.has_answered(peer, probed_at)
             && state.suspicions.suspect(peer, now)
         {
+            tracing::debug!(node = %self.local, %peer, waited = ?now - probed_at, "suspected");
             (state.must_broadcast, state.suspicions_changed_at) = (true, Some(now));
             self.suspicions_changed.notify_one();
         }
@@ -323,7 +332,9 @@ impl Core {
             let merged = state.suspicions.merge(incarnations, now);
             if merged.changed {
                 (state.suspicions_changed_at, state.news_at) = (Some(now), Some(now));
-                state.must_broadcast |= merged.refuted;
+                // Peers ping a node as soon as they suspect it, and get the refutation in the answer. Only the
+                // aggregator cannot wait for gossip to reach those whose ping was lost.
+                state.must_broadcast |= merged.refuted && state.election.is_aggregator();
                 self.suspicions_changed.notify_one();
             }
             merged
