@@ -26,6 +26,13 @@ def mesh(rng):
     return f'{{"nodes": {nodes},\n"links": [\n' + ",\n".join(map(json.dumps, links)) + "\n]}\n"
 
 
+def chain(_rng):
+    """Radios in a row. One link, between the eighth and the ninth, loses most frames."""
+    links = [{"source": node, "target": node + 1} for node in range(1, NODES)]
+    links[7] |= {"source_tq": 0.08, "target_tq": 0.05}
+    return '{"links": [\n' + ",\n".join(f"  {json.dumps(link)}" for link in links) + "\n]}\n"
+
+
 def regions(_rng):
     """A round trip in fibre takes 1 ms per 100 km. Routes are assumed 1.5 times as long as great circles."""
     cities = {
@@ -76,6 +83,7 @@ def spot(rng):
 
 for file, make in {
     "mesh.json": mesh,
+    "chain.json": chain,
     "regions.dat": regions,
     "cellular.up": lambda rng: cellular(rng, 1.5),
     "cellular.down": lambda rng: cellular(rng, 4),

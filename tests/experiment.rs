@@ -288,6 +288,8 @@ fn shipped_experiments_are_listed_and_shown_with_their_commands() {
         "consecutive",
         "subset-k",
         "scale",
+        "gossip-growth",
+        "bad-link",
         "kv-grid",
         "kv-peers",
         "leaderboard",

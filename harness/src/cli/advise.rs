@@ -34,9 +34,10 @@ pub struct AdviseArgs {
     /// settings, or a bandwidth trace in Mahimahi format. See docs/NETWORKS.md.
     #[arg(long, value_name = "LINK")]
     pub link: Option<String>,
-    /// Network layout to simulate: mesh, regions, or the path of your own layout.
+    /// Network layout to simulate: mesh, chain, regions, or the path of your own layout.
     ///
-    /// The built-in examples are mesh (a multi-hop radio network) and regions (ten cloud regions). Your own
+    /// The built-in examples are mesh (a multi-hop radio network), chain (radios in a row, with one bad link)
+    /// and regions (ten cloud regions). Your own
     /// layout describes either a radio mesh or the round-trip times between all nodes. See docs/NETWORKS.md.
     #[arg(long, value_name = "PATH")]
     pub topology: Option<String>,

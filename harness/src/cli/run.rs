@@ -128,9 +128,10 @@ pub struct RunArgs {
     /// and traces need a simulation. See docs/NETWORKS.md.
     #[arg(long, value_name = "LINK", help_heading = "Placement")]
     pub link: Option<String>,
-    /// Emulate a network layout: mesh, regions, or the path of your own layout.
+    /// Emulate a network layout: mesh, chain, regions, or the path of your own layout.
     ///
-    /// The built-in examples are mesh (a multi-hop radio network) and regions (ten cloud regions). Your own
+    /// The built-in examples are mesh (a multi-hop radio network), chain (radios in a row, with one bad link)
+    /// and regions (ten cloud regions). Your own
     /// layout is either a radio mesh (JSON) or a matrix of round-trip times between nodes (a file or folder).
     /// Meshes work only in a simulation. --nodes defaults to the number of nodes in the layout. See
     /// docs/NETWORKS.md.

@@ -66,7 +66,7 @@ pub(super) static SIMULATE: ShortHelp = ShortHelp {
         ("fit-time", "Training time per round"),
         ("fraction-train", "Share of workers per round"),
         LINK,
-        ("topology", "Network layout: mesh, regions or a file"),
+        ("topology", "Network layout: mesh, chain, regions or a file"),
         ("availability", "Replay a trace of node outages"),
         FAULT,
         OUT,

@@ -25,7 +25,8 @@ const MAX_ATTEMPTS: i32 = 7;
 const HOP_DELAY: Duration = Duration::from_millis(1);
 
 /// The built-in example topologies, which are synthetic, as (name, contents).
-const BUILT_IN: [(&str, &str); 2] = [
+const BUILT_IN: [(&str, &str); 3] = [
+    ("chain", include_str!("../../../../profiles/chain.json")),
     ("mesh", include_str!("../../../../profiles/mesh.json")),
     ("regions", include_str!("../../../../profiles/regions.dat")),
 ];
@@ -412,7 +413,7 @@ mod tests {
     #[test]
     fn a_mistyped_name_is_answered_with_the_built_in_names() {
         let message = Topology::load("mseh").unwrap_err().to_string();
-        assert!(message.contains("no such file or built-in topology (mesh, regions)"), "{message}");
+        assert!(message.contains("no such file or built-in topology (chain, mesh, regions)"), "{message}");
     }
 
     #[test]
