@@ -171,7 +171,13 @@ impl Suspicions {
     /// no slower than that, so that one pause or partition at most doubles the timeout.
     pub(super) fn record_answer(&mut self, peer: NodeId, took: Duration, allowed: Duration) {
         self.slowest.record(took.min(allowed));
-        self.slowest_of.entry(peer).or_default().record(took.min(allowed));
+        let own = self.slowest_of.entry(peer).or_default();
+        // A lossy link hardly ever answers promptly. So the slow answers were due to an outage that is over, and
+        // repeated outages must not add up.
+        if took * 4 <= self.timeout / PROBES_PER_TIMEOUT {
+            own.took /= 2;
+        }
+        own.record(took.min(allowed));
     }
 
     /// How long the slowest recent answer of any peer took.
@@ -413,7 +419,7 @@ mod tests {
             [PEER, NodeId(3)].map(|node| own.health(node, now + ms(725))),
             [Health::Alive, Health::Dead]
         );
-        assert_eq!([(); 64].map(|()| answer(&mut own, ms(1)))[63], ms(200));
+        assert_eq!([(); 7].map(|()| answer(&mut own, ms(1)))[6], ms(200));
     }
 
     #[test]
