@@ -24,6 +24,7 @@ fn the_recommended_command_finishes_the_job() {
     let (text, command) = advise("--nodes 5 --round-every 5s");
     assert!(text.contains("raft 1/1") && text.contains("gossip 1/1"), "{text}");
     assert!(!text.contains("The risk"), "{text}");
+    assert!(text.contains("Not gossip-2: it can lose checkpoints"), "{text}");
     let dir = tempfile::tempdir().unwrap();
     let printed = harness(dir.path(), &command.iter().map(String::as_str).collect::<Vec<_>>());
     assert_eq!(printed.code, 0, "{command:?}: {}", printed.err);
@@ -43,6 +44,22 @@ fn slow_nodes_in_the_quorum_slow_down_a_put() {
     let put: Vec<&str> = text.split_once("raft 1/1 ").unwrap().1.split(' ').take(2).collect();
     // 1 MB takes 8 s at 1 Mbit/s.
     assert!(put[1] == "s" && put[0].parse::<f64>().unwrap() >= 8.0, "{text}");
+}
+
+#[test]
+fn advice_says_when_no_fault_of_the_trace_struck() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, "0,add,a\n0,add,b\n0,add,c\n600000,remove,a\n").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let trace = file.path().to_str().unwrap();
+    let job = "advise --seeds 1 --rounds 2 --parameters 1000 --fit-time uniform:1s:2s --availability";
+    let printed = harness(dir.path(), &job.split(' ').chain([trace]).collect::<Vec<_>>());
+    let text = printed.out.split_whitespace().collect::<Vec<_>>().join(" ");
+    for expected in
+        ["2 rounds with no faults", "first is due after 10 min", "--fit-time uniform:1000ms:2000ms"]
+    {
+        assert!(text.contains(expected), "{expected} in {text}{}", printed.err);
+    }
 }
 
 #[test]

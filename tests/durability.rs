@@ -261,6 +261,17 @@ fn a_new_cluster_resumes_from_one_survivor() {
     let refused = start_in(tempfile::tempdir().unwrap(), &resume).wait();
     assert!(refused.code() == 2 && refused.text().contains("with --accept-loss"), "{}", refused.text());
 
+    let preview = |from: &str| run(&[&resume[..], &["--accept-loss", "--dry-run", "--from", from]].concat());
+    let entries = || std::fs::read_dir(&old).unwrap().count();
+    let (entries_before, shown, refused) = (entries(), preview("5"), preview("1"));
+    assert!(shown.code() == 0 && shown.text().contains("the source is node 5"), "{}", shown.text());
+    assert!(
+        refused.code() == 2 && refused.text().contains("--from 1: it has no usable"),
+        "{}",
+        refused.text()
+    );
+    assert_eq!(entries(), entries_before, "a dry run creates no stores");
+
     let resumed = start_in(stopped.dir, &[&resume[..], &["--accept-loss"]].concat()).wait();
     let told = resumed.text();
     for expected in ["node 1: missing", "node 5: has checkpoint", "never reached that node are lost"] {

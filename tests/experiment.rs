@@ -287,6 +287,7 @@ fn shipped_experiments_are_listed_and_shown_with_their_commands() {
         "churn",
         "consecutive",
         "subset-k",
+        "stragglers",
         "scale",
         "gossip-growth",
         "bad-link",

@@ -208,6 +208,48 @@ fn a_run_ends_when_more_voters_are_wiped_than_can_be_refilled() {
 }
 
 #[test]
+fn a_stalled_run_names_the_step_that_took_the_quorum() {
+    let dir = tempfile::tempdir().unwrap();
+    // The quorum returns after the restarts. It is lost for good at 20 s, and the wipe at 25 s changes nothing.
+    let restarts = [1, 2, 3, 4].map(|node| format!("restart@node:{node},time:2s"));
+    let wipes = [(1, 19), (3, 20), (4, 20), (6, 20), (7, 25)]
+        .map(|(node, at_s)| format!("wipe@node:{node},time:{at_s}s,after:30s"));
+    let faults = [&restarts[..], &wipes].concat().join(" --fault ");
+    for backend in ["raft", "gossip"] {
+        let words = format!(
+            "simulate --seed 1 --backend {backend} --nodes 7 --rounds 50 --fit-time 1s --round-deadline 10s \
+             --parameter-bytes 1000 --out {backend} --fault {faults}"
+        );
+        let printed = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
+        let step = "when nodes 3, 4, 6 failed at once: 3 of 7 voters left, 4 needed";
+        let error = printed.err.split_once("error: ").unwrap().1;
+        assert!(error.contains("after 20.00 s") && error.contains(step), "{error}");
+        assert_eq!(error.lines().count(), 1, "{error}");
+        assert!(printed.err.matches("too few stores are intact").count() <= 3, "{}", printed.err);
+        assert!(
+            printed.out.split_whitespace().collect::<Vec<_>>().join(" ").contains(step),
+            "{}",
+            printed.out
+        );
+        assert_eq!(harness(dir.path(), &["report", backend, "--out", "report"]).code, 0);
+        let report = fs::read_to_string(dir.path().join("report/report.md")).unwrap();
+        assert!(report.contains("| 3, 4, 6 | 3 of 7 | 4 |"), "{report}");
+    }
+}
+
+#[test]
+fn a_round_waits_for_its_stragglers_until_the_deadline() {
+    let job = "--nodes 5 --rounds 3 --parameter-bytes 1000 --fit-time per-node:1s,1s,1s,9s,1m";
+    let round_s = |more: &str| figure(&finished(&format!("{job}{more}")), "/round_ns_median") / SECOND_NS;
+    assert_eq!((round_s(""), round_s(" --round-deadline 20s")), (60, 20));
+
+    let dir = tempfile::tempdir().unwrap();
+    let words = format!("simulate --seed 1 {job} --round-deadline 5s --min-fit-clients 4");
+    let printed = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
+    assert!(printed.err.contains("the --fit-time of nodes 4, 5 exceeds --round-deadline"), "{}", printed.err);
+}
+
+#[test]
 fn checkpoints_count_as_lost_when_all_stores_are_wiped_and_the_job_starts_again() {
     let wipes = [1, 2, 3].map(|node| format!("--fault wipe@node:{node},time:2500ms")).join(" ");
     let summary = finished(&format!("--backend raft --nodes 3 --fit-time 1s {wipes}"));

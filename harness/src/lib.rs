@@ -45,6 +45,7 @@ pub fn main() -> ExitCode {
         configure_allocator_for_node();
         return checkpoint_store::cli::Cli::parse().run();
     }
+    schema::shell::adopt_program_name();
     let cli = cli::Cli::parse();
     if matches!(cli.command, cli::Command::Node) {
         configure_allocator_for_node();

@@ -281,7 +281,7 @@ async fn job() -> Step {
         policy: Policy::First,
         engine: EngineKind::None,
         parameter_bytes: 64,
-        fit_ms: 0,
+        fit_time: Default::default(),
     };
     let heard: Arc<Mutex<Step>> = Arc::default();
     let (replication, learning) =

@@ -357,22 +357,24 @@ fn losses(trials: &[&Trial]) -> Option<String> {
     })
 }
 
-/// Returns a sentence on the cost of Byzantine fault tolerance: the traffic of the `ledger` backend as a
-/// multiple of that of Raft and gossip.
+/// Returns a sentence on the cost of Byzantine fault tolerance, if only one backend has it: its traffic as a
+/// multiple of that of the cheapest and of the most expensive other store.
 fn byzantine_cost(stores: &[Store<'_>]) -> Option<String> {
-    let of = |backend: &str| stores.iter().rfind(|store| store.backend == backend);
-    // The sentence holds only if no other backend of the comparison tolerates Byzantine nodes.
-    let is_alone = |ledger: &&Store<'_>| {
-        stores.iter().all(|other| other.backend == ledger.backend || !is_byzantine_tolerant(other.backend))
+    let (tolerant, mut others): (Vec<_>, Vec<_>) =
+        stores.iter().partition(|store| is_byzantine_tolerant(store.backend));
+    let only = tolerant.last().filter(|last| tolerant.iter().all(|store| store.backend == last.backend))?;
+    others.retain(|store| !store.bytes.is_empty());
+    others.sort_by_key(|store| median(&store.bytes));
+    if others.len() > 2 {
+        others.drain(1..others.len() - 1);
+    }
+    let beside = |other: &Store<'_>| {
+        let found = ratio(&only.bytes, &other.bytes, CONFIDENCE)?;
+        Some(format!("{:.1} times the traffic of {}", found.ratio, other.label))
     };
-    let ledger = of("ledger").filter(is_alone)?;
-    let beside = |name: &str| {
-        let found = ratio(&ledger.bytes, &of(name)?.bytes, CONFIDENCE)?;
-        Some(format!("{:.1} times the traffic of {name}", found.ratio))
-    };
-    let beside: Vec<String> = ["raft", "gossip"].into_iter().filter_map(beside).collect();
-    let for_that = if beside.is_empty() { String::new() } else { format!(", at {}", beside.join(" and ")) };
-    Some(format!("Only the ledger tolerates Byzantine nodes{for_that}."))
+    let beside: Vec<String> = others.into_iter().filter_map(beside).collect();
+    let cost = if beside.is_empty() { String::new() } else { format!(", at {}", beside.join(" and ")) };
+    Some(format!("Only {} tolerates Byzantine nodes{cost}.", only.backend))
 }
 
 /// One point of the figure: a store's traffic and recovery time at one number of workers.

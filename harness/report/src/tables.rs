@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use schema::results::QuorumLoss;
 use schema::rows::{Failover, Source};
 use schema::stats::{estimate, median, quantile};
 use schema::units::{show_bytes, show_ns};
@@ -29,10 +30,37 @@ pub(super) fn tables(study: &Study, reference: &Reference) -> Vec<Table> {
         tables.extend(processor_time(experiment));
         tables.extend(flower_memory(experiment));
         tables.extend(safety(experiment));
+        tables.extend(lost_quorums(experiment));
     }
     tables.extend(study.key_value.iter().map(keyvalue::table));
     tables.extend(elections(&study.elections));
     tables
+}
+
+/// Lists each trial that ended without a quorum, with the step that took it.
+fn lost_quorums(experiment: &Experiment) -> Option<Table> {
+    let row = |trial: &Trial| {
+        let QuorumLoss { after_ns, round, nodes, left, voters, needed } =
+            QuorumLoss::from_figures(&trial.figures)?;
+        Some(vec![
+            trial.number.to_string(),
+            trial.cell.store(),
+            show_ns(after_ns),
+            round.to_string(),
+            nodes.iter().map(u64::to_string).collect::<Vec<_>>().join(", "),
+            format!("{left} of {voters}"),
+            needed.to_string(),
+        ])
+    };
+    let rows: Vec<Vec<String>> = experiment.trials.iter().filter_map(row).collect();
+    (!rows.is_empty()).then(|| Table {
+        title: format!("Lost quorums ({})", experiment.name),
+        head: head(&["trial", "store", "after", "round", "nodes that failed", "voters left", "needed"]),
+        rows,
+        note: "The step after which too few voters were left for the rest of the trial. The nodes failed at the \
+            same time; other voters may have failed earlier. Times count from when all nodes were ready."
+            .into(),
+    })
 }
 
 fn head(names: &[&str]) -> Vec<String> {

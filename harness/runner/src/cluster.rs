@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use replication::store::settings::{Membership, Replicas};
 use replication::store::suitability::Resources;
-use replication::{CheckpointId, Epoch, NodeId, Slot, StoreEvent};
+use replication::{AdmissionState, CheckpointId, Epoch, NodeId, Slot, StoreEvent};
 use runtime::control::{Counted, HeldCheckpoint, Lifecycle, NodeEvent, Status, UNASKED};
 use runtime::meter::Usage;
 use schema::rows::AsOf;
@@ -45,6 +45,8 @@ pub struct NodeView {
     pub as_of: AsOf,
     /// The failure that the node reported, if any.
     pub failure: Option<String>,
+    /// Whether the node's store is lost, and too few other stores are intact to refill it.
+    pub awaits_refill: bool,
     /// The node's current disk problem, if any.
     pub disk: Option<String>,
     /// The node's resources, and the score computed from them that rates how suitable the node is as
@@ -67,6 +69,7 @@ impl NodeView {
             answered: 0,
             as_of: AsOf::default(),
             failure: None,
+            awaits_refill: false,
             disk: None,
             resources: None,
             begin: None,
@@ -238,6 +241,15 @@ impl Cluster {
     pub fn running(&self) -> Vec<NodeId> {
         let running = self.nodes.iter().filter(|(_, view)| view.runs());
         running.map(|(node, _)| *node).collect()
+    }
+
+    /// Returns the running nodes whose store takes part in the cluster, in ascending order. A restarted node
+    /// counts once it is ready, because until then it may be waiting for a wiped store to be refilled.
+    #[must_use]
+    pub fn with_store(&self) -> Vec<NodeId> {
+        let takes_part =
+            |view: &NodeView| view.state == ProcessState::Ready || view.runs() && view.count == 1;
+        self.nodes().filter(|(_, view)| takes_part(view)).map(|(node, _)| node).collect()
     }
 
     /// Returns the nodes that are waiting to be restarted, in ascending order.
@@ -426,6 +438,9 @@ impl Cluster {
                 }
                 NodeEvent::Node(Lifecycle::Failed { reason }) => view.failure = Some(reason.clone()),
                 NodeEvent::Store(StoreEvent::Disk { trouble }) => view.disk.clone_from(trouble),
+                NodeEvent::Store(StoreEvent::Admission { state }) if view.state == ProcessState::Starting => {
+                    view.awaits_refill = matches!(state, AdmissionState::NoQuorum { .. });
+                }
                 NodeEvent::Node(Lifecycle::Resources { resources, score }) => {
                     view.resources = Some((*resources, *score));
                 }
@@ -509,20 +524,23 @@ impl Cluster {
         self.aggregator = self.aggregator.max(Some(epoch));
     }
 
-    /// Describes the state of every node, one per line.
+    /// Describes the state of every node. Nodes in the same state share a line.
     #[must_use]
     pub fn describe(&self) -> String {
-        let mut text = String::new();
+        let mut states: BTreeMap<String, Vec<NodeId>> = BTreeMap::new();
         for (node, view) in &self.nodes {
-            let _ = write!(text, "\n  node {node}: {}, last event: {}", view.state(), view.last);
+            let mut state = format!("{}, last event: {}", view.state(), view.last);
             if let Some(held) = self.latest_of(*node) {
-                let _ = write!(text, ", has {}", held.id);
+                let _ = write!(state, ", has {}", held.id);
             }
             if let Some(trouble) = &view.disk {
-                let _ = write!(text, "; {trouble}");
+                let _ = write!(state, "; {trouble}");
             }
+            states.entry(state).or_default().push(*node);
         }
-        text
+        let mut states = Vec::from_iter(states);
+        states.sort_by_key(|(_, nodes)| nodes[0]);
+        states.iter().map(|(state, nodes)| format!("\n  {}: {state}", list(nodes))).collect()
     }
 }
 

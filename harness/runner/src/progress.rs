@@ -5,11 +5,12 @@
 
 use std::fmt;
 use std::io::{IsTerminal as _, Write as _};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use replication::{CheckpointId, Epoch, NodeId, StoreEvent};
+use replication::{AdmissionState, CheckpointId, Epoch, NodeId, StoreEvent};
 use runtime::control::NodeEvent;
 use schema::rows::STAGES;
 use schema::units::{show_bytes, show_known_ns, show_ns};
@@ -33,6 +34,9 @@ pub struct Progress {
     rounds: u64,
     /// The last reported checkpoint failure and its reason, so that repeated failures are printed once.
     refused: Mutex<Option<(CheckpointId, String)>>,
+    /// Whether a node has reported since the last finished round that too few stores are intact. All nodes
+    /// keep reporting that, but it is printed once.
+    lacks_quorum: AtomicBool,
 }
 
 impl Progress {
@@ -47,13 +51,21 @@ impl Progress {
             bar: (live && rounds > 0).then(|| live_line(rounds)),
             rounds,
             refused: Mutex::default(),
+            lacks_quorum: AtomicBool::default(),
         }
     }
 
     /// Creates a `Progress` that prints only warnings.
     #[must_use]
     pub fn silent() -> Self {
-        Self { quiet: true, details: false, bar: None, rounds: 0, refused: Mutex::default() }
+        Self {
+            quiet: true,
+            details: false,
+            bar: None,
+            rounds: 0,
+            refused: Mutex::default(),
+            lacks_quorum: AtomicBool::default(),
+        }
     }
 
     /// Prints a line, unless quiet.
@@ -97,6 +109,9 @@ impl Progress {
             && let Some(epoch) = cluster.aggregator
         {
             self.note(&format!("aggregator: node {} (epoch {epoch})", epoch.node));
+        }
+        if matches!(event, NodeEvent::Federated(Event::RoundFinished { .. })) {
+            self.lacks_quorum.store(false, Ordering::Relaxed);
         }
         match event {
             // No worker trained: a failover happened after the round's updates were averaged, so the new
@@ -146,7 +161,9 @@ impl Progress {
 
     /// Prints a store event of `node` if it is noteworthy.
     pub fn store(&self, node: NodeId, event: &StoreEvent) {
-        if let Some(line) = store_line(node, event) {
+        let is_repeated = matches!(event, StoreEvent::Admission { state: AdmissionState::NoQuorum { .. } })
+            && self.lacks_quorum.swap(true, Ordering::Relaxed);
+        if let Some(line) = store_line(node, event).filter(|_| !is_repeated) {
             self.note(&line);
         }
     }
@@ -334,6 +351,7 @@ fn summary_text(summary: &Summary) -> String {
     ] {
         text += &line(name, value);
     }
+    text.extend(summary.quorum_loss.as_ref().map(|loss| line("quorum lost", loss)));
     let flower = summary.flower.unwrap_or_default();
     for (name, peak_bytes) in [
         ("memory (ServerApp)", flower.server_app_peak_bytes),

@@ -36,7 +36,7 @@ pub fn plan(nodes: u64) -> Plan {
         policy: Policy::First,
         engine: EngineKind::Builtin,
         parameter_bytes: workloads::federated::model::ENCODED_BYTES as u64,
-        fit_ms: 0,
+        fit_time: Default::default(),
     };
     let backend = Settings {
         options: Settings::named("raft", nodes).expect("the test links the protocols").options,

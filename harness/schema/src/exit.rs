@@ -1,5 +1,6 @@
 //! Exit codes, and the printing of errors and warnings.
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::process::ExitCode;
 
@@ -78,6 +79,11 @@ pub fn print_error(error: &anyhow::Error) {
 /// Prints a warning on standard error.
 pub fn print_warning(text: &str) {
     let _ = writeln!(std::io::stderr(), "warning: {text}");
+}
+
+/// Prints each distinct one of `warnings` once.
+pub fn print_warnings<'a>(warnings: impl IntoIterator<Item = &'a String>) {
+    BTreeSet::from_iter(warnings).into_iter().for_each(|warning| print_warning(warning));
 }
 
 #[cfg(test)]

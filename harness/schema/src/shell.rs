@@ -1,5 +1,25 @@
 //! Converts between a list of arguments and a command line for a POSIX shell. No I/O.
 
+use std::path::Path;
+use std::sync::OnceLock;
+
+static PROGRAM: OnceLock<String> = OnceLock::new();
+
+/// Returns the name by which printed commands call this program. Another crate may build it with further
+/// protocols, which `harness` itself would not know.
+#[must_use]
+pub fn program() -> &'static str {
+    PROGRAM.get().map_or("harness", String::as_str)
+}
+
+/// Makes [`program`] return the file name with which this process was started.
+pub fn adopt_program_name() {
+    let started_as = std::env::args_os().next().unwrap_or_default();
+    if let Some(name) = Path::new(&started_as).file_name() {
+        PROGRAM.get_or_init(|| name.to_string_lossy().into_owned());
+    }
+}
+
 /// Joins `words` into one command line, quoted so that a POSIX shell splits it into the same words.
 #[must_use]
 pub fn line(words: &[String]) -> String {

@@ -1,9 +1,10 @@
 //! Options of `harness advise`.
 
 use clap::Args;
+use workloads::federated::FitTime;
 use workloads::federated::model::PARAMETERS;
 
-use super::values::{Size, Span, seconds};
+use super::values::Size;
 
 /// Options of `harness advise`: the user's job and network, and the failures that the job must survive.
 #[derive(Debug, Clone, PartialEq, Args)]
@@ -15,8 +16,11 @@ pub struct AdviseArgs {
     #[arg(long, value_name = "SIZE", default_value_t = Size(4 * PARAMETERS as u64), hide_default_value = true)]
     pub parameters: Size,
     /// Time that a worker needs to train one round (seconds unless a unit is given).
-    #[arg(long, value_name = "DURATION", value_parser = seconds, default_value = "1m")]
-    pub round_every: Span,
+    ///
+    /// For workers of unequal speed, give a distribution or a time per node as for `simulate --fit-time`, such
+    /// as lognormal:1m:0.5 or per-node:1m,1m,5m.
+    #[arg(long, visible_alias = "fit-time", value_name = "TIME", default_value = "1m")]
+    pub round_every: FitTime,
     /// Fraction of the workers that trains in each round, above 0 and at most 1.
     #[arg(long, value_name = "SHARE", default_value_t = 1.0)]
     pub fraction_train: f64,

@@ -14,6 +14,7 @@ use schema::inventory::Inventory;
 use schema::link::{self, Link, Topology};
 use schema::plan::{self, Durability, Member, PlacementKind, Plan, Trial};
 use schema::resources::Override;
+use schema::units::show_ns;
 
 use super::{DurabilityArg, RunArgs};
 
@@ -134,6 +135,9 @@ impl RunArgs {
     /// If the inventory, the topology or the trace is invalid.
     pub fn with_hosts(mut self) -> Result<Self, Usage> {
         let topology = self.topology.as_deref().map(Topology::load).transpose()?;
+        if let Some(Topology { source, left_out, .. }) = &topology {
+            self.warnings.extend(left_out.iter().map(|what| format!("--topology {source}: {what}")));
+        }
         let hosts = self.inventory()?.map(|inventory| inventory.hosts.len());
         let places = hosts.or(topology.map(|topology| topology.names.len()));
         if let (None, Some(places)) = (self.nodes, places) {
@@ -141,12 +145,19 @@ impl RunArgs {
             self.nodes = Some((places as u64).saturating_sub(others));
         }
         if let Some(trace) = &self.availability {
-            let Replay { nodes, faults, joins } =
+            let Replay { nodes, faults, joins, skipped_ns } =
                 Replay::load(trace, self.nodes, self.availability_speed.unwrap_or(1.0))?;
             let most = self.placement.most_nodes();
             if self.nodes.is_none() && nodes > most {
                 let problem = format!("it starts with {nodes} machines, but at most {most} nodes can run");
                 return Err(Usage::option("--availability", trace, problem, "use some of them with --nodes"));
+            }
+            if skipped_ns > 0 {
+                let skipped = show_ns(skipped_ns);
+                self.warnings.push(format!(
+                    "--availability {trace}: skipped its first {skipped}, until enough machines have arrived \
+                     to start with {nodes} nodes"
+                ));
             }
             (self.nodes, self.fault, self.member) = (Some(nodes), faults, joins);
             self.durability = self.durability.or(Some(DurabilityArg::Disk));
@@ -373,6 +384,16 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn every_form_of_the_fit_time_is_repeated() {
+        for time in ["uniform:1:2m", "lognormal:30s:0.5", "per-node:1,2.5s,lognormal:1m:1"] {
+            let trial = parse(&["--engine", "none", "--fit-time", time]).to_trial(1).unwrap();
+            let job = trial.plan.job().unwrap();
+            assert!(job.round_deadline_ms > job.fit_time.longest_ms(), "{time}");
+            assert_eq!(repeated(&trial), trial);
+        }
+    }
+
+    #[test]
     fn nodes_and_network_are_checked_before_anything_is_derived() {
         for (words, start) in [
             (["--nodes", "0"], "--nodes 0:"),
@@ -390,7 +411,10 @@ pub(super) mod tests {
         let words = ["--engine", "none", "--nodes", "4", "--parameter-bytes", "45MB", "--fit-time", "40s"];
         let args = parse(&words);
         let job = args.to_trial(1).unwrap().plan.job().unwrap().clone();
-        assert_eq!((job.parameter_bytes, job.fit_ms, job.round_deadline_ms), (45_000_000, 40_000, 310_000));
+        assert_eq!(
+            (job.parameter_bytes, job.fit_time.longest_ms(), job.round_deadline_ms),
+            (45_000_000, 40_000, 310_000)
+        );
         assert_eq!(repeated(&args.to_trial(1).unwrap()).plan.job(), Some(&job));
         // With `--engine none` the dataset is not split among the nodes, so only the number of IP addresses
         // limits the number of nodes.
@@ -404,6 +428,10 @@ pub(super) mod tests {
                 "--parameter-bytes 1000000000: not a multiple of 4",
             ),
             (&["--engine", "none", "--data", "x"], "--data x: not used with"),
+            (
+                &["--engine", "none", "--nodes", "2", "--fit-time", "per-node:1,2,3"],
+                "--fit-time per-node:1000ms,2000ms,3000ms: it has 3 times for 2 nodes",
+            ),
             (&["--fit-time", "3"], "--fit-time 3000ms: not used with real training; leave it out"),
             (
                 &["--engine", "none", "--fit-time", "3", "--round-deadline", "3"],

@@ -43,7 +43,7 @@ use crate::kv::Action;
 /// the job when the aggregator fails. `harness run` starts all nodes on this machine and records what
 /// happens.
 #[derive(Debug, Parser)]
-#[command(name = "harness", version, propagate_version = true, max_term_width = 110)]
+#[command(name = schema::shell::program(), version, propagate_version = true, max_term_width = 110)]
 #[command(
     after_help = "Exit codes: 0 done, 1 failed, 2 bad input, 3 too few nodes left,\n130 SIGINT, 143 SIGTERM.\n\
     Every file and column of a results folder is explained in docs/RESULTS.md."

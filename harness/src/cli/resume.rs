@@ -10,7 +10,7 @@ use super::{Cli, RunArgs};
 /// Options that the user may change when resuming a run with `--resume`. `--fault` is allowed because a
 /// resumed run does not repeat the original run's faults.
 const BESIDE_RESUME: &[&str] =
-    &["resume", "accept-loss", "fault", "store", "cluster", "out", "json", "quiet"];
+    &["resume", "accept-loss", "from", "dry-run", "fault", "store", "cluster", "out", "json", "quiet"];
 /// Options that may override the plan loaded with `--plan`.
 const BESIDE_PLAN: &[&str] = &["plan", "seed", "network", "store", "cluster", "out", "json", "quiet"];
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use schema::fault::{Change, Fault};
 use schema::plan::{CaptureMode, MetricsAt, PlacementKind};
-use workloads::federated::{EngineKind, Partition, Profile, Training};
+use workloads::federated::{EngineKind, FitTime, Partition, Profile, Training};
 
 use super::backend::BackendArgs;
 use super::values::{self, Size, Span};
@@ -33,7 +33,7 @@ pub struct RunArgs {
     pub fraction_train: f64,
     /// How long the aggregator waits for slow workers before it completes a round without them (seconds
     /// unless a unit is given) [default: 120s, or the time to send the parameters to all workers and back at
-    /// 1 MB/s if that is longer, plus --fit-time].
+    /// 1 MB/s if that is longer, plus the longest --fit-time].
     ///
     /// If fewer than --min-fit-clients updates have arrived by then, the aggregator keeps waiting as long as
     /// parameters are still being transferred.
@@ -84,10 +84,15 @@ pub struct RunArgs {
     /// bytes, from 4 B to 256 MiB [default: 248024 bytes, the size of the built-in model].
     #[arg(long, value_name = "SIZE", help_heading = "Training")]
     pub parameter_bytes: Option<Size>,
-    /// With --engine none, how long each worker waits per round in place of training (seconds unless a unit
-    /// is given). Set it to the training time of your real devices.
-    #[arg(long, value_name = "DURATION", value_parser = values::seconds, default_value = "0s", help_heading = "Training")]
-    pub fit_time: Span,
+    /// With --engine none, how long each worker waits per round in place of training. Set it to the training
+    /// time of your real devices.
+    ///
+    /// A time such as 30s (seconds unless a unit is given) applies to all. The distributions uniform:LOW:HIGH
+    /// and lognormal:MEDIAN:SIGMA, such as lognormal:30s:0.5, are sampled for each worker in each round. With
+    /// per-node:10s,10s,1m each node keeps its own time, and the list repeats if there are more nodes. Its
+    /// entries may be distributions, which are then sampled once per node. Samples follow --seed.
+    #[arg(long, value_name = "TIME", default_value = "0s", help_heading = "Training")]
+    pub fit_time: FitTime,
 
     /// Train on the CIFAR-10 dataset at this path: a folder or the .tar.gz archive, in the binary or the
     /// Python format. `harness data fetch` downloads it. With remote hosts, a path on each host [default: the
@@ -213,15 +218,21 @@ pub struct RunArgs {
 
     /// Resume a stopped or killed run from its last acknowledged checkpoint. The run must have used
     /// --durability disk. The original run's options are reused; you can add only --out, --json, --quiet,
-    /// --fault, --accept-loss and --store (if the stores were moved).
+    /// --fault, --accept-loss with its options, and --store (if the stores were moved).
     #[arg(long, value_name = "RESULTS_DIR", help_heading = "Job")]
     pub resume: Option<PathBuf>,
 
     /// With --resume, continue although stores are lost or damaged. Every node gets a copy of the most up-to-date
-    /// remaining store; to choose another one, move the others away. Acknowledged writes that never reached that
-    /// store are lost. The old stores are not changed.
+    /// remaining store. Acknowledged writes that never reached that store are lost. The old stores are not
+    /// changed.
     #[arg(long, requires = "resume", help_heading = "Job")]
     pub accept_loss: bool,
+    /// With --accept-loss, copy the store of this node instead of the most up-to-date one.
+    #[arg(long, value_name = "NODE", requires = "accept_loss", help_heading = "Job")]
+    pub from: Option<u64>,
+    /// With --accept-loss, only show what each store holds and what would be lost. Nothing is written or started.
+    #[arg(long, requires = "accept_loss", help_heading = "Job")]
+    pub dry_run: bool,
 
     /// Run with the settings in this file: the manifest.json from the results of an earlier run, or an edited
     /// copy. You can add only --seed, --network, --store, --out, --json and --quiet.
@@ -237,4 +248,8 @@ pub struct RunArgs {
     /// Hide progress; still print warnings and the summary.
     #[arg(long, help_heading = "Output")]
     pub quiet: bool,
+
+    /// What [`with_hosts`](Self::with_hosts) left out of the input files.
+    #[arg(skip)]
+    pub warnings: Vec<String>,
 }

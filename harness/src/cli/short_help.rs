@@ -3,6 +3,7 @@
 //! Each line must fit in 80 columns, including the default that clap appends. `--help` lists every option
 //! with its doc comment.
 
+use schema::shell::program;
 use std::fmt::Write as _;
 
 use clap::Arg;
@@ -63,7 +64,7 @@ pub(super) static SIMULATE: ShortHelp = ShortHelp {
         BACKEND,
         ELECTION_TIMEOUT,
         ("parameter-bytes", "Model size, such as 45MB [default: 248024]"),
-        ("fit-time", "Training time per round"),
+        ("fit-time", "Training time, or a distribution"),
         ("fraction-train", "Share of workers per round"),
         LINK,
         ("topology", "Network layout: mesh, chain, regions or a file"),
@@ -145,14 +146,14 @@ impl ShortHelp {
     pub(super) fn examples(&self) -> String {
         let mut text = String::from("Examples:");
         for arguments in self.examples {
-            let _ = write!(text, "\n  harness {} {arguments}", self.command);
+            let _ = write!(text, "\n  {} {} {arguments}", program(), self.command);
         }
         text
     }
 
     /// Returns the text that is printed at the end of `-h`: the examples and a pointer to `--help`.
     pub(super) fn footer(&self) -> String {
-        format!("{}\n\nSee `harness {} --help` for all options.", self.examples(), self.command)
+        format!("{}\n\nSee `{} {} --help` for all options.", self.examples(), program(), self.command)
     }
 }
 

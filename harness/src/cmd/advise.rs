@@ -5,12 +5,14 @@ use std::time::{Duration, Instant};
 
 use comfy_table::{Table, presets};
 use report::map::{
-    BASELINE, Cell, Label, MIN_TRAFFIC_DIFFERENCE, Map, Purpose, Sample, best, percent, show_bytes_or_dash,
-    show_ns_or_dash,
+    BASELINE, Cell, Criterion, Defeat, Label, MIN_TRAFFIC_DIFFERENCE, Map, Purpose, Ranking, Sample, percent,
+    rank, show_bytes_or_dash, show_ns_or_dash,
 };
-use schema::exit::{Exit, Usage};
+use schema::exit::{Exit, Usage, print_warnings};
+use schema::fault::{Fault, When};
 use schema::shell;
 use schema::units::{exact_ms, nanoseconds, show_ns};
+use workloads::federated::FitTime;
 
 use super::{print, terminal};
 use crate::campaign::{self, Results};
@@ -59,6 +61,10 @@ impl Results<Run> for Samples<'_> {
 
 pub(super) fn run(args: &AdviseArgs) -> anyhow::Result<Exit> {
     let (candidates, left_out) = candidates(args)?;
+    // Only the baseline has no faults.
+    let faulty = candidates.get(1).map(|it| Run::new(SETTING, &it.name, Purpose::Map, 1, &it.options));
+    let faulty = faulty.transpose()?;
+    print_warnings(faulty.iter().flat_map(|run| &run.warnings));
     let pass = |seed| {
         let run = |it: &Candidate| Run::new(SETTING, &it.name, Purpose::Map, seed, &it.options);
         candidates.iter().map(run).collect::<Result<_, _>>().map(batch)
@@ -78,6 +84,9 @@ pub(super) fn run(args: &AdviseArgs) -> anyhow::Result<Exit> {
     );
     let (choice, reasons) = verdict(&cells, args);
     paragraphs.push(reasons);
+    if let (Some(trace), Some(run), 0) = (&args.availability, &faulty, faults_injected(&map)) {
+        paragraphs.push(untested(trace, &run.trial.faults));
+    }
     let width = terminal::width().unwrap_or(COLUMNS);
     let mut text = terminal::fit(table(&cells, rounds(args)), Some(width));
     for paragraph in paragraphs {
@@ -95,9 +104,37 @@ fn rounds(args: &AdviseArgs) -> u64 {
 }
 
 /// Returns how much of each round's training time is left out of the simulation. Returns zero with
-/// `--availability`, because replaying a trace of outages needs the full duration.
+/// `--availability`, because replaying a trace of outages needs the full duration, and if workers differ,
+/// because then no single time can be added afterwards.
 fn skipped_time(args: &AdviseArgs) -> Duration {
-    if args.availability.is_some() { Duration::ZERO } else { args.round_every.0.saturating_sub(MAX_FIT_TIME) }
+    let longest_ms = args.round_every.longest_ms();
+    if args.availability.is_some() || args.round_every.shortest_ms() != longest_ms {
+        return Duration::ZERO;
+    }
+    Duration::from_millis(longest_ms).saturating_sub(MAX_FIT_TIME)
+}
+
+fn simulated_fit_time(args: &AdviseArgs) -> FitTime {
+    if skipped_time(args).is_zero() {
+        return args.round_every.clone();
+    }
+    FitTime::from_ms(MAX_FIT_TIME.as_millis() as u64)
+}
+
+/// Returns the largest number of faults that struck in any run.
+fn faults_injected(map: &Map) -> u64 {
+    map.samples.iter().map(|run| run.faults_injected).max().unwrap_or(0)
+}
+
+/// Returns the caveat for a job that ended before any of the `faults` of `trace` was due.
+fn untested(trace: &str, faults: &[Fault]) -> String {
+    let remedy = match faults.first().map(|fault| fault.when) {
+        Some(When::Time(due_ns)) => {
+            format!("The first is due after {}; raise --rounds or --availability-speed.", show_ns(due_ns))
+        }
+        _ => "It has none for these nodes; leave out --availability to kill the aggregator instead.".into(),
+    };
+    format!("No fault of {trace} struck during the job, so this advice says nothing about failures. {remedy}")
 }
 
 /// Corrects the result `run` for training time that was left out of the simulation. Adds `idle` to the job's
@@ -129,7 +166,7 @@ fn candidates(args: &AdviseArgs) -> Result<(Vec<Candidate>, Vec<String>), Usage>
             ("nodes", args.nodes.map(|nodes| nodes.to_string())),
             ("rounds", text(&rounds(args))),
             ("parameter-bytes", text(&args.parameters)),
-            ("fit-time", text(&exact_ms(nanoseconds(args.round_every.0 - skipped_time(args))))),
+            ("fit-time", text(&simulated_fit_time(args))),
             ("fraction-train", text(&args.fraction_train).filter(|_| args.fraction_train != 1.0)),
             ("no-reuse", text(&args.no_reuse)),
             ("link", args.link.clone().or(args.topology.is_none().then(|| "lan".into()))),
@@ -220,7 +257,11 @@ fn table(cells: &[Cell], rounds: u64) -> Table {
 
 fn legend(args: &AdviseArgs, map: &Map) -> String {
     let faults = match (&args.availability, args.survive) {
-        (Some(trace), _) => format!("the faults of {trace}"),
+        (Some(trace), _) => match faults_injected(map) {
+            0 => "no faults".into(),
+            1 => format!("the first fault of {trace}"),
+            faults => format!("up to {faults} faults of {trace}"),
+        },
         (None, 1) => "the aggregator killed".into(),
         (None, killed) => format!("{killed} nodes killed at once, including the aggregator"),
     };
@@ -251,10 +292,10 @@ fn legend(args: &AdviseArgs, map: &Map) -> String {
 
 /// Returns the recommended store, and a text that gives the reasons. If several stores rank best, prefers the
 /// store that tolerates more node failures, and then the store that recovers faster.
-fn verdict<'a>(cells: &[Cell<'a>], args: &AdviseArgs) -> (Option<&'a str>, String) {
-    let mut best = best(cells);
+fn verdict<'a>(cells: &'a [Cell<'a>], args: &AdviseArgs) -> (Option<&'a str>, String) {
+    let Ranking { mut best, defeats } = rank(cells);
     best.sort_by_key(|cell| {
-        (Reverse(cell.tolerated_losses()), cell.mean(|run| run.recovery_ns).map_or(u64::MAX, |ns| ns as u64))
+        (Reverse(cell.tolerated_losses()), recovery_ns(cell).map_or(u64::MAX, |ns| ns as u64))
     });
     let Some((choice, tied)) = best.split_first() else {
         return (None, "No store finishes this job. Try faster links, more nodes or fewer failures.".into());
@@ -263,20 +304,17 @@ fn verdict<'a>(cells: &[Cell<'a>], args: &AdviseArgs) -> (Option<&'a str>, Strin
     if choice.finished() < choice.runs.len() {
         text += " It finishes most often, but not always.";
     }
-    if !tied.is_empty() {
+    if let Some(next) = tied.first() {
         let names: Vec<&str> = tied.iter().map(|cell| cell.store).collect();
-        let threshold = percent(Some(MIN_TRAFFIC_DIFFERENCE));
         text += &format!(
-            " It ties with {} on time, and their shares of traffic differ by less than {threshold}. None of them tolerates more simultaneous losses ({}).",
+            " It ties with {} on time, and their shares of traffic differ by less than {}. {}",
             names.join(", "),
-            choice.tolerated_losses()
+            percent(Some(MIN_TRAFFIC_DIFFERENCE)),
+            tie_break(choice, next)
         );
     } else if choice.is_partition_safe() {
-        text += &format!(
-            " Every other store finishes less often, is less safe, is slower, or has a traffic share more than {} higher. Simultaneous node failures tolerated: {} (raise with --survive).",
-            percent(Some(MIN_TRAFFIC_DIFFERENCE)),
-            choice.tolerated_losses().max(args.survive),
-        );
+        let losses = choice.tolerated_losses().max(args.survive);
+        text += &format!(" Simultaneous node failures tolerated: {losses} (raise with --survive).");
     }
     if !choice.is_partition_safe() {
         text += " No store with stronger guarantees finishes as often. The risk: in a network partition both sides can continue, and one \
@@ -285,12 +323,57 @@ fn verdict<'a>(cells: &[Cell<'a>], args: &AdviseArgs) -> (Option<&'a str>, Strin
     if choice.checkpoints_lost() > 0 {
         text += &format!(" In these runs it lost {} acknowledged checkpoints.", choice.checkpoints_lost());
     }
+    text.extend(defeats.iter().rev().map(|defeat| format!("\n{}", explain(defeat))));
     (Some(choice.store), text)
+}
+
+fn recovery_ns(cell: &Cell) -> Option<f64> {
+    cell.mean(|run| run.recovery_ns)
+}
+
+/// Says why `choice` is preferred to `next`, the best of the stores that tie with it.
+fn tie_break(choice: &Cell, next: &Cell) -> String {
+    let [losses, next_losses] = [choice, next].map(Cell::tolerated_losses);
+    let [recovery, next_recovery] = [choice, next].map(|cell| show_ns_or_dash(recovery_ns(cell)));
+    let next = next.store;
+    if losses > next_losses {
+        format!(
+            "Decided by the simultaneous failures that it tolerates: {losses}, against {next_losses} for {next}."
+        )
+    } else if recovery != next_recovery {
+        format!(
+            "Decided by the recovery time: {recovery}, against {next_recovery} for {next}. Both tolerate {losses} \
+             simultaneous failures."
+        )
+    } else {
+        format!(
+            "The choice over {next} is arbitrary: both tolerate {losses} simultaneous failures, and neither recovers faster."
+        )
+    }
+}
+
+/// Says by which criterion a store was eliminated, with the figures.
+fn explain(&Defeat { store, winner, criterion }: &Defeat) -> String {
+    let against = |figure: &dyn Fn(&Cell) -> String| {
+        format!("{}, against {} for {}", figure(store), figure(winner), winner.store)
+    };
+    let reason = match criterion {
+        Criterion::Finishes => {
+            format!("finishes {}", against(&|cell| format!("{}/{}", cell.finished(), cell.runs.len())))
+        }
+        Criterion::KeepsCheckpoints => format!("lost {} acknowledged checkpoints", store.checkpoints_lost()),
+        Criterion::PartitionSafety => "can lose checkpoints in a network partition".into(),
+        Criterion::Time => format!("lengthens the job by {}", against(&|cell| percent(cell.slowdown()))),
+        Criterion::Traffic => {
+            format!("has a traffic share of {}", against(&|cell| percent(cell.traffic_share())))
+        }
+    };
+    format!("Not {}: it {reason}.", store.store)
 }
 
 /// Formats the `harness simulate` command for `options`, wrapped to lines of at most [`COLUMNS`] characters.
 fn command(options: &Options) -> String {
-    let mut lines = vec!["   harness simulate".to_owned()];
+    let mut lines = vec![format!("   {} simulate", shell::program())];
     for argument in arguments(options) {
         let option = shell::line(&argument.splitn(2, '=').map(String::from).collect::<Vec<_>>());
         match lines.last_mut().filter(|line| line.len() + option.len() + 3 <= COLUMNS.into()) {

@@ -10,6 +10,7 @@ use runner::data::{self, Download};
 use runner::shards;
 use schema::exit::Exit;
 use schema::inventory;
+use schema::shell::program;
 use schema::units::show_bytes;
 use workloads::federated::shard::ShardPlan;
 use workloads::federated::{DatasetStatus, FileStatus, Location};
@@ -78,7 +79,9 @@ fn show(bar: &ProgressBar, done: u64, total: Option<u64>) {
 }
 
 fn installed(folder: &Path, dir: &Path) -> anyhow::Result<Exit> {
-    print(format!("{}\nUse it with: harness run --data {}\n", folder.display(), dir.display()).as_bytes())?;
+    print(
+        format!("{}\nUse it with: {} run --data {}\n", folder.display(), program(), dir.display()).as_bytes(),
+    )?;
     Ok(Exit::Success)
 }
 

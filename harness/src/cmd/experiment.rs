@@ -14,6 +14,7 @@ use runtime::clock;
 use schema::exit::{Exit, Usage, print_error, print_warning};
 use schema::files::{self, write_whole};
 use schema::plan::kv::Peer;
+use schema::shell::program;
 use schema::units::show_ns;
 use schema::{link, shell};
 
@@ -162,7 +163,7 @@ fn run_experiment(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
             if begun != definition {
                 let problem =
                     format!("it was started with a definition that differs from {}", args.which.source);
-                let remedy = format!("use `harness experiment run {}` to resume it", dir.display());
+                let remedy = format!("use `{} experiment run {}` to resume it", program(), dir.display());
                 return Err(Usage::option("--resume", dir.display(), problem, remedy).into());
             }
             (Some(dir.clone()), begun)
@@ -192,6 +193,7 @@ fn run_experiment(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
     if !args.yes && folder.is_none() {
         experiment.check_size()?;
     }
+    schema::exit::print_warnings(experiment.cells.iter().flat_map(|cell| &cell.warnings));
     for cell in &experiment.cells {
         preflight::check(&cell.trial)?;
     }
@@ -209,7 +211,9 @@ fn run_experiment(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
         let report = Report::of(&load::read(std::slice::from_ref(&dir))?)?;
         let dir = dir.display();
         let findings = findings(&report, width());
-        print(format!("{findings}results: {dir}\npage with figures: harness report {dir}\n").as_bytes())?;
+        print(
+            format!("{findings}results: {dir}\npage with figures: {} report {dir}\n", program()).as_bytes(),
+        )?;
     }
     match exit {
         Exit::Success => print(format!("{message}\n").as_bytes())?,
@@ -292,7 +296,7 @@ fn show(args: &ExperimentShowArgs) -> anyhow::Result<Exit> {
     writeln!(text, "\n# {cells} cells, {trials} trials, about {}:", show_ns(experiment.estimate_ns()))?;
     for scheduled in &experiment.schedule {
         let words = shell::line(&experiment.words(scheduled));
-        writeln!(text, "# {}: harness run {words}", scheduled.trial)?;
+        writeln!(text, "# {}: {} run {words}", scheduled.trial, program())?;
     }
     print(text.as_bytes())?;
     Ok(Exit::Success)

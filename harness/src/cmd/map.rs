@@ -5,12 +5,13 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use comfy_table::{Table, presets};
-use report::map::{Label, Map, Purpose, SAMPLES, Sample, best, percent};
+use report::map::{Label, Map, Purpose, SAMPLES, Sample, percent, rank};
 use runner::machine::{Machine, Program};
 use runner::record::make_folder;
 use runtime::clock;
 use schema::exit::{Exit, Usage};
 use schema::results::LAYOUT;
+use schema::shell::program;
 use schema::{files, shell};
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +76,7 @@ pub(super) fn run(args: &MapArgs) -> anyhow::Result<Exit> {
         None => Manifest::new(definition(args)?, clock::utc_rfc3339(started)),
     };
     let runs = manifest.definition.runs()?;
+    schema::exit::print_warnings(runs.iter().flat_map(|run| &run.warnings));
     if let Some(real) = runs.iter().find(|run| run.sample.purpose == Purpose::Real) {
         preflight::check(&real.trial)
             .context("the runs on real processes cannot start (--simulate-only skips them)")?;
@@ -90,14 +92,15 @@ pub(super) fn run(args: &MapArgs) -> anyhow::Result<Exit> {
     // simulation would delay the timers of real nodes.
     let (real, simulated) = runs.into_iter().partition(|run| run.sample.purpose == Purpose::Real);
     if let Some(stop) = campaign::run(vec![batch(simulated), batch(real)], &mut results, false)? {
-        eprintln!("stopped by {stop}; resume with: harness map --resume {}", dir.display());
+        eprintln!("stopped by {stop}; resume with: {} map --resume {}", program(), dir.display());
         return Ok(stop.outcome().exit());
     }
     manifest.write(&dir, Some(clock::utc_rfc3339(clock::utc_now())))?;
     let Manifest { about, settings, stores, .. } = manifest;
     let text = summary(&Map { about, settings, stores, samples: results.samples });
     print(
-        format!("{text}\n\nFor the whole map and its costs: harness report {}\n", dir.display()).as_bytes(),
+        format!("{text}\n\nFor the whole map and its costs: {} report {}\n", program(), dir.display())
+            .as_bytes(),
     )?;
     Ok(Exit::Success)
 }
@@ -177,7 +180,7 @@ fn summary(map: &Map) -> String {
     table.load_style(presets::NOTHING).set_header(["setting", "best", "finished", "slower", "of traffic"]);
     for Label { name, .. } in &map.settings {
         let cells = map.row(name, Purpose::Map);
-        let best = best(&cells);
+        let best = rank(&cells).best;
         if best.is_empty() {
             table.add_row([name, "no store finishes"]);
         }

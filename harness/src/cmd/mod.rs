@@ -56,7 +56,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Data { command } => data::run(&command),
         Command::Completions { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "harness", &mut script);
+            clap_complete::generate(shell, &mut Cli::command(), schema::shell::program(), &mut script);
             print(&script)?;
             Ok(Exit::Success)
         }

@@ -3,14 +3,15 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
 
+use replication::NodeId;
 use runner::progress::Progress;
 use runner::record::Outcome;
-use runner::recovery::recover_stores;
+use runner::recovery::Recovery;
 use runner::resume::Earlier;
 use runner::run::Setup;
 use runner::workload;
 use runtime::simulation;
-use schema::exit::{Exit, print_error};
+use schema::exit::{Exit, print_error, print_warnings};
 use schema::plan::{Durability, PlacementKind, Trial};
 use schema::shell;
 use workloads::federated::EngineKind;
@@ -32,16 +33,22 @@ pub(super) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
             if args.accept_loss
                 && let Durability::Disk { dir: Some(stores) } = &mut trial.durability
             {
-                let recovered = block_on(recover_stores(stores))?;
-                eprint!("{}", recovered.report);
-                *stores = recovered.dir;
+                let recovery = block_on(Recovery::prepare(stores, args.from.map(NodeId)))?;
+                if args.dry_run {
+                    print(format!("{}nothing was changed\n", recovery.report).as_bytes())?;
+                    return Ok(Exit::Success);
+                }
+                eprint!("{}", recovery.report);
+                *stores = block_on(recovery.carry_out())?;
             }
             (trial, Some(earlier))
         }
         (None, Some(file)) => (args.amend(Trial::read(file)?, &words)?, None),
         (None, None) => {
             let here = std::env::current_dir().unwrap_or_default();
-            (args.clone().relative_to(&here).with_hosts()?.to_trial(random_seed())?, None)
+            let args = args.clone().relative_to(&here).with_hosts()?;
+            print_warnings(&args.warnings);
+            (args.to_trial(random_seed())?, None)
         }
     };
     start(trial, earlier, args.workload.kv.cluster_file.clone(), Shown { json: args.json, quiet: args.quiet })
@@ -80,7 +87,7 @@ pub(super) fn start(
         let mut message = run.message.clone();
         let stopped = matches!(run.outcome, Outcome::Interrupted | Outcome::Terminated);
         if stopped && Earlier::read(&run.results, None).is_ok() {
-            message += &format!("; resume with: harness run --resume {}", run.results.display());
+            message += &format!("; resume with: {} run --resume {}", shell::program(), run.results.display());
         }
         print_error(&anyhow::anyhow!(message));
     }
@@ -101,6 +108,9 @@ fn announce(trial: &Trial, progress: &Progress) {
         progress.warn(&warning);
     }
     if trial.plan.job().is_some_and(|job| job.data.is_none() && job.engine != EngineKind::None) {
-        progress.note("examples are synthetic; for CIFAR-10: `harness data fetch DIR`, then --data DIR");
+        progress.note(&format!(
+            "examples are synthetic; for CIFAR-10: `{} data fetch DIR`, then --data DIR",
+            shell::program()
+        ));
     }
 }

@@ -11,13 +11,15 @@ use crate::cli::options::{Level, Options, Scalar};
 use crate::cli::{Arity, RunOption};
 
 /// Options that an experiment file cannot set, with the reason.
-const RESERVED: [(&str, &str); 7] = [
+const RESERVED: [(&str, &str); 9] = [
     ("seed", "each trial's seed is derived from the experiment's `seed`"),
     ("out", "it is an option of `harness experiment run`"),
     ("json", "trials print nothing"),
     ("quiet", "trials print nothing"),
     ("resume", "each trial is a new run"),
     ("accept-loss", "each trial is a new run"),
+    ("from", "each trial is a new run"),
+    ("dry-run", "each trial is a new run"),
     ("store", "each trial has stores of its own"),
 ];
 

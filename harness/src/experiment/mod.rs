@@ -48,6 +48,8 @@ pub struct Cell {
     pub trial: Trial,
     /// Estimated duration of one trial.
     pub estimate_ns: u64,
+    /// What was left out of the input files.
+    pub warnings: Vec<String>,
 }
 
 /// An experiment definition, expanded into its combinations of settings (cells) and the list of trials to
@@ -80,10 +82,10 @@ impl Experiment {
         let mut bad: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for options in cells::cells(&definition) {
             let words = arguments(&options);
-            match RunArgs::from_arguments(&words, folder).and_then(|args| args.to_trial(0)) {
-                Ok(trial) => {
+            match RunArgs::from_arguments(&words, folder).and_then(|args| Ok((args.to_trial(0)?, args))) {
+                Ok((trial, RunArgs { warnings, .. })) => {
                     let estimate_ns = trial.estimate_ns(cores);
-                    cells.push(Cell { options, trial, estimate_ns });
+                    cells.push(Cell { options, trial, estimate_ns, warnings });
                 }
                 Err(error) => bad.entry(error.to_string()).or_default().push(words.join(" ")),
             }

@@ -10,6 +10,7 @@ use runner::run::{Setup, Stop};
 use runner::workload;
 use runtime::{clock, simulation};
 use schema::plan::{PlacementKind, Trial};
+use schema::shell::program;
 use schema::units::show_ns;
 use tokio::sync::mpsc;
 
@@ -142,7 +143,7 @@ impl Recorder {
             (self.tables.done().len(), self.tables.failed().len(), self.manifest.trials);
         let mut message = format!("{done} of {all} trials finished, {failed} of them failed");
         if (done as u64) < all {
-            message += &format!("; run the rest with `harness experiment run {}`", self.dir.display());
+            message += &format!("; run the rest with `{} experiment run {}`", program(), self.dir.display());
         }
         let finished = if failed > 0 { Outcome::Failed } else { Outcome::Completed };
         self.manifest.end(stop.map_or(finished, Stop::outcome), message);

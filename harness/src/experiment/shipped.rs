@@ -1,7 +1,7 @@
 //! The built-in experiments, embedded from `experiments/` in the source tree.
 
 /// The name and TOML text of each built-in experiment, in the order of `harness experiment list`.
-pub const SHIPPED: [(&str, &str); 21] = [
+pub const SHIPPED: [(&str, &str); 22] = [
     ("smoke", include_str!("../../../experiments/smoke.toml")),
     ("fig3", include_str!("../../../experiments/fig3.toml")),
     ("fig4", include_str!("../../../experiments/fig4.toml")),
@@ -13,6 +13,7 @@ pub const SHIPPED: [(&str, &str); 21] = [
     ("churn", include_str!("../../../experiments/churn.toml")),
     ("consecutive", include_str!("../../../experiments/consecutive.toml")),
     ("subset-k", include_str!("../../../experiments/subset-k.toml")),
+    ("stragglers", include_str!("../../../experiments/stragglers.toml")),
     ("scale", include_str!("../../../experiments/scale.toml")),
     ("gossip-growth", include_str!("../../../experiments/gossip-growth.toml")),
     ("bad-link", include_str!("../../../experiments/bad-link.toml")),

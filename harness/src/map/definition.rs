@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use report::map::{BASELINE, Label, Purpose};
 use schema::exit::Usage;
+use schema::shell::program;
 use schema::units::parse_duration_range;
 use serde::{Deserialize, Serialize};
 
@@ -80,7 +81,7 @@ impl Definition {
         toml::from_str(text).map_err(|error| {
             let line = error.span().map_or(1, |span| text[..span.start].matches('\n').count() + 1);
             let problem = error.message().replace('\n', " ");
-            Usage(format!("{name}: line {line}: {problem}; `harness map --print` shows an example"))
+            Usage(format!("{name}: line {line}: {problem}; `{} map --print` shows an example", program()))
         })
     }
 

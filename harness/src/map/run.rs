@@ -10,6 +10,7 @@ use runner::record::{Outcome, Summary};
 use runner::run::Stop;
 use schema::exit::Usage;
 use schema::plan::Trial;
+use schema::shell::program;
 use tokio::sync::mpsc;
 
 use crate::campaign::{Batch, Task};
@@ -22,6 +23,8 @@ pub struct Run {
     /// The run's result row. Only the fields that are known before the run starts are filled in.
     pub sample: Sample,
     pub trial: Trial,
+    /// What was left out of the input files.
+    pub warnings: Vec<String>,
     arguments: Vec<String>,
 }
 
@@ -42,7 +45,8 @@ impl Run {
         let fixed =
             ["--placement", placement, "--engine", "none", "--capture", "off", "--seed", &seed.to_string()];
         let arguments = [arguments(options), fixed.map(String::from).into()].concat();
-        let trial = RunArgs::from_arguments(&arguments, Path::new(""))?.to_trial(seed)?;
+        let args = RunArgs::from_arguments(&arguments, Path::new(""))?;
+        let trial = args.to_trial(seed)?;
         let (rules, nodes) = (trial.plan.backend.rules(), trial.plan.initial_members);
         let sample = Sample {
             setting: setting.into(),
@@ -53,7 +57,7 @@ impl Run {
             partition_safe: rules.is_partition_safe(nodes),
             ..Sample::default()
         };
-        Ok(Self { sample, trial, arguments })
+        Ok(Self { sample, trial, warnings: args.warnings, arguments })
     }
 
     async fn execute(&self) -> anyhow::Result<Sample> {
@@ -67,12 +71,13 @@ impl Run {
         let Ok(summary) = serde_json::from_slice::<Summary>(&output.stdout) else {
             let (arguments, error) =
                 (schema::shell::line(&self.arguments), String::from_utf8_lossy(&output.stderr));
-            bail!("`harness run {arguments}` has no result ({}): {}", output.status, error.trim());
+            bail!("`{} run {arguments}` has no result ({}): {}", program(), output.status, error.trim());
         };
         let stage = |name: &str| summary.run.failovers.median_ns.get(name).copied();
         Ok(Sample {
             finished: summary.run.outcome == Outcome::Completed,
             checkpoints_lost: summary.checkpoints_lost,
+            faults_injected: summary.run.faults_injected,
             job_ns: summary.job_ns,
             put_ns: summary.put_ns_median,
             detection_ns: stage("suspected"),

@@ -8,6 +8,7 @@ use rand::RngExt;
 use replication::{CheckpointStore, NodeId};
 use serde::{Deserialize, Serialize};
 
+use super::fit_time::FitTime;
 use super::seed;
 
 /// Selects which checkpoints are written in each round. Backends are compared under the same profile.
@@ -160,9 +161,9 @@ pub struct Config {
     /// Size of the encoded parameters in bytes, a multiple of 4. Must equal the model's size unless the
     /// engine is [`EngineKind::None`].
     pub parameter_bytes: u64,
-    /// Simulated training time per round with [`EngineKind::None`], in milliseconds.
-    #[serde(default)]
-    pub fit_ms: u64,
+    /// Emulated training time per round with [`EngineKind::None`]. Recorded results may have it as `fit_ms`.
+    #[serde(default, alias = "fit_ms")]
+    pub fit_time: FitTime,
 }
 
 const fn all_workers() -> f64 {

@@ -14,6 +14,7 @@ mod engine_builtin;
 #[cfg(feature = "torch")]
 mod engine_torch;
 mod event;
+mod fit_time;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod initial;
@@ -50,6 +51,7 @@ pub use engine_builtin::BuiltinEngine;
 #[cfg(feature = "torch")]
 pub use engine_torch::TorchEngine;
 pub use event::{Event, Events};
+pub use fit_time::FitTime;
 pub use learner::{Learner, LearnerError, Update};
 pub use local::{LocalError, LocalLearner};
 pub use model::ModelError;

@@ -1,7 +1,7 @@
 //! Derives independent random generators from one seed. Each use of randomness names its purpose and gets its
 //! own stream, so adding a new use does not affect the existing ones.
 
-use rand::SeedableRng;
+use rand::{Rng, RngExt as _, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 /// Returns a random generator derived from the job's `seed`. `purpose` names what the numbers are for, and
@@ -19,10 +19,18 @@ pub(super) fn generator(seed: u64, purpose: &'static str, coordinates: &[u64]) -
     ChaCha8Rng::from_seed(*hasher.finalize().as_bytes())
 }
 
+/// Samples a standard normal variate with the Box-Muller transform.
+pub(super) fn standard_normal(rng: &mut impl Rng) -> f64 {
+    (-2.0 * positive_uniform(rng).ln()).sqrt() * (std::f64::consts::TAU * positive_uniform(rng)).cos()
+}
+
+/// Samples from (0, 1], so that the logarithm is finite.
+pub(super) fn positive_uniform(rng: &mut impl Rng) -> f64 {
+    1.0 - rng.random::<f64>()
+}
+
 #[cfg(test)]
 mod tests {
-    use rand::RngExt;
-
     use super::*;
 
     #[test]

@@ -234,16 +234,14 @@ fn draw_class(log_shares: &[f64; CLASSES], left: &[Vec<u32>; CLASSES], rng: &mut
 /// alpha < 1). Such variates, normalised to sum to 1, follow the Dirichlet distribution. The logarithm is
 /// used because, for a small alpha, the variate itself would underflow to 0.
 fn log_gamma_variate(alpha: f64, rng: &mut impl Rng) -> f64 {
-    // Sample from (0, 1], so that the logarithm is finite.
-    let mut uniform = || 1.0 - rng.random::<f64>();
-    let boost = if alpha < 1.0 { uniform().ln() / alpha } else { 0.0 };
+    let boost = if alpha < 1.0 { super::seed::positive_uniform(rng).ln() / alpha } else { 0.0 };
     let d = if alpha < 1.0 { alpha + 1.0 } else { alpha } - 1.0 / 3.0;
     let c = 1.0 / (9.0 * d).sqrt();
     loop {
-        // Sample a standard normal variate with the Box-Muller transform.
-        let normal = (-2.0 * uniform().ln()).sqrt() * (std::f64::consts::TAU * uniform()).cos();
+        let normal = super::seed::standard_normal(rng);
         let v = (1.0 + c * normal).powi(3);
-        if v > 0.0 && uniform().ln() < 0.5 * normal * normal + d * (1.0 - v + v.ln()) {
+        if v > 0.0 && super::seed::positive_uniform(rng).ln() < 0.5 * normal * normal + d * (1.0 - v + v.ln())
+        {
             // Clamp the result from below. A tiny alpha could otherwise give minus infinity, and callers
             // subtract these values from each other.
             return (d.ln() + v.ln() + boost).max(f64::MIN / 4.0);

@@ -2,7 +2,7 @@
 //! transport and replication of large models. The parameters are averaged as usual, but there is no loss and
 //! no accuracy to report.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use rand::RngExt as _;
 use replication::NodeId;
 
 use super::config::Config;
+use super::fit_time::Sampler;
 use super::learner::{Learner, LearnerError, Update};
 use super::model::{self, ModelError};
 use super::seed::generator;
@@ -24,7 +25,7 @@ pub struct SizedLearner {
     node: NodeId,
     seed: u64,
     parameters: usize,
-    fit: Duration,
+    fit: Arc<Sampler>,
     on_this_thread: bool,
 }
 
@@ -32,7 +33,7 @@ impl SizedLearner {
     /// Creates the learner of `node`, with the update size from `config`.
     #[must_use]
     pub fn new(config: &Config, node: NodeId) -> Self {
-        let fit = Duration::from_millis(config.fit_ms);
+        let fit = Arc::new(Sampler::new(config.fit_time.clone()));
         Self { node, seed: config.seed, parameters: config.parameters(), fit, on_this_thread: false }
     }
 
@@ -66,7 +67,8 @@ impl SizedLearner {
 #[async_trait]
 impl Learner for SizedLearner {
     async fn fit(&self, round: u64, parameters: Bytes) -> Result<Update, LearnerError> {
-        let (learner, training) = (self.clone(), tokio::time::sleep(self.fit));
+        let fit = self.fit.next(self.seed, self.node, round);
+        let (learner, training) = (self.clone(), tokio::time::sleep(fit));
         let drawn = if self.on_this_thread {
             learner.update(round, &parameters)
         } else {
@@ -86,15 +88,21 @@ impl Learner for SizedLearner {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use tokio::time::Instant;
 
     use super::*;
 
     #[tokio::test]
     async fn updates_depend_on_seed_node_round_and_start() {
-        let fit = Duration::ZERO;
-        let learner =
-            |node| SizedLearner { node: NodeId(node), seed: 7, parameters: 300, fit, on_this_thread: false };
+        let learner = |node| SizedLearner {
+            node: NodeId(node),
+            seed: 7,
+            parameters: 300,
+            fit: Arc::default(),
+            on_this_thread: false,
+        };
         let start = model::encode_sized(vec![0.01; 300], 300).unwrap();
         let update =
             async |node, round, start: &Bytes| learner(node).fit(round, start.clone()).await.unwrap();
@@ -114,7 +122,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_update_takes_as_long_as_training_would() {
         let fit = Duration::from_secs(40);
-        let learner = SizedLearner { node: NodeId(1), seed: 7, parameters: 2, fit, on_this_thread: false };
+        let learner = SizedLearner {
+            node: NodeId(1),
+            seed: 7,
+            parameters: 2,
+            fit: Arc::new(Sampler::new("40s".parse().unwrap())),
+            on_this_thread: false,
+        };
         let begun = Instant::now();
         learner.fit(1, vec![0; 8].into()).await.unwrap();
         assert!((fit..fit * 2).contains(&begun.elapsed()), "{:?}", begun.elapsed());
@@ -126,7 +140,7 @@ mod tests {
             node: NodeId(1),
             seed: 7,
             parameters: 2,
-            fit: Duration::ZERO,
+            fit: Arc::default(),
             on_this_thread: true,
         };
         assert!(learner.fit(1, vec![0; 4].into()).await.is_err());

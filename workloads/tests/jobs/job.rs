@@ -76,7 +76,7 @@ pub(crate) fn config(nodes: u64, rounds: u64, profile: Profile) -> Config {
         policy: Policy::First,
         engine: EngineKind::Builtin,
         parameter_bytes: model::ENCODED_BYTES as u64,
-        fit_ms: 0,
+        fit_time: Default::default(),
     }
 }
 

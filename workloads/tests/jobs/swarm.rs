@@ -21,7 +21,7 @@ fn sized() -> Config {
     let sizes = Config {
         engine: EngineKind::None,
         parameter_bytes: SIZE,
-        fit_ms: FIT_MS,
+        fit_time: workloads::federated::FitTime::from_ms(FIT_MS),
         ..config(NODES, ROUNDS, Profile::Once)
     };
     Config { min_fit_clients: 2, ..sizes }

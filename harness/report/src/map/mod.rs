@@ -2,7 +2,7 @@
 //! and which stores are best. Does no I/O.
 //!
 //! Every run is compared with a *baseline*: the same job and seed without a store and without faults.
-//! [`best`] ranks the stores within one setting; `harness advise` also uses that ranking for the user's job.
+//! [`rank`] ranks the stores within one setting; `harness advise` also uses that ranking for the user's job.
 
 mod tables;
 
@@ -59,6 +59,9 @@ pub struct Sample {
     pub idle_bytes_per_s: u64,
     pub bytes_per_checkpoint: Option<u64>,
     pub bytes_per_failure: Option<u64>,
+    /// Not a column; only `advise` uses it.
+    #[serde(skip)]
+    pub faults_injected: u64,
 }
 
 /// The name and description of a setting (a row of the map) or of a store (a column).
@@ -195,32 +198,73 @@ impl Cell<'_> {
     }
 }
 
-/// Returns the best stores among `cells`. Several stores are returned if they tie, and none if no run
-/// finished.
-///
-/// The criteria, most important first, are: finishing the job, losing no checkpoint, being safe in a network
-/// partition, taking the least time, and adding the least traffic.
+/// The criteria by which stores are ranked, most important first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Criterion {
+    Finishes,
+    KeepsCheckpoints,
+    PartitionSafety,
+    Time,
+    Traffic,
+}
+
+impl Criterion {
+    const ALL: [Self; 5] =
+        [Self::Finishes, Self::KeepsCheckpoints, Self::PartitionSafety, Self::Time, Self::Traffic];
+
+    /// Returns whether `a` is clearly better than `b` by this criterion.
+    fn prefers(self, a: &Cell, b: &Cell) -> bool {
+        let finished = |cell: &Cell| cell.finished() as f64 / cell.runs.len() as f64;
+        match self {
+            Self::Finishes => finished(a) - finished(b) > FINISHED_TOLERANCE + 1e-9,
+            Self::KeepsCheckpoints => a.checkpoints_lost() == 0 && b.checkpoints_lost() > 0,
+            Self::PartitionSafety => a.is_partition_safe() && !b.is_partition_safe(),
+            Self::Time => b.is_slower_than(a),
+            Self::Traffic => {
+                a.traffic_share().zip(b.traffic_share()).is_some_and(|(a, b)| b - a > MIN_TRAFFIC_DIFFERENCE)
+            }
+        }
+    }
+}
+
+/// Why `store` is not among the best: `winner` is better by `criterion`.
+#[derive(Debug, Clone, Copy)]
+pub struct Defeat<'a> {
+    pub store: &'a Cell<'a>,
+    pub winner: &'a Cell<'a>,
+    pub criterion: Criterion,
+}
+
+/// The result of [`rank`]. It leaves out the stores of which no run finished.
+#[derive(Debug, Clone)]
+pub struct Ranking<'a> {
+    /// The best stores; several if they tie.
+    pub best: Vec<&'a Cell<'a>>,
+    /// The other stores, in the order in which they were eliminated.
+    pub defeats: Vec<Defeat<'a>>,
+}
+
+/// Ranks `cells` by eliminating, for each [`Criterion`] in turn, the stores that a remaining store beats.
 #[must_use]
-pub fn best<'a, 'b>(cells: &'b [Cell<'a>]) -> Vec<&'b Cell<'a>> {
-    let mut left: Vec<&Cell> = cells.iter().filter(|cell| cell.finished() > 0).collect();
-    let mut drop_beaten = |beats: &dyn Fn(&Cell, &Cell) -> bool| {
-        let unbeaten = left.iter().filter(|cell| !left.iter().any(|other| beats(other, cell)));
-        let unbeaten: Vec<&Cell> = unbeaten.copied().collect();
+pub fn rank<'a>(cells: &'a [Cell<'a>]) -> Ranking<'a> {
+    let mut best: Vec<&Cell> = cells.iter().filter(|cell| cell.finished() > 0).collect();
+    let mut defeats = Vec::new();
+    for criterion in Criterion::ALL {
+        let winner_over = |store: &Cell| best.iter().copied().find(|other| criterion.prefers(other, store));
+        let unbeaten: Vec<&Cell> =
+            best.iter().copied().filter(|store| winner_over(store).is_none()).collect();
         // If every store is slower than some other store, keep them all. Such a cycle is possible because
         // each pair of stores is compared only on the seeds that both finished.
-        if !unbeaten.is_empty() {
-            left = unbeaten;
+        if unbeaten.is_empty() {
+            continue;
         }
-    };
-    let finished = |cell: &Cell| cell.finished() as f64 / cell.runs.len() as f64;
-    drop_beaten(&|a, b| finished(a) - finished(b) > FINISHED_TOLERANCE + 1e-9);
-    drop_beaten(&|a, b| a.checkpoints_lost() == 0 && b.checkpoints_lost() > 0);
-    drop_beaten(&|a, b| a.is_partition_safe() && !b.is_partition_safe());
-    drop_beaten(&|a, b| b.is_slower_than(a));
-    drop_beaten(&|a, b| {
-        a.traffic_share().zip(b.traffic_share()).is_some_and(|(a, b)| b - a > MIN_TRAFFIC_DIFFERENCE)
-    });
-    left
+        defeats.extend(best.iter().filter_map(|&store| {
+            let winner = unbeaten.iter().copied().find(|other| criterion.prefers(other, store));
+            Some(Defeat { store, winner: winner.or_else(|| winner_over(store))?, criterion })
+        }));
+        best = unbeaten;
+    }
+    Ranking { best, defeats }
 }
 
 #[cfg(test)]
@@ -259,7 +303,7 @@ mod tests {
     }
 
     fn best_of(change: impl Fn(&mut Sample)) -> String {
-        best(&map(change).row("LAN", Purpose::Map)).iter().map(|cell| cell.store).collect()
+        rank(&map(change).row("LAN", Purpose::Map)).best.iter().map(|cell| cell.store).collect()
     }
 
     fn shift(run: &mut Sample, by_ns: i64) {
@@ -298,9 +342,17 @@ mod tests {
     }
 
     #[test]
+    fn a_defeat_names_the_first_criterion_that_separates_two_stores() {
+        let map = map(|run| (shift(run, 50), run.replication_bytes = 900).0);
+        let cells = map.row("LAN", Purpose::Map);
+        let [Defeat { store, winner, criterion }] = rank(&cells).defeats[..] else { panic!("one defeat") };
+        assert_eq!((store.store, winner.store, criterion), ("b", "a", Criterion::Time));
+    }
+
+    #[test]
     fn a_weaker_store_is_best_where_only_it_finishes() {
         let mut map = map(|run| run.partition_safe = false);
         map.samples.iter_mut().for_each(|run| run.finished = run.store != "a");
-        assert_eq!(best(&map.row("LAN", Purpose::Map))[0].store, "b");
+        assert_eq!(rank(&map.row("LAN", Purpose::Map)).best[0].store, "b");
     }
 }

@@ -4,7 +4,7 @@
 use maud::{Markup, html};
 use schema::units::{show_bytes, show_ns};
 
-use super::{Cell, Label, Map, Purpose, Sample, best};
+use super::{Cell, Label, Map, Purpose, Sample, rank};
 use crate::table::Table;
 
 /// Simulated and real runs count as agreeing if their job times and their traffic differ by at most this
@@ -84,7 +84,7 @@ impl Map {
     /// the best.
     fn cells(&self, setting: &Label) -> Vec<(Vec<String>, bool)> {
         let cells = self.row(&setting.name, Purpose::Map);
-        let best = best(&cells);
+        let best = rank(&cells).best;
         cells.iter().map(|cell| (lines(cell), best.iter().any(|other| other.store == cell.store))).collect()
     }
 

@@ -169,7 +169,8 @@ mod tests {
         let mut trial = example::trial(example::plan(5));
         (trial.out, trial.plan.placement) = (out.path().into(), PlacementKind::Simulated);
         let job = example::job(&mut trial.plan);
-        (job.engine, job.fit_ms, job.rounds, job.min_fit_clients) = (EngineKind::None, 1000, 5, 1);
+        (job.engine, job.fit_time, job.rounds, job.min_fit_clients) =
+            (EngineKind::None, "1s".parse().unwrap(), 5, 1);
         let (_stop, stops) = tokio::sync::mpsc::channel(1);
         let running = async {
             let saboteur = Saboteur(Instant::now() + Duration::from_secs(2), AtomicBool::new(false));

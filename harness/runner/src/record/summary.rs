@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use replication::Payload;
 use runtime::flower_memory::FlowerMemory;
+use schema::results::QuorumLoss;
 use serde::{Deserialize, Serialize};
 
 use super::Cost;
@@ -209,6 +210,9 @@ pub struct Summary {
     /// The traffic of the job, split into idle traffic, traffic per checkpoint and traffic per fault.
     #[serde(default)]
     pub cost: Cost,
+    /// The step that took the quorum, if the job did not complete and the cluster ended without one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quorum_loss: Option<QuorumLoss>,
     /// The peak memory of a Flower app's processes, over all nodes. `None` for other workloads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flower: Option<FlowerMemory>,

@@ -23,9 +23,23 @@ pub(super) struct Cut {
 }
 
 impl Controller {
-    /// Executes `actions` in order.
+    /// Executes `actions`, which are due at the same time, in order.
     pub(super) fn carry_out(&mut self, actions: Vec<Action>) -> anyhow::Result<()> {
-        actions.into_iter().try_for_each(|action| match action {
+        let mut struck = Vec::new();
+        for action in actions {
+            if let Action::Inject { nodes, .. } = &action {
+                struck.extend(nodes);
+            }
+            self.execute(action)?;
+        }
+        if !struck.is_empty() {
+            self.check_quorum(&struck);
+        }
+        Ok(())
+    }
+
+    fn execute(&mut self, action: Action) -> anyhow::Result<()> {
+        match action {
             Action::Inject { fault, nodes } => self.inject(fault, &nodes),
             Action::Repair { fault, nodes } => self.end_fault(fault, &nodes),
             Action::Join { node } => {
@@ -44,7 +58,7 @@ impl Controller {
                     Planned::Change(change) => ControllerEvent::MemberMissed { member: change.to_string() },
                 })
             }
-        })
+        }
     }
 
     pub(crate) fn inject(&mut self, fault: Fault, nodes: &[NodeId]) -> anyhow::Result<()> {

@@ -90,7 +90,7 @@ impl Controller {
 
     /// Returns the node whose share of the training data `node` uses: `node` itself, unless it replaces
     /// another node.
-    fn device(&self, node: NodeId) -> NodeId {
+    pub(crate) fn device(&self, node: NodeId) -> NodeId {
         self.entry(node).device(node)
     }
 

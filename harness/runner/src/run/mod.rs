@@ -17,6 +17,7 @@ mod conclude;
 mod inject;
 mod leaderless;
 mod members;
+mod quorum;
 mod restart;
 #[cfg(test)]
 mod tests;
@@ -41,7 +42,7 @@ use runtime::control::{
 };
 use runtime::identity::{self, Identity, Issue};
 use schema::plan::{PlacementKind, Trial};
-use schema::results::MODEL;
+use schema::results::{MODEL, QuorumLoss};
 use schema::units::{nanoseconds, show_ns};
 use serde::Serialize;
 use tokio::sync::mpsc;
@@ -251,6 +252,8 @@ pub struct Controller {
     /// Power-off commands in progress.
     power_cuts: JoinSet<inject::Cut>,
     faults_injected: u64,
+    /// The step that took the quorum, for as long as the cluster has none.
+    pub(crate) quorum_loss: Option<QuorumLoss>,
     /// How many nodes have left the cluster on request.
     leavers: u64,
     clocks: ClockBook,
@@ -322,6 +325,7 @@ impl Controller {
             affected: BTreeSet::new(),
             power_cuts: JoinSet::new(),
             faults_injected: 0,
+            quorum_loss: None,
             leavers: 0,
             clocks: ClockBook::default(),
             requests: 0,
@@ -593,6 +597,7 @@ impl Controller {
             self.cluster.gone(node, how.clone(), expected);
         }
         if !expected {
+            self.check_quorum(&[node]);
             let reason =
                 self.cluster.failure_of(node).map(|reason| format!(" ({reason})")).unwrap_or_default();
             self.progress.warn(&format!("node {node} exited unexpectedly: {how}{reason}"));
@@ -614,6 +619,9 @@ impl Controller {
         self.replace()?;
         if !self.placement.shares_clock() {
             self.compare_clocks();
+        }
+        if self.quorum_loss.is_some() {
+            self.check_quorum(&[]);
         }
         self.progress.update(&self.cluster);
         // No periodic status requests in election runs, because they could delay an election.

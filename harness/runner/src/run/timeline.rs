@@ -428,8 +428,17 @@ impl Timeline {
 
     /// Returns whether a node is a member that is neither dead nor disabled by a fault.
     fn is_healthy(&self, node: NodeId) -> bool {
-        let disabled = |fault: &ActiveFault| fault.disables(node, self.nodes.len());
-        self.nodes.contains(&node) && !self.dead.contains(&node) && !self.active.iter().any(disabled)
+        self.nodes.contains(&node) && !self.dead.contains(&node) && !self.is_disabled(node)
+    }
+
+    /// Returns whether an active fault stops a node or cuts it off from the majority.
+    pub(crate) fn is_disabled(&self, node: NodeId) -> bool {
+        self.active.iter().any(|fault| fault.disables(node, self.nodes.len()))
+    }
+
+    /// Returns `now_ns` on the clock of timed faults, or 0 if that clock has not started.
+    pub(crate) fn elapsed_ns(&self, now_ns: u64) -> u64 {
+        now_ns.saturating_sub(self.begun_ns.unwrap_or(now_ns))
     }
 
     /// Returns the round in progress that an event belongs to, or `None` if the event is from an older round

@@ -17,6 +17,9 @@ use crate::units::{MAX_DURATION, nanoseconds};
 
 /// The name of the built-in example trace, which is synthetic.
 pub const BUILT_IN: &str = "spot";
+/// Unless the number of nodes is given, a run starts when this many machines are present: the smallest cluster
+/// whose majority survives a failure.
+const ENOUGH_MACHINES: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
@@ -40,11 +43,14 @@ pub struct Replay {
     pub nodes: u64,
     pub faults: Vec<Fault>,
     pub joins: Vec<Change>,
+    /// The length of the trace's beginning that is not replayed, because it has too few machines.
+    pub skipped_ns: u64,
 }
 
 impl Replay {
     /// Reads a trace, to be replayed `speed` times as fast as it was recorded. If `nodes` is given, only that
-    /// many of the trace's machines take part at a time. Events after [`MAX_DURATION`] are left out.
+    /// many of the trace's machines take part at a time. The replay starts when enough machines have arrived.
+    /// Events more than [`MAX_DURATION`] later are left out.
     ///
     /// # Errors
     /// If the input is invalid. The error gives the line number and the problem.
@@ -71,26 +77,60 @@ impl Replay {
     pub fn parse(text: &str, nodes: Option<u64>, speed: f64) -> Result<Self, String> {
         let events =
             if text.trim_start().starts_with('[') { parse_outages(text)? } else { parse_spot(text)? };
-        let is_initial = |event: &&Event| event.step == Step::Arrives && event.at_s <= events[0].at_s;
-        let initial = events.iter().take_while(is_initial).count();
-        let wanted = nodes.unwrap_or(initial as u64);
-        if wanted > initial as u64 || initial < 2 {
-            return Err(format!("it starts with {initial} machines, but the run needs {}", wanted.max(2)));
-        }
-        let first = events[..wanted as usize].iter().map(|event| event.machine.as_str());
+        let start = match nodes {
+            Some(nodes) => Start::find(&events, nodes.max(2) as usize),
+            None => Start::find(&events, ENOUGH_MACHINES).or_else(|_| Start::find(&events, 2)),
+        };
+        let Start { machines, at_s: start_s, later } = start?;
+        let wanted = nodes.unwrap_or(machines.len() as u64);
+        let skipped_ms = ((start_s - events[0].at_s) * 1e3).round() as u64;
         let mut replayer = Replayer {
-            replay: Self { nodes: wanted, ..Self::default() },
-            running: first.zip((1..).map(NodeId)).collect(),
+            replay: Self {
+                nodes: wanted,
+                skipped_ns: skipped_ms.saturating_mul(1_000_000),
+                ..Self::default()
+            },
+            running: machines.into_iter().zip((1..=wanted).map(NodeId)).collect(),
             may_grow: nodes.is_none(),
             ..Replayer::default()
         };
-        for event in &events[initial..] {
-            let at_s = (event.at_s - events[0].at_s) / speed;
+        for event in later {
+            let at_s = (event.at_s - start_s) / speed;
             if at_s <= MAX_DURATION.as_secs_f64() {
                 replayer.apply(event, nanoseconds(std::time::Duration::from_millis((at_s * 1e3) as u64)));
             }
         }
         Ok(replayer.replay)
+    }
+}
+
+/// The moment of a trace at which a run starts.
+struct Start<'a> {
+    /// The machines that are present, in the order of their arrival.
+    machines: Vec<&'a str>,
+    at_s: f64,
+    later: &'a [Event],
+}
+
+impl<'a> Start<'a> {
+    /// Finds the first moment with at least `needed` machines. Machines that arrive together start together.
+    fn find(events: &'a [Event], needed: usize) -> Result<Self, String> {
+        let (mut machines, mut most) = (Vec::new(), 0);
+        for (index, event) in events.iter().enumerate() {
+            match event.step {
+                Step::Arrives => machines.push(event.machine.as_str()),
+                Step::Departs => machines.retain(|machine| *machine != event.machine),
+                Step::Fails | Step::Recovers => {}
+            }
+            most = most.max(machines.len());
+            let later = &events[index + 1..];
+            let more_arrive =
+                later.first().is_some_and(|next| next.step == Step::Arrives && next.at_s <= event.at_s);
+            if machines.len() >= needed && !more_arrive {
+                return Ok(Self { machines, at_s: event.at_s, later });
+            }
+        }
+        Err(format!("it has at most {most} machines at a time, but the run needs {needed}"))
     }
 }
 
@@ -237,7 +277,7 @@ mod tests {
     use super::*;
 
     fn replayed(text: &str, nodes: Option<u64>, speed: f64) -> (u64, Vec<String>) {
-        let Replay { nodes, faults, joins } = Replay::parse(text, nodes, speed).unwrap();
+        let Replay { nodes, faults, joins, .. } = Replay::parse(text, nodes, speed).unwrap();
         (nodes, faults.iter().map(Fault::to_string).chain(joins.iter().map(Change::to_string)).collect())
     }
 
@@ -248,7 +288,19 @@ mod tests {
         let all = [wipe, "kill@node:4,time:8000ms", "kill@node:3,time:9000ms", "join@time:6000ms"];
         assert_eq!(replayed(text, None, 1.0), (3, all.map(String::from).into()));
         assert_eq!(replayed(text, Some(2), 1.0), (2, vec![wipe.to_owned()]));
-        assert!(Replay::parse(text, Some(4), 1.0).unwrap_err().contains("it starts with 3 machines"));
+        assert!(
+            Replay::parse(text, Some(5), 1.0).unwrap_err().contains("it has at most 4 machines at a time")
+        );
+    }
+
+    #[test]
+    fn a_run_starts_when_enough_machines_have_arrived() {
+        let text =
+            "1000,add,a\n2000,add,b\n3000,remove,a\n4000,add,c\n5000,add,d\n5000,add,e\n7000,remove,c\n";
+        assert_eq!(replayed(text, None, 1.0), (4, vec!["kill@node:2,time:2000ms".to_owned()]));
+        assert_eq!(Replay::parse(text, None, 2.0).unwrap().skipped_ns, 4_000_000_000);
+        assert_eq!(replayed(text, Some(2), 1.0).1[0], "wipe@node:1,time:1000ms,after:1000ms");
+        assert_eq!(replayed("0,add,a\n9,add,b\n", None, 1.0), (2, Vec::new()));
     }
 
     #[test]
@@ -289,7 +341,7 @@ mod tests {
             ),
             ("0,add,a\n0,add,\n", "line 2: the machine has no name"),
             ("[\n{", "line 2"),
-            ("", "it starts with 0 machines"),
+            ("", "it has at most 0 machines"),
         ] {
             let error = Replay::parse(text, None, 1.0).unwrap_err();
             assert!(error.contains(expected), "{text}: {error}");

@@ -32,7 +32,7 @@ use replication::net::transport::quic::impair::Impairment;
 use serde::{Deserialize, Serialize};
 
 pub use self::model::{Links, parse_trace};
-pub use self::topology::{Parsed, RadioLink, Shape, Topology, parse as parse_topology};
+pub use self::topology::{RadioLink, Shape, Topology, parse as parse_topology};
 use crate::exit::Usage;
 use crate::files;
 

@@ -40,6 +40,9 @@ pub struct Topology {
     pub names: Vec<String>,
     #[serde(flatten)]
     pub shape: Shape,
+    /// A sentence for each kind of thing in the file that could not be used.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left_out: Vec<String>,
 }
 
 /// How the nodes of a [`Topology`] are connected.
@@ -85,8 +88,7 @@ impl Topology {
             }
             None => read_input(path).and_then(|text| parse(&text)),
         };
-        let (names, shape) = parsed.map_err(refuse)?;
-        let topology = Self { source: source.into(), names, shape };
+        let topology = Self { source: source.into(), ..parsed.map_err(refuse)? };
         topology.check().map_err(refuse)?;
         Ok(topology)
     }
@@ -133,15 +135,12 @@ impl Topology {
     }
 }
 
-/// The names of the nodes, and their connections.
-pub type Parsed = (Vec<String>, Shape);
-
 /// Parses the text of a topology file: either a mesh in JSON, or round-trip times with one `[NAME]` section
-/// per node.
+/// per node. The result has no [`source`](Topology::source), and is not [checked](Topology::check).
 ///
 /// # Errors
 /// If the input is invalid. The error gives the line number and the problem.
-pub fn parse(text: &str) -> Result<Parsed, String> {
+pub fn parse(text: &str) -> Result<Topology, String> {
     if text.trim_start().starts_with('{') {
         return parse_mesh(text);
     }
@@ -192,7 +191,7 @@ fn add_round_trip(row: &mut Row, number: usize, line: &str) -> Result<(), String
     }
 }
 
-fn read_folder(folder: &Path) -> Result<Parsed, String> {
+fn read_folder(folder: &Path) -> Result<Topology, String> {
     let entries = fs::read_dir(folder).map_err(|error| format!("cannot be read ({error})"))?;
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     let files: BTreeSet<_> = paths.filter(|path| path.extension().is_some_and(|it| it == "dat")).collect();
@@ -214,7 +213,7 @@ fn read_folder(folder: &Path) -> Result<Parsed, String> {
 
 /// Builds the matrix of round-trip times from one row per node. A destination that has no row of its own is
 /// ignored, so that a user can select nodes by deleting the files of the others.
-fn matrix(rows: Vec<(String, Row)>) -> Result<Parsed, String> {
+fn matrix(rows: Vec<(String, Row)>) -> Result<Topology, String> {
     let names: Vec<String> = rows.iter().map(|(name, _)| name.clone()).collect();
     if names.len() > MAX_NODES {
         return Err(format!("it has more than {MAX_NODES} nodes"));
@@ -227,7 +226,7 @@ fn matrix(rows: Vec<(String, Row)>) -> Result<Parsed, String> {
         names.iter().map(time).collect::<Result<Vec<u64>, String>>()
     };
     let times = rows.iter().map(complete).collect::<Result<_, _>>()?;
-    Ok((names, Shape::RoundTripsUs(times)))
+    Ok(Topology { source: String::new(), names, shape: Shape::RoundTripsUs(times), left_out: Vec::new() })
 }
 
 /// A JSON file that describes a mesh, in the format of the emulator meshnet-lab. Nodes and links are kept as
@@ -269,7 +268,7 @@ impl Name {
     }
 }
 
-fn parse_mesh(text: &str) -> Result<Parsed, String> {
+fn parse_mesh(text: &str) -> Result<Topology, String> {
     let file: MeshFile = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let has_list = !file.nodes.is_empty();
     let mut indexes = BTreeMap::new();
@@ -282,7 +281,7 @@ fn parse_mesh(text: &str) -> Result<Parsed, String> {
             return Err(refuse(raw, &format!("node {name} is listed twice")));
         }
     }
-    let mut links = Vec::new();
+    let (mut links, mut dangling) = (Vec::new(), Vec::new());
     for raw in file.links {
         let refuse = |problem: &str| refuse(raw, problem);
         let link: MeshLink = serde_json::from_str(raw.get())
@@ -292,18 +291,63 @@ fn parse_mesh(text: &str) -> Result<Parsed, String> {
         if !qualities.iter().all(|quality| (0.0..=1.0).contains(quality)) {
             return Err(refuse("a link quality must be from 0 to 1"));
         }
-        let mut index = |name: Name| {
-            let (name, next) = (name.into_text(), indexes.len());
-            if has_list && !indexes.contains_key(&name) {
-                return Err(refuse(&format!("node {name} is not in the list of nodes")));
-            }
-            Ok(*indexes.entry(name).or_insert(next))
-        };
-        let (ends, quality) = ((index(link.source)?, index(link.target)?), qualities[0] * qualities[1]);
-        links.extend((quality > 0.0 && ends.0 != ends.1).then_some(RadioLink { ends, quality }));
+        let names = [link.source, link.target].map(Name::into_text);
+        if let Some(name) = names.iter().find(|name| has_list && !indexes.contains_key(*name)) {
+            dangling.push((raw, name.clone()));
+            continue;
+        }
+        let ends = names.map(|name| {
+            let next = indexes.len();
+            *indexes.entry(name).or_insert(next)
+        });
+        let quality = qualities[0] * qualities[1];
+        links.extend(
+            (quality > 0.0 && ends[0] != ends[1]).then_some(RadioLink { ends: ends.into(), quality }),
+        );
+    }
+    let mut left_out = Vec::new();
+    if let Some((raw, name)) = dangling.first() {
+        let first = refuse(raw, &format!("node {name} is not in the list of nodes"));
+        if links.is_empty() {
+            return Err(first);
+        }
+        left_out
+            .push(format!("links skipped because they name unlisted nodes: {} ({first})", dangling.len()));
     }
     let names: BTreeMap<usize, String> = indexes.into_iter().map(|(name, index)| (index, name)).collect();
-    Ok((names.into_values().collect(), Shape::Mesh(links)))
+    let mut names: Vec<String> = names.into_values().collect();
+    // Maps of real networks have islands, and skipping links creates more.
+    let part = largest_part(&neighbours(names.len(), &links));
+    if (2..names.len()).contains(&part.len()) {
+        let (used, all) = (part.len(), names.len());
+        left_out.push(format!("using only the largest connected part, with {used} of the {all} nodes"));
+        let renumber = |link: &RadioLink| {
+            let ends = (part.binary_search(&link.ends.0).ok()?, part.binary_search(&link.ends.1).ok()?);
+            Some(RadioLink { ends, ..*link })
+        };
+        links = links.iter().filter_map(renumber).collect();
+        names = part.iter().map(|index| std::mem::take(&mut names[*index])).collect();
+    }
+    Ok(Topology { source: String::new(), names, shape: Shape::Mesh(links), left_out })
+}
+
+/// Returns the nodes of the largest connected component, in ascending order. The first one wins a tie.
+fn largest_part(neighbours: &[Vec<Hop>]) -> Vec<usize> {
+    let (mut is_seen, mut largest) = (vec![false; neighbours.len()], Vec::new());
+    for first in 0..neighbours.len() {
+        let (mut part, mut open) = (Vec::new(), vec![first]);
+        while let Some(node) = open.pop() {
+            if !std::mem::replace(&mut is_seen[node], true) {
+                part.push(node);
+                open.extend(neighbours[node].iter().map(|hop| hop.next));
+            }
+        }
+        if part.len() > largest.len() {
+            largest = part;
+        }
+    }
+    largest.sort_unstable();
+    largest
 }
 
 /// A neighbour, and the quality of the link to it.
@@ -384,8 +428,7 @@ mod tests {
     use super::*;
 
     fn topology(text: &str) -> Result<Topology, String> {
-        let (names, shape) = parse(text)?;
-        let topology = Topology { source: "test".into(), names, shape };
+        let topology = parse(text)?;
         topology.check().map(|()| topology)
     }
 
@@ -408,6 +451,19 @@ mod tests {
         assert!(
             (direct.loss - 0.1335).abs() < 1e-3 && (direct.bottlenecks[0].transmissions - 3.466).abs() < 1e-3
         );
+    }
+
+    #[test]
+    fn links_to_unlisted_nodes_and_the_islands_behind_them_are_left_out() {
+        let mesh = topology(
+            r#"{"nodes": [{"id": 1}, {"id": 2}, {"id": 3}, {"id": 4}], "links": [{"source": 4, "target": 2},
+            {"source": 1, "target": "x"}, {"source": "x", "target": 2}, {"source": 2, "target": 3}]}"#,
+        );
+        let Topology { names, shape, left_out, .. } = mesh.unwrap();
+        assert_eq!(names, ["2", "3", "4"]);
+        assert_eq!(shape, Shape::Mesh([(2, 0), (0, 1)].map(|ends| RadioLink { ends, quality: 1.0 }).into()));
+        assert!(left_out[0].ends_with("2 (line 2: node x is not in the list of nodes)"), "{left_out:?}");
+        assert!(left_out[1].ends_with("3 of the 4 nodes"), "{left_out:?}");
     }
 
     #[test]

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{PlacementKind, Plan, TcpPort};
 use crate::exit::Usage;
+use crate::shell::program;
 
 /// HTTP path of a node's status, as JSON.
 pub const STATUS_PATH: &str = "/status";
@@ -82,7 +83,11 @@ impl MetricsAt {
         let at = first.map_or_else(|| self.to_string(), |at| format!("http://{at}{}", PATH));
         // Suggest `harness watch` only for the harness's own nodes: it cannot show the metrics of an external
         // system such as etcd.
-        let view = if plan.peer().is_none() { "; to view all nodes: harness watch" } else { "" };
+        let view = if plan.peer().is_none() {
+            format!("; to view all nodes: {} watch", program())
+        } else {
+            String::new()
+        };
         format!("metrics: {at} and on {} more nodes{view}", initial_members.len().saturating_sub(1))
     }
 

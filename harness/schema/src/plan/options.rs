@@ -19,7 +19,7 @@ impl Trial {
     #[must_use]
     pub fn command(&self) -> String {
         let subcommand = if self.plan.is_idle() { "election" } else { "run" };
-        let mut words = vec!["harness".to_owned(), subcommand.to_owned()];
+        let mut words = vec![shell::program().to_owned(), subcommand.to_owned()];
         for (name, value) in self.options() {
             words.push(format!("--{name}"));
             words.extend(value);

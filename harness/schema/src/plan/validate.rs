@@ -7,6 +7,7 @@ use replication::NodeId;
 use super::{MAX_SIMULATED_NODES, PlacementKind, Plan};
 use crate::exit::Usage;
 use crate::resources::Override;
+use crate::shell::program;
 
 impl Plan {
     /// Checks everything that does not depend on the machine.
@@ -64,7 +65,7 @@ impl Plan {
             );
             refuse(&problem, "use fewer --nodes")
         } else if topology.is_mesh() && self.placement != PlacementKind::Simulated {
-            refuse("a mesh can only be simulated", "use `harness simulate`")
+            refuse("a mesh can only be simulated", &format!("use `{} simulate`", program()))
         } else if topology.is_mesh() && (link.has_trace() || link.shared_air || link.slow_nodes > 0) {
             refuse(
                 "the radios of a mesh have one constant rate",
@@ -91,7 +92,7 @@ impl Plan {
                     "--link",
                     "with a trace",
                     "traces can only be simulated",
-                    "use `harness simulate`",
+                    &format!("use `{} simulate`", program()),
                 ));
             }
             self.links()?;
@@ -173,7 +174,8 @@ pub fn validate_nodes(nodes: u64, placement: PlacementKind) -> Result<(), Usage>
     let (problem, remedy) = if placement == PlacementKind::Simulated {
         ("too many for a simulation", format!("use at most {most}"))
     } else {
-        let remedy = format!("use at most {most}, or `harness simulate` for up to {MAX_SIMULATED_NODES}");
+        let remedy =
+            format!("use at most {most}, or `{} simulate` for up to {MAX_SIMULATED_NODES}", program());
         ("too many for a /24 network", remedy)
     };
     Err(Usage::option("--nodes", nodes, problem, remedy))

@@ -38,7 +38,7 @@ impl RunArgs {
             policy: self.store.policy.0,
             engine: self.engine,
             parameter_bytes: self.effective_parameter_bytes(),
-            fit_ms: u64::try_from(self.fit_time.0.as_millis()).unwrap_or(u64::MAX),
+            fit_time: self.fit_time.clone(),
         }
     }
 
@@ -54,7 +54,8 @@ impl RunArgs {
             let workers = plan::workers_of(self.nodes(), self.aggregator_trains);
             let bytes = self.effective_parameter_bytes().saturating_mul(2 * workers);
             let travel = Duration::from_millis(bytes / SLOWEST_BYTES_PER_MS);
-            Span(travel.max(SHORTEST_ROUND_DEADLINE).saturating_add(self.fit_time.0).min(MAX_DURATION))
+            let training = Duration::from_millis(self.fit_time.longest_ms());
+            Span(travel.max(SHORTEST_ROUND_DEADLINE).saturating_add(training).min(MAX_DURATION))
         })
     }
 

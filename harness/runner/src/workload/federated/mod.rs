@@ -48,7 +48,12 @@ pub(super) fn full_summary() -> Summary {
     let median_ns = STAGES.iter().map(|stage| ((*stage).to_owned(), 0)).collect();
     let failovers = FailoverSummary { median_ns, ..FailoverSummary::default() };
     let run = RunSummary { failovers, ..RunSummary::default() };
-    Summary { run, checkpoint: Some(FinalCheckpoint::default()), ..Summary::default() }
+    Summary {
+        run,
+        checkpoint: Some(FinalCheckpoint::default()),
+        quorum_loss: Some(Default::default()),
+        ..Summary::default()
+    }
 }
 
 /// A job fails after this many failovers within one round. Each failover restarts the round, so without this
@@ -142,6 +147,7 @@ impl Workload for Federated {
                 .zip(self.ended)
                 .map(|(began, ended)| nanoseconds(ended.saturating_duration_since(began))),
             checkpoints_lost: self.history.lost(cluster.last.map(|last| last.id)),
+            quorum_loss: run.quorum_loss.clone().filter(|_| !cluster.completed),
             ..Summary::default()
         }
     }
@@ -299,10 +305,39 @@ impl Federated {
         }
         if run.start_ns.is_some() && now.saturating_sub(self.heard) > run.timeouts.stall {
             let stall = show_ns(nanoseconds(run.timeouts.stall));
-            let states = run.cluster.describe();
-            return Some(Ending::Failed(format!("the job made no progress for {stall}{states}")));
+            return Some(Ending::Failed(format!(
+                "the job made no progress for {stall}{}",
+                self.stall_cause(run)
+            )));
         }
         None
+    }
+
+    /// Returns the end of the message of a stalled run: the cause if it is known, and else the nodes' states.
+    fn stall_cause(&self, run: &Controller) -> String {
+        if let Some(loss) = &run.quorum_loss {
+            let waiting = run.cluster.nodes().filter(|(_, view)| view.awaits_refill).map(|(node, _)| node);
+            let refills = match &waiting.collect::<Vec<_>>()[..] {
+                [] => String::new(),
+                waiting => format!("; too few stores are intact to refill {}", list(waiting)),
+            };
+            return format!(": the quorum was lost {loss}{refills}");
+        }
+        let Config { fit_time, seed, round_deadline_ms, min_fit_clients, aggregator_trains, .. } = &self.job;
+        let (round, aggregator) = (run.cluster.round, run.cluster.aggregator.map(|epoch| epoch.node));
+        let mut workers = run.cluster.running();
+        workers.retain(|node| *aggregator_trains || Some(*node) != aggregator);
+        let is_late =
+            |node: &NodeId| fit_time.sample_ms(*seed, run.device(*node), round, 0) >= *round_deadline_ms;
+        let (late, in_time): (Vec<NodeId>, Vec<NodeId>) = workers.into_iter().partition(is_late);
+        if !late.is_empty() && in_time.len() < *min_fit_clients as usize {
+            return format!(
+                ": round {round} needs {min_fit_clients} results (--min-fit-clients), but the --fit-time of {} \
+                 exceeds --round-deadline",
+                list(&late)
+            );
+        }
+        run.cluster.describe()
     }
 }
 
@@ -375,7 +410,8 @@ fn describe_ending(run: &Controller, job: &Config, ending: &Ending) -> String {
             format!("{rounds} rounds are acknowledged; {held_by} the final checkpoint")
         }
         Ending::TooFewNodes(shortfall) => {
-            let words = format!("{shortfall}; {}; {}", acknowledged(run), holdings(run));
+            let mut words = format!("{shortfall}; {}; {}", acknowledged(run), holdings(run));
+            words.extend(run.quorum_loss.as_ref().map(|loss| format!("; the quorum was lost {loss}")));
             let failed = cluster.unexpectedly_gone().into_iter();
             let mut failed = failed.filter_map(|(node, view)| Some((node, view.failure.as_ref()?)));
             match failed.next() {

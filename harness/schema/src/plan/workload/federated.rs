@@ -40,8 +40,8 @@ impl WorkloadSettings for Config {
             check_data(self, &trial.plan)?;
             check_training(self)?;
         }
-        check_fit_time(self)?;
         check_rounds(self, &trial.plan)?;
+        check_fit_time(self, &trial.plan)?;
         check_policy(self)
     }
 
@@ -96,7 +96,7 @@ impl WorkloadSettings for Config {
         options.add("engine", word(self.engine));
         if self.engine == EngineKind::None {
             options.add("parameter-bytes", self.parameter_bytes);
-            options.add("fit-time", exact_ms(self.fit_ms.saturating_mul(NS_PER_MS)));
+            options.add("fit-time", &self.fit_time);
         }
         options.maybe("data", self.data.as_ref().map(|data| data.display()));
         options.maybe("initial", self.initial.as_ref().map(|file| file.display()));
@@ -116,7 +116,7 @@ impl WorkloadSettings for Config {
         let training = match self.engine {
             // A simulation runs in virtual time, so the simulated training takes no real time.
             EngineKind::None if plan.placement == PlacementKind::Simulated => 0.0,
-            EngineKind::None => self.fit_ms.saturating_mul(NS_PER_MS) as f64,
+            EngineKind::None => (self.fit_time.longest_ms().min(self.round_deadline_ms) * NS_PER_MS) as f64,
             EngineKind::Builtin | EngineKind::Torch => examples * EXAMPLE_NS * workers / cores.max(1) as f64,
         };
         let writes = match self.profile {
@@ -169,15 +169,19 @@ fn check_size(job: &Config) -> Result<(), Usage> {
     Ok(())
 }
 
-/// Checks that `--fit-time` is used only without real training, and is shorter than the round deadline.
-fn check_fit_time(job: &Config) -> Result<(), Usage> {
-    let refuse = |problem: &str, remedy: &str| {
-        Err(Usage::option("--fit-time", exact_ms(job.fit_ms.saturating_mul(NS_PER_MS)), problem, remedy))
-    };
-    if job.fit_ms > 0 && job.engine != EngineKind::None {
+/// Checks that `--fit-time` is used only without real training, that it fits the nodes, and that the round
+/// deadline can be met.
+fn check_fit_time(job: &Config, plan: &Plan) -> Result<(), Usage> {
+    let time = &job.fit_time;
+    let refuse = |problem: &str, remedy: &str| Err(Usage::option("--fit-time", time, problem, remedy));
+    if time.longest_ms() > 0 && job.engine != EngineKind::None {
         return refuse("not used with real training", "leave it out, or use --engine none");
     }
-    if job.fit_ms > 0 && job.fit_ms >= job.round_deadline_ms {
+    let (times, nodes) = (time.entries(), plan.devices().len());
+    if times > nodes {
+        return refuse(&format!("it has {times} times for {nodes} nodes"), "list fewer, or use more --nodes");
+    }
+    if time.shortest_ms() >= job.round_deadline_ms {
         return refuse(
             "no result would arrive before --round-deadline",
             "use a shorter time, or a later deadline",

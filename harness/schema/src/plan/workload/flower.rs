@@ -89,7 +89,7 @@ impl Flower {
             policy: Policy::First,
             engine: EngineKind::None,
             parameter_bytes,
-            fit_ms: 0,
+            fit_time: Default::default(),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Settings of a key-value run.
 
 use clap::ValueEnum;
-use replication::store::settings::Membership;
+use replication::store::settings::{Membership, Quorum, QuorumRule, majority_of};
 use serde::{Deserialize, Serialize};
 use workloads::keyvalue::Freshness;
 use workloads::keyvalue::idempotency::MAX_IDEMPOTENCY_KEYS;
@@ -262,13 +262,6 @@ impl WorkloadSettings for KvPlan {
 /// Checks that the nodes that survive all faults can still serve.
 fn check_survivors(trial: &Trial) -> Result<(), Usage> {
     let members = trial.plan.initial_members();
-    let mut backend = trial.plan.backend.clone();
-    if let (Some(Peer::Etcd), Some(raft)) =
-        (trial.plan.peer(), replication::Settings::named("raft", members.len() as u64))
-    {
-        // All etcd members vote, as with `--backend raft`.
-        backend.options = raft.options;
-    }
     let mut alive = members.clone();
     for fault in trial.faults.iter().filter(|fault| matches!(fault.kind, Kind::Kill | Kind::PowerOff)) {
         let killed = match fault.when {
@@ -282,7 +275,17 @@ fn check_survivors(trial: &Trial) -> Result<(), Usage> {
             alive: alive.clone(),
             voters: Vec::new(),
         };
-        if let Some(shortfall) = backend.shortfall(&membership) {
+        let quorum = match trial.plan.peer() {
+            // All members of etcd vote.
+            Some(Peer::Etcd) => Quorum {
+                of: &members,
+                what: "nodes",
+                needed: majority_of(members.len()),
+                why: QuorumRule::Majority,
+            },
+            None => trial.plan.backend.rules().quorum(&membership),
+        };
+        if let Some(shortfall) = quorum.shortfall(&membership) {
             let remedy = "kill fewer nodes, or use restart, or more --nodes";
             return Err(Usage::option("--fault", fault, shortfall, remedy));
         }
