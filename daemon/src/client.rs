@@ -367,23 +367,8 @@ impl Download {
         }
     }
 
-    /// Downloads the checkpoint into a new temporary folder in `parent`, under the name `checkpoint`. Returns
-    /// the temporary folder and the checkpoint's path, so that the caller can move the files into place. The
-    /// checkpoint is then complete, and synced to disk.
-    pub(crate) async fn stage_in(
-        self,
-        parent: &Path,
-        bar: &ProgressBar,
-    ) -> anyhow::Result<(tempfile::TempDir, PathBuf)> {
-        self.stage_with_checksums(parent, bar).await.map(|(staging, path, _)| (staging, path))
-    }
-
-    /// Like [`stage_in`](Self::stage_in), and also returns what was written.
-    pub(crate) async fn stage_with_checksums(
-        self,
-        parent: &Path,
-        bar: &ProgressBar,
-    ) -> anyhow::Result<(tempfile::TempDir, PathBuf, Vec<Checksummed>)> {
+    /// Downloads the checkpoint into a new temporary folder in `parent`, under the name `checkpoint`.
+    pub(crate) async fn stage_in(self, parent: &Path, bar: &ProgressBar) -> anyhow::Result<Staged> {
         let context = || format!("cannot write the checkpoint to {}", parent.display());
         let staging = tempfile::Builder::new().prefix(OWN_FILES).tempdir_in(parent).with_context(context)?;
         bar.reset();
@@ -400,8 +385,18 @@ impl Download {
                     body,
                 )?]
             };
-            io::Result::Ok((staging, path, entries))
+            io::Result::Ok(Staged { folder: staging, path, entries })
         };
         tokio::task::spawn_blocking(write).await?.with_context(context)
     }
+}
+
+/// A downloaded checkpoint that is complete and synced to disk, for the caller to move into place.
+#[derive(Debug)]
+pub(crate) struct Staged {
+    /// The temporary folder, which is deleted on drop.
+    pub(crate) folder: tempfile::TempDir,
+    pub(crate) path: PathBuf,
+    /// What was written.
+    pub(crate) entries: Vec<Checksummed>,
 }

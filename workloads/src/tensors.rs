@@ -48,8 +48,8 @@ pub enum TensorError {
     #[error("not a valid {format} file: {reason}")]
     Invalid { format: &'static str, reason: String },
     /// An array has an unsupported element type or memory order, or the file is too large.
-    #[error("{name} {wrong}")]
-    Unsupported { name: String, wrong: String },
+    #[error("{name} {problem}")]
+    Unsupported { name: String, problem: String },
     #[error("the model needs {0}")]
     OtherModel(String),
 }
@@ -167,8 +167,8 @@ fn npz(tensors: &[Tensor]) -> Result<Vec<u8>, TensorError> {
     for tensor in tensors {
         let kind = TYPES.iter().find(|(dtype, _)| *dtype == tensor.dtype);
         let (_, kind) = kind.ok_or_else(|| {
-            let wrong = format!("has type {:?}, which NumPy lacks; use .safetensors", tensor.dtype);
-            TensorError::Unsupported { name: tensor.name.clone(), wrong }
+            let problem = format!("has type {:?}, which NumPy lacks; use .safetensors", tensor.dtype);
+            TensorError::Unsupported { name: tensor.name.clone(), problem }
         })?;
         let lengths: String = tensor.shape.iter().map(|length| format!("{length}, ")).collect();
         let mut header = format!("{{'descr': '{kind}', 'fortran_order': False, 'shape': ({lengths}), }}");
@@ -198,8 +198,8 @@ pub fn read(path: &Path) -> Result<Vec<Tensor>, TensorError> {
     let length = fs::metadata(path)?.len();
     // Allow files up to twice the parameter limit, because a file also contains names and headers.
     if length > 2 * MAX_PARAMETER_BYTES {
-        let wrong = format!("more than the {MAX_PARAMETER_BYTES} bytes of the largest checkpoint");
-        return Err(TensorError::Unsupported { name: format!("{length} bytes are"), wrong });
+        let problem = format!("more than the {MAX_PARAMETER_BYTES} bytes of the largest checkpoint");
+        return Err(TensorError::Unsupported { name: format!("{length} bytes are"), problem });
     }
     decode(format, fs::read(path)?)
 }
@@ -245,7 +245,7 @@ fn npy(name: String, content: &[u8]) -> Result<Tensor, TensorError> {
     let header = str::from_utf8(header).map_err(|_| invalid())?;
     let after = |key: &str| header.split_once(key).map(|(_, value)| value.trim_start());
     let kind = after("'descr':").and_then(|value| value.split('\'').nth(1)).ok_or_else(invalid)?;
-    let unsupported = |wrong: String| TensorError::Unsupported { name: name.clone(), wrong };
+    let unsupported = |problem: String| TensorError::Unsupported { name: name.clone(), problem };
     let (dtype, _) = TYPES
         .into_iter()
         .find(|(_, known)| *known == kind)
@@ -283,8 +283,8 @@ pub fn read_model(path: &Path) -> Result<Vec<f32>, TensorError> {
             Dtype::F64 => parameters
                 .extend(tensor.bytes.as_chunks().0.iter().map(|element| f64::from_le_bytes(*element) as f32)),
             other => {
-                let wrong = format!("has type {other:?}; convert it to float32");
-                return Err(TensorError::Unsupported { name: tensor.name.clone(), wrong });
+                let problem = format!("has type {other:?}; convert it to float32");
+                return Err(TensorError::Unsupported { name: tensor.name.clone(), problem });
             }
         }
     }

@@ -153,12 +153,12 @@ impl GetArgs {
         }
         warn_if_stale(&client).await;
         let (round, bar) = (download.round, progress_bar());
-        let (_staging, staged) = tokio::select! {
+        let staged = tokio::select! {
             staged = download.stage_in(parent, &bar) => staged?,
             _ = stop_signal()? => bail!("interrupted"),
         };
         bar.finish_and_clear();
-        std::fs::rename(staged, &path).with_context(|| format!("cannot write {shown}"))?;
+        std::fs::rename(&staged.path, &path).with_context(|| format!("cannot write {shown}"))?;
         print_line(format_args!("wrote round {round} of job {job} to {shown}"));
         Ok(())
     }

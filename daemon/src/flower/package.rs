@@ -154,9 +154,8 @@ pub(super) async fn install(
     if !dir.exists() {
         let unpack = async {
             fs::create_dir_all(&apps)?;
-            let (_staging, unpacked) =
-                Download::of_blob(0, package).stage_in(&apps, &ProgressBar::hidden()).await?;
-            anyhow::Ok(fs::rename(unpacked, &dir)?)
+            let unpacked = Download::of_blob(0, package).stage_in(&apps, &ProgressBar::hidden()).await?;
+            anyhow::Ok(fs::rename(&unpacked.path, &dir)?)
         };
         unpack
             .await

@@ -67,8 +67,8 @@ impl Dispatcher {
             let answer = async {
                 match current {
                     Some((_, Ok(handler))) => handler.handle(from, request.clone()).await,
-                    Some((_, Err(reason))) => tell(Presence::Broken(reason), known.as_ref()).await,
-                    None => tell(Presence::Loading, known.as_ref()).await,
+                    Some((_, Err(reason))) => answer_watch(Presence::Broken(reason), known.as_ref()).await,
+                    None => answer_watch(Presence::Loading, known.as_ref()).await,
                 }
             };
             tokio::select! {
@@ -222,7 +222,7 @@ async fn give_up(jobs: &Jobs, run: &Run, reason: String) -> Infallible {
 }
 
 /// Answers a `Watch` request with `presence`, unless the server knows it already.
-async fn tell(presence: Presence, known: Option<&Presence>) -> Result<Frame, Refusal> {
+async fn answer_watch(presence: Presence, known: Option<&Presence>) -> Result<Frame, Refusal> {
     if known == Some(&presence) {
         std::future::pending::<()>().await;
     }
@@ -242,7 +242,7 @@ impl Handler for Bystander {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         let is_of_host = request.tag == REQUEST_TAG && Trainers::number(from).is_none();
         match is_of_host.then(|| rpc::decode(request)).transpose()? {
-            Some(Request::Watch { known, .. }) => tell(Presence::Declines, known.as_ref()).await,
+            Some(Request::Watch { known, .. }) => answer_watch(Presence::Declines, known.as_ref()).await,
             Some(Request::UntilUnable) => Ok(unable()),
             _ => Err(Refusal(DECLINES.into())),
         }
@@ -264,7 +264,7 @@ impl Handler for Dispatcher {
             }
             Some(Request::Watch { known, .. }) => {
                 let reason = "it runs only submitted apps; start it with --flower, or submit this app";
-                return tell(Presence::Broken(reason.into()), known.as_ref()).await;
+                return answer_watch(Presence::Broken(reason.into()), known.as_ref()).await;
             }
             Some(Request::UntilUnable) => {
                 let mut deployed = self.deployed.subscribe();

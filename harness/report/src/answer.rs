@@ -10,7 +10,9 @@ use schema::units::{show_bytes, show_known_ns, show_ns};
 
 use super::cell::Series;
 use super::draw::{Area, Figure, Scale, line, n, spread, text, x_axis, y_axis};
-use super::figures::{CONFIDENCE, Largest, by_number, command, count_words, id, largest, line_style, titled};
+use super::figures::{
+    CONFIDENCE, Largest, by_number, command, format_count, id, largest, line_style, titled,
+};
 use super::reference::PARAMETER_BYTES;
 use super::safety::Safety;
 use super::study::{Cell, Experiment, Trial};
@@ -76,7 +78,7 @@ pub(super) fn of(experiment: &Experiment) -> Vec<(String, Answer)> {
     places.retain(|place| Some(job(place)) == first);
     let of = places.len();
     let answers = places.iter().enumerate().filter_map(|(index, place)| {
-        let name = match (of, words(&[&place.at, &place.facet])) {
+        let name = match (of, join_phrases(&[&place.at, &place.facet])) {
             (1, _) => experiment.name.clone(),
             (_, place) => format!("{}, {place}", experiment.name),
         };
@@ -164,7 +166,7 @@ fn answer(
             trials needed for a reliable comparison."
         ));
     }
-    let of_place = if of > 1 { words(&[&place.at, &place.facet]) } else { String::new() };
+    let of_place = if of > 1 { join_phrases(&[&place.at, &place.facet]) } else { String::new() };
     let figure = figure(experiment, &place.series).map(|drawn| Figure {
         id: id(experiment, "answer", index, of),
         title: titled(&drawn.title, &[&of_place]),
@@ -218,7 +220,7 @@ fn table(stores: &[Store<'_>]) -> Table {
 }
 
 /// Joins the non-empty phrases with commas.
-fn words(phrases: &[&str]) -> String {
+fn join_phrases(phrases: &[&str]) -> String {
     phrases.iter().copied().filter(|words| !words.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
@@ -283,7 +285,7 @@ fn nodes_of(trial: &Trial) -> Option<u64> {
 
 /// Rephrases a setting for the opening sentence of a finding; for example, `kill@aggregator` becomes "an
 /// aggregator crash". Returns `None` for the number of workers or rounds, which the sentence omits.
-fn plainly(words: &str) -> Option<String> {
+fn rephrase_setting(words: &str) -> Option<String> {
     match words {
         "placement simulated" => Some("simulated links".into()),
         _ if words.ends_with("workers") || words.ends_with(" round") || words.ends_with(" rounds") => None,
@@ -306,7 +308,7 @@ fn at(place: &Largest<'_>, trials: &[&Trial]) -> String {
     let rounds: Vec<u64> = here.filter_map(|trial| trial.figure("round_ns_median")).collect();
     let rounds = median(&rounds).map(|ns| format!("rounds of {}", show_ns(ns)));
     let mut phrases: Vec<String> = nodes(place).map(|nodes| format!("{nodes} nodes")).into_iter().collect();
-    phrases.extend([&*place.at].into_iter().chain(place.facet.split(", ")).filter_map(plainly));
+    phrases.extend([&*place.at].into_iter().chain(place.facet.split(", ")).filter_map(rephrase_setting));
     phrases.extend([size, rounds.unwrap_or_default()]);
     phrases.retain(|words| !words.is_empty());
     match phrases.split_last() {
@@ -428,7 +430,7 @@ fn figure<'a>(experiment: &'a Experiment, at_largest: &[Series<'a>]) -> Option<F
         return None;
     }
     let counts = drawn.iter().flat_map(|(_, points)| points.iter().map(|point| point.recovery.n));
-    let counts = count_words(counts, "failover");
+    let counts = format_count(counts, "failover");
     let several = drawn.iter().any(|(_, points)| points.len() > 1);
     let sizes = if several { " Small dots show runs with fewer workers." } else { "" };
     let (body, height) = body(&drawn);

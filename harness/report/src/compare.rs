@@ -101,7 +101,7 @@ pub fn compare(a: &Study, b: &Study, across: &[String]) -> Comparison {
         Across { factor: factor.clone(), a, b }
     });
     let differing = differing.filter(|of| of.a != of.b || of.a.len() > 1).collect();
-    let (a, b) = (by_words(a, &across), by_words(b, &across));
+    let (a, b) = (group_by_settings(a, &across), group_by_settings(b, &across));
     let mut pairs: Vec<(&String, &'static str, &[u64], &[u64])> = Vec::new();
     for (cell, of_a) in &a {
         let Some(of_b) = b.get(cell) else { continue };
@@ -181,10 +181,13 @@ fn samples(study: &Study) -> Vec<(Cell, Vec<(&'static str, u64)>)> {
 
 /// Groups samples by their settings, formatted as `name=value ...`. Samples that differ only in the settings
 /// in `across` end up in the same group.
-fn by_words(samples: Vec<(Cell, Vec<(&'static str, u64)>)>, across: &[String]) -> BTreeMap<String, Samples> {
+fn group_by_settings(
+    samples: Vec<(Cell, Vec<(&'static str, u64)>)>,
+    across: &[String],
+) -> BTreeMap<String, Samples> {
     let mut cells: BTreeMap<String, Samples> = BTreeMap::new();
     for (cell, values) in samples {
-        let of_cell = cells.entry(words(&cell, across)).or_default();
+        let of_cell = cells.entry(format_settings(&cell, across)).or_default();
         for (quantity, value) in values {
             of_cell.entry(quantity).or_default().push(value);
         }
@@ -192,7 +195,7 @@ fn by_words(samples: Vec<(Cell, Vec<(&'static str, u64)>)>, across: &[String]) -
     cells
 }
 
-fn words(cell: &Cell, across: &[String]) -> String {
+fn format_settings(cell: &Cell, across: &[String]) -> String {
     let mut factors: Vec<(&String, &String)> =
         cell.0.iter().filter(|(name, _)| !across.contains(name)).collect();
     factors.sort_by_key(|(name, _)| (cell::order(name), (*name).clone()));

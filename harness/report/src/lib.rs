@@ -208,7 +208,11 @@ fn shared_option(trial: &Trial, option: &str) -> Option<String> {
 
 /// Checks that the stores in `trials` were measured with a common value of `option`. If they were not,
 /// returns a warning, because comparing them would be unfair.
-fn unlike<'a>(name: &str, trials: impl IntoIterator<Item = &'a Trial>, option: &str) -> Option<String> {
+fn check_same_option<'a>(
+    name: &str,
+    trials: impl IntoIterator<Item = &'a Trial>,
+    option: &str,
+) -> Option<String> {
     let mut values: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for trial in trials {
         let backend = trial.cell.get("backend");
@@ -265,13 +269,14 @@ fn warnings(study: &Study, sources: &[(String, Vec<Provenance>)]) -> Vec<String>
     let mut warnings = Vec::new();
     for option in ["payload", "election-timeout", "compression"] {
         let of_each = study.experiments.iter();
-        let mut unlike_ones: Vec<String> =
-            of_each.filter_map(|experiment| unlike(&experiment.name, &experiment.trials, option)).collect();
-        if unlike_ones.is_empty() {
+        let mut mismatches: Vec<String> = of_each
+            .filter_map(|experiment| check_same_option(&experiment.name, &experiment.trials, option))
+            .collect();
+        if mismatches.is_empty() {
             let all = study.experiments.iter().flat_map(|experiment| &experiment.trials);
-            unlike_ones.extend(unlike("Together", all, option));
+            mismatches.extend(check_same_option("Together", all, option));
         }
-        warnings.extend(unlike_ones);
+        warnings.extend(mismatches);
     }
     let left_out = study.left_out.iter().map(|(folder, problem)| format!("Left out: {folder} {problem}."));
     warnings.extend(left_out);
@@ -319,10 +324,10 @@ mod tests {
             Trial { cell, ..Trial::default() }
         };
         let mixed = [trial("raft", "inline"), trial("gossip", "digest"), trial("none", "inline")];
-        let printed = unlike("own", &mixed, "payload").unwrap();
+        let printed = check_same_option("own", &mixed, "payload").unwrap();
         assert!(printed.contains("(gossip digest, raft inline)"), "{printed}");
         let alike = [trial("raft", "inline"), trial("raft", "digest"), trial("gossip", "digest")];
-        assert_eq!(unlike("own", &alike, "payload"), None);
+        assert_eq!(check_same_option("own", &alike, "payload"), None);
         let within = |backend: &str, election_timeout: &str| {
             let repeat = format!(
                 "harness run --backend {backend} --election-timeout {election_timeout} --payload digest"
@@ -330,7 +335,8 @@ mod tests {
             Trial { figures: [("repeat".into(), repeat)].into(), ..trial(backend, "digest") }
         };
         let printed =
-            unlike("own", &[within("raft", "1-2s"), within("gossip", "2-4s")], "election-timeout").unwrap();
+            check_same_option("own", &[within("raft", "1-2s"), within("gossip", "2-4s")], "election-timeout")
+                .unwrap();
         assert!(
             printed
                 .contains("(gossip 2-4s, raft 1-2s): measure all stores with the same --election-timeout."),

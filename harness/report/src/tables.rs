@@ -147,7 +147,7 @@ fn traffic(experiment: &Experiment, reference: &Reference) -> Option<Table> {
                 rows.push(row);
                 rows.len() - 1
             });
-            rows[place][column + 1] = traffic_words(&series.trials);
+            rows[place][column + 1] = format_traffic(&series.trials);
             let start_up: Vec<u64> = series.trials.iter().filter_map(|trial| start_up_bytes(trial)).collect();
             rows[place][facets.len() + 1] = median(&start_up).map_or("-".into(), show_bytes);
         }
@@ -165,7 +165,7 @@ fn traffic(experiment: &Experiment, reference: &Reference) -> Option<Table> {
             let runs = version.bytes.get(&REFERENCE_WORKERS).map(Vec::as_slice).unwrap_or_default();
             let mut row = vec![String::new(); facets.len() + 2];
             row[0] = format!("{}, re-measured", version.label);
-            row[place + 1] = bytes_words(runs, 1);
+            row[place + 1] = format_plane_bytes(runs, 1);
             rows.push(row);
         }
         prototype = " The prototype's values include start-up.";
@@ -182,7 +182,7 @@ fn traffic(experiment: &Experiment, reference: &Reference) -> Option<Table> {
     let (after, source) = if of_job {
         (" after start-up", "Counted by the transports, including headers")
     } else {
-        ("", source_words(&trials))
+        ("", describe_source(&trials))
     };
     if of_job && facets.len() == 1 {
         head.push("start-up and connection attempts".into());
@@ -248,7 +248,7 @@ fn acknowledged_per_round(trial: &Trial) -> u64 {
 }
 
 /// Describes how bytes were counted.
-fn source_words(trials: &[&Trial]) -> &'static str {
+fn describe_source(trials: &[&Trial]) -> &'static str {
     let sources: std::collections::BTreeSet<Source> =
         trials.iter().filter_map(|trial| trial.plane_bytes()).map(|bytes| bytes.source).collect();
     match sources.into_iter().collect::<Vec<_>>()[..] {
@@ -259,7 +259,7 @@ fn source_words(trials: &[&Trial]) -> &'static str {
     }
 }
 
-fn traffic_words(trials: &[&Trial]) -> String {
+fn format_traffic(trials: &[&Trial]) -> String {
     let rounds = trials.first().map_or(1, |trial| trial.rounds_finished().max(1));
     let bytes: Vec<(u64, u64)> = trials
         .iter()
@@ -268,10 +268,10 @@ fn traffic_words(trials: &[&Trial]) -> String {
             of_job.or_else(|| trial.plane_bytes().map(|bytes| (bytes.learning, bytes.replication)))
         })
         .collect();
-    bytes_words(&bytes, rounds)
+    format_plane_bytes(&bytes, rounds)
 }
 
-fn bytes_words(bytes: &[(u64, u64)], rounds: u64) -> String {
+fn format_plane_bytes(bytes: &[(u64, u64)], rounds: u64) -> String {
     let learning = median(&bytes.iter().map(|bytes| bytes.0).collect::<Vec<_>>());
     let replication = median(&bytes.iter().map(|bytes| bytes.1).collect::<Vec<_>>());
     match learning.zip(replication) {

@@ -118,6 +118,14 @@ pub struct AcknowledgedPut {
     pub put_ns: u64,
 }
 
+/// The write of one part of the global checkpoint `of`.
+#[derive(Debug, Clone, Copy)]
+struct PartPut {
+    of: CheckpointId,
+    bytes: u64,
+    put_ns: u64,
+}
+
 /// Unusual events that nodes reported.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Incidents {
@@ -156,9 +164,8 @@ pub struct Cluster {
     pub rounds_before: u64,
     /// Acknowledged writes of global checkpoints, in the order reported.
     pub puts: Vec<AcknowledgedPut>,
-    /// The parts written so far of a global checkpoint that is written in several parts. Each entry holds the
-    /// checkpoint's id, the part's size in bytes and the duration of its write in ns.
-    parts: Vec<(CheckpointId, u64, u64)>,
+    /// The parts written so far of a global checkpoint that is written in several parts.
+    parts: Vec<PartPut>,
     pub completed: bool,
     /// The checkpoint with which the job completed. `None` until then, or if the job writes no checkpoints.
     pub last: Option<HeldCheckpoint>,
@@ -223,11 +230,11 @@ impl Cluster {
 
     /// Returns all incarnations of all nodes, sorted by node and incarnation.
     #[must_use]
-    pub fn lives(&self) -> Vec<(NodeId, &NodeView)> {
+    pub fn incarnations(&self) -> Vec<(NodeId, &NodeView)> {
         let past = self.past.iter().map(|(node, view)| (*node, view));
-        let mut lives: Vec<_> = past.chain(self.nodes()).collect();
-        lives.sort_by_key(|(node, view)| (*node, view.count));
-        lives
+        let mut incarnations: Vec<_> = past.chain(self.nodes()).collect();
+        incarnations.sort_by_key(|(node, view)| (*node, view.count));
+        incarnations
     }
 
     /// Returns the number of distinct nodes that were started.
@@ -389,7 +396,7 @@ impl Cluster {
     }
 
     /// Records the memory and CPU usage of a node that cannot report them itself, such as an etcd member.
-    pub fn uses(&mut self, node: NodeId, usage: Usage) {
+    pub fn record_usage(&mut self, node: NodeId, usage: Usage) {
         if let Some(view) = self.nodes.get_mut(&node) {
             view.seen = Some(usage);
         }
@@ -409,7 +416,7 @@ impl Cluster {
     }
 
     /// Records the exit of a node that will be restarted.
-    pub fn away(&mut self, node: NodeId, how: String) {
+    pub fn record_pending_restart(&mut self, node: NodeId, how: String) {
         if let Some(view) = self.nodes.get_mut(&node) {
             let next = NodeView { state: ProcessState::Restarting, ..NodeView::beginning(view.count + 1) };
             let mut ended = std::mem::replace(view, next);
@@ -473,7 +480,7 @@ impl Cluster {
 
     fn observe_store(&mut self, event: &StoreEvent) {
         match event {
-            StoreEvent::AggregatorChanged { epoch: Some(epoch) } => self.saw(*epoch),
+            StoreEvent::AggregatorChanged { epoch: Some(epoch) } => self.record_epoch(*epoch),
             StoreEvent::VotersChanged { lost, joined, voters } => {
                 self.voters.clone_from(voters);
                 self.incidents.voters_replaced += u64::from(lost.is_some() && joined.is_some());
@@ -491,7 +498,7 @@ impl Cluster {
     fn observe_job(&mut self, event: &Event) {
         match *event {
             Event::RoundStarted { epoch, round, .. } => {
-                self.saw(epoch);
+                self.record_epoch(epoch);
                 self.round = self.round.max(round);
             }
             Event::RoundFinished { round, loss, accuracy, round_ns, fit_workers, .. } => {
@@ -504,13 +511,13 @@ impl Cluster {
                 }
             }
             Event::CheckpointPut { id, bytes, put_ns, .. } if matches!(id.slot, Slot::Part(_)) => {
-                self.parts.push((CheckpointId { slot: Slot::Global, ..id }, bytes, put_ns));
+                self.parts.push(PartPut { of: CheckpointId { slot: Slot::Global, ..id }, bytes, put_ns });
             }
             Event::CheckpointPut { id, digest, bytes, put_ns, .. } if id.slot.is_state() => {
                 let mut put = AcknowledgedPut { held: HeldCheckpoint { id, digest }, bytes, put_ns };
-                for (_, bytes, put_ns) in self.parts.drain(..).filter(|(of, ..)| *of == id) {
-                    put.bytes += bytes;
-                    put.put_ns += put_ns;
+                for part in self.parts.drain(..).filter(|part| part.of == id) {
+                    put.bytes += part.bytes;
+                    put.put_ns += part.put_ns;
                 }
                 self.puts.push(put);
             }
@@ -519,7 +526,7 @@ impl Cluster {
         }
     }
 
-    fn saw(&mut self, epoch: Epoch) {
+    fn record_epoch(&mut self, epoch: Epoch) {
         self.epochs.insert(epoch);
         self.aggregator = self.aggregator.max(Some(epoch));
     }
@@ -730,18 +737,21 @@ mod tests {
     fn a_restarted_node_is_a_new_incarnation_without_a_status() {
         let mut cluster = Cluster::new(&[NodeId(1), NodeId(2)]);
         cluster.status(NodeId(1), status(held(5, 1)));
-        cluster.away(NodeId(1), "killed".into());
+        cluster.record_pending_restart(NodeId(1), "killed".into());
         let alive = (cluster.alive(), cluster.running(), cluster.restarting());
         assert_eq!(alive, (vec![NodeId(1), NodeId(2)], vec![NodeId(2)], vec![NodeId(1)]));
         assert_eq!(cluster.holdings(), [], "the checkpoint belonged to the previous incarnation");
         assert_eq!(cluster.returned(NodeId(1)), 2);
         assert_eq!(cluster.starting(), [NodeId(1), NodeId(2)]);
-        let lives: Vec<_> =
-            cluster.lives().into_iter().map(|(node, view)| (node.0, view.count, view.state())).collect();
+        let incarnations: Vec<_> = cluster
+            .incarnations()
+            .into_iter()
+            .map(|(node, view)| (node.0, view.count, view.state()))
+            .collect();
         let expected =
             [(1, 1, "killed"), (1, 2, "starting"), (2, 1, "starting")].map(|(n, c, s)| (n, c, s.to_owned()));
-        assert_eq!(lives, expected);
-        assert!(cluster.lives()[0].1.status.is_some());
+        assert_eq!(incarnations, expected);
+        assert!(cluster.incarnations()[0].1.status.is_some());
     }
 
     #[test]

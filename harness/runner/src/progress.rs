@@ -139,10 +139,10 @@ impl Progress {
             }
             NodeEvent::Federated(Event::CheckpointFailed { id, reason, .. }) => {
                 let news = Some((*id, reason.clone()));
-                let mut told = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
-                if *told != news {
+                let mut printed = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
+                if *printed != news {
                     self.note(&format!("node {node}: checkpoint {id} was not acknowledged: {reason}"));
-                    *told = news;
+                    *printed = news;
                 }
             }
             NodeEvent::Federated(Event::Restored { from: Some(id), .. }) => {

@@ -90,7 +90,7 @@ async fn supervise(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
     // Forward the node's remaining output. If the node was killed in the middle of a line, that line is
     // dropped.
     let _ = tokio::time::timeout(FLUSH, relay).await;
-    supervisor.last_words().await;
+    supervisor.send_final_reports().await;
     let mut store = supervisor.store.take();
     if supervisor.killed.is_some() && store.is_some() {
         // A killed node may be restarted, under a new agent, and then needs its store. The agent that created
@@ -195,7 +195,7 @@ impl Supervisor {
                 board = looked(&mut looking), if looking.is_some() => {
                     looking = None;
                     if let Some(board) = board {
-                        self.tell(board);
+                        self.send_board(board);
                     }
                 }
                 _ = look.tick(), if looking.is_none() => looking = Some(tokio::task::spawn_blocking(Board::this)),
@@ -231,7 +231,7 @@ impl Supervisor {
     async fn forward_commands(&mut self, mut order: ToNode, child: &mut Child) {
         match order {
             ToNode::ClockProbe { request_id } => {
-                self.say(&FromNode::Clock { request_id, at_ns: clock::monotonic_ns() });
+                self.send(&FromNode::Clock { request_id, at_ns: clock::monotonic_ns() });
                 return;
             }
             ToNode::Signal { signal } => return self.signal(signal, child),
@@ -240,7 +240,7 @@ impl Supervisor {
                     let reason = format!("{error:#}");
                     tracing::error!("{reason}");
                     let event = NodeEvent::Node(Lifecycle::Failed { reason });
-                    self.say(&FromNode::Event { at_ns: clock::monotonic_ns(), event });
+                    self.send(&FromNode::Event { at_ns: clock::monotonic_ns(), event });
                     let _ = child.start_kill();
                     return;
                 }
@@ -276,7 +276,7 @@ impl Supervisor {
             Signal::Kill => {
                 self.killed.get_or_insert(signalled);
             }
-            Signal::Stop | Signal::Continue => self.say(&signalled),
+            Signal::Stop | Signal::Continue => self.send(&signalled),
         }
     }
 
@@ -303,21 +303,21 @@ impl Supervisor {
         Ok(())
     }
 
-    fn tell(&mut self, board: Board) {
+    fn send_board(&mut self, board: Board) {
         let throttled = self.watch.note(&board);
-        self.say(&FromNode::Board { board: Box::new(board), throttled });
+        self.send(&FromNode::Board { board: Box::new(board), throttled });
     }
 
     /// Called after the node has exited. Sends the controller the last packet counts, the hardware status
     /// and, if the node was killed on request, the report of the kill.
-    async fn last_words(&mut self) {
+    async fn send_final_reports(&mut self) {
         if let Some(capture) = self.capture.take() {
             let finish = tokio::task::spawn_blocking(move || capture.finish());
             let _ = tokio::time::timeout(FLUSH, finish).await;
         }
         let board = tokio::task::spawn_blocking(Board::this);
         if let Ok(Ok(board)) = tokio::time::timeout(FLUSH, board).await {
-            self.tell(board);
+            self.send_board(board);
         }
         if let Some(killed) = &self.killed {
             // The controller learns of the node's exit from this line, so wait for room in the queue. `say`
@@ -327,7 +327,7 @@ impl Supervisor {
     }
 
     /// Sends a message to the controller, or drops it if the queue is full.
-    fn say(&self, message: &FromNode) {
+    fn send(&self, message: &FromNode) {
         if self.lines.try_send(line_of(message)).is_err() {
             tracing::warn!("dropped a message: the controller is not reading");
         }

@@ -36,8 +36,7 @@ pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
         if stores.is_empty() {
             return learned(args);
         }
-        let (name, blob, survivor) = stored(args, stores).await?;
-        Ok((name, tensors::of_checkpoint(&parameters(&blob, &survivor).await?)))
+        stored(args, stores).await
     })?;
     tensors::write(&args.file, &arrays)
         .map_err(|error| Usage(format!("{}: {error}; name another file", args.file.display())))?;
@@ -89,7 +88,7 @@ fn learned(args: &ExportArgs) -> anyhow::Result<(String, Vec<Tensor>)> {
 }
 
 /// Returns a job's newest checkpoint from the most up-to-date store.
-async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(String, PinnedBlob, Survivor)> {
+async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(String, Vec<Tensor>)> {
     let mut newest = None;
     let mut unread = None;
     for file in files {
@@ -128,8 +127,9 @@ async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(Strin
         let (slot, round) = jobs.get(job).ok_or_else(unknown)?;
         (format!("round {round} of job {job}"), *slot)
     };
-    let blob = survivor.newest_of(slot).and_then(|held| survivor.bytes(held.digest)).cloned();
-    Ok((name, blob.ok_or_else(|| refuse(args, "it has no checkpoint yet", "name another store"))?, survivor))
+    let blob = survivor.newest_of(slot).and_then(|held| survivor.bytes(held.digest));
+    let blob = blob.ok_or_else(|| refuse(args, "it has no checkpoint yet", "name another store"))?;
+    Ok((name, tensors::of_checkpoint(&parameters(blob, &survivor).await?)))
 }
 
 /// Returns the named jobs in a store, each with the slot that holds its checkpoints and its newest round.

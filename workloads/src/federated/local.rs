@@ -40,10 +40,16 @@ pub struct LocalLearner {
     node: NodeId,
     seed: u64,
     training: Training,
+    shard: Shard,
+    trainer: Trainer,
+}
+
+/// The examples of one node.
+#[derive(Debug)]
+struct Shard {
     train: Arc<Examples>,
     test: Arc<Examples>,
-    synthetic: bool,
-    trainer: Trainer,
+    is_synthetic: bool,
 }
 
 impl LocalLearner {
@@ -59,28 +65,19 @@ impl LocalLearner {
         let trainer = Trainer::start(config.engine).await?;
         let (job, count) = (config.clone(), nodes.len());
         let reading = tokio::task::spawn_blocking(move || read_shard(&job, place, count));
-        let (train, test, synthetic) =
-            reading.await.map_err(|error| LocalError::Interrupted(error.to_string()))??;
-        Ok(Self {
-            node,
-            seed: config.seed,
-            training: config.training,
-            train: Arc::new(train),
-            test: Arc::new(test),
-            synthetic,
-            trainer,
-        })
+        let shard = reading.await.map_err(|error| LocalError::Interrupted(error.to_string()))??;
+        Ok(Self { node, seed: config.seed, training: config.training, shard, trainer })
     }
 
     /// Returns the numbers of training and test examples in the shard.
     #[must_use]
     pub fn examples(&self) -> (u64, u64) {
-        (self.train.len() as u64, self.test.len() as u64)
+        (self.shard.train.len() as u64, self.shard.test.len() as u64)
     }
 
     #[must_use]
     pub fn is_synthetic(&self) -> bool {
-        self.synthetic
+        self.shard.is_synthetic
     }
 
     #[must_use]
@@ -89,7 +86,7 @@ impl LocalLearner {
     }
 }
 
-fn read_shard(config: &Config, place: usize, nodes: usize) -> Result<(Examples, Examples, bool), LocalError> {
+fn read_shard(config: &Config, place: usize, nodes: usize) -> Result<Shard, LocalError> {
     let source = match &config.data {
         Some(path) => Source::open(path)?,
         None => Source::Synthetic { seed: config.seed },
@@ -108,7 +105,7 @@ fn read_shard(config: &Config, place: usize, nodes: usize) -> Result<(Examples, 
     let mut test = shard::assign(Partition::Iid, pool, nodes, config.test_examples_per_node, config.seed)?;
     let train = source.read(Split::Train, &train.swap_remove(place))?;
     let test = source.read(Split::Test, &test.swap_remove(place))?;
-    Ok((train, test, source.is_synthetic()))
+    Ok(Shard { train: Arc::new(train), test: Arc::new(test), is_synthetic: source.is_synthetic() })
 }
 
 fn failed(error: impl std::fmt::Display) -> LearnerError {
@@ -118,16 +115,18 @@ fn failed(error: impl std::fmt::Display) -> LearnerError {
 #[async_trait]
 impl Learner for LocalLearner {
     async fn fit(&self, round: u64, parameters: Bytes) -> Result<Update, LearnerError> {
-        let examples = self.train.len() as u64;
+        let examples = self.shard.train.len() as u64;
         let order = BatchOrder::new(self.seed, self.node.0, round, examples as u32, &self.training);
-        let fitted =
-            self.trainer.fit(parameters, self.train.clone(), order, self.training, &Cancel::new()).await;
+        let fitted = self
+            .trainer
+            .fit(parameters, self.shard.train.clone(), order, self.training, &Cancel::new())
+            .await;
         let fitted = fitted.map_err(failed)?;
         let parameters = model::encode(fitted.parameters).map_err(failed)?;
         Ok(Update { parameters, examples, loss: Some(fitted.loss) })
     }
 
     async fn evaluate(&self, parameters: Bytes) -> Result<Evaluation, LearnerError> {
-        self.trainer.evaluate(parameters, self.test.clone(), &Cancel::new()).await.map_err(failed)
+        self.trainer.evaluate(parameters, self.shard.test.clone(), &Cancel::new()).await.map_err(failed)
     }
 }

@@ -20,7 +20,7 @@ use indicatif::ProgressBar;
 use serde::{Deserialize, Serialize};
 
 use crate::BadInput;
-use crate::client::Download;
+use crate::client::{Download, Staged};
 use crate::folder::{Checksummed, Exclude, OWN_FILES, Source};
 use crate::http::CheckpointInfo;
 use crate::jobs::{JobName, JobState, Retention};
@@ -173,7 +173,7 @@ impl Directory {
         download: Download,
         bar: &ProgressBar,
     ) -> anyhow::Result<()> {
-        let (_staging, staged, entries) = download.stage_with_checksums(&self.root, bar).await?;
+        let Staged { folder: _staging, path: staged, entries } = download.stage_in(&self.root, bar).await?;
         let ((path, index), folder) = (self.paths(job, checkpoint), self.folder_of(job));
         let context = || format!("cannot write {}", path.display());
         fs::create_dir_all(&folder).with_context(context)?;

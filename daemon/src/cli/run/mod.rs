@@ -32,7 +32,7 @@ use self::workdir::{Lock, Owner, Workdir};
 use super::checkpoints::{DEFERRED, DIR_VARIABLE, JOB_VARIABLE, JobArgs, LEASE_VARIABLE, report_failed_put};
 use super::progress_bar;
 use crate::BadInput;
-use crate::client::{Claim, Client, NoAnswer, Put, RETRY_INTERVAL, code_of};
+use crate::client::{Claim, Client, NoAnswer, Put, RETRY_INTERVAL, Staged, code_of};
 use crate::folder::Exclude;
 use crate::http::{CheckpointInfo, ClusterInfo, Code, FileInfo};
 use crate::jobs::{JobName, JobState, JobStatus, LeaseState, Terms};
@@ -447,7 +447,7 @@ impl Runner {
         let nothing = staging.path().join("nothing");
         let aside = self
             .dir
-            .replace(restored.as_ref().map_or(&nothing, |(_, (_, staged))| staged))
+            .replace(restored.as_ref().map_or(&nothing, |(_, staged)| &staged.path))
             .with_context(context)?;
         if let Some(aside) = aside {
             log(format_args!("moved the files that the checkpoint does not have to {}", aside.display()));
@@ -466,12 +466,7 @@ impl Runner {
         Ok(round)
     }
 
-    async fn download(
-        &self,
-        round: u64,
-        token: u64,
-        parent: &Path,
-    ) -> anyhow::Result<(tempfile::TempDir, PathBuf)> {
+    async fn download(&self, round: u64, token: u64, parent: &Path) -> anyhow::Result<Staged> {
         let client = self.client.retrying(Duration::MAX);
         let open = || client.open(self.job(), Some(round), Some(token), true);
         match open().await?.stage_in(parent, &progress_bar()).await {

@@ -7,7 +7,7 @@ use schema::units::show_bytes;
 
 use super::bars::{Bar, Part, stacked};
 use super::largest::{self, Content};
-use super::{count_words, range_words};
+use super::{format_count, format_range};
 use crate::cell::Series;
 use crate::draw::{Figure, Key};
 use crate::reference::Reference;
@@ -53,7 +53,7 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
             how: format!(
                 "Encoded frames sent by all nodes per round, excluding start-up and QUIC, TLS, UDP and IP \
                  overhead. A response counts in the class of its request. Medians over {} per bar.",
-                count_words(rows.iter().map(|row| row.n), "trial")
+                format_count(rows.iter().map(|row| row.n), "trial")
             ),
             drawn: body(&rows),
         }
@@ -77,7 +77,7 @@ fn row_of(series: &Series<'_>) -> Row {
 fn caption(rows: &[Row]) -> String {
     let replication: Vec<(&str, u64)> =
         rows.iter().map(|row| (row.label.as_str(), row.bytes[..REPLICATION].iter().sum())).collect();
-    format!("Replication sends {} per round.", range_words(&replication, show_bytes))
+    format!("Replication sends {} per round.", format_range(&replication, show_bytes))
 }
 
 fn body(rows: &[Row]) -> (Markup, f64) {

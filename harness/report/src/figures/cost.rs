@@ -6,7 +6,7 @@ use schema::stats::{Estimate, estimate};
 use schema::units::{show_bytes, show_ns};
 
 use super::largest::{self, Content};
-use super::{CONFIDENCE, count_words, range_words};
+use super::{CONFIDENCE, format_count, format_range};
 use crate::cell::Series;
 use crate::draw::{Area, Figure, Scale, WIDTH, bar, line, text, tick_label};
 use crate::reference::Reference;
@@ -72,7 +72,7 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
                  CPU time counts from the start of the job, memory from the start of the process. Nodes \
                  that did not survive the run are excluded. Medians over nodes and trials with 95 % \
                  bootstrap intervals; {} per bar.",
-                count_words(rows.iter().map(|row| row.n), "node")
+                format_count(rows.iter().map(|row| row.n), "node")
             ),
             drawn: body(&rows),
         }
@@ -101,7 +101,7 @@ fn caption(rows: &[Row]) -> String {
             .iter()
             .filter_map(|row| Some((row.label.as_str(), row.estimates[quantity]?.median)))
             .collect();
-        range_words(&medians, show)
+        format_range(&medians, show)
     };
     format!(
         "The median node uses {} of CPU time per round, and its memory peaks at {}.",

@@ -4,7 +4,7 @@
 use maud::{Markup, html};
 use schema::stats::{Estimate, estimate, median};
 
-use super::{CONFIDENCE, axis_name, range_words};
+use super::{CONFIDENCE, axis_name, format_range};
 use crate::draw::{Area, Key, LineStyle, Scale, legend, line, n, path, series, text, y_axis};
 
 /// Height of a panel.
@@ -52,7 +52,7 @@ pub(super) fn at_greatest(curves: &[Curve], panel: usize, show: fn(u64) -> Strin
     };
     let medians: Vec<(&str, u64)> =
         curves.iter().filter_map(|curve| Some((curve.label.as_str(), at_greatest(curve)?))).collect();
-    range_words(&medians, show)
+    format_range(&medians, show)
 }
 
 /// Draws up to three panels side by side below a legend. Returns the drawing and its height.

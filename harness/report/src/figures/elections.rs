@@ -6,7 +6,7 @@ use schema::rows::Election;
 use schema::stats::{estimate, quantile};
 use schema::units::{exact_ms, show_ns};
 
-use super::{CONFIDENCE, count_words, line_style};
+use super::{CONFIDENCE, format_count, line_style};
 use crate::draw::{Area, Figure, Key, LineStyle, Scale, WIDTH, legend, line, n, path, series, text, x_axis};
 use crate::study::Elections;
 
@@ -40,7 +40,7 @@ pub(super) fn draw(folders: &[Elections]) -> Option<Figure> {
             "Share of elections in which all survivors agreed within a given time after the fault; {} \
              per curve. Thin lines show the lower bound: the earliest time at which an eligible \
              survivor's timer could expire. The axis ends at the 99.5th percentile.",
-            count_words(curves.iter().map(|curve| curve.agreed.len()), "election")
+            format_count(curves.iter().map(|curve| curve.agreed.len()), "election")
         ),
         command: first.command.clone(),
         height,

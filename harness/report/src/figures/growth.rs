@@ -5,7 +5,7 @@ use schema::stats::median;
 use schema::units::{show_bytes, show_ns};
 
 use super::curves::{Curve, Panel, at_greatest, body, greatest};
-use super::{by_number, command, count_words, id, line_style, titled};
+use super::{by_number, command, format_count, id, line_style, titled};
 use crate::cell::{Series, facets};
 use crate::draw::Figure;
 use crate::reference::Reference;
@@ -87,7 +87,7 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
             caption: caption(&curves, &panels),
             how: format!(
                 "Dots are trials, lines join medians; {} per point.",
-                count_words(counts.map(|(_, trials)| trials.len()).collect::<Vec<_>>().into_iter(), "trial")
+                format_count(counts.map(|(_, trials)| trials.len()).collect::<Vec<_>>().into_iter(), "trial")
             ),
             command: command(experiment),
             height,

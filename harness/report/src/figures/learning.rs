@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use schema::rows::Round;
 
 use super::largest::{self, Content};
-use super::{count_words, line_style};
+use super::{format_count, line_style};
 use crate::cell::Series;
 use crate::draw::{Area, Figure, Key, LineStyle, Scale, legend, line, n, path, series, text, y_axis};
 use crate::reference::Reference;
@@ -43,7 +43,7 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
                 "Means over all of the workers' test examples; medians over {} per line. If a round \
                  was evaluated again after a failover, the last evaluation is used. Dashed lines mark \
                  the times at which an aggregator failed in the first trial.",
-                count_words(lines.iter().map(|line| line.n), "trial")
+                format_count(lines.iter().map(|line| line.n), "trial")
             ),
             drawn: body(&lines),
         }

@@ -114,11 +114,11 @@ pub(super) fn titled(title: &str, settings: &[&str]) -> String {
 }
 
 /// Formats the range of `values` with their labels: `984 ms (gossip) to 1.36 s (raft)`.
-fn range_words(values: &[(&str, u64)], show: impl Fn(u64) -> String) -> String {
+fn format_range(values: &[(&str, u64)], show: impl Fn(u64) -> String) -> String {
     range_with(values, show, |least, greatest| format!("{least} to {greatest}"))
 }
 
-/// Like [`range_words`], but `join` combines the two ends if they differ.
+/// Like [`format_range`], but `join` combines the two ends if they differ.
 fn range_with(
     values: &[(&str, u64)],
     show: impl Fn(u64) -> String,
@@ -189,7 +189,7 @@ pub(super) fn line_style(backend: &str, digest: bool) -> LineStyle {
 }
 
 /// Formats sample counts with their noun: `n = 1 trial`, `n = 3 to 5 trials`.
-pub(super) fn count_words(counts: impl Iterator<Item = usize> + Clone, noun: &str) -> String {
+pub(super) fn format_count(counts: impl Iterator<Item = usize> + Clone, noun: &str) -> String {
     let (fewest, most) = (counts.clone().min().unwrap_or(0), counts.max().unwrap_or(0));
     if fewest == most {
         format!("n = {}", plural(most, noun))

@@ -8,7 +8,7 @@ use schema::rows::Failover;
 use schema::units::show_ns;
 
 use super::curves::{Curve, Panel, at_greatest, body, greatest};
-use super::{axis_name, axis_of, by_number, command, count_words, id, line_style, sweep, titled};
+use super::{axis_name, axis_of, by_number, command, format_count, id, line_style, sweep, titled};
 use crate::cell::{Series, facets};
 use crate::draw::{Figure, n};
 use crate::reference::Reference;
@@ -115,6 +115,6 @@ fn how(curves: &[Curve], factor: &str) -> String {
         "Time from an aggregator fault to each stage, measured with the nodes' own clocks. Dots are \
          samples, lines join medians, whiskers are 95 % bootstrap intervals; {} per \
          point.{reference}",
-        count_words(counts, "failover")
+        format_count(counts, "failover")
     )
 }

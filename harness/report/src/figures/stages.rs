@@ -8,7 +8,7 @@ use schema::units::show_ns;
 
 use super::bars::{Bar, Part, stacked};
 use super::largest::{self, Content};
-use super::{count_words, range_words};
+use super::{format_count, format_range};
 use crate::cell::Series;
 use crate::draw::{Figure, Key};
 use crate::reference::Reference;
@@ -35,7 +35,7 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
                  restored, the first worker is accepted, the first checkpoint is acknowledged. The new \
                  aggregator may restore the parameters before all survivors agree; a stage that ends before \
                  the previous one has no width. {} per bar.",
-                count_words(rows.iter().map(|row| row.n), "aggregator failover")
+                format_count(rows.iter().map(|row| row.n), "aggregator failover")
             ),
             drawn: body(&rows),
         }
@@ -56,7 +56,7 @@ fn caption(rows: &[Row]) -> String {
     let stage = |index: usize| {
         let values: Vec<(&str, u64)> =
             rows.iter().filter_map(|row| Some((row.label.as_str(), row.medians[index]?))).collect();
-        range_words(&values, show_ns)
+        format_range(&values, show_ns)
     };
     format!(
         "The aggregator is suspected after {}; the job is resumed after {}.",

@@ -7,7 +7,7 @@ use schema::rows::Source;
 use schema::stats::median;
 use schema::units::show_bytes;
 
-use super::{axis_name, by_number, command, count_words, id, range_with, titled};
+use super::{axis_name, by_number, command, format_count, id, range_with, titled};
 use crate::cell::{Series, facets};
 use crate::draw::{Area, Figure, Key, LineStyle, Scale, bar, legend, line, n, text, tick_label, y_axis};
 use crate::reference::{PARAMETER_BYTES, Reference};
@@ -124,7 +124,7 @@ fn prototype(reference: &Reference) -> impl Iterator<Item = Panel> {
 }
 
 /// Formats the ratio of replication to learning traffic.
-fn factor_words(bar: &Bar) -> String {
+fn format_factor(bar: &Bar) -> String {
     if bar.replication == 0 || bar.learning == 0 {
         return "0".into();
     }
@@ -175,7 +175,7 @@ fn how(panels: &[Panel], trials: &[&Trial]) -> String {
          port. The black tick marks one copy of the model per worker and round. All panels share a scale, \
          except those of the re-measured prototype. Medians; {} per bar; trials with invalid counts \
          are excluded.{faults}",
-        count_words(counts, "trial")
+        format_count(counts, "trial")
     )
 }
 
@@ -235,7 +235,7 @@ fn bars(panel: &Panel, area: Area, highest: f64, numbers: &[f64], factor: &str) 
             @if let Some(floor) = drawn.floor {
                 (line((x - 1.5, y.at(mb(floor))), (x + width + 1.5, y.at(mb(floor))), "floor"))
             }
-            (text(x + width / 2.0, high - 4.0, "middle", "factor", &factor_words(drawn)))
+            (text(x + width / 2.0, high - 4.0, "middle", "factor", &format_factor(drawn)))
         }
     }
 }

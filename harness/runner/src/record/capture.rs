@@ -259,13 +259,13 @@ impl TrafficSummary {
         let planes = summary.learning_bytes + summary.replication_bytes;
         summary.transport_difference =
             (captured && planes > 0).then(|| planes.abs_diff(summary.transport_bytes) as f64 / planes as f64);
-        summary.valid = summary.doubt().is_none();
+        summary.valid = summary.problem().is_none();
         summary
     }
 
     /// Returns the reason why the counts are invalid, if they are.
     #[must_use]
-    pub fn doubt(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<String> {
         if self.dropped_packets > 0 {
             return Some(format!("the kernel dropped {} packets of the captures", self.dropped_packets));
         }
@@ -329,16 +329,16 @@ mod tests {
     #[test]
     fn drops_and_differences_make_a_trial_invalid() {
         let dropped = summary(&captured(100_000, 3));
-        assert!(!dropped.valid && dropped.doubt().unwrap().contains("dropped 3 packets"));
+        assert!(!dropped.valid && dropped.problem().unwrap().contains("dropped 3 packets"));
         let differs = summary(&captured(99_000, 0));
-        assert!(!differs.valid && differs.doubt().unwrap().contains("differs"), "{differs:?}");
+        assert!(!differs.valid && differs.problem().unwrap().contains("differs"), "{differs:?}");
     }
 
     #[test]
     fn a_capture_that_ended_early_makes_a_trial_invalid_and_one_offload_makes_it_inexact() {
         let mut early = captured(100_000, 0);
         early.interval.failure = Some("the interface is gone".into());
-        assert_eq!(summary(&early).doubt().as_deref(), Some("the capture ended early on 1 of the nodes"));
+        assert_eq!(summary(&early).problem().as_deref(), Some("the capture ended early on 1 of the nodes"));
         let mut offloaded = captured(100_000, 0);
         assert!(!summary(&offloaded).exact);
         offloaded.interval.exact = true;

@@ -82,11 +82,12 @@ impl Totals {
             totals.learning_bytes += both_lanes(&job.learning);
             totals.replication_bytes += replication_bytes;
             totals.work_bytes += work_bytes(&job.replication);
-            let (replication, all): &mut (u64, u64) = by_node.entry(node).or_default();
-            *replication += replication_bytes;
-            *all += replication_bytes + both_lanes(&job.learning);
-            totals.busiest_node_bytes = totals.busiest_node_bytes.max(*replication);
-            totals.busiest_sender_bytes = totals.busiest_sender_bytes.max(*all);
+            let own: &mut Self = by_node.entry(node).or_default();
+            own.replication_bytes += replication_bytes;
+            own.learning_bytes += both_lanes(&job.learning);
+            totals.busiest_node_bytes = totals.busiest_node_bytes.max(own.replication_bytes);
+            totals.busiest_sender_bytes =
+                totals.busiest_sender_bytes.max(own.replication_bytes + own.learning_bytes);
         }
         totals
     }

@@ -78,9 +78,16 @@ pub struct Failovers {
     injections: Vec<Injection>,
     leaderships: BTreeMap<Epoch, Leadership>,
     suspicions: BTreeSet<(u64, NodeId)>,
-    /// Suspicions of a known aggregator, as (time, suspecting node, suspected epoch).
-    suspected: Vec<(u64, NodeId, Epoch)>,
+    suspected: Vec<Suspicion>,
     gone: BTreeSet<NodeId>,
+}
+
+/// A node's suspicion of an aggregator that it knew.
+#[derive(Debug, Clone, Copy)]
+struct Suspicion {
+    at_ns: u64,
+    by: NodeId,
+    of: Epoch,
 }
 
 impl Failovers {
@@ -89,7 +96,7 @@ impl Failovers {
         match event {
             NodeEvent::Store(StoreEvent::Suspected { epoch, .. }) => {
                 self.suspicions.insert((at_ns, node));
-                self.suspected.extend(epoch.map(|epoch| (at_ns, node, epoch)));
+                self.suspected.extend(epoch.map(|of| Suspicion { at_ns, by: node, of }));
             }
             NodeEvent::Store(StoreEvent::AggregatorChanged { epoch: Some(epoch) }) => {
                 let known = self.leadership(*epoch).known.entry(node).or_insert(at_ns);
@@ -127,7 +134,7 @@ impl Failovers {
 
     /// Records how long it took to inject the last fault on `node`. This duration is the uncertainty of the
     /// time at which the fault took effect.
-    pub fn took(&mut self, duration_ns: u64, node: NodeId) {
+    pub fn record_injection_time(&mut self, duration_ns: u64, node: NodeId) {
         if let Some(injection) = self.injections.iter_mut().rfind(|injection| injection.nodes.contains(&node))
         {
             injection.uncertainty_ns = injection.uncertainty_ns.max(duration_ns);
@@ -173,8 +180,7 @@ impl Failovers {
                 .iter()
                 .any(|injection| injection.at_ns <= at_ns && injection.nodes.contains(&node))
         };
-        let is_false =
-            |(at_ns, by, of): &&(u64, NodeId, Epoch)| !affected(*by, *at_ns) && !affected(of.node, *at_ns);
+        let is_false = |it: &&Suspicion| !affected(it.by, it.at_ns) && !affected(it.of.node, it.at_ns);
         self.suspected.iter().filter(is_false).count() as u64
     }
 
@@ -439,8 +445,8 @@ mod tests {
         assert_eq!((failovers.injected_ns(NodeId(1)), failovers.injected_ns(NodeId(2))), (Some(1100), None));
         observe(&mut failovers, &failover_events(2600, epoch(2, 2)));
         observe(&mut failovers, &[(2700, 3, changed(epoch(2, 2))), (2650, 4, changed(epoch(2, 2)))]);
-        failovers.took(30, NodeId(1));
-        failovers.took(20, NodeId(1));
+        failovers.record_injection_time(30, NodeId(1));
+        failovers.record_injection_time(20, NodeId(1));
         let row = |uncertainty_ns| {
             let all = [1, 2, 3, 4].map(|node| (NodeId(node), uncertainty_ns + node));
             failovers.rows(&all.into()).remove(0)

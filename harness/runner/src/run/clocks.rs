@@ -103,7 +103,7 @@ impl ClockBook {
 
     /// Translates the timestamp `node_ns` of `node` to our clock. Returns it unchanged if the offset is
     /// unknown.
-    pub(super) fn here(&mut self, node: NodeId, node_ns: u64) -> u64 {
+    pub(super) fn on_controller_clock(&mut self, node: NodeId, node_ns: u64) -> u64 {
         let Some(Offset { offset_ns, uncertainty_ns }) = self.offset(node, node_ns) else { return node_ns };
         if let Some(clock) = self.nodes.get_mut(&node) {
             clock.worst_ns = clock.worst_ns.max(uncertainty_ns);
@@ -178,8 +178,8 @@ impl Controller {
     }
 
     /// Translates the timestamp `node_ns` of `node` to our clock.
-    pub(super) fn here(&mut self, node: NodeId, node_ns: u64) -> u64 {
-        if self.placement.shares_clock() { node_ns } else { self.clocks.here(node, node_ns) }
+    pub(super) fn on_controller_clock(&mut self, node: NodeId, node_ns: u64) -> u64 {
+        if self.placement.shares_clock() { node_ns } else { self.clocks.on_controller_clock(node, node_ns) }
     }
 }
 
@@ -201,16 +201,16 @@ mod tests {
     #[test]
     fn remote_timestamps_are_translated_within_the_uncertainty() {
         let mut book = ClockBook::default();
-        assert_eq!(book.here(NODE, 5), 5, "nothing is known of it");
+        assert_eq!(book.on_controller_clock(NODE, 5), 5, "nothing is known of it");
         sample(&mut book, 1000, 400_000);
         sample(&mut book, 2000, 20_000);
         sample(&mut book, 3000, 600_000);
-        assert_eq!(book.here(NODE, DAY_NS + 12_000), 12_000);
+        assert_eq!(book.on_controller_clock(NODE, DAY_NS + 12_000), 12_000);
         assert_eq!(book.uncertainties_ns()[&NODE], 10_000, "half of the quickest");
         // A minute later, drift has made the fastest probe less accurate than a new, slower one.
         let minute_ns = 60_000_000_000;
         sample(&mut book, minute_ns, 600_000);
-        assert_eq!(book.here(NODE, DAY_NS + minute_ns), minute_ns);
+        assert_eq!(book.on_controller_clock(NODE, DAY_NS + minute_ns), minute_ns);
         assert_eq!(book.uncertainties_ns()[&NODE], 300_000 + 300_000 / DRIFT_PER_NS);
     }
 

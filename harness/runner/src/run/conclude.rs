@@ -133,7 +133,7 @@ impl Controller {
 
     /// Writes the tables common to all runs, and adds the figures derived from them to `summary`.
     fn write_tables(&mut self, summary: &mut RunSummary) -> anyhow::Result<()> {
-        let lives = self.cluster.lives();
+        let incarnations = self.cluster.incarnations();
         let row = |(node, view): &(NodeId, &NodeView)| {
             let (status, offer, usage) = (view.status.as_ref(), view.resources, view.usage());
             let job_cpu_ns = view
@@ -149,12 +149,12 @@ impl Controller {
                 ..node_of(*node, view.count, &view.state(), view.as_of, status, offer)
             }
         };
-        let nodes: Vec<rows::Node> = lives.iter().map(row).collect();
-        let traffic: Vec<rows::Traffic> = lives
+        let nodes: Vec<rows::Node> = incarnations.iter().map(row).collect();
+        let traffic: Vec<rows::Traffic> = incarnations
             .iter()
             .flat_map(|(node, view)| traffic_of(*node, view.begin.as_ref(), view.status.as_ref()))
             .collect();
-        let usages: Vec<Usage> = lives.iter().filter_map(|(_, view)| view.usage()).collect();
+        let usages: Vec<Usage> = incarnations.iter().filter_map(|(_, view)| view.usage()).collect();
         let failovers = self.failovers.rows(&self.clocks.uncertainties_ns());
         let totals = self.traffic_totals();
         summary.rss_peak_bytes = usages.iter().map(|usage| usage.rss_peak_bytes.max(usage.rss_bytes)).max();
@@ -162,20 +162,20 @@ impl Controller {
         summary.failovers = FailoverSummary::of(&failovers);
         summary.traffic = TrafficSummary::of(&totals);
         summary.throttled_nodes = self.manifest.hosts.iter().filter(|host| host.throttled).count() as u64;
-        self.warn_of(summary);
+        self.warn_if_unreliable(summary);
         self.recorder.capture_totals(&totals)?;
         self.recorder.finish(&Last { nodes: &nodes, traffic: &traffic, failovers: &failovers })
     }
 
     /// Warns about anything that makes the figures unreliable.
-    fn warn_of(&self, summary: &RunSummary) {
+    fn warn_if_unreliable(&self, summary: &RunSummary) {
         if summary.events_lost > 0 {
             let lost = summary.events_lost;
             self.progress.warn(&format!(
                 "the tables lack rows: nodes dropped {lost} events that this program did not read in time"
             ));
         }
-        if let Some(reason) = summary.traffic.doubt() {
+        if let Some(reason) = summary.traffic.problem() {
             self.progress.warn(&format!("the byte counts of this trial are not valid: {reason}"));
         }
         if summary.failovers.uncertain > 0 {
@@ -214,7 +214,7 @@ impl Controller {
     /// Asks live nodes to finish and waits for them to exit. SIGINT or SIGTERM cancels the wait.
     async fn finish(&mut self) -> anyhow::Result<()> {
         self.ending = true;
-        self.leave_away();
+        self.cancel_restarts();
         // Members of an external system such as etcd accept no commands and send no final status. So read
         // their resource usage now, and then kill them.
         let others = self.trial.plan.peer().is_some();

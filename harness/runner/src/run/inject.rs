@@ -74,7 +74,7 @@ impl Controller {
                         self.to_wipe.insert(*node);
                     }
                     if let Some(after_ns) = fault.kind.restart_after_ns() {
-                        self.comes_back(*node, Duration::from_nanos(after_ns));
+                        self.schedule_restart(*node, Duration::from_nanos(after_ns));
                     }
                     if let Some(epoch) = self.cluster.aggregator.filter(|epoch| epoch.node == *node) {
                         self.leaderless.crashed(at_ns, epoch);
@@ -139,7 +139,7 @@ impl Controller {
         let Cut { node, took_ns, done } = cut;
         done?;
         self.placement.without_power(node);
-        self.failovers.took(took_ns, node);
+        self.failovers.record_injection_time(took_ns, node);
         self.progress.note(&format!("the power of node {node} is cut"));
         Ok(())
     }

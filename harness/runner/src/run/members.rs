@@ -16,7 +16,7 @@ impl Controller {
         self.entries.insert(node, entry);
         self.members_change()?;
         // Announce the node before it connects, so that its peers accept it.
-        self.tell_peers(None);
+        self.send_members(None);
         self.launch(node, 1)
     }
 
@@ -35,7 +35,7 @@ impl Controller {
         self.cluster.joined(newcomer);
         self.entries.insert(newcomer, Entry::Joins);
         self.members_change()?;
-        self.tell_peers(Some(node));
+        self.send_members(Some(node));
         self.launch(newcomer, 1)
     }
 
@@ -105,7 +105,7 @@ impl Controller {
 
     /// Sends the member list to all running nodes. If `asked_by` names a node, the list also answers that
     /// node's request to add a member.
-    pub(super) fn tell_peers(&self, asked_by: Option<NodeId>) {
+    pub(super) fn send_members(&self, asked_by: Option<NodeId>) {
         let nodes = self.peers();
         // Skip nodes that have not sent `Hello` yet. They get the list with their start command.
         for node in self.cluster.running().into_iter().filter(|node| self.introduced.contains(node)) {

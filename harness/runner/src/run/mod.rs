@@ -401,7 +401,7 @@ impl Controller {
     /// If the run cannot continue.
     pub(crate) async fn step(&mut self) -> anyhow::Result<Step> {
         self.reap()?;
-        self.bring_back()?;
+        self.restart_due_nodes()?;
         let next_ns = self.timeline.next_ns().filter(|_| !self.cluster.is_over());
         tokio::select! {
             biased;
@@ -425,7 +425,7 @@ impl Controller {
                 self.greet(node, version)?;
             }
             Incoming::Message(FromNode::Event { at_ns: node_ns, event }) => {
-                let at_ns = self.here(node, node_ns);
+                let at_ns = self.on_controller_clock(node, node_ns);
                 self.event(node, at_ns, node_ns, &event)?;
                 return Ok(Step::Event { node, at_ns, event: Box::new(event) });
             }
@@ -435,17 +435,17 @@ impl Controller {
             }
             Incoming::Message(FromNode::Capture(mut captured)) => {
                 let interval = &mut captured.interval;
-                interval.from_ns = self.here(node, interval.from_ns);
-                interval.until_ns = self.here(node, interval.until_ns);
+                interval.from_ns = self.on_controller_clock(node, interval.from_ns);
+                interval.until_ns = self.on_controller_clock(node, interval.until_ns);
                 self.captured(node, &captured)?;
             }
             Incoming::Message(FromNode::Signalled { signal, at_ns, usage }) => {
-                let at_ns = self.here(node, at_ns);
+                let at_ns = self.on_controller_clock(node, at_ns);
                 tracing::debug!("node {node} was sent {signal:?}");
                 // Record the memory and CPU usage only for members of an external system such as etcd. The
                 // harness's own nodes report theirs in their status.
                 if let Some(usage) = usage.filter(|_| self.trial.plan.peer().is_some()) {
-                    self.cluster.uses(node, usage);
+                    self.cluster.record_usage(node, usage);
                 }
                 if signal != Signal::Continue {
                     self.failovers.reached(at_ns, node);
@@ -592,7 +592,7 @@ impl Controller {
         self.timeline.died(node);
         self.failovers.gone(node);
         if self.restarting.contains_key(&node) && !self.ending {
-            self.cluster.away(node, how.clone());
+            self.cluster.record_pending_restart(node, how.clone());
         } else {
             self.cluster.gone(node, how.clone(), expected);
         }
@@ -604,7 +604,7 @@ impl Controller {
         }
         self.recorder.controller_event(&ControllerEvent::NodeGone { target: node, how, expected })?;
         if self.cluster.has_departed(node) && !self.ending {
-            self.tell_peers(None);
+            self.send_members(None);
         }
         // The node may have been the last one that was still starting. If its exit was expected, the cluster
         // is ready now. An unexpected exit must fail the startup instead.
@@ -652,7 +652,7 @@ impl Controller {
             if self.trial.plan.peer().is_none() {
                 self.links.send(node, ToNode::Status { request_id: self.requests });
             } else if let Some(usage) = self.placement.usage(node) {
-                self.cluster.uses(node, usage);
+                self.cluster.record_usage(node, usage);
             }
         }
     }

@@ -17,14 +17,14 @@ const NOT_RESTARTED: &str = "killed, not restarted";
 impl Controller {
     /// Schedules the restart of a killed node. It keeps its id if its store is on disk, and is replaced by a
     /// new node otherwise.
-    pub(super) fn comes_back(&mut self, node: NodeId, after: Duration) {
+    pub(super) fn schedule_restart(&mut self, node: NodeId, after: Duration) {
         let remembers = self.trial.plan.disk.is_some();
         let waiting = if remembers { &mut self.restarting } else { &mut self.replacing };
         waiting.insert(node, Instant::now() + after);
     }
 
     /// Kills `node` and keeps it down until [`start_again`](Self::start_again) is called.
-    pub(crate) fn kill_for_a_while(&mut self, node: NodeId) -> anyhow::Result<()> {
+    pub(crate) fn kill_until_restarted(&mut self, node: NodeId) -> anyhow::Result<()> {
         self.restarting.insert(node, Instant::now() + NEVER);
         self.inject(
             Fault { kind: Kind::Kill, who: Who::Node(node), when: When::Time(0), lasts_ns: None },
@@ -33,7 +33,7 @@ impl Controller {
     }
 
     /// Makes all pending restarts due now.
-    pub(crate) fn return_now(&mut self) {
+    pub(crate) fn expedite_restarts(&mut self) {
         let now = Instant::now();
         self.restarting.values_mut().for_each(|at| *at = now.min(*at));
     }
@@ -44,7 +44,7 @@ impl Controller {
     }
 
     /// Restarts the nodes whose downtime is over.
-    pub(super) fn bring_back(&mut self) -> anyhow::Result<()> {
+    pub(super) fn restart_due_nodes(&mut self) -> anyhow::Result<()> {
         let now = Instant::now();
         let due = |node: &NodeId| self.restarting.get(node).is_some_and(|at| *at <= now);
         // Restart only nodes whose old process has exited, because that process holds the sockets and the
@@ -68,7 +68,7 @@ impl Controller {
     }
 
     /// Cancels pending restarts at the end of the run.
-    pub(super) fn leave_away(&mut self) {
+    pub(super) fn cancel_restarts(&mut self) {
         for node in self.cluster.restarting() {
             self.cluster.gone(node, NOT_RESTARTED.into(), true);
         }

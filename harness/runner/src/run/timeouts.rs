@@ -18,25 +18,25 @@ const SLOWEST_BYTES_PER_MS: u64 = 5000;
 
 /// If more than this time passes between two calls of [`Awake::at`], the controller is assumed to have been
 /// suspended. The excess is not counted.
-const LONGEST_LOOK: Duration = Duration::from_secs(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A stopwatch that leaves out the time during which the controller was suspended, for example by Ctrl-Z.
 /// Otherwise a suspension would look as if the nodes had stalled.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Awake {
-    looked: Instant,
+    polled_at: Instant,
     spent: Duration,
 }
 
 impl Awake {
     pub(crate) fn since(now: Instant) -> Self {
-        Self { looked: now, spent: Duration::ZERO }
+        Self { polled_at: now, spent: Duration::ZERO }
     }
 
-    /// Returns the time spent awake. Must be called at least every [`LONGEST_LOOK`].
+    /// Returns the time spent awake. Must be called at least every [`MAX_POLL_INTERVAL`].
     pub(crate) fn at(&mut self, now: Instant) -> Duration {
-        self.spent += now.saturating_duration_since(self.looked).min(LONGEST_LOOK);
-        self.looked = now;
+        self.spent += now.saturating_duration_since(self.polled_at).min(MAX_POLL_INTERVAL);
+        self.polled_at = now;
         self.spent
     }
 }

@@ -106,8 +106,8 @@ impl MetricsAt {
             return refuse(&problem, "use a lower port");
         }
         match plan.tcp_ports().into_iter().find(|taken| self.ip.is_none() && taken.port == self.port) {
-            Some(TcpPort { whose, option, .. }) => {
-                refuse(&format!("already used for {whose} ({option})"), "use another port")
+            Some(TcpPort { purpose, option, .. }) => {
+                refuse(&format!("already used for {purpose} ({option})"), "use another port")
             }
             None => Ok(()),
         }

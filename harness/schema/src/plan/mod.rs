@@ -126,7 +126,7 @@ pub struct TcpPort {
     /// The option that sets the port.
     pub option: &'static str,
     /// What the port is used for, for error messages.
-    pub whose: &'static str,
+    pub purpose: &'static str,
 }
 
 /// Whether stored data survives a restart of the node.
@@ -385,7 +385,7 @@ impl Plan {
             (self.backend.shared.fast_failover, replication, "liveness connections"),
         ];
         let used = listening.into_iter().filter(|(is_used, ..)| *is_used);
-        used.map(|(_, (port, option), whose)| TcpPort { port, option, whose }).collect()
+        used.map(|(_, (port, option), purpose)| TcpPort { port, option, purpose }).collect()
     }
 
     /// Returns the strategy for sending a blob to several nodes. If all nodes share one medium, such as a

@@ -166,7 +166,7 @@ impl Repeated {
         // Take the timestamp first, so that no effect of the fault precedes it.
         let injection = Injection { at_ns: clock::monotonic_ns(), epoch, survivors };
         match self.elections.fault {
-            ElectionFault::Kill => run.kill_for_a_while(killed)?,
+            ElectionFault::Kill => run.kill_until_restarted(killed)?,
             ElectionFault::Stop => run.inject(against(killed, Kind::Stop), &[killed])?,
             ElectionFault::Partition => {
                 run.inject(against(killed, Kind::Partition), &[killed])?;

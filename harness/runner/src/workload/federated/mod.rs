@@ -66,7 +66,7 @@ pub(crate) struct Federated {
     job: Config,
     awake: Option<Awake>,
     /// When the job last made progress.
-    heard: Duration,
+    last_progress: Duration,
     /// Number of attempts since the job last made progress. An attempt is the start of a round, or a try to
     /// rebuild a node's lost store that fails because too few other stores are intact.
     attempts: u32,
@@ -106,7 +106,7 @@ impl Workload for Federated {
                 Step::Nothing => {}
             }
             if run.start_ns.is_some() && !was_ready {
-                (self.heard, self.started) = (self.now(), Some(Instant::now()));
+                (self.last_progress, self.started) = (self.now(), Some(Instant::now()));
             }
             if self.before_fault.is_none() && run.has_injected() {
                 self.before_fault = Some(self.whole_rounds().unwrap_or_else(|| totals(run)));
@@ -154,9 +154,11 @@ impl Workload for Federated {
 
     fn finish(&mut self, run: &Controller, summary: &mut Summary) -> anyhow::Result<()> {
         let cluster = &run.cluster;
-        let lives = cluster.lives();
-        let sent: Sent =
-            lives.iter().map(|(_, view)| Sent::during_job(view.begin.as_ref(), view.status.as_ref())).sum();
+        let incarnations = cluster.incarnations();
+        let sent: Sent = incarnations
+            .iter()
+            .map(|(_, view)| Sent::during_job(view.begin.as_ref(), view.status.as_ref()))
+            .sum();
         let (size, rounds) = (summary.checkpoint_bytes.unwrap_or(0), cluster.own_rounds().len() as u64);
         let checkpoints = cluster.puts.len() as u64;
         let duration = Duration::from_nanos(summary.run.elapsed_ns.saturating_sub(run.start_ns.unwrap_or(0)));
@@ -166,13 +168,14 @@ impl Workload for Federated {
         summary.learning_ws_per_round = per(sent.learning_bytes, rounds * run.trial.plan.workers() * size);
         summary.busiest_node_bytes_per_round = totals(run).busiest_sender_bytes.checked_div(rounds);
         summary.replication_s_per_checkpoint = per(sent.replication_bytes, checkpoints * size);
-        let usages = || lives.iter().filter_map(|(_, view)| view.status.as_ref()).map(|status| status.usage);
+        let usages =
+            || incarnations.iter().filter_map(|(_, view)| view.status.as_ref()).map(|status| status.usage);
         let per_checkpoint = |of: fn(Usage) -> u64| usages().map(of).sum::<u64>().checked_div(checkpoints);
         summary.hash_ns_per_checkpoint = per_checkpoint(|usage| usage.work.hash_ns);
         summary.encode_ns_per_checkpoint = per_checkpoint(|usage| usage.work.encode_ns);
         summary.decode_ns_per_checkpoint = per_checkpoint(|usage| usage.work.decode_ns);
         if matches!(run.trial.plan.workload, WorkloadPlan::Flower(_)) {
-            let statuses = lives.iter().filter_map(|(_, view)| view.status.as_ref());
+            let statuses = incarnations.iter().filter_map(|(_, view)| view.status.as_ref());
             summary.flower = statuses.map(|status| status.flower_memory).reduce(FlowerMemory::max);
         }
         Ok(())
@@ -184,7 +187,7 @@ impl Federated {
         Self {
             job,
             awake: None,
-            heard: Duration::ZERO,
+            last_progress: Duration::ZERO,
             attempts: 0,
             newest_round: 0,
             aggregators: 0,
@@ -214,7 +217,7 @@ impl Federated {
     /// Records an event. Returns the run's outcome if the event ends the run, and `None` otherwise.
     fn observe(&mut self, run: &mut Controller, event: &NodeEvent) -> anyhow::Result<Option<Ending>> {
         if is_progress(event) {
-            (self.heard, self.attempts) = (self.now(), 0);
+            (self.last_progress, self.attempts) = (self.now(), 0);
         }
         match event {
             NodeEvent::Federated(Event::RoundStarted { round, workers, .. }) => {
@@ -232,8 +235,8 @@ impl Federated {
             // lost store keeps being retried, or if the run has Byzantine nodes, which can prolong a transfer
             // for ever.
             NodeEvent::Node(Lifecycle::Transferring) if self.attempts <= 2 && !has_byzantine_nodes(run) => {
-                self.heard = self.now();
-                self.completed = self.completed.map(|_| self.heard);
+                self.last_progress = self.now();
+                self.completed = self.completed.map(|_| self.last_progress);
             }
             NodeEvent::Federated(Event::JobFailed { reason, .. }) => {
                 return Ok(Some(Ending::Failed(reason.clone())));
@@ -242,7 +245,7 @@ impl Federated {
                 (self.completed, self.ended) = (Some(self.now()), Some(Instant::now()));
                 // Restart the killed nodes now, so that the traffic of their recovery is included in the
                 // run's cost.
-                run.return_now();
+                run.expedite_restarts();
                 run.ask_all();
             }
             NodeEvent::Federated(Event::Restored { epoch, from, digest }) => {
@@ -303,7 +306,7 @@ impl Federated {
                 "no round finished during {MAX_FAILOVERS_PER_ROUND} failovers; use an --election-timeout that outlasts the network's outages"
             )));
         }
-        if run.start_ns.is_some() && now.saturating_sub(self.heard) > run.timeouts.stall {
+        if run.start_ns.is_some() && now.saturating_sub(self.last_progress) > run.timeouts.stall {
             let stall = show_ns(nanoseconds(run.timeouts.stall));
             return Some(Ending::Failed(format!(
                 "the job made no progress for {stall}{}",
@@ -388,7 +391,7 @@ fn has_byzantine_nodes(run: &Controller) -> bool {
 }
 
 fn totals(run: &Controller) -> Totals {
-    Totals::of(&run.cluster.lives(), run.cluster.puts.len() as u64)
+    Totals::of(&run.cluster.incarnations(), run.cluster.puts.len() as u64)
 }
 
 fn describe_ending(run: &Controller, job: &Config, ending: &Ending) -> String {

@@ -222,7 +222,7 @@ impl Service {
     /// Repairs all faults, waits until restarted nodes are back, and gives the cluster time to recover.
     async fn recover(&mut self, run: &mut Controller) -> anyhow::Result<Option<Ending>> {
         run.repair()?;
-        run.return_now();
+        run.expedite_restarts();
         let deadline = Instant::now() + run.timeouts.start;
         while !(run.cluster.restarting().is_empty() && run.cluster.starting().is_empty()) {
             if let Some(ending) = self.step(run).await? {
