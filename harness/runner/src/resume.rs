@@ -68,7 +68,7 @@ impl Earlier {
         let candidates = store.map_or_else(|| vec![dir.join(STORE), named], |store| vec![store.into()]);
         let store = candidates.iter().find(|store| store.join(disk::CLUSTER_FILE).exists()).cloned();
         let store = store.ok_or_else(|| {
-            let polled_at = candidates.last().map(|store| store.display().to_string()).unwrap_or_default();
+            let looked = candidates.last().map(|store| store.display().to_string()).unwrap_or_default();
             refuse(format!("its stores are not in {looked}"), "name their folder with --store")
         })?;
         disk::lock(&store).map_err(|Usage(reason)| {
