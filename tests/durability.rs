@@ -261,7 +261,10 @@ fn a_new_cluster_resumes_from_one_survivor() {
     let refused = start_in(tempfile::tempdir().unwrap(), &resume).wait();
     assert!(refused.code() == 2 && refused.text().contains("with --accept-loss"), "{}", refused.text());
 
-    let preview = |from: &str| run(&[&resume[..], &["--accept-loss", "--dry-run", "--from", from]].concat());
+    let preview = |from: &str| {
+        let words = [&resume[..], &["--accept-loss", "--dry-run", "--from", from]].concat();
+        start_in(tempfile::tempdir().unwrap(), &words).wait()
+    };
     let entries = || std::fs::read_dir(&old).unwrap().count();
     let (entries_before, shown, refused) = (entries(), preview("5"), preview("1"));
     assert!(shown.code() == 0 && shown.text().contains("the source is node 5"), "{}", shown.text());
