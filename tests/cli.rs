@@ -119,7 +119,7 @@ fn usage_errors_name_option_value_and_remedy() {
         ("--backend raft-subset --voters 11", "error: --voters 11: there are only 10 nodes; use 1 to 10"),
         (
             "--backend raft-subset --voter-grace 0",
-            "error: --voter-grace 0ms: one late heartbeat would get a voter replaced",
+            "error: --voter-grace 0ms: one late heartbeat would cost a voter its vote",
         ),
         (
             "--backend raft-subset --suitability 11:cpu=1",

@@ -286,6 +286,7 @@ fn shipped_experiments_are_listed_and_shown_with_their_commands() {
         "matched",
         "churn",
         "consecutive",
+        "shrinking",
         "subset-k",
         "stragglers",
         "scale",

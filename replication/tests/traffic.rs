@@ -238,7 +238,7 @@ async fn raft_digest_with_reuse() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_subset_inline() {
-    let three = RaftSubset { voters: 3, voter_grace: Duration::from_secs(10) };
+    let three = RaftSubset { voters: 3 };
     let cost = cost(raft(three, Payload::Inline), Sender::Store, 3).await;
     assert!(cost.all <= 1.07 * 2.0, "{} S", cost.all);
 }

@@ -105,7 +105,7 @@ fn raft(options: impl Into<replication::AnyOptions>, payload: Payload) -> StoreC
 /// Returns every backend, with a name for its seed files.
 fn backends() -> [(&'static str, StoreConfig); 7] {
     let (nodes, heartbeat_ms, min_put_timeout_ms, retained, seed) = (nodes(), 60, 3000, DEFAULT_RETAINED, 1);
-    let subset = RaftSubset { voters: 3, voter_grace: Duration::from_secs(1) };
+    let subset = RaftSubset { voters: 3 };
     let settings = Settings::new(Gossip {
         replicas: 3,
         fan_out: 2,

@@ -51,13 +51,23 @@ impl RecoverArgs {
                 found?.with_context(|| format!("{} is empty; use another host", store.path.display()))?
             }
         };
-        let peers = running_peers(file, node).await?;
-        let voters = file.roster.hosts.iter().filter(|host| !host.joining).count();
-        let is_majority = |peers: usize| peers > 0 && 2 * (peers + 1) > voters;
+        let mut peers = running_peers(file, node).await?;
+        let mut voters: Vec<_> =
+            file.roster.hosts.iter().filter(|host| !host.joining).map(|host| host.node).collect();
+        let mut remedy = "start this host again";
+        if let Some(log) = survivor.log().filter(|_| file.store.voter_grace_s.is_some()) {
+            // Demoted hosts cannot elect a leader, however many of them run.
+            voters = log.voters;
+            peers.retain(|peer| voters.contains(&peer.node));
+            remedy =
+                "start this host again. If they elect no leader, repeat this on the host that failed last";
+        }
+        let own_vote = usize::from(voters.contains(&node));
+        let is_majority = |peers: usize| peers > 0 && 2 * (peers + own_vote) > voters.len();
         let intact: Vec<_> = peers.iter().filter(|peer| peer.has_store).map(|peer| peer.node).collect();
         if is_majority(intact.len()) {
             bail!(BadInput(format!(
-                "other hosts are running (nodes: {}), and are a majority with this one; start this host again",
+                "other hosts are running (nodes: {}), and are a majority with this one; {remedy}",
                 list(intact)
             )));
         }

@@ -175,7 +175,8 @@ impl ClusterFile {
              version = {version}\nrecoveries = {recoveries}\nremoved = {:?}\n{trainers}\n\
              # UDP ports of hosts whose address has none. A host with port P uses P and P + 1.\n\
              replication_port = {}\nlearning_port = {}\n\n\
-             # The same on every host: election_timeout_ms, heartbeat_ms, compression, fast_failover.\n\
+             # The same on every host: election_timeout_ms, heartbeat_ms, compression, fast_failover,\n\
+             # voter_grace_s, min_voters.\n\
              [store]\n{}",
             toml::Value::from(id.as_str()),
             String::from(secrets.own),

@@ -21,6 +21,8 @@ pub enum Role {
     Follower,
     /// The host was added to the cluster, but does not vote yet.
     Joining,
+    /// The host lost its vote because it was unreachable. It gets it back when it has caught up.
+    Demoted,
 }
 
 impl fmt::Display for Role {
@@ -29,6 +31,7 @@ impl fmt::Display for Role {
             Self::Leader => "leader",
             Self::Follower => "follower",
             Self::Joining => "joining",
+            Self::Demoted => "demoted",
         })
     }
 }
@@ -120,11 +123,13 @@ impl Status {
         own.or((self.health == Health::Unavailable).then_some(&self.verdict))
     }
 
-    /// Whether the cluster is healthy, and no host is still joining or catching up.
+    /// Whether the cluster is healthy, and every host votes and has caught up.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.health == Health::Healthy
-            && self.hosts.iter().all(|host| host.role != Role::Joining && host.missing_bytes == Some(0))
+            && self.hosts.iter().all(|host| {
+                matches!(host.role, Role::Leader | Role::Follower) && host.missing_bytes == Some(0)
+            })
     }
 
     /// Computes the cluster's health, as seen by `node`, from the status of each host and the `copies` of all
@@ -145,7 +150,8 @@ impl Status {
         let (health, tolerates, verdict) = match quorum {
             None => unavailable("this host has not joined its cluster yet".into()),
             Some(Quorum { needed, .. }) if voters < needed => {
-                unavailable(format!("a write needs {needed} working hosts, and there are {voters}"))
+                let hosts = if working(Role::Demoted) > 0 { "hosts that vote" } else { "hosts" };
+                unavailable(format!("a write needs {needed} working {hosts}, and there are {voters}"))
             }
             Some(_) if working(Role::Leader) == 0 => unavailable("there is no working leader".into()),
             Some(Quorum { needed, tolerated_losses }) => {

@@ -3,11 +3,13 @@
 use std::fmt;
 
 use replication::store::settings::Shared;
-use replication::{Compression, Exchange, Payload, Settings};
+use replication::{Autopilot, Compression, Exchange, Payload, Settings};
 use serde::{Deserialize, Serialize};
 
 const NS_PER_MS: u64 = 1_000_000;
 const DEFAULT_ELECTION_TIMEOUT_MS: [u32; 2] = [1000, 2000];
+/// The fewest voters that tolerate a failure.
+const DEFAULT_MIN_VOTERS: u32 = 3;
 const DEFAULT_HEARTBEAT_MS: u32 = 100;
 
 /// The `[store]` table of the cluster file.
@@ -25,6 +27,10 @@ pub struct StoreOptions {
     /// Whether hosts keep a TCP connection to the leader, to detect a leader crash before the election
     /// timeout.
     pub fast_failover: Option<bool>,
+    /// How long a host may be unreachable before it loses its vote, in seconds. By default it never does.
+    pub voter_grace_s: Option<u32>,
+    /// The number of voters below which dead hosts keep their vote; 3 by default.
+    pub min_voters: Option<u32>,
 }
 
 impl StoreOptions {
@@ -49,6 +55,14 @@ impl StoreOptions {
                 "heartbeat_ms = {heartbeat}: it must be above 0 and below half of the shortest election timeout \
                  ({low} ms), or one late heartbeat would start an election; change it or election_timeout_ms"
             ))
+        } else if let Some(grace) = self.voter_grace_s.filter(|grace| grace.saturating_mul(1000) < high) {
+            Err(format!(
+                "voter_grace_s = {grace}: it must cover the longest election timeout ({high} ms); use for example 60"
+            ))
+        } else if self.min_voters == Some(0) {
+            Err("min_voters = 0: no host would vote; use for example 3".into())
+        } else if self.min_voters.is_some() && self.voter_grace_s.is_none() {
+            Err("min_voters has no effect without voter_grace_s; set both or neither".into())
         } else {
             Ok(())
         }
@@ -67,6 +81,10 @@ impl StoreOptions {
             heartbeat_ns: ns(self.heartbeat_ms()),
             fast_failover: self.fast_failover.unwrap_or(false),
             adaptive: self.election_timeout_ms.is_none(),
+            autopilot: self.voter_grace_s.map(|grace| Autopilot {
+                voter_grace_ns: ns(grace) * 1000,
+                min_voters: self.min_voters.unwrap_or(DEFAULT_MIN_VOTERS),
+            }),
         };
         Settings { options: raft::Raft.into(), shared }
     }
@@ -75,6 +93,12 @@ impl StoreOptions {
 impl fmt::Display for StoreOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [low, high] = self.election_timeout_ms();
-        write!(f, "election timeout {low}-{high} ms, heartbeat {} ms", self.heartbeat_ms())
+        write!(f, "election timeout {low}-{high} ms, heartbeat {} ms", self.heartbeat_ms())?;
+        let Some(grace) = self.voter_grace_s else { return Ok(()) };
+        write!(
+            f,
+            ", voter grace {grace} s, at least {} voters",
+            self.min_voters.unwrap_or(DEFAULT_MIN_VOTERS)
+        )
     }
 }

@@ -206,12 +206,17 @@ impl Cluster {
         let leader = jobs.as_ref().and_then(|jobs| jobs.leader()).map(|epoch| epoch.node);
         let settings = self.options().settings();
         let round_trips: BTreeMap<_, _> = self.planes.replication.round_trips().into_iter().collect();
+        let voters = jobs.iter().flat_map(|jobs| jobs.store().status().voters).collect::<BTreeSet<_>>();
+        let is_demoted =
+            |node| settings.shared.autopilot.is_some() && !voters.is_empty() && !voters.contains(&node);
         let describe = |(host, report): (Host, Option<Report>)| HostStatus {
             node: host.node,
             role: if leader == Some(host.node) {
                 Role::Leader
             } else if host.joining {
                 Role::Joining
+            } else if is_demoted(host.node) {
+                Role::Demoted
             } else {
                 Role::Follower
             },

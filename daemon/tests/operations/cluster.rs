@@ -55,6 +55,40 @@ fn status_and_the_log_follow_a_host_that_fails_and_returns() {
 }
 
 #[test]
+fn dead_hosts_lose_their_vote_and_get_it_back() {
+    let mut hosts = Hosts::new();
+    hosts.ok(1, &format!("checkpoint-store cluster {0}1 {0}2 {0}3 {0}4 {0}5", hosts.network));
+    hosts.ok(1, "sed -i '/^\\[store]/a voter_grace_s = 2' cluster.toml");
+    (2..=5).for_each(|host| hosts.copy_file(1, host));
+    (1..=5).for_each(|host| hosts.start(host, &format!("--node {host}")));
+    hosts.ok(1, "checkpoint-store status --wait 60");
+    let shrink = |hosts: &mut Hosts| {
+        hosts.lead(1);
+        hosts.daemons.retain(|host, _| *host <= 3);
+        wait_for("two demotions", || {
+            (hosts.run(1, "checkpoint-store status --json").1.matches("\"demoted\"").count() == 2)
+                .then_some(())
+        });
+        hosts.exits(1, "checkpoint-store status", 1, "tolerates 1 more failure");
+        hosts.daemons.remove(&3);
+    };
+
+    shrink(&mut hosts);
+    hosts.ok(2, "checkpoint-store put --job a --round 7 cluster.toml");
+    (3..=5).for_each(|host| hosts.start(host, ""));
+    hosts.exits(1, "checkpoint-store status --wait 60", 0, "healthy: tolerates 2 more failures");
+
+    // The demoted hosts are a majority of all hosts with host 1, but do not stand in the way of a recovery.
+    shrink(&mut hosts);
+    hosts.daemons.clear();
+    (4..=5).for_each(|host| hosts.start(host, ""));
+    for host in 4..=5 {
+        wait_for("the daemon", || (hosts.run(host, "checkpoint-store member list").0 == 0).then_some(()));
+    }
+    hosts.exits(1, "checkpoint-store recover --accept-loss", 0, "a cluster of its own");
+}
+
+#[test]
 fn a_stopped_leader_transfers_leadership() {
     // The election timeout is set to ten minutes, so a new leader can only come from a leadership transfer.
     let mut hosts = Hosts::three("");

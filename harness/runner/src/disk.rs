@@ -418,7 +418,7 @@ mod tests {
         assert!(changing.contains("cannot be reused once nodes join or leave"), "{changing}");
         assert!(refused(dir, &plan(4)).contains("stores of 3 nodes, not of 4; use --nodes 3"));
         let mut subset = plan(3);
-        subset.backend.options = RaftSubset { voters: 3, voter_grace: Duration::from_nanos(1) }.into();
+        subset.backend.options = RaftSubset { voters: 3 }.into();
         assert!(refused(dir, &subset).contains("stores of raft, not of raft-subset"));
         fs::write(dir.join(CLUSTER_FILE), "{}").unwrap();
         assert!(refused(dir, &plan3).contains("cluster.json is invalid"));

@@ -206,12 +206,14 @@ impl Progress {
 fn store_line(node: NodeId, event: &StoreEvent) -> Option<String> {
     match event {
         StoreEvent::VotersChanged { lost, joined, voters } => {
-            let voters = list(voters);
+            let (count, voters) = (voters.len(), list(voters));
             Some(match (lost, joined) {
                 (Some(lost), Some(joined)) => {
                     format!("voter {lost} was replaced by node {joined}; voters: {voters}")
                 }
-                _ => format!("voters: {voters}"),
+                (Some(lost), None) => format!("node {lost} no longer votes; {count} voters remain"),
+                (None, Some(joined)) => format!("node {joined} is now one of {count} voters"),
+                (None, None) => format!("voters: {voters}"),
             })
         }
         StoreEvent::RivalAggregators { stays, yields } => Some(format!(

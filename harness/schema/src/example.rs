@@ -49,6 +49,7 @@ pub fn plan(nodes: u64) -> Plan {
             heartbeat_ns: 100_000_000,
             fast_failover: false,
             adaptive: false,
+            autopilot: None,
         },
     };
     let members = Plan::members_in(Ipv4Addr::new(127, 9, 9, 0), nodes);

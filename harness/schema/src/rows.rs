@@ -244,7 +244,7 @@ pub struct RareEvent {
     pub since_start_ns: u64,
     /// The node that reported the event.
     pub node: u64,
-    /// `voters_changed` (at bootstrap, and when a voter was replaced), `rival_aggregators` (two acted at the
+    /// `voters_changed` (at bootstrap, and when a node gains or loses its vote), `rival_aggregators` (two acted at the
     /// same time), `corrupt_blob` (a peer served bytes that do not match their digest), `false_claim` (a peer
     /// does not serve a blob that it claims to have), `admission` (a starting node waits for its peers, or
     /// rebuilds its store from them), `disk` (the node's disk is full, unresponsive, or `well` again),

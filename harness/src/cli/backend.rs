@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use replication::store::settings::{Conditions, Description, Shared};
-use replication::{Backend, Compression, Exchange, Payload, Settings};
+use replication::{Autopilot, Backend, Compression, Exchange, Payload, Settings};
 use schema::exit::Usage;
 use schema::link::Link;
 use schema::resources::Override;
@@ -14,7 +14,7 @@ use schema::units::nanoseconds;
 use workloads::federated::Policy;
 
 use super::convert::word;
-use super::values::{self, DurationRange, PolicyArg, Span};
+use super::values::{self, DurationRange, Grace, PolicyArg, Span};
 
 /// Default of `--survive`. It is the same for all backends, so that they are compared at equal fault
 /// tolerance.
@@ -142,6 +142,16 @@ pub struct BackendArgs {
     /// (--election-timeout).
     #[arg(long, help_heading = "Replication")]
     pub fast_failover: bool,
+    /// How long a voter may be unreachable before it loses its vote (seconds unless a unit is given), or "never"
+    /// [default: 10s, or twice the upper bound of --election-timeout if longer; never with ledger].
+    ///
+    /// The quorum then shrinks with the fleet. A node gets its vote back when it has returned and caught up. With
+    /// raft-subset, a spare takes its place.
+    #[arg(long, value_name = "DURATION|never", help_heading = "Replication")]
+    pub voter_grace: Option<Grace>,
+    /// Number of voters below which dead voters keep their vote [default: enough for --survive].
+    #[arg(long, value_name = "N", help_heading = "Replication")]
+    pub min_voters: Option<u32>,
     /// Policy for choosing the aggregator while no node fails.
     ///
     /// "first" keeps the elected node. "latency" transfers leadership to the node with the lowest mean
@@ -263,9 +273,32 @@ impl BackendArgs {
         for (flag, value) in &self.own.0 {
             options = options.with_flag(flag, value).map_err(|invalid| Usage(invalid.to_string()))?;
         }
-        let settings = Settings { options, shared };
+        let mut settings = Settings { options, shared };
+        settings.shared.autopilot = self.autopilot(&settings, &conditions)?;
         self.check_promise(&settings, nodes)?;
         Ok(settings)
+    }
+
+    /// Applies `--voter-grace` and `--min-voters` to the backend's default.
+    fn autopilot(&self, settings: &Settings, conditions: &Conditions) -> Result<Option<Autopilot>, Usage> {
+        let Settings { shared, .. } = settings;
+        let default = Autopilot::of(settings.description(), shared.election_timeout_hi_ns, conditions.losses);
+        let is_supported = settings.supports_autopilot(conditions.nodes);
+        let voter_grace_ns = match self.voter_grace {
+            None => shared.autopilot.filter(|_| is_supported).map(|_| default.voter_grace_ns),
+            Some(Grace::Never) => None,
+            Some(Grace::After(grace)) if is_supported => Some(nanoseconds(grace)),
+            Some(grace) => {
+                let problem = format!("with these options, {} does not decide by majority", settings.name());
+                return Err(Usage::option("--voter-grace", grace, problem, "leave it out"));
+            }
+        };
+        if let (None, Some(count)) = (voter_grace_ns, self.min_voters) {
+            let remedy = if is_supported { "give a --voter-grace" } else { "leave it out" };
+            return Err(Usage::option("--min-voters", count, "no voter would lose its vote", remedy));
+        }
+        let min_voters = self.min_voters.unwrap_or(default.min_voters);
+        Ok(voter_grace_ns.map(|voter_grace_ns| Autopilot { voter_grace_ns, min_voters }))
     }
 
     /// Checks that the store tolerates as many failures as `--survive` asks for.
@@ -362,7 +395,9 @@ mod tests {
             (2_000_000_000, 100_000_000)
         );
         let subset = plan(&["--backend", "raft-subset"]);
-        assert_eq!(subset.options, RaftSubset { voters: 3, voter_grace: Duration::from_secs(10) }.into());
+        assert_eq!(subset.options, RaftSubset { voters: 3 }.into());
+        let autopilot = Some(Autopilot { voter_grace_ns: 10_000_000_000, min_voters: 3 });
+        assert_eq!((raft.shared.autopilot, subset.shared.autopilot), (autopilot, autopilot));
         assert_eq!(subset.shared.payload, Payload::Digest);
         let gossip = plan(&["--backend", "gossip"]);
         assert_eq!(
@@ -451,7 +486,12 @@ mod tests {
                 "--voters 3: not supported by --backend raft; leave it out, or use --backend \
                  raft-subset",
             ),
-            ("--backend gossip --voter-grace 5", "--voter-grace 5: not supported by --backend gossip;"),
+            ("--backend backup --voter-grace 5", "--voter-grace 5000ms: with these options, backup does not"),
+            ("--backend gossip --nodes 5 --replicas 2 --voter-grace 5", "--voter-grace 5000ms: with these"),
+            (
+                "--backend ledger --nodes 4 --min-voters 4",
+                "--min-voters 4: no voter would lose its vote; give a",
+            ),
             ("--backend backup --replicas 2", "--replicas 2: not supported by --backend backup;"),
             (
                 "--backend raft-subset --suspicion 6",
@@ -503,6 +543,8 @@ mod tests {
             "--backend none --heartbeat 90",
             "--backend local",
             "--backend raft-subset --stateless",
+            "--backend raft --voter-grace never",
+            "--backend ledger --nodes 9 --voter-grace 1min --min-voters 7",
             "--backend raft-subset --voters 5 --voter-grace 1.5s --suitability 2:cpu=5,mains=no",
             "--backend gossip --nodes 7 --replicas 2 --detector eventually-perfect --suspicion 7.25 --suitability 1:memory=9",
             "--backend gossip --election-timeout 700-1500 --heartbeat 300",

@@ -67,6 +67,30 @@ impl fmt::Display for DurationRange {
     }
 }
 
+/// The value of `--voter-grace`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Grace {
+    After(Duration),
+    Never,
+}
+
+impl FromStr for Grace {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == "never" { Ok(Self::Never) } else { parse_duration(text, Bare::Seconds).map(Self::After) }
+    }
+}
+
+impl fmt::Display for Grace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::After(grace) => f.write_str(&exact_ms(nanoseconds(*grace))),
+            Self::Never => f.write_str("never"),
+        }
+    }
+}
+
 /// How the aggregator is chosen while there is no failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PolicyArg(pub Policy);

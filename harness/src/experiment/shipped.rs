@@ -1,7 +1,7 @@
 //! The built-in experiments, embedded from `experiments/` in the source tree.
 
 /// The name and TOML text of each built-in experiment, in the order of `harness experiment list`.
-pub const SHIPPED: [(&str, &str); 22] = [
+pub const SHIPPED: [(&str, &str); 23] = [
     ("smoke", include_str!("../../../experiments/smoke.toml")),
     ("fig3", include_str!("../../../experiments/fig3.toml")),
     ("fig4", include_str!("../../../experiments/fig4.toml")),
@@ -12,6 +12,7 @@ pub const SHIPPED: [(&str, &str); 22] = [
     ("flower", include_str!("../../../experiments/flower.toml")),
     ("churn", include_str!("../../../experiments/churn.toml")),
     ("consecutive", include_str!("../../../experiments/consecutive.toml")),
+    ("shrinking", include_str!("../../../experiments/shrinking.toml")),
     ("subset-k", include_str!("../../../experiments/subset-k.toml")),
     ("stragglers", include_str!("../../../experiments/stragglers.toml")),
     ("scale", include_str!("../../../experiments/scale.toml")),

@@ -6,17 +6,18 @@ use std::any::Any;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
 
-use super::config::{Compression, Config, ElectionTimeout, InvalidSetting, Opening, Payload};
+use super::config::{Autopilot, Compression, Config, ElectionTimeout, InvalidSetting, Opening, Payload};
 use super::protocol::{Context, Protocol};
 use super::refill::Refill;
 use super::settings::{
-    Conditions, Description, Membership, NS_PER_MS, PUT_TIMEOUT_MS, Rules, Shared, Shortfall,
+    Conditions, Description, Membership, NS_PER_MS, PUT_TIMEOUT_MS, Rules, Shared, Shortfall, exact_ms,
 };
 use super::survivor::ReadLog;
 use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
@@ -308,6 +309,21 @@ impl Settings {
         self
     }
 
+    /// Turns on the [`Autopilot`], with this grace period and the default minimum of voters.
+    #[must_use]
+    pub fn with_voter_grace(mut self, grace: Duration) -> Self {
+        let default = Autopilot::of(self.description(), self.shared.election_timeout_hi_ns, 1);
+        self.shared.autopilot = Some(Autopilot { voter_grace_ns: grace.as_nanos() as u64, ..default });
+        self
+    }
+
+    /// Returns whether the [`Autopilot`] can work in a cluster that starts with `nodes` nodes. Its changes are
+    /// safe only if any two quorums overlap.
+    #[must_use]
+    pub fn supports_autopilot(&self, nodes: u64) -> bool {
+        self.description().demotes_voters && self.rules().is_partition_safe(nodes)
+    }
+
     /// Returns the static description of the backend.
     #[must_use]
     pub fn description(&self) -> &'static Description {
@@ -344,6 +360,7 @@ impl Settings {
     pub fn check(&self, nodes: u64) -> Result<(), InvalidSetting> {
         self.shared.check_timers(self.rules())?;
         self.rules().check(&self.shared, nodes)?;
+        self.shared.autopilot.map_or(Ok(()), |autopilot| autopilot.check(&self.shared))?;
         if self.shared.payload == Payload::Inline && self.description().payload == Payload::Digest {
             let problem = format!("{} does not carry checkpoints in its own messages", self.name());
             return Err(InvalidSetting::new("payload", Payload::Inline, problem, "use --payload digest"));
@@ -373,7 +390,11 @@ impl Settings {
             Compression::Off => String::new(),
             used => format!(", compression {used}"),
         };
-        format!("backend {}, payload {}{compression}: {summary}", self.name(), self.shared.payload)
+        let autopilot = self.shared.autopilot.map_or_else(String::new, |autopilot| {
+            let fate = if self.description().replaces_voters { "replaced" } else { "demoted" };
+            format!("; dead voters {fate} after {}", exact_ms(autopilot.voter_grace_ns))
+        });
+        format!("backend {}, payload {}{compression}: {summary}{autopilot}", self.name(), self.shared.payload)
     }
 
     /// Checks whether enough nodes are alive to acknowledge writes. If not, returns how many are alive and
@@ -430,6 +451,7 @@ impl StoreConfig {
             min_put_timeout_ms: self.min_put_timeout_ms,
             retained: self.retained,
             seed: self.seed,
+            autopilot: shared.autopilot,
         }
     }
 

@@ -126,6 +126,8 @@ pub struct Config {
     pub retained: usize,
     /// The cluster's seed.
     pub seed: u64,
+    /// When dead voters lose their vote. `None` if they keep it.
+    pub autopilot: Option<Autopilot>,
 }
 
 impl Config {
@@ -140,6 +142,7 @@ impl Config {
             min_put_timeout_ms: 1000,
             retained: crate::checkpoint::DEFAULT_RETAINED,
             seed: 1,
+            autopilot: None,
         }
     }
 }
@@ -178,6 +181,18 @@ pub struct ElectionTimeout {
     pub from_ms: u64,
     /// Upper bound (exclusive), in milliseconds. At most one hour.
     pub to_ms: u64,
+}
+
+/// The settings by which the store takes the vote from dead members, and gives it back when they have returned and
+/// caught up. The quorum then shrinks with the fleet, and so does the number of copies of a checkpoint.
+/// docs/BACKENDS.md explains the trade-off.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Autopilot {
+    /// How long a voter may be unreachable before it loses its vote, in nanoseconds. At least two heartbeat
+    /// intervals. A value below the maximum election timeout is raised to it.
+    pub voter_grace_ns: u64,
+    /// The number of voters below which the cluster does not shrink. At least 1.
+    pub min_voters: u32,
 }
 
 /// An invalid setting. Displayed as `--option value: problem; remedy`.

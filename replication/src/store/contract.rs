@@ -2,12 +2,14 @@
 //!
 //! The contract is independent of how checkpoints are replicated and of what their bytes mean.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::acknowledged::Query;
 use crate::blobs::{Blobs, PinnedBlob};
@@ -145,6 +147,11 @@ pub struct Status {
     /// For every node that this node monitors, how close the failure detector is to suspecting it, ordered by
     /// node id. Meant for dashboards and alerts.
     pub suspicions: Vec<Suspicion>,
+    /// The nodes that count towards a quorum, dead ones included, in ascending order. Empty if the protocol has no
+    /// voters.
+    pub voters: Vec<NodeId>,
+    /// On the leader, when each voter was last known to be alive. The [`Autopilot`](crate::Autopilot) acts on this.
+    pub last_contact: BTreeMap<NodeId, Instant>,
 }
 
 /// A request to remove a member. Nodes are added by starting them with [`joins`](crate::NodeConfig::joins).

@@ -84,6 +84,11 @@ pub enum Request {
     Leave,
     /// Change nothing, but answer [`Answer::TooFew`] if the node could not leave.
     MayLeave,
+    /// Take the vote from the node, which the [`Autopilot`](crate::Autopilot) considers dead. Unlike a node that
+    /// has left, it must be able to catch up and to learn of its demotion when it returns.
+    Demote,
+    /// Give the sender its vote back, once its progress shows that it has caught up.
+    Promote(Progress),
 }
 
 /// How far a joining node has caught up. Each protocol fills in the fields that it needs.
@@ -98,6 +103,15 @@ pub struct Progress {
 }
 
 impl Request {
+    /// Returns how far the sender has caught up, if it asks for a vote.
+    #[must_use]
+    pub fn progress(self) -> Option<Progress> {
+        match self {
+            Self::Join { progress, .. } | Self::Promote(progress) => Some(progress),
+            Self::Leave | Self::MayLeave | Self::Demote => None,
+        }
+    }
+
     /// Returns the request with which node `local` joins `members`, or `None` if it has joined and the node that
     /// it `replaces` is gone.
     #[must_use]
@@ -179,8 +193,11 @@ pub fn step(
     };
     let inside = members.contains(from);
     match request {
-        Request::Leave if !inside => Step::Done,
-        Request::Leave => without(from),
+        Request::Leave | Request::Demote if !inside => Step::Done,
+        Request::Leave | Request::Demote => without(from),
+        Request::Promote(_) if inside => Step::Done,
+        Request::Promote(_) if living.contains(&from) => with_it(),
+        Request::Promote(_) => Step::Wait,
         Request::MayLeave => match without(from) {
             Step::Change(_) => Step::Wait,
             too_few => too_few,

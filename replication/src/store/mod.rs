@@ -3,6 +3,7 @@
 //! ```text
 //!   contract    `CheckpointStore`, which workloads use
 //!   shell       `Store`, which implements that contract once for every protocol
+//!   autopilot   when a dead voter loses its vote
 //!   protocol    `Protocol` and its `Context`
 //!   backend     the registry of protocols, and their `Options`
 //!   settings    what follows from the options: quorums, timeouts and validation
@@ -11,6 +12,7 @@
 //! The other modules are parts from which protocols are built, such as [`retained`] and [`refill`].
 
 pub mod archive;
+mod autopilot;
 pub mod backend;
 pub mod byzantine;
 pub mod config;

@@ -1,6 +1,7 @@
 //! The trait that a replication protocol implements, and the services that the store provides to it.
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -67,13 +68,13 @@ pub trait Protocol: Any + fmt::Display + Send + Sync {
     /// the new epoch once it is current.
     async fn transfer_leadership(&self, epoch: Epoch, to: Option<NodeId>) -> Result<Epoch, StoreError>;
 
-    /// On the leader of `epoch`, performs the next step of the request of `node` to join or leave. The store
+    /// On the leader of `epoch`, performs the next step of the request to add or remove `node`. The store
     /// runs one step at a time, and repeats the request while the answer is [`Answer::UnderWay`].
     async fn change_members(&self, _epoch: Epoch, _node: NodeId, _request: Request) -> Answer {
         Answer::Rejected("this backend does not support membership changes".into())
     }
 
-    /// On a node that was started to join, returns its request, or `None` while it is a member.
+    /// On a node that was started to join or was demoted, returns its request, or `None` while it votes.
     async fn join_request(&self) -> Option<Request> {
         None
     }
@@ -121,6 +122,7 @@ pub struct Context {
     pub replaces: Option<NodeId>,
     pub(super) closed: Arc<AtomicBool>,
     pub(super) leaving: Arc<AtomicBool>,
+    removed: Arc<Mutex<BTreeSet<NodeId>>>,
     /// Weak, so that dropping the store stops the tasks although they hold contexts.
     tasks: Weak<Tasks>,
 }
@@ -152,6 +154,7 @@ impl Context {
             replaces,
             closed: Arc::default(),
             leaving: Arc::default(),
+            removed: Arc::default(),
             tasks: Arc::downgrade(tasks),
         }
     }
@@ -218,6 +221,21 @@ impl Context {
     #[must_use]
     pub fn is_leaving(&self) -> bool {
         self.leaving.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether this node, as the leader, was asked to remove `node`. It must not get a vote automatically.
+    #[must_use]
+    pub fn was_removed(&self, node: NodeId) -> bool {
+        self.removed.lock().unwrap_or_else(PoisonError::into_inner).contains(&node)
+    }
+
+    pub(super) fn set_removed(&self, node: NodeId, is_removed: bool) {
+        let mut removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
+        if is_removed {
+            removed.insert(node)
+        } else {
+            removed.remove(&node)
+        };
     }
 
     /// Runs `task` until the store closes.

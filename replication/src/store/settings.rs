@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::NodeId;
 pub use crate::store::config::InvalidSetting;
-use crate::store::config::{Compression, ElectionTimeout, Exchange, Payload};
+use crate::store::config::{Autopilot, Compression, ElectionTimeout, Exchange, Payload};
 pub use crate::support::duration::exact_ms;
 
 /// Default time for which a `put` may make no progress before it fails with an unknown outcome, in
@@ -49,7 +49,10 @@ pub struct Description {
     pub has_log: bool,
     /// Whether the backend selects nodes by their [resources](crate::store::suitability::Resources).
     pub ranks_nodes: bool,
-    /// Whether the backend automatically replaces unreachable voters.
+    /// Whether the backend supports the [`Autopilot`]: it reports [`Status::voters`](crate::Status::voters), and
+    /// handles [`Request::Demote`](crate::store::members::Request::Demote).
+    pub demotes_voters: bool,
+    /// Whether a spare node takes the place of a demoted voter.
     pub replaces_voters: bool,
     /// Whether nodes can join and leave.
     pub changes_members: bool,
@@ -81,6 +84,7 @@ impl Description {
             medium: StorageMedium::Either,
             has_log: false,
             ranks_nodes: false,
+            demotes_voters: false,
             replaces_voters: false,
             changes_members: false,
             removes_members: false,
@@ -154,6 +158,39 @@ pub struct Shared {
     /// [`Site::adaptive`](crate::Site::adaptive).
     #[serde(default)]
     pub adaptive: bool,
+    /// When dead voters lose their vote. `None` if they keep it. Has no effect unless
+    /// [`Settings::supports_autopilot`](crate::Settings::supports_autopilot).
+    #[serde(default)]
+    pub autopilot: Option<Autopilot>,
+}
+
+/// The default grace period of a voter is at least this many nanoseconds.
+const LEAST_GRACE_NS: u64 = 10_000 * NS_PER_MS;
+
+impl Autopilot {
+    /// Returns the default settings for `backend`. They leave time for an election before a voter is demoted, and
+    /// keep enough voters to tolerate `losses` failures, and at least one.
+    #[must_use]
+    pub fn of(backend: &Description, election_timeout_hi_ns: u64, losses: u64) -> Self {
+        let voters_per_loss = if backend.is_byzantine_tolerant { 3 } else { 2 };
+        Self {
+            voter_grace_ns: LEAST_GRACE_NS.max(election_timeout_hi_ns.saturating_mul(2)),
+            min_voters: (voters_per_loss * losses.max(1) + 1) as u32,
+        }
+    }
+
+    pub(crate) fn check(self, shared: &Shared) -> Result<(), InvalidSetting> {
+        let least = shared.heartbeat_ns.saturating_mul(2);
+        if self.voter_grace_ns < least {
+            let problem = "one late heartbeat would cost a voter its vote";
+            let remedy = format!("use {} or more", exact_ms(least));
+            return Err(InvalidSetting::new("voter-grace", exact_ms(self.voter_grace_ns), problem, remedy));
+        }
+        if self.min_voters == 0 {
+            return Err(InvalidSetting::new("min-voters", 0, "no node would vote", "use 1 or more"));
+        }
+        Ok(())
+    }
 }
 
 /// Cluster size above which [`Shared::of`] scales up the timers.
@@ -184,6 +221,9 @@ impl Shared {
             heartbeat_ns: stretched(backend.heartbeat_ns / NS_PER_MS).max(answered_ns),
             fast_failover: false,
             adaptive: true,
+            // Fewer voters tolerate fewer Byzantine nodes, and such nodes can make others look dead.
+            autopilot: (backend.demotes_voters && !backend.is_byzantine_tolerant)
+                .then(|| Autopilot::of(backend, 2 * election_timeout_lo_ns, conditions.losses)),
         }
     }
 
@@ -367,6 +407,18 @@ pub struct Membership {
 impl Membership {
     pub fn lives(&self, node: NodeId) -> bool {
         self.alive.binary_search(&node).is_ok()
+    }
+
+    /// Returns the voters, or all members until the cluster has reported its voters.
+    #[must_use]
+    pub fn voters_or_members(&self) -> &[NodeId] {
+        if self.voters.is_empty() { &self.members } else { &self.voters }
+    }
+
+    /// Returns the word for [`voters_or_members`](Self::voters_or_members) in messages.
+    #[must_use]
+    pub fn voters_noun(&self) -> &'static str {
+        if self.voters_or_members().len() == self.members.len() { "nodes" } else { "voters" }
     }
 
     /// Returns a slice with only the member that has the lowest id.

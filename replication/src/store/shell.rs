@@ -11,8 +11,9 @@ use futures_util::FutureExt;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
+use super::autopilot::{Timeouts, VoterMonitor};
 use super::backend::StoreConfig;
-use super::config::{ConfigError, Opening, Payload, Site};
+use super::config::{Autopilot, ConfigError, Opening, Payload, Site};
 use super::contract::{
     AnyStore, CheckpointStore, Confirmation, Guarantee, Guarantees, MemberChange, Receipt, Status,
 };
@@ -30,6 +31,9 @@ use crate::net::wire;
 
 /// How long a node keeps trying to leave, or to remove another node.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How often per grace period the leader looks for dead voters, and a node checks whether it was demoted.
+const CHECKS_PER_GRACE: u32 = 10;
 
 /// Opens this node's store. Most callers use [`Node::start`](crate::Node::start) instead.
 ///
@@ -79,6 +83,8 @@ impl Store {
             // All nodes must count the same initial members, because quorums may depend on their number.
             resolved.nodes.remove(&local);
         }
+        let supports_autopilot = config.settings.supports_autopilot(resolved.nodes.len() as u64);
+        resolved.autopilot = resolved.autopilot.filter(|_| supports_autopilot);
         let transfers = site.transfers(description.has_log)?;
         let tasks = Arc::default();
         let context = Context::new(resolved, site, transfers, &tasks);
@@ -87,8 +93,11 @@ impl Store {
             Arc::new(Shared { protocol, description, context: context.clone(), changing: Mutex::default() });
         context.transport.serve(shared.clone());
         context.spawn(context.transfers.clone().maintain());
-        if context.joins {
-            context.spawn(shared.clone().join());
+        if context.joins || context.config.autopilot.is_some() {
+            context.spawn(shared.clone().request_vote());
+        }
+        if let Some(autopilot) = context.config.autopilot {
+            context.spawn(shared.clone().demote_dead_voters(autopilot));
         }
         let store = Arc::new(Self { shared, tasks, closing: Mutex::default() });
         if let Some(storage) = &context.storage {
@@ -199,20 +208,78 @@ impl Shared {
         let Ok(epoch) = self.own_epoch() else { return Answer::Elsewhere(self.current()) };
         // One change at a time. A node that is turned away repeats its request.
         let Ok(_changing) = self.changing.try_lock() else { return Answer::UnderWay };
+        match request {
+            Request::Promote(_) if self.context.was_removed(node) => {
+                return Answer::Rejected(format!("node {node} was removed from the cluster"));
+            }
+            Request::Join { .. } => self.context.set_removed(node, false),
+            _ => {}
+        }
         self.protocol.change_members(epoch, node, request).await
     }
 
-    /// Asks the leader to add this node whenever it is not a member.
-    async fn join(self: Arc<Self>) {
+    /// Returns the pause between two checks of the autopilot.
+    fn check_interval(&self, autopilot: Autopilot) -> Duration {
+        self.context.heartbeat().max(Duration::from_nanos(autopilot.voter_grace_ns) / CHECKS_PER_GRACE)
+    }
+
+    /// Asks the leader for a vote whenever this node lacks one: at first to join, and later after a demotion.
+    async fn request_vote(self: Arc<Self>) {
+        let (context, mut has_joined) = (&self.context, !self.context.joins);
         loop {
-            if !self.context.is_leaving()
-                && let Some(request) = self.protocol.join_request().await
+            let autopilot = context.config.autopilot.filter(|_| has_joined);
+            let request = match self.protocol.join_request().await {
+                None => {
+                    has_joined = true;
+                    None
+                }
+                Some(_) if context.is_leaving() => None,
+                Some(request) if autopilot.is_some() => {
+                    self.current().and(request.progress()).map(Request::Promote)
+                }
+                request => request,
+            };
+            if let Some(request) = request
                 && let Answer::Rejected(reason) =
-                    members::ask(&*self.context.transport, self.current(), request).await
+                    members::ask(&*context.transport, self.current(), request).await
             {
                 return tracing::error!(reason, "the cluster rejects this node");
             }
-            tokio::time::sleep(self.context.heartbeat()).await;
+            let pause = autopilot.map_or(context.heartbeat(), |autopilot| self.check_interval(autopilot));
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Takes the vote from dead voters whenever this node leads.
+    async fn demote_dead_voters(self: Arc<Self>, autopilot: Autopilot) {
+        let (mut epochs, local) = (self.protocol.leader(), self.context.local());
+        let is_own = |epoch: &Option<Epoch>| epoch.is_some_and(|epoch| epoch.node == local);
+        while let Ok(Some(epoch)) = epochs.wait_for(is_own).await.map(|epoch| *epoch) {
+            let mut monitor = VoterMonitor::new(local, Instant::now());
+            while self.current() == Some(epoch) {
+                let pause = self.demote_one(epoch, autopilot, &mut monitor).await;
+                tokio::time::sleep(pause).await;
+            }
+        }
+    }
+
+    /// Performs the next step of demoting a dead voter, if there is one. Returns the time until the next check.
+    async fn demote_one(&self, epoch: Epoch, autopilot: Autopilot, monitor: &mut VoterMonitor) -> Duration {
+        let context = &self.context;
+        let election_timeout = Duration::from_millis(context.config.election_timeout.to_ms);
+        let unresponsive = context.timers.reply_timeout(election_timeout);
+        let dead = unresponsive.max(Duration::from_nanos(autopilot.voter_grace_ns));
+        let status = self.protocol.status();
+        let may_demote =
+            status.voters.len() > autopilot.min_voters as usize || self.description.replaces_voters;
+        let voter = monitor.dead_voter(&status, Timeouts { unresponsive, dead }, Instant::now());
+        let Some(voter) = voter.filter(|_| may_demote) else { return self.check_interval(autopilot) };
+        // Queue for the lock, so that the repeated requests of other nodes cannot starve this change.
+        let _changing = self.changing.lock().await;
+        match self.protocol.change_members(epoch, voter, Request::Demote).await {
+            // An attempt may contact every voter, so do not repeat a refused one soon.
+            Answer::TooFew { .. } | Answer::Rejected(_) => dead,
+            _ => context.heartbeat(),
         }
     }
 
@@ -255,7 +322,9 @@ impl Shared {
                 let current = Some(self.protocol.transfer_leadership(epoch, None).await?);
                 return Err(StoreError::NotAggregator { current });
             }
-            if self.step(node, Request::Leave).await.into_result()? {
+            self.context.set_removed(node, true);
+            let is_done = self.step(node, Request::Leave).await.into_result();
+            if is_done.inspect_err(|_| self.context.set_removed(node, false))? {
                 return Ok(());
             }
             tokio::time::sleep(self.context.heartbeat()).await;
@@ -282,7 +351,10 @@ impl Handler for Shared {
             // The list goes into the body, because it may exceed the size limit of a head.
             wire::RECORDS => Ok(Frame::default().with_segment(wire::encode(&self.protocol.records()))),
             wire::MEMBERSHIP => {
-                let answer = self.step(from, wire::decode(&request.head)?).await;
+                let answer = match wire::decode(&request.head)? {
+                    Request::Demote => Answer::Rejected("only the leader demotes a voter".into()),
+                    request => self.step(from, request).await,
+                };
                 if let Answer::Rejected(reason) = &answer {
                     drop(self.context.refuse(from, reason.clone()));
                 }

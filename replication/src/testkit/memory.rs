@@ -156,7 +156,7 @@ impl CheckpointStore for MemoryStore {
             knows_all_records: true,
             receivers: candidates.clone(),
             candidates,
-            suspicions: Vec::new(),
+            ..Status::default()
         }
     }
 

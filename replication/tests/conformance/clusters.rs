@@ -29,7 +29,8 @@ pub(crate) fn raft(payload: Payload) -> StoreConfig {
 
 /// Returns a `raft-subset` configuration, in which only the three highest-ranked of five nodes vote.
 pub(crate) fn raft_subset(payload: Payload) -> StoreConfig {
-    raft_among(RaftSubset { voters: 3, voter_grace: Duration::from_secs(5) }, payload)
+    let config = raft_among(RaftSubset { voters: 3 }, payload);
+    StoreConfig { settings: config.settings.with_voter_grace(Duration::from_secs(5)), ..config }
 }
 
 fn raft_among(options: impl Into<replication::AnyOptions>, payload: Payload) -> StoreConfig {

@@ -15,10 +15,6 @@ const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 400, to_ms:
 const HEARTBEAT_MS: u64 = 100;
 const PUT_TIMEOUT_MS: u64 = 3000;
 
-/// `raft-subset` with three voters. The grace period is short enough that a failed voter is replaced before a
-/// fault schedule ends.
-const THREE_VOTERS: RaftSubset = RaftSubset { voters: 3, voter_grace: Duration::from_secs(3) };
-
 fn nodes() -> std::collections::BTreeSet<NodeId> {
     (1..=5).map(NodeId).collect()
 }
@@ -40,6 +36,21 @@ fn raft(options: impl Into<replication::AnyOptions>, payload: Payload, seed: u64
         .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
+}
+
+/// `raft-subset` with three voters. The grace period is short enough that a failed voter is replaced before a
+/// fault schedule ends.
+fn subset(payload: Payload, seed: u64) -> StoreConfig {
+    with_grace(raft(RaftSubset { voters: 3 }, payload, seed), Duration::from_secs(3))
+}
+
+fn with_grace(config: StoreConfig, grace: Duration) -> StoreConfig {
+    StoreConfig { settings: config.settings.with_voter_grace(grace), ..config }
+}
+
+/// Seven nodes, with a grace period that most faults outlast.
+fn shrinking(config: StoreConfig) -> StoreConfig {
+    with_grace(StoreConfig { nodes: (1..=7).map(NodeId).collect(), ..config }, Duration::from_secs(1))
 }
 
 fn backup(backups: u32, seed: u64) -> StoreConfig {
@@ -74,8 +85,8 @@ fault_schedules!(raft_digest_that_keeps_one, |seed| in_memory(
 ));
 fault_schedules!(raft_inline_on_disk, |seed| on_disk(raft(Raft, Payload::Inline, seed)));
 fault_schedules!(raft_digest_on_disk, |seed| on_disk(raft(Raft, Payload::Digest, seed)));
-fault_schedules!(raft_subset, |seed| in_memory(raft(THREE_VOTERS, Payload::Inline, seed)));
-fault_schedules!(raft_subset_on_disk, |seed| on_disk(raft(THREE_VOTERS, Payload::Digest, seed)));
+fault_schedules!(raft_subset, |seed| in_memory(subset(Payload::Inline, seed)));
+fault_schedules!(raft_subset_on_disk, |seed| on_disk(subset(Payload::Digest, seed)));
 fault_schedules!(gossip_3, |seed| in_memory(gossip(3, seed)));
 fault_schedules!(gossip_1, |seed| in_memory(gossip(1, seed)));
 // These variants keep two replicas. That is a minority of the five nodes, but enough to survive one crash.
@@ -90,11 +101,7 @@ fault_schedules!(backup_2, |seed| in_memory(backup(2, seed)));
 fault_schedules!(backup_2_that_keeps_one, |seed| in_memory(backup(2, seed).retaining(1)));
 fault_schedules!(raft_liveness, |seed| with_liveness(in_memory(raft(Raft, Payload::Inline, seed))));
 fault_schedules!(raft_liveness_on_disk, |seed| with_liveness(on_disk(raft(Raft, Payload::Inline, seed))));
-fault_schedules!(raft_subset_liveness, |seed| with_liveness(in_memory(raft(
-    THREE_VOTERS,
-    Payload::Inline,
-    seed
-))));
+fault_schedules!(raft_subset_liveness, |seed| with_liveness(in_memory(subset(Payload::Inline, seed))));
 fault_schedules!(gossip_3_liveness, |seed| with_liveness(in_memory(gossip(3, seed))));
 fault_schedules!(backup_2_liveness, |seed| with_liveness(in_memory(backup(2, seed))));
 fault_schedules!(gossip_3_on_disk, |seed| on_disk(gossip(3, seed)));
@@ -111,6 +118,25 @@ simulated_members!(members_of_gossip_3_on_disk, |seed| on_disk(gossip(3, seed)))
 simulated_members!(members_of_gossip_3_that_keep_one, |seed| in_memory(gossip(3, seed).retaining(1)));
 simulated_members!(members_of_gossip_1, |seed| in_memory(gossip(1, seed)));
 simulated_members!(members_of_backup_2, |seed| in_memory(backup(2, seed)));
+
+/// Tests that the autopilot is safe, and that it gives every vote back, when partitions and pauses look like deaths.
+macro_rules! simulated_autopilot {
+    ($name:ident, $backend:expr) => {
+        #[test]
+        fn $name() {
+            schedules(stringify!($name), Kinds::Shrinking, gated(150), $backend);
+        }
+    };
+}
+
+simulated_autopilot!(autopilot_of_raft, |seed| in_memory(shrinking(raft(Raft, Payload::Inline, seed))));
+simulated_autopilot!(autopilot_of_raft_on_disk, |seed| on_disk(shrinking(raft(Raft, Payload::Digest, seed))));
+simulated_autopilot!(autopilot_of_raft_subset, |seed| {
+    on_disk(shrinking(raft(RaftSubset { voters: 5 }, Payload::Digest, seed)))
+});
+simulated_autopilot!(autopilot_of_gossip, |seed| in_memory(shrinking(gossip(4, seed)).retaining(1)));
+simulated_autopilot!(autopilot_of_gossip_on_disk, |seed| on_disk(shrinking(gossip(4, seed))));
+simulated_autopilot!(autopilot_of_ledger, |seed| on_disk(shrinking(ledger(seed))));
 
 /// Defines one backend's tests for the faults that the standard schedules leave out: flipped bits, omission
 /// faults, and Byzantine nodes.
@@ -171,7 +197,7 @@ fn a_ledger_is_safe_from_two_byzantine_nodes_of_seven() {
 
 simulated_failures!(failures_of_raft_inline, |seed| in_memory(raft(Raft, Payload::Inline, seed)));
 simulated_failures!(failures_of_raft_digest, |seed| in_memory(raft(Raft, Payload::Digest, seed)));
-simulated_failures!(failures_of_raft_subset, |seed| in_memory(raft(THREE_VOTERS, Payload::Inline, seed)));
+simulated_failures!(failures_of_raft_subset, |seed| in_memory(subset(Payload::Inline, seed)));
 simulated_failures!(failures_of_gossip_3, |seed| in_memory(gossip(3, seed)));
 simulated_failures!(failures_of_backup_2, |seed| in_memory(backup(2, seed)));
 

@@ -298,7 +298,7 @@ async fn a_node_that_the_guarantees_need_cannot_leave() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_needed_to_acknowledge_writes_cannot_leave() {
-    for (nodes, backend, dead) in [(4, gossip(4, 3), 1), (5, gossip(5, 3), 2), (4, backup(4, 2), 1)] {
+    for (nodes, backend, dead) in [(6, gossip(6, 5), 1), (5, gossip(5, 3), 2), (4, backup(4, 2), 1)] {
         let mut cluster = Cluster::start(nodes, backend).await;
         cluster.put().await;
         let aggregator = cluster.epoch().unwrap();
@@ -311,7 +311,8 @@ async fn a_node_needed_to_acknowledge_writes_cannot_leave() {
         for node in [lives[0], aggregator.node.0] {
             let asked = Instant::now();
             let refused = cluster.stores[&NodeId(node)].leave().await.unwrap_err();
-            assert_eq!(refused, StoreError::TooFewWouldBeLeft { left: 2, needed: 3 });
+            let left = lives.len() as u32;
+            assert_eq!(refused, StoreError::TooFewWouldBeLeft { left, needed: left + 1 });
             assert!(asked.elapsed() < Duration::from_secs(2), "{:?}", asked.elapsed());
         }
         assert_eq!(cluster.epoch(), Some(aggregator), "no needless leadership transfer");
@@ -323,8 +324,11 @@ async fn a_node_needed_to_acknowledge_writes_cannot_leave() {
 #[tokio::test(start_paused = true)]
 async fn a_crash_during_a_change_of_members_leaves_a_working_cluster() {
     let mut outcomes = BTreeMap::new();
+    // The first crashed node has to stay a member, so that the second crash can make the change fail.
+    let mut backend = gossip(5, 3);
+    backend.settings.shared.autopilot = None;
     for after_ms in 4..=8 {
-        let mut cluster = Cluster::start(5, gossip(5, 3)).await;
+        let mut cluster = Cluster::start(5, backend.clone()).await;
         cluster.put().await;
         let aggregator = cluster.epoch().unwrap().node.0;
         let workers: Vec<u64> = (1..=5).filter(|node| *node != aggregator).collect();

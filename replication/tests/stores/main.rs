@@ -2,6 +2,7 @@
 //! virtual time.
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
+mod autopilot;
 mod backup;
 mod detectors;
 mod example;

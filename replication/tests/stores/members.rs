@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 const CHECKPOINT_BYTES: usize = 248_024;
-const SUBSET: RaftSubset = RaftSubset { voters: 3, voter_grace: Duration::from_secs(5) };
+const SUBSET: RaftSubset = RaftSubset { voters: 3 };
 
 #[derive(Clone)]
 struct EventLog(watch::Sender<Vec<StoreEvent>>);
@@ -69,7 +69,8 @@ impl Cluster {
         let settings = Settings::new(options)
             .with_payload(payload)
             .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
-            .with_heartbeat_ms(60);
+            .with_heartbeat_ms(60)
+            .with_voter_grace(Duration::from_secs(5));
         let config = StoreConfig {
             min_put_timeout_ms: 3000,
             seed,

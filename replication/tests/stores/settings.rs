@@ -1,7 +1,5 @@
 //! The rules that follow from the settings of each backend.
 
-use std::time::Duration;
-
 use protocols::gossip::{Detector, Thousandths};
 use protocols::{Backup, Gossip, Ledger, Local, Memory, Raft, RaftSubset};
 use replication::store::settings::{Membership, Replicas, Shared};
@@ -19,6 +17,7 @@ fn plan(options: impl Into<replication::AnyOptions>) -> Settings {
             election_timeout_hi_ns: 2_000_000_000,
             heartbeat_ns: 100_000_000,
             fast_failover: false,
+            autopilot: None,
         },
     }
 }
@@ -37,7 +36,7 @@ fn membership(
 }
 
 fn subset() -> AnyOptions {
-    RaftSubset { voters: 3, voter_grace: Duration::from_secs(10) }.into()
+    RaftSubset { voters: 3 }.into()
 }
 fn gossip() -> AnyOptions {
     Gossip { replicas: 6, fan_out: 2, suspicion: Thousandths(6000), detector: Detector::Swim }.into()
@@ -144,7 +143,7 @@ fn only_one_large_checkpoint_is_retained_in_memory() {
 #[test]
 fn an_even_number_of_voters_causes_a_warning() {
     assert!(plan(subset()).rules().warnings().is_empty());
-    let even = plan(RaftSubset { voters: 4, voter_grace: Duration::from_nanos(1) });
+    let even = plan(RaftSubset { voters: 4 });
     assert!(
         even.rules().warnings()[0].starts_with("--voters 4: an even number"),
         "{:?}",

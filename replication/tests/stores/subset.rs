@@ -43,11 +43,11 @@ struct Cluster {
 }
 
 fn config(nodes: u64, voters: u32, payload: Payload, seed: u64) -> StoreConfig {
-    let settings =
-        Settings::new(RaftSubset { voters, voter_grace: Duration::from_nanos(GRACE.as_nanos() as u64) })
-            .with_payload(payload)
-            .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
-            .with_heartbeat_ms(60);
+    let settings = Settings::new(RaftSubset { voters })
+        .with_voter_grace(GRACE)
+        .with_payload(payload)
+        .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
+        .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 

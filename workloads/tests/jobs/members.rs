@@ -73,7 +73,7 @@ async fn nodes_join_and_leave_under_training_by_digest() {
 #[tokio::test(start_paused = true)]
 async fn nodes_join_and_leave_under_training_with_a_voter_subset() {
     for payload in [Payload::Inline, Payload::Digest] {
-        let options = RaftSubset { voters: 3, voter_grace: Duration::from_secs(5) };
+        let options = RaftSubset { voters: 3 };
         five_become_seven_and_then_four(options, payload).await;
     }
 }

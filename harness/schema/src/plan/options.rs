@@ -118,6 +118,12 @@ impl Options {
             self.add("compression", settings.shared.compression);
         }
         self.add("heartbeat", exact_ms(settings.shared.heartbeat_ns));
+        if let Some(autopilot) = settings.shared.autopilot {
+            self.add("voter-grace", exact_ms(autopilot.voter_grace_ns));
+            self.add("min-voters", autopilot.min_voters);
+        } else if backend.demotes_voters {
+            self.add("voter-grace", "never");
+        }
         settings.options.flags().for_each(|(name, value)| self.add(name, value));
     }
 }

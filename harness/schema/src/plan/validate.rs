@@ -263,18 +263,18 @@ mod tests {
                 plan.backend.options = options;
             })
         };
-        let subset = |voters| RaftSubset { voters, voter_grace: Duration::from_secs(10) }.into();
+        let subset = |voters| RaftSubset { voters }.into();
         let gossip = |replicas, fan_out, suspicion_milli| {
             Gossip { replicas, fan_out, suspicion: Thousandths(suspicion_milli), detector: Detector::Swim }
                 .into()
         };
+        assert_eq!(
+            refused(|plan| plan.backend = plan.backend.clone().with_voter_grace(Duration::from_millis(1))),
+            "--voter-grace 1ms: one late heartbeat would cost a voter its vote; use 200ms or more"
+        );
         for (options, expected) in [
             (subset(0), "--voters 0: no node would vote; use 1 to 4"),
             (subset(5), "--voters 5: there are only 4 nodes; use 1 to 4"),
-            (
-                RaftSubset { voters: 3, voter_grace: Duration::from_millis(1) }.into(),
-                "--voter-grace 1ms: one late heartbeat would get a voter replaced; use 200ms or more",
-            ),
             (gossip(0, 2, 6000), "--replicas 0:"),
             (gossip(5, 2, 6000), "--replicas 5:"),
             (gossip(3, 4, 6000), "--fan-out 4:"),

@@ -242,6 +242,7 @@ impl Protocol for BackupProtocol {
             candidates,
             receivers,
             suspicions,
+            ..Status::default()
         }
     }
 

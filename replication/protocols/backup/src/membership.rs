@@ -110,6 +110,9 @@ impl Node {
         }
         let before = self.state().members.clone();
         let alive = match request {
+            Request::Demote | Request::Promote(_) => {
+                return Answer::Rejected("this backend has no voters".into());
+            }
             Request::Join { .. } => {
                 self.transport.connected().borrow().iter().copied().chain([self.local()]).collect()
             }

@@ -1,10 +1,12 @@
 //! Parameters of the gossip backend.
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::ops::Deref;
 use std::time::Duration;
 
 use replication::store::config::Config;
+use replication::store::settings::majority_of;
 
 use super::Gossip;
 use super::detector::Detector;
@@ -26,11 +28,17 @@ impl Deref for GossipConfig {
 
 /// Returns how many replicas a write needs in a cluster that now has `members` nodes.
 ///
-/// Normally this is the configured number, `replicas`. But if `replicas` was a majority of the
-/// `initial_members`, the result grows with the cluster so that it remains a majority.
+/// If `replicas` is the smallest majority of the `initial_members`, the result is the smallest majority of the
+/// current members, but never a single copy in place of several. A larger `replicas` only grows, to remain a
+/// majority. A smaller one is fixed.
 #[must_use]
 pub fn replicas_among(replicas: u32, initial_members: usize, members: usize) -> u32 {
-    if replicas as usize > initial_members / 2 { replicas.max(members as u32 / 2 + 1) } else { replicas }
+    let majority = majority_of(members) as u32;
+    match (replicas as usize).cmp(&majority_of(initial_members)) {
+        Ordering::Less => replicas,
+        Ordering::Equal => majority.max(replicas.min(2)),
+        Ordering::Greater => majority.max(replicas),
+    }
 }
 
 impl GossipConfig {
@@ -47,8 +55,7 @@ impl GossipConfig {
         self.options.replicas as usize > self.nodes.len() / 2
     }
 
-    /// Returns the replicas that a write needs among `members` nodes: never fewer than configured, and a
-    /// majority if the configured number was a majority of the initial members.
+    /// Returns the [replicas that a write needs](replicas_among) among `members` nodes.
     #[must_use]
     pub(super) fn replicas_among(&self, members: usize) -> u32 {
         replicas_among(self.options.replicas, self.nodes.len(), members)

@@ -305,11 +305,15 @@ impl Protocol for GossipProtocol {
 
     fn status(&self) -> Status {
         let held = self.core.state().catalogue.held_global().map(|entry| entry.announced);
-        let candidates = self.core.candidates();
+        let voters = self.core.state().members.nodes().iter().copied().collect();
+        let (candidates, now) = (self.core.candidates(), Instant::now());
         Status {
             held: held.map(|Announcement { id, digest, .. }| HeldCheckpoint { id, digest }),
             knows_all_records: true,
             receivers: candidates.clone(),
+            voters,
+            // The failure detector only tells who is alive now.
+            last_contact: candidates.iter().map(|node| (*node, now)).collect(),
             candidates,
             suspicions: self.suspicions(),
         }

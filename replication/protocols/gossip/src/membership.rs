@@ -16,9 +16,9 @@
 //!    previous one is restored.
 //!
 //! If writes need a majority, these rules ensure that any two quorums share a node, and that a
-//! majority of the new members holds every acknowledged checkpoint. The write quorum grows with the
-//! membership, so that it remains a majority. It never falls below the configured number of replicas, and a
-//! node cannot leave if too few would remain for it.
+//! majority of the new members holds every acknowledged checkpoint. The write quorum follows the
+//! membership, so that it remains a majority, and a node cannot leave if too few would remain for it. A demoted
+//! node is outside the configuration, and is promoted as if it joined.
 //!
 //! If writes need less than a majority, the steps are the same but the guarantees are weaker. Two aggregators
 //! may each change the members, and the configuration of the later epoch wins.
@@ -312,7 +312,8 @@ impl Core {
     ) -> Answer {
         let (current, before, live, caught_up) = {
             let state = self.state();
-            let caught_up = matches!(request, Request::Join { progress, .. } if state.is_nearly_up_to_date(progress.holds));
+            let caught_up =
+                request.progress().is_some_and(|progress| state.is_nearly_up_to_date(progress.holds));
             (state.election.current(), state.members.clone(), state.live(self.local), caught_up)
         };
         // A new aggregator changes the members only after it has reissued the configuration under its own
@@ -320,7 +321,7 @@ impl Core {
         if request != Request::MayLeave && (current != Some(epoch) || before.place().0 != epoch) {
             return Answer::Elsewhere(current);
         }
-        let living = if let Request::Join { .. } = request { live } else { self.answering(epoch).await };
+        let living = if request.progress().is_some() { live } else { self.answering(epoch).await };
         let needed = |members| self.config.replicas_among(members);
         let step = step(&before, (from, request), (&living, caught_up), needed);
         self.carry_out(epoch, from, before, step).await

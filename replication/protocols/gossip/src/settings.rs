@@ -98,6 +98,7 @@ impl Options for Gossip {
         position: 4,
         heartbeat_ns: 250_000_000,
         ranks_nodes: true,
+        demotes_voters: true,
         changes_members: true,
         forwards_writes: false,
         limits_uploads: true,
@@ -123,10 +124,10 @@ impl Options for Gossip {
 }
 
 impl Gossip {
-    /// Returns how many replicas a write needs with the current members. If the configured number was a
-    /// majority of the initial members, it grows with the cluster to remain a majority.
+    /// Returns the [replicas that a write needs](replicas_among) with the current voters.
     fn awaited(&self, membership: &Membership) -> usize {
-        replicas_among(self.replicas, membership.initial_members, membership.members.len()) as usize
+        let voters = membership.voters_or_members().len();
+        replicas_among(self.replicas, membership.initial_members, voters) as usize
     }
 }
 
@@ -176,7 +177,12 @@ impl Rules for Gossip {
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {
         let needed = self.awaited(membership);
-        Quorum { of: &membership.members, what: "nodes", needed, why: QuorumRule::Replicas }
+        Quorum {
+            of: membership.voters_or_members(),
+            what: membership.voters_noun(),
+            needed,
+            why: QuorumRule::Replicas,
+        }
     }
 
     fn eventual_replicas(&self, membership: &Membership) -> Replicas {

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   LedgerProtocol         implements `Protocol`
-//!   chain                  pure state machine: validates and applies blocks
+//!   block, chain           a block; the pure state machine that validates and applies blocks
 //!   core                   the consensus core: maps inputs to actions
 //!   context, message       blocks, votes and proposals for the core, the wire and the disk
 //!   driver                 the task that performs the core's actions
@@ -166,7 +166,10 @@ impl Protocol for LedgerProtocol {
         let suspicion =
             watched.map(|node| Suspicion::of(node, state.contact.elapsed(), self.node.suspicion_timeout()));
         let suspicions = suspicion.into_iter().collect();
-        Status { held, knows_all_records: true, receivers: candidates.clone(), candidates, suspicions }
+        let (voters, last_contact) =
+            (state.chain.members().iter().copied().collect(), state.answered.clone());
+        let receivers = candidates.clone();
+        Status { held, knows_all_records: true, receivers, candidates, suspicions, voters, last_contact }
     }
 
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {

@@ -34,10 +34,10 @@ impl Node {
         alive.insert(from);
         let state = self.state();
         let caught_up = match request {
-            Request::Leave | Request::MayLeave => true,
+            Request::Leave | Request::MayLeave | Request::Demote => true,
             // A joining node counts as caught up if its newest checkpoint is still retained here, or if there
             // is none yet.
-            Request::Join { progress, .. } => {
+            Request::Join { progress, .. } | Request::Promote(progress) => {
                 let newest = state.chain.acknowledged().newest(Slot::Global);
                 newest.is_none()
                     || progress.holds.is_some_and(|holds| state.chain.acknowledged().find(holds).is_some())

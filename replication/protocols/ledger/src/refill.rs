@@ -16,7 +16,7 @@ use replication::store::archive::{CHECKPOINTS, NODE_STATE};
 use replication::store::config::Config;
 use replication::store::refill::{Donor, Donors, Refill, Seed};
 
-use super::chain::{Position, quorum_of};
+use super::chain::{LEAST_MEMBERS, Position, quorum_of};
 use super::journal::{BLOCKS, LOG, POSITION, POSITION_KEY, key};
 use super::message::{Entry, Message};
 
@@ -32,7 +32,10 @@ impl Refill for LedgerRefill {
     }
 
     fn byzantine_nodes(&self) -> usize {
-        self.0.nodes.len() - quorum_of(self.0.nodes.len())
+        // A ledger that may shrink can promise only the tolerance of its smallest size.
+        let min_voters = self.0.autopilot.map_or(usize::MAX, |autopilot| autopilot.min_voters as usize);
+        let members = self.0.nodes.len().min(min_voters.max(LEAST_MEMBERS));
+        members - quorum_of(members)
     }
 
     fn salvage(&self, donor: &mut Donor, lost: &BTreeSet<Digest>) -> Result<(), Refusal> {

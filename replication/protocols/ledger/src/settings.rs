@@ -31,6 +31,7 @@ impl Options for Ledger {
     const DESCRIPTION: Description = Description {
         position: 6,
         has_log: true,
+        demotes_voters: true,
         changes_members: true,
         is_byzantine_tolerant: true,
         stores_signatures: true,
@@ -72,8 +73,8 @@ impl Rules for Ledger {
     }
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {
-        let of = &membership.members;
-        Quorum { of, what: "nodes", needed: quorum_of(of.len()), why: QuorumRule::TwoThirds }
+        let of = membership.voters_or_members();
+        Quorum { of, what: membership.voters_noun(), needed: quorum_of(of.len()), why: QuorumRule::TwoThirds }
     }
 
     fn replicas(&self, membership: &Membership) -> Replicas {

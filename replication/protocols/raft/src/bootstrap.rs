@@ -79,7 +79,7 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
                 initialize(&proposer.raft, nodes).await;
             }
         }
-        Electorate::MostSuitable { voters, .. } => {
+        Electorate::MostSuitable { voters } => {
             let all = connected.wait_for(|peers| count(peers) == nodes.len());
             // Wait briefly for all nodes. A node that connects later is not considered for the initial
             // voters.
@@ -191,7 +191,7 @@ impl Proposer {
         from: NodeId,
         voters: &BTreeSet<NodeId>,
     ) -> Result<(), Refusal> {
-        let Electorate::MostSuitable { voters: expected, .. } = self.config.electorate else {
+        let Electorate::MostSuitable { voters: expected } = self.config.electorate else {
             return Err(Refusal("all nodes vote in this cluster".into()));
         };
         if self.config.nodes.first() != Some(&from) {

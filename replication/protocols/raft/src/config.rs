@@ -39,9 +39,6 @@ pub(crate) enum Electorate {
     /// votes.
     MostSuitable {
         voters: u32,
-        /// How long a voter may be unreachable before the next most suitable node replaces it, in
-        /// milliseconds.
-        grace_ms: u64,
     },
 }
 
@@ -50,7 +47,7 @@ impl RaftConfig {
     pub(super) fn initial_voters(&self) -> u32 {
         match self.electorate {
             Electorate::AllNodes => self.nodes.len() as u32,
-            Electorate::MostSuitable { voters, .. } => voters,
+            Electorate::MostSuitable { voters } => voters,
         }
     }
 

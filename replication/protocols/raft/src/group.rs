@@ -120,6 +120,13 @@ impl GroupView {
         self.voters().contains(&NodeId(*self.raft.node_id()))
     }
 
+    /// Whether this node's log lists it as a member without a vote.
+    pub(crate) fn is_learner(&self) -> bool {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.membership_config.membership().learner_ids().any(|learner| learner == metrics.id)
+    }
+
     /// Returns whether `replicas` include a majority of the voters (of both sets in a joint configuration).
     pub(crate) fn is_majority(&self, replicas: &BTreeSet<NodeId>) -> bool {
         let metrics = self.raft.server_metrics();

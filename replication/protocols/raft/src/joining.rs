@@ -5,6 +5,9 @@
 //! the bytes of every retained checkpoint. If only the most suitable nodes vote, a new node sends no request:
 //! it stays outside the group, and may be chosen when a voter is replaced.
 //!
+//! A voter that the autopilot demotes becomes a learner, so the leader keeps sending it the log when it returns. It
+//! then asks for its vote like a joining node. If only the most suitable nodes vote, a spare replaces it instead.
+//!
 //! A leaving node transfers leadership if it leads, then repeats its request until it is no longer a member.
 //! Each step is derived from the current membership, so a new leader resumes where its predecessor stopped.
 //!
@@ -22,11 +25,12 @@ use replication::net::transport::{Class, Frame};
 use replication::net::wire;
 use replication::store::members::{Answer, Progress, Request};
 use replication::store::settings::majority_of;
+use tokio::time::Instant;
 
-use super::bootstrap::reports;
+use super::bootstrap::{Report, reports};
 use super::config::Electorate;
 use super::group::Notice;
-use super::proposer::Proposer;
+use super::proposer::{Proposer, Retirement};
 use super::tag;
 
 /// Before a voter is removed, the leader waits up to this many heartbeat intervals for the remaining voters
@@ -62,6 +66,13 @@ enum Step {
     Refuse(String),
 }
 
+/// What becomes of the voters that a change removes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Removed {
+    Dropped,
+    KeptAsLearners,
+}
+
 impl Members {
     fn settled(&self) -> bool {
         self.committed && self.configurations.len() == 1
@@ -72,6 +83,7 @@ impl Members {
     }
 
     fn joining(&self, node: NodeId, gone: Option<NodeId>, applied: Option<u64>, complete: bool) -> Step {
+        let demoted = gone.filter(|gone| *gone != node && self.learners.contains(&gone.0));
         let gone = gone.filter(|gone| *gone != node && self.votes(*gone));
         let votes = self.votes(node);
         if votes && applied.is_none() {
@@ -94,6 +106,7 @@ impl Members {
         }
         let mut change = vec![ChangeMembers::AddVoterIds([node.0].into())];
         change.extend(gone.map(|gone| ChangeMembers::RemoveVoters([gone.0].into())));
+        change.extend(demoted.map(|gone| ChangeMembers::RemoveNodes([gone.0].into())));
         Step::Change(ChangeMembers::Batch(change))
     }
 
@@ -129,7 +142,6 @@ fn voters_after(voters: BTreeSet<u64>, change: &ChangeMembers<u64, EmptyNode>) -
     match change {
         ChangeMembers::AddVoterIds(added) => &voters | added,
         ChangeMembers::RemoveVoters(removed) => &voters - removed,
-        ChangeMembers::ReplaceAllVoters(next) => next.clone(),
         ChangeMembers::Batch(changes) => changes.iter().fold(voters, voters_after),
         _ => voters,
     }
@@ -163,9 +175,36 @@ impl Proposer {
         let reports = reports(&self.transport, connected).await;
         let members = self.members();
         let chosen = self.config.electorate != Electorate::AllNodes;
-        let spare = reports.iter().any(|(other, report)| !report.leaving && !members.votes(*other));
+        let spare =
+            reports.iter().any(|(other, report)| self.is_spare(*other, report) && !members.votes(*other));
         let living = reports.into_keys().chain([self.transport.local()]).collect();
         members.leaving(node, &living, chosen && spare)
+    }
+
+    /// Returns whether `node`, which has sent `report`, may be chosen as a voter.
+    pub(super) fn is_spare(&self, node: NodeId, report: &Report) -> bool {
+        !report.leaving && !self.was_removed(node)
+    }
+
+    /// Returns the next step for a dead voter.
+    async fn demoting(&self, node: NodeId) -> Step {
+        let members = self.members();
+        if !members.votes(node) {
+            return Step::Done;
+        }
+        if self.retiring().contains_key(&node) {
+            return Step::Wait;
+        }
+        let min_voters = self.config.autopilot.map_or(1, |autopilot| autopilot.min_voters);
+        let left = self.group.size().saturating_sub(1);
+        let has_outsider = self.transport.connected().borrow().iter().any(|peer| !members.votes(*peer));
+        if left < min_voters && !has_outsider {
+            return Step::Wait;
+        }
+        match self.leaving(node).await {
+            Step::Change(_) if left < min_voters => Step::TooFew { left, needed: min_voters },
+            step => step,
+        }
     }
 
     /// Returns this node's request to join, or `None` once it votes and the node that it replaces does not.
@@ -199,13 +238,20 @@ impl Proposer {
             lock => lock,
         };
         let step = match request {
-            Request::Join { .. } if self.config.electorate != Electorate::AllNodes => {
+            Request::Join { .. } | Request::Promote(_) if self.config.electorate != Electorate::AllNodes => {
                 Step::Refuse("nodes cannot ask to vote: this group selects its own voters".into())
             }
             Request::Join { replaces: Some(gone), .. } if self.is_connected(gone) => Step::Wait,
             Request::Join { replaces, progress } => {
                 self.members().joining(from, replaces, progress.applied, progress.complete)
             }
+            Request::Promote(progress) => {
+                match self.members().joining(from, None, progress.applied, progress.complete) {
+                    Step::AddLearner => Step::Refuse(format!("node {from} was removed from the cluster")),
+                    step => step,
+                }
+            }
+            Request::Demote => self.demoting(from).await,
             Request::Leave => self.leaving(from).await,
             Request::MayLeave => match self.leaving(from).await {
                 too_few @ Step::TooFew { .. } => too_few,
@@ -222,7 +268,7 @@ impl Proposer {
                 return Answer::Done;
             }
             Step::TooFew { left, needed } => {
-                self.set_leaving(from, false);
+                self.retiring().remove(&from);
                 return Answer::TooFew { left, needed };
             }
             Step::Wait => {}
@@ -233,8 +279,15 @@ impl Proposer {
                     tracing::info!(%from, "the node was not added as a learner yet");
                 }
             }
-            Step::Replace => self.set_leaving(from, true),
-            Step::Change(change) => self.change(change).await,
+            Step::Replace => {
+                let is_dead = request == Request::Demote;
+                let why = if is_dead { Retirement::Dead(Instant::now()) } else { Retirement::Leaves };
+                self.retiring().insert(from, why);
+            }
+            Step::Change(change) => {
+                let removed = if request == Request::Demote { self.demoted() } else { Removed::Dropped };
+                self.change(change, removed).await;
+            }
         }
         Answer::UnderWay
     }
@@ -264,9 +317,15 @@ impl Proposer {
         asked.filter_map(std::future::ready).take(needed).count().await == needed
     }
 
+    /// Returns what becomes of a demoted voter. Outside a group of the most suitable nodes, it is a spare.
+    pub(super) fn demoted(&self) -> Removed {
+        let returns = self.config.electorate == Electorate::AllNodes && self.config.autopilot.is_some();
+        if returns { Removed::KeptAsLearners } else { Removed::Dropped }
+    }
+
     /// Changes the membership. Removes a voter only if a majority of the remaining voters has all checkpoint
     /// bytes. A failure is only logged, because the change is tried again later.
-    pub(super) async fn change(&self, change: ChangeMembers<u64, EmptyNode>) {
+    pub(super) async fn change(&self, change: ChangeMembers<u64, EmptyNode>, removed: Removed) {
         let timeout = Duration::from_millis(self.config.min_put_timeout_ms);
         let voters: BTreeSet<u64> = self.group.voters().iter().map(|voter| voter.0).collect();
         let next = voters_after(voters.clone(), &change);
@@ -282,7 +341,8 @@ impl Proposer {
                 return tracing::info!("the remaining voters lack the newest checkpoints");
             }
         }
-        match tokio::time::timeout(timeout, self.raft.change_membership(change, false)).await {
+        let changing = self.raft.change_membership(change, removed == Removed::KeptAsLearners);
+        match tokio::time::timeout(timeout, changing).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::info!(%error, "the membership was not changed"),
             Err(_) => tracing::info!("the membership was not changed within {timeout:?}"),

@@ -9,7 +9,8 @@
 //!   network        openraft's messages over a transport
 //!   log, machine   openraft's storage: the log; acknowledged checkpoints and snapshots
 //!   bootstrap      the initial group                  membership   replacement of failed voters
-//!   joining        nodes that join and leave later
+//!   joining        nodes that join and leave later, or are demoted and promoted
+//!   group          who leads and votes, as far as this node knows
 //!   notice         informs nodes outside the group about leader and voters
 //!   remote_read    reads on nodes outside the group   restore      a node's state after a restart
 //!   recover        a new group from one survivor, after the majority was lost permanently
@@ -104,7 +105,7 @@ pub struct RaftProtocol {
     /// even if a different node answers them.
     returned: std::sync::Mutex<BTreeMap<Slot, CheckpointId>>,
     inbox: network::Inbox,
-    /// Whether this node has been a voter. It must not ask to join again after it was removed.
+    /// Whether this node has been a voter. From then on it asks for a vote only if it was demoted, not removed.
     has_joined: AtomicBool,
     /// Time of the last contact with the leader.
     contact: watch::Receiver<Instant>,
@@ -124,7 +125,7 @@ impl fmt::Display for RaftProtocol {
         let (nodes, payload) = (&self.proposer.config.nodes, self.proposer.config.payload);
         match self.proposer.config.electorate {
             Electorate::AllNodes => write!(f, "raft ({} voters, {payload})", self.proposer.voters()),
-            Electorate::MostSuitable { voters, .. } => {
+            Electorate::MostSuitable { voters } => {
                 write!(f, "raft-subset ({voters} of {} voters, {payload})", nodes.len())
             }
         }
@@ -171,7 +172,7 @@ impl RaftProtocol {
             group: GroupView::new(raft.clone()),
             distribution: Distribution::new(transfers, context.heartbeat()),
             changing: Mutex::default(),
-            leaving_voters: std::sync::Mutex::default(),
+            retiring: std::sync::Mutex::default(),
             voters_stay: tokio::sync::RwLock::default(),
         });
         let lease = Arc::new(Lease::new(raft.clone()));
@@ -199,8 +200,7 @@ impl RaftProtocol {
         if !context.joins {
             context.spawn(bootstrap::run(proposer.clone()));
         }
-        // If the group selects its own voters, a new node does not ask to join.
-        let has_joined = AtomicBool::new(electorate != Electorate::AllNodes || proposer.group.votes());
+        let has_joined = AtomicBool::new(!context.joins || proposer.group.votes());
         Ok(Arc::new(Self { proposer, log, returned: Default::default(), inbox, has_joined, contact }))
     }
 
@@ -323,7 +323,8 @@ impl Protocol for RaftProtocol {
 
     fn status(&self) -> Status {
         let (local, holds_state) = (self.local(), self.holds_state());
-        let mut candidates: Vec<NodeId> = self.proposer.group.voters().into_iter().collect();
+        let voters: Vec<NodeId> = self.proposer.group.voters().into_iter().collect();
+        let mut candidates = voters.clone();
         let watched = self.current().filter(|epoch| epoch.node != local && candidates.contains(&local));
         candidates.retain(|node| *node != local);
         // The actual election timeout is random, so report its upper bound.
@@ -333,6 +334,8 @@ impl Protocol for RaftProtocol {
             held: held.as_ref().map(HeldCheckpoint::from),
             knows_all_records: holds_state,
             receivers: candidates.clone(),
+            voters,
+            last_contact: self.proposer.last_contact(),
             candidates,
             suspicions: watched
                 .map(|epoch| Suspicion::of(epoch.node, silence, timeout))
@@ -391,11 +394,14 @@ impl Protocol for RaftProtocol {
     }
 
     async fn join_request(&self) -> Option<Request> {
-        if self.has_joined.load(Ordering::Relaxed) {
+        // If the group selects its own voters, no node asks for a vote.
+        if self.proposer.config.electorate != Electorate::AllNodes
+            || (self.has_joined.load(Ordering::Relaxed) && !self.proposer.group.is_learner())
+        {
             return None;
         }
         let request = self.proposer.join_request().await;
-        self.has_joined.store(request.is_none(), Ordering::Relaxed);
+        self.has_joined.fetch_or(request.is_none(), Ordering::Relaxed);
         request
     }
 

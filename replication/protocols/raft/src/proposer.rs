@@ -1,9 +1,9 @@
 //! Writes a checkpoint on the leader: proposes a log entry and waits until it is committed. If the entry does
 //! not carry the checkpoint's bytes (payload mode `digest`), they are first sent to a majority of the voters.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::Instant as _;
@@ -17,11 +17,20 @@ use replication::store::Context;
 use replication::store::config::Payload;
 use replication::store::{Guarantee, Receipt};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::config::RaftConfig;
 use super::group::GroupView;
 use super::machine::{Machine, RaftCore, fits_inline};
 use super::types::{Answer, Command, LogId};
+
+/// Why a voter is to be replaced by a spare.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Retirement {
+    Leaves,
+    /// The autopilot considered it dead at this time. It stays if it responds later.
+    Dead(Instant),
+}
 
 /// Writes checkpoints on the leader, for itself and for followers. Also holds the state that the other parts
 /// of this backend share.
@@ -35,8 +44,8 @@ pub(crate) struct Proposer {
     pub(super) distribution: Distribution,
     /// Serializes changes of the membership on this leader.
     pub(super) changing: tokio::sync::Mutex<()>,
-    /// Voters that have asked to leave, and are waiting for another node to replace them.
-    pub(super) leaving_voters: Mutex<BTreeSet<NodeId>>,
+    /// Voters that are waiting for a spare to replace them.
+    pub(super) retiring: Mutex<BTreeMap<NodeId, Retirement>>,
     /// Keeps voters from being removed during a write. Without it, a write could be acknowledged although
     /// some of the nodes that hold its bytes are no longer voters. A write holds the read lock from the
     /// moment a majority has its bytes until it is committed. Removing a voter takes the write lock.
@@ -71,14 +80,18 @@ impl Proposer {
         }
     }
 
-    /// Records whether `voter` wants to leave and must be replaced first.
-    pub(super) fn set_leaving(&self, voter: NodeId, leaving: bool) {
-        let mut leaving_voters = self.leaving_voters.lock().unwrap_or_else(PoisonError::into_inner);
-        if leaving {
-            leaving_voters.insert(voter)
-        } else {
-            leaving_voters.remove(&voter)
-        };
+    pub(super) fn retiring(&self) -> MutexGuard<'_, BTreeMap<NodeId, Retirement>> {
+        self.retiring.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// On the leader, returns when each member last answered a heartbeat.
+    pub(super) fn last_contact(&self) -> BTreeMap<NodeId, Instant> {
+        let (metrics, now) = (self.raft.data_metrics(), Instant::now());
+        let metrics = metrics.borrow_watched();
+        let answers = metrics.heartbeat.iter().flatten();
+        answers
+            .filter_map(|(node, at)| Some((NodeId(*node), now.checked_sub(at.as_ref()?.elapsed())?)))
+            .collect()
     }
 
     /// The factor by which measured round trips lengthen the election timeout.

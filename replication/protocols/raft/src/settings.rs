@@ -1,7 +1,6 @@
 //! Options, defaults and quorum rules of the `raft` and `raft-subset` backends.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use replication::checkpoint::NodeId;
 use replication::store::config::Payload;
@@ -10,7 +9,7 @@ use replication::store::refill::Refill;
 use replication::store::settings::Flag;
 use replication::store::settings::{
     Conditions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, Shared,
-    exact_ms, majority_of,
+    majority_of,
 };
 use replication::store::survivor::ReadLog;
 use replication::{Context, Options, Protocol};
@@ -18,10 +17,6 @@ use serde::{Deserialize, Serialize};
 
 use super::config::{Electorate, RaftConfig};
 use super::{RaftProtocol, recover};
-
-/// The default of `--voter-grace` (how long a voter may be unreachable before it is replaced) is at least
-/// this many nanoseconds.
-const LEAST_GRACE_NS: u64 = 10_000_000_000;
 
 /// The `raft` backend, in which every node votes and stores checkpoints. It has no options of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +30,7 @@ impl Options for Raft {
         position: 2,
         payload: Payload::Inline,
         has_log: true,
+        demotes_voters: true,
         changes_members: true,
         removes_members: true,
         ..Description::new("raft", "Full Raft: every node votes and stores checkpoints.")
@@ -65,30 +61,17 @@ pub struct RaftSubset {
     /// `(voters - 1) / 2` simultaneous failures. Defaults to `2 * --survive + 1`, capped at the number of
     /// nodes.
     pub voters: u32,
-    /// How long a voter may be unreachable before the most suitable spare replaces it (`--voter-grace`).
-    ///
-    /// Must be at least two heartbeat intervals. A value below the maximum election timeout is raised to it.
-    /// Defaults to 10 s or twice the maximum election timeout, whichever is longer.
-    #[serde(with = "replication::support::duration")]
-    pub voter_grace: Duration,
 }
 
 impl Options for RaftSubset {
     const DESCRIPTION: Description = Description {
         name: "raft-subset",
         about: "Raft among the most suitable nodes; the others store nothing.",
-        flags: &[
-            Flag {
-                name: "voters",
-                value: "K",
-                about: "Number of nodes that vote and store checkpoints; the most suitable are chosen [default: 2 x --survive + 1].",
-            },
-            Flag {
-                name: "voter-grace",
-                value: "DURATION",
-                about: "Replace a voter that is unreachable for this long (seconds unless a unit is given) [default: 10s, or twice the upper bound of --election-timeout if longer].",
-            },
-        ],
+        flags: &[Flag {
+            name: "voters",
+            value: "K",
+            about: "Number of nodes that vote and store checkpoints; the most suitable are chosen [default: 2 x --survive + 1].",
+        }],
         position: 3,
         ranks_nodes: true,
         replaces_voters: true,
@@ -96,12 +79,8 @@ impl Options for RaftSubset {
         ..Raft::DESCRIPTION
     };
 
-    fn defaults(shared: &Shared, conditions: &Conditions) -> Self {
-        Self {
-            voters: (2 * conditions.losses + 1).min(conditions.nodes) as u32,
-            // Leave time for an election before a voter is replaced.
-            voter_grace: Duration::from_nanos(LEAST_GRACE_NS.max(2 * shared.election_timeout_hi_ns)),
-        }
+    fn defaults(_shared: &Shared, conditions: &Conditions) -> Self {
+        Self { voters: (2 * conditions.losses + 1).min(conditions.nodes) as u32 }
     }
 
     fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>> {
@@ -115,11 +94,7 @@ impl Options for RaftSubset {
 
 impl RaftSubset {
     fn selection(self) -> Electorate {
-        Electorate::MostSuitable { voters: self.voters, grace_ms: self.voter_grace.as_millis() as u64 }
-    }
-
-    fn voter_grace_ns(self) -> u64 {
-        self.voter_grace.as_nanos() as u64
+        Electorate::MostSuitable { voters: self.voters }
     }
 }
 
@@ -129,8 +104,8 @@ fn majority<'a>(of: &'a [NodeId], what: &'static str) -> Quorum<'a> {
 
 impl Rules for Raft {
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {
-        // Nodes that are still joining do not count towards the quorum.
-        majority(if membership.voters.is_empty() { &membership.members } else { &membership.voters }, "nodes")
+        // Nodes that are still joining or were demoted do not count towards the quorum.
+        majority(membership.voters_or_members(), membership.voters_noun())
     }
 
     fn replicas(&self, membership: &Membership) -> Replicas {
@@ -143,20 +118,12 @@ impl Rules for Raft {
 }
 
 impl Rules for RaftSubset {
-    fn check(&self, shared: &Shared, nodes: u64) -> Result<(), InvalidSetting> {
-        InvalidSetting::check_count("voters", self.voters, nodes, nodes, "no node would vote")?;
-        let least = shared.heartbeat_ns.saturating_mul(2);
-        if self.voter_grace_ns() < least {
-            let problem = "one late heartbeat would get a voter replaced";
-            let remedy = format!("use {} or more", exact_ms(least));
-            return Err(InvalidSetting::new("voter-grace", exact_ms(self.voter_grace_ns()), problem, remedy));
-        }
-        Ok(())
+    fn check(&self, _shared: &Shared, nodes: u64) -> Result<(), InvalidSetting> {
+        InvalidSetting::check_count("voters", self.voters, nodes, nodes, "no node would vote")
     }
 
     fn describe(&self, shared: &Shared) -> String {
-        let grace = exact_ms(self.voter_grace_ns());
-        format!("{} voters, replaced after {grace}; {}", self.voters, shared.timers())
+        format!("{} voters; {}", self.voters, shared.timers())
     }
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {

@@ -20,8 +20,8 @@ use crate::net::liveness::SimulatedLiveness;
 use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
 use crate::store::byzantine::falsify;
 use crate::{
-    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Guarantees, Metadata, NodeId,
-    Observer, Outcome, Phase, Site, Slot, StoreConfig, StoreEvent, open,
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Guarantee, Guarantees, Metadata,
+    NodeId, Observer, Outcome, Phase, Site, Slot, StoreConfig, StoreEvent, open,
 };
 
 /// The time by which all faults have ended.
@@ -83,7 +83,11 @@ pub(crate) async fn run(seed: u64, subject: &Subject, kinds: Kinds) -> (History,
         nodes: subject.initial_members(),
         // If a member leaves during the run, allow at most one crash, because the departure also reduces the
         // number of live nodes.
-        losses: guarantees.tolerated_losses.min(if kinds == Kinds::Members { 1 } else { u32::MAX }),
+        // The same holds if the autopilot may shrink the cluster to its minimum.
+        losses: match kinds {
+            Kinds::Members | Kinds::Shrinking => guarantees.tolerated_losses.min(1),
+            _ => guarantees.tolerated_losses,
+        },
         // Restart nodes only if they have a disk, because a node that has lost its state must not come back
         // with the same ID.
         restarts: subject.on_disk,
@@ -125,6 +129,9 @@ pub(crate) async fn run(seed: u64, subject: &Subject, kinds: Kinds) -> (History,
     cluster.settle().await;
     if kinds == Kinds::Members {
         cluster.await_new_members().await;
+    }
+    if kinds == Kinds::Shrinking {
+        cluster.await_votes(guarantees).await;
     }
     cluster.read_final_state().await;
     let history = std::mem::take(&mut *cluster.recorder.history());
@@ -168,6 +175,8 @@ impl Observer for AggregatorLog {
         if let StoreEvent::AggregatorChanged { epoch } = event {
             let learned = Learned { by: self.life, at: self.recorder.now(), epoch };
             self.recorder.history().learned.push(learned);
+        } else if let StoreEvent::VotersChanged { lost: Some(_), .. } = event {
+            self.recorder.history().votes_lost += 1;
         }
     }
 }
@@ -275,6 +284,24 @@ impl Cluster {
         };
         while !inside() {
             assert!(Instant::now() < ends, "a node that joined is not a member after {SETTLING:?}");
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    /// Waits until the cluster has as many voters as it began with, less the nodes that are dead for good.
+    async fn await_votes(&self, initial: Guarantees) {
+        let (ends, alive) = (Instant::now() + SETTLING, self.members.len());
+        let wanted = if let Guarantee::Majority { of } = initial.acknowledged {
+            alive.min(of as usize)
+        } else {
+            alive
+        };
+        let voters = || self.members.values().map(|member| member.store.status().voters);
+        let is_whole = |voters: Vec<NodeId>| {
+            voters.len() == wanted && voters.iter().all(|voter| self.members.contains_key(voter))
+        };
+        while !voters().all(is_whole) {
+            assert!(Instant::now() < ends, "voters after {SETTLING:?}: {:?}", voters().collect::<Vec<_>>());
             sleep(Duration::from_millis(100)).await;
         }
     }

@@ -88,6 +88,8 @@ pub(crate) struct Learned {
 pub(crate) struct History {
     pub(crate) writes: Vec<Write>,
     pub(crate) reads: Vec<Read>,
+    /// How often a node lost its vote.
+    pub(crate) votes_lost: usize,
     pub(crate) learned: Vec<Learned>,
     /// The incarnations that crashed or left, and when.
     pub(crate) deaths: Vec<(Life, Duration)>,

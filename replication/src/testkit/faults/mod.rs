@@ -89,7 +89,7 @@ fn check(history: &History, guarantees: Guarantees, kinds: Kinds, retained: u64)
 
 /// Runs one schedule of faults for each seed in `range`, and panics if the store breaks a guarantee that it claims.
 pub fn schedules(test: &'static str, kinds: Kinds, range: Range<u64>, subject: impl Fn(u64) -> Subject) {
-    let (mut total, mut deaths, mut tolerated) = (Score::default(), 0, 0);
+    let (mut total, mut deaths, mut votes_lost, mut tolerated) = (Score::default(), 0, 0, 0);
     let range = seeds(range);
     for seed in range.clone() {
         let _replay = Replay { test, seed };
@@ -101,10 +101,12 @@ pub fn schedules(test: &'static str, kinds: Kinds, range: Range<u64>, subject: i
         assert!(score.acknowledged > 0, "nothing was ever acknowledged");
         total += score;
         deaths += history.deaths.len();
+        votes_lost += history.votes_lost;
     }
     let crashed = deaths > 0 || kinds != Kinds::Crashes || range.clone().count() == 1;
     assert!(crashed || tolerated == 0, "no node crashed in seeds {range:?}");
-    println!("{test}, seeds {range:?}: {total}");
+    assert!(votes_lost > 0 || kinds != Kinds::Shrinking, "no voter was demoted in seeds {range:?}");
+    println!("{test}, seeds {range:?}: {total}, {votes_lost} votes lost");
 }
 
 /// Checks that a seed always gives the same history.

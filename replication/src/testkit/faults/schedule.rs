@@ -66,6 +66,9 @@ pub enum Kinds {
     Omissions,
     /// The standard mix, with Byzantine nodes.
     Byzantine,
+    /// The standard mix, in which a partition cuts off one more node every few seconds. To the rest, the fleet
+    /// seems to shrink, while the nodes that were cut off may come to be a majority.
+    Shrinking,
 }
 
 #[derive(Debug, Clone)]
@@ -94,8 +97,10 @@ fn between(rng: &mut ChaCha8Rng, from_ms: u64, to_ms: u64) -> Duration {
 pub(crate) fn schedule(seed: u64, bounds: &Bounds) -> Vec<(Duration, Fault)> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut schedule = node_track(&mut rng, bounds);
-    if bounds.kinds != Kinds::Crashes {
-        schedule.extend(link_track(&mut rng, bounds));
+    match bounds.kinds {
+        Kinds::Crashes => {}
+        Kinds::Shrinking => schedule.extend(shrinking_track(&mut rng, bounds)),
+        _ => schedule.extend(link_track(&mut rng, bounds)),
     }
     if bounds.liveness && bounds.kinds == Kinds::Any {
         schedule.extend(alarm_track(seed, bounds));
@@ -175,6 +180,25 @@ fn link_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
         track.push((ends, end));
         at = ends + between(rng, 100, 3000);
     }
+}
+
+/// Returns partitions that move one node at a time to the other side, and heal now and then.
+fn shrinking_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
+    let (mut track, mut nodes, mut cut_off) = (Vec::new(), bounds.nodes.clone(), 0);
+    let mut at = FIRST_FAULT + between(rng, 0, 1000);
+    while at < bounds.until {
+        track.push((at, Fault::Repair));
+        if cut_off == 0 {
+            nodes.shuffle(rng);
+        }
+        cut_off = if rng.random_bool(0.1) { 0 } else { (cut_off + 1) % (nodes.len() - 1) };
+        if cut_off > 0 {
+            track.push((at, Fault::Partition(nodes[..cut_off].to_vec(), nodes[cut_off..].to_vec())));
+        }
+        at += between(rng, 500, 5000);
+    }
+    track.push((bounds.until, Fault::Repair));
+    track
 }
 
 /// Returns the false alarms of a schedule, in which nodes wrongly conclude that the aggregator has crashed.

@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn fewer_survivors_are_eligible_where_fewer_can_win() {
-        let subset = plan(RaftSubset { voters: 3, voter_grace: Duration::from_nanos(1) });
+        let subset = plan(RaftSubset { voters: 3 });
         assert_eq!(eligible(&subset, &nodes(9), None), 2);
         assert_eq!(eligible(&plan(Raft), &nodes(5), Some(2)), 2);
         assert_eq!(eligible(&plan(Backup { backups: 2 }), &nodes(5), None), 1);
