@@ -19,6 +19,7 @@ use crate::clock;
 use crate::randomness::Seeded;
 
 /// Runs `future` and the tasks that it spawns in virtual time. The execution depends only on `seed`.
+/// The tasks cannot use sockets, processes or signals.
 ///
 /// # Errors
 /// If `future` fails.
@@ -30,8 +31,9 @@ pub fn block_on<T>(seed: u64, future: impl Future<Output = anyhow::Result<T>>) -
 
 /// Runs the scheduler. It is not generic, so that it is optimised even if the caller is not.
 fn schedule(seed: u64, future: LocalBoxFuture<'_, ()>) -> anyhow::Result<()> {
+    // No I/O driver: it would cost a system call for each step of the clock, and another for many timers.
     let runtime = Builder::new_current_thread()
-        .enable_all()
+        .enable_time()
         .start_paused(true)
         .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
         .build()
@@ -39,4 +41,27 @@ fn schedule(seed: u64, future: LocalBoxFuture<'_, ()>) -> anyhow::Result<()> {
     let _seeded = Seeded::new(seed)?;
     LocalSet::new().block_on(&runtime, clock::in_virtual_time(future));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    /// Returns the number of write system calls that this thread has made.
+    fn writes() -> u64 {
+        let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+        counters.lines().find_map(|line| line.strip_prefix("syscw: ")).unwrap().parse().unwrap()
+    }
+
+    #[test]
+    fn virtual_time_passes_without_system_calls() {
+        let sleeping = async {
+            let before = writes();
+            for _ in 0..100 {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            Ok(writes() - before)
+        };
+        assert_eq!(super::block_on(1, sleeping).unwrap(), 0);
+    }
 }

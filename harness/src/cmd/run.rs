@@ -79,8 +79,15 @@ pub(super) fn start(
         ..Setup::new(trial, shell::own_command())
     };
     let (seed, simulated) = (setup.trial.plan.seed(), setup.trial.plan.placement == PlacementKind::Simulated);
-    let running = async { workload::run(setup, cluster, progress, stop_signals()?).await };
-    let summary = if simulated { simulation::block_on(seed, running)? } else { block_on(running)? };
+    let summary = block_on(async {
+        let stops = stop_signals()?;
+        let run = move || workload::run(setup, cluster, progress, stops);
+        if !simulated {
+            return run().await;
+        }
+        // A simulation cannot receive signals, so it gets its own thread while this one watches for them.
+        tokio::task::spawn_blocking(move || simulation::block_on(seed, run())).await?
+    })?;
     print(&if shown.json { summary.json()? } else { summary.text().into_bytes() })?;
     let run = summary.run();
     if run.outcome != Outcome::Completed {

@@ -339,21 +339,24 @@ impl Handler for Shared {
         if self.context.is_closed() {
             return Err(Refusal("the store is closed".into()));
         }
+        // Large futures are boxed, so that each heartbeat does not allocate and copy room for them.
         match request.tag {
             wire::FORWARD_PUT => {
                 let record: Record = wire::decode(&request.head)?;
-                Ok(wire::response(&match self.context.transfers.obtain(from, &record, request).await {
-                    Ok(blob) => self.write(&Checkpoint::of_record(record, blob), from).await,
-                    Err(error @ StoreError::Missing { .. }) => Err(StoreError::unavailable(error)),
-                    Err(error) => Err(error),
-                }))
+                Ok(wire::response(
+                    &match Box::pin(self.context.transfers.obtain(from, &record, request)).await {
+                        Ok(blob) => Box::pin(self.write(&Checkpoint::of_record(record, blob), from)).await,
+                        Err(error @ StoreError::Missing { .. }) => Err(StoreError::unavailable(error)),
+                        Err(error) => Err(error),
+                    },
+                ))
             }
             // The list goes into the body, because it may exceed the size limit of a head.
             wire::RECORDS => Ok(Frame::default().with_segment(wire::encode(&self.protocol.records()))),
             wire::MEMBERSHIP => {
                 let answer = match wire::decode(&request.head)? {
                     Request::Demote => Answer::Rejected("only the leader demotes a voter".into()),
-                    request => self.step(from, request).await,
+                    request => Box::pin(self.step(from, request)).await,
                 };
                 if let Answer::Rejected(reason) = &answer {
                     drop(self.context.refuse(from, reason.clone()));
@@ -361,7 +364,7 @@ impl Handler for Shared {
                 Ok(wire::response(&answer))
             }
             wire::BLOB_PULL if self.description.limits_uploads => self.protocol.handle(from, request).await,
-            tag if Transfers::takes(tag) => self.context.transfers.handle(from, request).await,
+            tag if Transfers::takes(tag) => Box::pin(self.context.transfers.handle(from, request)).await,
             _ => self.protocol.handle(from, request).await,
         }
     }

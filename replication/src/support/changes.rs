@@ -1,7 +1,5 @@
 //! Notifies tasks of changes to shared state, in the order in which they started to wait.
 
-use std::pin::pin;
-
 use tokio::sync::Notify;
 
 /// An async condition variable: tasks wait on it until shared state meets a condition. It does not hold that
@@ -18,9 +16,9 @@ impl Changes {
     /// Waits until `check` returns a value. Checks now and after each change.
     pub async fn until<T>(&self, mut check: impl FnMut() -> Option<T>) -> T {
         loop {
-            let mut change = pin!(self.0.notified());
-            // Registers before the check, so that no change is missed in between.
-            change.as_mut().enable();
+            // Created before the check, so that no change is missed in between: it sees every later call of
+            // `notify_waiters`, even before it is polled.
+            let change = self.0.notified();
             if let Some(value) = check() {
                 return value;
             }

@@ -2,6 +2,7 @@
 
 pub mod changes;
 pub mod duration;
+pub(crate) mod hash;
 pub mod limit;
 pub mod supervisor;
 pub mod work;

@@ -3,9 +3,9 @@
 //!
 //! The counters are global, so that no meter has to be passed to every function that hashes. They still
 //! measure a single node, because each measured node runs in its own process. Each measurement reads the
-//! clock twice, which takes about 50 ns.
+//! clock twice, which takes about 50 ns, so nothing is measured until [`start`] is called.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,7 @@ pub enum WorkKind {
     Decode,
 }
 
+static IS_STARTED: AtomicBool = AtomicBool::new(false);
 static SPENT_NS: [AtomicU64; 3] = [const { AtomicU64::new(0) }; 3];
 
 /// The time that this process has spent on each kind of work, summed over all threads, in nanoseconds.
@@ -34,12 +35,19 @@ pub struct WorkTime {
     pub decode_ns: u64,
 }
 
+/// Starts measuring, for the rest of this process.
+pub fn start() {
+    IS_STARTED.store(true, Ordering::Relaxed);
+}
+
 /// Runs `work` and adds its duration to `kind`. Must not be nested, or the time counts twice.
 pub fn timed<T>(kind: WorkKind, work: impl FnOnce() -> T) -> T {
-    let begun = Instant::now();
+    let begun = IS_STARTED.load(Ordering::Relaxed).then(Instant::now);
     let result = work();
-    let spent_ns = u64::try_from(begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
-    SPENT_NS[kind as usize].fetch_add(spent_ns, Ordering::Relaxed);
+    if let Some(begun) = begun {
+        let spent_ns = u64::try_from(begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        SPENT_NS[kind as usize].fetch_add(spent_ns, Ordering::Relaxed);
+    }
     result
 }
 
@@ -59,6 +67,7 @@ mod tests {
 
     #[test]
     fn time_is_added_to_the_counter_of_its_kind() {
+        start();
         let before = spent();
         let span = Duration::from_millis(5);
         let answer = timed(WorkKind::Hash, || {

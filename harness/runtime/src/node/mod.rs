@@ -178,6 +178,9 @@ impl Node {
         let resources = resources_of(start).await?;
         // Measuring the CPU speed hashes data. Take the baseline now, so that this hashing does not count as
         // work of the store.
+        if crate::clock::virtual_time().is_none() {
+            work::start();
+        }
         let work_before = work::spent();
         let observed: Option<Arc<Observed>> = plan.metrics.map(|_| Arc::default());
         let (network, links) = links::network(start)?;

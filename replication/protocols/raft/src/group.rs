@@ -117,7 +117,13 @@ impl GroupView {
 
     /// Whether this node votes, and therefore stores acknowledged checkpoints.
     pub(crate) fn votes(&self) -> bool {
-        self.voters().contains(&NodeId(*self.raft.node_id()))
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let own = &metrics.membership_config;
+        match self.received.borrow().as_ref() {
+            Some(notice) if notice.since > *own.log_id() => notice.voters.contains(&NodeId(metrics.id)),
+            _ => own.get_joint_config().iter().any(|voters| voters.contains(&metrics.id)),
+        }
     }
 
     /// Whether this node's log lists it as a member without a vote.

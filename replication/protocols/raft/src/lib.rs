@@ -486,10 +486,17 @@ async fn complete(proposer: Arc<Proposer>, mut missing: mpsc::UnboundedReceiver<
 async fn send_heartbeats(proposer: Arc<Proposer>) {
     let mut ticks = tokio::time::interval(proposer.heartbeat());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut metrics = proposer.raft.server_metrics();
     loop {
-        ticks.tick().await;
-        // Triggering a heartbeat does nothing unless this node is the leader.
-        if !proposer.has_lost_quorum() && proposer.raft.trigger().heartbeat().await.is_err() {
+        let ticked = ticks.tick().await;
+        if metrics.borrow_and_update().current_leader != Some(*proposer.raft.node_id()) {
+            // Skip the ticks until this node's role changes.
+            if metrics.changed().await.is_err() {
+                return;
+            }
+            let into_period_ns = ticked.elapsed().as_nanos() % ticks.period().as_nanos();
+            ticks.reset_after(ticks.period() - Duration::from_nanos(into_period_ns as u64));
+        } else if !proposer.has_lost_quorum() && proposer.raft.trigger().heartbeat().await.is_err() {
             return;
         }
     }

@@ -82,9 +82,15 @@ fn difference(before: &BTreeSet<NodeId>, after: &BTreeSet<NodeId>) -> (Option<No
 /// Maintains the voters while this node leads.
 pub(crate) async fn run(proposer: Arc<Proposer>) {
     let mut manager = VoterManager { proposer, known_voters: BTreeSet::new(), failed: BTreeSet::new() };
+    let mut metrics = manager.proposer.raft.server_metrics();
     loop {
         tokio::time::sleep(Duration::from_millis(manager.proposer.config.heartbeat_ms)).await;
+        let leads = metrics.borrow_and_update().current_leader == Some(*manager.proposer.raft.node_id());
         manager.tick().await;
+        // A follower has nothing to do until its role or the membership changes.
+        if !leads && metrics.changed().await.is_err() {
+            return;
+        }
     }
 }
 

@@ -7,10 +7,13 @@
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::ops::Deref;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -31,6 +34,7 @@ use replication::net::wire;
 use replication::support::limit::Limit;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::config::{ENTRIES_KEPT, Electorate};
@@ -110,9 +114,14 @@ impl Peer {
     /// sends no further heartbeat before that reply, so a lost packet, a long round trip or a busy disk could
     /// make the follower time out.
     async fn heartbeat(&self, frame: Frame) -> Result<Frame, TransportError> {
-        let mut sent = FuturesUnordered::new();
+        let send = || self.peers.transport.request(self.target, Class::Heartbeat, frame.clone());
+        let mut first = send();
+        if let Ok(reply) = tokio::time::timeout(self.peers.heartbeat_interval, &mut first).await {
+            return reply;
+        }
+        let mut sent = FuturesUnordered::from_iter([first]);
         loop {
-            sent.push(self.peers.transport.request(self.target, Class::Heartbeat, frame.clone()));
+            sent.push(send());
             if let Ok(Some(reply)) = tokio::time::timeout(self.peers.heartbeat_interval, sent.next()).await {
                 return reply;
             }
@@ -382,8 +391,11 @@ impl Inbox {
         // does not have to wait for these writes.
         let mut pinned = Vec::new();
         for blob in rpc.entries.iter().filter_map(inline).filter(|blob| blob.manifest().is_some()) {
-            pinned
-                .push(self.transfers.blobs().import(blob).await.map_err(|error| Refusal(error.to_string()))?);
+            pinned.push(
+                Box::pin(self.transfers.blobs().import(blob))
+                    .await
+                    .map_err(|error| Refusal(error.to_string()))?,
+            );
         }
         let (raft, lease) = (self.raft.clone(), self.lease.clone());
         uncancelled(async move {
@@ -465,10 +477,33 @@ impl Inbox {
 
 /// Runs `answering` to completion even if the peer cancels the request. openraft processes the message in any
 /// case, so the steps that follow, such as renewing the lease, must run too.
-async fn uncancelled(
-    answering: impl Future<Output = Result<Frame, Refusal>> + Send + 'static,
-) -> Result<Frame, Refusal> {
-    tokio::spawn(answering).await.unwrap_or_else(|error| Err(Refusal(error.to_string())))
+fn uncancelled(answering: impl Future<Output = Result<Frame, Refusal>> + Send + 'static) -> Uncancelled {
+    Uncancelled(Some(Box::pin(answering)))
+}
+
+/// A future that continues in a task of its own if it is dropped while it is pending.
+struct Uncancelled(Option<BoxFuture<'static, Result<Frame, Refusal>>>);
+
+impl Future for Uncancelled {
+    type Output = Result<Frame, Refusal>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        // Taken out, so that it is not resumed after it has finished or panicked.
+        let Some(mut answering) = self.0.take() else { return Poll::Pending };
+        let answer = answering.as_mut().poll(context);
+        self.0 = answer.is_pending().then_some(answering);
+        answer
+    }
+}
+
+impl Drop for Uncancelled {
+    fn drop(&mut self) {
+        if let Some(answering) = self.0.take()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            runtime.spawn(answering);
+        }
+    }
 }
 
 fn respond<T: Serialize, E: std::fmt::Display>(answer: Result<T, E>) -> Result<Frame, Refusal> {
@@ -477,16 +512,17 @@ fn respond<T: Serialize, E: std::fmt::Display>(answer: Result<T, E>) -> Result<F
 
 impl Inbox {
     pub(super) async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        // The rare messages are boxed, so that each heartbeat does not allocate and copy room for them.
         match request.tag {
             tag::APPEND => self.append(from, request).await,
-            tag::VOTE => self.vote(from, &request, false).await,
-            tag::PRE_VOTE => self.vote(from, &request, true).await,
-            tag::SNAPSHOT => self.snapshot(from, request).await,
-            tag::TRANSFER => self.transfer(from, &request).await,
-            tag::REPORT => Ok(Frame::new(tag::REPORT, wire::encode(&self.proposer.report().await))),
-            tag::BOOTSTRAP => self.bootstrap(from, &request).await,
+            tag::VOTE => Box::pin(self.vote(from, &request, false)).await,
+            tag::PRE_VOTE => Box::pin(self.vote(from, &request, true)).await,
+            tag::SNAPSHOT => Box::pin(self.snapshot(from, request)).await,
+            tag::TRANSFER => Box::pin(self.transfer(from, &request)).await,
+            tag::REPORT => Ok(Frame::new(tag::REPORT, wire::encode(&Box::pin(self.proposer.report()).await))),
+            tag::BOOTSTRAP => Box::pin(self.bootstrap(from, &request)).await,
             tag::NOTICE => self.notice(from, &request),
-            wire::READ => self.proposer.on_read(&request).await,
+            wire::READ => Box::pin(self.proposer.on_read(&request)).await,
             unknown => Err(Refusal(format!("unknown message {unknown}"))),
         }
     }

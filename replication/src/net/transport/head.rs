@@ -14,9 +14,17 @@ const USUAL_BYTES: usize = 256;
 /// Encodes `value` as the head of a frame. Panics if postcard cannot serialise the value.
 #[must_use]
 pub fn encode<T: Serialize>(value: &T) -> Bytes {
-    match work::timed(work::WorkKind::Encode, || postcard::to_extend(value, Vec::with_capacity(USUAL_BYTES)))
-    {
-        Ok(encoded) => encoded.into(),
+    prepend(value, &[])
+}
+
+/// Like [`encode`], followed by `rest`.
+pub(crate) fn prepend<T: Serialize>(value: &T, rest: &[u8]) -> Bytes {
+    let buffer = Vec::with_capacity(USUAL_BYTES + rest.len());
+    match work::timed(work::WorkKind::Encode, || postcard::to_extend(value, buffer)) {
+        Ok(mut encoded) => {
+            encoded.extend_from_slice(rest);
+            encoded.into()
+        }
         Err(error) => unreachable!("heads are plain data and always encode: {error}"),
     }
 }

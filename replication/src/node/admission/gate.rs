@@ -22,7 +22,7 @@ use crate::blobs::storage::{Batch, Storage, StorageError, WITNESSED};
 use crate::checkpoint::{Epoch, NodeId};
 use crate::event::{AdmissionState, Observer, StoreEvent};
 use crate::net::transport::signer::Signer;
-use crate::net::transport::{Class, Frame, Handler, Lane, Refusal, Traffic, Transport, TransportError};
+use crate::net::transport::{Class, Frame, Handler, Lane, Refusal, Traffic, Transport, TransportError, head};
 use crate::net::wire;
 use crate::store::config::Site;
 use crate::store::refill::{Donor, Refill};
@@ -169,13 +169,14 @@ impl Gate {
     }
 
     fn stamp(&self, to: NodeId, frame: Frame) -> Frame {
-        let (mark, state) = (self.mark(), self.state());
+        let (commits, state) = (self.storage.commits(), self.state());
+        let mark = Mark { incarnation: state.incarnation, commits };
         let cluster = state.standing.cluster().filter(|_| state.admitted);
         let stamp = cluster.map(|cluster| Stamp {
             cluster: cluster.id,
             mark: state.confirmed.contains(&to).then_some(mark),
         });
-        Frame { head: [wire::encode(&stamp), frame.head].concat().into(), ..frame }
+        Frame { head: head::prepend(&stamp, &frame.head), ..frame }
     }
 
     /// Checks the stamp of a message from `peer`, and remembers the progress counter in it for later rollback

@@ -37,7 +37,6 @@ mod overhead;
 mod progress;
 mod tamper;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -50,7 +49,7 @@ use overhead::{Cost, KeepAlive};
 use progress::Flows;
 use tamper::Tamper;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::count::FrameCounters;
@@ -64,6 +63,7 @@ use super::{
 };
 use crate::checkpoint::{MAX_PARAMETER_BYTES, NodeId};
 use crate::support::changes::Changes;
+use crate::support::hash::FastMap;
 
 /// Default idle timeout, the same as in [`QuicConfig::new`](super::quic::QuicConfig::new).
 pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,7 +93,7 @@ struct Net {
     idle_timeout: Duration,
     max_body_bytes: u64,
     model: Mutex<Model>,
-    endpoints: Mutex<BTreeMap<NodeId, Arc<Endpoint>>>,
+    endpoints: Mutex<FastMap<NodeId, Arc<Endpoint>>>,
     changes: Changes,
     flows: Flows,
     timers: Mutex<JoinSet<()>>,
@@ -337,7 +337,7 @@ impl Net {
                 for (peer, up) in peers {
                     if let Some(timeouts) = self.quic() {
                         let relays = lock(&self.model).route(node, peer).relays.len() as u64;
-                        lock(&endpoint.kept_alive).relays.extend((relays > 0).then_some((peer, relays)));
+                        lock(&endpoint.kept_alive).set_relays(peer, relays);
                         endpoint.keep_alive(peer, up, meshed, timeouts);
                     }
                     match (connected.binary_search(&peer), up) {
@@ -355,42 +355,34 @@ impl Net {
         self.changes.notify();
     }
 
-    /// Waits until the connection between `pair` that has this `generation` number is lost or replaced.
-    async fn until_lost(&self, pair: Pair, generation: u64) {
-        let gone = || lock(&self.model).generation(pair) != Some(generation);
-        self.changes.until(|| gone().then_some(())).await;
-    }
-
-    async fn until_shut(&self, endpoint: &Endpoint) {
-        self.changes.until(|| endpoint.is_shut().then_some(())).await;
+    /// Returns whether the connection between `pair` that has this `generation` number was lost or replaced.
+    fn is_lost(&self, pair: Pair, generation: u64) -> bool {
+        lock(&self.model).generation(pair) != Some(generation)
     }
 
     /// Delivers one message of `bytes` and returns when it has arrived. If the link is cut, waits until it is
     /// repaired.
     async fn carry(&self, from: &Endpoint, to: NodeId, lane: Lane, bytes: u64) {
         let in_flight = (lane == Lane::Bulk).then(|| self.flows.begin(from.id, to));
-        let quic = self.quic();
+        let (quic, now) = (self.quic(), Instant::now());
         let (cost, link_bytes) = match quic {
             Some(_) => (overhead::of_frame(bytes), overhead::of_frame(bytes).link_bytes()),
             None => (Cost { datagrams: bytes.div_ceil(PACKET_BYTES), bytes }, bytes),
         };
-        let departure = lock(&self.model).send(from.id, to, lane, link_bytes, Instant::now());
+        let departure = lock(&self.model).send(from.id, to, lane, link_bytes, now);
         let lost = departure.lost_packets;
-        from.datagram(lane, |count| count.lost_packets += lost);
-        self.count_sent(from, &departure.relays, lane, cost);
-        self.count_sent(
-            from,
-            &departure.relays,
-            lane,
-            Cost { datagrams: lost, bytes: lost * PACKET_BYTES.min(bytes) },
-        );
+        let mut sent = cost;
+        if lost > 0 {
+            from.datagram(lane, |count| count.lost_packets += lost);
+            sent += Cost { datagrams: lost, bytes: lost * PACKET_BYTES.min(bytes) };
+        }
         if let Some(timeouts) = quic {
             if lane == Lane::Control {
-                let acknowledgement = lock(&from.kept_alive).sent(to, Instant::now());
-                self.count_sent(from, &departure.relays, lane, acknowledgement);
+                sent += lock(&from.kept_alive).sent(to, now);
             }
-            self.at_both_ends((from, to), lane, |end, peer| end.used(peer, lane, Instant::now(), timeouts));
+            self.at_both_ends((from, to), lane, |end, peer| end.used(peer, lane, now, timeouts));
         }
+        self.count_sent(from, &departure.relays, lane, sent);
         let mut arrives = departure.arrives;
         if !departure.bottlenecks.is_empty() {
             // Wait until the first byte reaches the bottlenecks. Only then is it known which other messages
@@ -431,6 +423,9 @@ impl Net {
     /// node still relays, because only its process has stopped and its host still forwards packets. It has no
     /// counters any more, so its share is added to the sender's.
     fn count_sent(&self, from: &Endpoint, relays: &[NodeId], lane: Lane, cost: Cost) {
+        if cost == Cost::default() {
+            return;
+        }
         from.datagram(lane, |count| cost.add_to(count));
         for relay in relays {
             lock(&self.endpoints)
@@ -447,29 +442,23 @@ impl Net {
         lane: Lane,
         update: impl Fn(&mut KeepAlive, NodeId) -> Cost,
     ) {
-        let other = lock(&self.endpoints).get(&to).cloned();
-        for (end, peer) in [(Some(from), to), (other.as_deref(), from.id)] {
+        let endpoints = lock(&self.endpoints);
+        for (end, peer) in [(Some(from), to), (endpoints.get(&to).map(Arc::as_ref), from.id)] {
             let Some(end) = end else { continue };
             let pings = update(&mut lock(&end.kept_alive), peer);
-            end.datagram(lane, |count| pings.add_to(count));
+            self.count_sent(end, &[], lane, pings);
         }
     }
 
     /// Marks a request as open until the returned guard is dropped, because QUIC sends keep-alives more often
     /// while a request is open. Returns `None` unless the network imitates QUIC.
     fn open_request<'a>(self: &'a Arc<Self>, from: &'a Endpoint, to: NodeId) -> Option<OpenRequest<'a>> {
-        let timeouts = self.quic()?;
+        let (timeouts, now) = (self.quic()?, Instant::now());
         let timer = lock(&self.model).open_request(Pair::new(from.id, to));
         if let Some(timer) = timer {
-            lock(&self.timers).spawn(fire(
-                Arc::downgrade(self),
-                Instant::now() + self.idle_timeout,
-                vec![timer],
-            ));
+            lock(&self.timers).spawn(fire(Arc::downgrade(self), now + self.idle_timeout, vec![timer]));
         }
-        self.at_both_ends((from, to), Lane::Control, |end, peer| {
-            end.change_requests(peer, 1, Instant::now(), timeouts)
-        });
+        self.at_both_ends((from, to), Lane::Control, |end, peer| end.change_requests(peer, 1, now, timeouts));
         Some(OpenRequest { net: self, from, to, timeouts })
     }
 
@@ -508,7 +497,7 @@ impl Net {
             };
             tokio::select! {
                 biased;
-                () = net.until_lost(pair, generation) => {}
+                () = net.changes.until(|| net.is_lost(pair, generation).then_some(())) => {}
                 () = again => {}
             }
         });
@@ -574,7 +563,8 @@ struct OpenRequest<'a> {
 impl Drop for OpenRequest<'_> {
     fn drop(&mut self) {
         lock(&self.net.model).close_request(Pair::new(self.from.id, self.to));
-        let close = |end: &mut KeepAlive, peer| end.change_requests(peer, -1, Instant::now(), self.timeouts);
+        let now = Instant::now();
+        let close = |end: &mut KeepAlive, peer| end.change_requests(peer, -1, now, self.timeouts);
         self.net.at_both_ends((self.from, self.to), Lane::Control, close);
     }
 }
@@ -599,25 +589,33 @@ async fn run_handler(
     request: Frame,
 ) -> Result<Result<Frame, super::Refusal>, TransportError> {
     let peer = endpoint.id;
-    let mut task = JoinSet::new();
-    task.spawn(async move {
-        let answer = async {
-            let handler = net.changes.until(|| lock(&endpoint.handler).clone()).await;
-            Some(handler.handle(from, request).await)
-        };
+    let mut task = AbortOnDrop(tokio::spawn(async move {
+        let handler = net.changes.until(|| match endpoint.is_shut() {
+            true => Some(None),
+            false => lock(&endpoint.handler).clone().map(Some),
+        });
+        let handler = handler.await?;
         tokio::select! {
             biased;
-            () = net.until_shut(&endpoint) => None,
-            answer = answer => answer,
+            () = net.changes.until(|| endpoint.is_shut().then_some(())) => None,
+            answer = handler.handle(from, request) => Some(answer),
         }
-    });
-    match task.join_next().await {
-        Some(Ok(Some(answer))) => Ok(answer),
-        Some(Err(error)) => {
+    }));
+    match (&mut task.0).await {
+        Ok(Some(answer)) => Ok(answer),
+        Err(error) => {
             Err(TransportError::Interrupted { peer, reason: format!("its handler failed: {error}") })
         }
         // The node has crashed and does not respond.
-        Some(Ok(None)) | None => std::future::pending().await,
+        Ok(None) => std::future::pending().await,
+    }
+}
+
+struct AbortOnDrop<T>(JoinHandle<T>);
+
+impl<T> Drop for AbortOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.abort();
     }
 }
 
@@ -723,12 +721,16 @@ impl Transport for ChannelTransport {
         let generation = lock(&self.net.model).generation(pair);
         let generation = generation.ok_or(TransportError::Unreachable { peer: to })?;
         let _open = self.net.open_request(&self.endpoint, to);
+        let interruption = || {
+            if self.endpoint.is_shut() {
+                return Some(TransportError::Closed);
+            }
+            let lost = || TransportError::Interrupted { peer: to, reason: "the connection was lost".into() };
+            self.net.is_lost(pair, generation).then(lost)
+        };
         tokio::select! {
             biased;
-            () = self.net.until_shut(&self.endpoint) => Err(TransportError::Closed),
-            () = self.net.until_lost(pair, generation) => {
-                Err(TransportError::Interrupted { peer: to, reason: "the connection was lost".into() })
-            }
+            error = self.net.changes.until(interruption) => Err(error),
             result = self.net.exchange(&self.endpoint, to, class, request) => result,
         }
     }

@@ -14,6 +14,7 @@ use super::tamper::Tamper;
 use crate::checkpoint::NodeId;
 use crate::net::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route};
 use crate::net::transport::{Falsify, IdleTimeouts, Lane};
+use crate::support::hash::FastMap;
 
 /// Size of a simulated packet, in bytes. Messages are divided into packets of this size to simulate loss and
 /// to estimate datagram counts.
@@ -84,7 +85,7 @@ impl LinkSpec {
 }
 
 /// A pair of nodes, the lower id first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Pair(NodeId, NodeId);
 
 impl Pair {
@@ -196,11 +197,11 @@ pub(super) struct Model {
     pub(super) corruption: f64,
     pub(super) falsified: BTreeMap<NodeId, (f64, Falsify)>,
     faults: BTreeMap<NodeId, NodeFaults>,
-    connections: BTreeMap<Pair, Connection>,
+    connections: FastMap<Pair, Connection>,
     /// Pairs whose connection was opened or lost since the last call of [`Model::take_changed`].
     changed: BTreeSet<Pair>,
     interfaces: Arc<Mutex<Interfaces>>,
-    rng: BTreeMap<(NodeId, NodeId), ChaCha8Rng>,
+    rng: FastMap<(NodeId, NodeId), ChaCha8Rng>,
 }
 
 impl Model {
@@ -225,10 +226,10 @@ impl Model {
             corruption: 0.0,
             falsified: BTreeMap::new(),
             faults: BTreeMap::new(),
-            connections: BTreeMap::new(),
+            connections: FastMap::default(),
             changed: BTreeSet::new(),
             interfaces,
-            rng: BTreeMap::new(),
+            rng: FastMap::default(),
         }
     }
 
@@ -278,9 +279,8 @@ impl Model {
     /// other, and neither has an omission fault.
     pub(super) fn carries(&self, from: NodeId, to: NodeId) -> bool {
         let pair = Pair::new(from, to);
-        let whole = |connection: &Connection| connection.up && !connection.stale;
-        let open = self.connections.get(&pair).is_some_and(whole);
-        open && self.reachable(pair) && !self.omits(from, to)
+        let open = self.connections.get(&pair).filter(|connection| connection.up && !connection.stale);
+        open.is_some_and(|open| open.reachable || (self.reachable(pair) && !self.omits(from, to)))
     }
 
     /// Decides randomly whether and how to corrupt a frame. Consumes no random numbers if no corruption is
@@ -496,14 +496,15 @@ impl Model {
         }
         let retransmission = self.link.retransmission_timeout() + distance * 2;
         let rng = self.rng(from, to);
-        let jitter = jitter.mul_f64(rng.random::<f64>());
+        let share = rng.random::<f64>();
+        let jitter = if jitter.is_zero() { jitter } else { jitter.mul_f64(share) };
         // Treat a control message as one packet, so that its exact size does not affect the random losses.
         let mut missing = if lane == Lane::Control { 1 } else { bytes.div_ceil(PACKET_BYTES) };
         let mut arrives = leaves + delay + jitter;
         let first_arrives = first + delay + jitter;
         let mut lost_packets = dropped_bytes / PACKET_BYTES;
-        for _ in 0..MAX_RETRANSMISSIONS {
-            missing = (0..missing).map(|_| u64::from(loss > 0.0 && rng.random::<f64>() < loss)).sum();
+        for _ in 0..if loss > 0.0 { MAX_RETRANSMISSIONS } else { 0 } {
+            missing = (0..missing).map(|_| u64::from(rng.random::<f64>() < loss)).sum();
             if missing == 0 {
                 break;
             }

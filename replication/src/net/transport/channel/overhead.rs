@@ -12,7 +12,7 @@
 //!
 //! Handshakes are not counted.
 
-use std::collections::BTreeMap;
+use std::ops::AddAssign;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use super::PACKET_BYTES;
 use crate::checkpoint::NodeId;
 use crate::net::transport::{DatagramCount, IdleTimeouts, Lane};
+use crate::support::hash::FastMap;
 
 /// QUIC's overhead per data packet: the short header, the authentication tag and the header of a stream
 /// frame.
@@ -58,6 +59,13 @@ impl Cost {
     }
 }
 
+impl AddAssign for Cost {
+    fn add_assign(&mut self, other: Self) {
+        self.datagrams += other.datagrams;
+        self.bytes += other.bytes;
+    }
+}
+
 pub(super) fn of_frame(bytes: u64) -> Cost {
     let datagrams = bytes.div_ceil(PACKET_BYTES - HEADER_BYTES);
     Cost { datagrams, bytes: bytes + datagrams * HEADER_BYTES }
@@ -71,26 +79,51 @@ pub(super) fn of_acknowledgement() -> Cost {
 /// Tracks when each connection of a node was last used. The pings and acknowledgements that QUIC would send
 /// are computed from these times instead of being simulated.
 #[derive(Debug, Default)]
-pub(super) struct KeepAlive {
-    last_used: BTreeMap<(NodeId, Lane), Instant>,
-    /// The number of open requests from or to each peer.
-    requests: BTreeMap<NodeId, u32>,
-    /// For each peer that is reached through relays, the number of relays. The pings that the relays forward
-    /// are added to this node's counters.
-    pub(super) relays: BTreeMap<NodeId, u64>,
-    /// For each peer, the arrival time of the control message that this node has not acknowledged yet, if
-    /// any.
-    unacknowledged: BTreeMap<NodeId, Instant>,
+pub(super) struct KeepAlive(FastMap<NodeId, Peer>);
+
+#[derive(Debug, Default)]
+struct Peer {
+    /// When the connection of each lane was last used, if it is open.
+    last_used: [Option<Instant>; 2],
+    /// The number of open requests from or to this peer.
+    requests: u32,
+    /// The number of relays through which this peer is reached. The pings that the relays forward are added
+    /// to this node's counters.
+    relays: u64,
+    /// The arrival time of the control message that this node has not acknowledged yet, if any.
+    unacknowledged: Option<Instant>,
+}
+
+impl Peer {
+    /// Returns the cost of the keep-alives that this node has sent on the connection of `lane` since its last
+    /// use. Each end sends one packet per interval: the ping or its acknowledgement.
+    fn pings(&self, lane: Lane, now: Instant, timeouts: IdleTimeouts) -> Cost {
+        let is_waiting = lane == Lane::Control && self.requests > 0;
+        let interval =
+            if is_waiting { timeouts.keep_alive } else { lane.idle_time(timeouts.quiet_keep_alive) };
+        let idle = self.last_used[lane as usize].map(|last| now - last).filter(|idle| *idle >= interval);
+        let pings = idle.map_or(0, |idle| (idle.as_nanos() / interval.as_nanos().max(1)) as u64);
+        Cost::bare(pings * (1 + self.relays))
+    }
 }
 
 impl KeepAlive {
+    fn peer(&mut self, peer: NodeId) -> &mut Peer {
+        self.0.entry(peer).or_default()
+    }
+
+    pub(super) fn set_relays(&mut self, peer: NodeId, relays: u64) {
+        self.peer(peer).relays = relays;
+    }
+
     /// Records a control message from `peer`. Returns the cost of a standalone acknowledgement, if one was
     /// needed.
     pub(super) fn received(&mut self, peer: NodeId, now: Instant) -> Cost {
-        let Some(first) = self.unacknowledged.insert(peer, now) else { return Cost::default() };
+        let peer = self.peer(peer);
+        let Some(first) = peer.unacknowledged.replace(now) else { return Cost::default() };
         if now < first + MAX_ACK_DELAY {
             // One acknowledgement covers both messages.
-            self.unacknowledged.remove(&peer);
+            peer.unacknowledged = None;
         }
         Cost::bare(1)
     }
@@ -99,9 +132,9 @@ impl KeepAlive {
     /// piggybacked acknowledgement, plus that of a standalone one if it was overdue.
     pub(super) fn sent(&mut self, peer: NodeId, now: Instant) -> Cost {
         let since = |then: Instant| now.saturating_duration_since(then);
-        let waited = self.unacknowledged.remove(&peer).map(since);
-        let paused =
-            self.last_used.get(&(peer, Lane::Control)).is_none_or(|last| since(*last) >= MAX_ACK_DELAY);
+        let peer = self.peer(peer);
+        let waited = peer.unacknowledged.take().map(since);
+        let paused = peer.last_used[Lane::Control as usize].is_none_or(|last| since(last) >= MAX_ACK_DELAY);
         let alone = Cost::bare(u64::from(waited >= Some(MAX_ACK_DELAY)));
         let along = if waited.is_some() || paused { ACKNOWLEDGEMENT_BYTES } else { 0 };
         Cost { bytes: alone.bytes + along, ..alone }
@@ -116,59 +149,50 @@ impl KeepAlive {
         now: Instant,
         timeouts: IdleTimeouts,
     ) -> Cost {
-        let key = (peer, Lane::Control);
-        let idle = self.last_used.get(&key).map(|last| now - *last);
-        let pings = idle.map_or_else(Cost::default, |idle| self.pings(key, idle, timeouts));
-        if idle > Some(MAX_ACK_DELAY) {
+        let peer = self.peer(peer);
+        let pings = peer.pings(Lane::Control, now, timeouts);
+        if let Some(last) = &mut peer.last_used[Lane::Control as usize] {
             // Move the last use forward, so that these pings are not counted again. Keep it `MAX_ACK_DELAY`
             // in the past, so that the next message still counts as the first one after a pause.
-            self.last_used.insert(key, now - MAX_ACK_DELAY);
+            *last = (*last).max(now - MAX_ACK_DELAY);
         }
-        let open = self.requests.entry(peer).or_default();
-        *open = open.saturating_add_signed(by);
+        peer.requests = peer.requests.saturating_add_signed(by);
         pings
     }
 
     pub(super) fn opened(&mut self, peer: NodeId, lane: Lane, now: Instant) {
-        self.last_used.insert((peer, lane), now);
+        self.peer(peer).last_used[lane as usize] = Some(now);
     }
 
     /// Records the loss of the `lane` connection to `peer`. Returns the cost of its keep-alives since its
     /// last use.
     pub(super) fn lost(&mut self, peer: NodeId, lane: Lane, now: Instant, timeouts: IdleTimeouts) -> Cost {
+        let peer = self.peer(peer);
         if lane == Lane::Control {
             // A lost connection needs no acknowledgement.
-            self.unacknowledged.remove(&peer);
+            peer.unacknowledged = None;
         }
-        let last = self.last_used.remove(&(peer, lane));
-        last.map_or_else(Cost::default, |last| self.pings((peer, lane), now - last, timeouts))
+        let pings = peer.pings(lane, now, timeouts);
+        peer.last_used[lane as usize] = None;
+        pings
     }
 
     /// Records a message to or from `peer`. Returns the cost of the keep-alives since the previous message.
     pub(super) fn used(&mut self, peer: NodeId, lane: Lane, now: Instant, timeouts: IdleTimeouts) -> Cost {
-        let last = self.last_used.insert((peer, lane), now);
-        last.map_or_else(Cost::default, |last| self.pings((peer, lane), now - last, timeouts))
+        let peer = self.peer(peer);
+        let pings = peer.pings(lane, now, timeouts);
+        peer.last_used[lane as usize] = Some(now);
+        pings
     }
 
     /// Returns the cost of the keep-alives on all connections of `lane` since their last use.
     pub(super) fn since(&self, lane: Lane, now: Instant, timeouts: IdleTimeouts) -> Cost {
-        let of_lane = self.last_used.iter().filter(|((_, of), _)| *of == lane);
-        Cost::bare(of_lane.map(|(key, last)| self.pings(*key, now - *last, timeouts).datagrams).sum())
+        Cost::bare(self.0.values().map(|peer| peer.pings(lane, now, timeouts).datagrams).sum())
     }
 
     /// Returns the cost of closing all connections of `lane`.
     pub(super) fn close(&self, lane: Lane) -> Cost {
-        Cost::bare(self.last_used.keys().filter(|(_, of)| *of == lane).count() as u64)
-    }
-
-    /// Returns the cost of the keep-alives that this node sends on a connection that is unused for `idle`.
-    /// Each end sends one packet per interval: the ping or its acknowledgement.
-    fn pings(&self, (peer, lane): (NodeId, Lane), idle: Duration, timeouts: IdleTimeouts) -> Cost {
-        let is_waiting = lane == Lane::Control && self.requests.get(&peer).is_some_and(|open| *open > 0);
-        let interval =
-            if is_waiting { timeouts.keep_alive } else { lane.idle_time(timeouts.quiet_keep_alive) };
-        let hops = 1 + self.relays.get(&peer).copied().unwrap_or(0);
-        Cost::bare((idle.as_nanos() / interval.as_nanos().max(1)) as u64 * hops)
+        Cost::bare(self.0.values().filter(|peer| peer.last_used[lane as usize].is_some()).count() as u64)
     }
 }
 

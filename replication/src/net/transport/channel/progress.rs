@@ -3,11 +3,11 @@
 //! The simulated network delivers each message in one step, so there are no partial bytes to count. Instead,
 //! a message counts as making progress while it is in flight on a working link.
 
-use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use super::lock;
 use crate::checkpoint::NodeId;
+use crate::support::hash::FastMap;
 
 #[derive(Default)]
 struct Flow {
@@ -18,7 +18,7 @@ struct Flow {
 /// For each node and each of its peers, the bulk messages in flight between the two and their progress
 /// counter. Messages in both directions count.
 #[derive(Default)]
-pub(super) struct Flows(Mutex<BTreeMap<NodeId, BTreeMap<NodeId, Flow>>>);
+pub(super) struct Flows(Mutex<FastMap<NodeId, FastMap<NodeId, Flow>>>);
 
 /// A guard that counts one message as in flight until the guard is dropped.
 pub(super) struct InFlight<'a> {
@@ -37,13 +37,15 @@ impl Flows {
     /// peer is working.
     pub(super) fn progress(&self, node: NodeId, peer: Option<NodeId>, works: impl Fn(NodeId) -> bool) -> u64 {
         let mut flows = lock(&self.0);
-        let peers = peer.map_or(NodeId(0)..=NodeId(u64::MAX), |peer| peer..=peer);
-        let mut sum = 0;
-        for (peer, flow) in flows.entry(node).or_default().range_mut(peers) {
+        let flows = flows.entry(node).or_default();
+        let advance = |(peer, flow): (&NodeId, &mut Flow)| {
             flow.progress += u64::from(flow.in_flight > 0 && works(*peer));
-            sum += flow.progress;
+            flow.progress
+        };
+        match peer {
+            Some(peer) => flows.get_mut(&peer).map_or(0, |flow| advance((&peer, flow))),
+            None => flows.iter_mut().map(advance).sum(),
         }
-        sum
     }
 
     fn update(&self, (a, b): (NodeId, NodeId), change: impl Fn(&mut Flow)) {
