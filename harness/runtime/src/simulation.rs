@@ -16,6 +16,7 @@ use tokio::runtime::{Builder, RngSeed};
 use tokio::task::LocalSet;
 
 use crate::clock;
+use crate::node::simulated::Simulation;
 use crate::randomness::Seeded;
 
 /// Runs `future` and the tasks that it spawns in virtual time. The execution depends only on `seed`.
@@ -40,6 +41,7 @@ fn schedule(seed: u64, future: LocalBoxFuture<'_, ()>) -> anyhow::Result<()> {
         .context("cannot start the runtime")?;
     let _seeded = Seeded::new(seed)?;
     LocalSet::new().block_on(&runtime, clock::in_virtual_time(future));
+    Simulation::end();
     Ok(())
 }
 

@@ -81,7 +81,8 @@ pub struct RunArgs {
     #[arg(long, value_enum, default_value_t = EngineKind::Builtin, help_heading = "Training")]
     pub engine: EngineKind,
     /// Size of the model to emulate with --engine none, for example 64kB or 45MB. It must be a multiple of 4
-    /// bytes, from 4 B to 256 MiB [default: 248024 bytes, the size of the built-in model].
+    /// bytes, from 4 B to 256 MiB, or to 16 GiB in a simulation
+    /// [default: 248024 bytes, the size of the built-in model].
     #[arg(long, value_name = "SIZE", help_heading = "Training")]
     pub parameter_bytes: Option<Size>,
     /// With --engine none, how long each worker waits per round in place of training. Set it to the training

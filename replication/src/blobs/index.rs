@@ -19,13 +19,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::ahead::Ahead;
 use super::promises::{Promise, Promises};
 use super::space::{Space, extent};
 use crate::blobs::storage::{Batch, Storage};
+use crate::checkpoint::pool::Assembly;
 use crate::checkpoint::{CheckpointId, Chunk, Digest, Manifest, Record, Slot};
 use crate::support::limit::Limit;
 
@@ -56,7 +57,7 @@ pub(super) enum Content {
     /// The whole blob is in memory.
     Bytes(Bytes),
     /// The blob is being received into memory, because the store has no disk.
-    Assembling { buffer: BytesMut, missing: BTreeSet<u32> },
+    Assembling { buffer: Assembly, missing: BTreeSet<u32> },
     /// The blob's bytes are in the chunk file. Its first `present` chunks are known to be stored, so the next
     /// check for completeness can skip them.
     Chunks { present: usize },
@@ -320,7 +321,7 @@ impl Index {
         let Some(entry) = self.blobs.get_mut(&digest) else { return };
         match (&mut entry.content, &entry.manifest) {
             (Content::Assembling { buffer, .. }, _) => {
-                entry.content = Content::Bytes(std::mem::take(buffer).freeze())
+                entry.content = Content::Bytes(std::mem::take(buffer).finish())
             }
             (Content::Chunks { .. }, Some(manifest)) if !entry.saved => {
                 self.rows.put(MANIFESTS, Storage::encode(&digest), manifest.encoded().clone());

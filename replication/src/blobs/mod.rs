@@ -39,7 +39,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -55,8 +55,9 @@ pub use self::promises::Renewal;
 pub(crate) use self::upkeep::Repairs;
 pub use self::upload::{Upload, UploadError};
 use crate::blobs::storage::{Storage, StorageError};
+use crate::checkpoint::pool::Assembly;
 use crate::checkpoint::{
-    Blob, CheckpointId, Chunk, Digest, Epoch, MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Manifest, Record, Slot,
+    Blob, CheckpointId, Chunk, Digest, Epoch, MAX_CHUNK_BYTES, Manifest, Record, Slot, max_parameter_bytes,
 };
 use crate::error::StoreError;
 use crate::support::changes::Changes;
@@ -299,7 +300,7 @@ impl Blobs {
     pub(crate) async fn receive(&self, root: Root) -> Option<Incoming> {
         match root {
             Root::Plain(blob) => self.insert(&blob).map(Incoming),
-            Root::Manifest(manifest) if !self.is_on_disk() && manifest.size() > MAX_PARAMETER_BYTES => None,
+            Root::Manifest(manifest) if !self.is_on_disk() && manifest.size() > max_parameter_bytes() => None,
             Root::Manifest(manifest) => {
                 let blobs = self.clone();
                 let begin = move || {
@@ -379,10 +380,10 @@ impl Blobs {
                 );
             }
         }
-        let (mut buffer, mut missing) = (BytesMut::zeroed(manifest.size() as usize), BTreeSet::new());
+        let (mut buffer, mut missing) = (Assembly::new(manifest.size() as usize), BTreeSet::new());
         for (chunk, index) in manifest.chunks().iter().zip(0..) {
             match known.get(&(chunk.digest, chunk.bytes)) {
-                Some(bytes) => buffer[manifest.slice(index)].copy_from_slice(bytes),
+                Some(bytes) => buffer.write(manifest.slice(index).start, bytes),
                 None => missing.extend([index]),
             }
         }

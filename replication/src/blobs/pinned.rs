@@ -12,8 +12,8 @@ use super::index::{Content, Entry, Purpose};
 use super::{Blobs, Promise, Renewal, offload};
 use crate::blobs::storage::StorageError;
 use crate::checkpoint::{
-    Blob, Checkpoint, CheckpointId, Digest, FileEntry, FileKind, MAX_PARAMETER_BYTES, Manifest, Metadata,
-    Record,
+    Blob, Checkpoint, CheckpointId, Digest, FileEntry, FileKind, Manifest, Metadata, Record,
+    max_parameter_bytes, pool,
 };
 use crate::error::StoreError;
 
@@ -143,7 +143,8 @@ impl PinnedBlob {
         };
         let bytes =
             self.read(0..u64::MAX).try_fold(BytesMut::with_capacity(self.size() as usize), append).await?;
-        Ok(Blob::already_verified(self.digest(), self.0.manifest.clone(), bytes.freeze()))
+        let bytes = pool::window(&bytes).unwrap_or_else(|| bytes.freeze());
+        Ok(Blob::already_verified(self.digest(), self.0.manifest.clone(), bytes))
     }
 
     /// Returns the blob if it is in memory.
@@ -322,7 +323,7 @@ impl Incoming {
                     blobs.index().entry(digest)
                     && missing.remove(&at)
                 {
-                    buffer[manifest.slice(at)].copy_from_slice(&bytes);
+                    buffer.write(manifest.slice(at).start, &bytes);
                 }
             }
             blobs.update(|index, now| index.touch(digest, now));
@@ -371,12 +372,13 @@ impl Checkpoint<PinnedBlob> {
     /// Reads the whole checkpoint into memory.
     ///
     /// # Errors
-    /// [`StoreError::TooLarge`] if the checkpoint exceeds [`MAX_PARAMETER_BYTES`], or [`StoreError::Missing`]
-    /// if it is damaged beyond repair.
+    /// [`StoreError::TooLarge`] if the checkpoint exceeds [`MAX_PARAMETER_BYTES`](crate::MAX_PARAMETER_BYTES), or
+    /// [`StoreError::Missing`] if it is damaged beyond repair.
     pub async fn load(self) -> Result<Checkpoint, StoreError> {
         let (Record { id, bytes, metadata, .. }, blob) = self.into_parts();
-        if bytes > MAX_PARAMETER_BYTES {
-            return Err(StoreError::TooLarge { id, bytes, limit: MAX_PARAMETER_BYTES });
+        let limit = max_parameter_bytes();
+        if bytes > limit {
+            return Err(StoreError::TooLarge { id, bytes, limit });
         }
         Ok(Checkpoint::of_blob(id, blob.load().await?, metadata))
     }

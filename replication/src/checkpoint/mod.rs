@@ -1,6 +1,7 @@
 //! The checkpoint data model: bytes with their digest, and an id that records where in a job they were taken.
 
 mod manifest;
+pub mod pool;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -170,7 +171,8 @@ impl fmt::Display for CheckpointId {
 }
 
 /// The BLAKE3 hash that identifies a blob. For a file of up to [`MAX_CHUNK_BYTES`], it is the hash of the
-/// bytes. For a larger file or a folder, it is the hash of the list of chunks.
+/// bytes. For a larger file or a folder, it is the hash of the list of chunks. Simulations take a
+/// shortcut; see [`pool`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest(pub(crate) [u8; 32]);
 
@@ -200,7 +202,9 @@ impl Digest {
     /// Hashes `bytes` as a single chunk. For the digest of a checkpoint of any size, see [`Blob::new`].
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
-        work::timed(work::WorkKind::Hash, || Self(*blake3::hash(bytes).as_bytes()))
+        work::timed(work::WorkKind::Hash, || {
+            Self(pool::hash(bytes).unwrap_or_else(|| blake3::hash(bytes)).into())
+        })
     }
 
     /// Parses 64 hexadecimal digits. Returns `None` for any other input.
@@ -259,7 +263,7 @@ impl Blob {
         manifest.matches(&bytes).then(|| Self {
             digest: manifest.digest(),
             manifest: Some(Arc::new(manifest)),
-            bytes,
+            bytes: pool::window(&bytes).unwrap_or(bytes),
         })
     }
 
@@ -295,6 +299,11 @@ pub const MAX_CHECKPOINT_BYTES: u64 = 128 << 30;
 /// Maximum size of a checkpoint that is written or read as a single buffer in memory, in bytes. Larger
 /// checkpoints must be streamed.
 pub const MAX_PARAMETER_BYTES: u64 = 256 * 1024 * 1024;
+
+/// Returns [`MAX_PARAMETER_BYTES`], unless this thread simulates larger blobs, which share a [`pool`].
+pub(crate) fn max_parameter_bytes() -> u64 {
+    pool::Pool::current().map_or(0, |pool| pool.bytes().len() as u64).max(MAX_PARAMETER_BYTES)
+}
 
 /// Default number of checkpoints that a store retains per slot. Older ones are discarded.
 pub const DEFAULT_RETAINED: usize = 8;

@@ -15,7 +15,7 @@ use crate::acknowledged::Query;
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{
     Checkpoint, CheckpointId, Digest, Epoch, HeldCheckpoint, MAX_CHECKPOINT_BYTES, MAX_METADATA_BYTES,
-    MAX_PARAMETER_BYTES, NodeId, Record, Slot,
+    NodeId, Record, Slot, max_parameter_bytes,
 };
 use crate::error::StoreError;
 use crate::store::suspicion::Suspicion;
@@ -273,12 +273,12 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
 /// Convenience methods that are implemented for every [`CheckpointStore`].
 #[async_trait]
 pub trait CheckpointStoreExt: CheckpointStore {
-    /// Writes an in-memory checkpoint of at most [`MAX_PARAMETER_BYTES`], and returns once it is acknowledged.
+    /// Writes an in-memory checkpoint of at most [`MAX_PARAMETER_BYTES`](crate::MAX_PARAMETER_BYTES), and returns once it is acknowledged.
     ///
     /// # Errors
     /// As [`CheckpointStore::commit`].
     async fn put(&self, checkpoint: Checkpoint) -> Result<Receipt, StoreError> {
-        checkpoint.record().within(MAX_PARAMETER_BYTES)?;
+        checkpoint.record().within(max_parameter_bytes())?;
         let (record, blob) = checkpoint.into_parts();
         let blob = self.blobs().import(&blob).await?;
         self.commit(Checkpoint::of_record(record, blob)).await
@@ -287,7 +287,7 @@ pub trait CheckpointStoreExt: CheckpointStore {
     /// Finds a checkpoint as [`open`](CheckpointStore::open) does, and reads its bytes into memory.
     ///
     /// # Errors
-    /// As [`open`](CheckpointStore::open); [`StoreError::TooLarge`] above [`MAX_PARAMETER_BYTES`].
+    /// As [`open`](CheckpointStore::open); [`StoreError::TooLarge`] above [`MAX_PARAMETER_BYTES`](crate::MAX_PARAMETER_BYTES).
     async fn load(&self, query: Query) -> Result<Option<Checkpoint>, StoreError> {
         let mut missing = None;
         loop {

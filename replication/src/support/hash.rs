@@ -21,6 +21,10 @@ impl Hasher for Multiplicative {
         self.0 = (self.0 ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(26);
     }
 
+    fn write_u128(&mut self, words: u128) {
+        self.write_u64(words as u64 ^ (words >> 64) as u64);
+    }
+
     fn finish(&self) -> u64 {
         self.0
     }

@@ -9,6 +9,8 @@
 //! each worker has 1,000 examples. For comparison, an `f32` resolves 2^-29 at the magnitude of a typical
 //! parameter (0.05). The caller must check that each upload comes from the right worker and round.
 
+use bytes::Bytes;
+
 use super::model::{self, ModelError};
 
 /// Scale of the fixed-point sums. Each term (parameter x examples) is multiplied by this factor before it is
@@ -123,6 +125,31 @@ impl Average {
             return Ok(self.sums.iter().map(|sum| mean(quickly_converted(*sum))).collect());
         }
         Ok(self.sums.iter().map(|sum| mean(*sum as f64)).collect())
+    }
+}
+
+/// An average of encoded parameters that is in progress.
+pub trait Accumulator: Send {
+    /// Adds one worker's parameters, trained on `examples` examples.
+    ///
+    /// # Errors
+    /// Why the parameters are unusable. The average is unchanged then.
+    fn add_encoded(&mut self, update: &[u8], examples: u64) -> Result<(), String>;
+
+    /// Returns the encoded mean, or `None` if nothing was added.
+    fn finish_encoded(self: Box<Self>) -> Option<Bytes>;
+}
+
+impl Accumulator for Average {
+    fn add_encoded(&mut self, update: &[u8], examples: u64) -> Result<(), String> {
+        let update = model::decode_sized(update, self.sums.len()).map_err(|error| error.to_string())?;
+        self.add(&update, examples).map_err(|error| error.to_string())
+    }
+
+    fn finish_encoded(self: Box<Self>) -> Option<Bytes> {
+        let parameters = self.sums.len();
+        // Encoding never fails: the mean of finite numbers is finite.
+        model::encode_sized(self.finish().ok()?, parameters).ok()
     }
 }
 

@@ -14,10 +14,8 @@ use replication::{Blob, NodeId, Timers};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use super::average::Average;
 use super::event::Event;
 use super::leadership::{Aggregator, Leadership, RETRY_PAUSE, Stopped};
-use super::model;
 use super::policy::Fitness;
 use super::protocol::{self, Answer, Cause, Contribution, FitResult, Instruction, Missing};
 use super::slices;
@@ -193,7 +191,8 @@ impl Leadership<'_> {
             .map(|worker| async move { (worker, self.fit_one(worker, round, transfer, in_slices).await) })
             .collect();
         let mut collected = Collected::default();
-        let mut average = Average::new(if in_slices { 0 } else { self.config().parameters() });
+        let parameters = if in_slices { 0 } else { config.parameters() };
+        let mut average = self.aggregator.worker.learner().average(0..parameters);
         let fail = |collected: &mut Collected, worker: NodeId, failure: Failure| {
             let reason = failure.to_string();
             collected.unable += u32::from(matches!(failure, Failure::Unable(_)));
@@ -207,8 +206,7 @@ impl Leadership<'_> {
             let added = fitted.and_then(|(result, update)| {
                 collected.fitness.insert(worker, result.fitness);
                 if let Some(update) = update {
-                    slices::add_encoded(&mut average, &update, self.config().parameters(), result.examples)
-                        .map_err(Failure::Unable)?;
+                    average.add_encoded(&update, result.examples).map_err(Failure::Unable)?;
                 }
                 Ok(result)
             });
@@ -232,9 +230,7 @@ impl Leadership<'_> {
             collected.results = results;
             average
         } else {
-            let average = average.finish().ok();
-            // Never fails: the mean of finite numbers is finite.
-            average.and_then(|average| model::encode_sized(average, self.config().parameters()).ok())
+            average.finish_encoded()
         };
         collected
     }

@@ -4,6 +4,7 @@
 //! training engine uses random parameters, which can be arbitrarily large. To save memory, such parameters
 //! are dropped and regenerated from the seed when needed.
 
+use replication::checkpoint::pool::Pool;
 use replication::{Blob, Digest};
 
 use super::config::{Config, EngineKind};
@@ -12,7 +13,7 @@ use super::worker::Worker;
 
 /// Where the initial parameters come from.
 pub(crate) enum Initial {
-    /// The parameters of the real model, which are small enough to keep in memory.
+    /// The parameters of the real model, which are small, or those of a simulation, which share their memory.
     Kept(Blob),
     /// Random parameters with this digest, regenerated from the seed on demand.
     Drawn(Digest),
@@ -21,8 +22,8 @@ pub(crate) enum Initial {
 impl Initial {
     pub(super) fn new(config: &Config, parameters: Blob) -> Self {
         match config.engine {
-            EngineKind::None => Self::Drawn(parameters.digest()),
-            EngineKind::Builtin | EngineKind::Torch => Self::Kept(parameters),
+            EngineKind::None if Pool::current().is_none() => Self::Drawn(parameters.digest()),
+            _ => Self::Kept(parameters),
         }
     }
 

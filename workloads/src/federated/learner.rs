@@ -1,8 +1,11 @@
 //! The interface between a worker and its training engine.
 
+use std::ops::Range;
+
 use async_trait::async_trait;
 use bytes::Bytes;
 
+use super::average::{Accumulator, Average};
 use super::train::Evaluation;
 
 /// The result of local training.
@@ -36,4 +39,9 @@ pub trait Learner: Send + Sync + 'static {
     /// # Errors
     /// Fails if the parameters do not fit the model or the engine fails.
     async fn evaluate(&self, parameters: Bytes) -> Result<Evaluation, LearnerError>;
+
+    /// Starts an average of the parameters with the indices `slice`.
+    fn average(&self, slice: Range<usize>) -> Box<dyn Accumulator> {
+        Box::new(Average::new(slice.len()))
+    }
 }

@@ -2,22 +2,32 @@
 //! transport and replication of large models. The parameters are averaged as usual, but there is no loss and
 //! no accuracy to report.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use rand::RngExt as _;
-use replication::NodeId;
+use replication::{MAX_CHUNK_BYTES, NodeId};
 
+use super::average::{Accumulator, Average};
 use super::config::Config;
 use super::fit_time::Sampler;
 use super::learner::{Learner, LearnerError, Update};
 use super::model::{self, ModelError};
+use super::pooled::{MODELS, PooledModels};
 use super::seed::generator;
 use super::train::Evaluation;
 
 /// Largest absolute random value, similar in magnitude to the parameters of a real model.
 const SPREAD: f32 = 0.05;
+
+/// Returns `parameters` random parameters, encoded.
+fn draw(seed: u64, parameters: usize) -> Result<Bytes, ModelError> {
+    let mut rng = generator(seed, "initial sized parameters", &[]);
+    let drawn = (0..parameters).map(|_| (rng.random::<f32>() * 2.0 - 1.0) * SPREAD);
+    model::encode_sized(drawn.collect(), parameters)
+}
 
 /// A [`Learner`] that returns random updates of a configured size. It needs no dataset and no engine.
 #[derive(Debug, Clone)]
@@ -27,6 +37,7 @@ pub struct SizedLearner {
     parameters: usize,
     fit: Arc<Sampler>,
     on_this_thread: bool,
+    pooled: Option<PooledModels>,
 }
 
 impl SizedLearner {
@@ -34,14 +45,29 @@ impl SizedLearner {
     #[must_use]
     pub fn new(config: &Config, node: NodeId) -> Self {
         let fit = Arc::new(Sampler::new(config.fit_time.clone()));
-        Self { node, seed: config.seed, parameters: config.parameters(), fit, on_this_thread: false }
+        Self {
+            node,
+            seed: config.seed,
+            parameters: config.parameters(),
+            fit,
+            pooled: None,
+            on_this_thread: false,
+        }
     }
 
     /// Makes the learner compute updates on the calling thread. Simulations need this, because their results
-    /// must not depend on thread timing.
+    /// must not depend on thread timing. With `pooled`, the learner takes its models from there.
     #[must_use]
-    pub fn on_this_thread(self) -> Self {
-        Self { on_this_thread: true, ..self }
+    pub fn simulated(self, pooled: Option<PooledModels>) -> Self {
+        Self { on_this_thread: true, pooled, ..self }
+    }
+
+    /// Creates the models for a job that this thread simulates. Returns `None` if a model fits into one chunk.
+    /// Such models cost little, so they are computed as in a real run.
+    #[must_use]
+    pub fn pooled_models(config: &Config) -> Option<PooledModels> {
+        let is_large = config.parameter_bytes > MAX_CHUNK_BYTES as u64;
+        is_large.then(|| draw(config.seed, config.parameters() + MODELS))?.ok().map(PooledModels::new)
     }
 
     /// Returns the encoded initial parameters, which depend only on the job's seed and parameter size.
@@ -49,18 +75,19 @@ impl SizedLearner {
     /// # Errors
     /// Never fails in practice, because the random values are finite.
     pub fn initial(config: &Config) -> Result<Bytes, ModelError> {
-        let mut rng = generator(config.seed, "initial sized parameters", &[]);
-        let drawn = (0..config.parameters()).map(|_| (rng.random::<f32>() * 2.0 - 1.0) * SPREAD);
-        model::encode_sized(drawn.collect(), config.parameters())
+        draw(config.seed, config.parameters())
     }
 
     /// Returns the mean of `start` and random values seeded by node and round, so that every update has a
     /// different digest.
-    fn update(&self, round: u64, start: &[u8]) -> Result<Bytes, ModelError> {
-        let start = model::decode_sized(start, self.parameters)?;
+    fn update(&self, round: u64, start: &[u8]) -> Result<Bytes, String> {
+        if let Some(pooled) = &self.pooled {
+            return pooled.update(self.node, round, start);
+        }
+        let start = model::decode_sized(start, self.parameters).map_err(|error| error.to_string())?;
         let mut rng = generator(self.seed, "sized update", &[self.node.0, round]);
         let drawn = start.iter().map(|start| (start + (rng.random::<f32>() * 2.0 - 1.0) * SPREAD) / 2.0);
-        model::encode_sized(drawn.collect(), self.parameters)
+        model::encode_sized(drawn.collect(), self.parameters).map_err(|error| error.to_string())
     }
 }
 
@@ -75,14 +102,26 @@ impl Learner for SizedLearner {
             let drawing = tokio::task::spawn_blocking(move || learner.update(round, &parameters));
             drawing.await.map_err(|error| LearnerError(error.to_string()))?
         };
-        let parameters = drawn.map_err(|error| LearnerError(error.to_string()))?;
+        let parameters = drawn.map_err(LearnerError)?;
         training.await;
         Ok(Update { parameters, examples: 1, loss: None })
     }
 
     async fn evaluate(&self, parameters: Bytes) -> Result<Evaluation, LearnerError> {
-        model::decode_sized(&parameters, self.parameters).map_err(|error| LearnerError(error.to_string()))?;
-        Ok(Evaluation::default())
+        let checked = match &self.pooled {
+            Some(pooled) => pooled.check(&parameters).map(drop),
+            None => {
+                model::decode_sized(&parameters, self.parameters).map(drop).map_err(|error| error.to_string())
+            }
+        };
+        checked.map(|()| Evaluation::default()).map_err(LearnerError)
+    }
+
+    fn average(&self, slice: Range<usize>) -> Box<dyn Accumulator> {
+        match &self.pooled {
+            Some(pooled) => pooled.average(slice),
+            None => Box::new(Average::new(slice.len())),
+        }
     }
 }
 
@@ -101,6 +140,7 @@ mod tests {
             seed: 7,
             parameters: 300,
             fit: Arc::default(),
+            pooled: None,
             on_this_thread: false,
         };
         let start = model::encode_sized(vec![0.01; 300], 300).unwrap();
@@ -127,6 +167,7 @@ mod tests {
             seed: 7,
             parameters: 2,
             fit: Arc::new(Sampler::new("40s".parse().unwrap())),
+            pooled: None,
             on_this_thread: false,
         };
         let begun = Instant::now();
@@ -141,6 +182,7 @@ mod tests {
             seed: 7,
             parameters: 2,
             fit: Arc::default(),
+            pooled: None,
             on_this_thread: true,
         };
         assert!(learner.fit(1, vec![0; 4].into()).await.is_err());

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! No link carries more than one copy of the parameters, whereas central averaging sends every update over
-//! the aggregator's link. The result is bit-identical (see [`Average`]).
+//! the aggregator's link. The result is bit-identical (see [`Average`](super::Average)).
 //!
 //! The aggregator chooses one set of updates for all slices. If an update is unavailable, all slices are
 //! averaged again without it. A worker receives a new slice whenever it returns one, so workers with faster
@@ -19,13 +19,13 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
+use replication::checkpoint::pool::Assembly;
 use replication::net::transport::{Class, Transport, TransportError};
 use replication::{NodeId, Timers};
 
-use super::average::Average;
 use super::leadership::{Leadership, RETRY_PAUSE};
 use super::model;
 use super::protocol::{self, Cause, Contribution, FitResult, Missing, SliceOrder};
@@ -84,17 +84,6 @@ pub(super) async fn fetch(
     Err(failure)
 }
 
-/// Decodes an update of `parameters` values, and adds it to `average` with the weight `examples`.
-pub(super) fn add_encoded(
-    average: &mut Average,
-    update: &[u8],
-    parameters: usize,
-    examples: u64,
-) -> Result<(), String> {
-    let update = model::decode_sized(update, parameters).map_err(|error| error.to_string())?;
-    average.add(&update, examples).map_err(|error| error.to_string())
-}
-
 impl Worker {
     /// Averages a slice of the parameters. Returns the encoded slice, or the list of missing updates.
     pub(super) async fn average(&self, order: &SliceOrder) -> Result<Bytes, Vec<Missing>> {
@@ -114,11 +103,11 @@ impl Worker {
                 (of, own.map_err(|reason| Missing::new(of.worker, Cause::Refused, reason)))
             })
             .buffer_unordered(FETCHES_AT_ONCE);
-        let parameters = (slice.end - slice.start) as usize;
-        let (mut average, mut missing) = (Average::new(parameters), Vec::new());
+        let mut average = self.learner().average(slice.start as usize..slice.end as usize);
+        let mut missing = Vec::new();
         while let Some((of, bytes)) = fetched.next().await {
             let added = bytes.and_then(|bytes| {
-                let added = add_encoded(&mut average, &bytes, parameters, of.examples);
+                let added = average.add_encoded(&bytes, of.examples);
                 added.map_err(|reason| Missing::new(of.worker, Cause::Unusable, reason))
             });
             missing.extend(added.err());
@@ -126,8 +115,7 @@ impl Worker {
         if !missing.is_empty() {
             return Err(missing);
         }
-        let averaged = average.finish().map_err(|_| missing)?;
-        model::encode_sized(averaged, parameters).map_err(|_| Vec::new())
+        average.finish_encoded().ok_or(missing)
     }
 }
 
@@ -168,7 +156,7 @@ fn excluded(
 struct Progress {
     waiting: VecDeque<Range<u64>>,
     /// The output buffer for all slices. `done` counts the slices filled in so far.
-    averaged: BytesMut,
+    averaged: Assembly,
     done: usize,
     /// The missing updates, keyed by the worker that reported them.
     missed: BTreeMap<NodeId, Missed>,
@@ -186,9 +174,12 @@ impl Leadership<'_> {
         let mut averagers: BTreeSet<NodeId> =
             results.keys().copied().filter(|node| *node != self.epoch.node).collect();
         let slices = slices(self.config().parameters(), averagers.len());
-        let averaged = BytesMut::zeroed(self.config().parameters() * size_of::<f32>());
-        let progress =
-            Mutex::new(Progress { waiting: slices.clone().into(), averaged, ..Progress::default() });
+        let start = || Progress {
+            waiting: slices.clone().into(),
+            averaged: Assembly::new(self.config().parameters() * size_of::<f32>()),
+            ..Progress::default()
+        };
+        let progress = Mutex::new(start());
         let progress = || lock(&progress);
         while results.len() >= self.config().min_fit_clients as usize {
             // If no worker is left to average slices, the aggregator averages them itself.
@@ -213,7 +204,7 @@ impl Leadership<'_> {
                         match averaged {
                             Ok(averaged) => {
                                 let begin = order.slice.start as usize * size_of::<f32>();
-                                progress.averaged[begin..begin + averaged.len()].copy_from_slice(&averaged);
+                                progress.averaged.write(begin, &averaged);
                                 progress.done += 1;
                             }
                             Err(missing) => {
@@ -228,7 +219,7 @@ impl Leadership<'_> {
             .await;
             let missed = std::mem::take(&mut progress().missed);
             if progress().done == slices.len() {
-                return Some(std::mem::take(&mut progress().averaged).freeze());
+                return Some(std::mem::take(&mut progress().averaged).finish());
             }
             let out = if averagers.is_empty() {
                 missed.into_values().flatten().collect()
@@ -247,8 +238,7 @@ impl Leadership<'_> {
             };
             if !out.is_empty() {
                 results.retain(|worker, _| !out.contains_key(worker));
-                let mut progress = progress();
-                (progress.waiting, progress.done) = (slices.clone().into(), 0);
+                *progress() = start();
             }
             out.into_values().for_each(&mut on_excluded);
         }

@@ -177,6 +177,10 @@ impl Worker {
         &self.learning
     }
 
+    pub(super) fn learner(&self) -> &dyn Learner {
+        self.learner.as_ref()
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }

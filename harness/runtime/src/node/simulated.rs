@@ -17,8 +17,8 @@ use replication::store::byzantine::falsify;
 use replication::{AnyStore, NodeId};
 use schema::exit::Usage;
 use schema::plan::Plan;
+use workloads::federated::{PooledModels, SizedLearner};
 
-use crate::clock;
 use crate::control::{Impair, Start};
 
 /// Minimum one-way delay of a simulated link. It is typical of a LAN, and tokio's timers cannot resolve
@@ -40,6 +40,8 @@ pub struct Simulation {
     liveness: SimulatedLiveness,
     stores: Arc<Mutex<BTreeMap<NodeId, AnyStore>>>,
     disks: Arc<Mutex<BTreeMap<NodeId, SimulatedDisk>>>,
+    /// The models of the job, if they are large.
+    pub(crate) models: Option<PooledModels>,
 }
 
 impl fmt::Debug for Simulation {
@@ -82,6 +84,7 @@ impl Simulation {
             liveness: SimulatedLiveness::default(),
             stores: Arc::default(),
             disks: Arc::default(),
+            models: plan.job().and_then(SizedLearner::pooled_models),
         };
         CURRENT.set(Some(simulation.clone()));
         Ok(simulation)
@@ -89,9 +92,12 @@ impl Simulation {
 
     /// Returns this thread's simulation, if any.
     pub(crate) fn current() -> Option<Self> {
-        // Check for virtual time first, because a finished simulation stays in `CURRENT` until the next one
-        // replaces it.
-        clock::virtual_time().and_then(|_| CURRENT.with_borrow(Clone::clone))
+        CURRENT.with_borrow(Clone::clone)
+    }
+
+    /// Ends this thread's simulation, if any.
+    pub(crate) fn end() {
+        CURRENT.take();
     }
 
     /// Connects a node to both planes.

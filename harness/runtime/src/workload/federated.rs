@@ -11,10 +11,10 @@ use workloads::federated::{
 };
 use workloads::tensors;
 
-use crate::clock;
 use crate::control::node_end::{Command, Outbox};
 use crate::control::{Start, UNASKED};
 use crate::node::Node;
+use crate::node::simulated::Simulation;
 
 /// Runs until the job is over or the controller tells the node to finish.
 ///
@@ -45,7 +45,10 @@ async fn learner_of(
         let engine = "none".to_owned();
         let ready = Event::Ready { train_examples: 0, test_examples: 0, synthetic: false, engine };
         let learner = SizedLearner::new(job, node);
-        let learner = if clock::virtual_time().is_some() { learner.on_this_thread() } else { learner };
+        let learner = match Simulation::current() {
+            Some(simulation) => learner.simulated(simulation.models),
+            None => learner,
+        };
         return Ok((Arc::new(learner), ready));
     }
     let learner = LocalLearner::open(job, node, devices).await?;
@@ -70,7 +73,10 @@ async fn participant(
         learner,
         score: node.score,
         initial: match job.engine {
-            EngineKind::None => SizedLearner::initial(job)?,
+            EngineKind::None => match Simulation::current().and_then(|simulation| simulation.models) {
+                Some(models) => models.initial(),
+                None => SizedLearner::initial(job)?,
+            },
             EngineKind::Builtin | EngineKind::Torch => model::encode(match &job.initial {
                 Some(file) => {
                     tensors::read_model(file).with_context(|| format!("--initial {}", file.display()))?

@@ -2,14 +2,17 @@
 //!
 //! A power cut loses every write since the last sync. Torn and reordered writes are not modelled.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::{fmt, io};
 
+use bytes::Bytes;
 use redb::StorageBackend;
 use rustix::io::Errno;
 
 use super::{Device, Storage, StorageError};
+use crate::checkpoint::pool;
 use crate::support::changes::Changes;
 
 /// The position of the chunk file among the [files of a device](Device::files).
@@ -75,9 +78,13 @@ impl SimulatedDisk {
 
     /// Flips a bit wherever the chunk file contains `bytes`, as a worn-out card might.
     pub fn damage(&self, bytes: &[u8]) {
-        let content = &mut self.state().files[CHUNK_FILE].content;
-        let found: Vec<usize> = memchr::memmem::find_iter(content, bytes).collect();
-        found.into_iter().for_each(|at| content[at] ^= 1);
+        let file = &mut self.state().files[CHUNK_FILE];
+        let mut content = vec![0; file.len];
+        file.read(0, &mut content);
+        for at in memchr::memmem::find_iter(&content, bytes) {
+            file.take(at..at + 1);
+            file.extents.insert(at, vec![content[at] ^ 1].into());
+        }
     }
 
     /// Makes reads of the chunk file fail, or work again.
@@ -191,42 +198,70 @@ struct State {
     writer: Option<Weak<dyn Resume>>,
 }
 
+/// A sparse file.
 #[derive(Clone, Default)]
 struct File {
-    /// What reads see, including unsynced writes.
-    content: Vec<u8>,
+    len: usize,
+    /// What reads see, including unsynced writes, by offset. Extents do not overlap, and the gaps hold zeros.
+    extents: BTreeMap<usize, Bytes>,
     /// The undo log with which a power cut reverts unsynced changes: one entry per change since the last
     /// sync, oldest first.
     undo: Vec<Undo>,
 }
 
-/// The length of the file before a change, and the bytes that the change overwrote or truncated.
+/// The length of the file before a change, the range that it overwrote or truncated, and what was there.
 #[derive(Clone)]
 struct Undo {
     len: usize,
-    offset: usize,
-    bytes: Vec<u8>,
+    range: Range<usize>,
+    extents: Vec<(usize, Bytes)>,
 }
 
 impl File {
     fn range(&self, offset: u64, len: usize) -> io::Result<Range<usize>> {
         let start = usize::try_from(offset).map_err(io::Error::other)?;
-        let end = start.checked_add(len).filter(|end| *end <= self.content.len());
+        let end = start.checked_add(len).filter(|end| *end <= self.len);
         Ok(start..end.ok_or(io::ErrorKind::UnexpectedEof)?)
     }
 
-    fn save(&mut self, range: Range<usize>) {
-        self.undo.push(Undo {
-            len: self.content.len(),
-            offset: range.start,
-            bytes: self.content[range].to_vec(),
-        });
+    fn read(&self, offset: usize, out: &mut [u8]) {
+        let mut end = offset + out.len();
+        for (start, bytes) in self.extents.range(..end).rev() {
+            let (from, to) = (offset.max(*start), end.min(start + bytes.len()));
+            if to <= offset {
+                break;
+            }
+            out[to - offset..end - offset].fill(0);
+            out[from - offset..to - offset].copy_from_slice(&bytes[from - start..to - start]);
+            end = from;
+        }
+        out[..end - offset].fill(0);
+    }
+
+    /// Removes and returns the content of `range`.
+    fn take(&mut self, range: Range<usize>) -> Vec<(usize, Bytes)> {
+        for at in [range.start, range.end] {
+            if let Some((start, bytes)) = self.extents.range_mut(..at).next_back()
+                && start + bytes.len() > at
+            {
+                let tail = bytes.split_off(at - start);
+                self.extents.insert(at, tail);
+            }
+        }
+        self.extents.extract_if(range, |_, _| true).collect()
+    }
+
+    /// Zeroes `range`, in a way that a power cut undoes.
+    fn clear(&mut self, range: Range<usize>) {
+        let extents = self.take(range.clone());
+        self.undo.push(Undo { len: self.len, range, extents });
     }
 
     fn roll_back(&mut self) {
-        while let Some(Undo { len, offset, bytes }) = self.undo.pop() {
-            self.content.resize(len, 0);
-            self.content[offset..offset + bytes.len()].copy_from_slice(&bytes);
+        while let Some(Undo { len, range, extents }) = self.undo.pop() {
+            self.take(range);
+            self.extents.extend(extents);
+            self.len = len;
         }
     }
 }
@@ -241,7 +276,7 @@ impl State {
 
 impl fmt::Debug for File {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("File").field("len", &self.content.len()).field("unsynced", &self.undo.len()).finish()
+        f.debug_struct("File").field("len", &self.len).field("unsynced", &self.undo.len()).finish()
     }
 }
 
@@ -275,7 +310,7 @@ fn no_power() -> io::Error {
 
 impl StorageBackend for Handle {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.state()?.files[self.file].content.len() as u64)
+        Ok(self.state()?.files[self.file].len as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -283,7 +318,7 @@ impl StorageBackend for Handle {
             return Err(Errno::IO.into());
         }
         let file = &self.state()?.files[self.file];
-        out.copy_from_slice(&file.content[file.range(offset, out.len())?]);
+        file.read(file.range(offset, out.len())?.start, out);
         Ok(())
     }
 
@@ -292,9 +327,9 @@ impl StorageBackend for Handle {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let file = &mut self.writable()?.files[self.file];
-        let (old, new) = (file.content.len(), usize::try_from(len).map_err(io::Error::other)?);
-        file.save(new.min(old)..old);
-        file.content.resize(new, 0);
+        let (old, new) = (file.len, usize::try_from(len).map_err(io::Error::other)?);
+        file.clear(new.min(old)..old);
+        file.len = new;
         Ok(())
     }
 
@@ -313,8 +348,57 @@ impl StorageBackend for Handle {
         state.written_bytes += (data.len() as u64).next_multiple_of(PAGE_BYTES);
         let file = &mut state.files[self.file];
         let range = file.range(offset, data.len())?;
-        file.save(range.clone());
-        file.content[range].copy_from_slice(data);
+        file.clear(range.clone());
+        if !data.is_empty() {
+            let shared = (self.file == CHUNK_FILE).then(|| pool::window(data)).flatten();
+            file.extents.insert(range.start, shared.unwrap_or_else(|| Bytes::copy_from_slice(data)));
+        }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_file_behaves_like_a_vector_that_a_power_cut_resets_to_the_last_sync(
+            steps in prop::collection::vec((0..8_u8, 0..60_usize, 0..20_usize), 0..60),
+        ) {
+            let disk = SimulatedDisk::default();
+            let (mut expected, mut synced) = (Vec::new(), Vec::new());
+            for (value, (step, at, len)) in (1..).zip(steps) {
+                let [file, _] = disk.clone().files();
+                let range = at.min(expected.len())..(at + len).min(expected.len());
+                match step {
+                    0 => {
+                        file.sync_data().unwrap();
+                        synced.clone_from(&expected);
+                    }
+                    1 => {
+                        disk.cut_power();
+                        expected.clone_from(&synced);
+                    }
+                    2 | 3 => {
+                        file.set_len(at as u64).unwrap();
+                        expected.resize(at, 0);
+                    }
+                    _ => {
+                        expected[range.clone()].iter_mut().zip(value..).for_each(|(byte, new)| *byte = new);
+                        file.write(range.start as u64, &expected[range]).unwrap();
+                    }
+                }
+                let [file, _] = disk.clone().files();
+                prop_assert_eq!(file.len().unwrap(), expected.len() as u64);
+                for range in [0..expected.len(), len.min(expected.len())..(len + at).min(expected.len())] {
+                    let mut read = vec![0xff; range.len()];
+                    file.read(range.start as u64, &mut read).unwrap();
+                    prop_assert_eq!(&read[..], &expected[range]);
+                }
+            }
+        }
     }
 }

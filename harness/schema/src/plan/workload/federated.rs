@@ -11,6 +11,8 @@ use crate::plan::options::{NS_PER_MS, Options, policy, word};
 use crate::plan::{MAX_ROUNDS, PlacementKind, Plan, TEST_EXAMPLES, TRAIN_EXAMPLES, Trial, estimate};
 use crate::units::exact_ms;
 
+/// Limit on the model of a simulation, which keeps one copy of it in memory.
+const MAX_SIMULATED_PARAMETER_BYTES: u64 = 16 << 30;
 /// Estimated time to train on one sample (forward and backward pass) on one core.
 const EXAMPLE_NS: f64 = 140_000.0;
 /// Estimated total throughput between nodes that run on the same machine. It is used to predict the duration
@@ -35,7 +37,7 @@ impl WorkloadSettings for Config {
     }
 
     fn validate(&self, trial: &Trial) -> Result<(), Usage> {
-        check_size(self)?;
+        check_size(self, &trial.plan)?;
         if self.engine != EngineKind::None {
             check_data(self, &trial.plan)?;
             check_training(self)?;
@@ -139,7 +141,7 @@ impl WorkloadSettings for Config {
 
 /// Checks that the configured parameter size equals the size of the model. With `--engine none`, any size is
 /// allowed.
-fn check_size(job: &Config) -> Result<(), Usage> {
+fn check_size(job: &Config, plan: &Plan) -> Result<(), Usage> {
     let bytes = job.parameter_bytes;
     let refuse = |problem: &dyn std::fmt::Display, remedy: &str| {
         Err(Usage::option("--parameter-bytes", bytes, problem, remedy))
@@ -162,8 +164,12 @@ fn check_size(job: &Config) -> Result<(), Usage> {
             ));
         }
     }
-    if !bytes.is_multiple_of(4) || bytes == 0 || bytes > MAX_PARAMETER_BYTES {
-        let problem = format!("not a multiple of 4 from 4 to {MAX_PARAMETER_BYTES}");
+    // An inline checkpoint is a single message, whose limit also applies in a simulation.
+    let is_shared =
+        plan.placement == PlacementKind::Simulated && plan.backend.shared.payload != Payload::Inline;
+    let most = if is_shared { MAX_SIMULATED_PARAMETER_BYTES } else { MAX_PARAMETER_BYTES };
+    if !bytes.is_multiple_of(4) || bytes == 0 || bytes > most {
+        let problem = format!("not a multiple of 4 from 4 to {most}");
         return refuse(&problem, "use for example 64kB or 45MB");
     }
     Ok(())

@@ -61,6 +61,7 @@ use super::{
     Class, DatagramCount, Falsify, Frame, Handler, IdleTimeouts, Lane, Refusal, Traffic, Transport,
     TransportError,
 };
+use crate::checkpoint::pool::Assembly;
 use crate::checkpoint::{MAX_PARAMETER_BYTES, NodeId};
 use crate::support::changes::Changes;
 use crate::support::hash::FastMap;
@@ -623,7 +624,12 @@ impl<T> Drop for AbortOnDrop<T> {
 fn joined(mut frame: Frame) -> Frame {
     frame.body.retain(|segment| !segment.is_empty());
     if frame.body.len() > 1 {
-        frame.body = vec![frame.body.concat().into()];
+        let (mut body, mut at) = (Assembly::new(frame.body_len()), 0);
+        for segment in &frame.body {
+            body.write(at, segment);
+            at += segment.len();
+        }
+        frame.body = vec![body.finish()];
     }
     frame
 }
