@@ -274,7 +274,7 @@ fn help_names_every_option_with_its_default() {
         "[default: 10; on",
         "[default: 120s, or",
         "[default: 1000-2000ms, longer above 100 nodes and with a slow --link]",
-        "[default: 100ms, 250ms with gossip; longer above 100 nodes, unless --election-timeout is given, and with a slow --link]",
+        "[default: a tenth of the minimum election timeout, a quarter with gossip, at most 2s; longer with a slow --link]",
         "[default: 127.0.0.0,",
         "[default: results/run]",
         "half of the sampled workers, rounded up",

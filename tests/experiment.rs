@@ -282,6 +282,8 @@ fn shipped_experiments_are_listed_and_shown_with_their_commands() {
         "size",
         "network",
         "line-speed",
+        "relay",
+        "outages",
         "flower",
         "matched",
         "churn",

@@ -45,6 +45,7 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
         wire::BLOB_PULL => stable(frame, again::<Pull>),
         wire::BLOB_ABANDONED => stable(frame, again::<Vec<Promise>>),
         wire::BLOB_AHEAD => stable(frame, again::<crate::blobs::transfer::ahead::Batch>),
+        wire::BLOB_FORWARD => stable(frame, again::<crate::blobs::transfer::tree::Forward>),
         wire::READ => stable(frame, again::<Query>),
 
         wire::MEMBERSHIP => stable(frame, again::<members::Request>),
@@ -66,7 +67,9 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
         wire::BLOB_PIECE => stable(frame, again::<bool>),
         wire::BLOB_PULL => stable(frame, again::<Pulled>),
         wire::BLOB_ABANDONED => stable(frame, again::<Vec<bool>>),
+        wire::BLOB_FORWARD => stable(frame, again::<Vec<crate::NodeId>>),
         wire::MEMBERSHIP => stable(frame, again::<members::Answer>),
+        wire::PROBE => stable(frame, again::<u64>),
         24..=25 => admission::decode(frame, false),
         unknown => Err(Refusal(format!("responses to message {unknown} are not decoded"))),
     }

@@ -113,7 +113,7 @@ pub mod testkit;
 
 pub use acknowledged::Query;
 pub use blobs::storage::{Storage, StorageError};
-pub use blobs::transfer::{Announcement, BlobRef, Courier, swarm};
+pub use blobs::transfer::{Announcement, BlobRef, Courier, Transfer};
 pub use blobs::{Blobs, PinnedBlob, Upload, UploadError};
 pub use checkpoint::{
     Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, EPOCH_BOUND_KEY, Epoch, FileEntry, FileKind,

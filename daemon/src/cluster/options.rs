@@ -2,24 +2,23 @@
 
 use std::fmt;
 
-use replication::store::settings::Shared;
-use replication::{Autopilot, Compression, Exchange, Payload, Settings};
+use replication::store::settings::{Conditions, Shared};
+use replication::{Autopilot, Compression, Exchange, Options as _, Payload, Settings};
 use serde::{Deserialize, Serialize};
 
 const NS_PER_MS: u64 = 1_000_000;
 const DEFAULT_ELECTION_TIMEOUT_MS: [u32; 2] = [1000, 2000];
 /// The fewest voters that tolerate a failure.
 const DEFAULT_MIN_VOTERS: u32 = 3;
-const DEFAULT_HEARTBEAT_MS: u32 = 100;
 
 /// The `[store]` table of the cluster file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StoreOptions {
     /// The minimum and maximum election timeout. By default the range is 1 to 2 s, and grows with the
-    /// measured round-trip times.
+    /// measured round-trip times and after false suspicions.
     pub election_timeout_ms: Option<[u32; 2]>,
-    /// The interval between the leader's heartbeats; 100 ms by default.
+    /// The interval between the leader's heartbeats; by default a tenth of the minimum election timeout.
     pub heartbeat_ms: Option<u32>,
     /// Whether a changed chunk is sent as a compressed difference from its previous version. The default,
     /// `auto`, does so on slow links only.
@@ -39,7 +38,11 @@ impl StoreOptions {
     }
 
     fn heartbeat_ms(&self) -> u32 {
-        self.heartbeat_ms.unwrap_or(DEFAULT_HEARTBEAT_MS)
+        self.heartbeat_ms.unwrap_or_else(|| {
+            let timeout_ns = u64::from(self.election_timeout_ms()[0]) * NS_PER_MS;
+            (Shared::default_heartbeat_ns(&raft::Raft::DESCRIPTION, &Conditions::default(), timeout_ns)
+                / NS_PER_MS) as u32
+        })
     }
 
     /// Returns a message that names the first invalid option and says how to fix it.

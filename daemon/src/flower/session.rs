@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::swarm::Transfer;
+use replication::Transfer;
 use replication::{BlobRef, NodeId, PinnedBlob, Timers};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::swarm::Transfer;
+use replication::Transfer;
 use replication::{BlobRef, NodeId};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};

@@ -27,7 +27,6 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use replication::blobs::storage::DiskFault;
-use replication::swarm::LEAST_BYTES;
 use replication::testkit::conformance::{parameters, simulate, with_random_limits};
 use replication::{Bootstrap, CheckpointStoreExt as _, Digest, NodeId};
 use tokio::task::{AbortHandle, JoinSet};
@@ -191,8 +190,8 @@ impl Trainer {
             let mut bytes = [&index.to_le_bytes(), self.job.name.to_string().as_bytes()].concat();
             // All large checkpoints end with the same bytes, so that they share chunks in the store.
             let is_large = self.rng.random_ratio(1, self.large_every);
-            bytes.extend_from_slice(&parameters(index as u64, if is_large { LEAST_BYTES / 2 } else { 100 }));
-            bytes.extend_from_slice(&parameters(0, if is_large { LEAST_BYTES } else { 0 }));
+            bytes.extend_from_slice(&parameters(index as u64, if is_large { 256 * 1024 } else { 100 }));
+            bytes.extend_from_slice(&parameters(0, if is_large { 512 * 1024 } else { 0 }));
             let bytes = Bytes::from(bytes);
             let digest = Cluster::digest_of(&bytes).await;
             self.job.lineage().0[index].digest = Some(digest);

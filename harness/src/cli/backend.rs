@@ -1,7 +1,6 @@
 //! Store options: those shared by all backends, and those that each backend declares itself.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
@@ -100,7 +99,8 @@ pub struct BackendArgs {
     /// How the nodes distribute a large model's parameters and average its updates [default: swarm; star if
     /// all nodes share one radio channel, as with Wi-Fi].
     ///
-    /// Whatever this option says, star is used for models below 512 kB, for checkpoints if --payload inline
+    /// With swarm, the nodes relay a model whenever its size, their number and the measured links make that
+    /// faster. Star is always used for training traffic up to 256 KiB, for checkpoints if --payload inline
     /// is given, and for training traffic if --resend is given.
     #[arg(long, value_enum, help_heading = "Replication")]
     pub exchange: Option<ExchangeArg>,
@@ -126,12 +126,13 @@ pub struct BackendArgs {
     /// --suspicion). With --backend backup, the range applies to the node that is first in line to take over.
     #[arg(long, value_name = "LO-HI", help_heading = "Replication")]
     pub election_timeout: Option<DurationRange>,
-    /// Lengthen the election timeout to at least five measured round-trip times, so that a slow network does
-    /// not cause needless elections [default: on, unless --election-timeout or --suspicion is given].
+    /// Lengthen the election timeout to at least five measured round-trip times, and up to eightfold after false
+    /// suspicions, so that a slow or unsteady network does not cause needless elections [default: on, unless
+    /// --election-timeout or --suspicion is given; off for `harness election`].
     #[arg(long, help_heading = "Replication")]
     pub adaptive_timeout: bool,
-    /// Time between the aggregator's heartbeats (milliseconds unless a unit is given) [default: 100ms, 250ms
-    /// with gossip; longer above 100 nodes, unless --election-timeout is given, and with a slow --link].
+    /// Time between the aggregator's heartbeats (milliseconds unless a unit is given) [default: a tenth of the
+    /// minimum election timeout, a quarter with gossip, at most 2s; longer with a slow --link].
     ///
     /// It must be less than half of the minimum election timeout. With --backend gossip, this option sets how
     /// often each node gossips.
@@ -234,12 +235,7 @@ impl BackendArgs {
         if let Some(DurationRange { low, high }) = self.election_timeout {
             (shared.election_timeout_lo_ns, shared.election_timeout_hi_ns) =
                 (nanoseconds(low), nanoseconds(high));
-            let heartbeat_ns = Shared::of(backend, &Conditions { nodes: 0, ..conditions }).heartbeat_ns;
-            // A slow link lengthens the default heartbeat interval. Cap the interval below half of the
-            // minimum election timeout that the user gave, because validation rejects a longer interval.
-            let longest_ns =
-                (shared.election_timeout_lo_ns / 2).saturating_sub(nanoseconds(Duration::from_millis(1)));
-            shared.heartbeat_ns = heartbeat_ns.min(longest_ns).max(backend.heartbeat_ns);
+            shared.heartbeat_ns = Shared::default_heartbeat_ns(backend, &conditions, nanoseconds(low));
         }
         if let Some(interval) = self.heartbeat {
             shared.heartbeat_ns = nanoseconds(interval.0);
@@ -371,6 +367,8 @@ impl BackendArgs {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use protocols::gossip::{Detector, Thousandths};
     use protocols::{Backup, Gossip, Local, Raft, RaftSubset};
 
@@ -425,7 +423,11 @@ mod tests {
         assert_eq!(timers(""), [2000, 4000, 200]);
         assert_eq!(timers("--backend gossip"), [2000, 4000, 500]);
         assert_eq!(timers("--heartbeat 90"), [2000, 4000, 90]);
-        assert_eq!(timers("--election-timeout 500-900"), [500, 900, 100]);
+        assert_eq!(timers("--election-timeout 500-900"), [500, 900, 50]);
+        assert_eq!(timers("--election-timeout 5-10s"), [5000, 10_000, 500]);
+        assert_eq!(timers("--election-timeout 5-10s --backend gossip"), [5000, 10_000, 1250]);
+        assert_eq!(timers("--election-timeout 5-10s --heartbeat 90"), [5000, 10_000, 90]);
+        assert_eq!(timers("--election-timeout 60-120s"), [60_000, 120_000, 2000]);
     }
 
     #[test]

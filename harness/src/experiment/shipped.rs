@@ -1,7 +1,7 @@
 //! The built-in experiments, embedded from `experiments/` in the source tree.
 
 /// The name and TOML text of each built-in experiment, in the order of `harness experiment list`.
-pub const SHIPPED: [(&str, &str); 23] = [
+pub const SHIPPED: [(&str, &str); 25] = [
     ("smoke", include_str!("../../../experiments/smoke.toml")),
     ("fig3", include_str!("../../../experiments/fig3.toml")),
     ("fig4", include_str!("../../../experiments/fig4.toml")),
@@ -9,6 +9,8 @@ pub const SHIPPED: [(&str, &str); 23] = [
     ("size", include_str!("../../../experiments/size.toml")),
     ("network", include_str!("../../../experiments/network.toml")),
     ("line-speed", include_str!("../../../experiments/line-speed.toml")),
+    ("relay", include_str!("../../../experiments/relay.toml")),
+    ("outages", include_str!("../../../experiments/outages.toml")),
     ("flower", include_str!("../../../experiments/flower.toml")),
     ("churn", include_str!("../../../experiments/churn.toml")),
     ("consecutive", include_str!("../../../experiments/consecutive.toml")),

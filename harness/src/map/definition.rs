@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use report::map::{BASELINE, Label, Purpose};
 use schema::exit::Usage;
 use schema::shell::program;
-use schema::units::parse_duration_range;
+use schema::units::{Bare, parse_duration, parse_duration_range};
 use serde::{Deserialize, Serialize};
 
 use super::run::Run;
@@ -65,7 +65,7 @@ struct Setting {
     /// Options that inject this setting's faults. The baseline runs (no store, no faults) do not get them.
     faults: Options,
     /// Factor by which all election timeouts are lengthened in this setting, so that brief network outages do
-    /// not trigger elections.
+    /// not trigger elections. The heartbeat interval grows with them, unless this setting or the command line sets it.
     timeout_factor: Option<u32>,
     /// Whether this setting is also run on real processes, to check the simulator's results.
     #[serde(default)]
@@ -187,6 +187,13 @@ impl Definition {
         {
             let [low, high] = [low, high].map(|time| time.saturating_mul(factor).as_millis());
             *range = Level::of(format_args!("{low}-{high}ms"));
+            let is_set =
+                [&setting.options, &self.overrides].iter().any(|table| table.contains_key("heartbeat"));
+            if let Some(heartbeat) = options.get_mut("heartbeat").filter(|_| !is_set)
+                && let Ok(interval) = parse_duration(&heartbeat.to_string(), Bare::Milliseconds)
+            {
+                *heartbeat = Level::of(format_args!("{}ms", interval.saturating_mul(factor).as_millis()));
+            }
         }
         options
     }
@@ -195,6 +202,20 @@ impl Definition {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_heartbeat_grows_with_the_timeouts_unless_it_is_given() {
+        let mut definition = Definition::parse("map", BUILT_IN).unwrap();
+        definition.seeds = 1;
+        definition.select(&["Cellular".into()]).unwrap();
+        let heartbeats_ms = |definition: &Definition| -> BTreeSet<u64> {
+            let runs = definition.runs().unwrap().into_iter().filter(|run| run.sample.store != BASELINE);
+            runs.map(|run| run.trial.plan.backend.shared.heartbeat_ms()).collect()
+        };
+        assert_eq!(heartbeats_ms(&definition), [1250].into());
+        definition.set("heartbeat", "300ms");
+        assert_eq!(heartbeats_ms(&definition), [300].into());
+    }
 
     #[test]
     fn the_baseline_has_the_links_of_its_setting_but_no_faults() {

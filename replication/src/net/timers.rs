@@ -1,13 +1,17 @@
 //! Timeouts that adapt to the network. The timeout for a reply grows with the measured round-trip time, and a
 //! transfer times out only when it makes no progress.
 //!
+//! The election timeout also learns from false suspicions, like the eventually perfect failure detector of Chandra
+//! and Toueg (1996). Unlike theirs, it is bounded and decays, so that one outage does not slow all later failovers.
+//!
 //! Progress is observed per connection, not per message. A transfer that is queued behind another one
 //! therefore keeps waiting. This is intended: resending it would not make it faster.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::checkpoint::NodeId;
@@ -23,6 +27,45 @@ const SAMPLES_PER_TIMEOUT: u32 = 8;
 /// How long measured round-trip times are cached. They are cached because collecting them queries every
 /// connection.
 const ROUND_TRIPS_MAX_AGE: Duration = Duration::from_millis(100);
+
+/// Outages lengthen the election timeout to at most this multiple of the configured one.
+pub(crate) const MAX_GROWTH: u32 = 8;
+
+/// The learned election timeout is this multiple of the longest outage. With three, two false suspicions suffice to
+/// reach [`MAX_GROWTH`].
+const OUTAGE_MARGIN: u32 = 3;
+
+/// A remembered outage counts half as long after this time.
+const OUTAGE_HALF_LIFE: Duration = Duration::from_secs(600);
+
+/// The longest outage of the link to the leader, which decays with its age.
+#[derive(Debug, Clone, Copy, Default)]
+struct LongestOutage(Option<(Duration, Instant)>);
+
+impl LongestOutage {
+    fn at(self, now: Instant) -> Duration {
+        let Some((outage, ended)) = self.0 else { return Duration::ZERO };
+        outage.mul_f64(0.5f64.powf((now - ended).div_duration_f64(OUTAGE_HALF_LIFE)))
+    }
+
+    fn record(&mut self, outage: Duration, now: Instant) {
+        if outage > self.at(now) {
+            self.0 = Some((outage, now));
+        }
+    }
+}
+
+/// What a node has learned about outages, and the suspicion that it has yet to check.
+#[derive(Debug, Default)]
+struct Outages {
+    longest: Mutex<LongestOutage>,
+    suspicion: Mutex<Option<(NodeId, Duration)>>,
+    suspected: Notify,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// A reply did not arrive in time, or a transfer made no progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -43,10 +86,11 @@ pub struct Timers {
     /// The transport on which the application sends checkpoint bytes itself, if any. Its traffic also counts
     /// as progress; see [`Site::carrier`](crate::Site::carrier).
     carrier: Option<Arc<dyn Transport>>,
-    /// Whether the election timeout grows with round-trip times; see
+    /// Whether the election timeout grows with round-trip times and outages; see
     /// [`Site::adaptive`](crate::Site::adaptive).
     adaptive: bool,
     round_trips: Arc<Mutex<RoundTrips>>,
+    outages: Arc<Outages>,
     remote_progress: Arc<AtomicU64>,
 }
 
@@ -62,13 +106,20 @@ impl Timers {
         carrier: Option<Arc<dyn Transport>>,
         adaptive: bool,
     ) -> Self {
-        Self { transport, carrier, adaptive, round_trips: Arc::default(), remote_progress: Arc::default() }
+        Self {
+            transport,
+            carrier,
+            adaptive,
+            round_trips: Arc::default(),
+            outages: Arc::default(),
+            remote_progress: Arc::default(),
+        }
     }
 
     /// Returns a timeout of [`ROUND_TRIPS_PER_TIMEOUT`] round trips. `choose` picks the round-trip time from
     /// those of all connected peers, which it receives shortest first.
     fn allowance(&self, choose: impl FnOnce(&[(NodeId, Duration)]) -> Option<Duration>) -> Duration {
-        let mut known = self.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = locked(&self.round_trips);
         if known.sorted.is_empty() || known.measured_at.is_none_or(|at| at.elapsed() >= ROUND_TRIPS_MAX_AGE) {
             *known = RoundTrips { measured_at: Some(Instant::now()), sorted: self.transport.round_trips() };
             known.sorted.sort_by_key(|(_, time)| *time);
@@ -82,11 +133,19 @@ impl Timers {
         self.allowance(of_peer) / ROUND_TRIPS_PER_TIMEOUT
     }
 
+    /// Returns the median round-trip time to the connected peers.
+    pub(crate) fn median_round_trip(&self) -> Duration {
+        self.allowance(|sorted| Some(sorted.get(sorted.len() / 2)?.1)) / ROUND_TRIPS_PER_TIMEOUT
+    }
+
     /// Returns the factor (at least 1) by which to lengthen the election timeout, so that its lower bound,
-    /// `configured`, covers five round trips.
+    /// `configured`, covers five round trips and the outages that have caused [false suspicions](Self::suspect).
     ///
     /// It considers only the round trips to `leader` and to the nearest two thirds of the peers, so that one
     /// distant follower does not delay every failover.
+    ///
+    /// The factor differs between nodes, and can fall at any time. So a lease that its holder relies on must be
+    /// computed from the configured timeout alone.
     pub fn election_scale(&self, configured: Duration, leader: Option<NodeId>) -> f64 {
         if !self.adaptive {
             return 1.0;
@@ -96,7 +155,38 @@ impl Timers {
             let leader = sorted.iter().find(|(node, _)| Some(*node) == leader);
             quorum.into_iter().chain(leader).map(|(_, time)| *time).max()
         });
-        needed.div_duration_f64(configured).max(1.0)
+        let learned = self.learned_timeout().min(configured * MAX_GROWTH);
+        needed.max(learned).div_duration_f64(configured).max(1.0)
+    }
+
+    /// Reports that this node suspects `leader`, or supports a node that does, after `silence` without contact. The
+    /// store then finds out whether only the link was down, and if so raises the
+    /// [`election_scale`](Self::election_scale).
+    pub fn suspect(&self, leader: NodeId, silence: Duration) {
+        if self.adaptive {
+            *locked(&self.outages.suspicion) = Some((leader, silence));
+            self.outages.suspected.notify_one();
+        }
+    }
+
+    /// Waits for the next call of [`suspect`](Self::suspect), and returns its arguments.
+    pub(crate) async fn next_suspicion(&self) -> (NodeId, Duration) {
+        loop {
+            if let Some(suspicion) = locked(&self.outages.suspicion).take() {
+                return suspicion;
+            }
+            self.outages.suspected.notified().await;
+        }
+    }
+
+    /// Records that the link between the leader and a follower was down for `outage`.
+    pub(crate) fn learn(&self, outage: Duration) {
+        locked(&self.outages.longest).record(outage, Instant::now());
+    }
+
+    /// Returns the election timeout that recent outages call for, without its upper bound.
+    pub(crate) fn learned_timeout(&self) -> Duration {
+        locked(&self.outages.longest).at(Instant::now()) * OUTAGE_MARGIN
     }
 
     /// Returns the timeout for a reply: `least`, or five round trips to the most distant peer if that is
@@ -172,5 +262,20 @@ impl Timers {
             output = work => Ok(output),
             () = self.stalled(peer, idle) => Err(TimedOut),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_outage_is_remembered_and_decays() {
+        let (mut longest, now, s) = (LongestOutage::default(), Instant::now(), Duration::from_secs);
+        longest.record(s(4), now);
+        longest.record(s(1), now + OUTAGE_HALF_LIFE);
+        assert_eq!(longest.at(now + OUTAGE_HALF_LIFE), s(2));
+        longest.record(s(3), now + OUTAGE_HALF_LIFE);
+        assert_eq!(longest.at(now + OUTAGE_HALF_LIFE * 3), s(3) / 4);
     }
 }

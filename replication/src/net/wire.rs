@@ -16,6 +16,8 @@ pub const MEMBERSHIP: u8 = 11;
 pub const RECORDS: u8 = 12;
 /// A deposed aggregator offers its successor a checkpoint that it acknowledged.
 pub const HANDOVER: u8 = 13;
+/// Asks a suspected leader whether it has been running all along; see `store::probe`.
+pub const PROBE: u8 = 30;
 
 // The messages of the blob transfer protocol; see `transfer::protocol`.
 pub const BLOB_OFFER: u8 = 16;
@@ -25,6 +27,7 @@ pub const BLOB_PIECE: u8 = 19;
 pub const BLOB_MISSING: u8 = 20;
 pub const BLOB_ABANDONED: u8 = 21;
 pub const BLOB_AHEAD: u8 = 22;
+pub const BLOB_FORWARD: u8 = 23;
 
 /// A starting node asks whether the receiver's store is empty or belongs to a cluster. It also asks for the
 /// latest state of its own store that the receiver has seen, to find out whether that store was restored from

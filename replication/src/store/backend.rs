@@ -294,11 +294,17 @@ impl Settings {
         self
     }
 
-    /// Sets the election timeout.
+    /// Sets the election timeout, and the heartbeat interval that goes with it. For another interval, call
+    /// [`with_heartbeat_ms`](Self::with_heartbeat_ms) afterwards.
     #[must_use]
     pub fn with_election_timeout(mut self, election_timeout: ElectionTimeout) -> Self {
         self.shared.election_timeout_lo_ns = election_timeout.from_ms.saturating_mul(NS_PER_MS);
         self.shared.election_timeout_hi_ns = election_timeout.to_ms.saturating_mul(NS_PER_MS);
+        self.shared.heartbeat_ns = Shared::default_heartbeat_ns(
+            self.description(),
+            &Conditions::default(),
+            self.shared.election_timeout_lo_ns,
+        );
         self
     }
 

@@ -54,7 +54,8 @@ pub struct Site {
     /// ([`Courier::announce`](crate::Courier::announce)). While data is moving on this transport, the store waits for the
     /// bytes instead of sending a second copy.
     pub carrier: Option<Arc<dyn Transport>>,
-    /// Whether to lengthen the configured election timeout on slow links, based on measured round-trip times.
+    /// Whether to lengthen the configured election timeout on slow links, based on measured round-trip times, and
+    /// after false suspicions.
     pub adaptive: bool,
     /// Records the failure of any task that the store depends on. The store is closed after such a failure.
     pub supervisor: Supervisor,

@@ -21,6 +21,7 @@ mod forward;
 pub mod handover;
 pub mod majority;
 pub mod members;
+mod probe;
 mod protocol;
 pub mod records;
 pub mod refill;

@@ -38,7 +38,7 @@ pub struct Description {
     /// that write checkpoints default to [`Payload::Digest`] instead. A backend whose default is `Digest` does not
     /// support `Inline`.
     pub payload: Payload,
-    /// The default heartbeat interval, in nanoseconds.
+    /// The default heartbeat interval per second of the shortest election timeout, in nanoseconds.
     pub heartbeat_ns: u64,
     /// Whether a new aggregator is elected when the current one fails.
     pub elects: bool,
@@ -130,6 +130,13 @@ pub struct Conditions {
     pub answer_ns: u64,
 }
 
+impl Conditions {
+    /// Returns the time within which nearly all requests are answered, in whole milliseconds.
+    fn answered_ns(&self) -> u64 {
+        (self.answer_ns / NS_PER_MS * 3 / 2) * NS_PER_MS
+    }
+}
+
 /// The settings that all backends share: timers, and how checkpoint bytes are transferred.
 ///
 /// [`Shared::of`] computes the defaults.
@@ -154,7 +161,7 @@ pub struct Shared {
     /// before the election timeout expires.
     #[serde(default)]
     pub fast_failover: bool,
-    /// Whether the election timeout grows with measured round trips; see
+    /// Whether the election timeout grows with measured round trips and false suspicions; see
     /// [`Site::adaptive`](crate::Site::adaptive).
     #[serde(default)]
     pub adaptive: bool,
@@ -196,6 +203,10 @@ impl Autopilot {
 /// Cluster size above which [`Shared::of`] scales up the timers.
 const USUAL_NODES: u64 = 100;
 
+/// Upper bound of a heartbeat interval that is derived from the election timeout. Protocols also retry requests at
+/// this interval, so a longer one would slow them down for a negligible saving.
+const MAX_DERIVED_HEARTBEAT_MS: u64 = 2000;
+
 impl Shared {
     /// Returns the default settings of `backend` under `conditions`. On fast links, the election timeout is
     /// 1-2 s.
@@ -204,27 +215,37 @@ impl Shared {
     /// timers would let heartbeat traffic grow in proportion to the cluster, and proportional timers would do
     /// the same to failover time.
     ///
-    /// On slow links, the heartbeat interval is 1.5 times the expected response time, and the election
-    /// timeout is at least five such intervals.
+    /// On slow links, the heartbeat interval is at least 1.5 times the expected response time, and the election
+    /// timeout at least five times that.
     #[must_use]
     pub fn of(backend: &Description, conditions: &Conditions) -> Self {
         let stretch = (conditions.nodes.max(USUAL_NODES) as f64 / USUAL_NODES as f64).sqrt();
-        let stretched = |usual_ms: u64| (usual_ms as f64 * stretch).round() as u64 * NS_PER_MS;
-        let answered_ns = (conditions.answer_ns / NS_PER_MS * 3 / 2) * NS_PER_MS;
-        let election_timeout_lo_ns = stretched(1000).max(5 * answered_ns);
+        let stretched_ns = (1000.0 * stretch).round() as u64 * NS_PER_MS;
+        let election_timeout_lo_ns = stretched_ns.max(5 * conditions.answered_ns());
         Self {
             payload: backend.payload,
             exchange: Exchange::default(),
             compression: Compression::default(),
             election_timeout_lo_ns,
             election_timeout_hi_ns: 2 * election_timeout_lo_ns,
-            heartbeat_ns: stretched(backend.heartbeat_ns / NS_PER_MS).max(answered_ns),
+            heartbeat_ns: Self::default_heartbeat_ns(backend, conditions, election_timeout_lo_ns),
             fast_failover: false,
             adaptive: true,
             // Fewer voters tolerate fewer Byzantine nodes, and such nodes can make others look dead.
             autopilot: (backend.demotes_voters && !backend.is_byzantine_tolerant)
                 .then(|| Autopilot::of(backend, 2 * election_timeout_lo_ns, conditions.losses)),
         }
+    }
+
+    /// Returns the heartbeat interval that goes with an election timeout whose lower bound is `timeout_ns`.
+    ///
+    /// It is a fixed share of the timeout, for most backends a tenth, as in etcd. A slow link lengthens it, but never
+    /// to half of the timeout.
+    #[must_use]
+    pub fn default_heartbeat_ns(backend: &Description, conditions: &Conditions, timeout_ns: u64) -> u64 {
+        let share_ms = (timeout_ns / NS_PER_MS).saturating_mul(backend.heartbeat_ns / NS_PER_MS) / 1000;
+        let answered_ns = conditions.answered_ns().min((timeout_ns / 2).saturating_sub(NS_PER_MS));
+        (share_ms.clamp(1, MAX_DERIVED_HEARTBEAT_MS) * NS_PER_MS).max(answered_ns)
     }
 
     /// Checks that the election timeout and the heartbeat interval are compatible.

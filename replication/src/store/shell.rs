@@ -18,6 +18,7 @@ use super::contract::{
     AnyStore, CheckpointStore, Confirmation, Guarantee, Guarantees, MemberChange, Receipt, Status,
 };
 use super::members::{self, Answer, Request};
+use super::probe::Prober;
 use super::protocol::{Context, Protocol, Tasks};
 use super::settings::Description;
 use super::{forward, watchdog};
@@ -59,6 +60,7 @@ struct Shared {
     protocol: Arc<dyn Protocol>,
     description: &'static Description,
     context: Context,
+    prober: Prober,
     /// Held during a step of a membership change.
     changing: Mutex<()>,
 }
@@ -89,10 +91,19 @@ impl Store {
         let tasks = Arc::default();
         let context = Context::new(resolved, site, transfers, &tasks);
         let protocol = config.settings.options.start(context.clone()).await?;
-        let shared =
-            Arc::new(Shared { protocol, description, context: context.clone(), changing: Mutex::default() });
+        let detection = Duration::from_nanos(config.settings.detection_ns().0);
+        let prober = Prober::new(context.clone(), protocol.leader(), detection);
+        let shared = Arc::new(Shared {
+            protocol,
+            description,
+            context: context.clone(),
+            prober,
+            changing: Mutex::default(),
+        });
         context.transport.serve(shared.clone());
         context.spawn(context.transfers.clone().maintain());
+        let probing = shared.clone();
+        context.spawn(async move { probing.prober.run().await });
         if context.joins || context.config.autopilot.is_some() {
             context.spawn(shared.clone().request_vote());
         }
@@ -363,6 +374,7 @@ impl Handler for Shared {
                 }
                 Ok(wire::response(&answer))
             }
+            wire::PROBE => Ok(self.prober.on_probe()),
             wire::BLOB_PULL if self.description.limits_uploads => self.protocol.handle(from, request).await,
             tag if Transfers::takes(tag) => Box::pin(self.context.transfers.handle(from, request)).await,
             _ => self.protocol.handle(from, request).await,

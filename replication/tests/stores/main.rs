@@ -10,6 +10,7 @@ mod gossip;
 mod joining;
 mod ledger;
 mod members;
+mod outages;
 mod raft;
 mod settings;
 mod subset;

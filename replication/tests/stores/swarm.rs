@@ -1,6 +1,6 @@
 //! Tests the swarm exchange, in which nodes forward pieces of a checkpoint to each other. A large checkpoint
 //! must reach all nodes in little more than the time to send one copy over one link, even if nodes fail
-//! during the transfer. The tests run on the simulated network in virtual time.
+//! during the transfer. A small checkpoint goes down a tree instead. The tests run on the simulated network in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocols::gossip::{Detector, Thousandths};
-use protocols::{Backup, Gossip, Raft};
+use protocols::{Backup, Gossip, Ledger, Raft, RaftSubset};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::{Class, FrameCount, Transport};
 use replication::testkit::conformance::{parameters, simulate, until};
@@ -58,9 +58,9 @@ struct Cluster {
 impl Cluster {
     async fn start(backend: &StoreConfig, exchange: Exchange) -> Self {
         let link = LinkSpec { bandwidth_bytes_per_s: Some(BYTES_PER_S), ..LinkSpec::default() };
-        let network = ChannelNetwork::new(1, link, (1..=NODES).map(NodeId));
+        let network = ChannelNetwork::new(1, link, backend.nodes.iter().copied());
         let (mut transports, mut stores) = (BTreeMap::new(), BTreeMap::new());
-        for node in (1..=NODES).map(NodeId) {
+        for node in backend.nodes.iter().copied() {
             let transport = network.join(node);
             transports.insert(node, transport.clone());
             let site = Site { exchange, ..Site::new(transport, Arc::new(Silent)) };
@@ -170,4 +170,61 @@ fn a_backup_that_crashes_is_replaced_by_one_that_does_not_wait_for_pieces() {
         // copy to be sent.
         assert!(took < Duration::from_secs(10), "{took:?}");
     });
+}
+
+/// A checkpoint that is a single chunk, and the time to send one copy of it.
+const SMALL: usize = 250_000;
+const SMALL_COPY: Duration = Duration::from_millis(40);
+
+fn of_31_nodes(settings: Settings) -> StoreConfig {
+    let settings = settings.with_election_timeout(ELECTION_TIMEOUT);
+    StoreConfig { min_put_timeout_ms: 30_000, ..StoreConfig::new(settings, (1..=31).map(NodeId)) }
+}
+
+#[test]
+fn a_small_checkpoint_goes_down_a_tree_with_every_protocol_that_pushes() {
+    for settings in [
+        Settings::new(Raft),
+        Settings::new(RaftSubset { voters: 29, voter_grace: Duration::from_secs(10) }),
+        Settings::new(Backup { backups: 30 }),
+        Settings::new(Ledger),
+    ] {
+        simulate(4, async {
+            let cluster = Cluster::start(&of_31_nodes(settings.clone()), Exchange::Swarm).await;
+            // The first write knows nothing about the links; the later ones have measured them.
+            for round in 1..=3 {
+                let begun = Instant::now();
+                cluster.put(round, parameters(round, SMALL)).await;
+                assert!(begun.elapsed() < SMALL_COPY * 7, "{}: {:?}", settings.name(), begun.elapsed());
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            let sent =
+                |node: &NodeId| cluster.copies(*node, |blobs| blobs.sent_bytes) * (SIZE / SMALL) as f64 / 3.0;
+            let copies: Vec<f64> = cluster.stores.keys().map(sent).collect();
+            assert!(copies.iter().all(|copies| *copies < 5.1), "{}: {copies:?}", settings.name());
+            assert!(copies.iter().sum::<f64>() < 30.1, "{}: {copies:?}", settings.name());
+        });
+    }
+}
+
+#[test]
+fn a_tree_goes_around_nodes_that_crash_before_or_while_they_relay() {
+    // The writer's first two receivers would get three quarters of the nodes as their subtrees.
+    for crash_after in [Duration::ZERO, SMALL_COPY * 3 / 2, SMALL_COPY * 5 / 2] {
+        simulate(5, async {
+            let cluster = Cluster::start(&of_31_nodes(Settings::new(Raft)), Exchange::Swarm).await;
+            let others = cluster.stores.keys().copied().filter(|node| *node != cluster.epoch.node);
+            let victims: Vec<NodeId> = others.take(2).collect();
+            let (bytes, begun) = (parameters(1, SMALL), Instant::now());
+            let breaking = async {
+                tokio::time::sleep(crash_after).await;
+                victims.iter().for_each(|victim| cluster.network.crash(*victim));
+            };
+            tokio::join!(cluster.put(1, bytes.clone()), breaking);
+            cluster.all_hold(Blob::new(bytes).digest(), &victims).await;
+            let sent = cluster.copies(cluster.epoch.node, |blobs| blobs.sent_bytes) * (SIZE / SMALL) as f64;
+            println!("crashes after {crash_after:?}: {:?}, {sent:.1} copies", begun.elapsed());
+            assert!(begun.elapsed() < Duration::from_secs(4) && sent < 12.0, "{:?}, {sent}", begun.elapsed());
+        });
+    }
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt};
+use replication::Transfer;
 use replication::net::transport::{Class, Refusal, TransportError};
-use replication::swarm::Transfer;
 use replication::{Blob, NodeId, Timers};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -182,7 +182,9 @@ impl Leadership<'_> {
     async fn collect(&self, round: u64, workers: Vec<NodeId>) -> Collected {
         let mut deadline = self.deadline();
         let Aggregator { config, courier, .. } = self.aggregator;
-        let in_slices = !config.resend && courier.is_swarm_worthwhile(config.parameter_bytes, workers.len());
+        let in_slices = !config.resend
+            && courier.may_relay()
+            && slices::is_worthwhile(config.parameter_bytes, workers.len());
         let sending = self.send_global(&workers).await;
         let transfer = sending.as_ref();
         let mut missing: BTreeSet<NodeId> = workers.iter().copied().collect();

@@ -50,6 +50,15 @@ const FETCH_ATTEMPTS: u32 = 3;
 /// How long a worker may take to respond to a reachability probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Minimum size of the parameters for distributed averaging. Smaller updates are returned with the workers' results,
+/// which saves the round trips for assigning and fetching slices.
+const LEAST_BYTES: u64 = 512 * 1024;
+
+/// Returns whether this many `workers` should average parameters of this size among themselves.
+pub(super) fn is_worthwhile(parameter_bytes: u64, workers: usize) -> bool {
+    parameter_bytes >= LEAST_BYTES && workers >= 2
+}
+
 /// Downloads a slice of an update. The request is idempotent, so it is retried on failure.
 ///
 /// # Errors

@@ -156,6 +156,9 @@ async fn fail_over(node: &Arc<Node>, peers: &[NodeId], reason: Reason) -> bool {
         node.observer.observe(StoreEvent::Suspected { epoch: before, silence_ns, connection_closed: false });
     }
     let silent = before.filter(|_| reason == Reason::Suspicion).map(|epoch| epoch.node);
+    if let (Some(aggregator), Some(silence_ns)) = (silent, silence_ns) {
+        node.timers.suspect(aggregator, Duration::from_nanos(silence_ns));
+    }
     let answers = query_peers(node, peers, silent).await;
     node.state().election.restart_timer(Instant::now());
     let highest = answers.values().filter_map(|(status, _)| status.epoch).max();

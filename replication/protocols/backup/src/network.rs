@@ -1,6 +1,8 @@
 //! The messages of this backend, and their handlers.
 
 use replication::acknowledged::Query;
+use std::time::Duration;
+
 use replication::checkpoint::{Checkpoint, Epoch, MAX_CHECKPOINT_BYTES, NodeId, Record};
 use replication::error::StoreError;
 use replication::net::transport::{Frame, Refusal};
@@ -18,7 +20,7 @@ pub(super) enum Source {
     /// The bytes are attached to the request if the checkpoint is small. Otherwise the backup fetches them
     /// from the aggregator.
     Here,
-    /// The application or a swarm transfer is already sending the bytes, so the backup waits for them.
+    /// The application or a relayed transfer is already sending the bytes, so the backup waits for them.
     Carried,
     /// The backup fetches the bytes from the aggregator, unless it already has them.
     There,
@@ -117,6 +119,12 @@ impl Inbox<'_> {
     fn status(&self) -> Frame {
         let state = self.0.state();
         let (epoch, has_aggregator) = (state.election.epoch(), state.election.has_aggregator(Instant::now()));
+        // Only the first successors time out. The other nodes must learn from a false suspicion too.
+        if let Some(epoch) = epoch.filter(|_| !has_aggregator) {
+            self.0
+                .timers
+                .suspect(epoch.node, Duration::from_nanos(state.election.silence_ns(Instant::now())));
+        }
         let records: Vec<&Record> = state.retained.all().records().collect();
         let members = state.members.clone();
         wire::response(&Status { epoch, members, has_aggregator }).with_segment(wire::encode(&records))

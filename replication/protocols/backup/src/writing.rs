@@ -27,7 +27,7 @@ use super::tag;
 const HEDGE_HEARTBEATS: u64 = 4;
 
 impl Node {
-    /// Returns how long a backup waits for the application or a swarm transfer to deliver a checkpoint of
+    /// Returns how long a backup waits for the application or a relayed transfer to deliver a checkpoint of
     /// size `bytes`. After that time, the backup fetches the checkpoint from the aggregator.
     pub(super) fn carrier_timeout(&self, bytes: u64) -> Duration {
         Duration::from_millis(self.config.election_timeout.to_ms)
@@ -39,10 +39,10 @@ impl Node {
         let (id, epoch, digest) = (checkpoint.id(), checkpoint.id().epoch, checkpoint.digest());
         self.archive.room().await;
         let is_pending = self.begin(checkpoint.record())?;
-        let source = match (is_pending, self.transfers.spread(checkpoint, self.receivers())) {
-            (false, _) => Source::There,
-            (true, false) => Source::Here,
-            (true, true) => Source::Carried,
+        let source = match is_pending {
+            false => Source::There,
+            true if self.transfers.spread(checkpoint, self.receivers()) => Source::Carried,
+            true => Source::Here,
         };
         let late = |reason: String| Err(StoreError::Unavailable { reason });
         // The aggregator counts as a replica only once its own copy is durable.
@@ -157,7 +157,11 @@ impl Node {
         }
         let class = if frame.body.is_empty() { Class::Digest } else { Class::Blob };
         let unavailable = |reason: String| StoreError::Unavailable { reason };
-        let answer = match self.transport.request(backup, class, frame).await {
+        let answer = match self
+            .transfers
+            .timed(backup, frame.body_len(), self.transport.request(backup, class, frame))
+            .await
+        {
             Ok(response) => wire::decode::<Result<(), StoreError>>(&response.head)
                 .map_err(|refusal| unavailable(refusal.0))
                 .flatten(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 use replication::blobs::Blobs;
-use replication::blobs::transfer::swarm;
+use replication::checkpoint::MAX_CHUNK_BYTES;
 use replication::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId, Slot};
 use replication::event::{StoreEvent, publish_epoch};
 use replication::net::transport::{Class, Frame, TransportError};
@@ -472,7 +472,7 @@ impl Core {
         // to all nodes (`carried`), the writer tells every peer. A peer that heard of the checkpoint only by
         // gossip would download bytes that are already on their way to it.
         let by_writer = rumour.announced.writer() == self.local;
-        let is_large = rumour.announced.bytes >= swarm::LEAST_BYTES as u64;
+        let is_large = rumour.announced.bytes > MAX_CHUNK_BYTES as u64;
         let tells_all = rumour.carried && by_writer && is_large;
         let fan_out = if tells_all { usize::MAX } else { self.config.options.fan_out as usize };
         let peers = self.random_peers(fan_out, without);

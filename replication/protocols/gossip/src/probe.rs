@@ -25,7 +25,7 @@ use replication::net::wire;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::core::{Core, MESSAGE_TIMEOUT, State};
-use super::detector::{Incarnations, Suspicions};
+use super::detector::{Health, Incarnations, Suspicions};
 use super::messages::{Ack, Ping};
 use super::{MAX_NODES, tag};
 
@@ -374,6 +374,13 @@ impl Core {
                     (peer.seen, changed) = (true, true);
                 }
                 let health = state.suspicions.health(*node, now);
+                // The aggregator notices an outage of its own link as the silence of its peers.
+                if (leader == Some(*node) || leader == Some(self.local))
+                    && peer.health == Health::Alive
+                    && health != Health::Alive
+                {
+                    self.timers.suspect(*node, state.suspicions.timeout());
+                }
                 changed |= std::mem::replace(&mut peer.health, health) != health;
             }
         }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use replication::acknowledged::may_write;
 use replication::blobs::PinnedBlob;
-use replication::blobs::transfer::swarm;
+use replication::blobs::transfer::Strategy;
+use replication::checkpoint::MAX_CHUNK_BYTES;
 use replication::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, NodeId, Slot};
 use replication::error::StoreError;
 use replication::net::transport::{Class, Frame};
@@ -34,7 +35,12 @@ impl Core {
         self.archive.room().await;
         // A handover may have written the slot during the wait.
         self.admit(&announced)?;
-        let carried = epoch.node == self.local && self.transfers.spread(checkpoint, self.candidates());
+        let mut receivers = self.candidates();
+        // Nodes that pull the checkpoint from each other form a tree already.
+        if self.transfers.strategy(checkpoint.blob(), receivers.len()) == Strategy::Tree {
+            receivers.clear();
+        }
+        let carried = epoch.node == self.local && self.transfers.spread(checkpoint, receivers);
         self.hear(&Rumour { announced, metadata: Some(record.metadata), carried }, None);
         let deposed = self.changes.until(|| {
             let state = self.state();
@@ -154,7 +160,7 @@ impl Core {
             // If the application was to deliver the bytes (`carried`) and that has stalled, tell the peers to
             // fetch them instead. Large checkpoints are exempt, because transferring them twice is expensive.
             rumour.carried &=
-                announced.bytes >= swarm::LEAST_BYTES as u64 || self.timers.progress(None) != progress;
+                announced.bytes > MAX_CHUNK_BYTES as u64 || self.timers.progress(None) != progress;
         }
     }
 

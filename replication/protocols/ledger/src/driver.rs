@@ -273,7 +273,8 @@ impl Driver {
             state.follows = false;
             let silence_ns = Some(u64::try_from((now - state.contact).as_nanos()).unwrap_or(u64::MAX));
             let epoch = state.chain.epoch();
-            if epoch.is_some() && state.chain.members().contains(&self.node.local()) {
+            if let Some(suspect) = epoch.filter(|_| state.chain.members().contains(&self.node.local())) {
+                self.node.timers.suspect(suspect.node, now - state.contact);
                 self.node.observer.observe(StoreEvent::Suspected {
                     epoch,
                     silence_ns,

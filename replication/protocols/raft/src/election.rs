@@ -152,6 +152,9 @@ pub(crate) async fn run(
                 let shortest = Duration::from_millis(deadline.election_timeout.from_ms);
                 let scale = timers.election_scale(shortest, epoch.map(|epoch| epoch.node));
                 if !deadline.expires_with(scale, Instant::now()) { continue }
+                if let Some(epoch) = epoch {
+                    timers.suspect(epoch.node, lease.silence());
+                }
                 if lease.expire_after(shortest).await.is_err() { return }
                 let silence_ns = Some(deadline.silence_ns());
                 observer.observe(StoreEvent::Suspected { epoch, silence_ns, connection_closed: false });

@@ -36,6 +36,11 @@ impl Lease {
         self.contact.subscribe()
     }
 
+    /// Returns the time since the last contact.
+    pub(super) fn silence(&self) -> Duration {
+        self.contact.borrow().elapsed()
+    }
+
     /// Renews the lease: records that the leader, or a candidate that got this node's vote, made contact at
     /// `at`.
     pub(super) async fn renew(&self, at: Instant) {
@@ -51,7 +56,7 @@ impl Lease {
     /// candidate. Terms, votes and the comparison of logs still apply.
     pub(super) async fn expire_after(&self, duration: Duration) -> Result<(), Fatal<TypeConfig>> {
         let _expiring = self.expiring.lock().await;
-        if self.contact.borrow().elapsed() < duration {
+        if self.silence() < duration {
             return Ok(());
         }
         // End the lease by faking a leadership transfer to a nonexistent node, which makes openraft drop its

@@ -416,6 +416,10 @@ impl Inbox {
         validate::candidacy(&rpc.vote, rpc.last_log_id.as_ref())
             .map_err(|refusal| self.refuse(from, refusal.0))?;
         let lease = self.proposer.config.lease().mul_f64(self.proposer.election_scale());
+        // Only the first voters to time out become candidates. The others must learn from a false suspicion too.
+        if let Some(epoch) = self.aggregator.borrow().filter(|_| self.lease.silence() >= lease) {
+            self.timers.suspect(epoch.node, self.lease.silence());
+        }
         self.lease.expire_after(lease).await.map_err(|error| Refusal(error.to_string()))?;
         let (raft, lease) = (self.raft.clone(), self.lease.clone());
         uncancelled(async move {

@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::multicast::Transfer;
 use super::options::{Compression, Exchange};
 use super::protocol::Pull;
 use super::pull::PullError;
-use super::swarm::Transfer;
+use super::strategy::Strategy;
 use super::{Classes, HEDGE_AFTER, Transfers, processing_time};
 use crate::blobs::storage::{Storage, StorageError};
 use crate::blobs::{Blobs, PinnedBlob, offload};
@@ -153,24 +154,24 @@ impl Courier {
         self.transfers.handle(from, request).await
     }
 
-    /// Starts a swarm transfer, in which `receivers` relay parts of `blob` to each other. Returns `None` if
-    /// swarms are disabled or would not be faster than separate fetches. Each receiver must still call
-    /// [`fetch`](Self::fetch) to obtain the blob, after [`Transfer::reached`] has returned for that receiver.
+    /// Starts a transfer in which `receivers` relay `blob` to each other. Returns `None` if relaying is disabled
+    /// or would not be faster than separate fetches. Each receiver must still call [`fetch`](Self::fetch) to obtain
+    /// the blob, after [`Transfer::reached`] has returned for that receiver.
     #[must_use]
     pub fn spread(&self, blob: &PinnedBlob, receivers: Vec<NodeId>) -> Option<Transfer> {
         let transfers = &self.transfers;
-        self.is_swarm_worthwhile(blob.size(), receivers.len())
-            .then(|| transfers.start_transfer(transfers.outgoing(blob.clone(), None), receivers))
+        let strategy = transfers.strategy(blob, receivers.len());
+        (strategy != Strategy::Direct)
+            .then(|| transfers.start_transfer(transfers.outgoing(blob.clone(), None), receivers, strategy))
     }
 
-    /// Returns whether swarms are enabled, and deliver `bytes` to this many `receivers` faster than direct
-    /// transfers.
+    /// Returns whether receivers may relay blobs to each other.
     #[must_use]
-    pub fn is_swarm_worthwhile(&self, bytes: u64, receivers: usize) -> bool {
-        self.transfers.is_swarm_worthwhile(bytes, receivers)
+    pub fn may_relay(&self) -> bool {
+        self.transfers.exchange != Exchange::Star
     }
 
-    /// Starts to send `receivers` the chunks of `blob` that they lack, in a swarm if that is worthwhile. After
+    /// Starts to send `receivers` the chunks of `blob` that they lack, through relays if that is faster. After
     /// [`Transfer::reached`], a receiver gets the blob from [`received`](Self::received).
     ///
     /// Returns `None` if the blob fits into one chunk, or this node's disk has no room for it. The caller then
@@ -179,7 +180,8 @@ impl Courier {
     pub async fn send(&self, blob: &Blob, receivers: Vec<NodeId>) -> Option<Transfer> {
         blob.manifest()?;
         let blob = self.blobs().import(blob).await.ok()?;
-        Some(self.transfers.start_transfer(self.transfers.outgoing(blob, None), receivers))
+        let strategy = self.transfers.strategy(&blob, receivers.len());
+        Some(self.transfers.start_transfer(self.transfers.outgoing(blob, None), receivers, strategy))
     }
 
     /// Returns the blob `digest` if it has arrived. From now on, only its handles and checkpoints keep it.

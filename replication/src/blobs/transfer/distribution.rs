@@ -103,7 +103,9 @@ impl Distribution {
         let (record, transport) = (checkpoint.record(), &self.transfers.transport);
         let digest = record.digest;
         *locked(&self.transfers.led_epoch) = Some(record.id.epoch);
-        let others = receivers.iter().copied().filter(|node| *node != transport.local());
+        // An offer of a small blob carries all its bytes, so ask first if the peers may have them already.
+        let asks_first = known.any && checkpoint.blob().manifest().is_none();
+        let others = receivers.iter().copied().filter(|node| *node != transport.local() && !asks_first);
         let is_under_way = self.transfers.spread(checkpoint, others.collect());
         let outgoing = self.transfers.outgoing(checkpoint.blob().clone(), Some(record.id));
         let mut replicas = BTreeSet::from([transport.local()]);

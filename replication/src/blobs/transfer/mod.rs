@@ -1,15 +1,19 @@
-//! The protocol that moves blobs between nodes, and the three ways to use it: push, pull and swarm.
+//! The protocol that moves blobs between nodes, and the ways to use it.
 //!
 //! ```text
 //!   protocol      the messages and their handlers
 //!   push          sends a blob to one peer
-//!   swarm         sends a blob to many peers, which relay it to each other
+//!   multicast     sends a blob to many peers: directly, down a tree or in a swarm
+//!   tree          peers that have the whole blob pass it on
+//!   swarm         peers relay different chunks to each other
 //!   pull          fetches a blob from any node that has it
 //!   distribution  sends a write until a quorum has it
 //!   ahead         sends the chunks of an upload to the replicas before its write
 //!   courier       transfers an application's own blobs, on the learning plane
 //!   codec         encodes chunks for the wire: raw, or as a compressed delta (no I/O)
 //!   rate          estimates the speed of the link to each peer (no I/O)
+//!   uplink        estimates how fast this node can send (no I/O)
+//!   strategy      chooses between direct sends, a tree and a swarm (no I/O)
 //!   turns         assigns the chunks of a swarm to receivers (no I/O)
 //! ```
 //!
@@ -24,13 +28,17 @@ pub(crate) mod ahead;
 mod codec;
 mod courier;
 mod distribution;
+mod multicast;
 mod options;
 pub mod protocol;
 mod pull;
 mod push;
 mod rate;
-pub mod swarm;
+mod strategy;
+mod swarm;
+pub(crate) mod tree;
 mod turns;
+mod uplink;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -41,10 +49,13 @@ use tokio::time::Instant;
 
 pub use self::courier::{Announcement, BlobRef, Courier};
 pub use self::distribution::{Distribution, Known};
+pub use self::multicast::Transfer;
 pub use self::options::{Compression, Exchange};
 pub use self::pull::PullError;
-use self::rate::Rates;
-use self::swarm::{Relay, Transfer};
+use self::rate::{MIN_SAMPLE_BYTES, Rates};
+pub use self::strategy::Strategy;
+use self::swarm::Relay;
+use self::uplink::Uplink;
 use crate::blobs::{Blobs, PinnedBlob, Root};
 use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, NodeId, Record, Slot};
 use crate::error::StoreError;
@@ -84,10 +95,13 @@ const MAX_PROVISION_TIMEOUT: Limit<Duration> = Limit::new("provision timeout", 6
 const PIECE_BYTES: Limit<u64> = Limit::new("piece bytes", 512 * 1024, 64 * 1024);
 const PIECES_IN_FLIGHT: Limit<usize> = Limit::new("pieces in flight", 8, 1);
 
+/// Pause before an unreachable node is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
 /// Pause between attempts to repair a damaged blob.
 const REPAIR_INTERVAL: Limit<Duration> = Limit::new("repair interval", 10_000, 1000);
 
-/// Returns how long the store waits without progress for the application or a swarm to deliver a blob of size
+/// Returns how long the store waits without progress for the application or relays to deliver a blob of size
 /// `bytes` to `nodes` nodes. After that time the store transfers the blob itself.
 pub fn provision_timeout(bytes: u64, nodes: usize) -> Duration {
     let copies = processing_time(bytes).saturating_mul(nodes as u32);
@@ -153,6 +167,7 @@ pub struct Transfers {
     /// The epoch in which this process last distributed a write.
     led_epoch: Mutex<Option<Epoch>>,
     rates: Mutex<Rates>,
+    uplink: Mutex<Uplink>,
     /// The peers whose last response reported a full disk.
     full: Mutex<BTreeSet<NodeId>>,
     /// The receiver and digest of each running push or fetch, so that a blob is not sent to one node twice at
@@ -166,7 +181,7 @@ pub struct Transfers {
     leases: Mutex<BTreeMap<NodeId, (PinnedBlob, Instant)>>,
     relay: Relay,
     ahead_backoff: Mutex<ahead::Backoff>,
-    /// For each slot, the swarm transfers that distribute this node's writes, oldest first.
+    /// For each slot, the relayed transfers that distribute this node's writes, oldest first.
     spreading: Mutex<BTreeMap<Slot, VecDeque<Transfer>>>,
 }
 
@@ -208,6 +223,7 @@ impl Transfers {
             makes_promises: false,
             led_epoch: Mutex::default(),
             rates: Mutex::default(),
+            uplink: Mutex::default(),
             full: Mutex::default(),
             running: Mutex::default(),
             queued: Mutex::default(),
@@ -322,6 +338,27 @@ impl Transfers {
         }
     }
 
+    /// Awaits the `response` to a request that carries `bytes` to `peer`, and uses its duration to estimate how fast
+    /// this node can send. A protocol that [attaches](Self::attach) blobs to its own messages calls this too.
+    ///
+    /// # Errors
+    /// Those of `response`.
+    pub async fn timed(
+        &self,
+        peer: NodeId,
+        bytes: usize,
+        response: impl Future<Output = Result<Frame, TransportError>>,
+    ) -> Result<Frame, TransportError> {
+        if (bytes as u64) < MIN_SAMPLE_BYTES {
+            return response.await;
+        }
+        // Read the round trip now, before the request's own bytes fill the queues.
+        let round_trip = self.timers.round_trip(peer);
+        locked(&self.uplink).begin(peer, Instant::now());
+        let _in_flight = InFlight(&self.uplink);
+        response.await.inspect(|_| locked(&self.uplink).delivered(bytes as u64, round_trip, Instant::now()))
+    }
+
     /// Sends a request to `peer`, and uses its duration to estimate the speed of the link. The timeout
     /// depends on `bytes`, the approximate amount of data involved, and on `hops`, which is 2 if the peer
     /// relays the data before it answers and 1 otherwise.
@@ -337,7 +374,10 @@ impl Transfers {
             locked(&self.rates).begin(peer, round_trip.map(|(_, time)| time), hops, Instant::now())
         });
         let sent = request.body_len();
-        let response = self.transport.request(peer, self.classes.bulk, request);
+        // The response to a relayed piece waits for other nodes, so it says little about this node's link.
+        let timed_bytes = if hops == 1 { sent } else { 0 };
+        let response =
+            self.timed(peer, timed_bytes, self.transport.request(peer, self.classes.bulk, request));
         // Allow for a slow disk: the receiver answers the last piece only after a sync, which may also have
         // to write earlier pieces.
         let response = self.timers.transfer(Some(peer), stall_timeout(bytes) * hops, response).await;
@@ -397,6 +437,15 @@ impl Transfers {
         let key = (bytes > MAX_CHUNK_BYTES as u64).then_some((receiver, id));
         locked(&self.queued).extend(key);
         Queued { transfers: self.clone(), key }
+    }
+}
+
+/// Ends a timed request when it is dropped.
+struct InFlight<'a>(&'a Mutex<Uplink>);
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        locked(self.0).end();
     }
 }
 

@@ -9,6 +9,7 @@
 //! | `BLOB_PULL` | [`Pull`] | | [`Pulled`], with the root or chunks as body |
 //! | `BLOB_ABANDONED` | a list of `Promise` | | for each, whether the leader has abandoned its write |
 //! | `BLOB_AHEAD` | `Batch` | its chunks | empty, once the rest of the chain has them |
+//! | `BLOB_FORWARD` | `Forward` | | the receivers that the node and its subtree could not reach |
 //!
 //! The root is a small blob's bytes or a large blob's manifest, and a piece is a batch of chunks. On a node
 //! with a disk, "stored" means that the blob has been flushed to that disk. Under a backend with a log, it also
@@ -260,7 +261,7 @@ fn response(head: &impl Serialize) -> Frame {
 impl Transfers {
     /// Whether a request with this tag is for [`handle`](Self::handle).
     pub(crate) fn takes(tag: u8) -> bool {
-        (wire::BLOB_OFFER..=wire::BLOB_AHEAD).contains(&tag)
+        (wire::BLOB_OFFER..=wire::BLOB_FORWARD).contains(&tag)
     }
 
     pub(crate) async fn handle(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
@@ -273,6 +274,7 @@ impl Transfers {
             wire::BLOB_PULL => self.on_pull(from, wire::decode(&request.head)?).await,
             wire::BLOB_ABANDONED => Ok(self.on_abandoned(wire::decode(&request.head)?)),
             wire::BLOB_AHEAD => self.on_ahead(request).await,
+            wire::BLOB_FORWARD => self.on_forward(wire::decode(&request.head)?).await,
             unknown => Err(Refusal(format!("unknown message {unknown}"))),
         };
         if matches!(tag, wire::BLOB_OFFER | wire::BLOB_PIECE) {

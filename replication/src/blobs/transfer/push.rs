@@ -55,7 +55,7 @@ impl Transfers {
 
     /// Asks `peer` which chunks it still lacks. The peer answers once no more chunks are arriving. If the
     /// peer does not know the blob, offers the blob to it.
-    async fn missing(&self, peer: NodeId, outgoing: &Outgoing) -> Result<Holding, TransportError> {
+    pub(super) async fn missing(&self, peer: NodeId, outgoing: &Outgoing) -> Result<Holding, TransportError> {
         let question = Frame::new(wire::BLOB_MISSING, wire::encode(&outgoing.subject));
         match outgoing.holding(peer, &self.transport.request(peer, self.classes.control, question).await?)? {
             Holding::Nothing => self.offer(peer, outgoing).await,

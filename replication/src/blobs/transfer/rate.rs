@@ -21,7 +21,7 @@ pub(super) const SLOW_BYTES_PER_S: f64 = 25e6;
 
 /// Minimum size of a request that is used to estimate bandwidth. The duration of a smaller request mostly
 /// reflects the round-trip time.
-const MIN_SAMPLE_BYTES: u64 = 32 * 1024;
+pub(super) const MIN_SAMPLE_BYTES: u64 = 32 * 1024;
 
 const SAMPLES: usize = 32;
 

@@ -11,10 +11,8 @@
 //! its next piece only after it has relayed the previous one, so a node with a slow link gets fewer pieces to
 //! relay. At the end, the sender directly sends any chunks that a node still lacks because a relay failed or
 //! was too slow.
-//!
-//! Stores use swarm transfers for checkpoints, and a [`Courier`](super::Courier) for an application's blobs.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -24,31 +22,19 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
-use super::options::Exchange;
 use super::protocol::{Holding, Piece};
 use super::push::Outgoing;
 use super::turns::Turns;
-use super::{Transfers, locked, stall_timeout};
-use crate::blobs::PinnedBlob;
-use crate::checkpoint::{Checkpoint, Digest, NodeId};
+use super::{RETRY_PAUSE, Transfers, locked, stall_timeout};
+use crate::checkpoint::{Digest, NodeId};
 use crate::net::transport::Frame;
 use crate::net::wire;
 use crate::support::limit::Limit;
-
-/// Minimum blob size for a swarm. Smaller blobs are sent to each node directly, which is faster than an extra
-/// hop.
-pub const LEAST_BYTES: usize = 512 * 1024;
 
 /// For blobs of at least this size, the sender keeps two pieces in flight to each receiver, so that the link
 /// stays busy while the receiver stores and relays a piece. Smaller blobs use one piece, because a second one
 /// would delay the end of the transfer by more than it saves.
 const PIPELINED_BYTES: Limit<u64> = Limit::new("pipelined bytes", 64 * 1024 * 1024, 256 * 1024);
-
-/// Minimum number of receivers for a swarm. A single receiver has no other node to relay pieces to.
-const LEAST_RECEIVERS: usize = 2;
-
-/// Maximum number of unfinished swarm transfers per slot. Starting another one cancels the oldest.
-const MAX_TRANSFERS: Limit<usize> = Limit::new("swarms per slot", 4, 1);
 
 /// Maximum number of pieces that a node queues for relaying to one peer. Further pieces for that peer are
 /// dropped, and the original sender delivers them at the end.
@@ -56,7 +42,7 @@ const MAX_QUEUED_PIECES: Limit<usize> = Limit::new("queued pieces", 4, 1);
 
 /// Maximum number of pieces that a node relays concurrently, each to a different peer. More concurrent pieces
 /// would overload the node's link and cause packet loss.
-const MAX_RELAYS: Limit<usize> = Limit::new("relays", 4, 1);
+pub(super) const MAX_RELAYS: Limit<usize> = Limit::new("relays", 4, 1);
 
 /// How long one relayed piece counts towards [`MAX_RELAYS`]. After this time the node may start to relay
 /// another piece, so that a slow peer does not hold up the other peers.
@@ -80,90 +66,13 @@ const MAX_RELAY_SLOWDOWN: u32 = 4;
 /// Number of incoming blobs for which arrival statistics are kept.
 const PACES_REMEMBERED: Limit<usize> = Limit::new("remembered paces", 16, 1);
 
-/// Pause before an unreachable node is tried again.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
-
-/// A running transfer to several receivers. Dropping it cancels the transfer; receivers keep the chunks that have arrived.
-#[derive(Debug)]
-pub struct Transfer {
-    digest: Digest,
-    /// The receivers that have the blob, or for which the transfer has failed.
-    reached: watch::Receiver<BTreeSet<NodeId>>,
-    /// The task that runs the transfer. `None` if it was never started because the store was closed.
-    task: Option<AbortHandle>,
-}
-
-impl Transfer {
-    /// Waits until `receiver` has the blob, or will not get it.
-    pub async fn reached(&self, receiver: NodeId) {
-        // An error means that the transfer has ended, so there is nothing left to wait for.
-        let _ = self.reached.clone().wait_for(|reached| reached.contains(&receiver)).await;
-    }
-
-    fn is_running(&self) -> bool {
-        self.task.as_ref().is_some_and(|task| !task.is_finished())
-    }
-}
-
-impl Drop for Transfer {
-    fn drop(&mut self) {
-        self.task.iter().for_each(AbortHandle::abort);
-    }
-}
-
 impl Transfers {
-    /// Returns whether swarms are enabled, and deliver `bytes` to this many `receivers` faster than direct
-    /// transfers.
-    pub(super) fn is_swarm_worthwhile(&self, bytes: u64, receivers: usize) -> bool {
-        self.exchange != Exchange::Star && bytes >= LEAST_BYTES as u64 && receivers >= LEAST_RECEIVERS
-    }
-
-    /// Starts a swarm transfer for a checkpoint that this node writes, if that is worthwhile and no courier
-    /// has announced the blob. Returns whether the bytes are on their way by either route. The protocol then waits
-    /// for them to reach the replicas, instead of sending them itself.
-    pub fn spread(self: &Arc<Self>, checkpoint: &Checkpoint<PinnedBlob>, receivers: Vec<NodeId>) -> bool {
-        let (id, blob) = (checkpoint.id(), checkpoint.blob());
-        if self.blobs.announced().contains(&blob.digest()) {
-            return true;
-        }
-        if !self.is_swarm_worthwhile(blob.size(), receivers.len()) {
-            return false;
-        }
-        let mut spreading = locked(&self.spreading);
-        spreading.retain(|_, transfers| {
-            transfers.retain(Transfer::is_running);
-            !transfers.is_empty()
-        });
-        let transfers = spreading.entry(id.slot).or_default();
-        // A write that timed out is retried, so its swarm may be running already.
-        if transfers.iter().all(|transfer| transfer.digest != blob.digest()) {
-            transfers.push_back(self.start_transfer(self.outgoing(blob.clone(), Some(id)), receivers));
-            transfers.drain(..transfers.len().saturating_sub(MAX_TRANSFERS.get()));
-        }
-        true
-    }
-
-    /// Sends `outgoing` to `receivers` in the background: in a swarm if that is worthwhile, or else to each
-    /// one directly.
-    pub(super) fn start_transfer(self: &Arc<Self>, outgoing: Outgoing, receivers: Vec<NodeId>) -> Transfer {
-        let (digest, (reached, watching)) = (outgoing.blob.digest(), watch::channel(BTreeSet::new()));
-        let idle = stall_timeout(outgoing.blob.size()) * receivers.len() as u32;
-        let transfers = self.clone();
-        let task = self.relay.spawn(async move {
-            tokio::select! {
-                biased;
-                _ = transfers.timers.transfer(None, idle, transfers.send_to_all(&outgoing, &receivers, reached)) => {}
-                () = transfers.obsolete(&outgoing) => {}
-            }
-        });
-        Transfer { digest, reached: watching, task }
-    }
-
-    async fn send_to_all(
+    /// Sends `outgoing` to `receivers` in a swarm, and calls `on_reached` for each one that has it or has failed.
+    pub(super) async fn send_in_swarm(
         self: &Arc<Self>,
         outgoing: &Outgoing,
         receivers: &[NodeId],
-        reached: watch::Sender<BTreeSet<NodeId>>,
+        on_reached: &(dyn Fn(NodeId) + Sync),
     ) {
         let turns =
             outgoing.blob.manifest().map(|manifest| Mutex::new(Turns::new(manifest, receivers.len())));
@@ -195,14 +104,9 @@ impl Transfers {
             }
             self.push(receiver, outgoing, true, RETRY_PAUSE).await;
         };
-        let is_swarm = self.is_swarm_worthwhile(outgoing.blob.size(), receivers.len());
         let served = receivers.iter().map(async |receiver| {
-            if is_swarm {
-                serve(*receiver).await;
-            } else {
-                self.push(*receiver, outgoing, false, RETRY_PAUSE).await;
-            }
-            reached.send_modify(|reached| reached.extend([receiver]));
+            serve(*receiver).await;
+            on_reached(*receiver);
         });
         join_all(served).await;
     }

@@ -12,7 +12,7 @@ const MAX_FAILURES: u32 = 3;
 /// The sender sizes its batches of chunks (pieces) so that each receiver gets about this many. With larger
 /// pieces, the receivers would wait longer before they can start relaying. Smaller pieces would need more
 /// round trips.
-const PIECES_PER_RECEIVER: u64 = 16;
+pub(super) const PIECES_PER_RECEIVER: u64 = 16;
 
 #[derive(Debug, Default)]
 struct Receiver {

@@ -1,0 +1,138 @@
+//! Sends a blob from one node to many in the background, with the [`Strategy`] that is expected to be fastest.
+//!
+//! Stores do so for checkpoints, and a [`Courier`](super::Courier) for an application's blobs.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+
+use super::push::Outgoing;
+use super::strategy::{Links, Strategy};
+use super::{RETRY_PAUSE, Transfers, locked, stall_timeout};
+use crate::blobs::PinnedBlob;
+use crate::checkpoint::{Checkpoint, Digest, NodeId};
+use crate::support::limit::Limit;
+
+/// Maximum number of unfinished relayed transfers per slot. Starting another one cancels the oldest.
+const MAX_TRANSFERS: Limit<usize> = Limit::new("swarms per slot", 4, 1);
+
+/// A running transfer to several receivers. Dropping it cancels the transfer; receivers keep the chunks that have arrived.
+#[derive(Debug)]
+pub struct Transfer {
+    digest: Digest,
+    /// The receivers that have the blob, or for which the transfer has failed.
+    reached: watch::Receiver<BTreeSet<NodeId>>,
+    /// The task that runs the transfer. `None` if it was never started because the store was closed.
+    task: Option<AbortHandle>,
+}
+
+impl Transfer {
+    /// Waits until `receiver` has the blob, or will not get it.
+    pub async fn reached(&self, receiver: NodeId) {
+        // An error means that the transfer has ended, so there is nothing left to wait for.
+        let _ = self.reached.clone().wait_for(|reached| reached.contains(&receiver)).await;
+    }
+
+    fn is_running(&self) -> bool {
+        self.task.as_ref().is_some_and(|task| !task.is_finished())
+    }
+}
+
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        self.task.iter().for_each(AbortHandle::abort);
+    }
+}
+
+impl Transfers {
+    fn links(&self) -> Links {
+        locked(&self.uplink).links(self.timers.median_round_trip())
+    }
+
+    /// Returns how this node would now send `blob` to this many `receivers`.
+    pub fn strategy(&self, blob: &PinnedBlob, receivers: usize) -> Strategy {
+        let chunks = blob.manifest().map_or(1, |manifest| manifest.chunks().len());
+        Strategy::choose(self.exchange, blob.size(), chunks, receivers, self.links())
+    }
+
+    /// Starts a relayed transfer of a checkpoint that this node writes, if that is faster than direct sends and no
+    /// courier has announced the blob. Returns whether the bytes are on their way by either route. The protocol then
+    /// waits for them to reach the replicas, instead of sending them itself.
+    pub fn spread(self: &Arc<Self>, checkpoint: &Checkpoint<PinnedBlob>, receivers: Vec<NodeId>) -> bool {
+        let (id, blob) = (checkpoint.id(), checkpoint.blob());
+        if self.blobs.announced().contains(&blob.digest()) {
+            return true;
+        }
+        let strategy = self.strategy(blob, receivers.len());
+        if strategy == Strategy::Direct {
+            return false;
+        }
+        let mut spreading = locked(&self.spreading);
+        spreading.retain(|_, transfers| {
+            transfers.retain(Transfer::is_running);
+            !transfers.is_empty()
+        });
+        let transfers = spreading.entry(id.slot).or_default();
+        // A write that timed out is retried, so its transfer may be running already.
+        if transfers.iter().all(|transfer| transfer.digest != blob.digest()) {
+            transfers.push_back(self.start_transfer(
+                self.outgoing(blob.clone(), Some(id)),
+                receivers,
+                strategy,
+            ));
+            transfers.drain(..transfers.len().saturating_sub(MAX_TRANSFERS.get()));
+        }
+        true
+    }
+
+    /// Sends `outgoing` to `receivers` in the background.
+    pub(super) fn start_transfer(
+        self: &Arc<Self>,
+        outgoing: Outgoing,
+        receivers: Vec<NodeId>,
+        strategy: Strategy,
+    ) -> Transfer {
+        let (digest, (reached, watching)) = (outgoing.blob.digest(), watch::channel(BTreeSet::new()));
+        let idle = stall_timeout(outgoing.blob.size()) * receivers.len() as u32;
+        let transfers = self.clone();
+        let task = self.relay.spawn(async move {
+            let on_reached = |node| reached.send_modify(|reached| reached.extend([node]));
+            let sending = transfers.send_to_all(&outgoing, receivers, strategy, &on_reached);
+            tokio::select! {
+                biased;
+                _ = transfers.timers.transfer(None, idle, sending) => {}
+                () = transfers.obsolete(&outgoing) => {}
+            }
+        });
+        Transfer { digest, reached: watching, task }
+    }
+
+    async fn send_to_all(
+        self: &Arc<Self>,
+        outgoing: &Outgoing,
+        receivers: Vec<NodeId>,
+        strategy: Strategy,
+        on_reached: &(dyn Fn(NodeId) + Sync),
+    ) {
+        let left = match strategy {
+            Strategy::Direct => receivers,
+            Strategy::Tree => {
+                let Links { round_trip, single_bytes_per_s, total_bytes_per_s } = self.links();
+                let sending =
+                    |bytes_per_s| Duration::from_secs_f64(outgoing.blob.size() as f64 / bytes_per_s);
+                let step = single_bytes_per_s.or(total_bytes_per_s).map(|rate| round_trip + sending(rate));
+                self.send_down_tree(outgoing, receivers, step, on_reached).await
+            }
+            Strategy::Swarm => return self.send_in_swarm(outgoing, &receivers, on_reached).await,
+        };
+        let push = async |receiver| {
+            self.push(receiver, outgoing, false, RETRY_PAUSE).await;
+            on_reached(receiver);
+        };
+        join_all(left.into_iter().map(push)).await;
+    }
+}

@@ -1,0 +1,142 @@
+//! Decides how one node sends a blob to many: directly, down a tree, or in a swarm. This module does no I/O.
+//!
+//! The decision estimates how long each strategy takes until all receivers have the blob, in the manner of the
+//! LogGP model (Alexandrov et al. 1995): a message costs its size divided by a rate, plus a latency.
+
+use std::time::Duration;
+
+use super::options::Exchange;
+use super::swarm::MAX_RELAYS;
+use super::turns::PIECES_PER_RECEIVER;
+
+/// The rate that is assumed until one is measured: 50 Mbit/s. It is low, because needless relaying costs a few
+/// round trips, whereas needless direct sends cost the time of one copy per receiver.
+const ASSUMED_BYTES_PER_S: f64 = 6.25e6;
+
+/// Assumed time that a relay needs to verify and store a message before it passes the message on.
+const RELAY_DELAY: Duration = Duration::from_millis(5);
+
+/// Relaying must be estimated to be this many times as fast as direct sends. It needs more messages, and depends on
+/// other nodes.
+const LEAST_SPEEDUP: f64 = 1.25;
+
+/// How a blob gets from one node to several.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Strategy {
+    /// The sender sends every copy itself.
+    Direct,
+    /// Every node that has the whole blob passes it on. Best for a blob with few chunks and many receivers.
+    Tree,
+    /// The receivers get different chunks, and relay them to each other. Best for a blob with many chunks.
+    Swarm,
+}
+
+/// What a sender has measured of its links.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct Links {
+    pub(super) round_trip: Duration,
+    /// The total rate when sending to several peers at once.
+    pub(super) total_bytes_per_s: Option<f64>,
+    /// The rate when sending to a single peer. It is lower than the total if packet loss, a long round trip or the
+    /// peer's disk limits each connection. Relaying gains nothing then.
+    pub(super) single_bytes_per_s: Option<f64>,
+}
+
+impl Strategy {
+    /// Chooses the fastest strategy that `exchange` allows, for a blob of `bytes` in this many `chunks`.
+    pub(super) fn choose(
+        exchange: Exchange,
+        bytes: u64,
+        chunks: usize,
+        receivers: usize,
+        links: Links,
+    ) -> Self {
+        if exchange == Exchange::Star || receivers < 2 {
+            return Self::Direct;
+        }
+        // Each strategy measures only one of the two rates. The guess for the other rate is optimistic, so that a
+        // strategy that may be faster gets tried.
+        let single = links.single_bytes_per_s.or(links.total_bytes_per_s).unwrap_or(ASSUMED_BYTES_PER_S);
+        let total = links
+            .total_bytes_per_s
+            .unwrap_or(ASSUMED_BYTES_PER_S)
+            .max(links.single_bytes_per_s.unwrap_or(0.0));
+        let (bytes, chunks, receivers) = (bytes as f64, chunks as f64, receivers as f64);
+        let (round_trip_s, hop_s) =
+            (links.round_trip.as_secs_f64(), (links.round_trip + RELAY_DELAY).as_secs_f64());
+        // The chunks of a blob are sent only after the receiver has answered its manifest.
+        let offer_s = if chunks > 1.0 { round_trip_s } else { 0.0 };
+
+        let direct_s = offer_s + receivers * bytes / total + round_trip_s;
+
+        // The number of nodes that have the blob doubles in each step.
+        let tree_s =
+            (receivers + 1.0).log2().ceil() * (offer_s + bytes / single + hop_s + round_trip_s / 2.0);
+
+        // The last receiver gets its first chunk, and then relays its share of the chunks to all others.
+        let share = (chunks / receivers).ceil();
+        let sent_chunks = chunks.min(receivers) + chunks.max(share * (receivers - 1.0));
+        let hops = 2.0 * share.min(PIECES_PER_RECEIVER as f64) + receivers / MAX_RELAYS.get() as f64;
+        let swarm_s = offer_s + sent_chunks * bytes / chunks / total + hops * hop_s;
+
+        let candidates = [
+            (Self::Direct, direct_s / LEAST_SPEEDUP, true),
+            (Self::Swarm, swarm_s, chunks > 1.0),
+            // A tree has many senders at once, which on a shared medium only lose packets.
+            (Self::Tree, tree_s, exchange != Exchange::Turns),
+        ];
+        let allowed = candidates.into_iter().filter(|(.., is_allowed)| *is_allowed);
+        allowed.min_by(|a, b| a.1.total_cmp(&b.1)).map_or(Self::Direct, |(strategy, ..)| strategy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Strategy::{Direct, Swarm, Tree};
+    use super::*;
+
+    fn links(round_trip_ms: u64, total_mbit_per_s: f64, single_mbit_per_s: f64) -> Links {
+        Links {
+            round_trip: Duration::from_millis(round_trip_ms),
+            total_bytes_per_s: Some(total_mbit_per_s * 125e3),
+            single_bytes_per_s: Some(single_mbit_per_s * 125e3),
+        }
+    }
+
+    #[test]
+    fn the_strategy_follows_from_size_receivers_and_links() {
+        let (slow, lan, distant) =
+            (links(2, 20.0, 20.0), links(1, 1000.0, 1000.0), links(150, 1000.0, 1000.0));
+        let lossy = links(100, 10.0, 1.0);
+        for (bytes, chunks, receivers, links, expected) in [
+            (248_000, 1, 99, slow, Tree),
+            (248_000, 1, 99, Links::default(), Tree),
+            (248_000, 1, 9, slow, Tree),
+            (248_000, 1, 2, slow, Direct),
+            (1000, 1, 99, slow, Direct),
+            (600_000, 5, 9, slow, Swarm),
+            (600_000, 5, 99, slow, Tree),
+            (8_000_000, 61, 99, slow, Swarm),
+            (8_000_000, 61, 2, slow, Swarm),
+            (8_000_000, 61, 1, slow, Direct),
+            (248_000, 1, 9, lan, Direct),
+            (248_000, 1, 99, lan, Tree),
+            (248_000, 1, 99, distant, Direct),
+            (248_000, 1, 9, lossy, Direct),
+        ] {
+            let chosen = Strategy::choose(Exchange::Swarm, bytes, chunks, receivers, links);
+            assert_eq!(chosen, expected, "{bytes} B to {receivers} over {links:?}");
+        }
+    }
+
+    #[test]
+    fn a_star_never_relays_and_a_shared_medium_has_no_tree() {
+        let choose =
+            |exchange, bytes, chunks| Strategy::choose(exchange, bytes, chunks, 99, Links::default());
+        assert_eq!([choose(Exchange::Star, 248_000, 1), choose(Exchange::Star, 8_000_000, 61)], [Direct; 2]);
+        assert_eq!(
+            [choose(Exchange::Turns, 248_000, 1), choose(Exchange::Turns, 8_000_000, 61)],
+            [Direct, Swarm]
+        );
+    }
+}

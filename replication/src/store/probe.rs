@@ -1,0 +1,116 @@
+//! Finds out whether a suspicion of the leader was false, so that the election timeout can learn from it.
+//!
+//! A protocol reports a suspicion with [`Timers::suspect`](crate::Timers::suspect). The store then probes the
+//! suspect. If the same process answers, and only after a delay, the link was down and a longer timeout would have
+//! outlasted the outage. A node that has crashed never answers, or answers as a new process, and so teaches nothing.
+//!
+//! While the timeout is lengthened, the store keeps probing the leader. Further outages, which no longer cause
+//! suspicions, thus keep the timeout from decaying. On a link without outages, no probe is sent until the leader fails.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use super::protocol::Context;
+use crate::checkpoint::{Epoch, NodeId};
+use crate::net::timers::MAX_GROWTH;
+use crate::net::transport::{Class, Frame};
+use crate::net::wire;
+
+/// An answer counts as delayed if it takes this much longer than two round trips.
+const ANSWER_SLACK: Duration = Duration::from_millis(10);
+
+/// Sends and answers one node's probes.
+pub(super) struct Prober {
+    context: Context,
+    leader: watch::Receiver<Option<Epoch>>,
+    /// The shortest time after which the protocol is configured to suspect the leader.
+    timeout: Duration,
+    started: Instant,
+}
+
+impl Prober {
+    pub(super) fn new(context: Context, leader: watch::Receiver<Option<Epoch>>, timeout: Duration) -> Self {
+        Self { context, leader, timeout, started: Instant::now() }
+    }
+
+    /// Returns the node whose link to this one is watched: the leader, or on the leader the peer after `previous`.
+    /// The leader needs the longer timeout too, or it may resign during an outage that its followers sit out.
+    fn watched(&self, previous: Option<NodeId>) -> Option<NodeId> {
+        let leader = self.leader.borrow().map(|epoch| epoch.node)?;
+        if leader != self.context.local() {
+            return Some(leader);
+        }
+        let peers = self.context.transport.connected().borrow().clone();
+        peers.iter().copied().min_by_key(|peer| (Some(*peer) <= previous, *peer))
+    }
+
+    /// Probes suspects, and the leader while the timeout is lengthened. Runs until the future is dropped.
+    pub(super) async fn run(&self) {
+        let timers = &self.context.timers;
+        let (mut probes, mut probed, mut next_probe) =
+            (FuturesUnordered::new(), BTreeSet::new(), Instant::now());
+        let mut watched = None;
+        loop {
+            let is_lengthened = timers.learned_timeout() > self.timeout;
+            let target = tokio::select! {
+                biased;
+                Some(node) = probes.next() => {
+                    probed.remove(&node);
+                    None
+                }
+                suspicion = timers.next_suspicion() => Some(suspicion),
+                () = sleep_until(next_probe), if is_lengthened => {
+                    next_probe = Instant::now() + self.timeout;
+                    watched = self.watched(watched);
+                    watched.map(|node| (node, Duration::ZERO))
+                }
+            };
+            if let Some((node, silence)) = target.filter(|(node, _)| *node != self.context.local())
+                && probed.insert(node)
+            {
+                probes.push(async move {
+                    self.measure_outage(node, silence)
+                        .await
+                        .into_iter()
+                        .for_each(|outage| timers.learn(outage));
+                    node
+                });
+            }
+        }
+    }
+
+    /// Probes `node`, which has been silent for `silence`. Returns how long its link was down, if it was.
+    async fn measure_outage(&self, node: NodeId, silence: Duration) -> Option<Duration> {
+        let Context { transport, timers, .. } = &self.context;
+        let (begun, usual) = (Instant::now(), timers.round_trip(node) * 2 + ANSWER_SLACK);
+        // No timeout would outlast a longer outage, so there is nothing to learn from it.
+        let deadline = begun + (self.timeout * MAX_GROWTH).checked_sub(silence)?;
+        let probe = Frame::new(wire::PROBE, wire::encode(&()));
+        let answer = async {
+            loop {
+                match transport.request(node, Class::Heartbeat, probe.clone()).await {
+                    Ok(answer) => return answer,
+                    Err(_) => sleep(self.context.heartbeat()).await,
+                }
+            }
+        };
+        let uptime =
+            Duration::from_millis(wire::decode(&timeout_at(deadline, answer).await.ok()?.head).ok()?);
+        let outage = silence + begun.elapsed();
+        // A node that answers at once was silent for another reason, for example because it had lost its quorum.
+        let was_cut_off = begun.elapsed() > usual && outage >= self.timeout / 2;
+        // The margin allows for `silence` being an estimate.
+        let has_restarted = uptime < outage + self.timeout;
+        (was_cut_off && !has_restarted).then_some(outage)
+    }
+
+    /// Answers a probe with this store's uptime in milliseconds.
+    pub(super) fn on_probe(&self) -> Frame {
+        wire::response(&(self.started.elapsed().as_millis() as u64))
+    }
+}
