@@ -292,7 +292,6 @@ fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>,
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use protocols::RaftSubset;
     use replication::NodeId;

@@ -367,7 +367,6 @@ impl BackendArgs {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use protocols::gossip::{Detector, Thousandths};
     use protocols::{Backup, Gossip, Local, Raft, RaftSubset};

@@ -185,7 +185,7 @@ fn of_31_nodes(settings: Settings) -> StoreConfig {
 fn a_small_checkpoint_goes_down_a_tree_with_every_protocol_that_pushes() {
     for settings in [
         Settings::new(Raft),
-        Settings::new(RaftSubset { voters: 29, voter_grace: Duration::from_secs(10) }),
+        Settings::new(RaftSubset { voters: 29 }),
         Settings::new(Backup { backups: 30 }),
         Settings::new(Ledger),
     ] {

@@ -1,7 +1,6 @@
 //! Tests jobs in which nodes join, leave, or are partitioned from the others for a while.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use protocols::{Raft, RaftSubset};
 use replication::{NodeId, Payload, Phase, Slot};

@@ -50,7 +50,6 @@ pub(super) fn floor_ns(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use protocols::gossip::{Detector, Thousandths};
     use protocols::{Backup, Gossip, Raft, RaftSubset};
