@@ -139,14 +139,22 @@ impl Timers {
     }
 
     /// Returns the factor (at least 1) by which to lengthen the election timeout, so that its lower bound,
-    /// `configured`, covers five round trips and the outages that have caused [false suspicions](Self::suspect).
-    ///
-    /// It considers only the round trips to `leader` and to the nearest two thirds of the peers, so that one
-    /// distant follower does not delay every failover.
+    /// `configured`, covers [five round trips](Self::round_trip_scale) and the outages that have caused
+    /// [false suspicions](Self::suspect).
     ///
     /// The factor differs between nodes, and can fall at any time. So a lease that its holder relies on must be
     /// computed from the configured timeout alone.
     pub fn election_scale(&self, configured: Duration, leader: Option<NodeId>) -> f64 {
+        let learned = self.learned_timeout().min(configured * MAX_GROWTH);
+        self.round_trip_scale(configured, leader).max(learned.div_duration_f64(configured))
+    }
+
+    /// Returns the factor (at least 1) by which to lengthen the timeout `configured`, so that it covers five round
+    /// trips.
+    ///
+    /// It considers only the round trips to `leader` and to the nearest two thirds of the peers, so that one
+    /// distant follower does not delay every failover.
+    pub fn round_trip_scale(&self, configured: Duration, leader: Option<NodeId>) -> f64 {
         if !self.adaptive {
             return 1.0;
         }
@@ -155,8 +163,7 @@ impl Timers {
             let leader = sorted.iter().find(|(node, _)| Some(*node) == leader);
             quorum.into_iter().chain(leader).map(|(_, time)| *time).max()
         });
-        let learned = self.learned_timeout().min(configured * MAX_GROWTH);
-        needed.max(learned).div_duration_f64(configured).max(1.0)
+        needed.div_duration_f64(configured).max(1.0)
     }
 
     /// Reports that this node suspects `leader`, or supports a node that does, after `silence` without contact. The

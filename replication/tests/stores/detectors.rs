@@ -68,7 +68,8 @@ async fn watch(detector: Detector, fault: Fault, seed: u64) -> Measured {
     let network = ChannelNetwork::new(seed, link, (1..=NODES).map(NodeId));
     let mut stores = BTreeMap::new();
     for node in (1..=NODES).map(NodeId) {
-        let site = Site::new(network.join(node), Arc::new(Silent));
+        // The store's adaptive timeouts would hide how the detectors differ. They are tested in `outages.rs`.
+        let site = Site { adaptive: false, ..Site::new(network.join(node), Arc::new(Silent)) };
         stores.insert(node, open(config(detector, seed), site).await.unwrap());
     }
     sleep(Duration::from_secs(5)).await;

@@ -482,7 +482,7 @@ async fn a_stalled_run_reports_the_last_state_of_every_node() {
     let ran = ran(fakes, 2, &[], None).await;
     let message = &ran.summary.run.message;
     assert!(message.starts_with("the job made no progress for 700 ms"), "{message}");
-    assert!(message.contains("\n  nodes 2, 3: alive, last event: ready"), "{message}");
+    assert!(message.contains("\n  nodes 1, 2, 3: alive, last event: ready"), "{message}");
 }
 
 #[tokio::test]

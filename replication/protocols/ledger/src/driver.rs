@@ -248,11 +248,11 @@ impl Driver {
                 self.timers.push((timeout, state.contact + node.suspicion_timeout()));
                 return;
             }
-            TimeoutKind::Propose => node.suspicion_timeout() * round,
+            TimeoutKind::Propose => node.round_timeout() * round,
             TimeoutKind::Prevote | TimeoutKind::Precommit => {
                 liveness::stagger(node.transport.as_ref()) * (round + 1)
             }
-            TimeoutKind::Rebroadcast => node.suspicion_timeout(),
+            TimeoutKind::Rebroadcast => node.round_timeout(),
             TimeoutKind::FinalizeHeight(_) => Duration::ZERO,
         };
         self.timers.push((timeout, Instant::now() + after));

@@ -190,6 +190,13 @@ impl Node {
         configured.mul_f64(self.timers.election_scale(configured, self.current().map(|epoch| epoch.node)))
     }
 
+    /// Returns how long a round of consensus waits once a quorum has given up on the aggregator. Learned outages do
+    /// not lengthen this time. It grows with every failed round anyway, and the two factors would multiply.
+    pub(super) fn round_timeout(&self) -> Duration {
+        let configured = Duration::from_millis(self.config.election_timeout.from_ms);
+        configured.mul_f64(self.timers.round_trip_scale(configured, self.current().map(|epoch| epoch.node)))
+    }
+
     /// Other members, in ascending order.
     pub(super) fn peers(&self) -> BTreeSet<NodeId> {
         let mut peers = self.state().chain.members().clone();

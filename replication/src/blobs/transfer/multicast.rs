@@ -12,7 +12,7 @@ use tokio::task::AbortHandle;
 
 use super::push::Outgoing;
 use super::strategy::{Links, Strategy};
-use super::{RETRY_PAUSE, Transfers, locked, stall_timeout};
+use super::{RETRY_PAUSE, TRANSFER_GRACE, Transfers, locked, stall_timeout};
 use crate::blobs::PinnedBlob;
 use crate::checkpoint::{Checkpoint, Digest, NodeId};
 use crate::support::limit::Limit;
@@ -130,9 +130,33 @@ impl Transfers {
             Strategy::Swarm => return self.send_in_swarm(outgoing, &receivers, on_reached).await,
         };
         let push = async |receiver| {
-            self.push(receiver, outgoing, false, RETRY_PAUSE).await;
+            self.push_unless_gone(receiver, outgoing, false).await;
             on_reached(receiver);
         };
         join_all(left.into_iter().map(push)).await;
+    }
+
+    /// Like [`push`](Self::push), but gives up once `receiver` has been disconnected for [`TRANSFER_GRACE`]. A node
+    /// that returns later needs the checkpoint that is the newest by then, and this one would compete with it.
+    pub(super) async fn push_unless_gone(
+        self: &Arc<Self>,
+        receiver: NodeId,
+        outgoing: &Outgoing,
+        is_offered: bool,
+    ) {
+        let mut connected = self.transport.connected();
+        let gone = async {
+            while connected.wait_for(|peers| !peers.contains(&receiver)).await.is_ok() {
+                let returned = connected.wait_for(|peers| peers.contains(&receiver));
+                if tokio::time::timeout(TRANSFER_GRACE, returned).await.is_err() {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = self.push(receiver, outgoing, is_offered, RETRY_PAUSE) => {}
+            () = gone => {}
+        }
     }
 }

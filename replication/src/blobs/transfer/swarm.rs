@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 use super::protocol::{Holding, Piece};
 use super::push::Outgoing;
 use super::turns::Turns;
-use super::{RETRY_PAUSE, Transfers, locked, stall_timeout};
+use super::{Transfers, locked, stall_timeout};
 use crate::checkpoint::{Digest, NodeId};
 use crate::net::transport::Frame;
 use crate::net::wire;
@@ -102,7 +102,7 @@ impl Transfers {
                 }
                 _ => {}
             }
-            self.push(receiver, outgoing, true, RETRY_PAUSE).await;
+            self.push_unless_gone(receiver, outgoing, true).await;
         };
         let served = receivers.iter().map(async |receiver| {
             serve(*receiver).await;
