@@ -151,6 +151,8 @@ struct Busy {
     /// For each sender and receiver, when their last bulk message passed this bottleneck. Used to count the
     /// senders that share the buffer, so it stays empty if the buffer is unlimited.
     flows: BTreeMap<Flow, Instant>,
+    /// No entry of `flows` is earlier than this, so that most messages need not search them for expired ones.
+    earliest_flow: Option<Instant>,
 }
 
 /// The queues at all bottlenecks. Two networks of the same nodes, such as the two planes, can share these
@@ -548,6 +550,7 @@ impl Interfaces {
         };
         if lane == Lane::Bulk && at.buffer_bytes.is_some() {
             busy.flows.insert(flow, start + last);
+            busy.earliest_flow = busy.earliest_flow.into_iter().chain([start + last]).min();
         }
         (start + first, start + last)
     }
@@ -561,8 +564,11 @@ impl Interfaces {
     /// Only the bottleneck with the highest loss counts.
     fn overflow_loss(&mut self, route: &[Bottleneck], flow: Flow, round_trip: Duration, now: Instant) -> f64 {
         let loss = |at: &Bottleneck| {
-            let flows = &mut self.queues.entry(at.queue).or_default().flows;
-            flows.retain(|_, until| *until + FLOW_LINGER > now);
+            let Busy { flows, earliest_flow, .. } = self.queues.entry(at.queue).or_default();
+            if earliest_flow.is_some_and(|until| until + FLOW_LINGER <= now) {
+                flows.retain(|_, until| *until + FLOW_LINGER > now);
+                *earliest_flow = flows.values().min().copied();
+            }
             at.overflow_loss(flows.len() + usize::from(!flows.contains_key(&flow)), round_trip)
         };
         route.iter().map(loss).fold(0.0, f64::max)
