@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use replication::acknowledged::may_write;
 use replication::blobs::PinnedBlob;
-use replication::blobs::transfer::Strategy;
 use replication::checkpoint::MAX_CHUNK_BYTES;
 use replication::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, NodeId, Slot};
 use replication::error::StoreError;
@@ -35,12 +34,8 @@ impl Core {
         self.archive.room().await;
         // A handover may have written the slot during the wait.
         self.admit(&announced)?;
-        let mut receivers = self.candidates();
-        // Nodes that pull the checkpoint from each other form a tree already.
-        if self.transfers.strategy(checkpoint.blob(), receivers.len()) == Strategy::Tree {
-            receivers.clear();
-        }
-        let carried = epoch.node == self.local && self.transfers.spread(checkpoint, receivers);
+        let carried =
+            epoch.node == self.local && self.transfers.spread_instead_of_pulls(checkpoint, self.candidates());
         self.hear(&Rumour { announced, metadata: Some(record.metadata), carried }, None);
         let deposed = self.changes.until(|| {
             let state = self.state();

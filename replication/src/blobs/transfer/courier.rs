@@ -160,7 +160,7 @@ impl Courier {
     #[must_use]
     pub fn spread(&self, blob: &PinnedBlob, receivers: Vec<NodeId>) -> Option<Transfer> {
         let transfers = &self.transfers;
-        let strategy = transfers.strategy(blob, receivers.len());
+        let strategy = transfers.estimates(blob, &receivers).fastest();
         (strategy != Strategy::Direct)
             .then(|| transfers.start_transfer(transfers.outgoing(blob.clone(), None), receivers, strategy))
     }
@@ -180,7 +180,7 @@ impl Courier {
     pub async fn send(&self, blob: &Blob, receivers: Vec<NodeId>) -> Option<Transfer> {
         blob.manifest()?;
         let blob = self.blobs().import(blob).await.ok()?;
-        let strategy = self.transfers.strategy(&blob, receivers.len());
+        let strategy = self.transfers.estimates(&blob, &receivers).fastest();
         Some(self.transfers.start_transfer(self.transfers.outgoing(blob, None), receivers, strategy))
     }
 

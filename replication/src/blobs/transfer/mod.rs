@@ -53,7 +53,6 @@ pub use self::multicast::Transfer;
 pub use self::options::{Compression, Exchange};
 pub use self::pull::PullError;
 use self::rate::{MIN_SAMPLE_BYTES, Rates};
-pub use self::strategy::Strategy;
 use self::swarm::Relay;
 use self::uplink::Uplink;
 use crate::blobs::{Blobs, PinnedBlob, Root};

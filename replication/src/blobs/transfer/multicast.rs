@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
 use super::push::Outgoing;
-use super::strategy::{Links, Strategy};
+use super::strategy::{Estimates, Links, Strategy};
 use super::{RETRY_PAUSE, TRANSFER_GRACE, Transfers, locked, stall_timeout};
 use crate::blobs::PinnedBlob;
 use crate::checkpoint::{Checkpoint, Digest, NodeId};
@@ -53,24 +53,44 @@ impl Transfers {
         locked(&self.uplink).links(self.timers.median_round_trip())
     }
 
-    /// Returns how this node would now send `blob` to this many `receivers`.
-    pub fn strategy(&self, blob: &PinnedBlob, receivers: usize) -> Strategy {
-        let chunks = blob.manifest().map_or(1, |manifest| manifest.chunks().len());
-        Strategy::choose(self.exchange, blob.size(), chunks, receivers, self.links())
+    /// Estimates how long this node would now take to send `blob` to `receivers`.
+    pub(super) fn estimates(&self, blob: &PinnedBlob, receivers: &[NodeId]) -> Estimates {
+        let (chunks, links) = (blob.manifest().map_or(1, |manifest| manifest.chunks().len()), self.links());
+        let longest = receivers.iter().map(|node| self.timers.round_trip(*node)).max().unwrap_or_default();
+        let links = Links { straggler_delay: longest.saturating_sub(links.round_trip), ..links };
+        Estimates::of(self.exchange, blob.size(), chunks, receivers.len(), links)
     }
 
     /// Starts a relayed transfer of a checkpoint that this node writes, if that is faster than direct sends and no
     /// courier has announced the blob. Returns whether the bytes are on their way by either route. The protocol then
     /// waits for them to reach the replicas, instead of sending them itself.
     pub fn spread(self: &Arc<Self>, checkpoint: &Checkpoint<PinnedBlob>, receivers: Vec<NodeId>) -> bool {
+        let strategy = self.estimates(checkpoint.blob(), &receivers).fastest();
+        self.spread_by(Some(strategy).filter(|it| *it != Strategy::Direct), checkpoint, receivers)
+    }
+
+    /// Like [`spread`](Self::spread), for a protocol whose nodes otherwise pull the checkpoint from each other. Such
+    /// pulls form a tree already, so only a swarm can be faster.
+    pub fn spread_instead_of_pulls(
+        self: &Arc<Self>,
+        checkpoint: &Checkpoint<PinnedBlob>,
+        receivers: Vec<NodeId>,
+    ) -> bool {
+        let is_faster = self.estimates(checkpoint.blob(), &receivers).swarm_beats_tree();
+        self.spread_by(is_faster.then_some(Strategy::Swarm), checkpoint, receivers)
+    }
+
+    fn spread_by(
+        self: &Arc<Self>,
+        strategy: Option<Strategy>,
+        checkpoint: &Checkpoint<PinnedBlob>,
+        receivers: Vec<NodeId>,
+    ) -> bool {
         let (id, blob) = (checkpoint.id(), checkpoint.blob());
         if self.blobs.announced().contains(&blob.digest()) {
             return true;
         }
-        let strategy = self.strategy(blob, receivers.len());
-        if strategy == Strategy::Direct {
-            return false;
-        }
+        let Some(strategy) = strategy else { return false };
         let mut spreading = locked(&self.spreading);
         spreading.retain(|_, transfers| {
             transfers.retain(Transfer::is_running);
@@ -121,7 +141,7 @@ impl Transfers {
         let left = match strategy {
             Strategy::Direct => receivers,
             Strategy::Tree => {
-                let Links { round_trip, single_bytes_per_s, total_bytes_per_s } = self.links();
+                let Links { round_trip, single_bytes_per_s, total_bytes_per_s, .. } = self.links();
                 let sending =
                     |bytes_per_s| Duration::from_secs_f64(outgoing.blob.size() as f64 / bytes_per_s);
                 let step = single_bytes_per_s.or(total_bytes_per_s).map(|rate| round_trip + sending(rate));

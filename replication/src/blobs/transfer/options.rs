@@ -37,8 +37,8 @@ pub enum Exchange {
     /// The sender transfers the whole blob to each receiver.
     #[default]
     Star,
-    /// The receivers relay the blob or parts of it to each other, whenever that is expected to be faster; see
-    /// [`Strategy`](super::Strategy). This reduces the load on the sender's link.
+    /// The receivers relay the blob or parts of it to each other, whenever that is expected to be faster.
+    /// This reduces the load on the sender's link.
     Swarm,
     /// Like [`Swarm`](Self::Swarm), but the sender serves only two receivers at a time. Meant for a shared
     /// medium such as Wi-Fi, where more concurrent transfers only cause packet loss.

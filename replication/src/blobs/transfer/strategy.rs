@@ -22,7 +22,7 @@ const LEAST_SPEEDUP: f64 = 1.25;
 
 /// How a blob gets from one node to several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Strategy {
+pub(super) enum Strategy {
     /// The sender sends every copy itself.
     Direct,
     /// Every node that has the whole blob passes it on. Best for a blob with few chunks and many receivers.
@@ -34,7 +34,10 @@ pub enum Strategy {
 /// What a sender has measured of its links.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Links {
+    /// The median round-trip time to the peers.
     pub(super) round_trip: Duration,
+    /// By how much the round trip to the most distant receiver exceeds the median.
+    pub(super) straggler_delay: Duration,
     /// The total rate when sending to several peers at once.
     pub(super) total_bytes_per_s: Option<f64>,
     /// The rate when sending to a single peer. It is lower than the total if packet loss, a long round trip or the
@@ -42,17 +45,20 @@ pub(super) struct Links {
     pub(super) single_bytes_per_s: Option<f64>,
 }
 
-impl Strategy {
-    /// Chooses the fastest strategy that `exchange` allows, for a blob of `bytes` in this many `chunks`.
-    pub(super) fn choose(
-        exchange: Exchange,
-        bytes: u64,
-        chunks: usize,
-        receivers: usize,
-        links: Links,
-    ) -> Self {
+/// The estimated time until all receivers have a blob, in seconds, for each strategy.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Estimates {
+    direct_s: f64,
+    tree_s: f64,
+    swarm_s: f64,
+}
+
+impl Estimates {
+    /// Estimates the transfer of a blob of `bytes` in this many `chunks`. A strategy that does not apply, or that
+    /// `exchange` does not allow, takes infinitely long.
+    pub(super) fn of(exchange: Exchange, bytes: u64, chunks: usize, receivers: usize, links: Links) -> Self {
         if exchange == Exchange::Star || receivers < 2 {
-            return Self::Direct;
+            return Self { direct_s: 0.0, tree_s: f64::INFINITY, swarm_s: f64::INFINITY };
         }
         // Each strategy measures only one of the two rates. The guess for the other rate is optimistic, so that a
         // strategy that may be faster gets tried.
@@ -77,16 +83,30 @@ impl Strategy {
         let share = (chunks / receivers).ceil();
         let sent_chunks = chunks.min(receivers) + chunks.max(share * (receivers - 1.0));
         let hops = 2.0 * share.min(PIECES_PER_RECEIVER as f64) + receivers / MAX_RELAYS.get() as f64;
-        let swarm_s = offer_s + sent_chunks * bytes / chunks / total + hops * hop_s;
+        // Every receiver relays, so the most distant one delays all. The other strategies serve it last.
+        let straggling_s = 2.0 * links.straggler_delay.as_secs_f64();
+        let swarm_s = offer_s + sent_chunks * bytes / chunks / total + hops * hop_s + straggling_s;
 
-        let candidates = [
-            (Self::Direct, direct_s / LEAST_SPEEDUP, true),
-            (Self::Swarm, swarm_s, chunks > 1.0),
+        Self {
+            direct_s,
             // A tree has many senders at once, which on a shared medium only lose packets.
-            (Self::Tree, tree_s, exchange != Exchange::Turns),
-        ];
-        let allowed = candidates.into_iter().filter(|(.., is_allowed)| *is_allowed);
-        allowed.min_by(|a, b| a.1.total_cmp(&b.1)).map_or(Self::Direct, |(strategy, ..)| strategy)
+            tree_s: if exchange == Exchange::Turns { f64::INFINITY } else { tree_s },
+            swarm_s: if chunks > 1.0 { swarm_s } else { f64::INFINITY },
+        }
+    }
+
+    pub(super) fn fastest(self) -> Strategy {
+        if self.direct_s / LEAST_SPEEDUP <= self.swarm_s.min(self.tree_s) {
+            Strategy::Direct
+        } else if self.swarm_beats_tree() {
+            Strategy::Swarm
+        } else {
+            Strategy::Tree
+        }
+    }
+
+    pub(super) fn swarm_beats_tree(self) -> bool {
+        self.swarm_s < self.tree_s
     }
 }
 
@@ -98,6 +118,7 @@ mod tests {
     fn links(round_trip_ms: u64, total_mbit_per_s: f64, single_mbit_per_s: f64) -> Links {
         Links {
             round_trip: Duration::from_millis(round_trip_ms),
+            straggler_delay: Duration::ZERO,
             total_bytes_per_s: Some(total_mbit_per_s * 125e3),
             single_bytes_per_s: Some(single_mbit_per_s * 125e3),
         }
@@ -108,6 +129,7 @@ mod tests {
         let (slow, lan, distant) =
             (links(2, 20.0, 20.0), links(1, 1000.0, 1000.0), links(150, 1000.0, 1000.0));
         let lossy = links(100, 10.0, 1.0);
+        let straggling = Links { straggler_delay: Duration::from_millis(400), ..lan };
         for (bytes, chunks, receivers, links, expected) in [
             (248_000, 1, 99, slow, Tree),
             (248_000, 1, 99, Links::default(), Tree),
@@ -123,8 +145,11 @@ mod tests {
             (248_000, 1, 99, lan, Tree),
             (248_000, 1, 99, distant, Direct),
             (248_000, 1, 9, lossy, Direct),
+            (2_000_000, 15, 11, lan, Swarm),
+            (2_000_000, 15, 11, straggling, Tree),
+            (200_000_000, 1500, 11, straggling, Swarm),
         ] {
-            let chosen = Strategy::choose(Exchange::Swarm, bytes, chunks, receivers, links);
+            let chosen = Estimates::of(Exchange::Swarm, bytes, chunks, receivers, links).fastest();
             assert_eq!(chosen, expected, "{bytes} B to {receivers} over {links:?}");
         }
     }
@@ -132,7 +157,7 @@ mod tests {
     #[test]
     fn a_star_never_relays_and_a_shared_medium_has_no_tree() {
         let choose =
-            |exchange, bytes, chunks| Strategy::choose(exchange, bytes, chunks, 99, Links::default());
+            |exchange, bytes, chunks| Estimates::of(exchange, bytes, chunks, 99, Links::default()).fastest();
         assert_eq!([choose(Exchange::Star, 248_000, 1), choose(Exchange::Star, 8_000_000, 61)], [Direct; 2]);
         assert_eq!(
             [choose(Exchange::Turns, 248_000, 1), choose(Exchange::Turns, 8_000_000, 61)],

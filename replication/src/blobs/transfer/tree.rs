@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
@@ -88,7 +88,7 @@ impl Transfers {
                     reached.into_iter().for_each(on_reached);
                     waiting.extend(left);
                 }
-                Some(()) = async { Some(current.as_mut()?.1.as_mut().await) } => current = None,
+                Some(()) = OptionFuture::from(current.as_mut().map(|(_, too_slow)| too_slow)) => current = None,
                 else => return unreached,
             }
         }
