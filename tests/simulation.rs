@@ -42,6 +42,16 @@ pub(crate) fn summary(files: &BTreeMap<String, Vec<u8>>) -> Value {
 }
 
 #[test]
+fn a_link_fault_that_ends_while_a_node_is_down_does_not_survive_its_restart() {
+    let faults = "--fault partition@node:3,time:5,for:10 --fault restart@node:2,time:8,after:20 --fault kill@node:1,time:60";
+    let job = "--nodes 3 --rounds 40 --fit-time 3s --min-fit-clients 1 --round-deadline 10 --durability disk";
+    assert_eq!(
+        summary(&simulated(&format!("{job} --parameter-bytes 1000 {faults}")))["outcome"],
+        "completed"
+    );
+}
+
+#[test]
 fn the_same_seed_gives_the_same_folder_byte_for_byte() {
     side_by_side(["raft", "raft-subset", "gossip", "backup", "ledger"], |backend| {
         let words = format!(

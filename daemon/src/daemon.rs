@@ -309,6 +309,12 @@ impl Observer for Events {
                 format!("node {} is the leader (epoch {epoch})", epoch.node)
             }
             StoreEvent::AggregatorChanged { epoch: None } => "there is no leader".into(),
+            StoreEvent::VotersChanged { lost: Some(node), voters, .. } => {
+                format!("node {node} no longer votes; {} voters are left", voters.len())
+            }
+            StoreEvent::VotersChanged { joined: Some(node), voters, .. } => {
+                format!("node {node} now votes; there are {} voters", voters.len())
+            }
             StoreEvent::Admission { state } => {
                 self.readiness.wait_for(with_remedy(&state));
                 with_remedy(&state)

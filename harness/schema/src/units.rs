@@ -21,7 +21,7 @@ pub fn parse_duration_range(text: &str) -> Result<(Duration, Duration), String> 
     Ok((parse(&low)?, parse(high)?))
 }
 
-/// Parses `248024`, `64kB`, `45MB` (powers of 1000), `64KiB` or `4MiB` (powers of 1024).
+/// Parses `248024`, `64kB`, `45MB` (powers of 1000), `64KiB`, `4MiB` or `1GiB` (powers of 1024).
 ///
 /// # Errors
 /// If the text is not a whole number of bytes. The error lists the valid forms.
@@ -36,6 +36,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
         "gb" => 1e9,
         "kib" => 1024.0,
         "mib" => 1_048_576.0,
+        "gib" => 1_073_741_824.0,
         _ => return Err(problem()),
     };
     let number: f64 = digits.trim().parse().map_err(|_| problem())?;

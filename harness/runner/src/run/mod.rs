@@ -504,7 +504,8 @@ impl Controller {
         };
         self.links.send(node, ToNode::Start(Box::new(start)));
         let impair = self.timeline.impairment(node);
-        if impair != Impair::default() {
+        // The simulated network remembers the faults of a node's last incarnation, which may have ended since.
+        if impair != Impair::default() || self.has_injected() {
             self.links.send(node, ToNode::Impair(impair));
         }
         Ok(())

@@ -170,7 +170,10 @@ fn check_size(job: &Config, plan: &Plan) -> Result<(), Usage> {
     let most = if is_shared { MAX_SIMULATED_PARAMETER_BYTES } else { MAX_PARAMETER_BYTES };
     if !bytes.is_multiple_of(4) || bytes == 0 || bytes > most {
         let problem = format!("not a multiple of 4 from 4 to {most}");
-        return refuse(&problem, "use for example 64kB or 45MB");
+        let is_limited_by_payload = plan.placement == PlacementKind::Simulated && !is_shared && bytes > most;
+        let remedy =
+            if is_limited_by_payload { "use --payload digest" } else { "use for example 64kB or 45MB" };
+        return refuse(&problem, remedy);
     }
     Ok(())
 }
