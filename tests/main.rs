@@ -13,6 +13,7 @@ mod docs;
 mod durability;
 mod elections;
 mod experiment;
+mod external;
 mod faults;
 mod federated;
 mod fuzz;

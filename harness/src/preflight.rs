@@ -51,6 +51,11 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
     if let (true, WorkloadPlan::Flower(Flower { app, .. })) = (here, &trial.plan.workload) {
         check_flower(app)?;
     }
+    if let Some(system) = trial.plan.system() {
+        system
+            .check_installed()
+            .map_err(|error| Usage(format!("--backend {}: {error}", system.selector())))?;
+    }
     check_out(&trial.out)?;
     if let Durability::Disk { dir: Some(dir) } = &trial.durability {
         disk::check(dir, &trial.plan, !trial.changes.is_empty())?;
@@ -110,8 +115,9 @@ fn check_python(python: &Path) -> Result<(), Usage> {
 
 /// Checks that this process may create network namespaces and that the required tools are installed.
 fn check_namespaces(plan: &Plan) -> Result<(), Usage> {
+    let or_loopback = if plan.system().is_none() { ", or use --placement process" } else { "" };
     let refuse = |problem| {
-        let remedy = "run it as root, for example with sudo, or use --placement process";
+        let remedy = format!("run it as root, for example with sudo{or_loopback}");
         Err(Usage::option("--placement", "netns", problem, remedy))
     };
     if let Some(missing) = capability::missing(&[SYS_ADMIN, NET_ADMIN]) {
@@ -122,7 +128,7 @@ fn check_namespaces(plan: &Plan) -> Result<(), Usage> {
     }
     network::check_tools().map_err(|missing| {
         let problem = format!("the command {missing} was not found");
-        Usage::option("--placement", "netns", problem, "install iproute2, or use --placement process")
+        Usage::option("--placement", "netns", problem, format!("install iproute2{or_loopback}"))
     })?;
     if plan.link.netem {
         network::check_netem().map_err(|error| {

@@ -196,7 +196,7 @@ pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<F
         return Ok(None);
     }
     let dir = dir.clone().unwrap_or_else(|| results.join(STORE));
-    if trial.plan.peer().is_some() {
+    if trial.plan.external_name().is_some() {
         // An external system such as etcd creates its own files, so create only an empty folder for each
         // member.
         judge(&dir, &trial.plan, false)?;
@@ -253,11 +253,11 @@ fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>,
         |problem: String, remedy: &str| Err(Usage::option("--store", dir.display(), problem, remedy));
     let nodes = plan.initial_members();
     let stores = DiskStore { dir: dir.into(), cluster: String::new() };
-    if let Some(peer) = plan.peer() {
+    if let Some(name) = plan.external_name() {
         if !nodes.iter().any(|node| stores.folder(*node).exists()) {
             return Ok(None);
         }
-        let problem = format!("it holds existing {} data, which the members would reuse", peer.name());
+        let problem = format!("it holds existing {name} data, which the members would reuse");
         return refuse(problem, "name a new folder, or omit the option");
     }
     let missing: Vec<_> = nodes.iter().filter(|node| !stores.file(**node).exists()).collect();

@@ -305,14 +305,15 @@ fn summary_text(summary: &Summary) -> String {
     let checkpoint = summary.checkpoint.as_ref().map_or_else(
         || "-".into(),
         |held| {
-            format!(
-                "round {} {}, {}..., on {} {}",
-                held.round,
-                held.phase,
-                &held.digest[..16],
-                held.replicas.len(),
-                if held.replicas.len() == 1 { "node" } else { "nodes" }
-            )
+            let place = match held.replicas.len() {
+                // Only an external system knows where its copies are.
+                _ if replication::described(&summary.run.backend).is_none() => {
+                    format!("in {}", summary.run.backend)
+                }
+                1 => "on 1 node".into(),
+                count => format!("on {count} nodes"),
+            };
+            format!("round {} {}, {}..., {place}", held.round, held.phase, &held.digest[..16])
         },
     );
     let mut text = String::new();

@@ -47,8 +47,8 @@ impl Earlier {
         if trial.plan.is_idle() {
             return Err(refuse("election runs cannot be resumed".into(), "start a new run"));
         }
-        if let Some(peer) = trial.plan.peer() {
-            return Err(refuse(format!("runs of {} cannot be resumed", peer.name()), "start a new run"));
+        if let Some(name) = trial.plan.external_name() {
+            return Err(refuse(format!("runs of {name} cannot be resumed"), "start a new run"));
         }
         if trial.plan.placement == PlacementKind::Simulated {
             return Err(refuse("a simulation leaves no stores".into(), "start a new run"));

@@ -63,9 +63,8 @@ impl FlowerMemory {
 
     /// Returns the peaks of the living descendants of the process `ancestor`.
     fn below(ancestor: u32) -> Self {
-        let (mut peaks, mut pending) = (Self::default(), children_of(ancestor));
-        while let Some(pid) = pending.pop() {
-            pending.extend(children_of(pid));
+        let mut peaks = Self::default();
+        for pid in meter::descendants(ancestor) {
             // Read the command line first. A new child has its parent's memory until it executes its program,
             // and must not be charged with that.
             let command_line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -75,14 +74,6 @@ impl FlowerMemory {
         }
         peaks
     }
-}
-
-/// Returns the children of all threads of a process, or none if it has exited.
-fn children_of(pid: u32) -> Vec<u32> {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let listed: String =
-        threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();
-    listed.split_whitespace().filter_map(|child| child.parse().ok()).collect()
 }
 
 /// Raises `peaks` to those of this process's descendants, until the future is dropped.

@@ -18,6 +18,7 @@ pub fn trainers_of(plan: &Plan) -> impl Iterator<Item = NodeId> + use<> {
 /// The run's name in its certificates. It need not be unique, because every run has its own certificate
 /// authority.
 const RUN_NAME: &str = "run";
+const SHARED_SECRET: &str = "shared_secret";
 
 /// One node's credentials, including the private key, as an opaque value. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +41,12 @@ impl Identity {
         serde_json::from_value(self.0.clone())
             .map_err(|_| anyhow::anyhow!("the node was given no usable credentials"))
     }
+
+    /// Returns 64 random hex digits that all nodes of the run share. An external system authenticates with them.
+    #[must_use]
+    pub fn shared_secret(&self) -> Option<&str> {
+        self.0[SHARED_SECRET].as_str()
+    }
 }
 
 /// A function that creates the credentials of a run: one identity per node, signed by a certificate authority
@@ -53,9 +60,12 @@ pub type Issue = fn(&[NodeId]) -> anyhow::Result<BTreeMap<NodeId, Identity>>;
 pub fn issue(nodes: &[NodeId]) -> anyhow::Result<BTreeMap<NodeId, Identity>> {
     let authority = transport::Authority::new(RUN_NAME)?;
     let public_keys = authority.public_keys(nodes)?;
+    let secret: String = transport::secret()?.iter().map(|byte| format!("{byte:02x}")).collect();
     let encode = |node: &NodeId| {
         let identity = authority.issue(*node)?.with_public_keys(public_keys.clone());
-        Ok((*node, Identity(serde_json::to_value(identity)?)))
+        let mut identity = serde_json::to_value(identity)?;
+        identity[SHARED_SECRET] = secret.clone().into();
+        Ok((*node, Identity(identity)))
     };
     nodes.iter().map(encode).collect()
 }

@@ -43,6 +43,15 @@ pub fn usage_of(pid: u32) -> Option<Usage> {
     Some(usage).filter(|usage| usage.rss_bytes > 0)
 }
 
+/// Returns the living descendants of the process `ancestor`.
+pub(crate) fn descendants(ancestor: u32) -> Vec<u32> {
+    let threads = fs::read_dir(format!("/proc/{ancestor}/task")).into_iter().flatten().flatten();
+    let listed: String =
+        threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();
+    let children = listed.split_whitespace().filter_map(|child| child.parse().ok());
+    children.flat_map(|child| descendants(child).into_iter().chain([child])).collect()
+}
+
 /// Reads the memory usage of `process`, which is a pid or `self`.
 fn memory(process: &str) -> Usage {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();

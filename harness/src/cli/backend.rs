@@ -1,9 +1,12 @@
 //! Store options: those shared by all backends, and those that each backend declares itself.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::path::Path;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
+use external::{External, System};
 use replication::store::settings::{Conditions, Description, Shared};
 use replication::{Autopilot, Backend, Compression, Exchange, Payload, Settings};
 use schema::exit::Usage;
@@ -19,36 +22,83 @@ use super::values::{self, DurationRange, Grace, PolicyArg, Span};
 /// tolerance.
 const USUAL_LOSSES: u64 = 1;
 
-#[derive(Debug, Clone, Copy)]
-pub struct BackendArg(&'static Backend);
+/// The value of `--backend`: the name of a backend or of a built-in external system, or `external:DIR`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackendArg(String);
 
 impl BackendArg {
-    pub fn description(self) -> &'static Description {
-        self.0.description
+    fn entry(&self) -> &'static Backend {
+        Backend::named(&self.0).unwrap_or(const { &Backend::of::<External>() })
+    }
+
+    pub fn description(&self) -> &'static Description {
+        self.entry().description
+    }
+
+    /// Reads the description of the external system, if the value names one.
+    ///
+    /// # Errors
+    /// If its folder has no valid `store.toml`.
+    pub fn system(&self) -> Result<Option<System>, Usage> {
+        match self.0.strip_prefix(external::PREFIX) {
+            Some(dir) => System::read(Path::new(dir)).map(Some).map_err(|error| Usage(error.to_string())),
+            None => Ok(System::built_in(&self.0)),
+        }
+    }
+
+    /// Resolves the folder of an external system against `folder`.
+    pub(super) fn relative_to(&mut self, folder: &Path) {
+        if let Some(dir) = self.0.strip_prefix(external::PREFIX) {
+            self.0 = format!("{}{}", external::PREFIX, folder.join(dir).display());
+        }
     }
 }
 
-impl PartialEq for BackendArg {
-    fn eq(&self, other: &Self) -> bool {
-        self.0.description.name == other.0.description.name
+/// Parses `--backend`. It accepts any folder after `external:`, which a plain list of values cannot express.
+#[derive(Debug, Clone)]
+struct BackendParser(PossibleValuesParser);
+
+impl BackendParser {
+    fn new() -> Self {
+        let own = own_backends().map(|backend| PossibleValue::new(backend.name).help(as_help(backend.about)));
+        let systems = external::BUILT_IN.iter().filter_map(|name| System::built_in(name));
+        let systems = systems.map(|system| {
+            PossibleValue::new(system.name().to_owned()).help(format!("External: {}", system.about()))
+        });
+        let any = PossibleValue::new("external:DIR")
+            .help("The external system whose adapter is in the folder DIR; see docs/ADD-A-SYSTEM.md");
+        Self(own.chain(systems).chain([any]).into())
     }
+}
+
+impl TypedValueParser for BackendParser {
+    type Value = BackendArg;
+
+    fn parse_ref(
+        &self,
+        command: &Command,
+        arg: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<BackendArg, clap::Error> {
+        match value.to_str().filter(|value| value.starts_with(external::PREFIX)) {
+            Some(value) => Ok(BackendArg(value.into())),
+            None => self.0.parse_ref(command, arg, value).map(BackendArg),
+        }
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        self.0.possible_values()
+    }
+}
+
+/// Returns the backends that this program implements itself.
+pub fn own_backends() -> impl Iterator<Item = &'static Description> {
+    replication::backends().iter().map(|entry| entry.description).filter(|backend| !backend.is_external)
 }
 
 /// Strips the final period, as clap does for help taken from doc comments.
 fn as_help(sentence: &'static str) -> &'static str {
     sentence.trim_end_matches('.')
-}
-
-/// Returns a parser for `--backend` that accepts only the backends for which `wanted` returns true.
-pub(super) fn backends(wanted: fn(&Description) -> bool) -> impl TypedValueParser<Value = BackendArg> {
-    let choices = replication::backends().iter().filter(|choice| wanted(choice.description));
-    let names = choices.map(|Backend { description, .. }| {
-        PossibleValue::new(description.name).help(as_help(description.about))
-    });
-    PossibleValuesParser::new(names).try_map(|name| {
-        let named = Backend::named(&name);
-        named.map(BackendArg).ok_or("unknown backend")
-    })
 }
 
 /// How checkpoint bytes are replicated.
@@ -86,7 +136,7 @@ pub enum CompressionArg {
 #[derive(Debug, Clone, PartialEq, Args)]
 pub struct BackendArgs {
     /// How the nodes replicate checkpoints and elect the aggregator.
-    #[arg(long, value_parser = backends(|_| true), default_value = "raft", help_heading = "Replication")]
+    #[arg(long, value_parser = BackendParser::new(), default_value = "raft", help_heading = "Replication")]
     pub backend: BackendArg,
     /// Use the store only to elect the aggregator. No checkpoints are written, so a new aggregator starts the
     /// job from the beginning. docs/RECOVERY.md compares this mode (level 2) with other degrees of recovery.
@@ -123,7 +173,8 @@ pub struct BackendArgs {
     /// --link].
     ///
     /// With --backend gossip, the middle of the range is the default time for detecting a failure (see
-    /// --suspicion). With --backend backup, the range applies to the node that is first in line to take over.
+    /// --suspicion). With --backend backup, the range applies to the node that is first in line to take over. With an
+    /// external system, the upper bound is the duration of the aggregator's lease.
     #[arg(long, value_name = "LO-HI", help_heading = "Replication")]
     pub election_timeout: Option<DurationRange>,
     /// Lengthen the election timeout to at least five measured round-trip times, and up to eightfold after false
@@ -225,7 +276,7 @@ impl BackendArgs {
     /// Fails if an option does not apply to the backend, or if the backend cannot meet `--survive`.
     pub fn to_plan(&self, nodes: u64, link: &Link, checkpoint_bytes: Option<u64>) -> Result<Settings, Usage> {
         self.check_shared()?;
-        let Backend { description: backend, defaults, .. } = self.backend.0;
+        let Backend { description: backend, defaults, .. } = self.backend.entry();
         let conditions = Conditions {
             nodes,
             losses: self.survive.unwrap_or(USUAL_LOSSES),
@@ -265,7 +316,10 @@ impl BackendArgs {
         shared.fast_failover = self.fast_failover;
         shared.adaptive = self.adaptive_timeout
             || (self.election_timeout.is_none() && !self.own.0.contains_key("suspicion"));
-        let mut options = defaults(&shared, &conditions);
+        let mut options = match self.backend.system()? {
+            Some(system) => External { system, host: None }.into(),
+            None => defaults(&shared, &conditions),
+        };
         for (flag, value) in &self.own.0 {
             options = options.with_flag(flag, value).map_err(|invalid| Usage(invalid.to_string()))?;
         }
@@ -273,6 +327,11 @@ impl BackendArgs {
         settings.shared.autopilot = self.autopilot(&settings, &conditions)?;
         self.check_promise(&settings, nodes)?;
         Ok(settings)
+    }
+
+    /// Returns the number of voters that a quorum needs to survive `--survive` failures.
+    pub(super) fn least_nodes(&self) -> u64 {
+        Autopilot::of(self.backend.description(), 0, self.survive.unwrap_or(USUAL_LOSSES)).min_voters.into()
     }
 
     /// Applies `--voter-grace` and `--min-voters` to the backend's default.
@@ -294,6 +353,10 @@ impl BackendArgs {
             return Err(Usage::option("--min-voters", count, "no voter would lose its vote", remedy));
         }
         let min_voters = self.min_voters.unwrap_or(default.min_voters);
+        if let Some(losses) = self.survive.filter(|_| min_voters < default.min_voters) {
+            let (problem, remedy) = (format!("too few to survive {losses} failures"), default.min_voters);
+            return Err(Usage::option("--min-voters", min_voters, problem, format!("use {remedy} or more")));
+        }
         Ok(voter_grace_ns.map(|voter_grace_ns| Autopilot { voter_grace_ns, min_voters }))
     }
 
@@ -324,9 +387,9 @@ impl BackendArgs {
         why: &str,
         uses: impl Fn(&Description) -> bool,
     ) -> Result<(), Usage> {
-        let all = replication::backends().iter().map(|choice| choice.description);
-        let allowed: Vec<_> = all.filter(|backend| uses(backend)).map(|backend| backend.name).collect();
-        let problem = format!("not supported by --backend {}: {why}", self.backend.description().name);
+        let allowed: Vec<_> =
+            own_backends().filter(|backend| uses(backend)).map(|backend| backend.name).collect();
+        let problem = format!("not supported by --backend {}: {why}", self.backend.0);
         let remedy = format!("leave it out, or use --backend {}", allowed.join(" or "));
         Err(Usage::option(&format!("--{option}"), value, problem, remedy))
     }

@@ -110,6 +110,7 @@ impl RunArgs {
         {
             *file = folder.join(&*file);
         }
+        self.store.backend.relative_to(folder);
         if let Some(link) = self.link.as_mut().filter(|link| link::is_file(link)) {
             *link = folder.join(&*link).display().to_string();
         }
@@ -145,8 +146,11 @@ impl RunArgs {
             self.nodes = Some((places as u64).saturating_sub(others));
         }
         if let Some(trace) = &self.availability {
-            let Replay { nodes, faults, joins, skipped_ns } =
-                Replay::load(trace, self.nodes, self.availability_speed.unwrap_or(1.0))?;
+            let load = |nodes| Replay::load(trace, nodes, self.availability_speed.unwrap_or(1.0));
+            let (replay, least) = (load(self.nodes)?, self.store.least_nodes());
+            // Wait for as many machines as the store needs, if the trace ever has them.
+            let later = (self.nodes.is_none() && replay.nodes < least).then(|| load(Some(least)).ok());
+            let Replay { nodes, faults, joins, skipped_ns } = later.flatten().unwrap_or(replay);
             let most = self.placement.most_nodes();
             if self.nodes.is_none() && nodes > most {
                 let problem = format!("it starts with {nodes} machines, but at most {most} nodes can run");

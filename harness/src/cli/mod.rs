@@ -19,7 +19,7 @@ mod workload;
 use std::path::PathBuf;
 
 pub use advise::AdviseArgs;
-pub use backend::{BackendArg, BackendArgs, Own, PayloadArg};
+pub use backend::{BackendArg, BackendArgs, Own, PayloadArg, own_backends};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 pub use election::ElectionArgs;
@@ -98,6 +98,15 @@ pub enum Command {
     /// processes in network namespaces, to check the simulator's accuracy. Takes about half an hour on two
     /// cores.
     Map(MapArgs),
+    /// Test the adapter of an external system, such as etcd.
+    ///
+    /// Starts the system on three loopback addresses, and checks the adapter's requests and the guarantees in its
+    /// store.toml. Needs no root. Exits with code 1 if a check fails. See docs/ADD-A-SYSTEM.md.
+    Check {
+        /// The folder with the adapter and its store.toml, or one of etcd, nats, valkey and s3.
+        #[arg(value_name = "DIR|NAME")]
+        system: PathBuf,
+    },
     /// Measure election times by failing the aggregator repeatedly.
     ///
     /// The nodes only elect an aggregator and do not train. Each trial makes the aggregator fail and measures

@@ -176,8 +176,7 @@ fn candidates(args: &AdviseArgs) -> Result<(Vec<Candidate>, Vec<String>), Usage>
     let speed = args.availability_speed.map(|speed| speed.to_string());
     let replay = [("availability", args.availability.clone()), ("availability-speed", speed)];
     let check = |options: &Options| Run::new(SETTING, "", Purpose::Map, 1, options).map(|run| run.trial.plan);
-    let backends =
-        replication::backends().iter().map(|entry| entry.description).filter(|backend| backend.elects);
+    let backends = crate::cli::own_backends().filter(|backend| backend.elects);
     let backends: Vec<&str> = backends.map(|backend| backend.name).collect();
     // Take the plan of the backend whose default heartbeat interval is the longest. Below, every store is
     // given that interval, so that the stores' idle traffic is comparable.

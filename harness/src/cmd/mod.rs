@@ -3,6 +3,7 @@
 mod advise;
 mod agent;
 mod capture;
+mod check;
 mod compare;
 mod compress;
 mod data;
@@ -36,6 +37,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Experiment { command } => experiment::run(&command),
         Command::Advise(args) => advise::run(&args),
         Command::Map(args) => map::run(&args),
+        Command::Check { system } => check::run(&system),
         Command::Election(args) => election::run(&args),
         Command::Export(args) => export::run(&args),
         Command::Node => node::run(),

@@ -66,6 +66,8 @@ pub struct Description {
     pub forwards_writes: bool,
     /// Whether the protocol answers peers' requests for checkpoint bytes, to limit its uploads.
     pub limits_uploads: bool,
+    /// Whether other processes do the replication, over their own connections. Such a backend cannot be simulated.
+    pub is_external: bool,
 }
 
 impl Description {
@@ -92,6 +94,7 @@ impl Description {
             stores_signatures: false,
             forwards_writes: true,
             limits_uploads: false,
+            is_external: false,
         }
     }
 }

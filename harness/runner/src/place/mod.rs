@@ -64,10 +64,12 @@ pub trait Placement: fmt::Debug {
     fn wipe(&mut self, node: NodeId, disk: &DiskStore) -> anyhow::Result<()> {
         let database = disk.file(node);
         let chunks = replication::Storage::chunk_file(&database);
-        [database, chunks].iter().try_for_each(|file| match fs::remove_file(file) {
-            // The file is missing if the node was killed before it created its store.
+        let remove =
+            |path: &Path| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+        [database, chunks, disk.folder(node)].iter().try_for_each(|path| match remove(path) {
+            // Our stores have only the files, and external systems only the folder.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.with_context(|| format!("cannot delete {}", file.display())),
+            removed => removed.with_context(|| format!("cannot delete {}", path.display())),
         })
     }
 

@@ -18,7 +18,7 @@ use replication::NodeId;
 use runtime::meter::{self, Usage};
 use runtime::namespace::Namespace;
 use runtime::process::dependent_command;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 
 use super::{Pipes, Placement};
@@ -55,13 +55,13 @@ impl Processes {
         self
     }
 
-    /// Signals `node`, unless it is gone.
+    /// Signals the process group of `node`, which includes the servers of an external system, unless it is gone.
     fn signal(&self, node: NodeId, signal: Signal) -> anyhow::Result<()> {
         // The pid cannot belong to another process. A child that has exited keeps its pid until it is reaped,
         // and signalling such a child has no effect.
         let pid = self.children.get(&node).and_then(Child::id).and_then(|id| i32::try_from(id).ok());
         match pid.and_then(Pid::from_raw) {
-            Some(pid) => Ok(kill_process(pid, signal)?),
+            Some(pid) => Ok(kill_process_group(pid, signal)?),
             None => Ok(()),
         }
     }

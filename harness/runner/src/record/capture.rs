@@ -54,7 +54,8 @@ pub struct CaptureBook(BTreeMap<NodeId, Captures>);
 #[derive(Debug, Clone, Copy)]
 pub struct Ports {
     pub learning: u16,
-    pub replication: u16,
+    /// `None` if all other ports count as the replication plane, because an external system uses them.
+    pub replication: Option<u16>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -153,8 +154,9 @@ impl Captures {
             let counts = self.counts.iter().filter(|((of, port), _)| *of == direction && is_counted(*port));
             counts.map(|(_, volume)| *volume).fold(Volume::default(), Volume::plus)
         };
-        let (of_learning, of_replication) = (sum(&|port| port == learning), sum(&|port| port == replication));
-        let of_others = sum(&|port| port != learning && port != replication);
+        let replicates = |port| replication.map_or(port != learning, |replication| port == replication);
+        let (of_learning, of_replication) = (sum(&|port| port == learning), sum(&replicates));
+        let of_others = sum(&|port| port != learning && !replicates(port));
         let own_interface = self.source == Source::Capture;
         let counters = match direction {
             Direction::Egress => {
@@ -311,7 +313,7 @@ mod tests {
     fn summary(captured: &Captured) -> TrafficSummary {
         let mut book = CaptureBook::default();
         book.captured(NodeId(1), captured);
-        TrafficSummary::of(&book.rows(NodeId(1), Ports { learning: 8080, replication: 5000 }, None))
+        TrafficSummary::of(&book.rows(NodeId(1), Ports { learning: 8080, replication: Some(5000) }, None))
     }
 
     #[test]
@@ -350,7 +352,7 @@ mod tests {
         let mut book = CaptureBook::default();
         book.captured(NodeId(1), &captured(100, 1));
         book.captured(NodeId(1), &captured(100, 2));
-        let rows = book.rows(NodeId(1), Ports { learning: 8080, replication: 5000 }, None);
+        let rows = book.rows(NodeId(1), Ports { learning: 8080, replication: Some(5000) }, None);
         assert_eq!((rows[0].replication_bytes, rows[0].dropped_packets), (200, 3));
         assert_eq!((rows[1].learning_packets, rows[1].learning_bytes), (4, 1400));
     }
@@ -362,7 +364,7 @@ mod tests {
         let status = Status { learning: traffic, ..Status::default() };
         let rows = CaptureBook::default().rows(
             NodeId(1),
-            Ports { learning: 8080, replication: 5000 },
+            Ports { learning: 8080, replication: Some(5000) },
             Some(&status),
         );
         assert_eq!((rows[0].learning_packets, rows[0].learning_bytes), (20, 2560));

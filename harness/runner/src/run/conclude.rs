@@ -1,12 +1,13 @@
 //! The end of a run: queries the survivors, shuts the nodes down, totals their usage and traffic, and writes
 //! the results.
 
+use std::fs;
 use std::path::PathBuf;
 
 use replication::NodeId;
 use runtime::control::{Entry, ToNode};
 use runtime::meter::Usage;
-use schema::plan::PlacementKind;
+use schema::plan::{Durability, PlacementKind, Trial};
 use schema::rows;
 use schema::units::nanoseconds;
 use serde::Serialize;
@@ -50,6 +51,7 @@ impl Controller {
         let finished = self.finish().await;
         self.placement.end_all().await;
         self.placement.end_captures();
+        self.remove_system_data();
         let captured = self.take_captures();
         self.progress.clear();
         match &self.timeline.remaining()[..] {
@@ -74,6 +76,17 @@ impl Controller {
         self.manifest.ended(summarised.outcome, summarised.message.clone(), summarised.exit_code);
         self.recorder.manifest(&self.manifest)?;
         Ok(summary)
+    }
+
+    /// Deletes the data of an external system, unless the user has named its folder. No run can resume from it, and
+    /// its configuration files may contain the run's secret.
+    fn remove_system_data(&self) {
+        let Trial { plan, durability, .. } = &self.trial;
+        if let (Some(_), Some(disk), Durability::Disk { dir: None }) = (plan.system(), &plan.disk, durability)
+            && let Err(error) = fs::remove_dir_all(&disk.dir)
+        {
+            self.progress.warn(&format!("cannot delete {}: {error}", disk.dir.display()));
+        }
     }
 
     /// Writes summary.json. For a simulation it omits the results path, so that the same plan produces
@@ -104,7 +117,7 @@ impl Controller {
             workload: plan.workload.settings().name().into(),
             backend: plan.server(),
             payload: Some(plan.backend.shared.payload)
-                .filter(|_| plan.peer().is_none() && plan.backend.description().elects),
+                .filter(|_| plan.external_name().is_none() && plan.backend.description().elects),
             seed: plan.seed(),
             nodes: cluster.size() as u64,
             nodes_alive: cluster.membership().alive.len() as u64,
@@ -189,7 +202,10 @@ impl Controller {
     /// Returns each node's traffic as counted by the capture, the interface and the transport.
     fn traffic_totals(&self) -> Vec<rows::CaptureTotal> {
         let plan = &self.trial.plan;
-        let ports = Ports { learning: plan.learning_port, replication: plan.replication_port };
+        let ports = Ports {
+            learning: plan.learning_port,
+            replication: plan.system().is_none().then_some(plan.replication_port),
+        };
         let nodes = self.cluster.nodes();
         nodes.flat_map(|(node, view)| self.captures.rows(node, ports, view.status.as_ref())).collect()
     }

@@ -181,14 +181,19 @@ impl Controller {
     /// Sends every live node the network faults that it must apply to its outgoing traffic. Members of an
     /// external system cannot do that, so their links are cut in the virtual network instead.
     fn impair(&self) -> anyhow::Result<()> {
-        for node in self.cluster.alive() {
-            let impair = self.timeline.impairment(node);
-            if self.trial.plan.peer().is_some() {
-                // Cut every link that has any loss. For an external system, the plan allows only faults that
-                // drop all traffic on a link.
-                let others: Vec<NodeId> = impair.losses.iter().map(|loss| loss.to).collect();
-                self.placement.cut(node, &others)?;
-            } else if !self.links.send(node, ToNode::Impair(impair)) {
+        let plan = &self.trial.plan;
+        if plan.external_name().is_some() {
+            // Dead nodes too, because the network outlives them. For an external system, the plan allows only faults
+            // that drop all traffic on a link.
+            return plan.nodes().into_iter().try_for_each(|node| {
+                let lost: Vec<NodeId> =
+                    self.timeline.impairment(node).losses.iter().map(|loss| loss.to).collect();
+                self.placement.cut(node, &lost)
+            });
+        }
+        // A node that is down gets its faults when it restarts.
+        for node in self.cluster.alive().into_iter().filter(|node| !self.affected.contains(node)) {
+            if !self.links.send(node, ToNode::Impair(self.timeline.impairment(node))) {
                 self.progress.warn(&format!("cannot update link faults: node {node} is not reading"));
             }
         }

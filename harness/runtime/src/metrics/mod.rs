@@ -73,7 +73,7 @@ pub fn shown(plan: &Plan, node: NodeId, source: Source, observed: Arc<Observed>)
     let registry = everything.sub_registry_with_prefix(PREFIX);
     let workload = plan.workload.settings().name();
     let about = [
-        ("backend".into(), plan.backend.name().into()),
+        ("backend".into(), plan.server().into()),
         ("workload".into(), workload.into()),
         ("version".into(), env!("CARGO_PKG_VERSION").into()),
     ];

@@ -60,7 +60,7 @@ impl NodeStatus {
         let held = status.latest.map_or(0, |held| held.id.round);
         Self {
             node,
-            backend: plan.backend.name().into(),
+            backend: plan.server(),
             workload: plan.workload.settings().name().into(),
             epoch: status.epoch,
             round: snapshot.round.max(last.round).max(held),

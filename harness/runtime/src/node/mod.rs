@@ -5,6 +5,7 @@
 
 mod links;
 pub mod simulated;
+mod system;
 
 use std::net::SocketAddrV4;
 use std::ops::Deref;
@@ -14,6 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use external::External;
 use replication::node::{Disk, Planes};
 use replication::store::suitability::Resources;
 use replication::support::work::{self, WorkTime};
@@ -26,6 +28,7 @@ use workloads::tensors;
 
 use self::links::Links;
 use self::simulated::Simulation;
+use self::system::LocalSystem;
 use crate::capture::{Capture, Settings};
 use crate::control::node_end::{Command, Outbox};
 use crate::control::{Captured, Counted, Entry, Lifecycle, NodeEvent, Start, Status, UNASKED};
@@ -79,6 +82,8 @@ pub(crate) struct Node {
     pub(crate) observed: Option<Arc<Observed>>,
     /// The peak memory of a Flower app's processes on this node.
     pub(crate) flower_memory: Arc<Mutex<FlowerMemory>>,
+    /// The external system that stores the checkpoints, if any.
+    system: Option<LocalSystem>,
 }
 
 impl Deref for Node {
@@ -103,7 +108,7 @@ async fn resources_of(start: &Start) -> anyhow::Result<Resources> {
 }
 
 /// Builds the store configuration from the plan.
-fn store_of(start: &Start) -> StoreConfig {
+fn store_of(start: &Start, local: Option<&LocalSystem>) -> StoreConfig {
     let plan = &start.plan;
     // Configure the store with the initial members plus this node, which is not one of them if it joins
     // later.
@@ -111,6 +116,10 @@ fn store_of(start: &Start) -> StoreConfig {
         StoreConfig::new(plan.backend.clone(), plan.initial_members().into_iter().chain([start.node]));
     store.seed = plan.seed();
     store.settings.shared.exchange = plan.exchange();
+    if let Some((system, local)) = plan.system().zip(local) {
+        store.settings.options = External { system: system.clone(), host: Some(local.host.clone()) }.into();
+        return store.retaining(1);
+    }
     // Choose how many checkpoints to retain from the model's size. `--profile prototype` keeps the default,
     // because there a checkpoint is not one whole model: it is an index of separately stored parts.
     if let Some(job) = plan.job().filter(|job| job.profile != Profile::Prototype) {
@@ -184,10 +193,12 @@ impl Node {
         let work_before = work::spent();
         let observed: Option<Arc<Observed>> = plan.metrics.map(|_| Arc::default());
         let (network, links) = links::network(start)?;
+        let system = LocalSystem::start(start).await?;
         let config = NodeConfig {
-            store: store_of(start),
+            store: store_of(start, system.as_ref()),
             network,
-            disk: plan.disk.as_ref().map(|disk| match &simulation {
+            // An external system writes to the disk itself. A second copy would slow it down.
+            disk: plan.disk.as_ref().filter(|_| system.is_none()).map(|disk| match &simulation {
                 Some(simulation) => Disk::Simulated(simulation.disk(start.node)),
                 None => Disk::File(disk.file(start.node)),
             }),
@@ -218,6 +229,16 @@ impl Node {
         outbox.event(NodeEvent::Node(Lifecycle::Resources { resources, score }));
 
         let (planes, mut obeyed) = (starting.planes.clone(), Ok(()));
+        if let Some(LocalSystem { host, .. }) = &system {
+            tokio::select! {
+                biased;
+                connected = host.connect() => connected?,
+                obeyed = serve_without_store(plan, (&planes, &links), outbox, commands) => {
+                    host.kill().await;
+                    return obeyed.map(|()| None);
+                }
+            }
+        }
         let finish = Box::pin(async {
             obeyed = serve_without_store(plan, (&planes, &links), outbox, commands).await;
         });
@@ -233,6 +254,7 @@ impl Node {
             work_before,
             observed,
             flower_memory: Arc::default(),
+            system,
         }))
     }
 
@@ -290,7 +312,9 @@ impl Node {
             let mut seen = 0;
             loop {
                 tokio::time::sleep(TRANSFER_REPORT_INTERVAL).await;
-                let progress = self.planes.learning.progress(None) + self.planes.replication.progress(None);
+                let external = self.system.as_ref().map_or(0, |_| self.progress());
+                let progress =
+                    self.planes.learning.progress(None) + self.planes.replication.progress(None) + external;
                 if std::mem::replace(&mut seen, progress) != progress {
                     outbox.event(NodeEvent::Node(Lifecycle::Transferring));
                 }
@@ -357,7 +381,7 @@ impl Node {
     }
 
     pub(crate) fn status(&self, request_id: u64) -> Status {
-        Status {
+        let mut status = Status {
             request_id,
             latest: self.held(),
             epoch: *self.store.aggregator().borrow(),
@@ -366,7 +390,12 @@ impl Node {
             learning: self.planes.learning.traffic(),
             replication: self.planes.replication.traffic(),
             liveness: self.planes.liveness_count(),
+        };
+        if let Some(system) = &self.system {
+            system.add_usage(&mut status);
+            system.add_traffic(&mut status);
         }
+        status
     }
 
     /// Returns the node's disk error if there is one, otherwise the job's result `ended`. A disk failure also
@@ -408,11 +437,7 @@ impl Node {
             tracing::warn!("cannot write {}: {error:#}", file.display());
         }
         self.inner.close().await;
-        outbox.status(Status {
-            learning: self.planes.learning.traffic(),
-            replication: self.planes.replication.traffic(),
-            liveness: self.planes.liveness_count(),
-            ..before
-        });
+        let Status { learning, replication, liveness, .. } = self.status(UNASKED);
+        outbox.status(Status { learning, replication, liveness, ..before });
     }
 }

@@ -7,6 +7,7 @@ mod estimate;
 mod file;
 pub mod metrics_at;
 pub mod options;
+mod system;
 mod trial;
 mod validate;
 pub mod workload;
@@ -15,6 +16,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
 use clap::ValueEnum;
+use external::{External, System};
 pub use metrics_at::MetricsAt;
 use replication::store::settings::{Description, Membership, QuorumRule, Shortfall, StorageMedium};
 use replication::{Exchange, NodeId, Settings};
@@ -276,16 +278,34 @@ impl Plan {
         self.service()?.peer
     }
 
+    /// Returns the external system in which the nodes store their checkpoints, if any.
+    #[must_use]
+    pub fn system(&self) -> Option<&System> {
+        self.backend.options.downcast().map(|External { system, .. }| system)
+    }
+
+    /// Returns the name of the external system that replaces the nodes or their store, if any.
+    #[must_use]
+    pub fn external_name(&self) -> Option<&str> {
+        self.peer().map(Peer::name).or(self.system().map(System::name))
+    }
+
     /// Returns the name of the backend, or of the external system that replaces it.
     #[must_use]
     pub fn server(&self) -> String {
-        self.peer().map_or_else(|| self.backend.name().to_owned(), |peer| peer.name().to_owned())
+        self.external_name().unwrap_or(self.backend.name()).to_owned()
     }
 
     /// Returns the backend's effective settings as one line, or the name of the external system.
     #[must_use]
     pub fn describe_server(&self) -> String {
-        self.peer().map_or_else(|| self.backend.describe(), |peer| peer.name().to_owned())
+        match (self.peer(), self.system()) {
+            (Some(peer), _) => peer.name().to_owned(),
+            (None, Some(system)) => {
+                format!("backend {}: {}", system.name(), self.backend.rules().describe(&self.backend.shared))
+            }
+            (None, None) => self.backend.describe(),
+        }
     }
 
     fn aggregator_trains(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Converts a trial back to command-line options, for repeating it and for grouping results. No I/O.
 
+use external::External;
 use replication::Settings;
 use serde::Serialize;
 use workloads::federated::Policy;
@@ -110,7 +111,8 @@ impl Options {
             exact_ms(settings.shared.election_timeout_lo_ns),
             exact_ms(settings.shared.election_timeout_hi_ns),
         );
-        self.add("backend", backend.name);
+        let system = settings.options.downcast().map(|External { system, .. }| system.selector());
+        self.add("backend", system.unwrap_or(backend.name.into()));
         self.add("election-timeout", format_args!("{low}-{high}"));
         if backend.elects {
             self.add("payload", settings.shared.payload);

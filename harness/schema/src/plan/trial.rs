@@ -16,6 +16,7 @@ impl Trial {
     /// # Errors
     /// Returns the first invalid setting, with its option and a remedy.
     pub fn validate(&self) -> Result<(), Usage> {
+        self.validate_system()?;
         self.plan.validate()?;
         self.plan.workload.settings().validate(self)?;
         self.validate_wipes()?;
@@ -194,7 +195,7 @@ impl Trial {
         let mut nodes = plan.initial_members;
         for change in &self.changes {
             if !plan.backend.description().changes_members {
-                let problem = format!("--backend {} has a fixed membership", plan.backend.name());
+                let problem = format!("--backend {} has a fixed membership", plan.server());
                 return Err(Usage::option("--member", change, problem, "use for example --backend raft"));
             }
             self.validate_moment("--member", change, change.when(), change.leaver())?;

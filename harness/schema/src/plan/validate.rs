@@ -92,7 +92,7 @@ impl Plan {
                     "--link",
                     "with a trace",
                     "traces can only be simulated",
-                    &format!("use `{} simulate`", program()),
+                    format!("use `{} simulate`", program()),
                 ));
             }
             self.links()?;

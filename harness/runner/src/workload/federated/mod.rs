@@ -67,6 +67,8 @@ pub(crate) struct Federated {
     awake: Option<Awake>,
     /// When the job last made progress.
     last_progress: Duration,
+    /// When the job last made progress other than by a transfer.
+    last_step: Duration,
     /// Number of attempts since the job last made progress. An attempt is the start of a round, or a try to
     /// rebuild a node's lost store that fails because too few other stores are intact.
     attempts: u32,
@@ -188,6 +190,7 @@ impl Federated {
             job,
             awake: None,
             last_progress: Duration::ZERO,
+            last_step: Duration::ZERO,
             attempts: 0,
             newest_round: 0,
             aggregators: 0,
@@ -217,7 +220,7 @@ impl Federated {
     /// Records an event. Returns the run's outcome if the event ends the run, and `None` otherwise.
     fn observe(&mut self, run: &mut Controller, event: &NodeEvent) -> anyhow::Result<Option<Ending>> {
         if is_progress(event) {
-            (self.last_progress, self.attempts) = (self.now(), 0);
+            (self.last_progress, self.last_step, self.attempts) = (self.now(), self.now(), 0);
         }
         match event {
             NodeEvent::Federated(Event::RoundStarted { round, workers, .. }) => {
@@ -233,8 +236,12 @@ impl Federated {
             }
             // An ongoing transfer normally counts as progress. It does not if a round or the rebuilding of a
             // lost store keeps being retried, or if the run has Byzantine nodes, which can prolong a transfer
-            // for ever.
-            NodeEvent::Node(Lifecycle::Transferring) if self.attempts <= 2 && !has_byzantine_nodes(run) => {
+            // for ever. Nor does it once no real network could have needed so long.
+            NodeEvent::Node(Lifecycle::Transferring)
+                if self.attempts <= 2
+                    && !has_byzantine_nodes(run)
+                    && self.now().saturating_sub(self.last_step) < longest_transfer(run) =>
+            {
                 self.last_progress = self.now();
                 self.completed = self.completed.map(|_| self.last_progress);
             }
@@ -386,6 +393,14 @@ fn other_round_of(models: &BTreeMap<u64, Digest>, id: CheckpointId, digest: Dige
     (models.get(&claimed) != Some(&digest)).then_some(*round)
 }
 
+/// Returns a generous bound for the transfers between two steps of the job: ten stall timeouts, and the time that
+/// one copy of the model for each node takes at 8 kbit/s.
+fn longest_transfer(run: &Controller) -> Duration {
+    let plan = &run.trial.plan;
+    let bytes = plan.job().map_or(0, |job| job.parameter_bytes) * plan.members.len() as u64;
+    run.timeouts.stall * 10 + Duration::from_millis(bytes)
+}
+
 fn has_byzantine_nodes(run: &Controller) -> bool {
     run.trial.faults.iter().any(|fault| matches!(fault.kind, Kind::Byzantine { .. }))
 }
@@ -405,6 +420,9 @@ fn describe_ending(run: &Controller, job: &Config, ending: &Ending) -> String {
             }
             let alive = cluster.alive();
             let held_by = match plan.rules().replicas(&cluster.membership()) {
+                _ if plan.description().is_external => {
+                    format!("{} has acknowledged", run.trial.plan.server())
+                }
                 Replicas::Nodes(_) if !plan.description().elects => "the aggregator has".into(),
                 Replicas::Nodes(nodes) if nodes == alive => format!("all {} living nodes have", alive.len()),
                 Replicas::Nodes(nodes) => format!("all {} living voters have", nodes.len()),

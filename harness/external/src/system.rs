@@ -1,0 +1,253 @@
+//! The description of an external system: its `store.toml`, and where its adapter and programs are.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{self, Path, PathBuf};
+use std::{env, fs, io};
+
+use rustix::fs::{Access, access};
+use serde::{Deserialize, Serialize};
+
+/// What precedes the folder of a system in `--backend`.
+pub const PREFIX: &str = "external:";
+/// The version of the adapter protocol.
+pub(crate) const PROTOCOL: u32 = 1;
+const MANIFEST: &str = "store.toml";
+
+/// The systems whose adapters are part of this program: name, `store.toml` and `adapter.py`.
+macro_rules! built_in {
+    ($($name:literal),*) => {
+        /// The names of the systems whose adapters are part of this program.
+        pub const BUILT_IN: &[&str] = &[$($name),*];
+        const FILES: &[(&str, &str)] = &[$((
+            include_str!(concat!("../../../entrants/", $name, "/store.toml")),
+            include_str!(concat!("../../../entrants/", $name, "/adapter.py")),
+        )),*];
+    };
+}
+built_in!("etcd", "nats", "valkey", "s3");
+const SHARED_MODULE: &str = include_str!("../../../entrants/protocol.py");
+
+/// A system cannot be used. The message ends with the remedy.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SystemError {
+    /// `store.toml` is missing or invalid.
+    #[error("{}: {problem}; see docs/ADD-A-SYSTEM.md", file.display())]
+    Manifest { file: PathBuf, problem: String },
+    /// The servers of a built-in system are not installed.
+    #[error("{name} is not installed in {}; run `scripts/install-entrants {name}`", dir.display())]
+    NotInstalled { name: String, dir: PathBuf },
+    /// A program that `store.toml` names is missing.
+    #[error("the program {0} was not found; install it, or add its folder to PATH")]
+    MissingProgram(String),
+}
+
+/// How many nodes can fail at once without harm to checkpoints or availability.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged, expecting = "expected \"minority\" or a number of nodes")]
+pub(crate) enum Tolerance {
+    Nodes(u32),
+    Share(Share),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Share {
+    Minority,
+}
+
+impl Default for Tolerance {
+    fn default() -> Self {
+        Self::Nodes(0)
+    }
+}
+
+impl Tolerance {
+    /// Returns the number of tolerated failures in a cluster of `nodes`.
+    pub(crate) fn of(self, nodes: usize) -> usize {
+        match self {
+            Self::Nodes(count) => (count as usize).min(nodes.saturating_sub(1)),
+            Self::Share(Share::Minority) => nodes.saturating_sub(1) / 2,
+        }
+    }
+}
+
+/// The guarantees that a system declares. docs/ADD-A-SYSTEM.md defines them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Declared {
+    pub(crate) tolerates: Tolerance,
+    pub(crate) failover: bool,
+    pub(crate) fencing: bool,
+    pub(crate) partition_safe: bool,
+    pub(crate) durable: bool,
+}
+
+/// The content of `store.toml`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Manifest {
+    protocol: u32,
+    name: String,
+    about: String,
+    pub(crate) command: Vec<String>,
+    #[serde(default)]
+    programs: Vec<String>,
+    #[serde(default)]
+    pub(crate) ports: BTreeMap<String, u16>,
+    pub(crate) guarantees: Declared,
+}
+
+impl Manifest {
+    fn parse(text: &str) -> Result<Self, String> {
+        let manifest: Self = toml::from_str(text).map_err(|error: toml::de::Error| {
+            let line = error.span().map_or(1, |span| text[..span.start].matches('\n').count() + 1);
+            format!("line {line}: {}", error.message())
+        })?;
+        let Self { protocol, name, command, .. } = &manifest;
+        let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+        if *protocol != PROTOCOL {
+            Err(format!("it asks for protocol {protocol}, but this program speaks protocol {PROTOCOL}"))
+        } else if name.is_empty() || !name.chars().all(is_plain) {
+            Err(format!("the name `{name}` must consist of lower-case letters, digits and dashes"))
+        } else if replication::Backend::named(name).is_some() {
+            Err(format!("the name `{name}` belongs to a backend of this program"))
+        } else if command.is_empty() {
+            Err("`command` is empty".into())
+        } else {
+            Ok(manifest)
+        }
+    }
+}
+
+/// An external system that can act as a store.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct System {
+    /// The folder of the adapter, or `None` for a built-in system.
+    dir: Option<PathBuf>,
+    pub(crate) manifest: Manifest,
+}
+
+impl System {
+    /// Returns the built-in system called `name`.
+    #[must_use]
+    pub fn built_in(name: &str) -> Option<Self> {
+        let (manifest, _) = files_of(name)?;
+        Some(Self { dir: None, manifest: Manifest::parse(manifest).expect("built-in systems are valid") })
+    }
+
+    /// Reads the system in the folder `dir`.
+    ///
+    /// # Errors
+    /// [`SystemError::Manifest`].
+    pub fn read(dir: &Path) -> Result<Self, SystemError> {
+        let file = dir.join(MANIFEST);
+        let text = fs::read_to_string(&file).map_err(|error| error.to_string());
+        let manifest = text.and_then(|text| Manifest::parse(&text));
+        let manifest = manifest.map_err(|problem| SystemError::Manifest { file, problem })?;
+        Ok(Self { dir: Some(dir.into()), manifest })
+    }
+
+    /// Returns the name under which results list the system.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.manifest.name
+    }
+
+    /// Returns a description of one line.
+    #[must_use]
+    pub fn about(&self) -> &str {
+        &self.manifest.about
+    }
+
+    /// Returns the value of `--backend` that selects this system.
+    #[must_use]
+    pub fn selector(&self) -> String {
+        self.dir.as_ref().map_or_else(|| self.name().into(), |dir| format!("{PREFIX}{}", dir.display()))
+    }
+
+    /// Returns the folder into which `scripts/install-entrants` installs a built-in system.
+    fn installation(&self) -> Option<PathBuf> {
+        let root = env::var_os("HARNESS_ENTRANTS").map_or_else(|| "target/entrants".into(), PathBuf::from);
+        self.dir.is_none().then(|| root.join(self.name()))
+    }
+
+    /// Returns the `PATH` of the adapter and the servers.
+    pub(crate) fn search_path(&self) -> OsString {
+        let inherited = env::var_os("PATH").unwrap_or_default();
+        let own = self.installation().and_then(|dir| path::absolute(dir.join("bin")).ok());
+        env::join_paths(own.into_iter().chain(env::split_paths(&inherited))).unwrap_or(inherited)
+    }
+
+    /// Checks that the system's programs are on this machine.
+    ///
+    /// # Errors
+    /// [`SystemError::NotInstalled`] or [`SystemError::MissingProgram`].
+    pub fn check_installed(&self) -> Result<(), SystemError> {
+        if let Some(dir) = self.installation().filter(|dir| !dir.join("installed").is_file()) {
+            return Err(SystemError::NotInstalled { name: self.name().into(), dir });
+        }
+        let is_program = |file: PathBuf| file.is_file() && access(&file, Access::EXEC_OK).is_ok();
+        let exists = |program: &&String| match &self.dir {
+            Some(dir) if program.contains('/') => is_program(dir.join(program)),
+            _ => env::split_paths(&self.search_path()).any(|dir| is_program(dir.join(program))),
+        };
+        let Manifest { command, programs, .. } = &self.manifest;
+        let missing = command.iter().take(1).chain(programs).find(|program| !exists(program));
+        missing.map_or(Ok(()), |program| Err(SystemError::MissingProgram(program.clone())))
+    }
+
+    /// Returns the absolute path of the adapter's folder. A built-in adapter is first unpacked below `scratch`.
+    pub(crate) fn adapter_dir(&self, scratch: &Path) -> io::Result<PathBuf> {
+        if let Some(dir) = &self.dir {
+            return path::absolute(dir);
+        }
+        let (dir, (_, adapter)) =
+            (scratch.join(self.name()), files_of(self.name()).ok_or(io::ErrorKind::NotFound)?);
+        fs::create_dir_all(&dir)?;
+        fs::write(scratch.join("protocol.py"), SHARED_MODULE)?;
+        fs::write(dir.join("adapter.py"), adapter)?;
+        Ok(dir)
+    }
+}
+
+fn files_of(name: &str) -> Option<(&'static str, &'static str)> {
+    BUILT_IN.iter().position(|known| *known == name).map(|at| FILES[at])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn built_in_systems_are_valid_and_have_their_own_names() {
+        for name in BUILT_IN {
+            assert_eq!(System::built_in(name).unwrap().selector(), *name);
+        }
+    }
+
+    #[test]
+    fn an_invalid_manifest_names_the_problem() {
+        let valid = "protocol = 1\nname = 'mine'\nabout = ''\ncommand = ['true']\n[guarantees]\ntolerates = 1\n\
+                     failover = true\nfencing = true\npartition_safe = true\ndurable = true";
+        assert_eq!(Manifest::parse(valid).unwrap().guarantees.tolerates, Tolerance::Nodes(1));
+        for (from, to, problem) in [
+            ("protocol = 1", "protocol = 2", "speaks protocol 1"),
+            ("'mine'", "'../mine'", "lower-case letters"),
+            ("'mine'", "'external'", "belongs to a backend"),
+            ("['true']", "[]", "`command` is empty"),
+            ("tolerates = 1", "tolerates = 'most'", "line 6: expected \"minority\""),
+            ("durable", "flushes", "line 10: unknown field `flushes`"),
+        ] {
+            let error = Manifest::parse(&valid.replace(from, to)).unwrap_err();
+            assert!(error.contains(problem), "{error}");
+        }
+    }
+
+    #[test]
+    fn one_node_must_remain() {
+        let tolerated = |tolerance: Tolerance| [1, 3, 4, 5].map(|nodes| tolerance.of(nodes));
+        assert_eq!(tolerated(Tolerance::Share(Share::Minority)), [0, 1, 1, 2]);
+        assert_eq!(tolerated(Tolerance::Nodes(3)), [0, 2, 3, 3]);
+    }
+}

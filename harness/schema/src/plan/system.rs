@@ -1,0 +1,67 @@
+//! Validates a trial whose store is an external system. No I/O.
+
+use workloads::federated::{Policy, Profile};
+
+use super::options::{policy, word};
+use super::{Durability, PlacementKind, Trial, WorkloadPlan};
+use crate::exit::Usage;
+use crate::fault::Kind;
+
+impl Trial {
+    /// Rejects the settings that only this program's own stores support.
+    pub(super) fn validate_system(&self) -> Result<(), Usage> {
+        let plan = &self.plan;
+        let Some(system) = plan.system() else { return Ok(()) };
+        let name = system.name();
+        let unsupported = |option: &str, value: &dyn std::fmt::Display, remedy: &str| {
+            Err(Usage::option(option, value, format!("not supported with {name}"), remedy))
+        };
+        let WorkloadPlan::Federated(job) = &plan.workload else {
+            let problem = "an external system runs only the federated workload";
+            return Err(Usage::option("--backend", system.selector(), problem, "use for example raft"));
+        };
+        if plan.placement != PlacementKind::Netns {
+            let (problem, remedy) = if plan.placement == PlacementKind::Simulated {
+                ("a real system cannot be simulated", "use `run --placement netns`")
+            } else {
+                ("its traffic can be counted only in network namespaces", "use --placement netns")
+            };
+            return Err(Usage::option("--backend", system.selector(), problem, remedy));
+        }
+        if plan.link.impairment().is_some() {
+            let problem = format!("{name} cannot delay or drop its own packets");
+            return Err(Usage::option(
+                "--link",
+                "with delay or loss",
+                problem,
+                "add netem=true, or give only a rate",
+            ));
+        }
+        if let Some(topology) = &plan.topology {
+            return unsupported("--topology", &topology.source, "leave it out");
+        }
+        if self.durability == Durability::Memory {
+            return unsupported("--durability", &"memory", "leave it out");
+        }
+        if !matches!(job.profile, Profile::Once | Profile::Paper) {
+            return unsupported("--profile", &word(job.profile), "use once or paper");
+        }
+        if job.policy != Policy::First {
+            return unsupported("--policy", &policy(job.policy), "leave it out");
+        }
+        if plan.backend.shared.fast_failover {
+            return unsupported("--fast-failover", &"", "leave it out");
+        }
+        // These faults are injected by a node's own transport, which the system does not use.
+        let needs_transport = |kind| {
+            matches!(
+                kind,
+                Kind::Loss { .. } | Kind::Delay { .. } | Kind::Corrupt { .. } | Kind::Byzantine { .. }
+            )
+        };
+        match self.faults.iter().find(|fault| needs_transport(fault.kind)) {
+            Some(fault) => unsupported("--fault", fault, "use kill, restart, wipe, stop, partition or cut"),
+            None => Ok(()),
+        }
+    }
+}
