@@ -26,7 +26,9 @@ use crate::system::{PROTOCOL, System};
 
 const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 const MAX_QUEUED_REQUESTS: usize = 16;
-/// The timeout of `configure` and `connect`, and the least timeout of `put` and `latest`.
+/// The timeout of `configure`, in which an adapter may have to replace a member that has lost its data.
+const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(25);
+/// The timeout of `connect`, and the least timeout of `put` and `latest`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// An adapter hangs if it has not responded this long after a request's timeout.
 const GRACE: Duration = Duration::from_secs(10);
@@ -165,7 +167,7 @@ impl Host {
             "protocol": PROTOCOL, "node": node, "nodes": nodes, "ports": manifest.ports, "dir": data,
             "shared_dir": shared_dir, "secret": secret, "lease_ms": lease.as_millis(),
         });
-        let configured = host.call("configure", request, REQUEST_TIMEOUT).await;
+        let configured = host.call("configure", request, CONFIGURE_TIMEOUT).await;
         let Configured { servers } = configured.map_err(|error| host.shared.fail(error.to_string()))?;
         for command in servers {
             let server = host.spawn(&command, &data, false)?;
