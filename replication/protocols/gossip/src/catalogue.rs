@@ -49,6 +49,7 @@ impl Entry {
 pub(super) enum Learned {
     /// The checkpoint is new. Contains the digests of evicted checkpoints whose bytes can now be released.
     New(Vec<Digest>),
+    /// The checkpoint is tracked already, or there is room only for a newer one that has been announced.
     Known,
     /// The checkpoint was not recorded: a different one with the same id is known, it is too old to be kept,
     /// or there are too many slots.
@@ -117,6 +118,10 @@ impl Catalogue {
         let is_full = unlisted.clone().count() > most_known;
         let oldest = unlisted.find(|order| Some(*order) != here).filter(|_| is_full);
         let discarded = oldest.and_then(|oldest| slot.remove(&oldest)).map(|entry| entry.announced.digest);
+        // Were it new at every hearing, nodes would pass its rumour around for ever, and multiply it.
+        if oldest == Some(announced.order()) {
+            return Learned::Known;
+        }
         Learned::New(discarded.into_iter().filter(|digest| !self.refers_to(*digest)).collect())
     }
 
@@ -318,6 +323,17 @@ mod tests {
         assert_eq!(catalogue.learn(announced(1, 3, b"b"), None), Learned::New(vec![]));
         assert_eq!(catalogue.learn(announced(1, 4, b"b"), None), Learned::New(vec![Digest::of(b"a")]));
         assert_eq!(catalogue.learn(announced(1, 1, b"a"), None), Learned::Refused);
+    }
+
+    #[test]
+    fn a_checkpoint_for_which_there_is_no_room_is_not_news() {
+        let mut catalogue = Catalogue::new(1);
+        let [here, between, newest] = [1, 2, 3].map(|round| announced(1, round, &[round as u8]));
+        catalogue.learn(here, None);
+        assert!(catalogue.describe(here.id, Metadata::new()));
+        catalogue.arrived(here.digest, NodeId(3));
+        catalogue.learn(newest, None);
+        assert_eq!(catalogue.learn(between, None), Learned::Known);
     }
 
     #[test]

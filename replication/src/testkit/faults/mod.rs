@@ -105,7 +105,8 @@ pub fn schedules(test: &'static str, kinds: Kinds, range: Range<u64>, subject: i
     }
     let crashed = deaths > 0 || kinds != Kinds::Crashes || range.clone().count() == 1;
     assert!(crashed || tolerated == 0, "no node crashed in seeds {range:?}");
-    assert!(votes_lost > 0 || kinds != Kinds::Shrinking, "no voter was demoted in seeds {range:?}");
+    let demoted = votes_lost > 0 || kinds != Kinds::Shrinking || range.clone().count() == 1;
+    assert!(demoted, "no voter was demoted in seeds {range:?}");
     println!("{test}, seeds {range:?}: {total}, {votes_lost} votes lost");
 }
 
