@@ -172,7 +172,9 @@ impl Definition {
     /// Returns the `harness run` options for `store` in `setting`, or for the baseline if `store` is `None`.
     /// Merges the option tables in order; if two set the same option, the later table wins.
     fn options(&self, setting: &Setting, store: Option<&Store>, purpose: Purpose) -> Options {
-        let baseline = Options::from([("backend".into(), Level::of(BASELINE))]);
+        // The baseline has an election timeout only so that `timeout_factor` stretches its heartbeat like the stores'.
+        let baseline = [("backend", BASELINE), ("election-timeout", "1000-2000ms")];
+        let baseline = Options::from(baseline.map(|(option, value)| (option.into(), Level::of(value))));
         let mut tables = vec![&self.job, &setting.options];
         tables.extend((purpose != Purpose::Map).then_some(&self.real.job));
         match store {
@@ -209,7 +211,7 @@ mod tests {
         definition.seeds = 1;
         definition.select(&["Cellular".into()]).unwrap();
         let heartbeats_ms = |definition: &Definition| -> BTreeSet<u64> {
-            let runs = definition.runs().unwrap().into_iter().filter(|run| run.sample.store != BASELINE);
+            let runs = definition.runs().unwrap().into_iter();
             runs.map(|run| run.trial.plan.backend.shared.heartbeat_ms()).collect()
         };
         assert_eq!(heartbeats_ms(&definition), [1250].into());
