@@ -335,6 +335,17 @@ fn the_cost_of_a_failure_includes_replacing_the_voter() {
 }
 
 #[test]
+fn a_swarm_with_more_receivers_than_chunks_sends_each_of_them_one_copy() {
+    side_by_side(["raft", "gossip"], |backend| {
+        let job =
+            "--nodes 60 --rounds 2 --fit-time 1s --parameter-bytes 2MB --link rate_mbit_per_s=100 --no-reuse";
+        let summary = finished(&format!("--backend {backend} {job} --fraction-train 0.05"));
+        // Headers add about 8 %.
+        assert!(figure(&summary, "/cost/replication_bytes") < 2 * 59 * 2_000_000 * 115 / 100, "{summary}");
+    });
+}
+
+#[test]
 fn real_processes_refuse_what_they_cannot_emulate() {
     for (option, value) in [("--topology", "mesh"), ("--link", "cellular")] {
         let error = refused_in_a_line(&["run", "--placement", "netns", option, value]);

@@ -105,6 +105,11 @@ impl Estimates {
         }
     }
 
+    /// Returns the estimate for a swarm, or zero if a swarm is not possible.
+    pub(super) fn swarm_duration(self) -> Duration {
+        Duration::try_from_secs_f64(self.swarm_s).unwrap_or_default()
+    }
+
     pub(super) fn swarm_beats_tree(self) -> bool {
         self.swarm_s < self.tree_s
     }

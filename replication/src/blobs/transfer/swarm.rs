@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::protocol::{Holding, Piece};
 use super::push::Outgoing;
@@ -80,6 +80,11 @@ impl Transfers {
             self.exchange.max_concurrent_receivers().unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS),
         );
         let (begun, unanswered) = (Instant::now(), watch::Sender::new(receivers.len()));
+        // With more receivers than chunks, each relay serves many nodes in turn, and the last of them hears nothing
+        // for a long time. That must not count as a failure of the relays, or the sender would send it a whole copy.
+        let chunks = outgoing.blob.manifest().map_or(0, |manifest| manifest.chunks().len());
+        let relays_deadline = (receivers.len() > chunks)
+            .then(|| begun + 2 * self.estimates(&outgoing.blob, receivers).swarm_duration());
         let serve = async |receiver: NodeId| {
             // Enter the receiver's queue, so that transfers of older checkpoints wait for this one.
             let _queued =
@@ -96,9 +101,13 @@ impl Transfers {
                     let _ =
                         timeout(OFFER_GRACE.max(begun.elapsed()), unanswered.wait_for(|count| *count == 0))
                             .await;
-                    let _place = places.acquire().await;
+                    let place = places.acquire().await;
                     let lanes = if outgoing.blob.size() < PIPELINED_BYTES.get() { 1 } else { 2 };
                     join_all((0..lanes).map(|_| self.send_turns(receiver, outgoing, turns))).await;
+                    drop(place);
+                    if let Some(deadline) = relays_deadline {
+                        let _ = timeout_at(deadline, self.wait_for_relays(receiver, outgoing)).await;
+                    }
                 }
                 _ => {}
             }
@@ -109,6 +118,11 @@ impl Transfers {
             on_reached(*receiver);
         });
         join_all(served).await;
+    }
+
+    /// Waits until `receiver` has all chunks or cannot be reached. It answers each request only after a pause.
+    async fn wait_for_relays(&self, receiver: NodeId, outgoing: &Outgoing) {
+        while let Ok(Holding::Missing { .. }) = self.missing(receiver, outgoing).await {}
     }
 
     /// Sends pieces to `receiver`, one after the other, until none is left for it.
