@@ -18,6 +18,25 @@ VERSION = 1
 NO_LEASE = {"holder": None, "token": None, "acquired": False}
 
 
+class LeaderFirst:
+    """Leaves a free lease to the host of the system's own leader, for one lease duration.
+
+    A put then needs no forwarding, and a fault of the aggregator is also a fault of the leader.
+    """
+
+    def __init__(self, lease_ms):
+        self.lease_s, self.free_since = lease_ms / 1000, None
+
+    def may_take(self, is_free, is_leader):
+        """Call this on every `acquire`. `is_leader` is a function, which is called only for a free lease."""
+        if is_free:
+            self.free_since = self.free_since or time.monotonic()
+            if not is_leader() and time.monotonic() < self.free_since + self.lease_s:
+                return False
+        self.free_since = None
+        return is_free
+
+
 class Request:
     """A request, with its fields as attributes."""
 

@@ -51,6 +51,7 @@ class Etcd:
         self.node = request.node
         self.ttl_s = math.ceil(request.lease_ms / 1000)
         self.transfer = protocol.Transfer(request.lease_ms)
+        self.leader_first = protocol.LeaderFirst(request.lease_ms)
         self.lease_ids = {}
         self.uncompacted_bytes = 0
         clients = {n["node"]: f"{n['address']}:{request.ports['client']}" for n in request.nodes}
@@ -59,6 +60,7 @@ class Etcd:
         local = clients.pop(self.node)
         channel = grpc.insecure_channel(local, CHANNEL_OPTIONS)
         self.kv, self.leases = stubs.KVStub(channel), stubs.LeaseStub(channel)
+        self.maintenance = stubs.MaintenanceStub(channel)
 
         data = os.path.join(request.dir, "etcd")
         rejoins = not os.path.isdir(os.path.join(data, "member", "wal")) and request.retry(
@@ -112,9 +114,13 @@ class Etcd:
         # A comparison with a missing key always fails, so `version` must exist before the first put.
         self.txn(request, compare=[created_at(b"version", 0)], success=[put_op(b"version", b"0")])
 
+    def is_leader(self, request):
+        status = call(request, self.maintenance.Status, pb.StatusRequest())
+        return status.leader == status.header.member_id
+
     def acquire(self, request):
         lease = self.get(request, b"lease")
-        if lease is None:
+        if self.leader_first.may_take(lease is None, lambda: self.is_leader(request)):
             lease_id = call(request, self.leases.LeaseGrant, pb.LeaseGrantRequest(TTL=self.ttl_s)).ID
             result = self.txn(
                 request,
@@ -126,6 +132,8 @@ class Etcd:
                 self.lease_ids = {result.header.revision: lease_id}
                 return {"holder": self.node, "token": result.header.revision, "acquired": True}
             lease = result.responses[0].response_range.kvs[0]
+        if lease is None:
+            return protocol.NO_LEASE
         return {"holder": int(lease.value), "token": lease.create_revision, "acquired": False}
 
     def renew(self, request):

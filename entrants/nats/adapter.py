@@ -30,6 +30,7 @@ class Nats:
         self.node, self.secret, self.replicas = request.node, request.secret, min(len(request.nodes), 5)
         self.lease_s = request.lease_ms / 1000
         self.transfer = protocol.Transfer(request.lease_ms)
+        self.leader_first = protocol.LeaderFirst(request.lease_ms)
         self.client = None
         self.state, self.revision, self.renewed_at = EMPTY, 0, time.monotonic()
         self.updating, self.putting = threading.Lock(), threading.Lock()
@@ -115,13 +116,20 @@ class Nats:
                 self.refresh(request)
                 fresh = True
 
+    def leads_stream(self, request):
+        info = self.run(min(request.left_s(), self.lease_s / 2), self.js.stream_info, STREAM)
+        return info.cluster.leader == f"node{self.node}"
+
     def acquire(self, request):
         def take(state):
-            if state["holder"] is None or time.monotonic() - self.renewed_at >= self.lease_s:
+            is_free = state["holder"] is None or time.monotonic() - self.renewed_at >= self.lease_s
+            if self.leader_first.may_take(is_free, lambda: self.leads_stream(request)):
                 return {"holder": self.node, "token": state["token"] + 1}
             return None
 
         acquired, state = self.update(request, take, read_first=True)
+        if state["holder"] is None:
+            return protocol.NO_LEASE
         return {"holder": state["holder"], "token": state["token"], "acquired": acquired}
 
     def renew(self, request):

@@ -54,11 +54,12 @@ class Valkey:
     def configure(self, request):
         self.node, self.lease_ms, self.confirmations = request.node, request.lease_ms, len(request.nodes) // 2
         self.transfer = protocol.Transfer(request.lease_ms)
+        self.leader_first = protocol.LeaderFirst(request.lease_ms)
         # Repeating a write on another connection would hide it from WAITAOF.
         self.options = {"password": request.secret, "retry": Retry(NoBackoff(), 0)}
         self.options.update(socket_connect_timeout=1, socket_timeout=request.lease_ms / 1000 + 0.5)
         addresses = {n["node"]: n["address"] for n in request.nodes}
-        address = addresses[self.node]
+        self.address = address = addresses[self.node]
         # The local sentinel lives and dies with this adapter, so there is no other to fall back on.
         self.sentinel = valkey.Sentinel([(address, request.ports["sentinel"])], sentinel_kwargs=self.options)
         self.primary = self.sentinel.master_for(SERVICE, **self.options)
@@ -166,12 +167,17 @@ class Valkey:
         self.write(request, BARRIER)
         self.sentinel.sentinel_set(SERVICE, "down-after-milliseconds", self.lease_ms // 2)
 
+    def is_primary(self):
+        return self.sentinel.discover_master(SERVICE)[0] == self.address
+
     def acquire(self, request):
         # Polling only reads, so that it costs no flush.
         ((holder, token),) = self.send(request, [("HMGET", "lease", "holder", "token")])
         acquired = False
-        if holder is None:
+        if self.leader_first.may_take(holder is None, self.is_primary):
             holder, token, acquired = self.write(request, ("EVAL", ACQUIRE, 0, self.node, self.lease_ms))
+        if holder is None:
+            return protocol.NO_LEASE
         return {"holder": int(holder), "token": int(token), "acquired": bool(acquired)}
 
     def renew(self, request):

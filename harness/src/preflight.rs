@@ -51,7 +51,7 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
     if let (true, WorkloadPlan::Flower(Flower { app, .. })) = (here, &trial.plan.workload) {
         check_flower(app)?;
     }
-    if let Some(system) = trial.plan.system() {
+    if let Some(system) = trial.plan.system().filter(|_| here) {
         system
             .check_installed()
             .map_err(|error| Usage(format!("--backend {}: {error}", system.selector())))?;

@@ -141,3 +141,34 @@ fn an_emulated_board_and_two_others_run_a_job() {
     assert!(fits.iter().any(|fit| fit["node"] == 3), "the emulated one has trained");
     testbed.assert_nothing_left_now(1..=3);
 }
+
+#[test]
+#[ignore = "needs root, OpenSSH, Ansible, and etcd from scripts/install-entrants in HARNESS_ENTRANTS"]
+fn an_external_system_runs_on_remote_hosts_and_is_stopped_with_its_node() {
+    let testbed = Testbed::new(3);
+    fs::write(testbed.path("hosts.ini"), testbed.inventory(3, |_| String::new())).unwrap();
+    let run = |faults: &str| {
+        let job = "--backend etcd --engine none --rounds 5 --fit-time 1s --min-fit-clients 1 --capture off";
+        ended(testbed.start("run", &job.split(' ').chain(faults.split(' ')).collect::<Vec<_>>()))
+    };
+    let (code, _, printed) = run("--fault partition@aggregator,round:2");
+    assert!(code == Some(2) && printed.contains("not supported with etcd on remote hosts"), "{printed}");
+    let (code, _, printed) = run("--quiet");
+    assert!(code == Some(1) && printed.contains("run `scripts/install-entrants etcd`"), "{printed}");
+
+    // A host looks for the servers below the folder in which ssh starts the node.
+    for host in 1..=3 {
+        let target = testbed.path(&format!("own{host}/home/target"));
+        fs::create_dir(&target).unwrap();
+        std::os::unix::fs::symlink(std::env::var("HARNESS_ENTRANTS").unwrap(), target.join("entrants"))
+            .unwrap();
+    }
+    let (code, summary, printed) =
+        run("--fault stop@aggregator,round:2,for:8s --fault restart@aggregator,round:5,after:2s");
+    assert_eq!(code, Some(0), "{printed}");
+    assert!(summary["epochs"].as_u64() >= Some(3) && summary["checkpoints_lost"] == 0, "{summary}");
+    for host in 1..=3 {
+        fs::remove_dir_all(testbed.path(&format!("own{host}/home/target"))).unwrap();
+    }
+    testbed.assert_nothing_left(1..=3, LONG);
+}

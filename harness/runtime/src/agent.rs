@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::future::LocalBoxFuture;
-use rustix::process::{Pid, getpid, getppid, kill_process, set_parent_process_death_signal};
+use rustix::process::{Pid, getpid, getppid, kill_process_group, set_parent_process_death_signal};
 use schema::plan::CaptureMode;
 use schema::plan::DiskStore;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, Stdin};
@@ -127,6 +127,8 @@ fn told_to_end() -> anyhow::Result<mpsc::Receiver<()>> {
 fn start(program: &Path) -> anyhow::Result<(Child, ChildStdin, ChildStdout)> {
     let mut command = Command::new(program);
     command.arg("node").stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+    // A fault then strikes the node's own children too, such as the servers of an external system.
+    command.process_group(0);
     let parent = getpid();
     // SAFETY: between fork and exec only async-signal-safe calls are allowed. prctl and getppid are plain
     // system calls, and making an error from a number does not allocate.
@@ -266,7 +268,7 @@ impl Supervisor {
         // read, and the timestamp must precede the signal's effects.
         let usage = child.id().and_then(usage_of);
         let at_ns = clock::monotonic_ns();
-        if kill_process(pid, number).is_err() {
+        if kill_process_group(pid, number).is_err() {
             return;
         }
         let signalled = FromNode::Signalled { signal, at_ns, usage };

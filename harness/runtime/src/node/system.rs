@@ -24,6 +24,8 @@ impl LocalSystem {
     pub(super) async fn start(start: &Start) -> anyhow::Result<Option<Self>> {
         let plan = &start.plan;
         let Some(system) = plan.system() else { return Ok(None) };
+        // The controller cannot check this for a remote host.
+        system.check_installed()?;
         let disk = plan.disk.as_ref().context("the plan has no folder for the store")?;
         let setup = Setup {
             node: start.node,

@@ -20,13 +20,18 @@ impl Trial {
             let problem = "an external system runs only the federated workload";
             return Err(Usage::option("--backend", system.selector(), problem, "use for example raft"));
         };
-        if plan.placement != PlacementKind::Netns {
-            let (problem, remedy) = if plan.placement == PlacementKind::Simulated {
-                ("a real system cannot be simulated", "use `run --placement netns`")
-            } else {
-                ("its traffic can be counted only in network namespaces", "use --placement netns")
-            };
-            return Err(Usage::option("--backend", system.selector(), problem, remedy));
+        let refuse = |problem, remedy| Err(Usage::option("--backend", system.selector(), problem, remedy));
+        match plan.placement {
+            PlacementKind::Simulated => {
+                return refuse("a real system cannot be simulated", "use `run --placement netns`");
+            }
+            PlacementKind::Process => {
+                return refuse(
+                    "its traffic cannot be counted on loopback",
+                    "use --placement netns, or remote hosts",
+                );
+            }
+            PlacementKind::Netns | PlacementKind::Ssh | PlacementKind::Command => {}
         }
         if plan.link.impairment().is_some() {
             let problem = format!("{name} cannot delay or drop its own packets");
@@ -59,8 +64,17 @@ impl Trial {
                 Kind::Loss { .. } | Kind::Delay { .. } | Kind::Corrupt { .. } | Kind::Byzantine { .. }
             )
         };
-        match self.faults.iter().find(|fault| needs_transport(fault.kind)) {
-            Some(fault) => unsupported("--fault", fault, "use kill, restart, wipe, stop, partition or cut"),
+        if let Some(fault) = self.faults.iter().find(|fault| needs_transport(fault.kind)) {
+            return unsupported("--fault", fault, "use kill, restart, wipe, stop, partition or cut");
+        }
+        // The links of a system are cut in the virtual network, which remote hosts do not have.
+        let needs_namespaces =
+            |kind| !matches!(kind, Kind::Kill | Kind::Restart { .. } | Kind::Stop | Kind::PowerOff);
+        match self.faults.iter().find(|fault| plan.placement.is_remote() && needs_namespaces(fault.kind)) {
+            Some(fault) => {
+                let problem = format!("not supported with {name} on remote hosts");
+                Err(Usage::option("--fault", fault, problem, "use kill, restart, stop or power-off"))
+            }
             None => Ok(()),
         }
     }
