@@ -207,7 +207,7 @@ fn parse_errors_name_the_option_and_the_valid_form() {
         ("--fault kill@boss,round:1", "use aggregator, worker, random, majority, minority, node:ID or all"),
         (
             "--fault kill@worker,round:0",
-            "use round:N (N from 1), random:N (N from 2), voters-changed, time:T or every:T",
+            "use round:N (N from 1), random:N (N from 2), voters-changed, time:T, every:T or poisson:T",
         ),
         ("--frobnicate", "unexpected argument '--frobnicate'"),
     ] {

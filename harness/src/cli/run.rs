@@ -179,10 +179,11 @@ pub struct RunArgs {
     ///   random:N        at a random time in round N (N >= 2)
     ///   voters-changed  once raft-subset has replaced a failed voter
     ///   time:T          T after all nodes are ready (or the load starts)
-    ///   every:T         once in each interval of T
+    ///   every:T         once in each interval of T, one fault at a time
+    ///   poisson:T       on average every T; faults may overlap
     ///
     /// A time without a unit is in seconds, but a delay is in ms.
-    /// Workloads without rounds accept only time:T and every:T.
+    /// Workloads without rounds accept only the last three.
     /// A fault that leaves the node alive, such as a partition, lasts
     /// for the time given with for:T, or else until the last round.
     /// Without --durability disk, a restarted node has forgotten its

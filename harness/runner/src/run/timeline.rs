@@ -111,11 +111,10 @@ struct ActiveFault {
     ends_ns: Option<u64>,
 }
 
-/// A recurring fault. Each injection happens at a random time in the first half of its interval.
+/// A recurring fault.
 #[derive(Debug, Clone)]
 struct Repeated {
     fault: Fault,
-    every_ns: u64,
     /// When the next injection is due. `None` until [`Timeline::begin_load`] is called.
     due_ns: Option<u64>,
 }
@@ -129,7 +128,7 @@ pub(crate) struct Timeline {
     newcomers: VecDeque<NodeId>,
     /// Two sequences that advance independently: the planned faults and the planned membership changes.
     lanes: [Lane; 2],
-    /// Recurring faults. They are injected one at a time, and only while no other fault is active.
+    /// Recurring faults.
     repeated: Vec<Repeated>,
     active: Vec<ActiveFault>,
     in_progress: Option<RoundInProgress>,
@@ -162,11 +161,9 @@ impl Timeline {
         newcomers: &[NodeId],
         seed: u64,
     ) -> Self {
-        let repeated = faults.iter().filter_map(|fault| match fault.when {
-            When::Every(every_ns) => Some(Repeated { fault: *fault, every_ns, due_ns: None }),
-            _ => None,
-        });
-        let once = faults.iter().copied().filter(|fault| !matches!(fault.when, When::Every(_)));
+        let repeats = |fault: &Fault| matches!(fault.when, When::Every(_) | When::Poisson(_));
+        let repeated = faults.iter().copied().filter(repeats).map(|fault| Repeated { fault, due_ns: None });
+        let once = faults.iter().copied().filter(|fault| !repeats(fault));
         let lanes =
             [Lane::new(once.map(Planned::Fault)), Lane::new(changes.iter().copied().map(Planned::Change))];
         Self {
@@ -232,31 +229,40 @@ impl Timeline {
         }
     }
 
-    /// Picks a random time for the next injection of a recurring fault, in the first half of the interval
-    /// that starts at `from_ns`. The second half is left for the nodes to recover.
-    fn draw_next(&mut self, index: usize, from_ns: u64) {
-        let Repeated { fault, every_ns, .. } = self.repeated[index];
-        let slack_ns = every_ns.saturating_sub(fault.duration_ns());
-        let due_ns = from_ns + self.rng.random_range(0..=slack_ns / 2);
-        self.repeated[index].due_ns = Some(due_ns);
+    /// Picks the time of the next injection of a recurring fault. With `every:T`, it is in the first half of the
+    /// next interval, and the second half is left for the nodes to recover.
+    fn draw_next(&mut self, index: usize, now_ns: u64) {
+        let Repeated { fault, due_ns } = self.repeated[index];
+        self.repeated[index].due_ns = match fault.when {
+            When::Every(every_ns) => {
+                let intervals = due_ns.map_or(0, |_| self.elapsed_ns(now_ns) / every_ns.max(1) + 1);
+                let from_ns = self.begun_ns.unwrap_or(now_ns) + intervals * every_ns;
+                let slack_ns = every_ns.saturating_sub(fault.duration_ns());
+                Some(from_ns + self.rng.random_range(0..=slack_ns / 2))
+            }
+            When::Poisson(mean_ns) => {
+                let exponential = -(1.0 - self.rng.random::<f64>()).ln();
+                Some(now_ns.saturating_add((exponential * mean_ns as f64) as u64))
+            }
+            _ => None,
+        };
     }
 
-    /// Returns whether no fault is active and no restart is pending.
-    fn is_calm(&self) -> bool {
-        self.active.is_empty() && self.away.is_empty()
+    /// Returns when a recurring fault is next due, unless it has to wait for another fault or a restart.
+    fn due_ns(&self, repeated: &Repeated) -> Option<u64> {
+        let is_calm = self.active.is_empty() && self.away.is_empty();
+        repeated.due_ns.filter(|_| is_calm || matches!(repeated.fault.when, When::Poisson(_)))
     }
 
     /// Returns the injections of recurring faults that are due.
     fn repeat(&mut self, now_ns: u64) -> Vec<Action> {
         let mut actions = Vec::new();
         for index in 0..self.repeated.len() {
-            let Repeated { fault, every_ns, due_ns } = self.repeated[index];
-            if !self.is_calm() || due_ns.is_none_or(|due_ns| due_ns > now_ns) {
+            if self.due_ns(&self.repeated[index]).is_none_or(|due_ns| due_ns > now_ns) {
                 continue;
             }
-            let begun_ns = self.begun_ns.unwrap_or(now_ns);
-            let intervals = now_ns.saturating_sub(begun_ns) / every_ns.max(1) + 1;
-            self.draw_next(index, begun_ns + intervals * every_ns);
+            self.draw_next(index, now_ns);
+            let fault = self.repeated[index].fault;
             let nodes = self.targets_of(Planned::Fault(fault));
             if !nodes.is_empty() {
                 self.injection(fault, &nodes, now_ns);
@@ -323,7 +329,7 @@ impl Timeline {
             };
             due_ns.filter(|_| self.has_target(*next))
         });
-        let again = self.repeated.iter().filter(|_| self.is_calm()).filter_map(|repeated| repeated.due_ns);
+        let again = self.repeated.iter().filter_map(|repeated| self.due_ns(repeated));
         let begins = begins.chain(again).filter(|_| !self.job_is_over);
         ends.chain(begins).min()
     }
@@ -474,7 +480,7 @@ impl Timeline {
                 self.lanes[lane].drawn_ns = Some(started_ns + (share * round_ns as f64) as u64);
                 self.is_due(lane, planned, now_ns)
             }
-            (When::Random(_) | When::Time(_) | When::Every(_), _) => false,
+            (When::Random(_) | When::Time(_) | When::Every(_) | When::Poisson(_), _) => false,
             (When::Round(from), _) => in_progress.round >= from && !in_progress.training.is_empty(),
             (When::VotersChanged, _) => self.lanes[lane].voters_changed && !in_progress.training.is_empty(),
         }

@@ -296,3 +296,20 @@ fn a_fault_due_between_rounds_waits_for_the_next_round() {
     assert!(faults.advance(drawn_ns + 1).is_empty());
     assert_eq!(affected(&faults.observe(drawn_ns + 2, NodeId(1), &started(e, 3))), [1]);
 }
+
+#[test]
+fn poisson_faults_overlap_and_keep_their_mean_interval() {
+    const SECOND_NS: u64 = 1_000_000_000;
+    let mut faults = timeline(&["delay:1ms@random,poisson:1s,for:3s"]);
+    faults.begin_load(0);
+    let (mut injected, mut active, mut most_active) = (0, 0, 0);
+    while let Some(now_ns) = faults.next_ns().filter(|now_ns| *now_ns < 1000 * SECOND_NS) {
+        for action in faults.advance(now_ns) {
+            let is_injection = matches!(action, Action::Inject { .. });
+            injected += i32::from(is_injection);
+            active += if is_injection { 1 } else { -1 };
+            most_active = most_active.max(active);
+        }
+    }
+    assert!((900..1100).contains(&injected) && most_active > 5, "{injected}, {most_active}");
+}

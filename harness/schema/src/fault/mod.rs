@@ -9,8 +9,9 @@
 //! - `time:T`: the duration T after the clients started or, in federated learning, after all nodes were
 //!   ready.
 //! - `every:T`: repeatedly, at random times, while no other fault is active.
+//! - `poisson:T`: repeatedly, at independent random times that are T apart on average, so that faults overlap.
 //!
-//! Faults other than `every:T` are injected once each, in the order given. A fault that leaves its nodes
+//! Faults that do not repeat are injected in the order given. A fault that leaves its nodes
 //! alive, such as a partition, is repaired after its `for:` duration, or at the latest when the job finishes.
 //! A [`Change`] adds or removes a member and uses the same triggers.
 
@@ -169,6 +170,8 @@ pub enum When {
     Time(u64),
     /// Repeatedly, once per interval of this many nanoseconds, while no other fault is active.
     Every(u64),
+    /// Repeatedly, as a Poisson process with this mean interval in nanoseconds, whatever other faults are active.
+    Poisson(u64),
 }
 
 /// A fault to inject.
@@ -235,6 +238,7 @@ impl fmt::Display for When {
             Self::VotersChanged => f.write_str("voters-changed"),
             Self::Time(ns) => write!(f, "time:{}", exact_ms(*ns)),
             Self::Every(ns) => write!(f, "every:{}", exact_ms(*ns)),
+            Self::Poisson(ns) => write!(f, "poisson:{}", exact_ms(*ns)),
         }
     }
 }
@@ -322,11 +326,11 @@ impl FromStr for When {
         if let Some(time) = text.strip_prefix("time:") {
             return Ok(Self::Time(nanoseconds(parse_duration(time, Bare::Seconds)?)));
         }
-        if let Some(interval) = text.strip_prefix("every:") {
-            let interval = parse_duration(interval, Bare::Seconds)?;
-            return match interval.is_zero() {
-                true => Err("the interval must be above 0; use for example every:10s".into()),
-                false => Ok(Self::Every(nanoseconds(interval))),
+        if let Some((name @ ("every" | "poisson"), interval)) = text.split_once(':') {
+            return match (name, nanoseconds(parse_duration(interval, Bare::Seconds)?)) {
+                (_, 0) => Err(format!("the interval must be above 0; use for example {name}:10s")),
+                ("every", interval_ns) => Ok(Self::Every(interval_ns)),
+                (_, mean_ns) => Ok(Self::Poisson(mean_ns)),
             };
         }
         let after = |name: &str| text.strip_prefix(name).map(str::parse::<u64>);
@@ -335,7 +339,7 @@ impl FromStr for When {
             (_, Some(Ok(round @ 1..)), _) => Ok(Self::Round(round)),
             (_, _, Some(Ok(round @ 2..))) => Ok(Self::Random(round)),
             _ => Err(format!(
-                "unknown trigger '{text}'; use round:N (N from 1), random:N (N from 2), voters-changed, time:T or every:T"
+                "unknown trigger '{text}'; use round:N (N from 1), random:N (N from 2), voters-changed, time:T, every:T or poisson:T"
             )),
         }
     }

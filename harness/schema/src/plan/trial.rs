@@ -46,6 +46,10 @@ impl Trial {
                     "give it a shorter for:T, or a longer every:T",
                 ));
             }
+            let ends = fault.duration_ns() > 0 || matches!(fault.kind, Kind::Kill | Kind::PowerOff);
+            if matches!(fault.when, When::Poisson(_)) && !ends {
+                return Err(Usage::option("--fault", fault, "a repeated fault must end", "add for:T"));
+            }
             self.validate_restart(fault)?;
             if let Kind::Cut(links) = fault.kind {
                 links.nodes().try_for_each(|node| {
@@ -151,6 +155,11 @@ impl Trial {
                 "a node without a disk forgets its votes and must rejoin under a new id, but {taker} \
                  accepts no new members"
             );
+            return Err(Usage::option("--fault", fault, problem, remedy));
+        }
+        if matches!(fault.when, When::Every(_) | When::Poisson(_)) {
+            let problem =
+                "a node without a disk rejoins under a new id, and repeated faults would use up the ids";
             return Err(Usage::option("--fault", fault, problem, remedy));
         }
         if matches!(fault.who, Who::All | Who::Majority) {

@@ -165,8 +165,8 @@ fn check_size(job: &Config, plan: &Plan) -> Result<(), Usage> {
         }
     }
     // An inline checkpoint is a single message, whose limit also applies in a simulation.
-    let is_shared =
-        plan.placement == PlacementKind::Simulated && plan.backend.shared.payload != Payload::Inline;
+    let is_inline = plan.backend.shared.payload == Payload::Inline && plan.backend.description().elects;
+    let is_shared = plan.placement == PlacementKind::Simulated && !is_inline;
     let most = if is_shared { MAX_SIMULATED_PARAMETER_BYTES } else { MAX_PARAMETER_BYTES };
     if !bytes.is_multiple_of(4) || bytes == 0 || bytes > most {
         let problem = format!("not a multiple of 4 from 4 to {most}");

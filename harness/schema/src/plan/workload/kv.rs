@@ -191,7 +191,8 @@ impl WorkloadSettings for KvPlan {
             return Err(Usage::option("--fault", fault, problem, remedy));
         }
         for fault in &trial.faults {
-            let (When::Time(begins_ns) | When::Every(begins_ns)) = fault.when else {
+            let (When::Time(begins_ns) | When::Every(begins_ns) | When::Poisson(begins_ns)) = fault.when
+            else {
                 let problem = format!("{} has no rounds", self.name());
                 return Err(Usage::option("--fault", fault, problem, "use time:T or every:T"));
             };
@@ -265,7 +266,7 @@ fn check_survivors(trial: &Trial) -> Result<(), Usage> {
     let mut alive = members.clone();
     for fault in trial.faults.iter().filter(|fault| matches!(fault.kind, Kind::Kill | Kind::PowerOff)) {
         let killed = match fault.when {
-            When::Every(_) => alive.len(),
+            When::Every(_) | When::Poisson(_) => alive.len(),
             _ => fault.who.most_of(alive.len()),
         };
         alive.truncate(alive.len() - killed.min(alive.len()));
