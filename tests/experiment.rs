@@ -294,7 +294,6 @@ fn shipped_experiments_are_listed_and_shown_with_their_commands() {
         "scale",
         "gossip-growth",
         "bad-link",
-        "systems",
         "kv-grid",
         "kv-peers",
         "leaderboard",

@@ -187,6 +187,7 @@ pub(super) fn overview(answers: &[(String, Answer)]) -> Option<Table> {
             .map(str::to_owned)
             .into(),
         rows: answers.iter().map(row).collect(),
+        best: Vec::new(),
         note: "Includes only stores that finished every run without data loss. This is not a \
             recommendation: short runs omit the cost of repair after a failure. Rows are not comparable \
             with each other, because their round lengths and election timeouts differ. Results for all \
@@ -215,6 +216,7 @@ fn table(stores: &[Store<'_>]) -> Table {
             .map(str::to_owned)
             .into(),
         rows: stores.iter().map(row).collect(),
+        best: Vec::new(),
         note: String::new(),
     }
 }

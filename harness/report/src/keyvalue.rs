@@ -96,7 +96,13 @@ pub(super) fn table(experiment: &Experiment) -> Table {
             plural(missed, "trial")
         );
     }
-    Table { title: format!("Key-value load ({})", experiment.name), head, rows: rows.collect(), note }
+    Table {
+        title: format!("Key-value load ({})", experiment.name),
+        head,
+        rows: rows.collect(),
+        best: Vec::new(),
+        note,
+    }
 }
 
 fn writes(trials: &[&Trial]) -> Vec<u64> {

@@ -4,7 +4,7 @@
 //! ```text
 //!   load     folders -> Study            reads the files; rejects what cannot be reported
 //!   cell     trial settings              grouped into facets and series
-//!   map      all stores in all settings, and which are best
+//!   map      all stores in all settings and sweeps, which are best, and the front page
 //!   answer                               the findings, as sentences and one figure
 //!   figures, tables, keyvalue, safety    Study -> figures and text
 //!   page, markdown, splice               output formats
@@ -39,6 +39,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use answer::Answer;
 use figures::Drawn;
+use map::Part;
 #[cfg(test)]
 use protocols as _;
 pub use publish::{check, publish};
@@ -70,10 +71,19 @@ pub struct Report {
     tables: Vec<Table>,
     drawn: Drawn,
     sources: Vec<(String, Vec<Provenance>)>,
-    /// The results of `harness map`, if any. They become the report's first page, and each experiment then
+    /// What the results of `harness map` show, if there are any. It becomes the report's first page, and each experiment then
     /// gets a separate page in `pages`.
-    map: Option<(map::Map, Provenance)>,
+    maps: Vec<MapSection>,
     pages: Vec<(String, Report)>,
+}
+
+/// What the front page says about one map.
+#[derive(Debug)]
+struct MapSection {
+    /// The main result, which a README shows too.
+    answer: Vec<Part>,
+    details: Vec<Part>,
+    source: Provenance,
 }
 
 /// A file of a report: its path inside the report's folder, and its bytes.
@@ -85,7 +95,9 @@ impl Report {
     /// # Errors
     /// Fails if the embedded reference data cannot be read.
     pub fn of(study: &Study) -> anyhow::Result<Self> {
-        let Some(map) = &study.map else { return Self::of_experiments(study) };
+        if study.maps.is_empty() {
+            return Self::of_experiments(study);
+        }
         let mut pages = Vec::new();
         for experiment in &study.experiments {
             pages.push((
@@ -104,11 +116,18 @@ impl Report {
         }
         let page = |(name, study): &(&str, Study)| Ok((name.replace(' ', "-"), Self::of_experiments(study)?));
         let empty = Self::of_experiments(&Study { left_out: study.left_out.clone(), ..Study::default() })?;
+        let section = |(map, source): &(map::Map, Provenance)| MapSection {
+            answer: map.answer(&source.command),
+            details: map.details(&source.command),
+            source: source.clone(),
+        };
+        let outdated = study.maps.iter().filter_map(|(_, source)| outdated(source));
         Ok(Self {
             lead: MAP_LEAD.into(),
-            tables: map.0.details(),
+            warnings: outdated.chain(empty.warnings.clone()).collect(),
+            tables: Vec::new(),
             drawn: Drawn::default(),
-            map: Some(map.clone()),
+            maps: study.maps.iter().map(section).collect(),
             pages: pages.iter().map(page).collect::<anyhow::Result<_>>()?,
             ..empty
         })
@@ -132,7 +151,7 @@ impl Report {
             tables: tables::tables(study, &reference),
             drawn: figures::draw(study, &reference),
             sources,
-            map: None,
+            maps: Vec::new(),
             pages: Vec::new(),
         })
     }
@@ -154,7 +173,12 @@ impl Report {
             ("report.md".to_owned(), markdown::report(self).into_bytes()),
         ];
         let answers = self.answers.iter().filter_map(|(_, answer)| answer.figure.as_ref());
-        for figure in answers.chain(self.drawn.sections.iter().flat_map(|(_, figures)| figures)) {
+        let parts = self.maps.iter().flat_map(|map| map.answer.iter().chain(&map.details));
+        let of_maps =
+            parts.filter_map(|part| if let Part::Figure(figure) = part { Some(figure) } else { None });
+        for figure in
+            of_maps.chain(answers).chain(self.drawn.sections.iter().flat_map(|(_, figures)| figures))
+        {
             files.push((format!("figures/{}.svg", figure.id), figure.file().into_bytes()));
         }
         for (name, page) in &self.pages {
@@ -163,12 +187,13 @@ impl Report {
         files
     }
 
+    /// Returns the main results as Markdown, for a document that finds this report's folder at `folder`.
     #[must_use]
-    pub fn answers(&self) -> String {
-        if let Some((map, _)) = &self.map {
-            return format!("{}\n", map.markdown());
-        }
-        format!("{}\n", markdown::answers(&self.answers, false).trim_start_matches('\n'))
+    pub fn answers(&self, folder: &str) -> String {
+        let warnings = self.warnings.iter().map(|warning| format!("\n**{warning}**\n"));
+        let maps = self.maps.iter().map(|map| markdown::parts(&map.answer, &format!("{folder}/")));
+        let text: String = warnings.chain(maps).chain([markdown::answers(&self.answers, false)]).collect();
+        format!("{}\n", text.trim_start_matches('\n'))
     }
 
     /// Returns the summary tables.
@@ -265,6 +290,13 @@ fn notes(study: &Study, sources: &[(String, Vec<Provenance>)]) -> String {
     notes
 }
 
+/// Returns a warning if `source` measured other protocols than this program has.
+fn outdated(source: &Provenance) -> Option<String> {
+    let Provenance { folder, is_outdated, .. } = source;
+    is_outdated
+        .then(|| format!("Outdated: {folder} measured another version of the protocols. Run it again."))
+}
+
 fn warnings(study: &Study, sources: &[(String, Vec<Provenance>)]) -> Vec<String> {
     let mut warnings = Vec::new();
     for option in ["payload", "election-timeout", "compression"] {
@@ -281,6 +313,7 @@ fn warnings(study: &Study, sources: &[(String, Vec<Provenance>)]) -> Vec<String>
     let left_out = study.left_out.iter().map(|(folder, problem)| format!("Left out: {folder} {problem}."));
     warnings.extend(left_out);
     let all = || sources.iter().flat_map(|(_, sources)| sources);
+    warnings.extend(all().filter_map(outdated));
     if all().any(|source| source.debug_build) {
         warnings.push("Some results come from a debug build; their timings are not representative.".into());
     }

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use schema::exit::Usage;
 use schema::files;
 use schema::plan;
-use schema::results::{LAYOUT, figures_of};
+use schema::results::{LAYOUT, PROTOCOLS, figures_of};
 use schema::rows::Election;
 use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
@@ -102,10 +102,13 @@ pub fn read(dirs: &[PathBuf]) -> anyhow::Result<Study> {
         study.experiments.extend((!federated.trials.is_empty()).then_some(federated));
     }
     for folder in of_kind(Kind::Map) {
-        if study.map.replace((folder.map()?, folder.provenance())).is_some() {
-            return Err(refuse(&folder.dir, "is a second map", "report each map by itself"));
+        let map = folder.map()?;
+        if study.maps.iter().any(|(other, _)| other.is_simulated() == map.is_simulated()) {
+            return Err(refuse(&folder.dir, "is a second map of its kind", "report each map by itself"));
         }
+        study.maps.push((map, folder.provenance()));
     }
+    study.maps.sort_by_key(|(map, _)| !map.is_simulated());
     for folder in of_kind(Kind::Election) {
         study.elections.push(folder.elections()?);
     }
@@ -226,16 +229,10 @@ impl Folder {
         let invalid = |error: &dyn std::fmt::Display| {
             refuse(&self.dir, format!("is not a valid map ({error})"), "restore its files")
         };
-        let labels =
-            |name: &str| serde_json::from_value(self.manifest[name].clone()).map_err(|error| invalid(&error));
+        let map = Map::deserialize(&self.manifest).map_err(|error| invalid(&error))?;
         let table = files::table(&self.dir.join(map::SAMPLES)).map_err(|error| invalid(&error))?;
         let samples: Result<_, _> = csv::Reader::from_reader(&table[..]).deserialize().collect();
-        Ok(Map {
-            about: self.text("/about").into(),
-            settings: labels("settings")?,
-            stores: labels("stores")?,
-            samples: samples.map_err(|error| invalid(&error))?,
-        })
+        Ok(Map { samples: samples.map_err(|error| invalid(&error))?, ..map })
     }
 
     fn provenance(&self) -> Provenance {
@@ -263,6 +260,7 @@ impl Folder {
             },
             setting: self.setting(),
             debug_build,
+            is_outdated: self.manifest["program"]["protocols"] != PROTOCOLS,
         }
     }
 

@@ -2,25 +2,18 @@
 
 use super::Report;
 use super::answer::{Answer, overview};
+use super::map::Part;
+use super::study::Provenance;
 use super::table::Table;
 
 #[must_use]
 pub(super) fn report(report: &Report) -> String {
-    let mut text = format!("# {}\n\n{}\n", report.title, report.lead);
+    let mut text = format!("# {}\n", report.title);
     for warning in &report.warnings {
         text += &format!("\n**{warning}**\n");
     }
-    if let Some((map, source)) = &report.map {
-        text += &format!(
-            "\n{}\n`{}`, {}: `{}`. {}; {}.\n",
-            map.markdown(),
-            source.folder,
-            source.started_utc,
-            source.command,
-            source.program,
-            source.machine
-        );
-    }
+    text.extend(report.maps.iter().map(|map| parts(&map.answer, "")));
+    text += &format!("\n{}\n", report.lead);
     if !report.pages.is_empty() {
         let links: Vec<String> =
             report.pages.iter().map(|(name, _)| format!("[{name}]({name}/report.md)")).collect();
@@ -31,15 +24,15 @@ pub(super) fn report(report: &Report) -> String {
         text += &tables(&overview(&report.answers).into_iter().collect::<Vec<_>>());
         text += &answers(&report.answers, true);
     }
-    text += "\n## Summary\n";
-    text += &tables(&report.tables);
+    text.extend(report.maps.iter().map(|map| parts(&map.details, "") + &provenance(&map.source)));
+    if report.maps.is_empty() {
+        text += "\n## Summary\n";
+        text += &tables(&report.tables);
+    }
     for (name, figures) in report.drawn.sections.iter().filter(|(_, figures)| !figures.is_empty()) {
         text += &format!("\n## {name}\n");
         for source in report.provenance(name) {
-            text += &format!(
-                "\n`{}`, {}: `{}`. {}; {}.\n",
-                source.folder, source.started_utc, source.command, source.program, source.machine
-            );
+            text += &provenance(source);
             if !source.setting.is_empty() {
                 text += &format!("Setting: {}.\n", source.setting);
             }
@@ -58,6 +51,25 @@ pub(super) fn report(report: &Report) -> String {
         }
     }
     text
+}
+
+fn provenance(source: &Provenance) -> String {
+    let Provenance { folder, started_utc, command, program, machine, .. } = source;
+    format!("\n`{folder}`, {started_utc}: `{command}`. {program}; {machine}.\n")
+}
+
+/// Renders parts of the front page. `prefix` is the path of the report's folder, with a final slash.
+#[must_use]
+pub(super) fn parts(parts: &[Part], prefix: &str) -> String {
+    let render = |part: &Part| match part {
+        Part::Heading(words) => format!("\n## {words}\n"),
+        Part::Sentences(sentences) => format!("\n{}\n", sentences.join("\n")),
+        Part::Figure(figure) => {
+            format!("\n![{}]({prefix}figures/{}.svg)\n\n{}\n", figure.title, figure.id, figure.how)
+        }
+        Part::Table(table) => tables(std::slice::from_ref(table)),
+    };
+    parts.iter().map(render).collect()
 }
 
 /// Renders each experiment's findings. `with_figures` adds links to the files in `figures/`.
@@ -83,11 +95,14 @@ pub(super) fn tables(tables: &[Table]) -> String {
 }
 
 fn rows(table: &Table) -> String {
-    let line = table.head.iter().map(|_| "---".to_owned()).collect();
-    [&table.head, &line].into_iter().chain(&table.rows).map(|cells| row(cells)).collect()
-}
-
-fn row(cells: &[String]) -> String {
-    let cells: Vec<String> = cells.iter().map(|cell| cell.replace('|', "\\|")).collect();
-    format!("| {} |\n", cells.join(" | "))
+    let line = |cells: Vec<String>| format!("| {} |\n", cells.join(" | "));
+    let escaped = |words: &String| words.replace('|', "\\|").replace('\n', "<br>");
+    let cell = |row, (column, words)| match table.best.contains(&(row, column)) {
+        true => format!("**{}**", escaped(words)),
+        false => escaped(words),
+    };
+    let head = [table.head.iter().map(escaped).collect(), vec!["---".to_owned(); table.head.len()]];
+    let rows = table.rows.iter().enumerate();
+    let rows = rows.map(|(row, cells)| cells.iter().enumerate().map(|at| cell(row, at)).collect());
+    head.into_iter().chain(rows).map(line).collect()
 }

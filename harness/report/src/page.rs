@@ -7,6 +7,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 use super::Report;
 use super::answer::{Answer, overview};
 use super::draw::Figure;
+use super::map::Part;
 use super::study::Provenance;
 use super::table::Table;
 
@@ -32,14 +33,12 @@ pub(super) fn page(report: &Report) -> String {
                     h1 { (report.title) }
                     @for warning in &report.warnings { p class="warn" { (warning) } }
                 }
-                @if let Some((map, source)) = &report.map {
-                    (map.html())
-                    (provenance(source))
-                }
+                @for map in &report.maps { (parts(&map.answer)) }
                 @if let Some(table) = overview(&report.answers) { (summary(&table)) }
                 @for (name, answer) in &report.answers { (answered(name, answer, report.answers.len() > 1)) }
                 p class="soft" { (report.lead) }
                 (contents(report))
+                @for map in &report.maps { (parts(&map.details)) (provenance(&map.source)) }
                 @if !report.tables.is_empty() {
                     h2 id="summary" { "Summary" }
                     @for table in &report.tables { (summary(table)) }
@@ -65,6 +64,19 @@ fn fonts() -> String {
         )
     };
     face(REGULAR, 400) + &face(SEMI_BOLD, 600)
+}
+
+fn parts(parts: &[Part]) -> Markup {
+    html! {
+        @for part in parts {
+            @match part {
+                Part::Heading(words) => h2 { (words) },
+                Part::Sentences(sentences) => @for sentence in sentences { p class="answer" { (sentence) } },
+                Part::Figure(drawn) => (figure(drawn)),
+                Part::Table(table) => (summary(table)),
+            }
+        }
+    }
 }
 
 /// Renders the findings of one experiment, which go at the top of the page.
@@ -101,7 +113,11 @@ fn rows(table: &Table) -> Markup {
     html! {
         div class="scroll" { table {
             thead { tr { @for name in &table.head { th scope="col" { (name) } } } }
-            tbody { @for row in &table.rows { tr { @for words in row { td { (words) } } } } }
+            tbody { @for (row, cells) in table.rows.iter().enumerate() { tr {
+                @for (column, words) in cells.iter().enumerate() {
+                    td class=[table.best.contains(&(row, column)).then_some("best")] { (words) }
+                }
+            } } }
         } }
     }
 }
@@ -123,7 +139,7 @@ fn figure(drawn: &Figure) -> Markup {
     html! {
         section id=(drawn.id) {
             h3 { (drawn.title) }
-            p { (drawn.caption) }
+            @if !drawn.caption.is_empty() { p { (drawn.caption) } }
             figure {
                 div class="scroll" { (drawn.inline()) }
                 figcaption {

@@ -213,6 +213,8 @@ pub struct Provenance {
     pub setting: String,
     /// Whether this was a debug build, whose timings are not representative.
     pub debug_build: bool,
+    /// Whether another version of the protocols than this program's was measured.
+    pub is_outdated: bool,
 }
 
 /// A set of trials that are reported together: those of one experiment, or several single runs.
@@ -245,6 +247,6 @@ pub struct Study {
     pub key_value: Vec<Experiment>,
     /// Results of `harness election`, in the order in which their folders were given.
     pub elections: Vec<Elections>,
-    /// The results of `harness map`.
-    pub map: Option<(crate::map::Map, Provenance)>,
+    /// The results of `harness map`: at most one simulated map, and then at most one of real processes.
+    pub maps: Vec<(crate::map::Map, Provenance)>,
 }

@@ -57,7 +57,7 @@ fn lost_quorums(experiment: &Experiment) -> Option<Table> {
         title: format!("Lost quorums ({})", experiment.name),
         head: head(&["trial", "store", "after", "round", "nodes that failed", "voters left", "needed"]),
         rows,
-        note: "The step after which too few voters were left for the rest of the trial. The nodes failed at the \
+        best: Vec::new(), note: "The step after which too few voters were left for the rest of the trial. The nodes failed at the \
             same time; other voters may have failed earlier. Times count from when all nodes were ready."
             .into(),
     })
@@ -131,6 +131,7 @@ fn recovery(experiment: &Experiment, reference: &Reference) -> Option<Table> {
         title: format!("Recovery from an aggregator failure ({}{at})", experiment.name),
         head: head(&["backend", "n", "survivors agree", "first worker accepted", "first checkpoint"]),
         rows,
+        best: Vec::new(),
         note,
     })
 }
@@ -193,6 +194,7 @@ fn traffic(experiment: &Experiment, reference: &Reference) -> Option<Table> {
         title: format!("Replication traffic per round ({}{at})", experiment.name),
         head,
         rows,
+        best: Vec::new(),
         note: format!(
             "Median bytes on the replication port{after}{faults}. In parentheses: the ratio to learning \
              traffic. {source}.{prototype}"
@@ -236,6 +238,7 @@ fn processor_time(experiment: &Experiment) -> Option<Table> {
         title: format!("CPU time ({}{at})", experiment.name),
         head: head(&["backend", "n", "all nodes, per round", "added per checkpoint"]),
         rows,
+        best: Vec::new(),
         note: "Total of all nodes since the job started, including idle periods: median (95 % bootstrap \
             interval). Added: the difference from the same job without replication, per acknowledged \
             checkpoint."
@@ -310,6 +313,7 @@ fn flower_memory(experiment: &Experiment) -> Option<Table> {
         title: format!("Peak memory of one process ({})", experiment.name),
         head: ["backend"].into_iter().chain(COLUMNS.map(|(title, _)| title)).map(str::to_owned).collect(),
         rows: groups.into_iter().map(row).collect(),
+        best: Vec::new(),
         note: "The largest of all trials. The backend none is stock Flower, whose nodes only measure. With \
             other backends, the node replaces the SuperLink, the SuperNode and their SuperExecs. Its figure \
             includes its store, unless that is on disk."
@@ -356,6 +360,7 @@ fn safety(experiment: &Experiment) -> Option<Table> {
             "two aggregators",
         ]),
         rows,
+        best: Vec::new(),
         note: "Acknowledged: global checkpoints (checkpoints.csv). Lost: newer than any checkpoint on a \
             surviving node (nodes.csv). Superseded: replaced by a different value in a later epoch. Trained \
             twice: rounds whose training finished in two epochs (rounds.csv). Two aggregators: time from \
@@ -396,6 +401,7 @@ fn elections(folders: &[Elections]) -> Option<Table> {
             "false suspicions",
         ]),
         rows,
+        best: Vec::new(),
         note: "Time since the fault: median (95 % bootstrap interval). The lower bound is the best time \
             possible with the timers and eligible survivors of each election."
             .into(),

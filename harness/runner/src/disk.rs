@@ -7,7 +7,7 @@
 use std::fs::{self, File, TryLockError};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::Write as _;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -213,6 +213,19 @@ pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<F
     let folder = Folder::open(&dir, &trial.plan, !trial.changes.is_empty())?;
     trial.plan.disk = Some(folder.disk().clone());
     Ok(Some(folder))
+}
+
+/// Returns the disk space that the stores of `plan` occupy, as `du` counts it. Returns `None` if they are not on this
+/// machine's disk.
+#[must_use]
+pub fn occupied_bytes(plan: &Plan) -> Option<u64> {
+    fn below(path: &Path) -> u64 {
+        let Ok(metadata) = fs::symlink_metadata(path) else { return 0 };
+        let entries = metadata.is_dir().then(|| fs::read_dir(path).ok()).flatten().into_iter().flatten();
+        metadata.blocks() * 512 + entries.flatten().map(|entry| below(&entry.path())).sum::<u64>()
+    }
+    let is_local = matches!(plan.placement, PlacementKind::Process | PlacementKind::Netns);
+    plan.disk.as_ref().filter(|_| is_local).map(|disk| below(&disk.dir))
 }
 
 /// Locks the folder `dir` against other controllers. The lock is held until the returned file is dropped.

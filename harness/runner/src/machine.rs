@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use runtime::meter::field_bytes;
+use schema::results::PROTOCOLS;
 use serde::{Deserialize, Serialize};
 
 /// The name, kernel and hardware of a machine.
@@ -58,6 +59,8 @@ fn cpu_model(cpuinfo: &str) -> String {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
     pub version: String,
+    /// [`PROTOCOLS`], or `None` in results from before it was recorded.
+    pub protocols: Option<u32>,
     /// Output of `rustc --version` on the machine of the run, if a compiler is installed.
     pub rustc: Option<String>,
     pub debug_build: bool,
@@ -81,6 +84,7 @@ impl Program {
         };
         Self {
             version: env!("CARGO_PKG_VERSION").into(),
+            protocols: Some(PROTOCOLS),
             rustc: output_of(Command::new("rustc").arg("--version")),
             debug_build: cfg!(debug_assertions),
             git_revision: git(&["rev-parse", "HEAD"]),

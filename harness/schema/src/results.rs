@@ -11,6 +11,9 @@ use crate::units::show_ns;
 
 /// Version of the file formats in a results folder. Reports refuse a folder with a different version.
 pub const LAYOUT: u32 = 1;
+/// Version of the protocols' behaviour. Reports mark results that another version measured. Raise it with every change
+/// to the stores that moves their times or traffic; a test that repeats runs of the committed map notices such changes.
+pub const PROTOCOLS: u32 = 1;
 /// File name of the trained model in a results folder.
 pub const MODEL: &str = "model.safetensors";
 

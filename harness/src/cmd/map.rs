@@ -1,16 +1,17 @@
 //! `harness map`: runs every store in every setting (a network and its faults), and prints the best stores
 //! for each setting.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::Context as _;
 use comfy_table::{Table, presets};
-use report::map::{Label, Map, Purpose, SAMPLES, Sample, percent, rank};
+use report::map::{Map, Purpose, SAMPLES, Sample, Sweep, rank};
 use runner::machine::{Machine, Program};
 use runner::record::make_folder;
 use runtime::clock;
 use schema::exit::{Exit, Usage};
-use schema::results::LAYOUT;
+use schema::results::{LAYOUT, PROTOCOLS};
 use schema::shell::program;
 use schema::{files, shell};
 use serde::{Deserialize, Serialize};
@@ -35,15 +36,13 @@ struct Manifest {
     ended_utc: Option<String>,
     program: Program,
     machine: Machine,
-    about: String,
-    settings: Vec<Label>,
-    stores: Vec<Label>,
+    #[serde(flatten)]
+    outline: Map,
     definition: Definition,
 }
 
 impl Manifest {
     fn new(definition: Definition, started_utc: String) -> Self {
-        let (settings, stores) = definition.labels();
         Self {
             layout: LAYOUT,
             kind: "map".into(),
@@ -52,9 +51,7 @@ impl Manifest {
             ended_utc: None,
             program: Program::this(),
             machine: Machine::this(),
-            about: definition.about.clone(),
-            settings,
-            stores,
+            outline: definition.outline(),
             definition,
         }
     }
@@ -77,9 +74,12 @@ pub(super) fn run(args: &MapArgs) -> anyhow::Result<Exit> {
     };
     let runs = manifest.definition.runs()?;
     schema::exit::print_warnings(runs.iter().flat_map(|run| &run.warnings));
-    if let Some(real) = runs.iter().find(|run| run.sample.purpose == Purpose::Real) {
-        preflight::check(&real.trial)
-            .context("the runs on real processes cannot start (--simulate-only skips them)")?;
+    let real = runs.iter().filter(|run| run.sample.purpose == Purpose::Real);
+    let of_each_store: BTreeMap<&str, &Run> = real.map(|run| (run.sample.store.as_str(), run)).collect();
+    let remedy = if manifest.definition.real_processes { "" } else { " (--simulate-only skips them)" };
+    for run in of_each_store.values() {
+        preflight::check(&run.trial)
+            .with_context(|| format!("the runs on real processes cannot start{remedy}"))?;
     }
     let dir = match &args.resume {
         Some(dir) => dir.clone(),
@@ -90,14 +90,15 @@ pub(super) fn run(args: &MapArgs) -> anyhow::Result<Exit> {
     eprintln!("{} runs, {} finished; results go to {}", runs.len(), results.samples.len(), dir.display());
     // Runs on real processes start only after all simulations have ended, because the CPU load of a
     // simulation would delay the timers of real nodes.
-    let (real, simulated) = runs.into_iter().partition(|run| run.sample.purpose == Purpose::Real);
-    if let Some(stop) = campaign::run(vec![batch(simulated), batch(real)], &mut results, false)? {
+    let (real, simulated): (Vec<_>, _) =
+        runs.into_iter().partition(|run| run.sample.purpose == Purpose::Real);
+    let (alone, together) = real.into_iter().partition(|run| run.runs_alone);
+    if let Some(stop) = campaign::run([simulated, together, alone].map(batch).into(), &mut results, false)? {
         eprintln!("stopped by {stop}; resume with: {} map --resume {}", program(), dir.display());
         return Ok(stop.outcome().exit());
     }
     manifest.write(&dir, Some(clock::utc_rfc3339(clock::utc_now())))?;
-    let Manifest { about, settings, stores, .. } = manifest;
-    let text = summary(&Map { about, settings, stores, samples: results.samples });
+    let text = summary(&Map { samples: results.samples, ..manifest.outline });
     print(
         format!("{text}\n\nFor the whole map and its costs: {} report {}\n", program(), dir.display())
             .as_bytes(),
@@ -118,10 +119,17 @@ fn definition(args: &MapArgs) -> Result<Definition, Usage> {
     if !args.only.is_empty() {
         definition.select(&args.only)?;
     }
+    for (example, file) in &args.trace {
+        definition.add_trace(example, file)?;
+    }
     args.set.iter().for_each(|(name, value)| definition.set(name, value));
     definition.seeds = args.seeds.unwrap_or(definition.seeds);
     definition.first_seed = args.first_seed.unwrap_or(definition.first_seed);
     if args.simulate_only {
+        if definition.real_processes {
+            let problem = "this map runs only on real processes";
+            return Err(Usage::option("--simulate-only", "", problem, "leave it out"));
+        }
         definition.real.seeds = 0;
     }
     Ok(definition)
@@ -139,7 +147,12 @@ fn resumed(dir: &Path) -> Result<Manifest, Usage> {
             "name a folder made by `harness map`",
         )
     };
-    manifest.ok_or_else(refuse)
+    let manifest = manifest.ok_or_else(refuse)?;
+    if manifest.program.protocols != Some(PROTOCOLS) {
+        let problem = "another version of the protocols began this map";
+        return Err(Usage::option("--resume", dir.display(), problem, "start a new one"));
+    }
+    Ok(manifest)
 }
 
 /// The results in samples.csv.
@@ -175,26 +188,19 @@ impl Results<Run> for Samples {
     }
 }
 
+/// Returns the best stores in each setting and at each point of a sweep, or the findings on real processes.
 fn summary(map: &Map) -> String {
+    if !map.is_simulated() {
+        return terminal::paragraph(&map.findings_on_real_processes().join(" "), terminal::width());
+    }
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(["setting", "best", "finished", "slower", "of traffic"]);
-    for Label { name, .. } in &map.settings {
-        let cells = map.row(name, Purpose::Map);
-        let best = rank(&cells).best;
-        if best.is_empty() {
-            table.add_row([name, "no store finishes"]);
-        }
-        for (index, cell) in best.iter().enumerate() {
-            let setting = if index == 0 { name.clone() } else { String::new() };
-            let finished = format!("{}/{}", cell.finished(), cell.runs.len());
-            table.add_row([
-                setting,
-                cell.store.into(),
-                finished,
-                percent(cell.slowdown()),
-                percent(cell.traffic_share()),
-            ]);
-        }
+    table.load_style(presets::NOTHING).set_header(["setting", "best"]);
+    let swept =
+        map.sweeps.iter().flat_map(|it| it.points.iter().map(|point| Sweep::setting(&it.name, point)));
+    for setting in map.settings.iter().map(|setting| setting.name.clone()).chain(swept) {
+        let cells = map.row(&setting, Purpose::Map);
+        let best: Vec<&str> = rank(&cells).best.iter().map(|cell| cell.store).collect();
+        table.add_row([setting, if best.is_empty() { "no store finishes".into() } else { best.join("; ") }]);
     }
     terminal::fit(table, terminal::width())
 }

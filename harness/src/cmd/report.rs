@@ -24,7 +24,12 @@ pub(super) fn run(args: &ReportArgs) -> anyhow::Result<Exit> {
     let spliced = match args.splice.as_deref().zip(document) {
         Some((file, document)) => {
             let refuse = |problem| Usage::option("--splice", file.display(), problem, "rename it");
-            let section = if document.answers_only { report.answers() } else { report.section() };
+            let beside = file.parent().and_then(|parent| out.strip_prefix(parent).ok()).unwrap_or(&out);
+            let section = if document.answers_only {
+                report.answers(&beside.to_string_lossy())
+            } else {
+                report.section()
+            };
             Some((file, document.with(&args.dirs, &section).map_err(refuse)?))
         }
         None => None,

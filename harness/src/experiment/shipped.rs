@@ -1,7 +1,7 @@
 //! The built-in experiments, embedded from `experiments/` in the source tree.
 
 /// The name and TOML text of each built-in experiment, in the order of `harness experiment list`.
-pub const SHIPPED: [(&str, &str); 26] = [
+pub const SHIPPED: [(&str, &str); 25] = [
     ("smoke", include_str!("../../../experiments/smoke.toml")),
     ("fig3", include_str!("../../../experiments/fig3.toml")),
     ("fig4", include_str!("../../../experiments/fig4.toml")),
@@ -20,7 +20,6 @@ pub const SHIPPED: [(&str, &str); 26] = [
     ("scale", include_str!("../../../experiments/scale.toml")),
     ("gossip-growth", include_str!("../../../experiments/gossip-growth.toml")),
     ("bad-link", include_str!("../../../experiments/bad-link.toml")),
-    ("systems", include_str!("../../../experiments/systems.toml")),
     ("kv-grid", include_str!("../../../experiments/kv-grid.toml")),
     ("kv-peers", include_str!("../../../experiments/kv-peers.toml")),
     ("leaderboard", include_str!("../../../experiments/leaderboard.toml")),

@@ -3,8 +3,9 @@
 //! the stores are each given as options of `harness run`. Does no I/O.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
-use report::map::{BASELINE, Label, Purpose};
+use report::map::{BASELINE, Label, Map, Purpose};
 use schema::exit::Usage;
 use schema::shell::program;
 use schema::units::{Bare, parse_duration, parse_duration_range};
@@ -27,6 +28,9 @@ pub struct Definition {
     pub about: String,
     pub first_seed: u64,
     pub seeds: u64,
+    /// Whether all runs use real processes in network namespaces instead of the simulator.
+    #[serde(default)]
+    pub real_processes: bool,
     job: Options,
     /// Options added to the runs of every store. The baseline runs, which have no store, do not get them.
     #[serde(default)]
@@ -37,7 +41,12 @@ pub struct Definition {
     #[serde(default)]
     pub real: Real,
     stores: Vec<Store>,
+    #[serde(default)]
     settings: Vec<Setting>,
+    #[serde(default)]
+    centre: Centre,
+    #[serde(default)]
+    sweeps: Vec<Sweep>,
 }
 
 /// A shorter job that is run both on real processes and in the simulator, to check that their results agree.
@@ -56,13 +65,14 @@ struct Store {
     options: Options,
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Setting {
     name: String,
     about: String,
     options: Options,
     /// Options that inject this setting's faults. The baseline runs (no store, no faults) do not get them.
+    #[serde(default)]
     faults: Options,
     /// Factor by which all election timeouts are lengthened in this setting, so that brief network outages do
     /// not trigger elections. The heartbeat interval grows with them, unless this setting or the command line sets it.
@@ -70,6 +80,51 @@ struct Setting {
     /// Whether this setting is also run on real processes, to check the simulator's results.
     #[serde(default)]
     real: bool,
+    /// Whether its runs on real processes take turns, so that they do not disturb each other's times.
+    #[serde(default)]
+    alone: bool,
+}
+
+/// The setting that every sweep varies, and the stores that the sweeps compare.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Centre {
+    about: String,
+    stores: Vec<String>,
+    options: Options,
+    faults: Options,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Sweep {
+    name: String,
+    about: String,
+    points: Vec<Point>,
+}
+
+/// How one setting of a sweep differs from the centre.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Point {
+    name: String,
+    #[serde(default)]
+    options: Options,
+    #[serde(default)]
+    faults: Options,
+}
+
+impl Centre {
+    fn setting(&self, sweep: &Sweep, point: &Point) -> Setting {
+        let merged =
+            |own: &Options, changes: &Options| own.clone().into_iter().chain(changes.clone()).collect();
+        Setting {
+            name: report::map::Sweep::setting(&sweep.name, &point.name),
+            options: merged(&self.options, &point.options),
+            faults: merged(&self.faults, &point.faults),
+            ..Setting::default()
+        }
+    }
 }
 
 impl Definition {
@@ -92,51 +147,107 @@ impl Definition {
         self.about += &format!(" Changed: --{name} {value}.");
     }
 
-    /// Keeps only the settings in `names`, whose case is ignored.
+    /// Keeps only the settings and sweeps in `names`, whose case is ignored.
     ///
     /// # Errors
     /// Returns an error for an unknown name.
     pub fn select(&mut self, names: &[String]) -> Result<(), Usage> {
-        let matches = |setting: &Setting, name: &String| setting.name.eq_ignore_ascii_case(name);
-        if let Some(unknown) =
-            names.iter().find(|name| !self.settings.iter().any(|setting| matches(setting, name)))
+        let known = self.settings.iter().map(|setting| setting.name.as_str());
+        let known: Vec<&str> = known.chain(self.sweeps.iter().map(|sweep| sweep.name.as_str())).collect();
+        if let Some(unknown) = names.iter().find(|name| !known.iter().any(|it| it.eq_ignore_ascii_case(name)))
         {
-            let known: Vec<&str> = self.settings.iter().map(|setting| setting.name.as_str()).collect();
-            return Err(Usage::option(
-                "--only",
-                unknown,
-                "unknown setting",
-                format_args!("use {}", known.join(", ")),
-            ));
+            let remedy = format!("use {}", known.join(", "));
+            return Err(Usage::option("--only", unknown, "unknown setting or sweep", remedy));
         }
-        self.settings.retain(|setting| names.iter().any(|name| matches(setting, name)));
+        let is_named = |own: &str| names.iter().any(|name| own.eq_ignore_ascii_case(name));
+        self.settings.retain(|setting| is_named(&setting.name));
+        self.sweeps.retain(|sweep| is_named(&sweep.name));
         Ok(())
     }
 
-    /// Returns the labels of the settings, and of the stores.
-    #[must_use]
-    pub fn labels(&self) -> (Vec<Label>, Vec<Label>) {
-        let label = |name: &String, about: &String| Label { name: name.clone(), about: about.clone() };
-        let settings = self.settings.iter().map(|setting| label(&setting.name, &setting.about));
-        (settings.collect(), self.stores.iter().map(|store| label(&store.name, &store.about)).collect())
-    }
-
-    /// Returns all runs of the map: first the simulations, then the runs on real processes. The simulations
-    /// are ordered by seed, so that an interrupted map still covers every store and setting, only with fewer
-    /// seeds.
+    /// Adds a copy of each setting that uses the built-in trace or topology `example`, with `file` in its place.
     ///
     /// # Errors
-    /// Returns the first invalid name or option.
-    pub fn runs(&self) -> Result<Vec<Run>, Usage> {
-        let (settings, stores) = self.labels();
-        let is_unique = |labels: &[Label]| {
-            labels.iter().map(|it| &it.name).collect::<BTreeSet<_>>().len() == labels.len()
+    /// Returns an error if no setting uses `example`.
+    pub fn add_trace(&mut self, example: &str, file: &str) -> Result<(), Usage> {
+        let name = Path::new(file).file_stem().unwrap_or_default().to_string_lossy();
+        let with_file = |setting: &Setting| {
+            let mut copy = Setting { real: false, ..setting.clone() };
+            let mut options = copy.options.iter_mut().chain(&mut copy.faults);
+            let (option, value) = options.find(|(_, value)| **value == Level::of(example))?;
+            *value = Level::of(file);
+            if option == "topology" {
+                // The file decides the number of nodes.
+                copy.options.insert("nodes".into(), Level::All(Vec::new()));
+            }
+            copy.name = format!("{} ({name})", setting.name);
+            copy.about = format!("As {}, but with the file {name}.", setting.name);
+            Some(copy)
         };
-        if !is_unique(&settings) || !is_unique(&stores) || stores.iter().any(|store| store.name == BASELINE) {
+        let copies: Vec<Setting> = self.settings.iter().filter_map(with_file).collect();
+        if copies.is_empty() {
+            let remedy = "the built-in map has spot, cellular, mesh and regions";
+            return Err(Usage::option("--trace", example, "no selected setting uses this example", remedy));
+        }
+        self.settings.extend(copies);
+        Ok(())
+    }
+
+    /// Returns the map without its samples.
+    #[must_use]
+    pub fn outline(&self) -> Map {
+        let label = |name: &String, about: &String| Label { name: name.clone(), about: about.clone() };
+        let sweep = |Sweep { name, about, points }: &Sweep| report::map::Sweep {
+            name: name.clone(),
+            about: about.clone(),
+            points: points.iter().map(|point| point.name.clone()).collect(),
+        };
+        Map {
+            about: self.about.clone(),
+            settings: self.settings.iter().map(|setting| label(&setting.name, &setting.about)).collect(),
+            stores: self.stores.iter().map(|store| label(&store.name, &store.about)).collect(),
+            centre: report::map::Centre {
+                about: self.centre.about.clone(),
+                stores: self.centre.stores.clone(),
+            },
+            sweeps: self.sweeps.iter().map(sweep).collect(),
+            samples: Vec::new(),
+        }
+    }
+
+    /// Returns every setting, those of the sweeps included, with the stores that run in it.
+    fn rows(&self) -> Result<Vec<(Setting, Vec<&Store>)>, Usage> {
+        let named = |name: &String| {
+            let store = self.stores.iter().find(|store| store.name == *name);
+            store.ok_or_else(|| Usage(format!("centre.stores names {name}, which is not among the stores")))
+        };
+        let swept: Vec<&Store> = self.centre.stores.iter().map(named).collect::<Result<_, _>>()?;
+        let mut rows: Vec<(Setting, Vec<&Store>)> =
+            self.settings.iter().map(|setting| (setting.clone(), self.stores.iter().collect())).collect();
+        for sweep in &self.sweeps {
+            if swept.is_empty() || sweep.points.is_empty() || self.real_processes {
+                let name = &sweep.name;
+                return Err(Usage(format!("the sweep {name} needs points, centre.stores and the simulator")));
+            }
+            rows.extend(sweep.points.iter().map(|point| (self.centre.setting(sweep, point), swept.clone())));
+        }
+        let settings: BTreeSet<&str> = rows.iter().map(|(setting, _)| setting.name.as_str()).collect();
+        let stores: BTreeSet<&str> = self.stores.iter().map(|store| store.name.as_str()).collect();
+        if settings.len() < rows.len() || stores.len() < self.stores.len() || stores.contains(BASELINE) {
             return Err(Usage(format!(
                 "settings and stores need unique names, and no store may be named {BASELINE}"
             )));
         }
+        Ok(rows)
+    }
+
+    /// Returns all runs of the map: first the simulations, then the runs on real processes. Both are ordered by
+    /// seed, so that an interrupted map still covers every store and setting, only with fewer seeds.
+    ///
+    /// # Errors
+    /// Returns the first invalid name or option.
+    pub fn runs(&self) -> Result<Vec<Run>, Usage> {
+        let rows = self.rows()?;
         if !(1..=MAX_SEEDS).contains(&self.seeds) || self.real.seeds > MAX_SEEDS {
             return Err(Usage::option(
                 "--seeds",
@@ -145,23 +256,27 @@ impl Definition {
                 format_args!("use 1 to {MAX_SEEDS}"),
             ));
         }
+        let passes = match self.real_processes {
+            true => vec![(Purpose::Real, self.seeds)],
+            false => vec![
+                (Purpose::Map, self.seeds),
+                (Purpose::Twin, self.real.seeds),
+                (Purpose::Real, self.real.seeds),
+            ],
+        };
         let mut runs = Vec::new();
-        for (purpose, seeds) in
-            [(Purpose::Map, self.seeds), (Purpose::Twin, self.real.seeds), (Purpose::Real, self.real.seeds)]
-        {
+        for (purpose, seeds) in passes {
+            let takes_part =
+                |setting: &Setting| setting.real || purpose == Purpose::Map || self.real_processes;
             for seed in (0..seeds).map(|index| self.first_seed.wrapping_add(index)) {
-                for setting in self.settings.iter().filter(|setting| setting.real || purpose == Purpose::Map)
-                {
-                    for store in [None].into_iter().chain(self.stores.iter().map(Some)) {
+                for (setting, stores) in rows.iter().filter(|(setting, _)| takes_part(setting)) {
+                    for store in [None].into_iter().chain(stores.iter().copied().map(Some)) {
                         let name = store.map_or(BASELINE, |store| &store.name);
-                        let run = Run::new(
-                            &setting.name,
-                            name,
-                            purpose,
-                            seed,
-                            &self.options(setting, store, purpose),
-                        );
-                        runs.push(run.map_err(|error| Usage(format!("{}, {name}: {error}", setting.name)))?);
+                        let options = self.options(setting, store, purpose);
+                        let mut run = Run::new(&setting.name, name, purpose, seed, &options)
+                            .map_err(|error| Usage(format!("{}, {name}: {error}", setting.name)))?;
+                        run.runs_alone = setting.alone && purpose == Purpose::Real;
+                        runs.push(run);
                     }
                 }
             }
@@ -214,9 +329,35 @@ mod tests {
             let runs = definition.runs().unwrap().into_iter();
             runs.map(|run| run.trial.plan.backend.shared.heartbeat_ms()).collect()
         };
-        assert_eq!(heartbeats_ms(&definition), [1250].into());
+        assert_eq!(heartbeats_ms(&definition), [2000].into());
         definition.set("heartbeat", "300ms");
         assert_eq!(heartbeats_ms(&definition), [300].into());
+    }
+
+    #[test]
+    fn a_measured_file_gets_a_row_beside_the_example_that_it_replaces() {
+        let mut definition = Definition::parse("map", BUILT_IN).unwrap();
+        definition.seeds = 1;
+        definition.select(&["Radio mesh".into()]).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("ring.json");
+        let links = (1..=6).map(|node| format!("{{\"source\": {node}, \"target\": {}}}", node % 6 + 1));
+        std::fs::write(&file, format!("{{\"links\": [{}]}}", links.collect::<Vec<_>>().join(","))).unwrap();
+        definition.add_trace("mesh", file.to_str().unwrap()).unwrap();
+        let runs = definition.runs().unwrap().into_iter();
+        let sizes: BTreeSet<_> =
+            runs.map(|run| (run.sample.setting, run.trial.plan.initial_members)).collect();
+        assert_eq!(sizes, [("Radio mesh".into(), 10), ("Radio mesh (ring)".into(), 6)].into());
+        assert!(definition.add_trace("spot", "file").unwrap_err().to_string().contains("--trace spot"));
+    }
+
+    #[test]
+    fn the_real_systems_are_never_simulated_and_their_puts_are_timed_alone() {
+        let text = include_str!("../../../experiments/map/systems.toml");
+        for run in Definition::parse("systems", text).unwrap().runs().unwrap() {
+            assert_eq!(run.sample.purpose, Purpose::Real);
+            assert!(run.sample.store == BASELINE || run.runs_alone == run.trial.faults.is_empty());
+        }
     }
 
     #[test]
@@ -231,6 +372,10 @@ mod tests {
             assert_eq!(run.trial.plan.link, of_setting.trial.plan.link);
             assert_eq!(run.trial.plan.job().unwrap().rounds, 30);
         }
+        assert!(
+            runs.iter()
+                .any(|run| run.sample.setting == "Nodes: 300" && run.trial.plan.initial_members == 300)
+        );
         assert!(definition.select(&["moon".into()]).unwrap_err().to_string().contains("use LAN, Wi-Fi"));
     }
 }

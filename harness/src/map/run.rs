@@ -23,6 +23,8 @@ pub struct Run {
     /// The run's result row. Only the fields that are known before the run starts are filled in.
     pub sample: Sample,
     pub trial: Trial,
+    /// Whether no other run may be in progress, because they would disturb this one's times.
+    pub runs_alone: bool,
     /// What was left out of the input files.
     pub warnings: Vec<String>,
     arguments: Vec<String>,
@@ -57,7 +59,7 @@ impl Run {
             partition_safe: rules.is_partition_safe(nodes),
             ..Sample::default()
         };
-        Ok(Self { sample, trial, warnings: args.warnings, arguments })
+        Ok(Self { sample, trial, runs_alone: false, warnings: args.warnings, arguments })
     }
 
     async fn execute(&self) -> anyhow::Result<Sample> {
@@ -74,8 +76,14 @@ impl Run {
             bail!("`{} run {arguments}` has no result ({}): {}", program(), output.status, error.trim());
         };
         let stage = |name: &str| summary.run.failovers.median_ns.get(name).copied();
+        let finished = summary.run.outcome == Outcome::Completed;
         Ok(Sample {
-            finished: summary.run.outcome == Outcome::Completed,
+            finished,
+            failure: if finished { String::new() } else { summary.run.message.replace('\n', " ") },
+            rounds: summary.rounds,
+            repeated_ns: summary.repeated_ns,
+            rss_peak_bytes: summary.run.rss_peak_bytes.filter(|_| self.sample.purpose == Purpose::Real),
+            disk_bytes: summary.run.disk_bytes,
             checkpoints_lost: summary.checkpoints_lost,
             faults_injected: summary.run.faults_injected,
             job_ns: summary.job_ns,
@@ -115,11 +123,16 @@ impl Task for Run {
     }
 }
 
-/// Returns a batch that runs as many of `runs` at once as this machine allows.
+/// Returns a batch that runs as many of `runs` at once as this machine allows. All must be of one kind:
+/// simulated, real, or real and alone.
 pub(crate) fn batch(runs: Vec<Run>) -> Batch<Run> {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     // Run one simulation per processor, because each keeps a processor busy. Runs on real processes do no
-    // training and mostly wait, so three of them can share a processor.
-    let are_real = runs.iter().all(|run| run.sample.purpose == Purpose::Real);
-    Batch { tasks: runs, parallelism: if are_real { 3 * processors } else { processors } }
+    // training and mostly wait, so two of them can share a processor.
+    let parallelism = match runs.first() {
+        Some(run) if run.runs_alone => 1,
+        Some(run) if run.sample.purpose == Purpose::Real => 2 * processors,
+        _ => processors,
+    };
+    Batch { tasks: runs, parallelism }
 }

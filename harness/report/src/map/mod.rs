@@ -4,8 +4,12 @@
 //! Every run is compared with a *baseline*: the same job and seed without a store and without faults.
 //! [`rank`] ranks the stores within one setting; `harness advise` also uses that ranking for the user's job.
 
+mod answer;
+mod figures;
+mod systems;
 mod tables;
 
+pub(crate) use answer::Part;
 use serde::{Deserialize, Serialize};
 pub use tables::{percent, show_bytes_or_dash, show_ns_or_dash};
 
@@ -32,7 +36,8 @@ pub enum Purpose {
     /// A simulation whose result goes into the table that compares the stores.
     #[default]
     Map,
-    /// A run of a shorter job on real processes, against which the simulator is checked.
+    /// A run on real processes: of a shorter job, against which the simulator is checked, or of a map that is not
+    /// simulated at all.
     Real,
     /// A simulation of the same job as a `Real` run, for comparison with that run.
     Twin,
@@ -49,7 +54,11 @@ pub struct Sample {
     pub checkpoints_lost: u64,
     pub tolerated_losses: u64,
     pub partition_safe: bool,
+    #[serde(default)]
+    pub rounds: u64,
     pub job_ns: Option<u64>,
+    #[serde(default)]
+    pub repeated_ns: u64,
     pub put_ns: Option<u64>,
     pub detection_ns: Option<u64>,
     pub recovery_ns: Option<u64>,
@@ -59,9 +68,14 @@ pub struct Sample {
     pub idle_bytes_per_s: u64,
     pub bytes_per_checkpoint: Option<u64>,
     pub bytes_per_failure: Option<u64>,
-    /// Not a column; only `advise` uses it.
-    #[serde(skip)]
+    #[serde(default)]
+    pub rss_peak_bytes: Option<u64>,
+    #[serde(default)]
+    pub disk_bytes: Option<u64>,
+    #[serde(default)]
     pub faults_injected: u64,
+    #[serde(default)]
+    pub failure: String,
 }
 
 /// The name and description of a setting (a row of the map) or of a store (a column).
@@ -71,14 +85,71 @@ pub struct Label {
     pub about: String,
 }
 
+/// Settings that differ in one property, such as the size of the model.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sweep {
+    /// The property.
+    pub name: String,
+    pub about: String,
+    /// Its values, as they are shown.
+    pub points: Vec<String>,
+}
+
+impl Sweep {
+    /// Returns the [`Sample::setting`] of the runs at `point` of the sweep called `name`.
+    #[must_use]
+    pub fn setting(name: &str, point: &str) -> String {
+        format!("{name}: {point}")
+    }
+}
+
+/// What all sweeps have in common.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Centre {
+    /// A description of the job that each sweep varies.
+    pub about: String,
+    /// The names of the stores that the sweeps compare.
+    pub stores: Vec<String>,
+}
+
 /// The results of `harness map`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Map {
     /// A short description of the job that all runs carry out, shown in the table's legend.
     pub about: String,
     pub settings: Vec<Label>,
     pub stores: Vec<Label>,
+    #[serde(default)]
+    pub centre: Centre,
+    #[serde(default)]
+    pub sweeps: Vec<Sweep>,
+    /// The rows of [`SAMPLES`]. The other fields are in the manifest.
+    #[serde(skip)]
     pub samples: Vec<Sample>,
+}
+
+/// The runs at one point of a sweep.
+#[derive(Debug, Clone)]
+pub struct Point<'a> {
+    pub sweep: &'a Sweep,
+    pub name: &'a str,
+    pub cells: Vec<Cell<'a>>,
+}
+
+/// A mean over the seeds, with its standard error.
+#[derive(Debug, Clone, Copy)]
+struct Mean {
+    value: f64,
+    standard_error: f64,
+}
+
+impl Mean {
+    fn of(values: impl Iterator<Item = f64>) -> Option<Self> {
+        let values: Vec<f64> = values.collect();
+        let (value, count) = (mean(values.iter().copied())?, values.len() as f64);
+        let squares: f64 = values.iter().map(|each| (each - value).powi(2)).sum();
+        Some(Self { value, standard_error: (squares / (count - 1.0).max(1.0) / count).sqrt() })
+    }
 }
 
 /// The runs of one store in one setting.
@@ -92,6 +163,23 @@ pub struct Cell<'a> {
 }
 
 impl Map {
+    /// Returns whether this map compares simulations, rather than runs on real processes.
+    #[must_use]
+    pub fn is_simulated(&self) -> bool {
+        self.samples.iter().any(|run| run.purpose == Purpose::Map)
+    }
+
+    /// Returns the runs at each point of `sweep`, in the order of [`Centre::stores`].
+    #[must_use]
+    pub fn points<'a>(&'a self, sweep: &'a Sweep) -> Vec<Point<'a>> {
+        let point = |name: &'a String| {
+            let row = self.row(&Sweep::setting(&sweep.name, name), Purpose::Map);
+            let of_store = |store: &String| row.iter().find(|cell| cell.store == store).cloned();
+            Point { sweep, name, cells: self.centre.stores.iter().filter_map(of_store).collect() }
+        };
+        sweep.points.iter().map(point).collect()
+    }
+
     /// Returns one row of the map: for each store, its runs in `setting` that have the given `purpose`.
     #[must_use]
     pub fn row(&self, setting: &str, purpose: Purpose) -> Vec<Cell<'_>> {
@@ -162,20 +250,39 @@ impl Cell<'_> {
         mean(self.pairs.iter().filter_map(net)).map(|net| net.max(0.0))
     }
 
-    /// Returns each seed with its slowdown: how much longer the job took than the baseline run, as a fraction
-    /// of the baseline's time.
+    /// Returns each seed with its [`slowdown`](Self::slowdown).
     fn slowdowns(&self) -> impl Iterator<Item = (u64, f64)> {
         let slowdown = |(run, baseline): &(&Sample, &Sample)| {
-            Some((run.seed, run.job_ns? as f64 / baseline.job_ns?.max(1) as f64 - 1.0))
+            let own_ns = run.job_ns?.saturating_sub(run.repeated_ns);
+            Some((run.seed, own_ns as f64 / baseline.job_ns?.max(1) as f64 - 1.0))
         };
         self.pairs.iter().filter_map(slowdown)
     }
 
-    /// Returns the mean slowdown: how much longer the job took than the baseline run (no store, no faults),
-    /// as a fraction of the baseline's time.
+    /// Returns how much longer the job took than the baseline run (no store, no faults), as a fraction of the
+    /// baseline's time. The interrupted rounds that any store has to repeat do not count.
     #[must_use]
     pub fn slowdown(&self) -> Option<f64> {
         mean(self.slowdowns().map(|(_, slowdown)| slowdown))
+    }
+
+    /// Returns the time of the interrupted rounds, as a fraction of the baseline's time.
+    fn repeated(&self) -> Option<f64> {
+        let share = |(run, baseline): &(&Sample, &Sample)| {
+            Some(run.repeated_ns as f64 / baseline.job_ns?.max(1) as f64)
+        };
+        mean(self.pairs.iter().filter_map(share))
+    }
+
+    /// Returns the bytes that the store added per round.
+    fn bytes_per_round(&self) -> Option<Mean> {
+        Mean::of(self.pairs.iter().map(|(run, baseline)| {
+            run.replication_bytes.saturating_sub(baseline.replication_bytes) as f64 / run.rounds.max(1) as f64
+        }))
+    }
+
+    fn finished_share(&self) -> f64 {
+        self.finished() as f64 / self.runs.len().max(1) as f64
     }
 
     /// The share of all traffic that the store added.
@@ -189,12 +296,8 @@ impl Cell<'_> {
     fn is_slower_than(&self, other: &Self) -> bool {
         let difference =
             |(seed, own): (u64, f64)| Some(own - other.slowdowns().find(|(of, _)| *of == seed)?.1);
-        let differences: Vec<f64> = self.slowdowns().filter_map(difference).collect();
-        let Some(average) = mean(differences.iter().copied()) else { return false };
-        let squares: f64 = differences.iter().map(|difference| (difference - average).powi(2)).sum();
-        let count = differences.len() as f64;
-        let standard_error = (squares / (count - 1.0).max(1.0) / count).sqrt();
-        average > MIN_SLOWDOWN_DIFFERENCE.max(2.0 * standard_error)
+        Mean::of(self.slowdowns().filter_map(difference))
+            .is_some_and(|mean| mean.value > MIN_SLOWDOWN_DIFFERENCE.max(2.0 * mean.standard_error))
     }
 }
 
@@ -214,9 +317,8 @@ impl Criterion {
 
     /// Returns whether `a` is clearly better than `b` by this criterion.
     fn prefers(self, a: &Cell, b: &Cell) -> bool {
-        let finished = |cell: &Cell| cell.finished() as f64 / cell.runs.len() as f64;
         match self {
-            Self::Finishes => finished(a) - finished(b) > FINISHED_TOLERANCE + 1e-9,
+            Self::Finishes => a.finished_share() - b.finished_share() > FINISHED_TOLERANCE + 1e-9,
             Self::KeepsCheckpoints => a.checkpoints_lost() == 0 && b.checkpoints_lost() > 0,
             Self::PartitionSafety => a.is_partition_safe() && !b.is_partition_safe(),
             Self::Time => b.is_slower_than(a),
@@ -299,6 +401,7 @@ mod tests {
             settings: vec![label("LAN")],
             stores: ["a", "b"].map(label).into(),
             samples,
+            ..Map::default()
         }
     }
 
@@ -316,6 +419,14 @@ mod tests {
         let cell = &map.row("LAN", Purpose::Map)[0];
         assert!((cell.slowdown().unwrap() - 0.09).abs() < 1e-9);
         assert_eq!(cell.traffic_share(), Some(0.05));
+    }
+
+    #[test]
+    fn an_interrupted_round_is_not_the_stores_cost() {
+        let repeat = |run: &mut Sample| (shift(run, 300), run.repeated_ns = 300).0;
+        assert_eq!(best_of(repeat), "ab");
+        let map = map(repeat);
+        assert!((map.row("LAN", Purpose::Map)[1].repeated().unwrap() - 0.3).abs() < 1e-9);
     }
 
     #[test]

@@ -1,7 +1,5 @@
-//! Renders the results of `harness map` in Markdown and HTML: the main table of stores by setting, and the
-//! detail tables.
+//! The tables of a simulated map: the main table of stores by setting, and the detail tables.
 
-use maud::{Markup, html};
 use schema::units::{show_bytes, show_ns};
 
 use super::{Cell, Label, Map, Purpose, Sample, rank};
@@ -32,20 +30,18 @@ pub fn show_ns_or_dash(ns: Option<f64>) -> String {
     ns.map_or_else(|| "-".into(), |ns| show_ns(ns as u64))
 }
 
-fn finished(cell: &Cell) -> String {
+pub(super) fn finished(cell: &Cell) -> String {
     format!("{}/{}", cell.finished(), cell.runs.len())
 }
 
-/// Returns the text lines for one store in one setting: runs finished, slowdown, share of traffic, and any
-/// lost checkpoints.
-fn lines(cell: &Cell) -> Vec<String> {
-    let mut lines = vec![finished(cell)];
-    if cell.finished() > 0 {
-        lines.push(format!("{} slower", percent(cell.slowdown())));
-        lines.push(format!("{} of traffic", percent(cell.traffic_share())));
-    }
-    lines.extend((cell.checkpoints_lost() > 0).then(|| format!("{} lost", cell.checkpoints_lost())));
-    lines
+/// Describes one store in one setting: its slowdown and share of traffic, and then anything that went wrong.
+fn summary(cell: &Cell) -> String {
+    let number = |share| percent(share).replace(" %", "");
+    let costs = (cell.finished() > 0)
+        .then(|| format!("{} / {}", number(cell.slowdown()), number(cell.traffic_share())));
+    let failures = (cell.finished() < cell.runs.len()).then(|| format!("{} finish", finished(cell)));
+    let losses = (cell.checkpoints_lost() > 0).then(|| format!("{} lost", cell.checkpoints_lost()));
+    [costs, failures, losses].into_iter().flatten().collect::<Vec<_>>().join("\n")
 }
 
 /// The quantities that are compared between simulated and real runs: the job's duration and its total
@@ -80,59 +76,38 @@ impl Map {
         format!("{}{}", setting.name, if self.is_confirmed(&setting.name) { " †" } else { "" })
     }
 
-    /// Returns, for each store in `setting`, the text lines of its table cell and whether the store is among
-    /// the best.
-    fn cells(&self, setting: &Label) -> Vec<(Vec<String>, bool)> {
-        let cells = self.row(&setting.name, Purpose::Map);
-        let best = rank(&cells).best;
-        cells.iter().map(|cell| (lines(cell), best.iter().any(|other| other.store == cell.store))).collect()
-    }
-
-    fn legend(&self) -> String {
-        format!(
-            "{} Each cell shows the runs that finished, their slowdown relative to a fault-free run without replication, and \
-             the share of all traffic that the store added. Bold is best; several bold cells are a tie. All cells are \
-             simulated. † marks settings in which a shorter job on real processes agreed with its simulation within {}.",
-            self.about,
-            percent(Some(TOLERANCE))
-        )
-    }
-
-    /// Returns the map as a Markdown table with its legend.
-    #[must_use]
-    pub fn markdown(&self) -> String {
-        let names: Vec<&str> = self.stores.iter().map(|store| store.name.as_str()).collect();
-        let mut text = format!("| | {} |\n|---|{}\n", names.join(" | "), "---|".repeat(names.len()));
-        for setting in &self.settings {
-            text += &format!("| {} |", self.row_name(setting));
-            for (lines, is_best) in self.cells(setting) {
-                let (lines, bold) = (lines.join("<br>"), if is_best { "**" } else { "" });
-                text += &format!(" {bold}{lines}{bold} |");
-            }
-            text.push('\n');
+    /// Returns the table of stores by setting.
+    pub(super) fn overview(&self) -> Table {
+        let mut table = Table {
+            title: "Time added / traffic added, in percent".into(),
+            head: [String::new()]
+                .into_iter()
+                .chain(self.stores.iter().map(|store| store.name.clone()))
+                .collect(),
+            note: format!(
+                "{} Time is relative to the same job without a store and without faults, and leaves out the interrupted \
+                 round, which every store repeats; with a worker fewer it can be negative. Traffic is the store's share of \
+                 all bytes. \"Lost\" counts acknowledged checkpoints. Bold is best, or a tie. All cells are simulated; † \
+                 marks settings in which real processes agreed with the simulator within {}.",
+                self.about,
+                percent(Some(TOLERANCE))
+            ),
+            ..Table::default()
+        };
+        for (row, setting) in self.settings.iter().enumerate() {
+            let cells = self.row(&setting.name, Purpose::Map);
+            let best = rank(&cells).best;
+            let columns =
+                cells.iter().zip(1..).filter(|(cell, _)| best.iter().any(|it| it.store == cell.store));
+            table.best.extend(columns.map(|(_, column)| (row, column)));
+            table.rows.push([self.row_name(setting)].into_iter().chain(cells.iter().map(summary)).collect());
         }
-        format!("{text}\n{}\n", self.legend())
-    }
-
-    pub(crate) fn html(&self) -> Markup {
-        html! {
-            div class="scroll" { table class="map" {
-                thead { tr { td {} @for store in &self.stores { th scope="col" title=(store.about) { (store.name) } } } }
-                tbody { @for setting in &self.settings { tr {
-                    th scope="row" title=(setting.about) { (self.row_name(setting)) }
-                    @for (lines, is_best) in self.cells(setting) {
-                        td class=[is_best.then_some("best")] { @for line in lines { div { (line) } } }
-                    }
-                } } }
-            } }
-            p class="note" { (self.legend()) }
-        }
+        table
     }
 
     /// Returns the detail tables of the map: the properties of each store, the costs in each setting, and the
     /// comparison of simulated with real runs.
-    #[must_use]
-    pub fn details(&self) -> Vec<Table> {
+    pub(super) fn detail_tables(&self) -> Vec<Table> {
         let first =
             self.settings.first().map(|setting| self.row(&setting.name, Purpose::Map)).unwrap_or_default();
         let store = |(label, cell): (&Label, &Cell)| {
@@ -149,10 +124,12 @@ impl Map {
             rows: self.stores.iter().zip(&first).map(store).collect(),
             note: "A store that is not safe in a partition ranks first only where the safe ones finish less often or lose checkpoints."
                 .into(),
+            ..Table::default()
         };
         let mut settings: Vec<Table> = self.settings.iter().map(|setting| self.costs(setting)).collect();
         if let Some(table) = settings.first_mut() {
-            table.note += " This table and those for the other settings show means of the finished runs. Byte \
+            table.note += " This table and those for the other settings show means of the finished runs. \
+                \"Repeated\" is the time lost in interrupted rounds. Byte \
                 counts exclude the baseline's traffic, except that of the busiest node, which is its total \
                 replication traffic per run.";
         }
@@ -171,7 +148,7 @@ impl Map {
             let times = times.map(|value| show_ns_or_dash(cell.mean(value)));
             let bytes = bytes.map(|value| show_bytes_or_dash(cell.net(value)));
             let busiest = show_bytes_or_dash(cell.mean(|run| Some(run.busiest_node_bytes)));
-            [cell.store.into(), finished(cell)]
+            [cell.store.into(), finished(cell), percent(cell.repeated())]
                 .into_iter()
                 .chain(times)
                 .chain(bytes)
@@ -181,6 +158,7 @@ impl Map {
         let head = [
             "store",
             "finished",
+            "repeated",
             "detection",
             "recovery",
             "put",
@@ -194,6 +172,7 @@ impl Map {
             head: head.map(String::from).into(),
             rows: self.row(&setting.name, Purpose::Map).iter().map(row).collect(),
             note: setting.about.clone(),
+            ..Table::default()
         }
     }
 
@@ -218,6 +197,7 @@ impl Map {
             rows,
             note: "A shorter job in network namespaces, and its simulation. Ratios are simulated / measured."
                 .into(),
+            ..Table::default()
         })
     }
 }
@@ -229,9 +209,9 @@ mod tests {
 
     #[test]
     fn the_best_cells_are_bold_and_losses_are_shown() {
-        let text = map(|run| run.checkpoints_lost = 1).markdown();
-        let row = "| LAN | **10/10<br>9.0 % slower<br>5.0 % of traffic** | 10/10<br>9.0 % slower<br>5.0 % of traffic<br>10 lost |";
-        assert!(text.contains(row), "{text}");
+        let table = map(|run| (run.checkpoints_lost, run.finished) = (1, run.seed < 9)).overview();
+        assert_eq!(table.rows, [["LAN", "9.0 / 5.0", "8.0 / 5.0\n9/10 finish\n10 lost"]]);
+        assert_eq!(table.best, [(0, 1)]);
     }
 
     #[test]
@@ -241,7 +221,7 @@ mod tests {
             for (purpose, runs) in [(Purpose::Twin, map(|_| ())), (Purpose::Real, map(change))] {
                 all.samples.extend(runs.samples.into_iter().map(|run| Sample { purpose, ..run }));
             }
-            all.markdown().contains("| LAN † |")
+            all.overview().rows[0][0] == "LAN †"
         };
         assert!(is_marked(|run| run.all_bytes = 1100));
         assert!(!is_marked(|run| run.all_bytes = 1300));

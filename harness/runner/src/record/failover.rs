@@ -68,6 +68,8 @@ struct Leadership {
     resumed: Option<u64>,
     /// When this epoch's aggregator last wrote a checkpoint.
     last_put: Option<u64>,
+    /// When this epoch's aggregator started each of its rounds.
+    round_starts: BTreeSet<u64>,
     /// When this epoch's aggregator started to transfer leadership.
     transferring_leadership: Option<u64>,
 }
@@ -107,6 +109,9 @@ impl Failovers {
             }
             NodeEvent::Federated(Event::Serving { epoch, .. }) => {
                 earliest(&mut self.leadership(*epoch).serving)
+            }
+            NodeEvent::Federated(Event::RoundStarted { epoch, .. }) => {
+                self.leadership(*epoch).round_starts.insert(at_ns);
             }
             // Workers also write checkpoints, so count only writes by the epoch's aggregator, which writes
             // the global state.
@@ -182,6 +187,25 @@ impl Failovers {
         };
         let is_false = |it: &&Suspicion| !affected(it.by, it.at_ns) && !affected(it.of.node, it.at_ns);
         self.suspected.iter().filter(is_false).count() as u64
+    }
+
+    /// Returns the time that aggregators had spent on unfinished rounds when a fault cost them their office. Every
+    /// store has to repeat this work. A round is finished once its checkpoint is acknowledged.
+    #[must_use]
+    pub fn repeated_ns(&self) -> u64 {
+        let rows = self.rows(&BTreeMap::new());
+        let deposed = rows.iter().filter(|row| row.hit_aggregator).filter_map(|row| {
+            let epoch = Epoch { counter: row.from_epoch_counter?, node: NodeId(row.from_epoch_node?) };
+            Some((epoch, row.injected_at_ns))
+        });
+        // Several elections can follow one fault, but its round is lost only once.
+        let deposed: BTreeMap<Epoch, u64> = deposed.collect();
+        let lost_ns = |(epoch, fault_ns): (Epoch, u64)| {
+            let leadership = self.leaderships.get(&epoch)?;
+            let start_ns = *leadership.round_starts.range(..=fault_ns).next_back()?;
+            (leadership.last_put <= Some(start_ns)).then_some(fault_ns - start_ns)
+        };
+        deposed.into_iter().filter_map(lost_ns).sum()
     }
 
     /// Returns a row for each change of aggregator after a fault. Leadership transfers are excluded.
@@ -401,6 +425,19 @@ mod tests {
         // A later write shows that the aggregator had survived the first fault.
         observe(&mut failovers, &[(1100, 1, put(epoch(1, 1), 2))]);
         assert_eq!(cause(&failovers), 1200);
+    }
+
+    #[test]
+    fn a_round_is_repeated_from_its_start_to_the_fault_unless_its_checkpoint_was_acknowledged() {
+        let mut failovers = affected();
+        let started = Event::RoundStarted { epoch: epoch(1, 1), round: 9, workers: 3 };
+        observe(&mut failovers, &[(900, 1, NodeEvent::Federated(started))]);
+        assert_eq!(failovers.repeated_ns(), 0, "nobody has taken over");
+        observe(&mut failovers, &failover_events(2600, epoch(2, 2)));
+        observe(&mut failovers, &failover_events(4000, epoch(3, 3)));
+        assert_eq!(failovers.repeated_ns(), 100);
+        observe(&mut failovers, &[(950, 1, put(epoch(1, 1), 9))]);
+        assert_eq!(failovers.repeated_ns(), 0);
     }
 
     #[test]

@@ -77,6 +77,8 @@ pub struct RunSummary {
     pub false_claims: u64,
     /// Largest resident memory that any node reported.
     pub rss_peak_bytes: Option<u64>,
+    /// Disk space that the stores of all nodes occupied at the end. `None` unless they were on this machine's disk.
+    pub disk_bytes: Option<u64>,
     /// Total CPU time that the nodes reported.
     pub cpu_ns: Option<u64>,
     /// Time from the start of the first node until every node was ready.
@@ -203,6 +205,9 @@ pub struct Summary {
     /// Time from the moment when all nodes were ready to the end of the last round.
     #[serde(default)]
     pub job_ns: Option<u64>,
+    /// The part of `job_ns` that went into rounds which a fault of the aggregator interrupted.
+    #[serde(default)]
+    pub repeated_ns: u64,
     /// Number of acknowledged global checkpoints that were lost: the job went on from an older state, or from
     /// the other side of a partition.
     #[serde(default)]

@@ -51,6 +51,7 @@ impl Controller {
         let finished = self.finish().await;
         self.placement.end_all().await;
         self.placement.end_captures();
+        summary.as_mut().disk_bytes = crate::disk::occupied_bytes(&self.trial.plan);
         self.remove_system_data();
         let captured = self.take_captures();
         self.progress.clear();
@@ -83,6 +84,7 @@ impl Controller {
     fn remove_system_data(&self) {
         let Trial { plan, durability, .. } = &self.trial;
         if let (Some(_), Some(disk), Durability::Disk { dir: None }) = (plan.system(), &plan.disk, durability)
+            && !plan.placement.is_remote()
             && let Err(error) = fs::remove_dir_all(&disk.dir)
         {
             self.progress.warn(&format!("cannot delete {}: {error}", disk.dir.display()));

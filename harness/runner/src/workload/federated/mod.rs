@@ -148,6 +148,7 @@ impl Workload for Federated {
                 .started
                 .zip(self.ended)
                 .map(|(began, ended)| nanoseconds(ended.saturating_duration_since(began))),
+            repeated_ns: run.failovers.repeated_ns(),
             checkpoints_lost: self.history.lost(cluster.last.map(|last| last.id)),
             quorum_loss: run.quorum_loss.clone().filter(|_| !cluster.completed),
             ..Summary::default()

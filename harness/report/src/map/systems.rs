@@ -1,0 +1,181 @@
+//! The tables of a map that ran on real processes, such as the comparison with etcd and other systems.
+//!
+//! Settings without faults give the put times, and the last of them also gives bytes, memory and disk space.
+//! Settings with faults give the failover times; those whose names agree up to the first comma share a column.
+
+use schema::stats::difference::may_be_as_good;
+use schema::stats::median;
+use schema::units::{show_bytes, show_ns};
+
+use super::tables::{finished, show_bytes_or_dash};
+use super::{Cell, Label, Map, Purpose, Sample};
+use crate::table::Table;
+
+impl Cell<'_> {
+    /// Returns `value` of each finished run, in ascending order.
+    fn values(&self, value: fn(&Sample) -> Option<u64>) -> Vec<u64> {
+        let mut values: Vec<u64> =
+            self.runs.iter().filter(|run| run.finished).filter_map(|run| value(run)).collect();
+        values.sort_unstable();
+        values
+    }
+
+    fn puts_ns(&self) -> Vec<u64> {
+        self.values(|run| run.put_ns)
+    }
+
+    /// Returns the bytes per round, the memory of the largest host and the disk space of all hosts.
+    fn resources(&self) -> [Option<f64>; 3] {
+        [
+            self.bytes_per_round().map(|mean| mean.value),
+            self.net(|run| run.rss_peak_bytes),
+            self.mean(|run| run.disk_bytes),
+        ]
+    }
+}
+
+fn show_median(values_ns: &[u64]) -> String {
+    median(values_ns).map_or("-".into(), show_ns)
+}
+
+/// Formats the median and the range of sorted times.
+fn show_range(values_ns: &[u64]) -> String {
+    match values_ns {
+        [low, .., high] => format!("{}\n{} to {}", show_median(values_ns), show_ns(*low), show_ns(*high)),
+        _ => show_median(values_ns),
+    }
+}
+
+impl Map {
+    /// Returns the settings without faults, and those with faults.
+    fn settings_by_faults(&self) -> (Vec<&Label>, Vec<&Label>) {
+        let has_faults =
+            |run: &Sample, setting: &Label| run.setting == setting.name && run.faults_injected > 0;
+        self.settings.iter().partition(|setting| !self.samples.iter().any(|run| has_faults(run, setting)))
+    }
+
+    /// Returns the table with a row for each store.
+    pub(super) fn systems_table(&self) -> Table {
+        let (calm, faulty) = self.settings_by_faults();
+        let mut table = Table {
+            title: "Real systems".into(),
+            head: vec![String::new()],
+            rows: self.stores.iter().map(|store| vec![store.name.clone()]).collect(),
+            note: format!(
+                "{} Times are medians; failover lasts from the fault until a new aggregator serves. Bytes sent per \
+                 checkpoint, the largest host's memory (net of the job's own) and the disk space of all hosts are for {}. \
+                 Bold is best.",
+                self.about,
+                calm.last().map_or("no setting", |setting| &setting.name)
+            ),
+            ..Table::default()
+        };
+        let mut add_column = |name: String, values: Vec<Option<u64>>, show: fn(u64) -> String| {
+            let (column, least) = (table.head.len(), values.iter().flatten().min().copied());
+            table.head.push(name);
+            for (row, value) in values.into_iter().enumerate() {
+                table.rows[row].push(value.map_or("-".into(), show));
+                table.best.extend(value.filter(|_| value == least).map(|_| (row, column)));
+            }
+        };
+        for Label { name, .. } in &calm {
+            let puts = self.row(name, Purpose::Real).iter().map(|cell| median(&cell.puts_ns())).collect();
+            add_column(format!("put {name}"), puts, show_ns);
+        }
+        let kind = |setting: &str| setting.split(',').next().unwrap_or_default().to_lowercase();
+        for group in faulty.chunk_by(|a, b| kind(&a.name) == kind(&b.name)) {
+            let of_store = |store: &Label| {
+                let runs = self.samples.iter().filter(|run| run.store == store.name);
+                let runs = runs.filter(|run| group.iter().any(|setting| setting.name == run.setting));
+                median(&runs.filter_map(|run| run.recovery_ns).collect::<Vec<_>>())
+            };
+            add_column(
+                format!("failover, {}", kind(&group[0].name)),
+                self.stores.iter().map(of_store).collect(),
+                show_ns,
+            );
+        }
+        if let Some(largest) = calm.last() {
+            let cells = self.row(&largest.name, Purpose::Real);
+            for (index, name) in ["sent", "memory", "disk"].into_iter().enumerate() {
+                let bytes = cells.iter().map(|cell| cell.resources()[index].map(|bytes| bytes as u64));
+                add_column(name.into(), bytes.collect(), show_bytes);
+            }
+        }
+        table.head.extend(["finished", "lost"].map(String::from));
+        for (row, store) in table.rows.iter_mut().zip(&self.stores) {
+            let runs = self.samples.iter().filter(|run| run.store == store.name).collect();
+            let all = Cell { store: &store.name, runs, pairs: Vec::new() };
+            row.extend([finished(&all), all.checkpoints_lost().to_string()]);
+        }
+        table
+    }
+
+    /// Returns a sentence for each setting without faults, which names the store with the shortest put time. Another
+    /// store may be as good if the ranges of their runs overlap.
+    #[must_use]
+    pub fn findings_on_real_processes(&self) -> Vec<String> {
+        let fastest = |setting: &Label| {
+            let cells = self.row(&setting.name, Purpose::Real);
+            let mut stores: Vec<(&str, Vec<u64>)> =
+                cells.iter().map(|cell| (cell.store, cell.puts_ns())).collect();
+            stores.retain(|(_, puts_ns)| !puts_ns.is_empty());
+            stores.sort_by_key(|(_, puts_ns)| median(puts_ns));
+            let ((store, own_ns), others) = stores.split_first()?;
+            let alike = others.iter().filter(|(_, puts_ns)| puts_ns.first() <= own_ns.last());
+            let alike = may_be_as_good(&alike.map(|(store, _)| *store).collect::<Vec<_>>());
+            Some(format!("{store} has the fastest put at {}{alike}.", setting.name))
+        };
+        self.settings_by_faults().0.into_iter().filter_map(fastest).collect()
+    }
+
+    /// Returns a table of the stores' descriptions, and one for each setting.
+    pub(super) fn systems_details(&self) -> Vec<Table> {
+        let stores = Table {
+            title: "Stores".into(),
+            head: vec!["store".into()],
+            rows: self.stores.iter().map(|store| vec![format!("{}: {}", store.name, store.about)]).collect(),
+            note:
+                "The tables below give the median and the range of the runs' times, and means of their bytes."
+                    .into(),
+            ..Table::default()
+        };
+        let row = |cell: &Cell| {
+            let times =
+                [cell.puts_ns(), cell.values(|run| run.recovery_ns)].map(|values_ns| show_range(&values_ns));
+            let counts = [cell.store.to_owned(), finished(cell), cell.checkpoints_lost().to_string()];
+            counts.into_iter().chain(times).chain(cell.resources().map(show_bytes_or_dash)).collect()
+        };
+        let of_setting = |setting: &Label| Table {
+            title: setting.name.clone(),
+            head: ["store", "finished", "lost", "put", "failover", "sent per round", "memory", "disk"]
+                .map(String::from)
+                .into(),
+            rows: self.row(&setting.name, Purpose::Real).iter().map(row).collect(),
+            note: setting.about.clone(),
+            ..Table::default()
+        };
+        [stores].into_iter().chain(self.settings.iter().map(of_setting)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::map;
+    use super::*;
+
+    #[test]
+    fn whichever_store_is_fastest_is_named_and_failures_and_losses_are_counted() {
+        let mut map =
+            map(|run| (run.checkpoints_lost, run.finished) = (u64::from(run.seed == 1), run.seed > 0));
+        for run in &mut map.samples {
+            run.purpose = Purpose::Real;
+            run.put_ns = Some(if run.store == "b" { 2_000_000 } else { 30_000_000 });
+        }
+        assert_eq!(map.findings_on_real_processes(), ["b has the fastest put at LAN."]);
+        let table = map.systems_table();
+        assert_eq!(table.head, ["", "put LAN", "sent", "memory", "disk", "finished", "lost"]);
+        assert_eq!(table.rows[1][5..], ["9/10", "1"]);
+        assert!(table.best.contains(&(1, 1)) && !table.best.contains(&(0, 1)));
+    }
+}
