@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use roxmltree::Document;
+use schema::results::PROTOCOLS;
 
 use crate::browser::Browser;
 use crate::leaderboard::wait_for;
@@ -250,6 +251,25 @@ fn folders_that_cannot_be_reported_are_refused_by_name() {
 }
 
 #[test]
+fn results_of_another_version_of_the_protocols_are_marked() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    for (protocols, is_marked) in [(PROTOCOLS, false), (PROTOCOLS + 1, true)] {
+        let folder = copy(dir, "traffic", &format!("version{protocols}"), "manifest.json", |text| {
+            text.replace("\"debug_build\"", &format!("\"protocols\": {protocols}, \"debug_build\""))
+        });
+        assert_eq!(harness(dir, &["report", &folder, "--out", "out"]).0, 0);
+        for page in ["out/report.md", "out/index.html"] {
+            assert_eq!(
+                fs::read_to_string(dir.join(page)).unwrap().contains("Outdated: "),
+                is_marked,
+                "{page}"
+            );
+        }
+    }
+}
+
+#[test]
 fn results_are_found_in_subfolders() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
@@ -359,7 +379,7 @@ fn the_readme_shows_what_the_committed_results_say() {
     let dir = tempfile::tempdir().unwrap();
     let copy = dir.path().join("README.md");
     fs::write(&copy, &text).unwrap();
-    let out = dir.path().join("out");
+    let out = dir.path().join("results/report");
     let mut words = vec!["report", "--out", out.to_str().unwrap(), "--splice", copy.to_str().unwrap()];
     words.extend(document.dirs.iter().map(|dir| dir.to_str().unwrap()));
     let (code, _, error) = harness(&workspace(), &words);

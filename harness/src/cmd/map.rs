@@ -191,7 +191,7 @@ impl Results<Run> for Samples {
 /// Returns the best stores in each setting and at each point of a sweep, or the findings on real processes.
 fn summary(map: &Map) -> String {
     if !map.is_simulated() {
-        return terminal::paragraph(&map.findings_on_real_processes().join(" "), terminal::width());
+        return terminal::paragraph(&map.findings_on_real_processes(), terminal::width());
     }
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(["setting", "best"]);

@@ -42,7 +42,7 @@ impl Map {
         if !self.is_simulated() {
             return vec![
                 Part::Table(self.systems_table()),
-                Part::Sentences(self.findings_on_real_processes()),
+                Part::Sentences(vec![self.findings_on_real_processes()]),
             ];
         }
         let mut parts = Vec::new();

@@ -3,13 +3,15 @@
 //! Settings without faults give the put times, and the last of them also gives bytes, memory and disk space.
 //! Settings with faults give the failover times; those whose names agree up to the first comma share a column.
 
-use schema::stats::difference::may_be_as_good;
 use schema::stats::median;
 use schema::units::{show_bytes, show_ns};
 
 use super::tables::{finished, show_bytes_or_dash};
 use super::{Cell, Label, Map, Purpose, Sample};
 use crate::table::Table;
+
+/// Put times that differ by less than this count as equal.
+const TIE_PERCENT: u64 = 5;
 
 impl Cell<'_> {
     /// Returns `value` of each finished run, in ascending order.
@@ -28,7 +30,7 @@ impl Cell<'_> {
     fn resources(&self) -> [Option<f64>; 3] {
         [
             self.bytes_per_round().map(|mean| mean.value),
-            self.net(|run| run.rss_peak_bytes),
+            self.mean(|run| run.rss_peak_bytes),
             self.mean(|run| run.disk_bytes),
         ]
     }
@@ -62,9 +64,9 @@ impl Map {
             head: vec![String::new()],
             rows: self.stores.iter().map(|store| vec![store.name.clone()]).collect(),
             note: format!(
-                "{} Times are medians; failover lasts from the fault until a new aggregator serves. Bytes sent per \
-                 checkpoint, the largest host's memory (net of the job's own) and the disk space of all hosts are for {}. \
-                 Bold is best.",
+                "{} Times are medians. Failover lasts from the fault until a new aggregator serves; a dash means that none \
+                 took over. The bytes sent per checkpoint, the memory of the largest host (including the job's) and the \
+                 disk space of all hosts are for {}. Bold is best.",
                 self.about,
                 calm.last().map_or("no setting", |setting| &setting.name)
             ),
@@ -111,22 +113,29 @@ impl Map {
         table
     }
 
-    /// Returns a sentence for each setting without faults, which names the store with the shortest put time. Another
-    /// store may be as good if the ranges of their runs overlap.
+    /// Returns a sentence that says how often each other store has a faster put than the first one. Settings with
+    /// faults count too, so it also tells of defeats that the main table does not show.
     #[must_use]
-    pub fn findings_on_real_processes(&self) -> Vec<String> {
-        let fastest = |setting: &Label| {
-            let cells = self.row(&setting.name, Purpose::Real);
-            let mut stores: Vec<(&str, Vec<u64>)> =
-                cells.iter().map(|cell| (cell.store, cell.puts_ns())).collect();
-            stores.retain(|(_, puts_ns)| !puts_ns.is_empty());
-            stores.sort_by_key(|(_, puts_ns)| median(puts_ns));
-            let ((store, own_ns), others) = stores.split_first()?;
-            let alike = others.iter().filter(|(_, puts_ns)| puts_ns.first() <= own_ns.last());
-            let alike = may_be_as_good(&alike.map(|(store, _)| *store).collect::<Vec<_>>());
-            Some(format!("{store} has the fastest put at {}{alike}.", setting.name))
+    pub fn findings_on_real_processes(&self) -> String {
+        let Some((first, others)) = self.stores.split_first() else { return String::new() };
+        let puts_ns = |setting: &Label| -> Vec<Option<u64>> {
+            self.row(&setting.name, Purpose::Real).iter().map(|cell| median(&cell.puts_ns())).collect()
         };
-        self.settings_by_faults().0.into_iter().filter_map(fastest).collect()
+        let rows: Vec<Vec<Option<u64>>> = self.settings.iter().map(puts_ns).collect();
+        let wins = others.iter().zip(1..).map(|(other, column)| {
+            let is_faster = |row: &&Vec<Option<u64>>| {
+                row[column].is_some_and(|its_ns| {
+                    row[0].is_none_or(|own_ns| its_ns * 100 < own_ns * (100 - TIE_PERCENT))
+                })
+            };
+            format!("{} in {}", other.name, rows.iter().filter(is_faster).count())
+        });
+        format!(
+            "Of {} settings, these stores have a put that is over {TIE_PERCENT} % faster than that of {}: {}.",
+            rows.len(),
+            first.name,
+            wins.collect::<Vec<_>>().join(", ")
+        )
     }
 
     /// Returns a table of the stores' descriptions, and one for each setting.
@@ -172,7 +181,7 @@ mod tests {
             run.purpose = Purpose::Real;
             run.put_ns = Some(if run.store == "b" { 2_000_000 } else { 30_000_000 });
         }
-        assert_eq!(map.findings_on_real_processes(), ["b has the fastest put at LAN."]);
+        assert!(map.findings_on_real_processes().ends_with("faster than that of a: b in 1."));
         let table = map.systems_table();
         assert_eq!(table.head, ["", "put LAN", "sent", "memory", "disk", "finished", "lost"]);
         assert_eq!(table.rows[1][5..], ["9/10", "1"]);
