@@ -209,6 +209,7 @@ fn parse_errors_name_the_option_and_the_valid_form() {
             "--fault kill@worker,round:0",
             "use round:N (N from 1), random:N (N from 2), voters-changed, time:T, every:T or poisson:T",
         ),
+        ("--member join@poisson:3s", "a membership change cannot repeat"),
         ("--frobnicate", "unexpected argument '--frobnicate'"),
     ] {
         let words: Vec<&str> = ["run"].into_iter().chain(options.split(' ')).collect();

@@ -96,16 +96,28 @@ fn a_sweep_gives_an_answer_and_its_figures() {
     fs::write(dir.path().join("small.toml"), [MAP, SWEEP].concat()).unwrap();
     let printed = harness(dir.path(), &["map", "small.toml", "--only", "nodes", "--out", "out"]);
     assert!(printed.code == 0 && printed.out.contains("Nodes: 15"), "{}{}", printed.out, printed.err);
-    assert_eq!(harness(dir.path(), &["report", "out", "--out", "report"]).code, 0);
-    let page = fs::read_to_string(dir.path().join("report/report.md")).unwrap();
+    let report = || {
+        assert_eq!(harness(dir.path(), &["report", "out", "--out", "report"]).code, 0);
+        fs::read_to_string(dir.path().join("report/report.md")).unwrap()
+    };
+    let page = report();
     assert!(page.contains("for Subset (nodes: 15).") && !page.contains("Outdated"), "{page}");
-    for figure in ["answer", "winners", "sweep-nodes"] {
+    for figure in ["answer", "winners", "sweep-1"] {
         let svg = fs::read_to_string(dir.path().join(format!("report/figures/{figure}.svg"))).unwrap();
         assert!(
             roxmltree::Document::parse(&svg).is_ok() && svg.contains("Subset") && !svg.contains("NaN"),
             "{svg}"
         );
     }
+
+    let manifest = only_folder(&dir.path().join("out")).join("manifest.json");
+    let text = fs::read_to_string(&manifest).unwrap();
+    fs::write(&manifest, text.replace("\"ended_utc\"", "\"ended_utc\": null, \"was\"")).unwrap();
+    assert!(!page.contains("Incomplete: ") && report().contains("Incomplete: "));
+
+    fs::write(dir.path().join("twice.toml"), [MAP, &SWEEP.replace("\"15\"", "\"5\"")].concat()).unwrap();
+    let printed = harness(dir.path(), &["map", "twice.toml"]);
+    assert!(printed.code == 2 && printed.err.contains("already named \"Nodes: 5\""), "{}", printed.err);
 }
 
 /// Reports rely on `PROTOCOLS` to mark outdated results. This test notices a change that should have raised it.

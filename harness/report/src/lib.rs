@@ -122,9 +122,12 @@ impl Report {
             source: source.clone(),
         };
         let outdated = study.maps.iter().filter_map(|(_, source)| outdated(source));
+        let unfinished = study.maps.iter().filter(|(_, source)| source.is_unfinished).map(|(_, source)| {
+            format!("Incomplete: {} lacks some runs. Continue it with `harness map --resume`.", source.folder)
+        });
         Ok(Self {
             lead: MAP_LEAD.into(),
-            warnings: outdated.chain(empty.warnings.clone()).collect(),
+            warnings: outdated.chain(unfinished).chain(empty.warnings.clone()).collect(),
             tables: Vec::new(),
             drawn: Drawn::default(),
             maps: study.maps.iter().map(section).collect(),

@@ -261,6 +261,7 @@ impl Folder {
             setting: self.setting(),
             debug_build,
             is_outdated: self.manifest["program"]["protocols"] != PROTOCOLS,
+            is_unfinished: self.manifest["ended_utc"].is_null(),
         }
     }
 

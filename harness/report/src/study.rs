@@ -215,6 +215,8 @@ pub struct Provenance {
     pub debug_build: bool,
     /// Whether another version of the protocols than this program's was measured.
     pub is_outdated: bool,
+    /// Whether the command that recorded the results has not reached its end.
+    pub is_unfinished: bool,
 }
 
 /// A set of trials that are reported together: those of one experiment, or several single runs.

@@ -205,7 +205,7 @@ pub struct RunArgs {
     /// Add or remove a node while the job runs: join@WHEN or leave@WHO,WHEN. Repeatable; changes are applied
     /// in the order given.
     ///
-    /// WHEN is as for --fault. WHO is aggregator, worker, random or node:ID. A joining node gets the next
+    /// WHEN is as for --fault, but does not repeat. WHO is aggregator, worker, random or node:ID. A joining node gets the next
     /// unused ID and its own training data. An aggregator transfers leadership before it leaves. Requires a
     /// backend with elections. With the backends gossip and backup, enough nodes must remain to replicate a
     /// checkpoint.

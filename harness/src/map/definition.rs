@@ -92,6 +92,7 @@ struct Centre {
     about: String,
     stores: Vec<String>,
     options: Options,
+    #[serde(default)]
     faults: Options,
 }
 
@@ -231,13 +232,10 @@ impl Definition {
             }
             rows.extend(sweep.points.iter().map(|point| (self.centre.setting(sweep, point), swept.clone())));
         }
-        let settings: BTreeSet<&str> = rows.iter().map(|(setting, _)| setting.name.as_str()).collect();
-        let stores: BTreeSet<&str> = self.stores.iter().map(|store| store.name.as_str()).collect();
-        if settings.len() < rows.len() || stores.len() < self.stores.len() || stores.contains(BASELINE) {
-            return Err(Usage(format!(
-                "settings and stores need unique names, and no store may be named {BASELINE}"
-            )));
-        }
+        check_unique("sweep", self.sweeps.iter().map(|sweep| sweep.name.as_str()))?;
+        check_unique("setting", rows.iter().map(|(setting, _)| setting.name.as_str()))?;
+        check_unique("store", self.stores.iter().map(|store| store.name.as_str()).chain([BASELINE]))?;
+        check_unique("store of the sweeps", swept.iter().map(|store| store.name.as_str()))?;
         Ok(rows)
     }
 
@@ -313,6 +311,16 @@ impl Definition {
             }
         }
         options
+    }
+}
+
+fn check_unique<'a>(kind: &str, mut names: impl Iterator<Item = &'a str>) -> Result<(), Usage> {
+    let mut seen = BTreeSet::new();
+    match names.find(|name| !seen.insert(*name)) {
+        Some(name) => {
+            Err(Usage(format!("another {kind} is already named \"{name}\"; choose a different name")))
+        }
+        None => Ok(()),
     }
 }
 

@@ -69,7 +69,9 @@ impl Map {
         }
         if !self.sweeps.is_empty() {
             parts.extend([Part::Heading("Sweeps"), Part::Figure(figures::winners(self, command))]);
-            parts.extend(self.sweeps.iter().map(|sweep| Part::Figure(figures::costs(self, sweep, command))));
+            parts.extend(
+                (0..self.sweeps.len()).map(|index| Part::Figure(figures::costs(self, index, command))),
+            );
         }
         if !self.settings.is_empty() {
             parts.push(Part::Heading("Costs in each setting"));

@@ -141,12 +141,13 @@ pub(super) fn headline(map: &Map, saving: &Sweep, risk: &Sweep, command: &str) -
     }
 }
 
-/// Draws the time and the traffic that each store adds at the points of `sweep`.
-pub(super) fn costs(map: &Map, sweep: &Sweep, command: &str) -> Figure {
+/// Draws the time and the traffic that each store adds at the points of the sweep with this `index`.
+pub(super) fn costs(map: &Map, index: usize, command: &str) -> Figure {
+    let sweep = &map.sweeps[index];
     let (left, right) =
         (panel(map, sweep, Quantity::Time, 0.0), panel(map, sweep, Quantity::Traffic, WIDTH / 2.0));
     Figure {
-        id: format!("sweep-{}", sweep.name.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-")),
+        id: format!("sweep-{}", index + 1),
         title: sweep.name.clone(),
         how: format!("{}: {} {INTERVALS} Only finished jobs count.", sweep.name, sweep.about),
         ..two_panels(&left, &right, command)

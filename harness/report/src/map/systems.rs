@@ -22,6 +22,11 @@ impl Cell<'_> {
         values
     }
 
+    /// Returns whether every run finished without losing a checkpoint.
+    fn is_sound(&self) -> bool {
+        self.finished() == self.runs.len() && self.checkpoints_lost() == 0
+    }
+
     fn puts_ns(&self) -> Vec<u64> {
         self.values(|run| run.put_ns)
     }
@@ -53,7 +58,22 @@ impl Map {
     fn settings_by_faults(&self) -> (Vec<&Label>, Vec<&Label>) {
         let has_faults =
             |run: &Sample, setting: &Label| run.setting == setting.name && run.faults_injected > 0;
-        self.settings.iter().partition(|setting| !self.samples.iter().any(|run| has_faults(run, setting)))
+        let has_run = |setting: &&Label| {
+            self.row(&setting.name, Purpose::Real).iter().any(|cell| !cell.runs.is_empty())
+        };
+        self.settings
+            .iter()
+            .filter(has_run)
+            .partition(|setting| !self.samples.iter().any(|run| has_faults(run, setting)))
+    }
+
+    /// Returns each store's runs in all settings.
+    fn totals(&self) -> Vec<Cell<'_>> {
+        let runs = |store: &str| self.samples.iter().filter(|run| run.store == store).collect();
+        self.stores
+            .iter()
+            .map(|Label { name, .. }| Cell { store: name, runs: runs(name), pairs: Vec::new() })
+            .collect()
     }
 
     /// Returns the table with a row for each store.
@@ -66,18 +86,21 @@ impl Map {
             note: format!(
                 "{} Times are medians. Failover lasts from the fault until a new aggregator serves; a dash means that none \
                  took over. The bytes sent per checkpoint, the memory of the largest host (including the job's) and the \
-                 disk space of all hosts are for {}. Bold is best.",
+                 disk space of all hosts are for {}. Bold is best among the stores that finished every run and lost nothing.",
                 self.about,
                 calm.last().map_or("no setting", |setting| &setting.name)
             ),
             ..Table::default()
         };
+        let totals = self.totals();
         let mut add_column = |name: String, values: Vec<Option<u64>>, show: fn(u64) -> String| {
-            let (column, least) = (table.head.len(), values.iter().flatten().min().copied());
+            let sound = values.iter().zip(&totals).filter(|(_, total)| total.is_sound());
+            let (column, least) = (table.head.len(), sound.filter_map(|(value, _)| *value).min());
             table.head.push(name);
             for (row, value) in values.into_iter().enumerate() {
                 table.rows[row].push(value.map_or("-".into(), show));
-                table.best.extend(value.filter(|_| value == least).map(|_| (row, column)));
+                let is_best = value.is_some() && value == least && totals[row].is_sound();
+                table.best.extend(is_best.then_some((row, column)));
             }
         };
         for Label { name, .. } in &calm {
@@ -105,15 +128,13 @@ impl Map {
             }
         }
         table.head.extend(["finished", "lost"].map(String::from));
-        for (row, store) in table.rows.iter_mut().zip(&self.stores) {
-            let runs = self.samples.iter().filter(|run| run.store == store.name).collect();
-            let all = Cell { store: &store.name, runs, pairs: Vec::new() };
-            row.extend([finished(&all), all.checkpoints_lost().to_string()]);
+        for (row, total) in table.rows.iter_mut().zip(&totals) {
+            row.extend([finished(total), total.checkpoints_lost().to_string()]);
         }
         table
     }
 
-    /// Returns a sentence that says how often each other store has a faster put than the first one. Settings with
+    /// Returns sentences that name the stores which failed or lost checkpoints, and say how often each other store has a faster put than the first one. Settings with
     /// faults count too, so it also tells of defeats that the main table does not show.
     #[must_use]
     pub fn findings_on_real_processes(&self) -> String {
@@ -130,8 +151,13 @@ impl Map {
             };
             format!("{} in {}", other.name, rows.iter().filter(is_faster).count())
         });
+        let unsound = self.totals().into_iter().filter(|total| !total.is_sound()).map(|total| {
+            let (runs, lost) = (finished(&total), total.checkpoints_lost());
+            format!("{} finished {runs} runs, and lost {lost} acknowledged checkpoints. ", total.store)
+        });
         format!(
-            "Of {} settings, these stores have a put that is over {TIE_PERCENT} % faster than that of {}: {}.",
+            "{}Of {} settings, these stores have a put that is over {TIE_PERCENT} % faster than that of {}: {}.",
+            unsound.collect::<String>(),
             rows.len(),
             first.name,
             wins.collect::<Vec<_>>().join(", ")
@@ -161,7 +187,13 @@ impl Map {
                 .map(String::from)
                 .into(),
             rows: self.row(&setting.name, Purpose::Real).iter().map(row).collect(),
-            note: setting.about.clone(),
+            note: self
+                .samples
+                .iter()
+                .filter(|run| run.setting == setting.name && !run.failure.is_empty())
+                .fold(setting.about.clone(), |note, run| {
+                    format!("{note} {} failed with seed {}: {}.", run.store, run.seed, run.failure)
+                }),
             ..Table::default()
         };
         [stores].into_iter().chain(self.settings.iter().map(of_setting)).collect()
@@ -174,17 +206,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whichever_store_is_fastest_is_named_and_failures_and_losses_are_counted() {
-        let mut map =
-            map(|run| (run.checkpoints_lost, run.finished) = (u64::from(run.seed == 1), run.seed > 0));
-        for run in &mut map.samples {
-            run.purpose = Purpose::Real;
-            run.put_ns = Some(if run.store == "b" { 2_000_000 } else { 30_000_000 });
-        }
-        assert!(map.findings_on_real_processes().ends_with("faster than that of a: b in 1."));
-        let table = map.systems_table();
+    fn a_faster_store_is_named_but_is_best_only_if_it_loses_nothing() {
+        let measured = |change: fn(&mut Sample)| {
+            let mut map = map(change);
+            for run in &mut map.samples {
+                run.purpose = Purpose::Real;
+                run.put_ns = Some(if run.store == "b" { 2_000_000 } else { 30_000_000 });
+            }
+            (map.findings_on_real_processes(), map.systems_table())
+        };
+        let (findings, table) = measured(|_| ());
+        assert!(
+            findings.starts_with("Of 1 settings") && findings.ends_with("that of a: b in 1."),
+            "{findings}"
+        );
         assert_eq!(table.head, ["", "put LAN", "sent", "memory", "disk", "finished", "lost"]);
-        assert_eq!(table.rows[1][5..], ["9/10", "1"]);
         assert!(table.best.contains(&(1, 1)) && !table.best.contains(&(0, 1)));
+
+        let (findings, table) =
+            measured(|run| (run.checkpoints_lost, run.finished) = (u64::from(run.seed == 1), run.seed > 0));
+        assert!(findings.starts_with("b finished 9/10 runs, and lost 1 acknowledged"), "{findings}");
+        assert_eq!(table.rows[1][5..], ["9/10", "1"]);
+        assert!(table.best.iter().all(|(row, _)| *row == 0) && table.best.contains(&(0, 1)));
     }
 }

@@ -121,7 +121,7 @@ impl Map {
         let stores = Table {
             title: "Stores".into(),
             head: ["store", "simultaneous losses tolerated", "safe in a partition"].map(String::from).into(),
-            rows: self.stores.iter().zip(&first).map(store).collect(),
+            rows: self.stores.iter().zip(&first).filter(|(_, cell)| !cell.runs.is_empty()).map(store).collect(),
             note: "A store that is not safe in a partition ranks first only where the safe ones finish less often or lose checkpoints."
                 .into(),
             ..Table::default()

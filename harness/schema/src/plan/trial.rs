@@ -207,6 +207,10 @@ impl Trial {
                 let problem = format!("--backend {} has a fixed membership", plan.server());
                 return Err(Usage::option("--member", change, problem, "use for example --backend raft"));
             }
+            if matches!(change.when(), When::Every(_) | When::Poisson(_)) {
+                let remedy = "give --member once for each change, for example with time:T";
+                return Err(Usage::option("--member", change, "a membership change cannot repeat", remedy));
+            }
             self.validate_moment("--member", change, change.when(), change.leaver())?;
             match change {
                 Change::Join { .. } => nodes += 1,
