@@ -3,9 +3,11 @@
 //! The sentences compare the first two stores of the sweeps, which keep equally many copies, and then the first
 //! with the third, which keeps fewer. Every statement is computed, so that it also holds for a map of your own.
 
+use std::collections::BTreeSet;
+
 use schema::units::show_bytes;
 
-use super::{Cell, Criterion, Map, Point, figures};
+use super::{Cell, Criterion, Map, Point, Purpose, figures};
 use crate::draw::Figure;
 use crate::table::Table;
 
@@ -16,6 +18,11 @@ pub(crate) enum Part {
     Sentences(Vec<String>),
     Figure(Figure),
     Table(Table),
+}
+
+/// Turns the name of a column, such as `Raft, 5 voters`, into words for a sentence.
+fn in_prose(cell: &Cell) -> String {
+    cell.store.replacen(", ", " with ", 1)
 }
 
 impl Point<'_> {
@@ -52,11 +59,47 @@ impl Map {
         let cheapest = savings.max_by(|a, b| a.1.total_cmp(&b.1));
         let riskiest = points.iter().max_by(|a, b| a.reliability_gap().total_cmp(&b.reliability_gap()));
         if let Some(((cheapest, _), riskiest)) = cheapest.zip(riskiest) {
-            parts.push(Part::Sentences(vec![equal_copies(&points), fewer_copies(cheapest), risk(riskiest)]));
+            parts.push(Part::Sentences(vec![
+                self.equal_copies(&points),
+                fewer_copies(cheapest),
+                risk(riskiest),
+            ]));
             parts.push(Part::Figure(figures::headline(self, cheapest.sweep, riskiest.sweep, command)));
         }
         parts.extend((!self.settings.is_empty()).then(|| Part::Table(self.overview())));
         parts
+    }
+
+    /// Compares the first two stores of the sweeps, at `points` and in the settings of the table.
+    fn equal_copies(&self, points: &[&Point]) -> String {
+        let stores = [0, 1].map(|store| points[0].cells[store].store);
+        let of_table =
+            self.settings.iter().map(|it| (it.name.to_lowercase(), self.row(&it.name, Purpose::Map)));
+        let rows = of_table.chain(points.iter().map(|point| (point.describe(), point.cells.clone())));
+        let (mut seen, mut wins) = (BTreeSet::new(), [Vec::new(), Vec::new()]);
+        for (name, cells) in rows {
+            let [Some(a), Some(b)] = stores.map(|store| cells.iter().find(|cell| cell.store == store)) else {
+                continue;
+            };
+            // Several sweeps pass through the centre, which must count only once.
+            let results: Vec<_> =
+                a.runs.iter().chain(&b.runs).map(|run| (run.job_ns, run.all_bytes)).collect();
+            if a.finished() + b.finished() > 0 && seen.insert(results) {
+                wins[0].extend(beats(a, b).then(|| name.clone()));
+                wins[1].extend(beats(b, a).then_some(name));
+            }
+        }
+        let exceptions = stores.iter().zip(&wins).filter(|(_, won)| !won.is_empty());
+        let exceptions =
+            exceptions.map(|(store, won)| format!("; {store} wins {} ({})", won.len(), won.join(", ")));
+        format!(
+            "With equally many copies of a checkpoint, {} and {} tie in {} of {} simulated settings{}.",
+            stores[0],
+            stores[1],
+            seen.len() - wins[0].len() - wins[1].len(),
+            seen.len(),
+            exceptions.collect::<String>()
+        )
     }
 
     /// Returns the figures and tables behind the main result.
@@ -87,28 +130,6 @@ fn beats(a: &Cell, b: &Cell) -> bool {
     Criterion::ALL.into_iter().find(decides).is_some_and(|criterion| criterion.prefers(a, b))
 }
 
-fn equal_copies(points: &[&Point]) -> String {
-    let name = |store: usize| points[0].cells[store].store;
-    let wins = |own: usize| -> Vec<String> {
-        let won = points.iter().filter(|point| beats(&point.cells[own], &point.cells[1 - own]));
-        won.map(|point| point.describe()).collect()
-    };
-    let wins = [wins(0), wins(1)];
-    let exceptions =
-        wins.iter().enumerate().filter(|(_, won)| !won.is_empty()).map(|(store, won)| match won.len() {
-            1 | 2 => format!("; {} wins at {}", name(store), won.join(" and at ")),
-            count => format!("; {} wins {count}", name(store)),
-        });
-    format!(
-        "With equally many copies of a checkpoint, {} and {} tie in {} of {} simulated settings{}.",
-        name(0),
-        name(1),
-        points.len() - wins[0].len() - wins[1].len(),
-        points.len(),
-        exceptions.collect::<String>()
-    )
-}
-
 fn fewer_copies(point: &Point) -> String {
     let bytes =
         |store: usize| show_bytes(point.cells[store].bytes_per_round().map_or(0, |mean| mean.value as u64));
@@ -116,9 +137,9 @@ fn fewer_copies(point: &Point) -> String {
         "The number of copies changes the traffic by a factor of up to {:.0}: {} per round for {}, against {} for {} ({}).",
         point.traffic_ratio(2).unwrap_or(1.0),
         bytes(0),
-        point.cells[0].store,
+        in_prose(&point.cells[0]),
         bytes(2),
-        point.cells[2].store,
+        in_prose(&point.cells[2]),
         point.describe()
     )
 }
@@ -126,15 +147,19 @@ fn fewer_copies(point: &Point) -> String {
 fn risk(point: &Point) -> String {
     let (all, few) = (&point.cells[0], &point.cells[2]);
     if !Criterion::Finishes.prefers(all, few) {
-        return format!("In no setting does {} finish clearly more jobs than {}.", all.store, few.store);
+        return format!(
+            "In no setting does {} finish clearly more jobs than {}.",
+            in_prose(all),
+            in_prose(few)
+        );
     }
     format!(
-        "But fewer copies survive fewer failures: {} of {} jobs finish with {}, against {} with {} ({}).",
+        "But fewer copies survive fewer failures: {} finishes {} of {} jobs where {} finishes {} ({}).",
+        in_prose(all),
         all.finished(),
         all.runs.len(),
-        all.store,
+        in_prose(few),
         few.finished(),
-        few.store,
         point.describe()
     )
 }
@@ -166,7 +191,7 @@ mod tests {
     #[test]
     fn the_sentences_follow_the_samples() {
         let alike = sentences(|_| ());
-        assert!(alike.contains("a and b tie in 2 of 2 simulated settings."), "{alike}");
+        assert!(alike.contains("a and b tie in 1 of 1 simulated settings."), "{alike}");
         assert!(alike.contains("In no setting does a finish clearly more jobs than few."), "{alike}");
         let different = sentences(|run| match (run.setting.as_str(), run.store.as_str()) {
             ("Nodes: 5", "a") => run.job_ns = Some(5000),
@@ -174,9 +199,9 @@ mod tests {
             _ => {}
         });
         for expected in [
-            "tie in 1 of 2 simulated settings; b wins at nodes: 5.",
+            "tie in 1 of 2 simulated settings; b wins 1 (nodes: 5).",
             "a factor of up to 10: 50 B per round for a, against 5 B for few (nodes: 50).",
-            "10 of 10 jobs finish with a, against 4 with few (nodes: 50).",
+            "a finishes 10 of 10 jobs where few finishes 4 (nodes: 50).",
         ] {
             assert!(different.contains(expected), "{different}");
         }

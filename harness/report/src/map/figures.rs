@@ -135,8 +135,8 @@ pub(super) fn headline(map: &Map, saving: &Sweep, risk: &Sweep, command: &str) -
         (panel(map, saving, Quantity::Traffic, 0.0), panel(map, risk, Quantity::Finished, WIDTH / 2.0));
     Figure {
         id: "answer".into(),
-        title: "What copies cost, and what they buy".into(),
-        how: format!("Simulated: {} {}: {}", map.centre.about, risk.name, risk.about),
+        title: "Traffic and reliability, by the number of copies".into(),
+        how: format!("{} On the right: {}", map.centre.about, risk.about),
         ..two_panels(&left, &right, command)
     }
 }

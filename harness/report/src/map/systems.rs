@@ -105,7 +105,7 @@ impl Map {
         };
         for Label { name, .. } in &calm {
             let puts = self.row(name, Purpose::Real).iter().map(|cell| median(&cell.puts_ns())).collect();
-            add_column(format!("put {name}"), puts, show_ns);
+            add_column(format!("put\n{name}"), puts, show_ns);
         }
         let kind = |setting: &str| setting.split(',').next().unwrap_or_default().to_lowercase();
         for group in faulty.chunk_by(|a, b| kind(&a.name) == kind(&b.name)) {
@@ -115,7 +115,7 @@ impl Map {
                 median(&runs.filter_map(|run| run.recovery_ns).collect::<Vec<_>>())
             };
             add_column(
-                format!("failover, {}", kind(&group[0].name)),
+                format!("failover\n{}", kind(&group[0].name)),
                 self.stores.iter().map(of_store).collect(),
                 show_ns,
             );
@@ -220,7 +220,7 @@ mod tests {
             findings.starts_with("Of 1 settings") && findings.ends_with("that of a: b in 1."),
             "{findings}"
         );
-        assert_eq!(table.head, ["", "put LAN", "sent", "memory", "disk", "finished", "lost"]);
+        assert_eq!(table.head, ["", "put\nLAN", "sent", "memory", "disk", "finished", "lost"]);
         assert!(table.best.contains(&(1, 1)) && !table.best.contains(&(0, 1)));
 
         let (findings, table) =

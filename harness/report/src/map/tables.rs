@@ -82,7 +82,7 @@ impl Map {
             title: "Time added / traffic added, in percent".into(),
             head: [String::new()]
                 .into_iter()
-                .chain(self.stores.iter().map(|store| store.name.clone()))
+                .chain(self.stores.iter().map(|store| store.name.replacen(", ", ",\n", 1)))
                 .collect(),
             note: format!(
                 "{} Time is relative to the same job without a store and without faults, and leaves out the interrupted \

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use replication::{Epoch, NodeId, StoreEvent};
+use replication::{Epoch, NodeId, Phase, StoreEvent};
 use runtime::control::NodeEvent;
 use schema::rows::{Failover, STAGES};
 use serde::{Deserialize, Serialize};
@@ -68,8 +68,10 @@ struct Leadership {
     resumed: Option<u64>,
     /// When this epoch's aggregator last wrote a checkpoint.
     last_put: Option<u64>,
-    /// When this epoch's aggregator started each of its rounds.
-    round_starts: BTreeSet<u64>,
+    /// When this epoch's aggregator first started each round, by the round's number.
+    round_starts: BTreeMap<u64, u64>,
+    /// When the averaged model of each of these rounds was acknowledged.
+    round_ends: BTreeMap<u64, u64>,
     /// When this epoch's aggregator started to transfer leadership.
     transferring_leadership: Option<u64>,
 }
@@ -110,8 +112,8 @@ impl Failovers {
             NodeEvent::Federated(Event::Serving { epoch, .. }) => {
                 earliest(&mut self.leadership(*epoch).serving)
             }
-            NodeEvent::Federated(Event::RoundStarted { epoch, .. }) => {
-                self.leadership(*epoch).round_starts.insert(at_ns);
+            NodeEvent::Federated(Event::RoundStarted { epoch, round, .. }) => {
+                self.leadership(*epoch).round_starts.entry(*round).or_insert(at_ns);
             }
             // Workers also write checkpoints, so count only writes by the epoch's aggregator, which writes
             // the global state.
@@ -119,6 +121,9 @@ impl Failovers {
                 let leadership = self.leadership(id.epoch);
                 earliest(&mut leadership.resumed);
                 leadership.last_put = leadership.last_put.max(Some(at_ns));
+                if id.phase == Phase::AggregateFit {
+                    leadership.round_ends.insert(id.round, at_ns);
+                }
             }
             NodeEvent::Federated(Event::TransferringLeadership { epoch, .. }) => {
                 self.leadership(*epoch).transferring_leadership = Some(at_ns);
@@ -189,8 +194,8 @@ impl Failovers {
         self.suspected.iter().filter(is_false).count() as u64
     }
 
-    /// Returns the time that aggregators had spent on unfinished rounds when a fault cost them their office. Every
-    /// store has to repeat this work. A round is finished once its checkpoint is acknowledged.
+    /// Returns the time spent on work that was done twice, because a fault of the aggregator interrupted a round.
+    /// That is the shorter of the round's two attempts: the second one is short if the workers had finished training.
     #[must_use]
     pub fn repeated_ns(&self) -> u64 {
         let rows = self.rows(&BTreeMap::new());
@@ -202,8 +207,12 @@ impl Failovers {
         let deposed: BTreeMap<Epoch, u64> = deposed.collect();
         let lost_ns = |(epoch, fault_ns): (Epoch, u64)| {
             let leadership = self.leaderships.get(&epoch)?;
-            let start_ns = *leadership.round_starts.range(..=fault_ns).next_back()?;
-            (leadership.last_put <= Some(start_ns)).then_some(fault_ns - start_ns)
+            let (round, start_ns) = leadership.round_starts.iter().rfind(|(_, at_ns)| **at_ns <= fault_ns)?;
+            let mut successors = self.leaderships.range(epoch..).skip(1).map(|(_, successor)| successor);
+            let (retry, retry_ns) = successors.find_map(|it| Some((it, it.round_starts.get(round)?)))?;
+            let second_ns =
+                retry.round_ends.get(round).map_or(u64::MAX, |end_ns| end_ns.saturating_sub(*retry_ns));
+            Some(second_ns.min(fault_ns - start_ns))
         };
         deposed.into_iter().filter_map(lost_ns).sum()
     }
@@ -428,16 +437,18 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_repeated_from_its_start_to_the_fault_unless_its_checkpoint_was_acknowledged() {
-        let mut failovers = affected();
-        let started = Event::RoundStarted { epoch: epoch(1, 1), round: 9, workers: 3 };
-        observe(&mut failovers, &[(900, 1, NodeEvent::Federated(started))]);
-        assert_eq!(failovers.repeated_ns(), 0, "nobody has taken over");
-        observe(&mut failovers, &failover_events(2600, epoch(2, 2)));
-        observe(&mut failovers, &failover_events(4000, epoch(3, 3)));
-        assert_eq!(failovers.repeated_ns(), 100);
-        observe(&mut failovers, &[(950, 1, put(epoch(1, 1), 9))]);
-        assert_eq!(failovers.repeated_ns(), 0);
+    fn the_shorter_attempt_at_an_interrupted_round_counts_as_repeated() {
+        let started = |epoch, round| NodeEvent::Federated(Event::RoundStarted { epoch, round, workers: 3 });
+        let repeated_ns = |next_round: u64, takes_ns: u64| {
+            // The fault strikes at 1000 ns.
+            let mut failovers = affected();
+            observe(&mut failovers, &[(900, 1, started(epoch(1, 1), 9))]);
+            observe(&mut failovers, &failover_events(2600, epoch(2, 2)));
+            let end = (5000 + takes_ns, 2, put(epoch(2, 2), next_round));
+            observe(&mut failovers, &[(5000, 2, started(epoch(2, 2), next_round)), end]);
+            failovers.repeated_ns()
+        };
+        assert_eq!([repeated_ns(9, 700), repeated_ns(9, 30), repeated_ns(10, 700)], [100, 30, 0]);
     }
 
     #[test]

@@ -205,7 +205,7 @@ pub struct Summary {
     /// Time from the moment when all nodes were ready to the end of the last round.
     #[serde(default)]
     pub job_ns: Option<u64>,
-    /// The part of `job_ns` that went into rounds which a fault of the aggregator interrupted.
+    /// The part of `job_ns` for work that was done twice, because a fault of the aggregator interrupted a round.
     #[serde(default)]
     pub repeated_ns: u64,
     /// Number of acknowledged global checkpoints that were lost: the job went on from an older state, or from
