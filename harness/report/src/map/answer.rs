@@ -1,6 +1,7 @@
 //! The front page of a report: what a map shows, in three sentences, one figure and a table, and then its details.
 //!
-//! The sentences compare the first two stores of the sweeps, which keep equally many copies, and then the first
+//! The sentences compare the first two stores of the sweeps, which keep equally many copies and detect failures
+//! equally fast, and then the first
 //! with the third, which keeps fewer. Every statement is computed, so that it also holds for a map of your own.
 
 use std::collections::BTreeSet;
@@ -18,6 +19,39 @@ pub(crate) enum Part {
     Sentences(Vec<String>),
     Figure(Figure),
     Table(Table),
+}
+
+/// How two stores compare over all settings in which one of them finishes.
+struct Duel<'a> {
+    stores: [&'a str; 2],
+    settings: usize,
+    /// For each store, the settings in which it beats the other.
+    wins: [Vec<String>; 2],
+}
+
+impl Duel<'_> {
+    fn score(&self) -> String {
+        let Self { stores: [first, second], settings, wins } = self;
+        let [first_wins, second_wins] = wins.each_ref().map(Vec::len);
+        format!(
+            "With equally many copies and equally fast failure detection, {first} and {second} tie in {} of {settings} \
+             simulated settings; {first} wins {first_wins}, and {second} {second_wins}.",
+            settings - first_wins - second_wins
+        )
+    }
+
+    fn exceptions(&self) -> Vec<String> {
+        let sides = [0, 1].into_iter().filter(|side| !self.wins[*side].is_empty());
+        let sentence = |side: usize| {
+            format!(
+                "{} beats {} in these settings: {}.",
+                self.stores[side],
+                self.stores[1 - side],
+                self.wins[side].join("; ")
+            )
+        };
+        sides.map(sentence).collect()
+    }
 }
 
 /// Turns the name of a column, such as `Raft, 5 voters`, into words for a sentence.
@@ -53,26 +87,32 @@ impl Map {
             ];
         }
         let mut parts = Vec::new();
-        let points: Vec<Point> = self.sweeps.iter().flat_map(|sweep| self.points(sweep)).collect();
-        let points: Vec<&Point> = points.iter().filter(|point| point.cells.len() >= 3).collect();
-        let savings = points.iter().filter_map(|point| Some((*point, point.traffic_ratio(2)?)));
+        let points = self.comparable_points();
+        let savings = points.iter().filter_map(|point| Some((point, point.traffic_ratio(2)?)));
         let cheapest = savings.max_by(|a, b| a.1.total_cmp(&b.1));
         let riskiest = points.iter().max_by(|a, b| a.reliability_gap().total_cmp(&b.reliability_gap()));
-        if let Some(((cheapest, _), riskiest)) = cheapest.zip(riskiest) {
-            parts.push(Part::Sentences(vec![
-                self.equal_copies(&points),
-                fewer_copies(cheapest),
-                risk(riskiest),
-            ]));
+        if let (Some(duel), Some((cheapest, _)), Some(riskiest)) = (self.duel(), cheapest, riskiest) {
+            parts.push(Part::Sentences(vec![duel.score(), fewer_copies(cheapest), risk(riskiest)]));
             parts.push(Part::Figure(figures::headline(self, cheapest.sweep, riskiest.sweep, command)));
         }
         parts.extend((!self.settings.is_empty()).then(|| Part::Table(self.overview())));
         parts
     }
 
-    /// Compares the first two stores of the sweeps, at `points` and in the settings of the table.
-    fn equal_copies(&self, points: &[&Point]) -> String {
-        let stores = [0, 1].map(|store| points[0].cells[store].store);
+    /// Returns the points of all sweeps, if these have the three stores that the answer compares.
+    fn comparable_points(&self) -> Vec<Point<'_>> {
+        self.sweeps
+            .iter()
+            .flat_map(|sweep| self.points(sweep))
+            .filter(|point| point.cells.len() >= 3)
+            .collect()
+    }
+
+    /// Compares the first two stores of the sweeps, at their points and in the settings of the table.
+    fn duel(&self) -> Option<Duel<'_>> {
+        let points = self.comparable_points();
+        let first = points.first()?;
+        let stores = [0, 1].map(|store| first.cells[store].store);
         let of_table =
             self.settings.iter().map(|it| (it.name.to_lowercase(), self.row(&it.name, Purpose::Map)));
         let rows = of_table.chain(points.iter().map(|point| (point.describe(), point.cells.clone())));
@@ -89,17 +129,7 @@ impl Map {
                 wins[1].extend(beats(b, a).then_some(name));
             }
         }
-        let exceptions = stores.iter().zip(&wins).filter(|(_, won)| !won.is_empty());
-        let exceptions =
-            exceptions.map(|(store, won)| format!("; {store} wins {} ({})", won.len(), won.join(", ")));
-        format!(
-            "With equally many copies of a checkpoint, {} and {} tie in {} of {} simulated settings{}.",
-            stores[0],
-            stores[1],
-            seen.len() - wins[0].len() - wins[1].len(),
-            seen.len(),
-            exceptions.collect::<String>()
-        )
+        Some(Duel { stores, settings: seen.len(), wins })
     }
 
     /// Returns the figures and tables behind the main result.
@@ -111,7 +141,9 @@ impl Map {
             return parts;
         }
         if !self.sweeps.is_empty() {
-            parts.extend([Part::Heading("Sweeps"), Part::Figure(figures::winners(self, command))]);
+            parts.push(Part::Heading("Sweeps"));
+            parts.extend(self.duel().map(|duel| Part::Sentences(duel.exceptions())));
+            parts.push(Part::Figure(figures::winners(self, command)));
             parts.extend(
                 (0..self.sweeps.len()).map(|index| Part::Figure(figures::costs(self, index, command))),
             );
@@ -184,14 +216,16 @@ mod tests {
         map.centre = Centre { about: String::new(), stores: ["a", "b", "few"].map(String::from).into() };
         map.sweeps =
             vec![Sweep { name: "Nodes".into(), about: String::new(), points: vec!["5".into(), "50".into()] }];
-        let Part::Sentences(sentences) = map.answer("").remove(0) else { panic!("sentences come first") };
-        sentences.join(" ")
+        let parts = map.answer("").into_iter().chain(map.details(""));
+        let sentences =
+            parts.filter_map(|part| if let Part::Sentences(words) = part { Some(words) } else { None });
+        sentences.flatten().collect::<Vec<_>>().join(" ")
     }
 
     #[test]
     fn the_sentences_follow_the_samples() {
         let alike = sentences(|_| ());
-        assert!(alike.contains("a and b tie in 1 of 1 simulated settings."), "{alike}");
+        assert!(alike.contains("a and b tie in 1 of 1 simulated settings; a wins 0, and b 0."), "{alike}");
         assert!(alike.contains("In no setting does a finish clearly more jobs than few."), "{alike}");
         let different = sentences(|run| match (run.setting.as_str(), run.store.as_str()) {
             ("Nodes: 5", "a") => run.job_ns = Some(5000),
@@ -199,7 +233,8 @@ mod tests {
             _ => {}
         });
         for expected in [
-            "tie in 1 of 2 simulated settings; b wins 1 (nodes: 5).",
+            "tie in 1 of 2 simulated settings; a wins 0, and b 1.",
+            "b beats a in these settings: nodes: 5.",
             "a factor of up to 10: 50 B per round for a, against 5 B for few (nodes: 50).",
             "a finishes 10 of 10 jobs where few finishes 4 (nodes: 50).",
         ] {

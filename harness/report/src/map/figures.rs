@@ -136,7 +136,7 @@ pub(super) fn headline(map: &Map, saving: &Sweep, risk: &Sweep, command: &str) -
     Figure {
         id: "answer".into(),
         title: "Traffic and reliability, by the number of copies".into(),
-        how: format!("{} On the right: {}", map.centre.about, risk.about),
+        how: format!("{} {}: {}", map.centre.about, risk.name, risk.about),
         ..two_panels(&left, &right, command)
     }
 }
@@ -175,7 +175,8 @@ pub(super) fn winners(map: &Map, command: &str) -> Figure {
                     @let is_best = best.iter().any(|it| it.store == cell.store);
                     @let rank = is_best.then(|| if best.len() == 1 { "best" } else { "tie" }.to_owned());
                     @let failures = (cell.finished() < cell.runs.len()).then(|| format!("{} finish", finished(cell)));
-                    @let words = [rank, failures].into_iter().flatten().collect::<Vec<_>>().join(", ");
+                    @let losses = (cell.checkpoints_lost() > 0).then(|| format!("{} lost", cell.checkpoints_lost()));
+                    @let words = [rank, failures, losses].into_iter().flatten().collect::<Vec<_>>().join(", ");
                     @if is_best { (bar(area, &format!("sample f-{}", COLOURS[row % COLOURS.len()]), cell.store)) }
                     (text(x + width / 2.0, area.y + 12.0, "middle", if is_best { "label" } else { "tick" }, &words))
                 }
@@ -188,7 +189,7 @@ pub(super) fn winners(map: &Map, command: &str) -> Figure {
         caption: String::new(),
         how: format!(
             "Each sweep changes one property of this job: {} Stores are ranked by the jobs that they finish, then by lost \
-             checkpoints, then by time, and then by traffic.",
+             checkpoints, then by time, and then by traffic. \"Lost\" counts acknowledged checkpoints.",
             map.centre.about
         ),
         command: command.into(),

@@ -143,24 +143,25 @@ impl Map {
             self.row(&setting.name, Purpose::Real).iter().map(|cell| median(&cell.puts_ns())).collect()
         };
         let rows: Vec<Vec<Option<u64>>> = self.settings.iter().map(puts_ns).collect();
-        let wins = others.iter().zip(1..).map(|(other, column)| {
+        let wins = others.iter().zip(1..).filter_map(|(other, column)| {
             let is_faster = |row: &&Vec<Option<u64>>| {
                 row[column].is_some_and(|its_ns| {
                     row[0].is_none_or(|own_ns| its_ns * 100 < own_ns * (100 - TIE_PERCENT))
                 })
             };
-            format!("{} in {}", other.name, rows.iter().filter(is_faster).count())
+            let count = rows.iter().filter(is_faster).count();
+            (count > 0).then(|| format!("{} in {count}", other.name))
         });
+        let wins = wins.reduce(|list, next| format!("{list}, {next}")).unwrap_or("no other store".into());
         let unsound = self.totals().into_iter().filter(|total| !total.is_sound()).map(|total| {
             let (runs, lost) = (finished(&total), total.checkpoints_lost());
             format!("{} finished {runs} runs, and lost {lost} acknowledged checkpoints. ", total.store)
         });
         format!(
-            "{}Of {} settings, these stores have a put that is over {TIE_PERCENT} % faster than that of {}: {}.",
+            "{}Over all {} settings, {} loses in put time, by more than {TIE_PERCENT} %, to {wins}.",
             unsound.collect::<String>(),
             rows.len(),
-            first.name,
-            wins.collect::<Vec<_>>().join(", ")
+            first.name
         )
     }
 
@@ -217,7 +218,7 @@ mod tests {
         };
         let (findings, table) = measured(|_| ());
         assert!(
-            findings.starts_with("Of 1 settings") && findings.ends_with("that of a: b in 1."),
+            findings.starts_with("Over all 1 settings, a loses") && findings.ends_with("to b in 1."),
             "{findings}"
         );
         assert_eq!(table.head, ["", "put\nLAN", "sent", "memory", "disk", "finished", "lost"]);
