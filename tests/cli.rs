@@ -209,6 +209,8 @@ fn parse_errors_name_the_option_and_the_valid_form() {
             "--fault kill@worker,round:0",
             "use round:N (N from 1), random:N (N from 2), voters-changed, time:T, every:T or poisson:T",
         ),
+        ("--fault partition@worker,poisson:3s", "a repeated fault must end"),
+        ("--fault restart@worker,poisson:3s", "repeated faults would use up the ids"),
         ("--member join@poisson:3s", "a membership change cannot repeat"),
         ("--frobnicate", "unexpected argument '--frobnicate'"),
     ] {

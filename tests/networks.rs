@@ -346,6 +346,11 @@ fn a_swarm_with_more_receivers_than_chunks_sends_each_of_them_one_copy() {
 }
 
 #[test]
+fn a_baseline_simulates_models_that_are_too_large_for_one_message() {
+    finished("--backend none --nodes 2 --rounds 1 --parameter-bytes 300MB");
+}
+
+#[test]
 fn real_processes_refuse_what_they_cannot_emulate() {
     for (option, value) in [("--topology", "mesh"), ("--link", "cellular")] {
         let error = refused_in_a_line(&["run", "--placement", "netns", option, value]);

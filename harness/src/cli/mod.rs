@@ -91,10 +91,10 @@ pub enum Command {
     /// whether the job finishes, then by whether checkpoints can be lost, then by the job's duration, and
     /// last by traffic. Usually takes about 15 s for ten nodes.
     Advise(AdviseArgs),
-    /// Compare all stores in nine scenarios, as in the README's table.
+    /// Compare all stores in many settings, as in the README.
     ///
-    /// A scenario (also called a setting) is a network and its faults, such as Wi-Fi with a crash of the
-    /// aggregator. Each store is simulated in each scenario with 20 seeds. Some scenarios also run on real
+    /// A setting is a network and its faults, such as Wi-Fi with a crash of the aggregator. Sweeps vary the
+    /// job's size, links and failures. Each store is simulated with 10 seeds. Some settings also run on real
     /// processes in network namespaces, to check the simulator's accuracy. Takes about half an hour on two
     /// cores.
     Map(MapArgs),

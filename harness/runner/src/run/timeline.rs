@@ -161,9 +161,12 @@ impl Timeline {
         newcomers: &[NodeId],
         seed: u64,
     ) -> Self {
-        let repeats = |fault: &Fault| matches!(fault.when, When::Every(_) | When::Poisson(_));
-        let repeated = faults.iter().copied().filter(repeats).map(|fault| Repeated { fault, due_ns: None });
-        let once = faults.iter().copied().filter(|fault| !repeats(fault));
+        let repeated = faults
+            .iter()
+            .copied()
+            .filter(|fault| fault.when.repeats())
+            .map(|fault| Repeated { fault, due_ns: None });
+        let once = faults.iter().copied().filter(|fault| !fault.when.repeats());
         let lanes =
             [Lane::new(once.map(Planned::Fault)), Lane::new(changes.iter().copied().map(Planned::Change))];
         Self {

@@ -319,6 +319,14 @@ impl FromStr for Who {
     }
 }
 
+impl When {
+    /// Returns whether this trigger fires more than once.
+    #[must_use]
+    pub const fn repeats(self) -> bool {
+        matches!(self, Self::Every(_) | Self::Poisson(_))
+    }
+}
+
 impl FromStr for When {
     type Err = String;
 

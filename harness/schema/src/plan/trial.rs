@@ -34,9 +34,9 @@ impl Trial {
         self.validate_hosts()?;
         self.validate_simulated()?;
         for fault in &self.faults {
+            let ends = fault.duration_ns() > 0 || matches!(fault.kind, Kind::Kill | Kind::PowerOff);
             if let When::Every(every_ns) = fault.when
-                && (fault.duration_ns() == 0 && !matches!(fault.kind, Kind::Kill | Kind::PowerOff)
-                    || fault.duration_ns() >= every_ns)
+                && (!ends || fault.duration_ns() >= every_ns)
             {
                 let problem = "a repeated fault must end before its next injection";
                 return Err(Usage::option(
@@ -46,7 +46,6 @@ impl Trial {
                     "give it a shorter for:T, or a longer every:T",
                 ));
             }
-            let ends = fault.duration_ns() > 0 || matches!(fault.kind, Kind::Kill | Kind::PowerOff);
             if matches!(fault.when, When::Poisson(_)) && !ends {
                 return Err(Usage::option("--fault", fault, "a repeated fault must end", "add for:T"));
             }
@@ -157,7 +156,7 @@ impl Trial {
             );
             return Err(Usage::option("--fault", fault, problem, remedy));
         }
-        if matches!(fault.when, When::Every(_) | When::Poisson(_)) {
+        if fault.when.repeats() {
             let problem =
                 "a node without a disk rejoins under a new id, and repeated faults would use up the ids";
             return Err(Usage::option("--fault", fault, problem, remedy));
@@ -207,7 +206,7 @@ impl Trial {
                 let problem = format!("--backend {} has a fixed membership", plan.server());
                 return Err(Usage::option("--member", change, problem, "use for example --backend raft"));
             }
-            if matches!(change.when(), When::Every(_) | When::Poisson(_)) {
+            if change.when().repeats() {
                 let remedy = "give --member once for each change, for example with time:T";
                 return Err(Usage::option("--member", change, "a membership change cannot repeat", remedy));
             }
