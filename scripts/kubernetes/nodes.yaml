@@ -25,7 +25,7 @@ spec:
             matchLabels: {app: harness}
       containers:
         - name: node
-          # Built from docker/Dockerfile.
+          # Built from scripts/docker/Dockerfile.
           image: harness
           imagePullPolicy: IfNotPresent
           command: [sleep, infinity]

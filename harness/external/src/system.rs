@@ -20,13 +20,13 @@ macro_rules! built_in {
         /// The names of the systems whose adapters are part of this program.
         pub const BUILT_IN: &[&str] = &[$($name),*];
         const FILES: &[(&str, &str)] = &[$((
-            include_str!(concat!("../../../entrants/", $name, "/store.toml")),
-            include_str!(concat!("../../../entrants/", $name, "/adapter.py")),
+            include_str!(concat!("../entrants/", $name, "/store.toml")),
+            include_str!(concat!("../entrants/", $name, "/adapter.py")),
         )),*];
     };
 }
 built_in!("etcd", "nats", "valkey", "s3");
-const SHARED_MODULE: &str = include_str!("../../../entrants/protocol.py");
+const SHARED_MODULE: &str = include_str!("../entrants/protocol.py");
 
 /// A system cannot be used. The message ends with the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

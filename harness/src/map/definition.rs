@@ -15,7 +15,7 @@ use super::run::Run;
 use crate::cli::options::{Level, Options};
 
 /// The built-in definition, which produces the comparison table in the README.
-pub const BUILT_IN: &str = include_str!("../../../experiments/map/map.toml");
+pub const BUILT_IN: &str = include_str!("../../experiments/map/map.toml");
 
 /// Maximum number of seeds, and so of runs, for one store in one setting.
 const MAX_SEEDS: u64 = 1000;
@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     fn the_real_systems_are_never_simulated_and_their_puts_are_timed_alone() {
-        let text = include_str!("../../../experiments/map/systems.toml");
+        let text = include_str!("../../experiments/map/systems.toml");
         for run in Definition::parse("systems", text).unwrap().runs().unwrap() {
             assert_eq!(run.sample.purpose, Purpose::Real);
             assert!(run.sample.store == BASELINE || run.runs_alone == run.trial.faults.is_empty());

@@ -64,7 +64,7 @@ impl Replay {
             ));
         }
         let replay = match source {
-            BUILT_IN => Self::parse(include_str!("../../../../profiles/spot.csv"), nodes, speed),
+            BUILT_IN => Self::parse(include_str!("../../profiles/spot.csv"), nodes, speed),
             _ => read_input(Path::new(source)).and_then(|text| Self::parse(&text, nodes, speed)),
         };
         replay.map_err(|problem| Usage::option("--availability", source, problem, "see docs/NETWORKS.md"))

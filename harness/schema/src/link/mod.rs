@@ -38,9 +38,9 @@ use crate::files;
 
 /// Built-in profiles.
 const BUILT_IN: [(&str, &str); 3] = [
-    ("lan", include_str!("../../../../profiles/lan.toml")),
-    ("wifi-pi3", include_str!("../../../../profiles/wifi-pi3.toml")),
-    ("cellular", include_str!("../../../../profiles/cellular.toml")),
+    ("lan", include_str!("../../profiles/lan.toml")),
+    ("wifi-pi3", include_str!("../../profiles/wifi-pi3.toml")),
+    ("cellular", include_str!("../../profiles/cellular.toml")),
 ];
 
 /// Maximum queueing time, in milliseconds.

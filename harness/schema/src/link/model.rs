@@ -23,8 +23,8 @@ const MAX_TRACE_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// The built-in example traces, which are synthetic, as (name, contents).
 const BUILT_IN: [(&str, &str); 2] = [
-    ("cellular-up", include_str!("../../../../profiles/cellular.up")),
-    ("cellular-down", include_str!("../../../../profiles/cellular.down")),
+    ("cellular-up", include_str!("../../profiles/cellular.up")),
+    ("cellular-down", include_str!("../../profiles/cellular.down")),
 ];
 
 /// Parses a bandwidth trace in the format of the Mahimahi network emulator: each line is a time in

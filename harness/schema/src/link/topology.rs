@@ -26,9 +26,9 @@ const HOP_DELAY: Duration = Duration::from_millis(1);
 
 /// The built-in example topologies, which are synthetic, as (name, contents).
 const BUILT_IN: [(&str, &str); 3] = [
-    ("chain", include_str!("../../../../profiles/chain.json")),
-    ("mesh", include_str!("../../../../profiles/mesh.json")),
-    ("regions", include_str!("../../../../profiles/regions.dat")),
+    ("chain", include_str!("../../profiles/chain.json")),
+    ("mesh", include_str!("../../profiles/mesh.json")),
+    ("regions", include_str!("../../profiles/regions.dat")),
 ];
 
 /// The nodes of a run and how they are connected. Node `i` of the run is `names[i - 1]`.

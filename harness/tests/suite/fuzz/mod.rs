@@ -5,7 +5,7 @@
 //! A target must reject a seed whose name starts with `refused` or that once crashed a decoder. It must
 //! accept every other seed.
 
-#[path = "../../fuzz/src/lib.rs"]
+#[path = "../../../../fuzz/src/lib.rs"]
 #[allow(unreachable_pub, reason = "this module is also the root of the fuzz crate")]
 mod decoders;
 mod mutations;

@@ -12,7 +12,7 @@ use crate::keyvalue::at_a_terminal;
 use crate::leaderboard::{agent, leader, wait_for};
 use crate::network;
 
-#[path = "../harness/runtime/src/metrics/samples.rs"]
+#[path = "../../runtime/src/metrics/samples.rs"]
 mod samples;
 
 const PORT: u16 = 9464;

@@ -14,7 +14,7 @@ fn source(named: &[&str]) -> (PathBuf, String) {
             "replication/tests"
         }
         "serve" => "daemon/tests/serve",
-        "suite" => "tests",
+        "suite" => "harness/tests/suite",
         _ => panic!("a document names a test of {binary}, which is none of the test binaries it knows"),
     };
     let file = match (*binary, modules) {
@@ -41,7 +41,7 @@ fn check(document: &str, least_parts: usize) -> usize {
             fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         if named[0] == "simulation" {
             // The test kit defines one of the macros.
-            source += include_str!("../replication/src/testkit/faults/mod.rs");
+            source += include_str!("../../../replication/src/testkit/faults/mod.rs");
         }
         assert!(source.contains(&format!("fn {test}()")), "{} has no test {test}", file.display());
         if let ["simulation", backend, test] = named[..] {

@@ -1,10 +1,10 @@
 # A simulated testbed: each board is a container that runs sshd, and the controller connects to it as to a real board.
 # Needs Docker with Compose.
 #
-#   docker compose -f docker/compose.yml up --build --detach
-#   docker compose -f docker/compose.yml exec controller \
+#   docker compose -f scripts/docker/compose.yml up --build --detach
+#   docker compose -f scripts/docker/compose.yml exec controller \
 #       harness run --placement ssh --inventory /docker/boards.ini --ssh-config /docker/ssh_config --out /results
-#   docker compose -f docker/compose.yml down --volumes
+#   docker compose -f scripts/docker/compose.yml down --volumes
 #
 # scripts/check-compose checks this file.
 x-board: &board
@@ -19,7 +19,7 @@ services:
   # Generates the controller's key and the boards' shared host key, once.
   keys:
     image: harness
-    build: {context: .., dockerfile: docker/Dockerfile}
+    build: {context: ../.., dockerfile: scripts/docker/Dockerfile}
     volumes: ["keys:/keys"]
     network_mode: none
     command:
@@ -40,7 +40,7 @@ services:
     volumes:
       - keys:/keys:ro
       - .:/docker:ro
-      - ../results/docker:/results
+      - ../../results/docker:/results
     depends_on:
       keys: {condition: service_completed_successfully}
     networks:

@@ -12,5 +12,5 @@ RUN apt-get update \
     && mkdir -p /run/sshd
 COPY --from=build /source/target/release/harness /usr/local/bin/harness
 RUN setcap cap_net_raw,cap_net_admin=ep /usr/local/bin/harness
-COPY docker/board.sh /usr/local/bin/board
+COPY scripts/docker/board.sh /usr/local/bin/board
 CMD ["/usr/local/bin/board"]
