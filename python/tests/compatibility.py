@@ -21,8 +21,9 @@ from contextlib import chdir
 from pathlib import Path
 from unittest.mock import patch
 
-import daemon
 import flwr
+
+import daemon
 from flower_hosts import KINDS_APP, Hosts, agree, files_in, selective, server, uninterrupted
 
 UNFAITHFUL = r"The replay of rounds? .* is not faithful: .*"
@@ -79,12 +80,16 @@ def try_kind(kind: str) -> str:
 
 def run_app(app: Path, trainers: int, run_config: str, kill_after: int | None = None) -> tuple[Written, str]:
     """Return what the app has returned and written, and the log of the hosts that were not killed."""
-    paths = os.pathsep.join(filter(None, [str(Path(__file__).with_name("probe").absolute()), os.environ.get("PYTHONPATH")]))
+    paths = os.pathsep.join(
+        filter(None, [str(Path(__file__).with_name("probe").absolute()), os.environ.get("PYTHONPATH")])
+    )
     environment = {"PYTHONPATH": paths, "HOLD_ROUND": str(kill_after), "HOLD_FILE": "../hold"}
     with patch.dict(os.environ, environment), SeparateHosts(app, trainers, run_config) as hosts:
         nodes = list(hosts.nodes)
         if kill_after is not None:
-            cause = hosts.wait_for(rf"stored job=\S+ round={kill_after}\b|nothing is stored|is finished|giving up|error: ")[0]
+            cause = hosts.wait_for(
+                rf"stored job=\S+ round={kill_after}\b|nothing is stored|is finished|giving up|error: "
+            )[0]
             assert re.match("stored|nothing", cause), f"it did not reach round {kill_after}:\n{hosts.log()}"
             hosts.kill(first := hosts.server())
             nodes.remove(first)
@@ -101,9 +106,17 @@ def try_app(app: Path, trainers: int, run_config: str, kill_after: int) -> str:
     report = re.findall(r"resumes after round \d+|starting with round 1", log)[:1]
     different = differing(got, expected)
     # A file that differs even without a kill, because of random numbers or times, can only be checked for existence.
-    varying = differing(run_app(app, trainers, run_config)[0], expected) & got.keys() & expected.keys() if different else set()
+    varying = (
+        differing(run_app(app, trainers, run_config)[0], expected) & got.keys() & expected.keys()
+        if different
+        else set()
+    )
     warnings = re.findall(f"{UNFAITHFUL}|nothing is stored", log)
-    for what, paths in [("identical", expected.keys() - different), ("varies from run to run", different & varying), ("differs", different - varying)]:
+    for what, paths in [
+        ("identical", expected.keys() - different),
+        ("varies from run to run", different & varying),
+        ("differs", different - varying),
+    ]:
         report += [f"{what}: {', '.join(sorted(paths))}"] * bool(paths)
     assert warnings or different <= varying, "; ".join([*report, "there was no warning"])
     return "; ".join([*report, *warnings])
@@ -121,7 +134,11 @@ def main() -> None:
     has_failed = False
     for name in [given.app.name] if given.app else given.kinds or server.KINDS | selective.KINDS:
         try:
-            result = try_app(given.app.absolute(), given.trainers, given.run_config, given.kill_after) if given.app else try_kind(name)
+            result = (
+                try_app(given.app.absolute(), given.trainers, given.run_config, given.kill_after)
+                if given.app
+                else try_kind(name)
+            )
         except (AssertionError, TimeoutError) as error:
             result, has_failed = f"FAILED: {error}", True
         print(f"| {name} | flwr {flwr.__version__} | {result} |", flush=True)

@@ -23,7 +23,9 @@ from urllib.parse import urlsplit
 
 from checkpoint_store import NotLeader, Store, Unavailable
 
-BINARY = Path(os.environ.get("CHECKPOINT_STORE_BIN") or Path(__file__).parents[2] / "target/debug/checkpoint-store").absolute()
+BINARY = Path(
+    os.environ.get("CHECKPOINT_STORE_BIN") or Path(__file__).parents[2] / "target/debug/checkpoint-store"
+).absolute()
 TIMEOUT_S = 60.0
 PORT = 9465
 
@@ -50,7 +52,9 @@ class Cluster:
 
     def __init__(self, size: int, unix: bool = False, trainers: int = 0, start: bool = True) -> None:
         if not BINARY.exists():
-            raise FileNotFoundError(f"{BINARY} is missing: run `cargo build -p checkpoint-store`, or set CHECKPOINT_STORE_BIN")
+            raise FileNotFoundError(
+                f"{BINARY} is missing: run `cargo build -p checkpoint-store`, or set CHECKPOINT_STORE_BIN"
+            )
         self._temporary = tempfile.TemporaryDirectory()
         self.folder = Path(self._temporary.name)
         self.nodes = range(1, size + 1)
@@ -59,7 +63,12 @@ class Cluster:
         self._unix = unix
         self._processes: dict[int | str, subprocess.Popen[bytes]] = {}
         try:
-            subprocess.run([BINARY, "cluster", *self._hosts, f"--trainers={trainers}"], cwd=self.folder, check=True, stdout=subprocess.DEVNULL)
+            subprocess.run(
+                [BINARY, "cluster", *self._hosts, f"--trainers={trainers}"],
+                cwd=self.folder,
+                check=True,
+                stdout=subprocess.DEVNULL,
+            )
             # Each daemon rewrites its cluster file.
             for node in self.nodes:
                 shutil.copy(self.folder / "cluster.toml", self.folder / f"cluster-{node}.toml")
@@ -79,7 +88,11 @@ class Cluster:
 
     def status(self, job: str, node: int = 1) -> Any:
         """Return what `checkpoint-store jobs` knows about `job`."""
-        return next(entry for entry in json.loads(self.store(job, node)._transport.request("GET", "/v1/status/jobs")) if entry["job"] == job)
+        return next(
+            entry
+            for entry in json.loads(self.store(job, node)._transport.request("GET", "/v1/status/jobs"))
+            if entry["job"] == job
+        )
 
     def control(self, job: str, action: str) -> None:
         """Stop or resume `job`."""
@@ -87,14 +100,23 @@ class Cluster:
 
     def start(self, *nodes: int, wait: bool = True, options: Sequence[str] = ()) -> None:
         for node in nodes:
-            own = ["--cluster", f"{self.folder}/cluster-{node}.toml", "--node", str(node), "--store", f"{self.folder}/store-{node}"]
+            own = [
+                "--cluster",
+                f"{self.folder}/cluster-{node}.toml",
+                "--node",
+                str(node),
+                "--store",
+                f"{self.folder}/store-{node}",
+            ]
             self.serve(node, *own, "--listen", self.url(node).removeprefix("http://"), *options)
         for node in nodes if wait else ():
             wait_until(functools.partial(self._is_ready, node), f"node {node} to be ready")
 
     def serve(self, name: int | str, *options: str) -> subprocess.Popen[bytes]:
         with (self.folder / f"{name}.log").open("wb") as log:
-            self._processes[name] = subprocess.Popen([BINARY, "serve", *options], cwd=self.workdir(name), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self._processes[name] = subprocess.Popen(
+                [BINARY, "serve", *options], cwd=self.workdir(name), stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
         return self._processes[name]
 
     def workdir(self, name: int | str) -> Path:
@@ -119,7 +141,10 @@ class Cluster:
     def elect(self, node: int) -> None:
         """Make `node` the leader, and wait until all nodes know."""
         leader = self.store("any", node).lead()
-        wait_until(lambda: all(self.store("any", other).leader().epoch == leader.epoch for other in self.nodes), f"node {node} to lead")
+        wait_until(
+            lambda: all(self.store("any", other).leader().epoch == leader.epoch for other in self.nodes),
+            f"node {node} to lead",
+        )
 
     @contextmanager
     def busy(self) -> Iterator[None]:
@@ -220,7 +245,9 @@ class Proxy:
                 if self.refusals:
                     status, code = self.refusals.pop(0)
                     body = json.dumps({"error": code, "reason": f"because of {code}"}).encode()
-                    return client.sendall(b"HTTP/1.1 %d Refused\r\ncontent-length: %d\r\n\r\n%s" % (status, len(body), body))
+                    return client.sendall(
+                        b"HTTP/1.1 %d Refused\r\ncontent-length: %d\r\n\r\n%s" % (status, len(body), body)
+                    )
                 cut = self.cuts.pop(0) if self.cuts else None
             with socket.create_connection(self._target) as daemon:
                 for sock in (client, daemon):

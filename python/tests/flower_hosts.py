@@ -33,7 +33,11 @@ def uninterrupted(**changes: Any) -> str:
 
 
 def files_in(folder: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file() and "__pycache__" not in path.parts}
+    return {
+        str(path.relative_to(folder)): path.read_bytes()
+        for path in folder.rglob("*")
+        if path.is_file() and "__pycache__" not in path.parts
+    }
 
 
 def agree(kind: str, one: str, other: str) -> bool:
@@ -44,7 +48,9 @@ def agree(kind: str, one: str, other: str) -> bool:
 class Hosts(Cluster):
     """`size` hosts that run `app`. If there are `trainers`, only those train."""
 
-    def __init__(self, size: int, trainers: int = 0, app: Path = KINDS_APP, run_config: str = "", start: bool = True) -> None:
+    def __init__(
+        self, size: int, trainers: int = 0, app: Path = KINDS_APP, run_config: str = "", start: bool = True
+    ) -> None:
         super().__init__(size, trainers=trainers, start=False)
         self.hold = self.folder / "hold"
         self.hold.touch()

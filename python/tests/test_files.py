@@ -95,7 +95,9 @@ class FilesTest(DaemonTest):
 
     def test_a_folder_keeps_times_modes_links_and_empty_folders_as_the_command_line_does(self) -> None:
         def listing(folder: Path) -> dict[Path, tuple[int, int]]:
-            return {path.relative_to(folder): (path.lstat().st_mode, path.lstat().st_mtime_ns) for path in folder.rglob("*")}
+            return {
+                path.relative_to(folder): (path.lstat().st_mode, path.lstat().st_mtime_ns) for path in folder.rglob("*")
+            }
 
         (self.source / "nested/empty").mkdir()
         (self.source / "latest").symlink_to("nested")
@@ -108,7 +110,17 @@ class FilesTest(DaemonTest):
         with patch.dict(os.environ, {files.EXCLUDE_VARIABLE: "*.tmp\n/logs/\n"}):
             self.store.put(1, self.source)
             # The daemon accepts the same round again only with the same digest.
-            put = [str(BINARY), "put", "--url", self.store.url, "--job", self.store.job, "--round", "1", str(self.source)]
+            put = [
+                str(BINARY),
+                "put",
+                "--url",
+                self.store.url,
+                "--job",
+                self.store.job,
+                "--round",
+                "1",
+                str(self.source),
+            ]
             subprocess.run(put, check=True, stdout=subprocess.DEVNULL)
         self.store.download(self.out)
         self.assertEqual(listing(self.out), expected)
@@ -168,7 +180,9 @@ class FilesTest(DaemonTest):
         self.assertEqual(read_tree(self.source), TREE)
 
     def test_an_archive_cannot_write_outside_its_folder(self) -> None:
-        paths = [(name, tarfile.REGTYPE) for name in ("../../escaped", "a/../../../escaped", str(self.out / "escaped"), ".")]
+        paths = [
+            (name, tarfile.REGTYPE) for name in ("../../escaped", "a/../../../escaped", str(self.out / "escaped"), ".")
+        ]
         for name, kind in paths + [("a", kind) for kind in (tarfile.SYMTYPE, tarfile.LNKTYPE, tarfile.FIFOTYPE)]:
             # The daemon never sends such an archive, so it is unpacked directly.
             with self.assertRaisesRegex(tarfile.TarError, "not a file, folder or link inside the folder"):

@@ -48,7 +48,12 @@ class Mortal(Loopback):
     """A loopback that kills the server after each request whose number is in `kill_at`. Only messages and checkpoints count."""
 
     def __init__(
-        self, app: Any, nodes: int = NODES, run_config: dict[str, Any] | None = None, kill_at: Iterable[int] = (), folder: Path | None = None
+        self,
+        app: Any,
+        nodes: int = NODES,
+        run_config: dict[str, Any] | None = None,
+        kill_at: Iterable[int] = (),
+        folder: Path | None = None,
     ) -> None:
         super().__init__(app, nodes, run_config or {}, folder)
         self.requests, self.kill_at, self.is_dead = 0, set(kill_at), False
@@ -87,12 +92,18 @@ def answer(message: Message, context: Context) -> Message:
     metrics = MetricRecord({"loss": loss, "train_loss": loss, "num-examples": node, "norm_bit": node % 2})
     if message.metadata.message_type == "evaluate":
         return Message(RecordDict({"metrics": metrics}), reply_to=message)
-    trained = {name: Array(np.asarray((value - lr * np.sin(value * node + current_round)).astype(value.dtype))) for name, value in values.items()}
+    trained = {
+        name: Array(np.asarray((value - lr * np.sin(value * node + current_round)).astype(value.dtype)))
+        for name, value in values.items()
+    }
     return Message(RecordDict({"arrays": ArrayRecord(trained), "metrics": metrics}), reply_to=message)
 
 
 def echo(message: Message, _: Context) -> Message:
-    return Message(RecordDict({"arrays": message.content["arrays"], "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
+    return Message(
+        RecordDict({"arrays": message.content["arrays"], "metrics": MetricRecord({"num-examples": 1})}),
+        reply_to=message,
+    )
 
 
 class Plain(Grid):
@@ -112,7 +123,10 @@ class Plain(Grid):
         self.requests += bool(by_node)
         if self.requests == self.kill_at:
             raise Killed
-        return [answer(by_node[node], Context(1, node, {"partition-id": node}, RecordDict(), {})) for node in sorted(by_node)]
+        return [
+            answer(by_node[node], Context(1, node, {"partition-id": node}, RecordDict(), {}))
+            for node in sorted(by_node)
+        ]
 
 
 class Inventive(FedAvg):
@@ -174,7 +188,9 @@ STRATEGIES: dict[str, Callable[[], Strategy]] = {
     "Bulyan": lambda: strategy.Bulyan(num_malicious_nodes=0),
     "QFedAvg": lambda: strategy.QFedAvg(client_learning_rate=0.5),
     "fixed clipping": lambda: strategy.DifferentialPrivacyServerSideFixedClipping(strategy.FedAdam(), 0.0, 0.5, NODES),
-    "client-side fixed clipping": lambda: strategy.DifferentialPrivacyClientSideFixedClipping(FedAvg(), 0.0, 0.5, NODES),
+    "client-side fixed clipping": lambda: strategy.DifferentialPrivacyClientSideFixedClipping(
+        FedAvg(), 0.0, 0.5, NODES
+    ),
     "adaptive clipping": lambda: strategy.DifferentialPrivacyServerSideAdaptiveClipping(
         FedAvgM(server_momentum=0.8), 0.0, NODES
     ),
@@ -250,11 +266,15 @@ class RuntimeTest(FlowerTest):
             calls: Any = context.state.metric_records.get("calls", {"count": 0})
             context.state["calls"] = MetricRecord({"count": calls["count"] + 1, "num-examples": 1})
             executed.append(calls["count"] + 1)
-            return Message(RecordDict({"arrays": message.content["arrays"], "metrics": context.state["calls"]}), reply_to=message)
+            return Message(
+                RecordDict({"arrays": message.content["arrays"], "metrics": context.state["calls"]}), reply_to=message
+            )
 
         def app(grid: Grid, _: Context) -> list[Any]:
             settings = ConfigRecord({"attempt": next(attempts)})
-            result = FedAvg(min_train_nodes=1, min_available_nodes=1, fraction_evaluate=0).start(grid, model(), 4, train_config=settings)
+            result = FedAvg(min_train_nodes=1, min_available_nodes=1, fraction_evaluate=0).start(
+                grid, model(), 4, train_config=settings
+            )
             return [metrics["count"] for metrics in result.train_metrics_clientapp.values()]
 
         attempts: Any
@@ -277,7 +297,9 @@ class RuntimeTest(FlowerTest):
 
             noisy = Noisy()
             noisy.rng = np.random.RandomState(1)
-            strategy.DifferentialPrivacyServerSideFixedClipping(noisy, 1.0, 1.0, NODES).start(grid, ArrayRecord([np.zeros(3)]), 4)
+            strategy.DifferentialPrivacyServerSideFixedClipping(noisy, 1.0, 1.0, NODES).start(
+                grid, ArrayRecord([np.zeros(3)]), 4
+            )
 
         draws: list[float] = []
         hosts = Mortal(answer, kill_at=[6])
@@ -289,7 +311,9 @@ class RuntimeTest(FlowerTest):
     def test_the_privacy_budget_counts_the_rounds_of_all_servers(self) -> None:
         def app(grid: Grid, _: Context) -> Any:
             budget = PrivacyConfig(1e-5, NODES, NeighboringRelation.ADD_OR_REMOVE_ONE, SamplingMethod.NO_AMPLIFICATION)
-            private = strategy.DifferentialPrivacyServerSideFixedClipping(FedAvg(fraction_evaluate=0), 1.0, 1.0, NODES, accountant=RdpAccountant(budget))
+            private = strategy.DifferentialPrivacyServerSideFixedClipping(
+                FedAvg(fraction_evaluate=0), 1.0, 1.0, NODES, accountant=RdpAccountant(budget)
+            )
             private.start(grid, ArrayRecord([np.zeros(3)]), ROUNDS)
             return private.privacy_spent()
 
@@ -318,7 +342,10 @@ class RuntimeTest(FlowerTest):
         names = iter("ab")
         with self.assertLogs("flwr.checkpoint_store", logging.WARNING) as logs:
             keeper, shared = Mortal(answer, kill_at=[6]).finish(app)
-        self.assertEqual((keeper.folder, shared, list(keeper.seen["rounds"]), list(keeper.seen["new"])), (Path("b"), [1, 2, 3], [2, 3], []))
+        self.assertEqual(
+            (keeper.folder, shared, list(keeper.seen["rounds"]), list(keeper.seen["new"])),
+            (Path("b"), [1, 2, 3], [2, 3], []),
+        )
         self.assertEqual(keeper.order, collections.OrderedDict((at, Best(at, Path("best"))) for at in (1, 2, 3)))
         self.assertRegex(logs.output[0], "Keeper.lock, if any, will not survive a failover: it contains a lock")
 
@@ -373,7 +400,10 @@ class RuntimeTest(FlowerTest):
         def app(grid: Grid, _: Context) -> Any:
             strategies, models = [FedAvg(), FedAvgM(server_momentum=0.5)], [np.ones(2), np.zeros(2)]
             for server_round in range(1, 5):
-                sent = [one.configure_train(server_round, ArrayRecord([own]), ConfigRecord(), grid) for one, own in zip(strategies, models)]
+                sent = [
+                    one.configure_train(server_round, ArrayRecord([own]), ConfigRecord(), grid)
+                    for one, own in zip(strategies, models)
+                ]
                 for at in (1, 0):
                     average: Any = strategies[at].aggregate_train(server_round, grid.send_and_receive(sent[at]))[0]
                     models[at] = (models[at] + average["0"].numpy()) / 2
@@ -418,10 +448,17 @@ class RuntimeTest(FlowerTest):
         hosts.clients[2] = Client(client.app, {}, None)
         with self.assertLogs("flwr.checkpoint_store", logging.WARNING) as logs:
             hosts.finish(server.app)
-        self.assertEqual([record.getMessage() for record in logs.records], ["The ClientApp on node 2 has lost its Context.state, and continues with an empty one"])
+        self.assertEqual(
+            [record.getMessage() for record in logs.records],
+            ["The ClientApp on node 2 has lost its Context.state, and continues with an empty one"],
+        )
 
     def test_objects_of_libraries_outside_this_environment_are_not_treated_as_app_objects(self) -> None:
-        files = ["/home/pi/.local/lib/python3.11/site-packages/torch/_tensor.py", "/opt/torch/_C.so", "/home/pi/app/strategy.py"]
+        files = [
+            "/home/pi/.local/lib/python3.11/site-packages/torch/_tensor.py",
+            "/opt/torch/_C.so",
+            "/home/pi/app/strategy.py",
+        ]
         self.assertEqual(list(map(state.is_of_app, files)), [False, False, True])
 
     def test_a_fit_that_stopped_early_stops_there_again(self) -> None:
@@ -436,7 +473,10 @@ class RuntimeTest(FlowerTest):
             first, arrays, rounds = Impatient(), model(), itertools.count(1)
             while not first.is_done:
                 server_round = next(rounds)
-                arrays, _metrics = first.aggregate_train(server_round, grid.send_and_receive(first.configure_train(server_round, arrays, ConfigRecord(), grid)))
+                arrays, _metrics = first.aggregate_train(
+                    server_round,
+                    grid.send_and_receive(first.configure_train(server_round, arrays, ConfigRecord(), grid)),
+                )
             return outcome(start(FedAvg(), grid, arrays=arrays))
 
         self.assertEqual(Mortal(answer, kill_at=[7]).finish(app), Mortal(answer).finish(app))
@@ -482,22 +522,31 @@ class RuntimeTest(FlowerTest):
 
     def test_a_malformed_reply_is_an_error_of_its_client(self) -> None:
         hosts = Mortal(answer)
-        replies = itertools.cycle([("[", {}), ('{"content":1}', {}), (json.dumps({"content": {"path": "/"}}), {MODEL: b"x"})])
+        replies = itertools.cycle(
+            [("[", {}), ('{"content":1}', {}), (json.dumps({"content": {"path": "/"}}), {MODEL: b"x"})]
+        )
         with patch.object(hosts.clients[1], "answer", lambda *_: next(replies)):
             hosts.finish(lambda grid, _: start(FedAvg(), grid))
         self.assertEqual(list(hosts.checkpoints), [1, 2, 3])
 
     def test_a_custom_loop_without_checkpoints_gets_a_warning(self) -> None:
         with self.assertLogs("flwr.checkpoint_store", logging.WARNING) as logs:
-            Mortal(echo).finish(lambda grid, _: grid.send_and_receive([Message(RecordDict({"arrays": model()}), 1001, "train")] * 2))
-        self.assertRegex("".join(logs.output), "^WARNING[^.]*.[^.]*nothing is stored, and a failover starts it again from round 1")
+            Mortal(echo).finish(
+                lambda grid, _: grid.send_and_receive([Message(RecordDict({"arrays": model()}), 1001, "train")] * 2)
+            )
+        self.assertRegex(
+            "".join(logs.output), "^WARNING[^.]*.[^.]*nothing is stored, and a failover starts it again from round 1"
+        )
 
     def test_a_newer_flwr_gets_a_warning_and_a_self_check(self) -> None:
         with patch.object(compat, "VERSION", (1, 99)):
             with self.assertLogs("flwr.checkpoint_store", logging.WARNING) as logs:
                 main._check_version()
             self.assertIn("has passed a short self-check", logs.output[-1])
-            with patch.object(compat, "make_message", side_effect=TypeError), self.assertRaisesRegex(Refused, "fails the runtime's self-check"):
+            with (
+                patch.object(compat, "make_message", side_effect=TypeError),
+                self.assertRaisesRegex(Refused, "fails the runtime's self-check"),
+            ):
                 main._check_version()
 
 

@@ -41,7 +41,9 @@ def large_model() -> ArrayRecord:
 
 def add_one(message: Message, _: Context) -> Message:
     """A ClientApp that itself holds one model, its reply."""
-    arrays = ArrayRecord({name: Array(array.numpy() + 1) for name, array in message.content.array_records["arrays"].items()})
+    arrays = ArrayRecord(
+        {name: Array(array.numpy() + 1) for name, array in message.content.array_records["arrays"].items()}
+    )
     return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
 
 
@@ -106,7 +108,11 @@ class CopiesTest(SpoolTest):
         def app(grid: Grid, _: Context) -> None:
             for _round in range(6):
                 # Reading `array_records` puts a reply into a reference cycle.
-                self.assertTrue(grid.send_and_receive([Message(RecordDict({"arrays": large_model()}), 1001, "train")])[0].content.array_records)
+                self.assertTrue(
+                    grid.send_and_receive([Message(RecordDict({"arrays": large_model()}), 1001, "train")])[
+                        0
+                    ].content.array_records
+                )
             # The two cached replies, and the last message.
             self.assertEqual([(file.st_nlink, file.st_mode & 0o077) for file in self.open_files()], [(0, 0)] * 3)
 
@@ -121,7 +127,10 @@ class CopiesTest(SpoolTest):
         spooled = spool.keep(data, Path("/dev/shm"))
         assert isinstance(spooled, spool.Spooled)
         self.assertEqual(os.fstat(spooled.descriptor).st_dev, self.folder.stat().st_dev)
-        with patch("os.posix_fallocate", side_effect=OSError(errno.ENOSPC, "No space")), self.assertLogs("flwr.checkpoint_store") as logs:
+        with (
+            patch("os.posix_fallocate", side_effect=OSError(errno.ENOSPC, "No space")),
+            self.assertLogs("flwr.checkpoint_store") as logs,
+        ):
             self.assertIs(spool.keep(data, self.folder), data)
         self.assertIn(f"{self.folder} cannot hold them: No space", logs.output[0])
         self.assertEqual(self.open_files(), [])
@@ -180,7 +189,11 @@ def entry(shape: Any = (1,), offsets: Any = (0, 4), dtype: Any = "F32") -> Any:
 
 class FormatTest(SpoolTest):
     def test_files_equal_those_of_the_safetensors_library(self) -> None:
-        arrays = {f"{dtype}/{shape}": np.ones(shape, dtype) for dtype in sorted(tensors.DTYPES) for shape in [(3, 1), (), (0, 2)]}
+        arrays = {
+            f"{dtype}/{shape}": np.ones(shape, dtype)
+            for dtype in sorted(tensors.DTYPES)
+            for shape in [(3, 1), (), (0, 2)]
+        }
         arrays["swapped"] = np.arange(3, dtype=">f4")
         for metadata in (None, {"key": "value"}):
             theirs = safetensors.numpy.save(arrays, metadata)
@@ -198,8 +211,12 @@ class FormatTest(SpoolTest):
 
     def test_a_lying_reply_is_an_error_and_allocates_little(self) -> None:
         def received(file: bytes, references: int = 1) -> Message:
-            arrays = {str(at): {"Array": ["float32", [1], "numpy.ndarray", ["npy", "a", "C"]]} for at in range(references)}
-            header = json.dumps({"content": {"RecordDict": {"arrays": {"ArrayRecord": arrays}}}, "has_state": [False, False]})
+            arrays = {
+                str(at): {"Array": ["float32", [1], "numpy.ndarray", ["npy", "a", "C"]]} for at in range(references)
+            }
+            header = json.dumps(
+                {"content": {"RecordDict": {"arrays": {"ArrayRecord": arrays}}}, "has_state": [False, False]}
+            )
             replies: list[Message] = []
             hosts = Loopback(echo, 1, {})
             with patch.object(hosts.clients[1], "answer", lambda *_: (header, {MODEL: spool.keep(file, self.folder)})):
@@ -244,7 +261,9 @@ class FormatTest(SpoolTest):
             return Message(RecordDict({"one": arrays, "other": arrays}), reply_to=message)
 
         arrays, replies = model(), list[Message]()
-        Loopback(twice, 1, {}).run(lambda grid, _: replies.extend(grid.send_and_receive([Message(RecordDict(), 1001, "query")])))
+        Loopback(twice, 1, {}).run(
+            lambda grid, _: replies.extend(grid.send_and_receive([Message(RecordDict(), 1001, "query")]))
+        )
         self.assertEqual(list(replies[0].content.values()), [arrays, arrays])
 
 

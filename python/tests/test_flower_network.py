@@ -96,7 +96,12 @@ class Nat:
 class ReconnectTest(unittest.TestCase):
     def test_a_cut_at_any_point_changes_no_result(self) -> None:
         config = "hold='hold' size=100000 nodes=2"
-        with Hosts(1, trainers=3, run_config=config, start=False) as hosts, Nat(hosts, 1) as one, Nat(hosts, 2) as two, Nat(hosts, 3) as three:
+        with (
+            Hosts(1, trainers=3, run_config=config, start=False) as hosts,
+            Nat(hosts, 1) as one,
+            Nat(hosts, 2) as two,
+            Nat(hosts, 3) as three,
+        ):
             hosts.start(1, options=hosts.options)
             hosts.wait_for("waiting up to .* for trainer 1")
             # Between two messages: the first round starts while trainer 3 is away.
@@ -132,7 +137,12 @@ class ReconnectTest(unittest.TestCase):
             self.assertNotRegex(hosts.log(), "excluded|restarting")
 
     def test_a_silent_trainer_is_awaited_once_and_one_that_is_certainly_gone_is_not(self) -> None:
-        with Hosts(1, trainers=5, run_config="hold='hold' nodes=1", start=False) as hosts, Nat(hosts, 2) as silent, Nat(hosts, 3), Nat(hosts, 4):
+        with (
+            Hosts(1, trainers=5, run_config="hold='hold' nodes=1", start=False) as hosts,
+            Nat(hosts, 2) as silent,
+            Nat(hosts, 3),
+            Nat(hosts, 4),
+        ):
             for number in range(1, 6):
                 hosts.start_trainer(number)
             hosts.start(1, options=[*hosts.options, "--reconnect-timeout=1"])
@@ -152,7 +162,10 @@ class ReconnectTest(unittest.TestCase):
 class SharingTest(unittest.TestCase):
     def test_the_hosts_share_the_downloads_and_a_failed_one_costs_no_result(self) -> None:
         size = 270_000
-        with Hosts(3, trainers=6, run_config=f"hold='hold' kind='own-loop' size={size} nodes=6", start=False) as hosts, ExitStack() as stack:
+        with (
+            Hosts(3, trainers=6, run_config=f"hold='hold' kind='own-loop' size={size} nodes=6", start=False) as hosts,
+            ExitStack() as stack,
+        ):
             nats = [stack.enter_context(Nat(hosts, number)) for number in range(1, 7)]
             for number in range(1, 7):
                 hosts.start_trainer(number)

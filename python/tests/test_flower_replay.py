@@ -90,7 +90,11 @@ class ReplayTest(FlowerTest):
         return result
 
     def kept(self) -> list[str]:
-        return sorted(path.removeprefix(KEPT) for path in self.hosts.checkpoints[max(self.hosts.checkpoints)] if path.startswith(KEPT))
+        return sorted(
+            path.removeprefix(KEPT)
+            for path in self.hosts.checkpoints[max(self.hosts.checkpoints)]
+            if path.startswith(KEPT)
+        )
 
 
 class FaithfulTest(ReplayTest):
@@ -104,11 +108,16 @@ class FaithfulTest(ReplayTest):
             with new_host() as folder:
                 expected = (whole := Mortal(client.app, 3, config(kind=kind))).finish(selective.KINDS[kind])
                 expected_files = files_in(folder)
-            self.assertEqual((np.round(expected[1], 3).tolist() if files else expected[1], sorted(expected_files)), (result, files))
+            self.assertEqual(
+                (np.round(expected[1], 3).tolist() if files else expected[1], sorted(expected_files)), (result, files)
+            )
             for kill_at in (whole.requests * 2 // 3, whole.requests * 5 // 6, whole.requests):
                 with self.subTest(kind, kill_at=kill_at):
                     got = self.fail_over(selective.KINDS[kind], kill_at, Mortal(client.app, 3, config(kind=kind)))
-                    self.assertEqual((server.summary(*got), self.files, self.warnings), (server.summary(*expected), expected_files, ""))
+                    self.assertEqual(
+                        (server.summary(*got), self.files, self.warnings),
+                        (server.summary(*expected), expected_files, ""),
+                    )
 
     def test_a_replay_needs_no_clients_and_sees_the_former_nodes(self) -> None:
         def app(grid: Grid, _: Context) -> None:
@@ -128,7 +137,12 @@ class FaithfulTest(ReplayTest):
 
     def test_an_unseeded_initial_model_is_replaced_by_the_original(self) -> None:
         def app(grid: Grid, _: Context) -> Any:
-            FedAvg().start(grid, ArrayRecord([np.full(2, next(draws))]), 5, evaluate_fn=lambda _, arrays: seen.append(arrays["0"].numpy()[0]))
+            FedAvg().start(
+                grid,
+                ArrayRecord([np.full(2, next(draws))]),
+                5,
+                evaluate_fn=lambda _, arrays: seen.append(arrays["0"].numpy()[0]),
+            )
 
         draws, seen = iter([10.0, 50.0]), list[float]()
         self.fail_over(app)
@@ -181,7 +195,10 @@ class FaithfulTest(ReplayTest):
         class Reports(FedAvg):
             def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> Any:
                 with open("report", "a") as file:
-                    print([(reply.metadata.src_node_id, reply.content["metrics"].pop("loss")) for reply in replies], file=file)
+                    print(
+                        [(reply.metadata.src_node_id, reply.content["metrics"].pop("loss")) for reply in replies],
+                        file=file,
+                    )
 
         def app(grid: Grid, _: Context) -> Any:
             Reports().start(grid, model(), 5)
@@ -202,13 +219,20 @@ class FaithfulTest(ReplayTest):
                 return ndarrays_to_parameters([old + share * (new - old)]), *result[1:]
 
         def app(grid: Grid, context: Context) -> Any:
-            own = Damping(client_manager=flwr.server.SimpleClientManager(), strategy=flwr.server.strategy.FedAvg(**server.legacy_minimum(context)))
-            ServerApp(server_fn=lambda _: flwr.server.ServerAppComponents(server=own, config=flwr.server.ServerConfig(4)))(grid, context)
+            own = Damping(
+                client_manager=flwr.server.SimpleClientManager(),
+                strategy=flwr.server.strategy.FedAvg(**server.legacy_minimum(context)),
+            )
+            ServerApp(
+                server_fn=lambda _: flwr.server.ServerAppComponents(server=own, config=flwr.server.ServerConfig(4))
+            )(grid, context)
             return own.parameters.tensors
 
         hosts = [Mortal(client.app, 3, config(kind="legacy-api")) for _ in range(2)]
         self.assertEqual(self.fail_over(app, 19, hosts[0]), hosts[1].finish(app))
-        self.assertRegex(self.warnings, r"^rounds 1 to 3 is not faithful: fit_round\(\) in test_flower_replay.py handles[^\n]*$")
+        self.assertRegex(
+            self.warnings, r"^rounds 1 to 3 is not faithful: fit_round\(\) in test_flower_replay.py handles[^\n]*$"
+        )
 
     def test_a_seeded_generator_continues_if_the_replay_has_repeated_its_draws(self) -> None:
         def app(grid: Grid, _: Context) -> list[float]:
@@ -218,29 +242,49 @@ class FaithfulTest(ReplayTest):
 
         with patch("gc.collect", COLLECT):
             expected = Mortal(add_one, 2).finish(app)
-            self.assertEqual((self.fail_over(lambda *given: (COLLECT(), app(*given))[1]), self.warnings), (expected, ""))
+            self.assertEqual(
+                (self.fail_over(lambda *given: (COLLECT(), app(*given))[1]), self.warnings), (expected, "")
+            )
 
     def test_asking_a_client_for_the_initial_model_does_not_use_up_seeded_draws(self) -> None:
         def app(grid: Grid, context: Context) -> list[float]:
             random.seed(7)
             draws: list[float] = []
-            averaging = flwr.server.strategy.FedAvg(evaluate_fn=lambda *_: draws.append(random.random()), **server.legacy_minimum(context))
-            ServerApp(server_fn=lambda _: flwr.server.ServerAppComponents(strategy=averaging, config=flwr.server.ServerConfig(4)))(grid, context)
+            averaging = flwr.server.strategy.FedAvg(
+                evaluate_fn=lambda *_: draws.append(random.random()), **server.legacy_minimum(context)
+            )
+            ServerApp(
+                server_fn=lambda _: flwr.server.ServerAppComponents(
+                    strategy=averaging, config=flwr.server.ServerConfig(4)
+                )
+            )(grid, context)
             return draws
 
         hosts = [Mortal(client.app, 3, config(kind="legacy-api")) for _ in range(2)]
         self.assertEqual((self.fail_over(app, 19, hosts[0]), self.warnings), (hosts[1].finish(app), ""))
 
     def test_the_apps_own_log_is_not_muted(self) -> None:
-        self.fail_over(lambda grid, _: FedAvg().start(grid, small(), 5, evaluate_fn=lambda at, _: log(logging.INFO, "own line %s", at)))
-        self.assertEqual((re.findall(r"own line (\d)", self.log.getvalue()), re.findall(r"ROUND (\d)", self.log.getvalue())), (list("012345"), ["5"]))
+        self.fail_over(
+            lambda grid, _: FedAvg().start(
+                grid, small(), 5, evaluate_fn=lambda at, _: log(logging.INFO, "own line %s", at)
+            )
+        )
+        self.assertEqual(
+            (re.findall(r"own line (\d)", self.log.getvalue()), re.findall(r"ROUND (\d)", self.log.getvalue())),
+            (list("012345"), ["5"]),
+        )
 
 
 class WarningTest(ReplayTest):
     def test_an_app_that_sums_the_bytes_of_its_messages_is_warned_before_and_at_the_replay(self) -> None:
         self.fail_over(selective.byte_counter, 8, Mortal(client.app, 3, config(kind="byte-counter")))
-        self.assertRegex(self.first_log.getvalue(), r"After a failover, a replay would not be faithful: start\(\) in selective.py")
-        self.assertRegex(self.warnings, r"^rounds 1 to 4 is not faithful: start\(\) in selective.py .* keep the result in an attribute$")
+        self.assertRegex(
+            self.first_log.getvalue(), r"After a failover, a replay would not be faithful: start\(\) in selective.py"
+        )
+        self.assertRegex(
+            self.warnings,
+            r"^rounds 1 to 4 is not faithful: start\(\) in selective.py .* keep the result in an attribute$",
+        )
 
     def test_a_wrapper_of_the_grid(self) -> None:
         class Meter:
@@ -253,16 +297,22 @@ class WarningTest(ReplayTest):
         def only_for_sending(grid: Any, _: Context) -> None:
             averaging, meter = FedAvg(), Meter(grid)
             for at in range(1, 8):
-                averaging.aggregate_train(at, meter.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid)))
+                averaging.aggregate_train(
+                    at, meter.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid))
+                )
 
         for app in (lambda grid, _: watch_models(Meter(grid)), only_for_sending):  # type: ignore[arg-type]
             self.fail_over(app)
-            self.assertRegex(self.warnings, r"^rounds 1 to \d is not faithful: send_and_receive\(\) in test_flower_replay.py[^\n]*$")
+            self.assertRegex(
+                self.warnings, r"^rounds 1 to \d is not faithful: send_and_receive\(\) in test_flower_replay.py[^\n]*$"
+            )
 
     def test_any_use_of_the_messages_or_replies_is_noticed(self) -> None:
         clean = "def start(self):\n m = self.configure_train(1)\n r: list = list(grid.send_and_receive(messages=m))\n self.aggregate_train(1, r)\n "
         with new_host() as folder:
-            for at, use in enumerate(["pass", "print(len(r))", "if m: pass", "self.last = r", "n = r; meter(n)", "return r[0]"]):
+            for at, use in enumerate(
+                ["pass", "print(len(r))", "if m: pass", "self.last = r", "n = r; meter(n)", "return r[0]"]
+            ):
                 (file := folder / f"{at}.py").write_text(clean + use)
                 self.assertEqual(effects.uses_messages(str(file), 2), use != "pass", use)
 
@@ -282,16 +332,30 @@ class WarningTest(ReplayTest):
             return app
 
         for write, files in [
-            (lambda at, _: at > 1 and Path(f"model-{at}").write_text("1"), r"rounds 2 to 4 .*/model-2, \S*/model-3, \S*/model-4$"),
+            (
+                lambda at, _: at > 1 and Path(f"model-{at}").write_text("1"),
+                r"rounds 2 to 4 .*/model-2, \S*/model-3, \S*/model-4$",
+            ),
             (lambda at, file: file.write("row"), r"rounds 1 to 4 .*/open.csv$"),
-            (lambda at, _: (Path("plain").write_text("1"), safetensors.numpy.save_file({"a": np.zeros(500)}, "native")), r"rounds 1 to 4 .*/plain, .*/native"),
+            (
+                lambda at, _: (
+                    Path("plain").write_text("1"),
+                    safetensors.numpy.save_file({"a": np.zeros(500)}, "native"),
+                ),
+                r"rounds 1 to 4 .*/plain, .*/native",
+            ),
         ]:
             self.fail_over(writing(write))
             self.assertRegex(self.warnings, files)
             self.assertIn("aggregate_train() writes files", self.warnings)
 
     def test_files_of_compiled_code_outside_the_working_directory(self) -> None:
-        with new_host() as app, new_host() as elsewhere, new_host() as folder, patch.object(effects, "searched_folders", [os.curdir, str(app)]):
+        with (
+            new_host() as app,
+            new_host() as elsewhere,
+            new_host() as folder,
+            patch.object(effects, "searched_folders", [os.curdir, str(app)]),
+        ):
             for place, name in [(app, f"{app}/native"), (elsewhere, effects.UNKNOWN_FILE)]:
                 with effects.watching_files() as files:
                     Path("plain").write_text("1")
@@ -322,7 +386,9 @@ class WarningTest(ReplayTest):
                 for name in ("kept.csv", "emptied.csv"):
                     with open(name, "a") as file:
                         print(server_round, file=file)
-                Path("rewritten").write_text(Path("rewritten").read_text() + "row" if os.path.exists("rewritten") else "row")
+                Path("rewritten").write_text(
+                    Path("rewritten").read_text() + "row" if os.path.exists("rewritten") else "row"
+                )
 
             Path("emptied.csv").write_text("round\n")
             Path("settings").write_text(Path("settings").read_text() if os.path.exists("settings") else "1")
@@ -330,7 +396,10 @@ class WarningTest(ReplayTest):
 
         with new_host(), logged() as text:
             Mortal(add_one, 2, kill_at=[AFTER_ROUND_4]).finish(app)
-        self.assertEqual(re.findall(r"rounds 1 to 4 is not faithful: the app adds to \S*/(\S+),", unfaithful(text)), ["kept.csv", "rewritten"])
+        self.assertEqual(
+            re.findall(r"rounds 1 to 4 is not faithful: the app adds to \S*/(\S+),", unfaithful(text)),
+            ["kept.csv", "rewritten"],
+        )
 
     def test_an_append_that_is_repeated_after_the_replay(self) -> None:
         def app(grid: Grid, _: Context) -> None:
@@ -350,18 +419,27 @@ class WarningTest(ReplayTest):
     def test_an_evaluation_with_other_results_returns_the_recorded_ones(self) -> None:
         def app(grid: Grid, _: Context) -> Any:
             host = next(hosts)
-            metrics = FedAvg().start(grid, small(), 5, evaluate_fn=lambda at, _: MetricRecord({"same": 1 + host / 1e9, "loss": host * (at > 1)}))
+            metrics = FedAvg().start(
+                grid,
+                small(),
+                5,
+                evaluate_fn=lambda at, _: MetricRecord({"same": 1 + host / 1e9, "loss": host * (at > 1)}),
+            )
             return [record["loss"] for record in metrics.evaluate_metrics_serverapp.values()]
 
         hosts = iter([1, 2])
         self.assertEqual(self.fail_over(app), [0, 0, 1, 1, 2, 2])
-        self.assertRegex(self.warnings, r"^round 2 is not faithful: the app's evaluation .* concerns 'loss'\nrounds 2 to 3 is not")
+        self.assertRegex(
+            self.warnings, r"^round 2 is not faithful: the app's evaluation .* concerns 'loss'\nrounds 2 to 3 is not"
+        )
 
     def test_a_loop_that_computes_another_model_or_asks_the_clients(self) -> None:
         def app(grid: Grid, _: Context) -> None:
             averaging, arrays, host = FedAvg(), small(), next(hosts)
             for at in range(1, 6):
-                average: Any = averaging.aggregate_train(at, grid.send_and_receive(averaging.configure_train(at, arrays, ConfigRecord(), grid)))[0]
+                average: Any = averaging.aggregate_train(
+                    at, grid.send_and_receive(averaging.configure_train(at, arrays, ConfigRecord(), grid))
+                )[0]
                 arrays = ArrayRecord([average["0"].numpy() + host])
                 grid.send_and_receive([Message(RecordDict({"arrays": arrays}), 1001, "query")])
 
@@ -382,7 +460,10 @@ class WarningTest(ReplayTest):
             Opaque().start(grid, small(), 5)
 
         self.fail_over(app)
-        self.assertIn("rounds 1 to 4 is not faithful: aggregate_train() changes Opaque.booster, which cannot be stored", self.warnings)
+        self.assertIn(
+            "rounds 1 to 4 is not faithful: aggregate_train() changes Opaque.booster, which cannot be stored",
+            self.warnings,
+        )
         self.assertIn("rounds 1 to 4 is not faithful: the app has drawn from a seeded random generator", self.warnings)
 
     def test_rounds_are_described_briefly(self) -> None:
@@ -395,7 +476,9 @@ class BudgetTest(ReplayTest):
         seen = self.fail_over(watch_models, replay_budget_bytes=ROUND_BYTES * 3 // 2)
         self.assertEqual(seen, [(0, 0), (3, 3), (4, 4), (5, 5), (6, 6)])
         self.assertRegex(self.first_log.getvalue(), "because --replay-budget is too small. A replay of round 1 would")
-        self.assertRegex(self.warnings, "^rounds 1 to 2 is not faithful: their models were not kept.* raise --replay-budget")
+        self.assertRegex(
+            self.warnings, "^rounds 1 to 2 is not faithful: their models were not kept.* raise --replay-budget"
+        )
         self.assertEqual(self.kept(), ["5.model.safetensors", "5.state.safetensors"])
 
     def test_the_kept_rounds_give_way_to_a_filling_disk(self) -> None:
@@ -412,7 +495,12 @@ class BudgetTest(ReplayTest):
             strategies, models = [FedAdam(), FedAdam(eta=0.5)], [small(), small()]
             for at in range(1, 5):
                 for index, one in enumerate(strategies):
-                    models[index] = one.aggregate_train(at, grid.send_and_receive(one.configure_train(at, models[index], ConfigRecord(), grid)))[0] or small()
+                    models[index] = (
+                        one.aggregate_train(
+                            at, grid.send_and_receive(one.configure_train(at, models[index], ConfigRecord(), grid))
+                        )[0]
+                        or small()
+                    )
             return [arrays["0"].numpy()[0] for arrays in models]
 
         self.assertEqual(self.fail_over(two_fits, 15, replay_budget_bytes=ROUND_BYTES), [2, 4])
@@ -423,13 +511,20 @@ class BudgetTest(ReplayTest):
             with patch.object(effects, "is_mentioned", Mock(return_value=is_mentioned)):
                 self.fail_over(lambda grid, _: FedAdam().start(grid, ArrayRecord([np.zeros(10_000)]), 5))
             files = self.hosts.checkpoints[5]
-            self.assertEqual(sum(len(file) for path, file in files.items() if path.startswith(f"{KEPT}3.")) // 80_000, size)
+            self.assertEqual(
+                sum(len(file) for path, file in files.items() if path.startswith(f"{KEPT}3.")) // 80_000, size
+            )
         self.assertEqual([effects.is_mentioned(name) for name in ("ROUND_BYTES", "ROUND_" + "BYTE")], [True, False])
 
     def test_a_fast_replay_has_the_models_but_evaluates_nothing(self) -> None:
         self.assertEqual(self.fail_over(watch_models, replay="fast"), [(4, 4), (5, 5), (6, 6)])
         self.assertRegex(self.warnings, "^rounds 0 to 3 is not faithful: the replay is fast.* --replay faithful")
-        self.assertEqual(self.fail_over(selective.best_model, 10, Mortal(client.app, 3, config(kind="best-model")), replay="fast")[1], {"best": 3})
+        self.assertEqual(
+            self.fail_over(selective.best_model, 10, Mortal(client.app, 3, config(kind="best-model")), replay="fast")[
+                1
+            ],
+            {"best": 3},
+        )
 
 
 class MemoryTest(SpoolTest):
@@ -464,7 +559,10 @@ class ReplicatedTest(ReplayTest, DaemonTest):
                 watch_models(Plain(kill_at=9), make=make)
             with logged() as text:
                 self.assertEqual(watch_models(Plain(), make=make), seen)
-            self.assertEqual(bool(re.search("rounds 1 to 3 is not faithful: .* raise replay_budget_bytes", text.getvalue())), not budget)
+            self.assertEqual(
+                bool(re.search("rounds 1 to 3 is not faithful: .* raise replay_budget_bytes", text.getvalue())),
+                not budget,
+            )
 
 
 class ProcessTest(unittest.TestCase):
@@ -477,7 +575,10 @@ class ProcessTest(unittest.TestCase):
             # The oldest checkpoint is the base of the others.
             self.assertEqual(len(hosts.rounds("kinds")), 3)
             hosts.command(1, "get", "--job", "kinds", "model")
-            self.assertEqual(sorted(os.listdir(hosts.folder / "model")), ["model.safetensors", "results-0.jsonl", "run.json", "state.safetensors"])
+            self.assertEqual(
+                sorted(os.listdir(hosts.folder / "model")),
+                ["model.safetensors", "results-0.jsonl", "run.json", "state.safetensors"],
+            )
             hosts.command(1, "backup", "copy")
             with Hosts(1, run_config="kind='long' nodes=1", start=False) as other:
                 other.start(1)

@@ -12,9 +12,10 @@ import time
 import unittest
 from pathlib import Path
 
+from safetensors.numpy import load_file
+
 from daemon import BINARY, wait_until
 from flower_hosts import KINDS_APP, Hosts, uninterrupted
-from safetensors.numpy import load_file
 
 HELD = "hold='hold'"
 
@@ -48,7 +49,10 @@ class FailoverTest(unittest.TestCase):
             self.assertEqual(hosts.outcome(), uninterrupted(size=200000))
             # The survivors' third training is not repeated. The killed host has its Context.state from its disk.
             for node in hosts.nodes:
-                self.assertEqual(re.findall(rf"partition {node - 1} of 3 trains, call (\d)", hosts.log(node)), list("34" if node == first else "1234"))
+                self.assertEqual(
+                    re.findall(rf"partition {node - 1} of 3 trains, call (\d)", hosts.log(node)),
+                    list("34" if node == first else "1234"),
+                )
             hosts.command(first, "get", "--job", "kinds", "model")
             self.assertEqual(load_file(hosts.folder / "model/model.safetensors")["0"].shape, (200000,))
 
@@ -60,7 +64,10 @@ class FailoverTest(unittest.TestCase):
             hosts.wait_for("call 3", count=2)
             first = hosts.server()
             other = first % 3 + 1
-            self.assertNotIn(re.findall(r'secret = "(\w+)"', (hosts.folder / "cluster.toml").read_text())[0], (hosts.folder / "trainer-1.toml").read_text())
+            self.assertNotIn(
+                re.findall(r'secret = "(\w+)"', (hosts.folder / "cluster.toml").read_text())[0],
+                (hosts.folder / "trainer-1.toml").read_text(),
+            )
             hosts.kill(first)
             hosts.wait_for("resumes after round 2")
             hosts.command(other, "trainer", "remove", "2")

@@ -22,7 +22,9 @@ class Machines(Hosts):
 
     def __init__(self, size: int, trainers: int = 0, start: bool = True) -> None:
         super().__init__(size, trainers, start=False)
-        self.source = Path(shutil.copytree(KINDS_APP, self.folder / "app", ignore=shutil.ignore_patterns("__pycache__")))
+        self.source = Path(
+            shutil.copytree(KINDS_APP, self.folder / "app", ignore=shutil.ignore_patterns("__pycache__"))
+        )
         self.app, self.options = ACCEPT, [*ACCEPT, *["--no-train"] * bool(trainers)]
         for number in range(1, trainers + 1) if start else ():
             self.start_trainer(number)
@@ -31,7 +33,9 @@ class Machines(Hosts):
     def attempt(self, *arguments: str, node: int = 1) -> tuple[int, str]:
         """Run the command line, and return its exit code and all its output."""
         command = [str(BINARY), *arguments, "--url", self.url(node)]
-        ended = subprocess.run(command, cwd=self.folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=240)
+        ended = subprocess.run(
+            command, cwd=self.folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=240
+        )
         return ended.returncode, ended.stdout
 
     def until(self, job: str, state: str, node: int = 1) -> None:
@@ -44,8 +48,12 @@ class Machines(Hosts):
 class SubmitTest(unittest.TestCase):
     def test_runs_take_turns_and_survive_a_stop_and_the_loss_of_their_host(self) -> None:
         with Machines(3, trainers=2) as machines:
-            self.assertIn("runs its ServerApp", machines.command(2, "submit", "app", "--run-config", "nodes=2 hold='hold'"))
-            self.assertRegex(machines.command(3, "submit", "app", "--run-config", "nodes=2 size=9"), "job kinds-2: .*\nit is queued")
+            self.assertIn(
+                "runs its ServerApp", machines.command(2, "submit", "app", "--run-config", "nodes=2 hold='hold'")
+            )
+            self.assertRegex(
+                machines.command(3, "submit", "app", "--run-config", "nodes=2 size=9"), "job kinds-2: .*\nit is queued"
+            )
             # The machines run what was submitted, not what is in the folder now.
             shutil.rmtree(machines.source)
             machines.wait_for("call 3", count=2)
@@ -66,16 +74,26 @@ class SubmitTest(unittest.TestCase):
     def test_each_machine_reports_what_it_lacks_and_a_hopeless_run_frees_the_queue(self) -> None:
         with Machines(2, trainers=1) as machines:
             project = machines.source / "pyproject.toml"
-            project.write_text(project.read_text().replace("[project]", '[project]\ndependencies = ["flwr", "absent-package>=2"]'))
+            project.write_text(
+                project.read_text().replace("[project]", '[project]\ndependencies = ["flwr", "absent-package>=2"]')
+            )
             for role in ("server", "client"):
                 path = machines.source / f"kinds/{role}.py"
-                path.write_text(f"{path.read_text()}\nif not __import__('os').path.exists('{role}-installed'): import absent_package\n")
+                path.write_text(
+                    f"{path.read_text()}\nif not __import__('os').path.exists('{role}-installed'): import absent_package\n"
+                )
             code, output = machines.attempt("submit", "app", "--run-config", "nodes=1")
-            self.assertRegex(output, r"job kinds has failed: nodes 1, 2: the app imports absent_package, .* pip install 'absent-package>=2'`")
+            self.assertRegex(
+                output,
+                r"job kinds has failed: nodes 1, 2: the app imports absent_package, .* pip install 'absent-package>=2'`",
+            )
             self.assertEqual((code, machines.status("kinds")["state"]), (1, "failed"))
 
             (machines.folder / "server-installed").touch()
-            self.assertIn("warning: trainer 1 does not train: the app imports absent_package", machines.command(1, "submit", "app", "--job", "second"))
+            self.assertIn(
+                "warning: trainer 1 does not train: the app imports absent_package",
+                machines.command(1, "submit", "app", "--job", "second"),
+            )
             machines.command(1, "rm", "--job", "second", "--force")
 
             (machines.folder / "client-installed").touch()
@@ -87,8 +105,13 @@ class SubmitTest(unittest.TestCase):
             client = Path(shutil.copytree(machines.source, machines.folder / "broken"), "kinds/client.py")
             client.write_text(f"{client.read_text()}\nimport absent_package\n")
             self.assertIn("node 1 does not train", machines.command(1, "submit", "broken", "--job", "broken"))
-            self.assertRegex("%d %s" % machines.attempt("submit", "app", "--job", "broken"), "^2 error: job broken is running on node 1")
-            self.assertIn(uninterrupted(nodes=1), machines.command(1, "submit", "app", "--run-config", "nodes=1", "--follow"))
+            self.assertRegex(
+                "%d %s" % machines.attempt("submit", "app", "--job", "broken"),
+                "^2 error: job broken is running on node 1",
+            )
+            self.assertIn(
+                uninterrupted(nodes=1), machines.command(1, "submit", "app", "--run-config", "nodes=1", "--follow")
+            )
             self.assertRegex(machines.status("broken")["last_error"], "no machine can train.*absent_package")
 
     def test_followers_stand_by_for_a_leader_that_runs_no_apps_and_install_again(self) -> None:
@@ -102,7 +125,9 @@ class SubmitTest(unittest.TestCase):
             machines.start(2, 3, options=machines.options)
             machines.elect(1)
             output = machines.command(3, "submit", "app", "--run-config", "nodes=1 hold='hold'")
-            self.assertRegex(output, "node 2 runs its ServerApp\nwarning: node 3 cannot run the ServerApp: .*cannot unpack")
+            self.assertRegex(
+                output, "node 2 runs its ServerApp\nwarning: node 3 cannot run the ServerApp: .*cannot unpack"
+            )
             machines.wait_for("call 3")
             obstacle.unlink()
             # No election will follow the kill, so node 3 has to be waiting for the lease already.
@@ -116,14 +141,24 @@ class SubmitTest(unittest.TestCase):
             self.assertRegex("%d %s" % machines.attempt("submit", "app"), "^2 error: no reachable host accepts runs")
             machines.kill(2)
             machines.start(2, options=ACCEPT)
-            subprocess.run([sys.executable, "-c", "from flwr.cli.app import app; app()", "build", "--app", "app"], cwd=machines.folder, check=True, capture_output=True)
+            subprocess.run(
+                [sys.executable, "-c", "from flwr.cli.app import app; app()", "build", "--app", "app"],
+                cwd=machines.folder,
+                check=True,
+                capture_output=True,
+            )
             bundle = next(machines.folder.glob("*.fab")).name
-            self.assertIn(uninterrupted(nodes=1), machines.command(1, "submit", bundle, "--run-config", "nodes=1", "--follow"))
+            self.assertIn(
+                uninterrupted(nodes=1), machines.command(1, "submit", bundle, "--run-config", "nodes=1", "--follow")
+            )
             self.assertEqual([path.parent.name for path in machines.folder.glob("store-*/apps")], ["store-2"])
 
             again = ["submit", bundle, "--job", "kinds", "--run-config", "nodes=1 hold='other'"]
             code, output = machines.attempt(*again)
-            self.assertRegex(output, 'job kinds has reached round 4, but hold is "other" instead of "". To continue it, add --accept-changes')
+            self.assertRegex(
+                output,
+                'job kinds has reached round 4, but hold is "other" instead of "". To continue it, add --accept-changes',
+            )
             self.assertEqual((code, machines.status("kinds")["state"]), (2, "finished"))
             self.assertIn("resumes after round 4", machines.command(1, *again, "--accept-changes", "--follow"))
 
@@ -148,19 +183,31 @@ class SubmitTest(unittest.TestCase):
             self.assertEqual((machines.command(1, "jobs"), outside.read_text()), ("no jobs\n", ""))
 
             shutil.copy(machines.folder / "cluster.toml", app)
-            for name, text in {".gitignore": "link\n*.csv\n!public.csv", ".env": "", "private.csv": "", "public.csv": ""}.items():
+            for name, text in {
+                ".gitignore": "link\n*.csv\n!public.csv",
+                ".env": "",
+                "private.csv": "",
+                "public.csv": "",
+            }.items():
                 (app / name).write_text(text)
             machines.command(1, "submit", "app", "--run-config", "nodes=1")
             (installed,) = machines.folder.glob("store-1/apps/*")
-            self.assertEqual(sorted(path.name for path in installed.iterdir()), [".submission.json", "kinds", "public.csv", "pyproject.toml"])
+            self.assertEqual(
+                sorted(path.name for path in installed.iterdir()),
+                [".submission.json", "kinds", "public.csv", "pyproject.toml"],
+            )
 
     @unittest.skipUnless(os.geteuid() == 0, "needs root")
     def test_another_user_of_the_host_cannot_submit(self) -> None:
         with Machines(1) as machines:
             host, port = machines.url().removeprefix("http://").split(":")
-            request = r"PUT /v1/jobs/j/app?id=1 HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
+            request = (
+                r"PUT /v1/jobs/j/app?id=1 HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
+            )
             script = f"exec 3<>/dev/tcp/{host}/{port}; printf '{request}' >&3; cat <&3"
-            answers = [subprocess.check_output(["bash", "-c", script], user=user, cwd="/", text=True) for user in (65534, 0)]
+            answers = [
+                subprocess.check_output(["bash", "-c", script], user=user, cwd="/", text=True) for user in (65534, 0)
+            ]
             self.assertEqual([answer.split()[1] for answer in answers], ["403", "400"])
 
 
@@ -170,10 +217,14 @@ class ChangeTest(unittest.TestCase):
             for name in ("conf.yaml", "data.csv", "result.json"):
                 (hosts.source / name).write_text("1")
             with (hosts.source / "kinds/server.py").open("a") as server:
-                server.write("\nopen('app/result.json', 'a').write('the app has started') if __import__('os').path.exists('store-1') else None\n")
+                server.write(
+                    "\nopen('app/result.json', 'a').write('the app has started') if __import__('os').path.exists('store-1') else None\n"
+                )
 
             def restart(config: str) -> None:
-                hosts.start(1, options=["--flower", "app", "--python", sys.executable, "--run-config", f"nodes=1 {config}"])
+                hosts.start(
+                    1, options=["--flower", "app", "--python", sys.executable, "--run-config", f"nodes=1 {config}"]
+                )
 
             (hosts.folder / "store-1").mkdir()
             restart("hold='hold'")

@@ -19,6 +19,7 @@ from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
 import numpy as np
+
 from checkpoint_store.flower import metrics
 from checkpoint_store.flower.loopback import Loopback
 from checkpoint_store.flower.packing import Files, Json
@@ -34,15 +35,27 @@ def get(url: str) -> str:
 def browse(hosts: Hosts, url: str) -> str:
     """Return the page as Chromium has understood it."""
     quiet = "--disable-gpu --disable-background-networking --disable-component-update --no-first-run --no-proxy-server".split()
-    command = ["chromium", "--headless", *["--no-sandbox"] * (os.geteuid() == 0), *quiet, "--user-data-dir=profile", "--dump-dom", url]
-    return subprocess.check_output(command, cwd=hosts.folder, stderr=subprocess.DEVNULL, text=True, timeout=5 * TIMEOUT_S)
+    command = [
+        "chromium",
+        "--headless",
+        *["--no-sandbox"] * (os.geteuid() == 0),
+        *quiet,
+        "--user-data-dir=profile",
+        "--dump-dom",
+        url,
+    ]
+    return subprocess.check_output(
+        command, cwd=hosts.folder, stderr=subprocess.DEVNULL, text=True, timeout=5 * TIMEOUT_S
+    )
 
 
 class WatchTest(unittest.TestCase):
     def follow(self, hosts: Hosts, node: int) -> subprocess.Popen[bytes]:
         hosts.wait_for("runs the ServerApp", node)
         with (hosts.folder / "followed").open("wb") as output:
-            follower = subprocess.Popen([BINARY, "logs", "--job", "kinds", "--follow", "--url", hosts.url(node)], stdout=output, stderr=output)
+            follower = subprocess.Popen(
+                [BINARY, "logs", "--job", "kinds", "--follow", "--url", hosts.url(node)], stdout=output, stderr=output
+            )
         self.addCleanup(stop, follower)
         return follower
 
@@ -61,7 +74,10 @@ class WatchTest(unittest.TestCase):
 
             hosts.kill("trainer-3")
             states = ["training", "training", "unreachable", "rejected"]
-            wait_until(lambda: [machine["state"] for machine in hosts.status("kinds", others[0])["machines"]] == states, f"{states}")
+            wait_until(
+                lambda: [machine["state"] for machine in hosts.status("kinds", others[0])["machines"]] == states,
+                f"{states}",
+            )
             self.assertEqual(hosts.status("kinds", first)["standbys"], others)
             self.assertRegex(hosts.command(others[0], "jobs"), r"trainer 4 +rejected +its app code differs")
             self.assertIn('job_machines{name="kinds",state="training"} 2', get(f"{hosts.url(others[1])}/metrics"))
@@ -76,12 +92,19 @@ class WatchTest(unittest.TestCase):
             story = rf"started on node {first}.*ROUND 1/4.*ROUND 3/4.*failover from node {first} to.*resumes after round 2.*ROUND 4/4"
             self.assertRegex(log, rf"(?s){story}.*{hosts.outcome()}\ncheckpoint-store: the ServerApp has finished\n$")
             listed = ["online", "online", "offline", "online"]
-            wait_until(lambda: re.findall(r"\w+line", hosts.command(others[0], "trainer", "list")) == listed, f"{listed}")
+            wait_until(
+                lambda: re.findall(r"\w+line", hosts.command(others[0], "trainer", "list")) == listed, f"{listed}"
+            )
 
             page = browse(hosts, hosts.url(others[0]))
-            self.assertRegex(page, rf'<line class="failover"[^>]*><title>Failover from node {first} to node \d after round 2')
+            self.assertRegex(
+                page, rf'<line class="failover"[^>]*><title>Failover from node {first} to node \d after round 2'
+            )
             dots = re.findall(r'<path class="dots (\w+)" d="([^"]*)"', page)
-            self.assertEqual([(kind, path.count("M")) for kind, path in dots], [("train", 4), ("client_evaluation", 4), ("server_evaluation", 5)])
+            self.assertEqual(
+                [(kind, path.count("M")) for kind, path in dots],
+                [("train", 4), ("client_evaluation", 4), ("server_evaluation", 5)],
+            )
 
             hosts.kill("trainer-1")
             hosts.kill("trainer-2")
@@ -95,7 +118,10 @@ class WatchTest(unittest.TestCase):
             hosts.wait_for("giving up", 2)
             self.assertEqual(follower.wait(TIMEOUT_S), 1)
             followed = (hosts.folder / "followed").read_text()
-            self.assertEqual((followed.count("Traceback"), followed.count("UTC: failover"), followed.count("may be missing")), (6, 1, 0))
+            self.assertEqual(
+                (followed.count("Traceback"), followed.count("UTC: failover"), followed.count("may be missing")),
+                (6, 1, 0),
+            )
             self.assertRegex(followed, "error: job kinds has failed: .*KeyError: 'accuracy'.*resume --job kinds`\n$")
             self.assertRegex(hosts.command(1, "jobs"), "(?s)kinds +failed.*KeyError: 'accuracy'")
             self.assertRegex(get(hosts.url(1)), ">failed</td>.*KeyError")
@@ -111,7 +137,12 @@ class WatchTest(unittest.TestCase):
             self.assertEqual(terminal.read_bytes().count(b"chatter\n"), 100_000)
             log = hosts.command(1, "logs", "--job", "noisy")
             self.assertRegex(log, r"--- \d+ lines were dropped")
-            self.assertTrue(log.endswith("chatter\nnot UTF-8: \ufffd\n100%\nno newline\ncheckpoint-store: the ServerApp has finished\n"), log[-200:])
+            self.assertTrue(
+                log.endswith(
+                    "chatter\nnot UTF-8: \ufffd\n100%\nno newline\ncheckpoint-store: the ServerApp has finished\n"
+                ),
+                log[-200:],
+            )
             with self.assertRaisesRegex(HTTPError, "404"):
                 get(f"http://{monitor}/v1/jobs/noisy/log")
 
@@ -142,7 +173,15 @@ class MetricsTest(unittest.TestCase):
                 self.assertEqual((len(first), reported), (count, first))
 
     def test_only_numbers_are_reported(self) -> None:
-        values = {"a": np.float32(0.5), "b": np.arange(2), "c": b"1", "d": None, "e": 10**400, "f": np.ones((2, 2)), 7: True}
+        values = {
+            "a": np.float32(0.5),
+            "b": np.arange(2),
+            "c": b"1",
+            "d": None,
+            "e": 10**400,
+            "f": np.ones((2, 2)),
+            7: True,
+        }
         sent = json.loads(json.dumps(metrics.report(1, "evaluate", (math.nan, values)), allow_nan=False))
         self.assertEqual(dict(sent["values"]), {"a": 0.5, "b[0]": 0, "b[1]": 1, "7": 1, "loss": None})
 

@@ -21,7 +21,9 @@ TREE = {"model.bin": DATA[:3_000_001], "empty": b"", "nested/größe 1.json": b"
 
 
 class HttpTest(DaemonTest):
-    def request(self, node: int, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> tuple[int, bytes]:
+    def request(
+        self, node: int, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
+    ) -> tuple[int, bytes]:
         with closing(HTTPConnection(self.cluster.url(node).removeprefix("http://"), timeout=TIMEOUT_S)) as connection:
             connection.request(method, f"/v1/jobs/{self.job}/checkpoints/{path}", body, headers or {})
             response = connection.getresponse()
@@ -29,7 +31,10 @@ class HttpTest(DaemonTest):
 
     def await_rounds(self, rounds: list[int]) -> None:
         """A follower may learn of a write after it was acknowledged."""
-        wait_until(lambda: all(self.cluster.rounds(self.job, node) == rounds for node in self.cluster.nodes), f"rounds {rounds}")
+        wait_until(
+            lambda: all(self.cluster.rounds(self.job, node) == rounds for node in self.cluster.nodes),
+            f"rounds {rounds}",
+        )
 
     def test_a_large_file_written_on_a_follower_can_be_read_on_every_host(self) -> None:
         self.cluster.elect(2)
@@ -45,12 +50,19 @@ class HttpTest(DaemonTest):
         self.cluster.store(self.job, 2).download(self.folder / "copy")
         self.assertTrue(read_tree(self.folder / "copy") == TREE)
         listed = json.loads(self.request(3, "GET", "1/files")[1])
-        self.assertEqual({entry["path"]: entry["bytes"] for entry in listed}, {name: len(data) for name, data in TREE.items()})
+        self.assertEqual(
+            {entry["path"]: entry["bytes"] for entry in listed}, {name: len(data) for name, data in TREE.items()}
+        )
         for name, data in TREE.items():
             self.assertTrue(self.request(3, "GET", f"latest/files/{quote(name)}") == (200, data), name)
 
     def test_unsafe_folders_are_refused(self) -> None:
-        for name, kind in [("../a", tarfile.REGTYPE), ("/a", tarfile.REGTYPE), ("a", tarfile.SYMTYPE), ("a", tarfile.LNKTYPE)]:
+        for name, kind in [
+            ("../a", tarfile.REGTYPE),
+            ("/a", tarfile.REGTYPE),
+            ("a", tarfile.SYMTYPE),
+            ("a", tarfile.LNKTYPE),
+        ]:
             status, answer = self.request(1, "PUT", "1", archive_of(name, kind), {"content-type": "application/x-tar"})
             self.assertEqual(status, 400, (name, kind, answer))
         self.assertEqual(self.store.history(), [])

@@ -39,16 +39,32 @@ class LeaseTest(DaemonTest):
         """Run `code` in a process of its own, with `store`."""
         start = f"import os, sys; from checkpoint_store import Store; store = Store({self.job!r}, {self.proxy.url!r})\n"
         pipe = subprocess.PIPE
-        process = subprocess.Popen([sys.executable, "-c", start + code], stdin=pipe, stdout=pipe, stderr=pipe, text=True)
+        process = subprocess.Popen(
+            [sys.executable, "-c", start + code], stdin=pipe, stdout=pipe, stderr=pipe, text=True
+        )
         self.addCleanup(stop, process)
         return process
 
     def under_run(self, code: str, *options: str) -> subprocess.CompletedProcess[str]:
         """Run `code` under `checkpoint-store run --dir ckpt`, with `store`."""
         start = "import os, sys, time; from pathlib import Path; from checkpoint_store import *; store = Store(); ckpt = Path('ckpt')\n"
-        command = [str(BINARY), "run", "--job", self.job, "--dir", "ckpt", *options, "--", sys.executable, "-c", start + code]
+        command = [
+            str(BINARY),
+            "run",
+            "--job",
+            self.job,
+            "--dir",
+            "ckpt",
+            *options,
+            "--",
+            sys.executable,
+            "-c",
+            start + code,
+        ]
         environment = {**os.environ, "CHECKPOINT_STORE_URL": self.cluster.url()}
-        return subprocess.run(command, env=environment, cwd=self.folder, capture_output=True, text=True, timeout=TIMEOUT_S)
+        return subprocess.run(
+            command, env=environment, cwd=self.folder, capture_output=True, text=True, timeout=TIMEOUT_S
+        )
 
     def test_a_standby_on_another_host_takes_over_and_the_old_holder_is_fenced(self) -> None:
         other = self.cluster.store(self.job, 2)
@@ -111,7 +127,9 @@ class LeaseTest(DaemonTest):
     def test_a_lease_beyond_the_limit_of_its_host_is_refused(self) -> None:
         cluster = self.enterContext(Cluster(1))
         for _ in range(256):
-            self.enterContext(Transport(cluster.url(), TIMEOUT_S, _error_of).open("POST", "/v1/jobs/cups/lease", {}, TIMEOUT_S))
+            self.enterContext(
+                Transport(cluster.url(), TIMEOUT_S, _error_of).open("POST", "/v1/jobs/cups/lease", {}, TIMEOUT_S)
+            )
         with self.assertRaisesRegex(Refused, "limit of 256 clients"):
             cluster.store("plates").acquire()
 
@@ -137,7 +155,11 @@ class LeaseTest(DaemonTest):
         self.assertEqual(self.latest(), (1, b"one"))
         with self.assertRaisesRegex(JobFinished, rf"`checkpoint-store resume --job {self.job}`.*forget\(\)"):
             self.store.acquire()
-        for remedy in (partial(self.cluster.command, 1, "resume", "--job", self.job), partial(self.store.rollback, 1), self.store.forget):
+        for remedy in (
+            partial(self.cluster.command, 1, "resume", "--job", self.job),
+            partial(self.store.rollback, 1),
+            self.store.forget,
+        ):
             remedy()
             with self.store.acquire():
                 self.store.finish()
@@ -202,7 +224,11 @@ class LeaseTest(DaemonTest):
         self.assertNotEqual(self.cluster.status(self.job)["state"], "finished")
 
     def test_the_operator_sees_how_a_lease_has_ended(self) -> None:
-        ends: list[tuple[BaseException, str]] = [(KeyboardInterrupt(), "stopped"), (SystemExit(0), "stopped"), (ValueError("a NaN"), "failed")]
+        ends: list[tuple[BaseException, str]] = [
+            (KeyboardInterrupt(), "stopped"),
+            (SystemExit(0), "stopped"),
+            (ValueError("a NaN"), "failed"),
+        ]
         for error, state in ends:
             with self.assertRaises(type(error)), self.store.acquire():
                 raise error
@@ -297,7 +323,9 @@ class LeaseTest(DaemonTest):
 
     def test_a_program_that_never_waits_completes_its_save_or_prints_the_failure(self) -> None:
         self.proxy.delays_s = [0.2]
-        self.assertEqual(self.python("store.acquire(); store.put_in_background(2, b'two')").communicate(timeout=TIMEOUT_S), ("", ""))
+        self.assertEqual(
+            self.python("store.acquire(); store.put_in_background(2, b'two')").communicate(timeout=TIMEOUT_S), ("", "")
+        )
         self.assertEqual(self.latest(), (2, b"two"))
         _, errors = self.python("store.acquire(); store.put_in_background(1, b'one')").communicate(timeout=TIMEOUT_S)
         self.assertIn(f"round 1 of job {self.job} may not have been saved", errors)

@@ -10,7 +10,17 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest.mock import patch
 
-from checkpoint_store import DiskFull, NoCheckpoint, NoDaemon, NotLeader, OldRound, Refused, Store, TooLarge, Unavailable
+from checkpoint_store import (
+    DiskFull,
+    NoCheckpoint,
+    NoDaemon,
+    NotLeader,
+    OldRound,
+    Refused,
+    Store,
+    TooLarge,
+    Unavailable,
+)
 from daemon import TIMEOUT_S, Cluster, DaemonTest, wait_until
 
 
@@ -160,7 +170,10 @@ class RetryTest(DaemonTest):
             pause(*args)
             cluster.start(*next(starts, ()), wait=False)
 
-        with patch("checkpoint_store.transport.STARTUP_WAIT_S", TIMEOUT_S), patch.object(store._transport, "pause", start_after_the_first_attempt):
+        with (
+            patch("checkpoint_store.transport.STARTUP_WAIT_S", TIMEOUT_S),
+            patch.object(store._transport, "pause", start_after_the_first_attempt),
+        ):
             store.acquire().release()
 
     def test_a_standby_waits_beyond_its_timeout_for_a_daemon_that_is_not_ready(self) -> None:

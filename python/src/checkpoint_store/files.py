@@ -103,7 +103,9 @@ def _parse_pattern(text: str) -> list[str]:
     """Split a pattern as in `.gitignore` into components that match a path from the top of the folder."""
     pattern = text.rstrip("/")
     if not pattern or pattern.startswith("!"):
-        raise Refused(f"cannot exclude {text!r}: use a pattern such as '*.log' or 'logs/debug'; negation is not supported")
+        raise Refused(
+            f"cannot exclude {text!r}: use a pattern such as '*.log' or 'logs/debug'; negation is not supported"
+        )
     return pattern.removeprefix("./").removeprefix("/").split("/") if "/" in pattern else ["**", pattern]
 
 
@@ -131,7 +133,9 @@ def _link_target(root: Path, link: PurePosixPath) -> str:
                 target = str(PurePosixPath(*[".."] * (len(link.parts) - 1), Path(target).relative_to(top)))
                 break
     if not _stays_inside(link, target):
-        raise OSError(errno.EINVAL, f"the link may lead out of the folder; change it, or {_EXCLUDE_IT}", str(root / link))
+        raise OSError(
+            errno.EINVAL, f"the link may lead out of the folder; change it, or {_EXCLUDE_IT}", str(root / link)
+        )
     return target
 
 
@@ -159,7 +163,11 @@ def _walk(root: Path, folder: Path, exclude: list[list[str]]) -> Iterator[_Entry
 
 
 def _changed(path: Path) -> OSError:
-    return OSError(errno.EBUSY, f"the file changed while it was being stored; if it is not part of the checkpoint, {_EXCLUDE_IT}", str(path))
+    return OSError(
+        errno.EBUSY,
+        f"the file changed while it was being stored; if it is not part of the checkpoint, {_EXCLUDE_IT}",
+        str(path),
+    )
 
 
 def _require_unchanged(entry: _Entry) -> None:
@@ -212,7 +220,9 @@ def _require_replaceable(path: Path, folder: bool) -> None:
     if not folder and path.is_dir():
         raise IsADirectoryError(errno.EISDIR, "the checkpoint is a file, and cannot replace a folder", str(path))
     if folder and os.path.lexists(path) and (path.is_symlink() or not path.is_dir() or any(path.iterdir())):
-        raise FileExistsError(errno.EEXIST, "the checkpoint is a folder, and needs a new path or an empty folder", str(path))
+        raise FileExistsError(
+            errno.EEXIST, "the checkpoint is a folder, and needs a new path or an empty folder", str(path)
+        )
 
 
 def _write_file(path: Path, pieces: Iterable[bytes], mode: int = 0o666) -> int:
@@ -237,8 +247,15 @@ def _unpack(folder: Path, pieces: Iterable[bytes]) -> int:
             if entry.isdir() and not name.parts:
                 continue
             linked = entries.get(PurePosixPath(entry.linkname))
-            is_safe_link = _stays_inside(name, entry.linkname) if entry.issym() else entry.islnk() and linked and linked.isreg()
-            if name.is_absolute() or not name.parts or ".." in name.parts or not (entry.isreg() or entry.isdir() or is_safe_link):
+            is_safe_link = (
+                _stays_inside(name, entry.linkname) if entry.issym() else entry.islnk() and linked and linked.isreg()
+            )
+            if (
+                name.is_absolute()
+                or not name.parts
+                or ".." in name.parts
+                or not (entry.isreg() or entry.isdir() or is_safe_link)
+            ):
                 raise tarfile.TarError(f"{entry.name!r} is not a file, folder or link inside the folder")
             (folder / (name if entry.isdir() else name.parent)).mkdir(parents=True, exist_ok=True)
             if entry.isreg() and (content := archive.extractfile(entry)):

@@ -44,7 +44,12 @@ _log = logging.getLogger("checkpoint_store")
 
 
 def train(
-    trainer: Trainer, job: str | Store | None = None, *, progress_timeout_s: float | None = None, lease_timeout_s: float | None = None, **kwargs: Any
+    trainer: Trainer,
+    job: str | Store | None = None,
+    *,
+    progress_timeout_s: float | None = None,
+    lease_timeout_s: float | None = None,
+    **kwargs: Any,
 ) -> TrainOutput:
     """Wait for the job's lease, then run `trainer.train(**kwargs)`, resuming from the job's newest checkpoint.
 
@@ -58,9 +63,13 @@ def train(
     if args.save_strategy == "no":
         raise Refused('save_strategy="no" leaves nothing to resume from: use "steps" or "epoch"')
     if args.save_only_model:
-        raise Refused("with save_only_model=True, a resumed job would restart its optimizer and schedule: set it to False")
+        raise Refused(
+            "with save_only_model=True, a resumed job would restart its optimizer and schedule: set it to False"
+        )
     if "://" in str(args.output_dir) or str(args.output_dir).startswith("unix:"):
-        raise Refused(f"output_dir={args.output_dir!r} would become a local folder: name a folder, and put the URL in CHECKPOINT_STORE_URL")
+        raise Refused(
+            f"output_dir={args.output_dir!r} would become a local folder: name a folder, and put the URL in CHECKPOINT_STORE_URL"
+        )
     store = job if isinstance(job, Store) else Store(job)
     jit = _remove_jit_checkpoints(trainer)
     with Turn(store, progress_timeout_s, lease_timeout_s) as turn:
@@ -77,8 +86,14 @@ def train(
             if args.load_best_model_at_end and trainer.state.best_model_checkpoint is not None:
                 trainer._load_best_model()
             # The Trainer reports the same for a call that trains no step.
-            metrics = dict.fromkeys(("train_runtime", "train_samples_per_second", "train_steps_per_second", "train_loss"), 0.0)
-            output = TrainOutput(trainer.state.global_step, 0.0, {**metrics, "total_flos": trainer.state.total_flos, "epoch": trainer.state.epoch or 0.0})
+            metrics = dict.fromkeys(
+                ("train_runtime", "train_samples_per_second", "train_steps_per_second", "train_loss"), 0.0
+            )
+            output = TrainOutput(
+                trainer.state.global_step,
+                0.0,
+                {**metrics, "total_flos": trainer.state.total_flos, "epoch": trainer.state.epoch or 0.0},
+            )
         finally:
             trainer.is_in_train = False
             trainer.remove_callback(uploader)
@@ -181,18 +196,27 @@ class _Uploader(TrainerCallback):
                 self._best_round = own.get("best_round") or best_step
                 if best_step != step:
                     with suppress(CheckpointLost):
-                        if self._turn.store.download(best, self._best_round) and _state(best)["global_step"] == best_step:
+                        if (
+                            self._turn.store.download(best, self._best_round)
+                            and _state(best)["global_step"] == best_step
+                        ):
                             staged[self._folder(best_step)] = best
                             self._pinned = self._best_round
                 # Rewrite the path of the best checkpoint, because it refers to the host that saved it.
                 path = str(self._folder(best_step)) if self._folder(best_step) in staged else None
                 if path is None:
-                    _log.warning("the store does not have the best checkpoint, of step %s, so it cannot be loaded at the end", best_step)
+                    _log.warning(
+                        "the store does not have the best checkpoint, of step %s, so it cannot be loaded at the end",
+                        best_step,
+                    )
                 if path != state["best_model_checkpoint"]:
                     (newest / STATE_FILE).write_text(json.dumps({**state, "best_model_checkpoint": path}))
             # Local files change only now that all downloads have succeeded.
             staged = {folder: source for folder, source in staged.items() if not _is_same(folder, source)}
-            self._set_aside([folder for folder in staged if folder.exists()] + (self._local_after(step) if self._turn.training else []))
+            self._set_aside(
+                [folder for folder in staged if folder.exists()]
+                + (self._local_after(step) if self._turn.training else [])
+            )
             for folder, source in staged.items():
                 source.rename(folder)
         return step, own
@@ -200,15 +224,25 @@ class _Uploader(TrainerCallback):
     def _local_after(self, step: int) -> list[Path]:
         """Return the local checkpoints of later steps, which the Trainer would overwrite, or delete to keep its limit."""
         numbers = (folder.name.removeprefix("checkpoint-") for folder in self._output_dir.glob("checkpoint-*"))
-        return [self._output_dir / f"checkpoint-{number}" for number in numbers if number.isdecimal() and int(number) > step]
+        return [
+            self._output_dir / f"checkpoint-{number}" for number in numbers if number.isdecimal() and int(number) > step
+        ]
 
     def _set_aside(self, folders: list[Path]) -> None:
         if folders:
             (self._output_dir / ASIDE_FOLDER).mkdir(exist_ok=True)
-            aside = Path(tempfile.mkdtemp(dir=self._output_dir / ASIDE_FOLDER, prefix=time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime())))
+            aside = Path(
+                tempfile.mkdtemp(
+                    dir=self._output_dir / ASIDE_FOLDER, prefix=time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime())
+                )
+            )
             for folder in folders:
                 folder.rename(aside / folder.name)
-            _log.warning("moved %s to %s, because the store does not have them", ", ".join(sorted(folder.name for folder in folders)), aside)
+            _log.warning(
+                "moved %s to %s, because the store does not have them",
+                ", ".join(sorted(folder.name for folder in folders)),
+                aside,
+            )
             _prune(aside.parent)
 
     @contextmanager
@@ -218,7 +252,9 @@ class _Uploader(TrainerCallback):
         position, initialize = self._position, getattr(trainer, "_init_training_state", None)
         if position is None or initialize is None or trainer.args.ignore_data_skip:
             if position is not None and position[0] > 0:
-                _log.warning("this Trainer cannot resume a streamed dataset after its first pass, so the job will end with other weights")
+                _log.warning(
+                    "this Trainer cannot resume a streamed dataset after its first pass, so the job will end with other weights"
+                )
             yield
             return
 
@@ -232,12 +268,20 @@ class _Uploader(TrainerCallback):
         finally:
             del trainer._init_training_state
 
-    def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        if not self._turn.training or state.global_step >= state.max_steps or self._turn.has_stopped_early(self._early_stop, state.max_steps):
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        if (
+            not self._turn.training
+            or state.global_step >= state.max_steps
+            or self._turn.has_stopped_early(self._early_stop, state.max_steps)
+        ):
             raise _NothingLeft
         self._is_stream = not has_length(kwargs["train_dataloader"])
         if self._is_stream and args.save_strategy == "epoch":
-            _log.warning('with save_strategy="epoch", a streamed dataset is saved only when a pass ends, and an endless one never: use "steps"')
+            _log.warning(
+                'with save_strategy="epoch", a streamed dataset is saved only when a pass ends, and an endless one never: use "steps"'
+            )
         if self._turn.step and not args.restore_callback_states_from_checkpoint:
             self._restore_callbacks(state)
 
@@ -245,13 +289,21 @@ class _Uploader(TrainerCallback):
         """Restore the state of callbacks such as early stopping. The Trainer's own option would replace the objects."""
         saved: dict[str, Any] = getattr(state, "stateful_callbacks")
         for name, entries in saved.items():
-            callbacks = [each for each in self._trainer.callback_handler.callbacks if isinstance(each, ExportableState) and type(each).__name__ == name]
+            callbacks = [
+                each
+                for each in self._trainer.callback_handler.callbacks
+                if isinstance(each, ExportableState) and type(each).__name__ == name
+            ]
             # For several callbacks of one class, the Trainer appends to a list at every save.
-            for callback, entry in zip(reversed(callbacks), reversed(entries if isinstance(entries, list) else [entries])):
+            for callback, entry in zip(
+                reversed(callbacks), reversed(entries if isinstance(entries, list) else [entries])
+            ):
                 for attribute, value in entry.get("attributes", {}).items():
                     setattr(callback, attribute, value)
 
-    def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         self._between_epochs = False
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
@@ -263,10 +315,14 @@ class _Uploader(TrainerCallback):
             self._stop_reason = reason
         self._before_save(control)
 
-    def on_prediction_step(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+    def on_prediction_step(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         self._turn.progress()
 
-    def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+    def on_epoch_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         self._between_epochs = not control.should_training_stop
         self._stop_reason = self._turn.stop_reason()
         self._save_end(state, control)
@@ -282,7 +338,10 @@ class _Uploader(TrainerCallback):
 
     def _is_unsaved(self, state: TrainerState, control: TrainerControl) -> bool:
         """The Trainer can save the last step of an epoch twice. That is only news if it has decided to stop in between."""
-        return bool(state.global_step > self._turn.step or (state.global_step and control.should_training_stop and not self._has_saved_end))
+        return bool(
+            state.global_step > self._turn.step
+            or (state.global_step and control.should_training_stop and not self._has_saved_end)
+        )
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         turn, step = self._turn, state.global_step
@@ -295,7 +354,9 @@ class _Uploader(TrainerCallback):
             if _step_of(state.best_model_checkpoint) == step:
                 self._best_round = turn.next_round(step)
             try:
-                turn.ranks.first(lambda: self._complete(args, state, early_stop if control.should_training_stop else None))
+                turn.ranks.first(
+                    lambda: self._complete(args, state, early_stop if control.should_training_stop else None)
+                )
             except (Refused, OSError) as error:
                 turn.skip(step, error)
             else:
@@ -313,7 +374,9 @@ class _Uploader(TrainerCallback):
         """Check that the Trainer could resume from the folder that it has saved, and add this adapter's file."""
         folder = self._folder(state.global_step)
         if missing := _missing_files(folder):
-            raise Refused(f"{folder} lacks {missing}: remove the adapter, and start the script with `checkpoint-store run`")
+            raise Refused(
+                f"{folder} lacks {missing}: remove the adapter, and start the script with `checkpoint-store run`"
+            )
         for name in ("optimizer.pt", "scheduler.pt"):
             require_loadable(folder / name)
         own: dict[str, Any] = {"best_round": self._best_round, "early_stop": early_stop}
@@ -345,7 +408,10 @@ class _Uploader(TrainerCallback):
             previous, self._pinned = self._pinned, best
             if previous is None:
                 # A round has only one pin, so an operator's cannot be told from this one.
-                _log.warning("the best round, now %s, is unpinned when a better one follows, even if you pin it too: keep it with `checkpoint-store get`", best)
+                _log.warning(
+                    "the best round, now %s, is unpinned when a better one follows, even if you pin it too: keep it with `checkpoint-store get`",
+                    best,
+                )
             else:
                 self._pins.unpin(previous)
 
@@ -368,11 +434,15 @@ def _prune(aside: Path) -> None:
 
 def _missing_files(folder: Path) -> str:
     """Name the files that a checkpoint lacks. Without them, the Trainer silently resets state such as the optimizer."""
-    return ", ".join(name for name in (STATE_FILE, "optimizer.pt", "scheduler.pt", "rng_state*.pth") if not any(folder.glob(name)))
+    return ", ".join(
+        name for name in (STATE_FILE, "optimizer.pt", "scheduler.pt", "rng_state*.pth") if not any(folder.glob(name))
+    )
 
 
 def _is_same(local: Path, stored: Path) -> bool:
-    names, stored_names = ({path.relative_to(folder) for path in folder.rglob("*") if path.is_file()} for folder in (local, stored))
+    names, stored_names = (
+        {path.relative_to(folder) for path in folder.rglob("*") if path.is_file()} for folder in (local, stored)
+    )
     return names == stored_names and all(filecmp.cmp(local / name, stored / name, shallow=False) for name in names)
 
 

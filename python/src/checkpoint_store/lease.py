@@ -52,7 +52,13 @@ class Lease:
     """
 
     def __init__(
-        self, job: str, transport: Transport, flush: Callable[[], None], token: int, sock: socket.socket | None, interval_s: float
+        self,
+        job: str,
+        transport: Transport,
+        flush: Callable[[], None],
+        token: int,
+        sock: socket.socket | None,
+        interval_s: float,
     ) -> None:
         self.token = token
         self.inherited = sock is None
@@ -77,12 +83,19 @@ class Lease:
         if not token or os.environ.get("CHECKPOINT_STORE_JOB") != job:
             return None
         if not token.isdecimal():
-            raise Refused(f"CHECKPOINT_STORE_LEASE={token!r} is not a token: unset it; `checkpoint-store run` sets it for its command")
+            raise Refused(
+                f"CHECKPOINT_STORE_LEASE={token!r} is not a token: unset it; `checkpoint-store run` sets it for its command"
+            )
         return cls(job, transport, flush, int(token), None, PROGRESS_INTERVAL_S)
 
     @classmethod
     def acquire(
-        cls, job: str, transport: Transport, flush: Callable[[], None], progress_timeout_s: float | None, lease_timeout_s: float | None
+        cls,
+        job: str,
+        transport: Transport,
+        flush: Callable[[], None],
+        progress_timeout_s: float | None,
+        lease_timeout_s: float | None,
     ) -> Lease:
         """Wait for the lease. `flush` completes pending writes, and is called before the lease is released."""
         options = {"progress_timeout_s": progress_timeout_s, "lease_timeout_s": lease_timeout_s}
@@ -102,7 +115,9 @@ class Lease:
                             sock.settimeout(None)
                             lease = cls(job, transport, flush, state["token"], sock, interval_s)
                             lease.stop_requested = state.get("stop", False)
-                            threading.Thread(target=lease._watch, args=(states,), name="checkpoint-store lease", daemon=True).start()
+                            threading.Thread(
+                                target=lease._watch, args=(states,), name="checkpoint-store lease", daemon=True
+                            ).start()
                             return lease
                         if state["state"] == "finished":
                             raise JobFinished(
@@ -195,7 +210,10 @@ class Lease:
         except StoreError as failure:
             # Closing the connection ends the lease too, and the daemon needs no client to store a deferred checkpoint.
             if self._deferred and type(failure) is Unavailable:
-                _log.warning("only this host has the last checkpoint of job %s: keep its daemon running until the quorum is back", self._job)
+                _log.warning(
+                    "only this host has the last checkpoint of job %s: keep its daemon running until the quorum is back",
+                    self._job,
+                )
             elif self._deferred:
                 _log.error("the last checkpoint of job %s may not have been saved: %s", self._job, failure)
         finally:
@@ -249,7 +267,10 @@ def describe(error: BaseException) -> str:
 
 def _needs_resume(transport: Transport, job: str) -> bool:
     with suppress(StoreError):
-        return any(status["job"] == job and status["needs_resume"] for status in json.loads(transport.request("GET", "/v1/status/jobs", None, 0.0)))
+        return any(
+            status["job"] == job and status["needs_resume"]
+            for status in json.loads(transport.request("GET", "/v1/status/jobs", None, 0.0))
+        )
     return False
 
 
@@ -257,7 +278,9 @@ def _interval_s(progress_timeout_s: float) -> float:
     return min(PROGRESS_INTERVAL_S, progress_timeout_s / 10)
 
 
-def _states(transport: Transport, job: str, body: dict[str, Any], sock: socket.socket) -> Generator[dict[str, Any], None, None]:
+def _states(
+    transport: Transport, job: str, body: dict[str, Any], sock: socket.socket
+) -> Generator[dict[str, Any], None, None]:
     with transport.open("POST", f"/v1/jobs/{job}/lease", body, SILENCE_S, sock=sock) as lines:
         for line in lines:
             # Skip a final line that has no newline, because it was truncated.

@@ -17,7 +17,15 @@ from typing import Any
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import BatchSizeFinder, Checkpoint, LearningRateFinder, ModelCheckpoint, ModelPruning, StochasticWeightAveraging, Timer
+from lightning.pytorch.callbacks import (
+    BatchSizeFinder,
+    Checkpoint,
+    LearningRateFinder,
+    ModelCheckpoint,
+    ModelPruning,
+    StochasticWeightAveraging,
+    Timer,
+)
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.tuner.lr_finder import _determine_lr_attr_name
 from lightning.pytorch.utilities.exceptions import SIGTERMException
@@ -62,7 +70,9 @@ def fit(
     store = job if isinstance(job, Store) else Store(job)
     if getattr(trainer, "fast_dev_run"):
         if store._lease is not None and store._lease.inherited:
-            raise Refused(f"fast_dev_run would finish job {store.job!r} after one step: start the script without `checkpoint-store run`")
+            raise Refused(
+                f"fast_dev_run would finish job {store.job!r} after one step: start the script without `checkpoint-store run`"
+            )
         _log.warning("fast_dev_run is set, so job %s is neither loaded nor saved", store.job)
         trainer.fit(model, *args, **kwargs)
         return
@@ -79,8 +89,16 @@ def fit(
         # With another limit, `max_time` only ends this process's turn. The adapter then watches the time itself, because
         # Lightning would end the job as it does for early stopping.
         if trainer.max_steps != -1 or trainer.max_epochs not in (None, -1):
-            saver.timers = {callback: callback._duration for callback in callbacks if isinstance(callback, Timer) and callback._duration is not None}
-        saver.limit = [trainer.max_epochs, trainer.max_steps, *(timer._duration for timer in _callbacks(trainer, Timer) if timer not in saver.timers)]
+            saver.timers = {
+                callback: callback._duration
+                for callback in callbacks
+                if isinstance(callback, Timer) and callback._duration is not None
+            }
+        saver.limit = [
+            trainer.max_epochs,
+            trainer.max_steps,
+            *(timer._duration for timer in _callbacks(trainer, Timer) if timer not in saver.timers),
+        ]
         limit = trainer.limit_train_batches
         if not turn.training:
             # The job is finished. With a limit of zero batches, Lightning restores the checkpoint but does
@@ -128,7 +146,11 @@ def _tuned(trainer: Trainer) -> dict[str, Any]:
     """Return the attributes that the finders of the batch size and the learning rate have set."""
     model = trainer.lightning_module
     names = [finder._batch_arg_name for finder in _callbacks(trainer, BatchSizeFinder)]
-    names += [_determine_lr_attr_name(model, finder._attr_name) for finder in _callbacks(trainer, LearningRateFinder) if finder._update_attr]
+    names += [
+        _determine_lr_attr_name(model, finder._attr_name)
+        for finder in _callbacks(trainer, LearningRateFinder)
+        if finder._update_attr
+    ]
     return {name: lightning_getattr(model, name) for name in names}
 
 
@@ -160,14 +182,21 @@ class _Saver:
         checkpoint = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
         for timer in self.timers:
             checkpoint["callbacks"].pop(timer.state_key, None)
-        checkpoint[KEY] = {"between_epochs": between_epochs, "freezing": self.freezing.changes(), "pruning": self.pruning.save(checkpoint["state_dict"])}
+        checkpoint[KEY] = {
+            "between_epochs": between_epochs,
+            "freezing": self.freezing.changes(),
+            "pruning": self.pruning.save(checkpoint["state_dict"]),
+        }
         checkpoint[KEY]["tuned"] = _tuned(trainer)
         # Every process has to take part, even if only some of them have decided to stop.
         early_stop = self.turn.early_stop(self.limit)
         checkpoint[KEY]["early_stop"] = early_stop if trainer.should_stop else None
         own: dict[str, Any] = {"random": random_state()}
         # The extra epoch in which weight averaging updates BatchNorm ends by applying the previous step's gradients again.
-        if any(trainer.current_epoch == swa.swa_end + 1 and swa._model_contains_batch_norm for swa in _callbacks(trainer, StochasticWeightAveraging)):
+        if any(
+            trainer.current_epoch == swa.swa_end + 1 and swa._model_contains_batch_norm
+            for swa in _callbacks(trainer, StochasticWeightAveraging)
+        ):
             own["gradients"] = [parameter.grad for parameter in trainer.lightning_module.parameters()]
         loop = checkpoint["loops"]["fit_loop"]
         # Move the data loaders' state to our own entry, and restore it ourselves. Lightning would give every process the
@@ -216,7 +245,10 @@ class _Pruning:
         masks = {}
         for path, name in (pruned for pruned in self._pruned() if pruned not in self._pruned_before):
             module, key = self._model.get_submodule(path), f"{path}.{name}".lstrip(".")
-            original, mask = masks[path, name] = getattr(module, f"{name}_orig").detach(), getattr(module, f"{name}_mask")
+            original, mask = masks[path, name] = (
+                getattr(module, f"{name}_orig").detach(),
+                getattr(module, f"{name}_mask"),
+            )
             weights.pop(f"{key}_orig", None)
             weights.pop(f"{key}_mask", None)
             weights[key] = original * mask
@@ -292,7 +324,9 @@ class _Last(Checkpoint):
             saver.turn.step = checkpoint["global_step"]
         self._restored = checkpoint.get(KEY)
         if self._restored is not None and saver.own_file is not None:
-            self._restored.update(load(saver.own_file) if saver.is_checked else torch.load(saver.own_file, "cpu", weights_only=False))
+            self._restored.update(
+                load(saver.own_file) if saver.is_checked else torch.load(saver.own_file, "cpu", weights_only=False)
+            )
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         # The optimizers exist by now. They were configured for the model as it was at the start of the job.
@@ -302,7 +336,9 @@ class _Last(Checkpoint):
         if self._restored is not None and self._saver.is_resumed:
             for name, value in self._restored.get("tuned", {}).items():
                 lightning_setattr(pl_module, name, value)
-            trainer.should_stop = self._saver.turn.has_stopped_early(self._restored.get("early_stop"), self._saver.limit)
+            trainer.should_stop = self._saver.turn.has_stopped_early(
+                self._restored.get("early_stop"), self._saver.limit
+            )
         for callback in _callbacks(trainer, ModelCheckpoint) if trainer.is_global_zero else ():
             if callback.monitor is not None and callback.save_top_k != 0:
                 _warn_of_best_file(callback)
@@ -367,14 +403,20 @@ class _Last(Checkpoint):
                     self._saver.turn.progress()
             fetcher.batches = restored["prefetched"]
 
-    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int) -> None:
+    def on_train_batch_end(
+        self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
+    ) -> None:
         saver = self._saver
         loop: Any = trainer.fit_loop
         # Clear Lightning's restart flag. While it is set, ReduceLROnPlateau is not stepped at the end of an
         # epoch that was resumed halfway.
         loop._restarting = False
         reason, every = saver.stop_reason(), saver.every_n_steps
-        if trainer.is_last_batch or trainer.global_step == trainer.max_steps or (trainer.should_stop and loop._can_stop_early):
+        if (
+            trainer.is_last_batch
+            or trainer.global_step == trainer.max_steps
+            or (trainer.should_stop and loop._can_stop_early)
+        ):
             # The next checkpoint comes before the next batch. Resuming from this step would skip an epoch.
             return
         if not self._saves_within_epochs:

@@ -25,7 +25,9 @@ class Ranks:
         require_one_host()
         distributed = dist.is_available() and dist.is_initialized()
         if not distributed and "LOCAL_RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
-            raise Refused("a launcher has started several processes: call torch.distributed.init_process_group() before the adapter")
+            raise Refused(
+                "a launcher has started several processes: call torch.distributed.init_process_group() before the adapter"
+            )
         self.rank: int = dist.get_rank() if distributed else 0
         self.size: int = dist.get_world_size() if distributed else 1
         if self.size > 1:

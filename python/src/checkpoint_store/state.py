@@ -35,7 +35,9 @@ def harmless_types() -> AbstractContextManager[object]:
         types += {type(numpy.dtype(code)) for code in "?" + numpy.typecodes["AllInteger"] + numpy.typecodes["AllFloat"]}
     # PyTorch removes the types afterwards, even those that the program itself has allowed.
     allowed = torch.serialization.get_safe_globals()
-    context: AbstractContextManager[object] = torch.serialization.safe_globals([kind for kind in types if kind not in allowed])
+    context: AbstractContextManager[object] = torch.serialization.safe_globals(
+        [kind for kind in types if kind not in allowed]
+    )
     return context
 
 
@@ -54,7 +56,9 @@ def require_loadable(path: Path) -> None:
         kind = found[1] or found[2] if found else "an unknown type"
         remedy = "replace that value by a number, string, list or tensor, or allow its type with torch.serialization.add_safe_globals()"
         # PyTorch fills only the built-in containers, even if another type is allowed.
-        if kind in ("collections.deque", "collections.defaultdict") or re.search("Can only (append|extend|SETITEM)", str(error)):
+        if kind in ("collections.deque", "collections.defaultdict") or re.search(
+            "Can only (append|extend|SETITEM)", str(error)
+        ):
             remedy = "convert that value to a plain list or dict"
         raise Refused(f"no host could load this checkpoint, because it holds {kind}: {remedy}") from error
 
@@ -166,4 +170,12 @@ class Freezing:
     def _parts(self) -> dict[tuple[str, str], Any]:
         parameters = {(name, "requires_grad"): parameter for name, parameter in self._model.named_parameters()}
         flags = ("training", "track_running_stats")
-        return {**parameters, **{(name, flag): module for name, module in self._model.named_modules() for flag in flags if hasattr(module, flag)}}
+        return {
+            **parameters,
+            **{
+                (name, flag): module
+                for name, module in self._model.named_modules()
+                for flag in flags
+                if hasattr(module, flag)
+            },
+        }

@@ -94,7 +94,9 @@ class Store:
         if job is None:
             job = os.environ.get("CHECKPOINT_STORE_JOB") or "job"
         if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", job):
-            raise Refused(f"job {job!r}: a job's name has 1 to 64 characters of A-Z a-z 0-9 . _ - and begins with a letter or digit")
+            raise Refused(
+                f"job {job!r}: a job's name has 1 to 64 characters of A-Z a-z 0-9 . _ - and begins with a letter or digit"
+            )
         self.job = job
         self.url = url or os.environ.get("CHECKPOINT_STORE_URL") or DEFAULT_URL
         self._transport = Transport(self.url, timeout_s, _error_of)
@@ -130,12 +132,16 @@ class Store:
         if self._lease is not None and self._lease.inherited:
             self._lease.check()
             if lease_timeout_s is not None:
-                _log.warning("lease_timeout_s has no effect under `checkpoint-store run`: give it the option --lease-timeout")
+                _log.warning(
+                    "lease_timeout_s has no effect under `checkpoint-store run`: give it the option --lease-timeout"
+                )
             if progress_timeout_s is not None:
                 self._lease._set_progress_timeout(progress_timeout_s)
             return self._lease
         if self._lease is not None and self._lease.held:
-            raise Refused(f"this Store already holds the lease of job {self.job!r}: call acquire() once, outside the training loop")
+            raise Refused(
+                f"this Store already holds the lease of job {self.job!r}: call acquire() once, outside the training loop"
+            )
         self.wait()
         self._lease = Lease.acquire(self.job, self._transport, self.wait, progress_timeout_s, lease_timeout_s)
         self._epoch = None
@@ -161,7 +167,9 @@ class Store:
         self.wait()
         self._require_lease("finish").finish()
 
-    def put(self, round: int | Literal["next"], data: Data, *, metric: float | None = None, exclude: Sequence[str] = ()) -> CheckpointInfo:
+    def put(
+        self, round: int | Literal["next"], data: Data, *, metric: float | None = None, exclude: Sequence[str] = ()
+    ) -> CheckpointInfo:
         """Store `data` as the checkpoint of `round`, and return once it is replicated.
 
         `round` is a number, or "next" for the round after the newest. `metric` ranks the checkpoint for
@@ -178,7 +186,13 @@ class Store:
         return _info(json.loads(self._prepare_put(round, data, metric, exclude)()))
 
     def put_in_background(
-        self, round: int | Literal["next"], data: Data, *, metric: float | None = None, exclude: Sequence[str] = (), defer: bool = False
+        self,
+        round: int | Literal["next"],
+        data: Data,
+        *,
+        metric: float | None = None,
+        exclude: Sequence[str] = (),
+        defer: bool = False,
     ) -> None:
         """Start a `put()` in a thread, after waiting for the previous one. A path must not change until `wait()` returns.
 
@@ -242,10 +256,18 @@ class Store:
             headers, folder = response.headers, _is_folder(response)
             try:
                 with local_errors():
-                    size = files.write(Path(path).absolute(), deadline.postponed_by(self._transport.pieces(response)), folder)
+                    size = files.write(
+                        Path(path).absolute(), deadline.postponed_by(self._transport.pieces(response)), folder
+                    )
             except tarfile.TarError as error:
                 raise StoreError(f"{self.url} sent a folder that cannot be unpacked: {error}") from error
-            return CheckpointInfo(int(headers["checkpoint-round"]), headers["checkpoint-epoch"], headers["checkpoint-digest"], size, folder)
+            return CheckpointInfo(
+                int(headers["checkpoint-round"]),
+                headers["checkpoint-epoch"],
+                headers["checkpoint-digest"],
+                size,
+                folder,
+            )
 
         try:
             return self._transport.exchange("GET", self._read_path(round), None, receive)
@@ -267,7 +289,9 @@ class Store:
         `mode` says whether a lower ("min") or a higher ("max") metric is better.
         """
         if last < 1 or best < 0 or mode not in ("min", "max"):
-            raise Refused(f'retention last={last!r}, best={best!r}, mode={mode!r}: use last >= 1, best >= 0, and "min" or "max"')
+            raise Refused(
+                f'retention last={last!r}, best={best!r}, mode={mode!r}: use last >= 1, best >= 0, and "min" or "max"'
+            )
         self._change("PUT", "/retention", {"last": last, "best": best, "mode": mode})
 
     def pin(self, round: int) -> None:
@@ -359,7 +383,9 @@ class Store:
     def _check_data(self, data: Data) -> None:
         """Raise if `data` is no checkpoint, or one that `checkpoint-store run` could not restore for this program."""
         if not isinstance(data, (bytes, bytearray, memoryview, os.PathLike)):
-            raise Refused(f"a checkpoint cannot be a {type(data).__name__}: pass bytes, or a file or folder as a pathlib.Path")
+            raise Refused(
+                f"a checkpoint cannot be a {type(data).__name__}: pass bytes, or a file or folder as a pathlib.Path"
+            )
         folder = os.environ.get("CHECKPOINT_STORE_DIR")
         if self._lease is None or not self._lease.inherited or not folder:
             return
@@ -371,7 +397,12 @@ class Store:
             )
 
     def _prepare_put(
-        self, round: int | Literal["next"], data: Data | files.Body, metric: float | None, exclude: Sequence[str] = (), defer: bool = False
+        self,
+        round: int | Literal["next"],
+        data: Data | files.Body,
+        metric: float | None,
+        exclude: Sequence[str] = (),
+        defer: bool = False,
     ) -> Callable[[], bytes]:
         """Validate the arguments and the lease locally, and return a function that sends the write.
 
@@ -384,7 +415,9 @@ class Store:
             query["defer"] = "true"
         if metric is not None:
             if not math.isfinite(metric):
-                raise Refused(f"metric={metric!r}: pass a finite number, or None to store the checkpoint without a metric")
+                raise Refused(
+                    f"metric={metric!r}: pass a finite number, or None to store the checkpoint without a metric"
+                )
             query["metric"] = float(metric)
         self.wait()
         if self._epoch is not None:
@@ -392,10 +425,14 @@ class Store:
         elif self._lease is not None:
             self._lease.check()
             query["lease"] = self._lease.token
-        return partial(self._put, f"{self._path}/checkpoints/{name}?{urlencode(query, safe='@')}".rstrip("?"), data, exclude)
+        return partial(
+            self._put, f"{self._path}/checkpoints/{name}?{urlencode(query, safe='@')}".rstrip("?"), data, exclude
+        )
 
     def _put(self, path: str, data: Data | files.Body, exclude: Sequence[str]) -> bytes:
-        answer = self._transport.request("PUT", path, files.read(Path(data), exclude) if isinstance(data, os.PathLike) else data)
+        answer = self._transport.request(
+            "PUT", path, files.read(Path(data), exclude) if isinstance(data, os.PathLike) else data
+        )
         if self._lease is not None:
             # The answer to a deferred write is empty.
             self._lease._deferred = not answer
@@ -439,7 +476,13 @@ def _is_folder(response: HTTPResponse) -> bool:
 
 def _info(entry: dict[str, Any]) -> CheckpointInfo:
     return CheckpointInfo(
-        entry["round"], entry["epoch"], entry["digest"], entry["bytes"], entry["folder"], entry.get("metric"), entry.get("pinned", False)
+        entry["round"],
+        entry["epoch"],
+        entry["digest"],
+        entry["bytes"],
+        entry["folder"],
+        entry.get("metric"),
+        entry.get("pinned", False),
     )
 
 

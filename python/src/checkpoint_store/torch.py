@@ -43,14 +43,20 @@ def resumable(
     nothing more and releases the lease, so that a standby process resumes the job.
     """
     if not isinstance(steps, Sequence):
-        raise Refused(f"cannot resume within a {type(steps).__name__}: pass range(epochs) or range(steps), and load data inside the loop")
+        raise Refused(
+            f"cannot resume within a {type(steps).__name__}: pass range(epochs) or range(steps), and load data inside the loop"
+        )
     if every < 1:
         raise Refused(f"every={every!r}: use 1 or more steps between checkpoints")
     if not objects:
         raise Refused("nothing to save: pass model=model, optimizer=optimizer, and whatever else training changes")
     for name, value in objects.items():
-        if not isinstance(value, torch.Generator) and not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
-            raise Refused(f"{name}= cannot be saved: pass an object with state_dict() and load_state_dict(), or a torch.Generator")
+        if not isinstance(value, torch.Generator) and not (
+            hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+        ):
+            raise Refused(
+                f"{name}= cannot be saved: pass an object with state_dict() and load_state_dict(), or a torch.Generator"
+            )
     store = job if isinstance(job, Store) else Store(job)
     return _run(steps, Turn(store, progress_timeout_s, lease_timeout_s), every, _Objects(objects))
 
@@ -58,7 +64,10 @@ def resumable(
 def _run(steps: Sequence[_T], turn: Turn, every: int, objects: _Objects) -> Iterator[_T]:
     def save(step: int, early_stop: object = None) -> None:
         if step > turn.step:
-            turn.save(step, {"step": step, "early_stop": early_stop, "random": random_state(), **objects.state(turn.ranks.rank)})
+            turn.save(
+                step,
+                {"step": step, "early_stop": early_stop, "random": random_state(), **objects.state(turn.ranks.rank)},
+            )
 
     def finish_early() -> None:
         if turn.training:
@@ -143,10 +152,16 @@ class _Objects:
     def state(self, rank: int) -> dict[str, Any]:
         own = {name: value for name, value in self.by_name.items() if rank == 0 or not self._is_replicated(value)}
         return {
-            "objects": {name: value.get_state() if isinstance(value, torch.Generator) else value.state_dict() for name, value in own.items()},
+            "objects": {
+                name: value.get_state() if isinstance(value, torch.Generator) else value.state_dict()
+                for name, value in own.items()
+            },
             "freezing": {name: freezing.changes() for name, freezing in self._freezing.items()},
             "added_groups": {name: self._added_groups(name) for name in self._optimizers},
-            "gradients": {name: list(map(self._accumulated, _parameters_of(optimizer))) for name, optimizer in self._optimizers.items()},
+            "gradients": {
+                name: list(map(self._accumulated, _parameters_of(optimizer)))
+                for name, optimizer in self._optimizers.items()
+            },
         }
 
     def load(self, state: dict[str, Any]) -> None:
@@ -166,7 +181,11 @@ class _Objects:
             set_gradients(_parameters_of(self._optimizers[name]), gradients)
 
     def _parameters(self) -> dict[tuple[str, str], Any]:
-        return {(name, path): parameter for name, model in self._models.items() for path, parameter in model.named_parameters()}
+        return {
+            (name, path): parameter
+            for name, model in self._models.items()
+            for path, parameter in model.named_parameters()
+        }
 
     def _added_groups(self, name: str) -> dict[int, list[tuple[str, str]]]:
         """Return the names of the parameters in each group that `add_param_group()` has added to an optimizer."""
@@ -178,7 +197,9 @@ class _Objects:
 
     def _is_replicated(self, value: object) -> bool:
         """Whether `value` is the same in all processes, so that only the first has to save it."""
-        parallel = [model for model in self._models.values() if isinstance(model, torch.nn.parallel.DistributedDataParallel)]
+        parallel = [
+            model for model in self._models.values() if isinstance(model, torch.nn.parallel.DistributedDataParallel)
+        ]
         if isinstance(value, torch.optim.Optimizer):
             shared = {id(parameter) for model in parallel for parameter in model.parameters()}
             return all(id(parameter) in shared for group in value.param_groups for parameter in group["params"])

@@ -117,7 +117,12 @@ class Turn:
             for older in rounds[1:]:
                 with suppress(CheckpointLost):
                     if self.store.download(path, older):
-                        _log.warning("round %s of job %s is lost, so training resumes from round %s", rounds[0], self.store.job, older)
+                        _log.warning(
+                            "round %s of job %s is lost, so training resumes from round %s",
+                            rounds[0],
+                            self.store.job,
+                            older,
+                        )
                         self.round = rounds[0]
                         return older
             raise
@@ -136,7 +141,12 @@ class Turn:
             else:
                 count = 1 + len(list(path.glob("rank-*.pt")))
                 if count != self.ranks.size and self._lease is not None:
-                    _log.warning("round %s was saved by %s processes, not %s, so the result will differ", round, count, self.ranks.size)
+                    _log.warning(
+                        "round %s was saved by %s processes, not %s, so the result will differ",
+                        round,
+                        count,
+                        self.ranks.size,
+                    )
                 yield round, path / state.file_name(0), path / state.file_name(self.ranks.rank % count)
             # The first process deletes the files only when all have read them.
             self.ranks.gather(None)
@@ -215,7 +225,9 @@ class Turn:
     def has_stopped_early(self, recorded: object, limit: object) -> bool:
         """Whether the decision to stop that a checkpoint has recorded still holds. Another limit overrules it."""
         if self.training and recorded == limit and self._lease is not None:
-            _log.warning("job %s has already decided to stop early. To train on, resume it with a higher limit", self.store.job)
+            _log.warning(
+                "job %s has already decided to stop early. To train on, resume it with a higher limit", self.store.job
+            )
         return recorded == limit
 
     def finish(self, early: bool = False) -> None:
@@ -241,7 +253,9 @@ class Turn:
                     return False
                 # Under `run`, no stream reports the end of the lease, but `run` then ends this process.
                 self._lease.check()
-                _log.warning("job %s is trained, and waits until its last checkpoint is stored: %s", self.store.job, error)
+                _log.warning(
+                    "job %s is trained, and waits until its last checkpoint is stored: %s", self.store.job, error
+                )
                 time.sleep(transport.RETRY_PAUSE_S)
 
     # Saving
@@ -265,7 +279,13 @@ class Turn:
         """Return the round that `upload()` gives the checkpoint of `step`."""
         return max(step, self.round + 1)
 
-    def upload(self, step: int, data: Path | Body, before: Callable[[], None] = lambda: None, after: Callable[[], None] = lambda: None) -> None:
+    def upload(
+        self,
+        step: int,
+        data: Path | Body,
+        before: Callable[[], None] = lambda: None,
+        after: Callable[[], None] = lambda: None,
+    ) -> None:
         """Store `data` as the checkpoint of `step` in the background, between calls of `before` and `after` there."""
         self.step, self.round = step, self.next_round(step)
         if self._lease is not None:
@@ -295,7 +315,12 @@ class Turn:
         if isinstance(error, (LeaseLost, OldRound)) or (is_first and isinstance(error, Refused)):
             raise error
         if self._lease is not None:
-            _log.warning("step %s of job %s is not saved; training goes on, and the next save tries again: %s", step, self.store.job, error)
+            _log.warning(
+                "step %s of job %s is not saved; training goes on, and the next save tries again: %s",
+                step,
+                self.store.job,
+                error,
+            )
             self._lease._report(f"step {step} is not saved: {error}")
 
     def flush(self) -> None:

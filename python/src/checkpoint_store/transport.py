@@ -91,7 +91,12 @@ class Transport:
         return self.exchange(method, path, body, lambda response, _: response.read(), timeout_s)
 
     def exchange(
-        self, method: str, path: str, body: Payload, receive: Callable[[HTTPResponse, Deadline], _T], timeout_s: float | None = None
+        self,
+        method: str,
+        path: str,
+        body: Payload,
+        receive: Callable[[HTTPResponse, Deadline], _T],
+        timeout_s: float | None = None,
     ) -> _T:
         """Retry the request until `receive` gets a complete response. Every request of this API is safe to repeat."""
         deadline = Deadline(self.timeout_s if timeout_s is None else timeout_s)
@@ -117,7 +122,11 @@ class Transport:
     def pause(self, error: Unavailable, deadline: Deadline) -> None:
         """Sleep before the next attempt, or raise if retrying is pointless or the deadline has passed."""
         # A daemon that has responded before may be restarting. Any other was probably never started.
-        never_there = isinstance(error, NoDaemon) and not self._has_answered and time.monotonic() > deadline.started + STARTUP_WAIT_S
+        never_there = (
+            isinstance(error, NoDaemon)
+            and not self._has_answered
+            and time.monotonic() > deadline.started + STARTUP_WAIT_S
+        )
         if never_there or time.monotonic() + RETRY_PAUSE_S > deadline.at:
             raise error
         time.sleep(RETRY_PAUSE_S)
@@ -172,7 +181,9 @@ class Transport:
                 sock.connect(self._address)
                 return sock.dup()
         except PermissionError as error:
-            raise Refused(f"no permission to connect to {self.url}: run as the user of `checkpoint-store serve`") from error
+            raise Refused(
+                f"no permission to connect to {self.url}: run as the user of `checkpoint-store serve`"
+            ) from error
         except OSError as error:
             raise NoDaemon(
                 f"no daemon is listening at {self.url}: start `checkpoint-store serve` on this host, "
@@ -199,12 +210,16 @@ class Transport:
         with closing(HTTPConnection(host, port)) as connection, self._network_errors():
             connection.sock = sock or self.connect(timeout_s)
             if deadline is not None:
-                connection.sock = _PatientSocket(connection.sock, lambda sock, event: self._await_socket(sock, event, timeout_s, deadline))
+                connection.sock = _PatientSocket(
+                    connection.sock, lambda sock, event: self._await_socket(sock, event, timeout_s, deadline)
+                )
                 pieces = deadline.postponed_by(pieces)
             # Ignore a failed send. The daemon may reject a request before it has read the whole body, and its
             # error response can still be read.
             with suppress(BrokenPipeError, ConnectionResetError):
-                connection.request(method, path, pieces, {"content-type": content.content_type, "content-length": str(content.length)})
+                connection.request(
+                    method, path, pieces, {"content-type": content.content_type, "content-length": str(content.length)}
+                )
             with connection.getresponse() as response:
                 self._has_answered = True
                 if response.status >= 400:

@@ -27,7 +27,9 @@ def shield_from(signals: Collection[signal.Signals]) -> None:
         # A handler in Python could not tell who has sent a signal.
         signal.pthread_sigmask(signal.SIG_BLOCK, signals)
         set_handlers()
-        threading.Thread(target=_watch, args=(signals, os.getppid()), name="checkpoint-store signals", daemon=True).start()
+        threading.Thread(
+            target=_watch, args=(signals, os.getppid()), name="checkpoint-store signals", daemon=True
+        ).start()
 
     handling["_set_worker_signal_handlers"] = set_handlers_and_shield
 

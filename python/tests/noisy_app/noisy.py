@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 import os
 
-from checkpoint_store.flower import recorder, restore, save
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
+
+from checkpoint_store.flower import recorder, restore, save
 
 ROUNDS = 10_000
 app = ServerApp()
@@ -19,7 +20,13 @@ def main(grid: Grid, context: Context) -> None:
     report = recorder.active.on_result
     restore(0)
     for at in range(1, ROUNDS + 1):
-        metrics = {"<script>document.title='\"&</script>\udc80" * 9: at, "a list": [at, -at], "all NaN": math.nan, "text": "7", "constant": 1}
+        metrics = {
+            "<script>document.title='\"&</script>\udc80" * 9: at,
+            "a list": [at, -at],
+            "all NaN": math.nan,
+            "text": "7",
+            "constant": 1,
+        }
         metrics["diverges"] = math.inf if 4000 < at < 6000 else 1.7e308 * math.sin(at / 500)
         report(at, "evaluate", metrics | {f"metric {index}": 1 / (index + at) for index in range(94)})
     save(ROUNDS, 0)

@@ -49,7 +49,9 @@ def main() -> None:
         del steps
     for name, values in times_s.items():
         print(f"{name:17} median {statistics.median(values):.3f} s, from {min(values):.3f} to {max(values):.3f} s")
-    print(f"blocked / torch.save: {statistics.median(times_s['training blocked']) / statistics.median(times_s['torch.save']):.2f}")
+    print(
+        f"blocked / torch.save: {statistics.median(times_s['training blocked']) / statistics.median(times_s['torch.save']):.2f}"
+    )
 
 
 if __name__ == "__main__":

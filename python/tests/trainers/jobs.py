@@ -90,7 +90,15 @@ def cosine_of(step: int) -> Any:
     return np.cos(step / 20)
 
 
-def plain(store: Store | None, on_step: OnStep, workers: int = 0, epochs: int = EPOCHS, cosine: bool = False, unfreeze: bool = False, **options: Any) -> str:
+def plain(
+    store: Store | None,
+    on_step: OnStep,
+    workers: int = 0,
+    epochs: int = EPOCHS,
+    cosine: bool = False,
+    unfreeze: bool = False,
+    **options: Any,
+) -> str:
     from checkpoint_store.torch import resumable
 
     model, data = begin()
@@ -99,9 +107,20 @@ def plain(store: Store | None, on_step: OnStep, workers: int = 0, epochs: int = 
         torch.distributed.init_process_group("gloo")
         model = torch.nn.parallel.DistributedDataParallel(model)
     shuffle = torch.Generator().manual_seed(1 + int(os.environ.get("RANK", "0")))
-    loader = DataLoader(data, batch_size=4, shuffle=True, generator=shuffle, num_workers=workers, multiprocessing_context="fork" if workers else None)
+    loader = DataLoader(
+        data,
+        batch_size=4,
+        shuffle=True,
+        generator=shuffle,
+        num_workers=workers,
+        multiprocessing_context="fork" if workers else None,
+    )
     optimizer = torch.optim.Adam([parameter for parameter in model.parameters() if parameter.requires_grad], lr=0.05)
-    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, cosine_of) if cosine else torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    schedule = (
+        torch.optim.lr_scheduler.LambdaLR(optimizer, cosine_of)
+        if cosine
+        else torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    )
     objects = {"model": model, "optimizer": optimizer, "schedule": schedule, "shuffle": shuffle}
     for epoch in range(epochs) if store is None else resumable(range(epochs), store, **objects, **options):
         if unfreeze and epoch == 1:
@@ -156,13 +175,18 @@ def lightning(
             loss_of(self.network, *batch)
 
         def configure_optimizers(self) -> Any:
-            optimizer = torch.optim.Adam([parameter for parameter in self.parameters() if parameter.requires_grad], lr=self.lr)
+            optimizer = torch.optim.Adam(
+                [parameter for parameter in self.parameters() if parameter.requires_grad], lr=self.lr
+            )
             # Weight averaging accepts only one schedule.
             if averaged:
                 return optimizer
             schedules = [
                 {"scheduler": torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9), "interval": "step"},
-                {"scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0), "monitor": "plateau"},
+                {
+                    "scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0),
+                    "monitor": "plateau",
+                },
             ]
             return [optimizer], schedules
 
@@ -171,11 +195,24 @@ def lightning(
         network.insert(1, torch.nn.BatchNorm1d(8))
     model = Model()
     shuffling = {"shuffle": not stream, "generator": torch.Generator().manual_seed(1) if own_generator else None}
-    loaders = [(StatefulDataLoader if stateful else DataLoader)(stream(list(data)) if stream else data, batch_size=4, num_workers=workers, **shuffling)]
+    loaders = [
+        (StatefulDataLoader if stateful else DataLoader)(
+            stream(list(data)) if stream else data, batch_size=4, num_workers=workers, **shuffling
+        )
+    ]
     loaders += [DataLoader(data, batch_size=8)] * validate
     with tempfile.TemporaryDirectory() as folder:
         quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
-        trainer = Trainer(**{"accelerator": "cpu", "default_root_dir": folder, "max_epochs": EPOCHS, "callbacks": make_callbacks(), **quiet, **options})
+        trainer = Trainer(
+            **{
+                "accelerator": "cpu",
+                "default_root_dir": folder,
+                "max_epochs": EPOCHS,
+                "callbacks": make_callbacks(),
+                **quiet,
+                **options,
+            }
+        )
         if any(isinstance(callback, BatchSizeFinder) for callback in trainer.callbacks):
             loaders = []
         if store is None:
@@ -205,11 +242,19 @@ def huggingface(
         return {"distance": abs(trainer.state.global_step - 4)}
 
     begin()
-    model = GPT2LMHeadModel(GPT2Config(vocab_size=16, n_positions=8, n_embd=8, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0))
+    model = GPT2LMHeadModel(
+        GPT2Config(vocab_size=16, n_positions=8, n_embd=8, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0)
+    )
     data = [{"input_ids": tokens, "labels": tokens} for tokens in torch.randint(16, (4 * STEPS_PER_EPOCH, 8))]
     # Each run has a folder of its own, as it would on another host.
     with tempfile.TemporaryDirectory() as folder:
-        defaults = {"output_dir": folder, "num_train_epochs": EPOCHS, "per_device_train_batch_size": 4, "learning_rate": 0.05, "save_steps": 2}
+        defaults = {
+            "output_dir": folder,
+            "num_train_epochs": EPOCHS,
+            "per_device_train_batch_size": 4,
+            "learning_rate": 0.05,
+            "save_steps": 2,
+        }
         args = TrainingArguments(**{**defaults, "use_cpu": True, "disable_tqdm": True, "report_to": "none", **options})
         optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
         trainer = Trainer(
@@ -245,7 +290,9 @@ def main() -> None:
             while step == int(pause_at) and not Path("go").exists():
                 time.sleep(0.01)
 
-    weights = globals()[name](Store(name) if "CHECKPOINT_STORE_URL" in os.environ else None, on_step, **json.loads(options))
+    weights = globals()[name](
+        Store(name) if "CHECKPOINT_STORE_URL" in os.environ else None, on_step, **json.loads(options)
+    )
     if is_first:
         print(f"weights {weights}", flush=True)
     if torch.distributed.is_initialized():

@@ -99,7 +99,9 @@ class Adapter(DaemonTest):
                 self.store.forget()
                 with self.assertRaises(Killed):
                     self.train(self.store, kill_at(victim), **options)
-                self.assertEqual(self.steps_and_weights(self.store, **options), ([step for step in steps if step >= first], weights))
+                self.assertEqual(
+                    self.steps_and_weights(self.store, **options), ([step for step in steps if step >= first], weights)
+                )
 
     def check_finished(self, options: Callable[[], dict[str, Any]] = dict) -> None:
         """A standby of a finished job trains nothing, and has the final weights."""
@@ -117,7 +119,9 @@ class Adapter(DaemonTest):
         self.assertEqual((stopped.exception.code, self.cluster.status(self.job)["state"]), (code, "stopped"))
         self.assertEqual([signal.getsignal(number) for number in signal.Signals], handlers)
         self.cluster.control(self.job, "resume")
-        self.assertEqual(self.steps_and_weights(self.store, **options), ([step for step in steps if step >= first], weights))
+        self.assertEqual(
+            self.steps_and_weights(self.store, **options), ([step for step in steps if step >= first], weights)
+        )
 
     def stop_at(self, victim: int) -> jobs.OnStep:
         """Stop the job as an operator."""
@@ -145,10 +149,16 @@ class Adapter(DaemonTest):
                 if failed < 2:
                     raise DiskFull("no room")
                 # The save that follows clears the error.
-                wait_until(lambda: "no room" in (self.cluster.status(self.job)["last_error"] or ""), "the report of the failure")
+                wait_until(
+                    lambda: "no room" in (self.cluster.status(self.job)["last_error"] or ""),
+                    "the report of the failure",
+                )
             return request(method, *args)
 
-        with patch.object(self.store._transport, "request", fail_twice), self.assertLogs("checkpoint_store", "WARNING") as logs:
+        with (
+            patch.object(self.store._transport, "request", fail_twice),
+            self.assertLogs("checkpoint_store", "WARNING") as logs,
+        ):
             self.assertEqual(self.train(self.store, int), self.train(None, int))
         self.assertEqual(sum("training goes on" in line for line in logs.output), 2)
         self.assertEqual(self.cluster.status(self.job)["state"], "finished")
@@ -182,7 +192,9 @@ class Adapter(DaemonTest):
         with self.assertLogs("checkpoint_store", "WARNING") as logs, self.assertRaises(Killed):
             self.train(store, kill_at(first + 4), **options)
         self.assertRegex(logs.output[0], "round 100 .* is lost, so training resumes from round")
-        self.assertEqual(self.steps_and_weights(store, **options), ([step for step in steps if step >= first + 4], weights))
+        self.assertEqual(
+            self.steps_and_weights(store, **options), ([step for step in steps if step >= first + 4], weights)
+        )
 
     def check_trains_on(self, **limit: Any) -> None:
         self.train(self.store, int)
@@ -236,7 +248,9 @@ class TorchTest(Adapter):
             self.assertEqual(self.steps_and_weights(self.store, epochs=5)[0], [])
         self.assertIn(f"`checkpoint-store resume --job {self.job}`", logs.output[0])
         self.cluster.command(1, "resume", "--job", self.job)
-        self.assertEqual(self.steps_and_weights(self.store, epochs=5), ([17, 18, 19, 20], self.train(None, int, epochs=5)))
+        self.assertEqual(
+            self.steps_and_weights(self.store, epochs=5), ([17, 18, 19, 20], self.train(None, int, epochs=5))
+        )
 
     def test_a_fenced_trainer_stops(self) -> None:
         self.check_fenced()
@@ -284,7 +298,9 @@ class TorchTest(Adapter):
             time.sleep(60)
 
         def start() -> Any:
-            return iter(torch.utils.data.DataLoader([0], num_workers=1, collate_fn=hang, multiprocessing_context="fork"))
+            return iter(
+                torch.utils.data.DataLoader([0], num_workers=1, collate_fn=hang, multiprocessing_context="fork")
+            )
 
         for is_orphan in (False, True):
             reader, writer = os.pipe()
@@ -350,7 +366,10 @@ class TorchTest(Adapter):
     def test_a_container_that_cannot_be_allowed_has_another_remedy(self) -> None:
         for value, allowed in itertools.product((deque([1]), defaultdict(list, a=[1])), (False, True)):
             optimizer = torch.optim.SGD([{"params": torch.nn.Linear(1, 1).parameters(), "value": value}])
-            with torch.serialization.safe_globals([type(value), list] * allowed), self.assertRaisesRegex(Refused, "holds collections.*plain list or dict$"):
+            with (
+                torch.serialization.safe_globals([type(value), list] * allowed),
+                self.assertRaisesRegex(Refused, "holds collections.*plain list or dict$"),
+            ):
                 list(resumable(range(1), self.store, optimizer=optimizer))
 
     def test_waiting_for_a_stopped_job_names_the_remedy(self) -> None:
@@ -381,7 +400,9 @@ class TorchTest(Adapter):
         self.assertLess(time.monotonic() - started, 60)
         self.assertIn("keep its daemon running", logs.output[-1])
         cluster.start(2)
-        self.assertEqual(self.steps_and_weights(cluster.store(self.job, 2)), (list(range(9, STEPS + 1)), self.train(None, int)))
+        self.assertEqual(
+            self.steps_and_weights(cluster.store(self.job, 2)), (list(range(9, STEPS + 1)), self.train(None, int))
+        )
 
     def test_a_forked_child_still_dies_of_sigterm(self) -> None:
         for _ in resumable(range(1), self.store, model=torch.nn.Linear(1, 1)):
@@ -411,7 +432,10 @@ class TorchTest(Adapter):
 
     def test_a_full_temporary_folder_does_not_end_training(self) -> None:
         files = iter([lambda: open("/dev/full", "wb"), tempfile.TemporaryFile])
-        with patch("tempfile.TemporaryFile", lambda: next(files)()), self.assertLogs("checkpoint_store", "WARNING") as logs:
+        with (
+            patch("tempfile.TemporaryFile", lambda: next(files)()),
+            self.assertLogs("checkpoint_store", "WARNING") as logs,
+        ):
             self.assertEqual(list(resumable(range(2), self.store, model=torch.nn.Linear(99, 99))), [0, 1])
         self.assertIn("No space left", logs.output[0])
         self.assertEqual(self.cluster.rounds(self.job), [2])
@@ -421,7 +445,9 @@ class TorchTest(Adapter):
         cluster = self.enterContext(Cluster(1))
         with self.assertRaises(Killed):
             self.train(cluster.store(self.job), kill_at(5))
-        lose_next_round(cluster, cluster.store(self.job), Path(self.enterContext(tempfile.TemporaryDirectory())), finish=True)
+        lose_next_round(
+            cluster, cluster.store(self.job), Path(self.enterContext(tempfile.TemporaryDirectory())), finish=True
+        )
         with self.assertLogs("checkpoint_store", "WARNING"), self.assertRaises(CheckpointLost):
             self.train(cluster.store(self.job), int)
 
@@ -449,7 +475,10 @@ class TorchTest(Adapter):
             resumable(range(1), self.store)
         with self.assertRaisesRegex(Refused, r"best= cannot be saved"):
             resumable(range(1), self.store, best=0.5)
-        with patch.dict(os.environ, {"LOCAL_RANK": "1", "WORLD_SIZE": "2"}), self.assertRaisesRegex(Refused, "init_process_group"):
+        with (
+            patch.dict(os.environ, {"LOCAL_RANK": "1", "WORLD_SIZE": "2"}),
+            self.assertRaisesRegex(Refused, "init_process_group"),
+        ):
             resumable(range(1), self.store, model=model)
         with self.assertRaises(Killed):
             self.train(self.store, kill_at(5))
@@ -489,7 +518,13 @@ class LightningTest(Adapter):
     def test_no_step_is_saved_before_its_validation_or_with_accumulated_gradients(self) -> None:
         self.check_resumes({7: 6, 8: 8}, stateful=True, every_n_steps=1, validate=True, val_check_interval=2)
         # The validation defers the save of step 1 to the third batch, whose gradients are only accumulated.
-        options: dict[str, Any] = {"stateful": True, "every_n_steps": 1, "validate": True, "val_check_interval": 2, "accumulate_grad_batches": 2}
+        options: dict[str, Any] = {
+            "stateful": True,
+            "every_n_steps": 1,
+            "validate": True,
+            "val_check_interval": 2,
+            "accumulate_grad_batches": 2,
+        }
         self.store.forget()
         batches, kill = itertools.count(1), kill_at(4)
         with self.assertRaises(Killed):
@@ -500,7 +535,10 @@ class LightningTest(Adapter):
         for victim in range(2, STEPS + 1):
             with self.assertRaises(Killed):
                 self.train(self.store, kill_at(victim), stateful=True, every_n_steps=1)
-        self.assertEqual(self.steps_and_weights(self.store, stateful=True, every_n_steps=1), ([STEPS], self.train(None, int, stateful=True)))
+        self.assertEqual(
+            self.steps_and_weights(self.store, stateful=True, every_n_steps=1),
+            ([STEPS], self.train(None, int, stateful=True)),
+        )
         # Lightning infers from these counters where a checkpoint was taken.
         self.store.download(self.folder / "last", round=STEPS - 1)
         counters = torch.load(self.folder / "last/checkpoint.pt")["loops"]["fit_loop"]["epoch_progress"]["total"]
@@ -546,17 +584,25 @@ class LightningTest(Adapter):
             return [EarlyStopping("plateau", patience=1)]
 
         self.check_early_stop(8, {"max_epochs": 5}, make_callbacks=stopping)
-        self.check_early_stop(6, {"max_epochs": 5}, make_callbacks=stopping, validate=True, val_check_interval=2, min_steps=6)
+        self.check_early_stop(
+            6, {"max_epochs": 5}, make_callbacks=stopping, validate=True, val_check_interval=2, min_steps=6
+        )
 
     def test_weight_averaging_resumes_in_every_epoch(self) -> None:
-        options: dict[str, Any] = {"averaged": True, "make_callbacks": lambda: [StochasticWeightAveraging(0.01, 2, annealing_epochs=5)]}
+        options: dict[str, Any] = {
+            "averaged": True,
+            "make_callbacks": lambda: [StochasticWeightAveraging(0.01, 2, annealing_epochs=5)],
+        }
         self.check_resumes({5: 5, 11: 9, 15: 13, 17: 17}, **options)
         self.check_resumes({7: 7, 11: 11}, stateful=True, every_n_steps=1, **options)
 
     def test_the_finders_do_not_search_again(self) -> None:
         self.enterContext(redirect_stderr(StringIO()))
         self.train = partial(jobs.lightning, limit_val_batches=0)
-        for finder in (partial(LearningRateFinder, num_training_steps=14, early_stop_threshold=None), partial(BatchSizeFinder, max_trials=1, steps_per_trial=1)):
+        for finder in (
+            partial(LearningRateFinder, num_training_steps=14, early_stop_threshold=None),
+            partial(BatchSizeFinder, max_trials=1, steps_per_trial=1),
+        ):
             with self.subTest(finder=finder.func):
                 kill = LambdaCallback(on_train_epoch_end=lambda trainer, _: kill_at(2)(trainer.current_epoch))
                 self.store.forget()
@@ -564,7 +610,10 @@ class LightningTest(Adapter):
                     self.train(self.store, int, callbacks=[finder(), kill])
                 saved = self.cluster.rounds(self.job)[0]
                 steps, weights = self.steps_and_weights(self.store, callbacks=[finder()])
-                self.assertEqual((steps, weights), (list(range(saved + 1, 2 * saved + 1)), self.train(None, int, callbacks=[finder()])))
+                self.assertEqual(
+                    (steps, weights),
+                    (list(range(saved + 1, 2 * saved + 1)), self.train(None, int, callbacks=[finder()])),
+                )
 
     def test_a_best_file_that_a_failover_loses_is_named(self) -> None:
         with self.assertLogs("checkpoint_store", "WARNING") as logs:
@@ -582,14 +631,27 @@ class LightningTest(Adapter):
             signal.raise_signal(signal.SIGTERM)
             return 0
 
-        slurm = {"SLURM_NTASKS": "1", "SLURM_JOB_ID": "7", "SLURM_PROCID": "0", "SLURM_LOCALID": "0", "SLURM_NODEID": "0"}
-        with patch.dict(os.environ, slurm), patch("lightning.pytorch.trainer.connectors.signal_connector.call", scontrol):
+        slurm = {
+            "SLURM_NTASKS": "1",
+            "SLURM_JOB_ID": "7",
+            "SLURM_PROCID": "0",
+            "SLURM_LOCALID": "0",
+            "SLURM_NODEID": "0",
+        }
+        with (
+            patch.dict(os.environ, slurm),
+            patch("lightning.pytorch.trainer.connectors.signal_connector.call", scontrol),
+        ):
             self.check_stops(signal_at(6, signal.SIGUSR1), 7, stateful=True)
 
     def test_a_handler_that_ends_training_does_not_finish_the_job(self) -> None:
         received: list[int] = []
-        self.addCleanup(signal.signal, signal.SIGUSR2, signal.signal(signal.SIGUSR2, lambda number, _: received.append(number)))
-        stop = LambdaCallback(on_train_epoch_end=lambda trainer, _: setattr(trainer, "should_stop", bool(received and received.pop())))
+        self.addCleanup(
+            signal.signal, signal.SIGUSR2, signal.signal(signal.SIGUSR2, lambda number, _: received.append(number))
+        )
+        stop = LambdaCallback(
+            on_train_epoch_end=lambda trainer, _: setattr(trainer, "should_stop", bool(received and received.pop()))
+        )
         self.check_stops(signal_at(6, signal.SIGUSR2), 9, 128 + signal.SIGUSR2, make_callbacks=lambda: [stop])
 
     def test_max_time_ends_a_turn_unless_it_is_the_only_limit(self) -> None:
@@ -646,7 +708,13 @@ class LightningTest(Adapter):
 
 class HuggingFaceTest(Adapter):
     train = staticmethod(jobs.huggingface)
-    BEST = {"eval_strategy": "steps", "eval_steps": 2, "load_best_model_at_end": True, "metric_for_best_model": "distance", "greater_is_better": False}
+    BEST = {
+        "eval_strategy": "steps",
+        "eval_steps": 2,
+        "load_best_model_at_end": True,
+        "metric_for_best_model": "distance",
+        "greater_is_better": False,
+    }
 
     def test_a_job_resumes_within_and_between_epochs(self) -> None:
         self.check_resumes({4: 3, 5: 5, 11: 11})
@@ -654,7 +722,11 @@ class HuggingFaceTest(Adapter):
         self.check_resumes({4: 4}, save_steps=1, gradient_accumulation_steps=2)
 
     def test_a_folder_is_not_deleted_or_rewritten_during_its_upload(self) -> None:
-        for options in ({"save_steps": 8}, {"save_strategy": "epoch", "num_train_epochs": 2}, {**self.BEST, "max_steps": 6}):
+        for options in (
+            {"save_steps": 8},
+            {"save_strategy": "epoch", "num_train_epochs": 2},
+            {**self.BEST, "max_steps": 6},
+        ):
             self.store.forget()
             # The first request is for the lease, the second for the newest checkpoint.
             self.proxy.delays_s = [0, 0] + [0.3] * 4
@@ -664,7 +736,10 @@ class HuggingFaceTest(Adapter):
 
     def test_the_best_model_of_a_dead_host_is_loaded_at_the_end(self) -> None:
         self.check_resumes({5: 5, 13: 13}, **self.BEST)
-        self.assertEqual([(entry.round, entry.pinned) for entry in self.store.history()], [(STEPS, False), (STEPS - 2, False), (4, True)])
+        self.assertEqual(
+            [(entry.round, entry.pinned) for entry in self.store.history()],
+            [(STEPS, False), (STEPS - 2, False), (4, True)],
+        )
 
     def test_no_extra_step_is_trained_from_the_last_checkpoint(self) -> None:
         self.check_finished(lambda: {"max_steps": 7})
@@ -726,7 +801,11 @@ class HuggingFaceTest(Adapter):
         self.assertEqual(max(map(len, "".join(events).split())), 4)
 
     def test_the_decision_to_stop_early_is_kept(self) -> None:
-        options: dict[str, Any] = {**self.BEST, "load_best_model_at_end": False, "make_callbacks": lambda: [transformers.EarlyStoppingCallback(1)]}
+        options: dict[str, Any] = {
+            **self.BEST,
+            "load_best_model_at_end": False,
+            "make_callbacks": lambda: [transformers.EarlyStoppingCallback(1)],
+        }
         self.check_early_stop(6, {"num_train_epochs": 5}, **options)
         # The evaluation comes after the step's save.
         self.check_early_stop(8, {"num_train_epochs": 5}, **{**options, "eval_strategy": "epoch"})
@@ -768,7 +847,10 @@ class HuggingFaceTest(Adapter):
             self.train(self.store, kill_at(3), output_dir=str(output))
         (output / "checkpoint-2" / "notes.txt").write_text("only here")
         before = files()
-        with patch("checkpoint_store.files._unpack", side_effect=OSError(errno.ENOSPC, "full")), self.assertRaises(OSError):
+        with (
+            patch("checkpoint_store.files._unpack", side_effect=OSError(errno.ENOSPC, "full")),
+            self.assertRaises(OSError),
+        ):
             self.train(self.store, int, output_dir=str(output))
         self.assertEqual(files(), before)
         with self.assertLogs("checkpoint_store", "WARNING"):

@@ -27,7 +27,16 @@ DDP = {"devices": 2, "strategy": "ddp"}
 class Host:
     """One start of jobs.py, in a folder of its own. Node 0 trains without an adapter."""
 
-    def __init__(self, test: FailoverTest, node: int, name: str, options: dict[str, Any], launcher: list[str], run: bool, pause_at: int = 0) -> None:
+    def __init__(
+        self,
+        test: FailoverTest,
+        node: int,
+        name: str,
+        options: dict[str, Any],
+        launcher: list[str],
+        run: bool,
+        pause_at: int = 0,
+    ) -> None:
         self.folder = test.cluster.folder / f"host-{node}"
         self.folder.mkdir()
         environment = {key: value for key, value in os.environ.items() if not key.startswith("CHECKPOINT_STORE_")}
@@ -35,7 +44,9 @@ class Host:
         command = [sys.executable, *launcher, jobs.__file__, name, json.dumps(options), str(pause_at)]
         with (self.folder / "log").open("wb") as log:
             supervisor = [str(BINARY), "run", "--job", name, "--dir", "ckpt", "--"] * run
-            self.process = subprocess.Popen(supervisor + command, cwd=self.folder, env=environment, stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                supervisor + command, cwd=self.folder, env=environment, stdout=log, stderr=log
+            )
         test.addCleanup(self.close)
 
     def log(self) -> str:
@@ -53,7 +64,9 @@ class Host:
     def result(self) -> tuple[list[int], str]:
         self.await_text("weights ")
         assert self.process.wait(TIMEOUT_S) == 0, self.log()
-        return [int(step) for step in re.findall(r"step (\d+) in", self.log())], re.findall(r"weights (\w{64})", self.log())[0]
+        return [int(step) for step in re.findall(r"step (\d+) in", self.log())], re.findall(
+            r"weights (\w{64})", self.log()
+        )[0]
 
     def close(self) -> None:
         # A launcher that is killed leaves its workers behind.
@@ -65,13 +78,17 @@ class Host:
 
 
 class FailoverTest(unittest.TestCase):
-    def begin(self, name: str, options: dict[str, Any], launcher: list[str] = [], run: bool = False) -> tuple[Host, Host]:
+    def begin(
+        self, name: str, options: dict[str, Any], launcher: list[str] = [], run: bool = False
+    ) -> tuple[Host, Host]:
         """Start a trainer that pauses before step 11, and a standby."""
         self.cluster = self.enterContext(Cluster(3))
         if launcher or "devices" in options:
             self.expected = Host(self, 0, name, options, launcher, run=False).result()[1]
         else:
-            self.expected = getattr(jobs, name)(None, int, **{key: options[key] for key in options.keys() - {"enable_jit_checkpoint", "output_dir"}})
+            self.expected = getattr(jobs, name)(
+                None, int, **{key: options[key] for key in options.keys() - {"enable_jit_checkpoint", "output_dir"}}
+            )
         # The hardest case: the host that dies also leads the cluster.
         self.cluster.elect(1)
         victim = Host(self, 1, name, options, launcher, run, PAUSE_AT)
@@ -80,7 +97,9 @@ class FailoverTest(unittest.TestCase):
         standby.await_text("waiting for the lease")
         return victim, standby
 
-    def check_kill(self, name: str, saved_round: int, saved_step: int, options: dict[str, Any] = {}, **how: Any) -> None:
+    def check_kill(
+        self, name: str, saved_round: int, saved_step: int, options: dict[str, Any] = {}, **how: Any
+    ) -> None:
         victim, standby = self.begin(name, options, **how)
         wait_until(lambda: saved_round in self.cluster.rounds(name), "the background save")
         self.cluster.kill(1)
@@ -124,7 +143,10 @@ class FailoverTest(unittest.TestCase):
         os.kill(victim.trainer(), signal.SIGSTOP)
         wait_until(lambda: "(stopped)" in status.read_text(), "the trainer to be suspended")
         victim.process.terminate()
-        wait_until(lambda: not re.search(r"ShdPnd:\s+0+\n", text := status.read_text()) or "(stopped)" not in text, "the signal")
+        wait_until(
+            lambda: not re.search(r"ShdPnd:\s+0+\n", text := status.read_text()) or "(stopped)" not in text,
+            "the signal",
+        )
         (victim.folder / "go").touch()
         os.kill(victim.trainer(), signal.SIGCONT)
         self.assertEqual(standby.result(), (list(range(12, jobs.STEPS + 1)), self.expected))
@@ -136,7 +158,9 @@ class FailoverTest(unittest.TestCase):
         self.check_kill("plain", 2, 8, launcher=TORCHRUN, run=True)
 
     def test_torchrun_with_lightning_is_preempted(self) -> None:
-        self.check_preemption("lightning", 11, {**DDP, "stateful": True, "use_distributed_sampler": False}, launcher=TORCHRUN)
+        self.check_preemption(
+            "lightning", 11, {**DDP, "stateful": True, "use_distributed_sampler": False}, launcher=TORCHRUN
+        )
 
     def test_lightning_starts_its_own_processes(self) -> None:
         self.check_kill("lightning", 10, 10, {**DDP, "max_epochs": 8})

@@ -107,9 +107,7 @@ class Nats:
                     state = {**self.state, **fields}
                     value, timeout_s = json.dumps(state).encode(), min(request.left_s(), self.lease_s)
                     try:
-                        self.observe(
-                            state, self.run(timeout_s, self.kv.update, "state", value, self.revision)
-                        )
+                        self.observe(state, self.run(timeout_s, self.kv.update, "state", value, self.revision))
                         return True, state
                     except errors.KeyWrongLastSequenceError:
                         pass

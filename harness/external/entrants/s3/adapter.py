@@ -57,9 +57,7 @@ class S3:
             protocol.write_private(os.path.join(meta, name), content)
 
         address = self.addresses[self.node]
-        self.peers = [
-            f"{self.ids[n]}@{a}:{self.ports['rpc']}" for n, a in self.addresses.items() if a != address
-        ]
+        self.peers = [f"{self.ids[n]}@{a}:{self.ports['rpc']}" for n, a in self.addresses.items() if a != address]
         config = {
             "metadata_dir": meta,
             "data_dir": os.path.join(request.dir, "data"),
@@ -76,9 +74,7 @@ class S3:
             "admin.admin_token": self.admin_token,
         }
         path = os.path.join(request.dir, "garage.toml")
-        protocol.write_private(
-            path, "".join(f"{k} = {json.dumps(v, ensure_ascii=False)}\n" for k, v in config.items())
-        )
+        protocol.write_private(path, "".join(f"{k} = {json.dumps(v, ensure_ascii=False)}\n" for k, v in config.items()))
         # The local server lives and dies with this adapter, so there is no other to fall back on.
         self.s3 = boto3.client(
             "s3",
@@ -127,9 +123,7 @@ class S3:
             return [self.admin(request, node, call) for node in self.addresses]
 
         if not any(layout["version"] for layout in ask_all("GetClusterLayout")):
-            roles = [
-                {"id": i, "zone": f"node{n}", "capacity": 10**11, "tags": []} for n, i in self.ids.items()
-            ]
+            roles = [{"id": i, "zone": f"node{n}", "capacity": 10**11, "tags": []} for n, i in self.ids.items()]
             change("UpdateClusterLayout", roles=roles)
             change("ApplyClusterLayout", version=1)
         if not any(ask_all("ListKeys")):

@@ -20,7 +20,9 @@ def main(grid: Grid, context: Context) -> None:
     """Train, and log the digest of the final model."""
     config = context.run_config
     nodes = int(config["min-nodes"])
-    strategy = getattr(strategies, str(config["strategy"]))(min_train_nodes=nodes, min_evaluate_nodes=nodes, min_available_nodes=nodes)
+    strategy = getattr(strategies, str(config["strategy"]))(
+        min_train_nodes=nodes, min_evaluate_nodes=nodes, min_available_nodes=nodes
+    )
     model = initial_model(int(config["parameter-bytes"]))
     result = strategy.start(
         grid=grid,

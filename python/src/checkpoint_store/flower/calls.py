@@ -84,7 +84,9 @@ class Call:
     kwargs: dict[str, Any]
 
     def _key(self, position: int, names: tuple[str, ...]) -> str:
-        return next((name for name in names if name in self.kwargs), None) or list(self.kwargs)[position - len(self.args)]
+        return (
+            next((name for name in names if name in self.kwargs), None) or list(self.kwargs)[position - len(self.args)]
+        )
 
     def get(self, position: int, *names: str) -> Any:
         return self.args[position] if position < len(self.args) else self.kwargs[self._key(position, names)]
@@ -107,7 +109,9 @@ def sort_replies(fit: Fit, call: Call) -> list[Any]:
 def checksum_of(model: Any) -> int:
     """Return a checksum of a model's arrays."""
     checksum = 0
-    for data in (array.data for array in model.values()) if isinstance(model, ArrayRecord) else getattr(model, "tensors", ()):
+    for data in (
+        (array.data for array in model.values()) if isinstance(model, ArrayRecord) else getattr(model, "tensors", ())
+    ):
         checksum = zlib.crc32(data, checksum)
     return checksum
 

@@ -86,10 +86,19 @@ class Checkpoints:
     def resume(self, server_round: int) -> dict[Key, Entry]:
         """Continue after the newest checkpoint, which is that of `server_round`. Returns its journal."""
         self.round, sizes, texts = server_round, self.storage.sizes, self.storage.texts
-        kept = {int(path.removeprefix(KEPT).partition(".")[0]) for path in sizes if path.startswith(KEPT) and path.endswith(MODEL)}
+        kept = {
+            int(path.removeprefix(KEPT).partition(".")[0])
+            for path in sizes
+            if path.startswith(KEPT) and path.endswith(MODEL)
+        }
         for at in sorted({*kept, server_round}):
-            self._sizes[at] = {name: sizes[self._path(at, name)] for name in (MODEL, STATE, OPTIMIZER) if self._path(at, name) in sizes}
-        self._results = [bytes(texts[f"results-{index}.jsonl"]) for index in range(sum(path.startswith("results-") for path in texts))] or [b""]
+            self._sizes[at] = {
+                name: sizes[self._path(at, name)] for name in (MODEL, STATE, OPTIMIZER) if self._path(at, name) in sizes
+            }
+        self._results = [
+            bytes(texts[f"results-{index}.jsonl"])
+            for index in range(sum(path.startswith("results-") for path in texts))
+        ] or [b""]
         entries, unstored = dict[Key, Entry](), list[Entry]()
         for line in (json.loads(line) for file in self._results for line in file.splitlines()):
             if isinstance(line, int):
@@ -109,7 +118,12 @@ class Checkpoints:
         if self._open is None or self._open[0] != server_round:
             self._open = None
             files = self.storage.load([self._path(server_round, name) for name in self._sizes[server_round]])
-            about = {key: value for path, file in files.items() if not path.endswith(MODEL) for key, value in about_of(file).items()}
+            about = {
+                key: value
+                for path, file in files.items()
+                if not path.endswith(MODEL)
+                for key, value in about_of(file).items()
+            }
             self._open = server_round, about, StateUnpacker(*files.values())
         return self._open[1:]
 
@@ -129,7 +143,9 @@ class Checkpoints:
         """Do not keep the optimizer's state of the newest checkpoint, because the next one has its successor."""
         self._sizes.get(self.round, {}).pop(OPTIMIZER, None)
 
-    def write(self, server_round: int, run: Callable[[], Json], files: Files, needed: Container[int], final: Container[int]) -> list[int]:
+    def write(
+        self, server_round: int, run: Callable[[], Json], files: Files, needed: Container[int], final: Container[int]
+    ) -> list[int]:
         """Store a checkpoint, and return the earlier rounds that are no longer kept.
 
         The oldest rounds are dropped first, but those in `final` last, and those in `needed` never.

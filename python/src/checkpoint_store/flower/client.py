@@ -74,7 +74,9 @@ class Client:
     folder.
     """
 
-    def __init__(self, app: Callable[[Message, Context], Message], node_config: dict[str, Any], path: Path | None) -> None:
+    def __init__(
+        self, app: Callable[[Message, Context], Message], node_config: dict[str, Any], path: Path | None
+    ) -> None:
         self._app, self._node_config, self._path = app, node_config, path
         self._state = self._read()
         self._replies: deque[_Reply] = deque(maxlen=_CACHED_REPLIES)
@@ -86,14 +88,18 @@ class Client:
         """Return the reply to the message with header `text`. If the app raises, reply with an error and keep the old state."""
         header, self.traceback = json.loads(text), None
         state = self._state.before(header)
-        key = hashlib.blake2b(json.dumps([header[part] for part in ("task", "run_id", "round", "run_config", "node_config")]).encode())
+        key = hashlib.blake2b(
+            json.dumps([header[part] for part in ("task", "run_id", "round", "run_config", "node_config")]).encode()
+        )
         for file in (*files.values(), state.current):
             for part in parts_of(file):
                 key.update(part)
         # If a new server repeats a message that was already answered for the old server, return the cached
         # reply instead of training again. Messages without arrays are always run again: they are cheap, and a
         # repeated round of secure aggregation must use new keys.
-        is_cached = (reply for reply in self._replies if files and reply.key == key.digest() and reply.token != state.token)
+        is_cached = (
+            reply for reply in self._replies if files and reply.key == key.digest() and reply.token != state.token
+        )
         try:
             if (reply := next(is_cached, None)) is None:
                 reply = _Reply(key.digest(), state.token, *self._execute(header, files, state.current))
@@ -112,19 +118,30 @@ class Client:
         compat.set_identity(run_id, node_id)
         content = Unpacker(*files.values(), is_lazy=True).unpack(task["content"])
         route = compat.SERVER_NODE_ID, node_id
-        message = compat.make_message(content, run_id, route, (header["id"], ""), task["kind"], task["group_id"], header["ttl_s"])
+        message = compat.make_message(
+            content, run_id, route, (header["id"], ""), task["kind"], task["group_id"], header["ttl_s"]
+        )
         records = Unpacker(state).unpack(about_of(state)) if state else RecordDict()
         context = Context(run_id, node_id, header["node_config"] | self._node_config, records, header["run_config"])
         reply = self._app(message, context)
         if not isinstance(reply, Message):
             raise TypeError(f"the ClientApp returned {type(reply).__name__} instead of a Message")
         packer = Packer()
-        had_state, state = bool(state), bytes(packer.take_file(packer.pack(context.state, ""))) if context.state else b""
+        had_state, state = (
+            bool(state),
+            bytes(packer.take_file(packer.pack(context.state, ""))) if context.state else b"",
+        )
         if reply.has_error():
             return json.dumps({"error": [reply.error.code, reply.error.reason]}), {}, state
         packer = Packer(is_reply=True)
-        text = json.dumps({"content": packer.pack(reply.content, ""), "has_state": [had_state, bool(state)]}, separators=(",", ":"))
-        return text, {MODEL: keep(packer.take_file(), self._path and self._path.parent)} if packer.sources else {}, state
+        text = json.dumps(
+            {"content": packer.pack(reply.content, ""), "has_state": [had_state, bool(state)]}, separators=(",", ":")
+        )
+        return (
+            text,
+            {MODEL: keep(packer.take_file(), self._path and self._path.parent)} if packer.sources else {},
+            state,
+        )
 
     def _read(self) -> _State:
         if self._path is None or not self._path.exists():
@@ -142,7 +159,11 @@ class Client:
     def _write(self, state: _State) -> None:
         # Write the file only if the state has changed and there is something to save or clear, so that a
         # stateless app never touches the disk.
-        if self._path is not None and state != self._state and (state.base or state.current or self._state.base or self._state.current):
+        if (
+            self._path is not None
+            and state != self._state
+            and (state.base or state.current or self._state.base or self._state.current)
+        ):
             digest = hashlib.blake2b(state.base)
             digest.update(state.current)
             line = json.dumps([state.run_id, state.token, state.round, len(state.base), digest.hexdigest()])
@@ -159,5 +180,7 @@ def format_traceback(error: BaseException) -> str:
     """Format the traceback of `error` without the frames of this package and of `importlib`."""
     summary = traceback.TracebackException.from_exception(error)
     own = str(Path(__file__).parent), "<frozen importlib"
-    summary.stack[:] = [frame for frame in summary.stack if not frame.filename.startswith(own) and frame.name != "import_module"]
+    summary.stack[:] = [
+        frame for frame in summary.stack if not frame.filename.startswith(own) and frame.name != "import_module"
+    ]
     return "".join(summary.format()).rstrip()

@@ -58,7 +58,13 @@ def make_run(run_id: int) -> Any:
 
 
 def make_message(
-    body: RecordDict | Error, run_id: int, route: tuple[int, int], ids: tuple[str, str], kind: str, group_id: str, ttl_s: float
+    body: RecordDict | Error,
+    run_id: int,
+    route: tuple[int, int],
+    ids: tuple[str, str],
+    kind: str,
+    group_id: str,
+    ttl_s: float,
 ) -> Message:
     """Build a received message. `route` is (sender, receiver); `ids` is (message id, id of the message it replies to)."""
     metadata = Metadata(

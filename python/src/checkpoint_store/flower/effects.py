@@ -97,7 +97,11 @@ class Variables(MutableMapping[str, Any]):
         """Return the names of the app's modules and classes, and the `fingerprint()` of each variable."""
         values, scopes = {name: self[name] for name in self._cells if name in self}, _scopes(len(sys.modules))
         for name, scope in scopes.items():
-            values |= {f"{name}.{key}": value for key, value in list(vars(scope).items()) if key[:2] != "__" and not issubclass(type(value), _CODE)}
+            values |= {
+                f"{name}.{key}": value
+                for key, value in list(vars(scope).items())
+                if key[:2] != "__" and not issubclass(type(value), _CODE)
+            }
         return scopes, {name: fingerprint(value) for name, value in values.items() if not is_stateless(value)}
 
     def note_changes(self, before: Snapshot) -> None:
@@ -135,9 +139,17 @@ class Variables(MutableMapping[str, Any]):
 def _scopes(module_count: int) -> dict[str, Any]:
     """Return the app's modules and their classes, by name. The result is reused until `module_count` changes."""
     # Lazy modules import their contents when any attribute is read.
-    modules = {name: module for name, module in list(sys.modules.items()) if type(module) is types.ModuleType and is_app_code(vars(module).get("__file__"))}
+    modules = {
+        name: module
+        for name, module in list(sys.modules.items())
+        if type(module) is types.ModuleType and is_app_code(vars(module).get("__file__"))
+    }
     members = ((name, key, value) for name, module in modules.items() for key, value in list(vars(module).items()))
-    return modules | {f"{name}.{key}": value for name, key, value in members if issubclass(type(value), type) and value.__module__ == name}
+    return modules | {
+        f"{name}.{key}": value
+        for name, key, value in members
+        if issubclass(type(value), type) and value.__module__ == name
+    }
 
 
 @contextmanager
@@ -145,7 +157,12 @@ def watching_files() -> Iterator[list[str]]:
     """Yield a list that afterwards has the files that the block has written."""
     written: list[str] = []
     opened: list[str] = []
-    thread, started_ns, sizes, start_bytes = threading.get_ident(), time.clock_gettime_ns(_FILE_CLOCK), _open_files(), _written_bytes()
+    thread, started_ns, sizes, start_bytes = (
+        threading.get_ident(),
+        time.clock_gettime_ns(_FILE_CLOCK),
+        _open_files(),
+        _written_bytes(),
+    )
 
     def listen(path: str, flags: int) -> None:
         if flags & os.O_ACCMODE != os.O_RDONLY and threading.get_ident() == thread:
@@ -162,11 +179,15 @@ def watching_files() -> Iterator[list[str]]:
         unseen_bytes = _written_bytes() - start_bytes
         if unseen_bytes >= _MIN_UNSEEN_BYTES:
             # The clock of files is coarse, so the previous call's files can seem to be new.
-            written += (path for path in _modified_files(started_ns, unseen_bytes) if _last_written.get(path) != _version(path))
+            written += (
+                path for path in _modified_files(started_ns, unseen_bytes) if _last_written.get(path) != _version(path)
+            )
         _last_written.clear()
         _last_written.update((path, _version(path)) for path in written)
         # The bytes may also have gone to a temporary file.
-        if unseen_bytes - sum(size for _, size in _last_written.values()) > _MAX_LOGGED_BYTES and all(map(os.path.isfile, opened)):
+        if unseen_bytes - sum(size for _, size in _last_written.values()) > _MAX_LOGGED_BYTES and all(
+            map(os.path.isfile, opened)
+        ):
             written.append(UNKNOWN_FILE)
 
 
@@ -230,7 +251,12 @@ def _open_files() -> dict[str, int]:
         for link in [f"/proc/self/fd/{descriptor}" for descriptor in os.listdir("/proc/self/fd")]:
             with suppress(OSError):
                 status = os.stat(link)
-                if stat.S_ISREG(status.st_mode) and status.st_nlink and os.lstat(link).st_mode & stat.S_IWUSR and not _is_output(status):
+                if (
+                    stat.S_ISREG(status.st_mode)
+                    and status.st_nlink
+                    and os.lstat(link).st_mode & stat.S_IWUSR
+                    and not _is_output(status)
+                ):
                     sizes[os.readlink(link)] = status.st_size
     return sizes
 
@@ -263,7 +289,12 @@ def _modified_files(since_ns: int, max_bytes: int) -> Iterator[str]:
     for entry in itertools.islice(walk(), _MAX_SCANNED_FILES):
         with suppress(OSError):
             status = entry.stat()
-            if entry.is_file() and status.st_mtime_ns >= since_ns and max_bytes // 100 < status.st_size <= max_bytes and not _is_output(status):
+            if (
+                entry.is_file()
+                and status.st_mtime_ns >= since_ns
+                and max_bytes // 100 < status.st_size <= max_bytes
+                and not _is_output(status)
+            ):
                 yield os.path.abspath(entry.path)
 
 
@@ -295,7 +326,9 @@ def uses_messages(file: str, line: int) -> bool:
         nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
     except SyntaxError:
         return True
-    functions = [node for node in nodes if isinstance(node, ast.FunctionDef) and node.lineno <= line <= (node.end_lineno or 0)]
+    functions = [
+        node for node in nodes if isinstance(node, ast.FunctionDef) and node.lineno <= line <= (node.end_lineno or 0)
+    ]
     if not functions:
         return True
     nodes = list(ast.walk(functions[-1]))
@@ -308,11 +341,20 @@ def uses_messages(file: str, line: int) -> bool:
     for value in values:
         user = parents[value]
         user = parents[user] if isinstance(user, ast.keyword) else user
-        targets = user.targets if isinstance(user, ast.Assign) else [user.target] if isinstance(user, ast.AnnAssign) else []
+        targets = (
+            user.targets if isinstance(user, ast.Assign) else [user.target] if isinstance(user, ast.AnnAssign) else []
+        )
         if callee(user) in ("list", "tuple", "send_and_receive"):
             values.append(user)
         elif len(targets) == 1 and isinstance(target := targets[0], ast.Name):
-            values += [node for node in nodes if isinstance(node, ast.Name) and node.id == target.id and isinstance(node.ctx, ast.Load) and node not in values]
+            values += [
+                node
+                for node in nodes
+                if isinstance(node, ast.Name)
+                and node.id == target.id
+                and isinstance(node.ctx, ast.Load)
+                and node not in values
+            ]
         elif callee(user) not in ("aggregate_train", "aggregate_fit", "aggregate_evaluate"):
             return True
     return not values

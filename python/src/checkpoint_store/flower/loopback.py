@@ -28,9 +28,17 @@ class Loopback:
     If `folder` is given, it has the clients' states and the spooled files.
     """
 
-    def __init__(self, client_app: Callable[[Message, Context], Message], nodes: int, run_config: dict[str, Any], folder: Path | None = None) -> None:
+    def __init__(
+        self,
+        client_app: Callable[[Message, Context], Message],
+        nodes: int,
+        run_config: dict[str, Any],
+        folder: Path | None = None,
+    ) -> None:
         self.checkpoints: dict[int, Files] = {}
-        self.clients = {node: Client(client_app, {}, folder and folder / f"{node}.context") for node in range(1, nodes + 1)}
+        self.clients = {
+            node: Client(client_app, {}, folder and folder / f"{node}.context") for node in range(1, nodes + 1)
+        }
         self._run_config, self._folder = run_config, folder
         self.settings = {"replay": "faithful", "replay_budget_bytes": 1 << 30}
         self.room_bytes = 1 << 40
@@ -40,7 +48,12 @@ class Loopback:
 
     def run(self, server_app: Callable[[Grid, Context], None], failures: int = 0) -> None:
         """Run `server_app` from the newest checkpoint, as a new server would."""
-        start: Json = {"token": next(self._tokens), "failures": failures, "trainers": list(self.clients), "ready": list(self.clients)}
+        start: Json = {
+            "token": next(self._tokens),
+            "failures": failures,
+            "trainers": list(self.clients),
+            "ready": list(self.clients),
+        }
         start |= {"settings": self.settings, "stored": {path: len(file) for path, file in self._newest().items()}}
         texts = {path: file for path, file in self._newest().items() if ".json" in path}
         self.server = Server("loopback", self._run_config, start, texts, self.send)
@@ -52,8 +65,14 @@ class Loopback:
         with self._lock:
             if message["type"] == "save":
                 previous = self._newest()
-                kept = {path: file for path, file in previous.items() if path.startswith(KEPT) and path not in message["forget"]}
-                self.checkpoints[message["round"]] = files | kept | {new: previous[old] for old, new in message["keep"].items()}
+                kept = {
+                    path: file
+                    for path, file in previous.items()
+                    if path.startswith(KEPT) and path not in message["forget"]
+                }
+                self.checkpoints[message["round"]] = (
+                    files | kept | {new: previous[old] for old, new in message["keep"].items()}
+                )
                 self.server.receive({"type": "saved", "room_bytes": self.room_bytes}, {})
             elif message["type"] == "load":
                 self.server.receive({"type": "loaded"}, {path: self._newest()[path] for path in message["paths"]})
@@ -78,10 +97,15 @@ def self_check() -> None:
 
     def add_one(message: Message, _: Context) -> Message:
         (values,) = message.content.array_records["arrays"].to_numpy_ndarrays()
-        return Message(RecordDict({"arrays": ArrayRecord([values + 1]), "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
+        return Message(
+            RecordDict({"arrays": ArrayRecord([values + 1]), "metrics": MetricRecord({"num-examples": 1})}),
+            reply_to=message,
+        )
 
     def train(rounds: int) -> Callable[[Grid, Context], None]:
-        return lambda grid, _: results.append(FedAvg().start(grid, ArrayRecord([np.zeros(2)]), rounds).arrays.to_numpy_ndarrays()[0][0])
+        return lambda grid, _: results.append(
+            FedAvg().start(grid, ArrayRecord([np.zeros(2)]), rounds).arrays.to_numpy_ndarrays()[0][0]
+        )
 
     hosts = Loopback(add_one, 2, {})
     logging.disable(logging.INFO)

@@ -106,8 +106,12 @@ def _check_version() -> None:
     try:
         self_check()
     except Exception as error:
-        raise Refused(f"flwr {flwr.__version__} fails the runtime's self-check ({error!r}); pip install 'flwr=={newest}.*'") from None
-    log.warning("flwr %s is newer than the last tested version, %s. It has passed a short self-check", flwr.__version__, newest)
+        raise Refused(
+            f"flwr {flwr.__version__} fails the runtime's self-check ({error!r}); pip install 'flwr=={newest}.*'"
+        ) from None
+    log.warning(
+        "flwr %s is newer than the last tested version, %s. It has passed a short self-check", flwr.__version__, newest
+    )
 
 
 @contextmanager
@@ -122,7 +126,9 @@ def _load(app_dir: Path, project: dict[str, Any], role: str) -> Any:
     kind = ServerApp if role == "server" else ClientApp
     reference = project["tool"]["flwr"]["app"]["components"].get(f"{role}app", "")
     module, _, attribute = reference.partition(":")
-    wrong = Refused(f"{app_dir}/pyproject.toml: {role}app = {reference!r} is not a {kind.__name__}; use the form 'package.module:app'")
+    wrong = Refused(
+        f"{app_dir}/pyproject.toml: {role}app = {reference!r} is not a {kind.__name__}; use the form 'package.module:app'"
+    )
     if not (module and attribute):
         raise wrong
     sys.path.insert(0, str(app_dir))
@@ -138,10 +144,20 @@ def _load(app_dir: Path, project: dict[str, Any], role: str) -> Any:
         if not isinstance(error, ModuleNotFoundError) or not error.name:
             raise
         if f"{module}.".startswith(f"{error.name}."):
-            raise Refused(f"{app_dir}/pyproject.toml: {role}app = {reference!r}, but the app has no module {error.name}") from None
-        missing = [requirement for requirement in project["project"].get("dependencies", []) if not _is_installed(requirement)]
-        remedy = f"run `{shlex.join([sys.executable, '-m', 'pip', 'install', *missing])}`" if missing else "pyproject.toml does not list it, so install it there by hand"
-        raise Refused(f"the app imports {error.name}, which {sys.executable} lacks; {remedy}, or name another --python") from None
+            raise Refused(
+                f"{app_dir}/pyproject.toml: {role}app = {reference!r}, but the app has no module {error.name}"
+            ) from None
+        missing = [
+            requirement for requirement in project["project"].get("dependencies", []) if not _is_installed(requirement)
+        ]
+        remedy = (
+            f"run `{shlex.join([sys.executable, '-m', 'pip', 'install', *missing])}`"
+            if missing
+            else "pyproject.toml does not list it, so install it there by hand"
+        )
+        raise Refused(
+            f"the app imports {error.name}, which {sys.executable} lacks; {remedy}, or name another --python"
+        ) from None
     for name in attribute.split("."):
         app = getattr(app, name, None)
     if not isinstance(app, kind):

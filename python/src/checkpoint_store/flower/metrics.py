@@ -32,13 +32,19 @@ def report(server_round: int, method: str, result: Any) -> Json:
 
 def _items(result: Any) -> dict[str, Any]:
     # The daemon refuses a message with a lone surrogate.
-    return {str(name).encode(errors="replace").decode(): value for name, value in result.items()} if isinstance(result, Mapping) else {}
+    return (
+        {str(name).encode(errors="replace").decode(): value for name, value in result.items()}
+        if isinstance(result, Mapping)
+        else {}
+    )
 
 
 def _numbers(metrics: dict[str, Any]) -> Iterator[tuple[str, float | None]]:
     for name, value in metrics.items():
         is_list = isinstance(value, list | tuple) or getattr(value, "ndim", 0) == 1
-        for label, item in [(f"{name}[{at}]", item) for at, item in enumerate(value[:_LIST_ITEMS])] if is_list else [(name, value)]:
+        for label, item in (
+            [(f"{name}[{at}]", item) for at, item in enumerate(value[:_LIST_ITEMS])] if is_list else [(name, value)]
+        ):
             # Legacy metrics can be anything. What is not a number is left out, and must not stop the app.
             with suppress(Exception):
                 if not isinstance(item, str | bytes):

@@ -88,7 +88,9 @@ class _SpooledArray(Array):
         return self._stored.numpy()
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Array) and all(getattr(self, name) == getattr(other, name) for name in ("dtype", "shape", "stype", "data"))
+        return isinstance(other, Array) and all(
+            getattr(self, name) == getattr(other, name) for name in ("dtype", "shape", "stype", "data")
+        )
 
     def __copy__(self) -> Array:
         copied = type(self).__new__(type(self))
@@ -148,13 +150,19 @@ class Packer:
         if type(value) is list:
             return [self.pack(item, join(name, at)) for at, item in enumerate(value)]
         if isinstance(value, bytes):
-            return {"bytes": self.pack_bytes(value, name) if len(value) >= _MIN_TENSOR_BYTES else b64encode(value).decode()}
+            return {
+                "bytes": self.pack_bytes(value, name) if len(value) >= _MIN_TENSOR_BYTES else b64encode(value).decode()
+            }
         if isinstance(value, Array):
             data = value._stored if isinstance(value, _SpooledArray) and "data" not in vars(value) else value.data
             return {"Array": [value.dtype, list(value.shape), value.stype, self.pack_bytes(data, name)]}
         if isinstance(value, RecordDict):
             model = next((key for key, item in value.items() if isinstance(item, ArrayRecord)), None)
-            return {"RecordDict": {key: self.pack(item, name if key == model else join(name, key)) for key, item in value.items()}}
+            return {
+                "RecordDict": {
+                    key: self.pack(item, name if key == model else join(name, key)) for key, item in value.items()
+                }
+            }
         for kind, record in _RECORDS.items():
             if isinstance(value, record):
                 return {kind: {key: self.pack(item, join(name, key)) for key, item in value.items()}}
@@ -179,7 +187,10 @@ class Packer:
             self._tensors[name] = source, tensor
             # Record the memory order so that it can be restored. It affects the rounding of sums, and thus
             # whether a resumed run gives identical results.
-            self._references[id(source)] = source, [name, "F" if isinstance(tensor, np.ndarray) and np.isfortran(tensor) else "C"]
+            self._references[id(source)] = (
+                source,
+                [name, "F" if isinstance(tensor, np.ndarray) and np.isfortran(tensor) else "C"],
+            )
         return self._references[id(source)][1]
 
 
@@ -248,8 +259,14 @@ def _view_npy(data: bytes) -> NDArray[Any] | None:
         return None
     try:
         dtype, shape = np.dtype(header["dtype"].decode()), list(map(int, header["shape"].replace(b",", b" ").split()))
-        if dtype.name not in DTYPES or not dtype.isnative or int.from_bytes(header["length"], "little") != header.end() - header.end("length"):
+        if (
+            dtype.name not in DTYPES
+            or not dtype.isnative
+            or int.from_bytes(header["length"], "little") != header.end() - header.end("length")
+        ):
             return None
-        return np.frombuffer(memoryview(data)[header.end() :], dtype).reshape(shape, order="F" if header["fortran"] == b"True" else "C")
+        return np.frombuffer(memoryview(data)[header.end() :], dtype).reshape(
+            shape, order="F" if header["fortran"] == b"True" else "C"
+        )
     except (TypeError, ValueError):
         return None

@@ -118,7 +118,15 @@ class Recorder:
             self.notes = run["notes"]
             # This outlasts the replay, because the calls between the newest checkpoint and the next may have run before too.
             self._stop_watching_appends = effects.on_repeated_appends(self._report_append, lambda: bool(self._fits))
-            self._replay = Replay(run, self._checkpoints, options, self._fidelity, self._shared, self._run, lambda *given: self.on_result(*given))
+            self._replay = Replay(
+                run,
+                self._checkpoints,
+                options,
+                self._fidelity,
+                self._shared,
+                self._run,
+                lambda *given: self.on_result(*given),
+            )
 
     @property
     def stored_round(self) -> int:
@@ -179,7 +187,9 @@ class Recorder:
 
         @functools.wraps(method)
         def intercepted(*args: Any, **kwargs: Any) -> Any:
-            is_unrelated = name in ("start", "initialize_parameters", "evaluate") and isinstance(strategy, LegacyStrategy) == (name == "start")
+            is_unrelated = name in ("start", "initialize_parameters", "evaluate") and isinstance(
+                strategy, LegacyStrategy
+            ) == (name == "start")
             if self._in_call or self._is_manual or is_unrelated:
                 return method(*args, **kwargs)
             call = Call(name, method, list(args), kwargs)
@@ -222,12 +232,16 @@ class Recorder:
     def save(self, server_round: int, value: Any) -> None:
         """Implement the module-level `save()`: store `value` as the checkpoint of `server_round`."""
         if not self._is_manual or server_round <= self.stored_round:
-            raise Refused(f"save({server_round}, ...): call restore() first, and continue after the round that it returns")
+            raise Refused(
+                f"save({server_round}, ...): call restore() first, and continue after the round that it returns"
+            )
         packer = StatePacker()
         try:
             packed = packer.pack(value, "")
         except TypeError as error:
-            raise Refused(f"save({server_round}, ...): the value contains {error}; implement state_dict() and load_state_dict() on it") from None
+            raise Refused(
+                f"save({server_round}, ...): the value contains {error}; implement state_dict() and load_state_dict() on it"
+            ) from None
         # Such a loop is not replayed, so it needs no earlier rounds.
         self._checkpoints.budget_bytes = 0
         self._store(server_round, {}, {MODEL: packer.take_file(), STATE: packer.take_file({"value": packed})})
@@ -244,7 +258,9 @@ class Recorder:
         if self._in_start:
             return call.method(*call.args, **call.kwargs)
         fit = self._begin(strategy)
-        self._note_initial_model(fit, next((value for value in (*call.args, *call.kwargs.values()) if isinstance(value, ArrayRecord)), None))
+        self._note_initial_model(
+            fit, next((value for value in (*call.args, *call.kwargs.values()) if isinstance(value, ArrayRecord)), None)
+        )
         self._in_start = True
         try:
             return call.method(*call.args, **call.kwargs)
@@ -291,7 +307,11 @@ class Recorder:
             self._replay.correct_initial_model(fit, key, model)
 
     def _configure_train(self, strategy: Any, call: Call, caller: FrameType) -> list[Any]:
-        fit, server_round, model = self._fit_of(strategy), call.get(0, "server_round"), call.get(1, "arrays", "parameters")
+        fit, server_round, model = (
+            self._fit_of(strategy),
+            call.get(0, "server_round"),
+            call.get(1, "arrays", "parameters"),
+        )
         if fit.round and server_round <= fit.round:
             fit = self._begin(strategy)
         tracker = self._track(fit)
@@ -299,7 +319,12 @@ class Recorder:
             tracker.add_mapping("train_config", call.get(2, "config"))
         self._note_initial_model(fit, model)
         self._round += 1
-        fit.round, fit.job_round, fit.calls, fit.is_replayed = server_round, self._round, Counter(), self._replay is not None
+        fit.round, fit.job_round, fit.calls, fit.is_replayed = (
+            server_round,
+            self._round,
+            Counter(),
+            self._replay is not None,
+        )
         if self._replay is None:
             self.errors.clear()
             fit.model = copy_of(model)
@@ -308,7 +333,9 @@ class Recorder:
             return messages
         last_round = self._replay.run["fits"][fit.index]["round"]
         if fit.round > last_round or self._round > self.stored_round:
-            raise self._other_job(f"its {fit.name} ended after round {last_round}, but the app's ends after a different round")
+            raise self._other_job(
+                f"its {fit.name} ended after round {last_round}, but the app's ends after a different round"
+            )
         self._replay.configure_train(fit, model)
         return self._no_messages(fit, self._replay, "aggregate_train", model)
 
@@ -341,7 +368,9 @@ class Recorder:
             codes = [frame.f_code for frame in (caller, caller.f_back) if frame]
             place = next((effects.place_of(code) for code in codes if effects.is_app_code(code.co_filename)), None)
             fit.has_own_server |= place is not None
-        elif effects.is_app_code(caller.f_code.co_filename) and effects.uses_messages(caller.f_code.co_filename, caller.f_lineno):
+        elif effects.is_app_code(caller.f_code.co_filename) and effects.uses_messages(
+            caller.f_code.co_filename, caller.f_lineno
+        ):
             place = effects.place_of(caller.f_code)
         else:
             place = effects.wrapper_of(call.get(3, "grid")) if len(call.args) + len(call.kwargs) > 3 else None
@@ -398,7 +427,13 @@ class Recorder:
     # Fits.
 
     def _begin(self, strategy: Any) -> Fit:
-        fit = Fit(len(self._fits), type(strategy).__name__, weakref.ref(strategy), isinstance(strategy, LegacyStrategy), job_round=self._round)
+        fit = Fit(
+            len(self._fits),
+            type(strategy).__name__,
+            weakref.ref(strategy),
+            isinstance(strategy, LegacyStrategy),
+            job_round=self._round,
+        )
         if (previous := self._last_fit(strategy)) is not None:
             fit.tracker, previous.has_ended = previous.tracker, True
         # Free the state of the strategies that cannot train again in their fit.
@@ -408,7 +443,9 @@ class Recorder:
         if self._replay is not None:
             saved = self._replay.run.get("fits", [])[fit.index : fit.index + 1]
             if not saved or saved[0]["name"] != fit.name:
-                raise self._other_job(f"it has {saved[0]['name'] if saved else 'no strategy'} where the app has {fit.name}")
+                raise self._other_job(
+                    f"it has {saved[0]['name'] if saved else 'no strategy'} where the app has {fit.name}"
+                )
             if not self._fits:
                 self._replay.begin()
         self._fits.append(fit)
@@ -433,7 +470,9 @@ class Recorder:
             self._sampling_seed = hashlib.sha256(repr(random.getstate()).encode()).digest()
             self._generators = Generators()
             if self._context is not None:
-                self._shared.add_mapping("context.state", self._context.state, _WORKFLOW_RECORDS if fit.is_legacy else ())
+                self._shared.add_mapping(
+                    "context.state", self._context.state, _WORKFLOW_RECORDS if fit.is_legacy else ()
+                )
         if fit.tracker is None:
             fit.tracker = Tracker(self._warn)
             fit.tracker.add_object(fit.name, fit.strategy(), self.ignore)
@@ -445,13 +484,20 @@ class Recorder:
 
         The arrays of later rounds are not compared: averaging changes dtypes, and tree models grow.
         """
-        self._origin = hashlib.sha256(repr([(name, tuple(array.shape)) for name, array in model.items()]).encode()).hexdigest()[:16]
+        self._origin = hashlib.sha256(
+            repr([(name, tuple(array.shape)) for name, array in model.items()]).encode()
+        ).hexdigest()[:16]
         if self._replay is not None and self._replay.run["origin"] != self._origin:
             raise self._other_job("its initial arrays had other names or shapes")
 
     def _check_previous_round(self) -> None:
         fit = self._current
-        if fit and self._replay is not None and self._replay.run["last"][:2] == [fit.index, fit.round] and len(self._replay.run["fits"]) == 1:
+        if (
+            fit
+            and self._replay is not None
+            and self._replay.run["last"][:2] == [fit.index, fit.round]
+            and len(self._replay.run["fits"]) == 1
+        ):
             raise self._other_job("the app does not aggregate a round without messages; use restore() and save()")
         # Fail if the previous round sent messages but was never aggregated. Flower's secure aggregation
         # (SecAgg+) silently skips the aggregation if too many clients fail.
@@ -464,7 +510,9 @@ class Recorder:
         return RoundFailed(f"round {self._round} has no result from its clients: {reason}", is_app_fault, fit.awaited)
 
     def _other_job(self, reason: str) -> OtherJob:
-        hint = ". The cause may be that the replay is not faithful, as the warnings above explain" * (self._round > 0 and self._fidelity.has_warned)
+        hint = ". The cause may be that the replay is not faithful, as the warnings above explain" * (
+            self._round > 0 and self._fidelity.has_warned
+        )
         return OtherJob(
             f"job {self.job} cannot resume from round {self.stored_round}: {reason}{hint}. "
             f"Use another job name, or delete its checkpoints with `checkpoint-store rm --job {self.job}`"
@@ -483,7 +531,11 @@ class Recorder:
     def _record(self, fit: Fit, name: str, call: Call, replies: list[Any] | None = None, **details: Any) -> Any:
         """Run `call`, and add its outcome and `details` to the journal, under the method `name`."""
         key = fit.take_key(name)
-        described = describe_replies(replies or [], fit.is_legacy) if fit.has_own_server or name == "aggregate_evaluate" else None
+        described = (
+            describe_replies(replies or [], fit.is_legacy)
+            if fit.has_own_server or name == "aggregate_evaluate"
+            else None
+        )
         try:
             with self._watching(fit, key, call.name) as files:
                 result = self._run(call)
@@ -514,7 +566,10 @@ class Recorder:
         name, trackers = key[2], (self._track(fit), self._shared)
         is_skipped, packer, changes = name != "evaluate", StatePacker(), []
         # Taking a fingerprint flushes open files, so do that just before their sizes are read, both times.
-        before, variables = [tracker.fingerprints() for tracker in trackers], self._variables.fingerprints() if is_skipped else None
+        before, variables = (
+            [tracker.fingerprints() for tracker in trackers],
+            self._variables.fingerprints() if is_skipped else None,
+        )
         with effects.watching_files() if is_skipped else nullcontext(list[str]()) as files:
             try:
                 yield files
@@ -529,7 +584,10 @@ class Recorder:
                         self._foresee(fidelity.UNSTORABLE.format(method=method, name=place))
                 if any(changes) and name != "aggregate_train" and self._round:
                     # Copy the arrays now, because later calls may change them in place.
-                    self._unstored[f"changes of {key}"] = [json.dumps(changes), bytes(packer.take_file()) if packer.sources else None]
+                    self._unstored[f"changes of {key}"] = [
+                        json.dumps(changes),
+                        bytes(packer.take_file()) if packer.sources else None,
+                    ]
 
     def _checkpoint(self, key: Key, model: Any) -> None:
         packer = StatePacker()
@@ -540,9 +598,15 @@ class Recorder:
         trackers = {fit.index: fit.tracker for fit in trained if fit.tracker}
         # A replay can do without the earlier states of Flower's optimizers, unless the app refers to them.
         hidden = {name for name in OPTIMIZER_ATTRIBUTES if not effects.is_mentioned(name)}
-        about |= {f"state of {at}": tracker.pack(packer, f"fit-{at}", lambda key: key not in hidden) for at, tracker in trackers.items()}
+        about |= {
+            f"state of {at}": tracker.pack(packer, f"fit-{at}", lambda key: key not in hidden)
+            for at, tracker in trackers.items()
+        }
         files[STATE] = packer.take_file(about | {"shared": self._shared.pack(packer, "shared")})
-        about = {f"optimizer of {at}": tracker.pack(packer, f"fit-{at}", hidden.__contains__) for at, tracker in trackers.items()}
+        about = {
+            f"optimizer of {at}": tracker.pack(packer, f"fit-{at}", hidden.__contains__)
+            for at, tracker in trackers.items()
+        }
         if any(about.values()):
             files[OPTIMIZER] = packer.take_file(about)
         if self._last_trained <= trackers.keys():
@@ -558,13 +622,22 @@ class Recorder:
             limit = "the disks have too little free space" if is_full else f"{self._options.budget_name} is too small"
             if limit not in self._warned and self._options.budget_bytes:
                 self._warned.add(limit)
-                log.warning("From now on, the oldest models are dropped, because %s. A replay of %s would not be faithful", limit, fidelity.describe_rounds(dropped))
+                log.warning(
+                    "From now on, the oldest models are dropped, because %s. A replay of %s would not be faithful",
+                    limit,
+                    fidelity.describe_rounds(dropped),
+                )
 
     def _store(self, server_round: int, run: dict[str, Json], files: Files) -> list[int]:
-        run |= {"foreseen": self._fidelity.foreseen, "generators": self._generators.describe() if self._generators else []}
+        run |= {
+            "foreseen": self._fidelity.foreseen,
+            "generators": self._generators.describe() if self._generators else [],
+        }
         # A fit that may train again cannot resume without its last round. An app often uses the result of a finished one.
         needed = {fit.checkpoint for fit in self._fits if not fit.has_ended and fit.strategy() is not None}
-        dropped = self._checkpoints.write(server_round, lambda: {"notes": self.notes, **run}, files, needed, {fit.checkpoint for fit in self._fits})
+        dropped = self._checkpoints.write(
+            server_round, lambda: {"notes": self.notes, **run}, files, needed, {fit.checkpoint for fit in self._fits}
+        )
         self.failures = 0
         self._stop_watching_appends()
         return dropped

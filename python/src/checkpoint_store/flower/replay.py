@@ -69,7 +69,9 @@ class Replay:
         missing = (number for number, entry in enumerate(rounds, 1) if not self._is_kept(entry))
         self._fidelity.report(fidelity.NOT_KEPT.format(option=self._options.budget_name), missing)
         if self._options.is_fast and any(key[2] == "evaluate" for key in self.entries):
-            self._fidelity.report(fidelity.FAST.format(option=self._options.faithful_name), range(self._checkpoints.round))
+            self._fidelity.report(
+                fidelity.FAST.format(option=self._options.faithful_name), range(self._checkpoints.round)
+            )
         # Flower would report every replayed round as having no clients.
         logging.getLogger("flwr").addFilter(_is_not_progress)
 
@@ -129,10 +131,19 @@ class Replay:
         entry = self.entries.get(fit.key(call.name))
         if entry is not None and (failures := entry.get("failures")) is not None:
             if fit.is_exact and not self._options.is_fast:
-                lost = [[ConnectionError("this client failed in the original round")] * failures] if fit.is_legacy else []
+                lost = (
+                    [[ConnectionError("this client failed in the original round")] * failures] if fit.is_legacy else []
+                )
                 # The call fails if it needs the real clients. The job can continue without its files.
                 with suppress(Exception):
-                    self._execute(Call(call.name, call.method, [fit.round, rebuild_replies(entry.get("replies"), fit.is_legacy), *lost], {}))
+                    self._execute(
+                        Call(
+                            call.name,
+                            call.method,
+                            [fit.round, rebuild_replies(entry.get("replies"), fit.is_legacy), *lost],
+                            {},
+                        )
+                    )
                     fit.take_key(call.name)
                     self._on_result(fit.job_round, call.name, entry.get("result"))
                     return entry.get("result")
@@ -161,7 +172,9 @@ class Replay:
             self._substitute = None
             return self._read_model(key)
         if self._substitute is None or key[0] != self._substitute[0][0] or key[1] > self._substitute[0][1]:
-            kept = [other for other, entry in self.entries.items() if other[2] == "aggregate_train" and self._is_kept(entry)]
+            kept = [
+                other for other, entry in self.entries.items() if other[2] == "aggregate_train" and self._is_kept(entry)
+            ]
             later = min(kept, key=lambda other: (other[:2] < key[:2], other))
             self._substitute = later, self._read_model(later)
         return copy_of(self._substitute[1])

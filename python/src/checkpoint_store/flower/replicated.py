@@ -106,7 +106,11 @@ def _open(store: Store, options: Options) -> tuple[Lease, Recorder]:
     except BaseException:
         lease.release()
         raise
-    log.info("Job %s %s", store.job, f"resumes after round {job.stored_round}" if job.stored_round else "has no checkpoint: starting with round 1")
+    log.info(
+        "Job %s %s",
+        store.job,
+        f"resumes after round {job.stored_round}" if job.stored_round else "has no checkpoint: starting with round 1",
+    )
     return lease, job
 
 
@@ -120,8 +124,14 @@ class _Mirror:
     def open(self) -> Storage:
         stored = self._store.download(self._folder)
         if stored is not None and not stored.folder:
-            raise OtherJob(f"job {self._store.job} has checkpoints of another program or an earlier version; use another job name")
-        sizes = {path.relative_to(self._folder).as_posix(): path.stat().st_size for path in self._folder.rglob("*") if path.is_file()}
+            raise OtherJob(
+                f"job {self._store.job} has checkpoints of another program or an earlier version; use another job name"
+            )
+        sizes = {
+            path.relative_to(self._folder).as_posix(): path.stat().st_size
+            for path in self._folder.rglob("*")
+            if path.is_file()
+        }
         return Storage(sizes, self._load([path for path in sizes if ".json" in path]), self._load, self._save)
 
     def _load(self, paths: list[str]) -> Files:

@@ -39,11 +39,20 @@ class StandIn(ClientProxy):
 def describe_replies(replies: list[Any], is_legacy: bool) -> list[Any] | None:
     """Return what is stored of the replies that a strategy aggregates. Returns None for messages with arrays."""
     if is_legacy:
-        return [[str(client.cid), result.num_examples, dict(result.metrics), getattr(result, "loss", 0.0)] for client, result in replies]
+        return [
+            [str(client.cid), result.num_examples, dict(result.metrics), getattr(result, "loss", 0.0)]
+            for client, result in replies
+        ]
     if any(reply.has_content() and reply.content.array_records for reply in replies):
         return None
-    bodies = ([reply.error.code, reply.error.reason] if reply.has_error() else copy.deepcopy(reply.content) for reply in replies)
-    metadata = ([data.run_id, data.src_node_id, data.message_type, data.group_id, data.ttl] for data in (reply.metadata for reply in replies))
+    bodies = (
+        [reply.error.code, reply.error.reason] if reply.has_error() else copy.deepcopy(reply.content)
+        for reply in replies
+    )
+    metadata = (
+        [data.run_id, data.src_node_id, data.message_type, data.group_id, data.ttl]
+        for data in (reply.metadata for reply in replies)
+    )
     return [[body, *data] for body, data in zip(bodies, metadata, strict=True)]
 
 
@@ -52,7 +61,13 @@ def rebuild_replies(described: list[Any], is_legacy: bool) -> list[Any]:
     if is_legacy:
         return [(client, client.evaluate()) for client in (StandIn(*arguments) for arguments in described)]
     return [
-        compat.make_message(Error(*body) if isinstance(body, list) else body, run_id, (node_id, compat.SERVER_NODE_ID), ("", "replay"), *rest)
+        compat.make_message(
+            Error(*body) if isinstance(body, list) else body,
+            run_id,
+            (node_id, compat.SERVER_NODE_ID),
+            ("", "replay"),
+            *rest,
+        )
         for body, run_id, node_id, *rest in described
     ]
 

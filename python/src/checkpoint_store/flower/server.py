@@ -119,7 +119,9 @@ class Server(Grid):
                 raise
             # Add the attempt's number to the error, so that the daemon does not count it as a repeat of the
             # same failure. The next attempt samples other clients and may succeed.
-            raise RoundFailed(f"{error} (sample {self._recorder.failures + 1})", error.is_app_fault, error.clients) from None
+            raise RoundFailed(
+                f"{error} (sample {self._recorder.failures + 1})", error.is_app_fault, error.clients
+            ) from None
         finally:
             self._recorder.abandon()
             recorder.active = None
@@ -148,7 +150,9 @@ class Server(Grid):
     def set_run(self, run: Any) -> None:
         """Do nothing: there is only one run."""
 
-    def create_message(self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None) -> Message:
+    def create_message(
+        self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None
+    ) -> Message:
         return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
 
     def get_node_ids(self) -> list[int]:
@@ -186,7 +190,11 @@ class Server(Grid):
         with self._changed:
             now = time.monotonic()
             known = {key: self._pending[key] for key in message_ids if key in self._pending}
-            due = {key: self._pending.pop(key) for key, pending in known.items() if pending.reply or pending.expires_at <= now}
+            due = {
+                key: self._pending.pop(key)
+                for key, pending in known.items()
+                if pending.reply or pending.expires_at <= now
+            }
         self._cancel({key: pending for key, pending in due.items() if pending.reply is None})
         return [self._reply(key, pending) for key, pending in sorted(due.items(), key=lambda entry: entry[1].node_id)]
 
@@ -216,9 +224,15 @@ class Server(Grid):
             # oldest first.
             while self._pending and (oldest := next(iter(self._pending.items())))[1].expires_at + oldest[1].ttl_s < now:
                 del self._pending[oldest[0]]
-            self._pending[str(key)] = _Pending(node_id, metadata.message_type, metadata.group_id, metadata.ttl, now + metadata.ttl)
+            self._pending[str(key)] = _Pending(
+                node_id, metadata.message_type, metadata.group_id, metadata.ttl, now + metadata.ttl
+            )
             partitions = self._notes["partitions"]
-            defaults = {"partition-id": partitions.index(node_id), "num-partitions": len(partitions)} if node_id in partitions else {}
+            defaults = (
+                {"partition-id": partitions.index(node_id), "num-partitions": len(partitions)}
+                if node_id in partitions
+                else {}
+            )
         compat.set_message_id(message, str(key))
         header = {
             "id": str(key),
@@ -245,16 +259,24 @@ class Server(Grid):
     def _reply(self, key: str, pending: _Pending) -> Message:
         body = self._body(pending)
         if isinstance(body, Error):
-            self._recorder.errors[pending.node_id] = f"{_name_of(pending.node_id)}: {body.reason}", body.code != compat.NODE_UNAVAILABLE
+            self._recorder.errors[pending.node_id] = (
+                f"{_name_of(pending.node_id)}: {body.reason}",
+                body.code != compat.NODE_UNAVAILABLE,
+            )
         route = pending.node_id, compat.SERVER_NODE_ID
-        return compat.make_message(body, self._run.run_id, route, (f"{key}-reply", key), pending.kind, pending.group_id, pending.ttl_s)
+        return compat.make_message(
+            body, self._run.run_id, route, (f"{key}-reply", key), pending.kind, pending.group_id, pending.ttl_s
+        )
 
     def _body(self, pending: _Pending) -> RecordDict | Error:
         if pending.reply is None:
             return Error(compat.MESSAGE_UNAVAILABLE, "no reply within the message's time to live")
         message, files = pending.reply
         if message["type"] == "no_reply":
-            return Error(compat.CLIENT_APP_RAISED_EXCEPTION if message["is_crash"] else compat.NODE_UNAVAILABLE, message["reason"])
+            return Error(
+                compat.CLIENT_APP_RAISED_EXCEPTION if message["is_crash"] else compat.NODE_UNAVAILABLE,
+                message["reason"],
+            )
         # Turn any parsing failure into an error reply, so that a malformed reply from an untrusted client
         # cannot stop the server.
         try:
@@ -265,14 +287,20 @@ class Server(Grid):
             self._follow_state(pending.node_id, *header["has_state"])
         except Exception:
             content = None
-        return content if isinstance(content, RecordDict) else Error(compat.CLIENT_APP_RAISED_EXCEPTION, "its reply is malformed")
+        return (
+            content
+            if isinstance(content, RecordDict)
+            else Error(compat.CLIENT_APP_RAISED_EXCEPTION, "its reply is malformed")
+        )
 
     def _follow_state(self, node_id: int, before: bool, after: bool) -> None:
         with self._changed:
             stateful = set(self._notes["stateful"])
             self._notes["stateful"] = sorted(stateful | {node_id} if after else stateful - {node_id})
         if node_id in stateful and not before:
-            log.warning("The ClientApp on %s has lost its Context.state, and continues with an empty one", _name_of(node_id))
+            log.warning(
+                "The ClientApp on %s has lost its Context.state, and continues with an empty one", _name_of(node_id)
+            )
 
     def _set_nodes(self, message: Json) -> None:
         """Update the list of available nodes, and assign a data partition to each new node.
@@ -283,9 +311,16 @@ class Server(Grid):
         ready = list(map(_flower_id, message["ready"]))
         for node_id in ready:
             if node_id not in partitions:
-                place = next((place for place, owner in enumerate(partitions) if owner not in trainers), len(partitions))
+                place = next(
+                    (place for place, owner in enumerate(partitions) if owner not in trainers), len(partitions)
+                )
                 partitions[place : place + 1] = [node_id]
-                log.info("The default node config of %s is partition-id=%s num-partitions=%s", _name_of(node_id), place, len(partitions))
+                log.info(
+                    "The default node config of %s is partition-id=%s num-partitions=%s",
+                    _name_of(node_id),
+                    place,
+                    len(partitions),
+                )
         self._ready = ready
 
     def _report(self, server_round: int, method: str, result: Any) -> None:

@@ -49,7 +49,11 @@ _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState)
 # Attributes that are not saved, each with the Flower strategies that have it. They hold a copy of the last
 # model, which `configure_train` sets again before it is read.
 _SET_ANEW = {
-    "current_arrays": {"FedOpt", "DifferentialPrivacyServerSideAdaptiveClipping", "DifferentialPrivacyServerSideFixedClipping"},
+    "current_arrays": {
+        "FedOpt",
+        "DifferentialPrivacyServerSideAdaptiveClipping",
+        "DifferentialPrivacyServerSideFixedClipping",
+    },
     "current_bst": {"FedXgbBagging"},
 }
 
@@ -91,11 +95,23 @@ class StatePacker(Packer):
         if isinstance(value, pathlib.PurePath):
             return {"path": str(value)}
         if kind is Parameters:
-            return {"Parameters": [value.tensor_type, [self.pack_bytes(data, join(name, at)) for at, data in enumerate(value.tensors)]]}
+            return {
+                "Parameters": [
+                    value.tensor_type,
+                    [self.pack_bytes(data, join(name, at)) for at, data in enumerate(value.tensors)],
+                ]
+            }
         if (torch := sys.modules.get("torch")) and isinstance(value, torch.Tensor):
             tensor = value.detach().cpu()
             array = (tensor.view(torch.int16) if tensor.dtype == torch.bfloat16 else tensor).numpy()
-            return {"torch": [self.refer(value, array, name), str(value.dtype).removeprefix("torch."), str(value.device), id(value) in self.originals]}
+            return {
+                "torch": [
+                    self.refer(value, array, name),
+                    str(value.dtype).removeprefix("torch."),
+                    str(value.device),
+                    id(value) in self.originals,
+                ]
+            }
         if _has_state_dict(value):
             return {"state_dict": self.pack(dict(value.state_dict()), name)}
         if _is_plain_object(value) and "<locals>" not in kind.__qualname__:
@@ -125,7 +141,9 @@ class StateUnpacker(Unpacker):
         `load_state_dict()`, and `current` is not such an object.
         """
         if isinstance(packed, list):
-            old = current if isinstance(current, (list, tuple)) and len(current) == len(packed) else [None] * len(packed)
+            old = (
+                current if isinstance(current, (list, tuple)) and len(current) == len(packed) else [None] * len(packed)
+            )
             return [self.unpack(*pair) for pair in zip(packed, old, strict=True)]
         if not isinstance(packed, dict):
             return packed
@@ -141,7 +159,11 @@ class StateUnpacker(Unpacker):
                 return np.dtype(dtype).type(number)
             case "ndarray", [reference, is_original]:
                 array = self.tensor(reference)
-                if is_original and type(current) is np.ndarray and (current.shape, current.dtype) == (array.shape, array.dtype):
+                if (
+                    is_original
+                    and type(current) is np.ndarray
+                    and (current.shape, current.dtype) == (array.shape, array.dtype)
+                ):
                     if current.flags.writeable:
                         current[...] = array
                         return self.arrays.setdefault(reference[0], current)
@@ -181,7 +203,10 @@ class StateUnpacker(Unpacker):
     def _items(self, items: Json, current: Any, default: Callable[[], Any] = lambda: None) -> dict[Any, Any]:
         old = current if isinstance(current, dict) else {}
         keys = [self.unpack(key) for key, _ in items]
-        return {key: self.unpack(item, old[key] if key in old else default()) for key, (_, item) in zip(keys, items, strict=True)}
+        return {
+            key: self.unpack(item, old[key] if key in old else default())
+            for key, (_, item) in zip(keys, items, strict=True)
+        }
 
 
 class Tracker:
@@ -210,7 +235,11 @@ class Tracker:
         classes = {kind.__name__ for kind in type(owner).__mro__ if kind.__module__.startswith("flwr.")}
         self._namespaces[name] = vars(owner)
         for key, value in vars(owner).items():
-            if key not in ignore and (isinstance(value, STRATEGIES) or _is_plain_object(value)) and not self._is_namespace(value):
+            if (
+                key not in ignore
+                and (isinstance(value, STRATEGIES) or _is_plain_object(value))
+                and not self._is_namespace(value)
+            ):
                 self._places[f"{name}.{key}"] = name, key
                 self.add_object(f"{name}.{key}", value, ignore)
         self._add(name, [*ignore, *(key for key, owners in _SET_ANEW.items() if owners & classes)])
@@ -228,7 +257,9 @@ class Tracker:
         packer.originals = self._originals
         for namespace, key, value in self._changed():
             if is_wanted(key):
-                state.setdefault(namespace, {})[key] = self._pack_value(namespace, key, value, packer, f"{name}/{namespace}/{key}")
+                state.setdefault(namespace, {})[key] = self._pack_value(
+                    namespace, key, value, packer, f"{name}/{namespace}/{key}"
+                )
         for namespace, mapping in self._namespaces.items():
             for key in self._first_keys[namespace]:
                 if key not in mapping:
@@ -237,10 +268,20 @@ class Tracker:
 
     def fingerprints(self) -> dict[tuple[str, str], Any]:
         """Return the `fingerprint()` of each value."""
-        places = ((namespace, key, value) for namespace, mapping in self._namespaces.items() for key, value in list(mapping.items()))
-        return {(namespace, key): fingerprint(value) for namespace, key, value in places if self._is_tracked(namespace, key, value)}
+        places = (
+            (namespace, key, value)
+            for namespace, mapping in self._namespaces.items()
+            for key, value in list(mapping.items())
+        )
+        return {
+            (namespace, key): fingerprint(value)
+            for namespace, key, value in places
+            if self._is_tracked(namespace, key, value)
+        }
 
-    def pack_changes(self, before: dict[tuple[str, str], Any], packer: StatePacker, with_arrays: bool) -> tuple[Json, list[str]]:
+    def pack_changes(
+        self, before: dict[tuple[str, str], Any], packer: StatePacker, with_arrays: bool
+    ) -> tuple[Json, list[str]]:
         """Pack the values whose `fingerprints()` have changed. Also returns the names of those that cannot be packed."""
         state: dict[str, dict[str, Json]] = {}
         lost = []
@@ -254,10 +295,14 @@ class Tracker:
                     continue
                 if with_arrays or not trial.sources:
                     packer.originals = self._originals
-                    state.setdefault(namespace, {})[key] = self._pack_value(namespace, key, value, packer, f"{namespace}/{key}", is_final=False)
+                    state.setdefault(namespace, {})[key] = self._pack_value(
+                        namespace, key, value, packer, f"{namespace}/{key}", is_final=False
+                    )
         return state, lost
 
-    def _pack_value(self, namespace: str, key: str, value: Any, packer: StatePacker, name: str, is_final: bool = True) -> Json:
+    def _pack_value(
+        self, namespace: str, key: str, value: Any, packer: StatePacker, name: str, is_final: bool = True
+    ) -> Json:
         """Pack `value`, and mark it if it has replaced another object, to which the app may still refer."""
         packed = packer.pack(value, name)
         is_replaced = self._identities.get((namespace, key), id(value)) != id(value)
@@ -267,7 +312,13 @@ class Tracker:
 
     def pack_flags(self, namespace: str) -> Json:
         """Pack only the changed numbers and strings of one tracked object, such as an early-stop flag."""
-        return {namespace: {key: value for of, key, value in self._changed() if of == namespace and type(value) in (bool, int, float, str)}}
+        return {
+            namespace: {
+                key: value
+                for of, key, value in self._changed()
+                if of == namespace and type(value) in (bool, int, float, str)
+            }
+        }
 
     def restore(self, state: Json, unpacker: StateUnpacker) -> None:
         """Restore the result of `pack()`, which may come from another process."""
@@ -328,7 +379,9 @@ class Tracker:
             if not self._is_tracked(namespace, key, value):
                 continue
             if isinstance(value, _GENERATORS):
-                self._warn(f"{namespace}.{key} is a random generator: it is never stored, and may be seeded anew after a failover")
+                self._warn(
+                    f"{namespace}.{key} is a random generator: it is never stored, and may be seeded anew after a failover"
+                )
                 continue
             packer = StatePacker()
             try:
@@ -336,7 +389,9 @@ class Tracker:
             except (TypeError, RecursionError) as error:
                 what = error if isinstance(error, TypeError) else "a cycle"
                 if warns:
-                    self._warn(f"Changes inside {namespace}.{key}, if any, will not survive a failover: it contains {what}. Add state_dict() and load_state_dict() to it")
+                    self._warn(
+                        f"Changes inside {namespace}.{key}, if any, will not survive a failover: it contains {what}. Add state_dict() and load_state_dict() to it"
+                    )
             else:
                 yield key, value, packed, list(packer.sources.values())
 
@@ -381,14 +436,22 @@ class Generators:
 def _find_generators() -> list[Any]:
     # Avoid isinstance() here, because it reads `__class__`, which can run arbitrary code in proxy objects.
     kinds = np.random.BitGenerator, random.Random
-    found = [value for value in gc.get_objects() if issubclass(type(value), kinds) and not isinstance(value, random.SystemRandom)]
+    found = [
+        value
+        for value in gc.get_objects()
+        if issubclass(type(value), kinds) and not isinstance(value, random.SystemRandom)
+    ]
     return found + ([torch.default_generator] if (torch := sys.modules.get("torch")) else [])
 
 
 def _digest(generator: Any) -> int:
     if isinstance(generator, random.Random):
         return zlib.crc32(pickle.dumps(generator.getstate()))
-    return zlib.crc32(pickle.dumps(generator.state if isinstance(generator, np.random.BitGenerator) else generator.get_state().numpy()))
+    return zlib.crc32(
+        pickle.dumps(
+            generator.state if isinstance(generator, np.random.BitGenerator) else generator.get_state().numpy()
+        )
+    )
 
 
 def fingerprint(value: Any) -> list[Any]:
@@ -417,7 +480,9 @@ def fingerprint(value: Any) -> list[Any]:
             # What the app writes to an open file is noticed by the file's size.
             with suppress(OSError, ValueError):
                 part.flush()
-        elif not issubclass(kind, STRATEGIES) and (issubclass(kind, (Array, Parameters)) or _has_state_dict(part) or _is_plain_object(part)):
+        elif not issubclass(kind, STRATEGIES) and (
+            issubclass(kind, (Array, Parameters)) or _has_state_dict(part) or _is_plain_object(part)
+        ):
             children = getattr(part, "__dict__", {}).values()
         else:
             summary.append(id(part))
@@ -450,12 +515,19 @@ def is_stateless(value: Any) -> bool:
 
 
 def _has_state_dict(value: Any) -> bool:
-    return not isinstance(value, type) and all(callable(getattr(type(value), name, None)) for name in ("state_dict", "load_state_dict"))
+    return not isinstance(value, type) and all(
+        callable(getattr(type(value), name, None)) for name in ("state_dict", "load_state_dict")
+    )
 
 
 def _is_plain_object(value: Any) -> bool:
     """Return whether the attributes of `value` are its entire state: true for dataclasses and the app's own classes."""
-    if not hasattr(value, "__dict__") or _has_state_dict(value) or is_stateless(value) or isinstance(value, (Parameters, enum.Enum)):
+    if (
+        not hasattr(value, "__dict__")
+        or _has_state_dict(value)
+        or is_stateless(value)
+        or isinstance(value, (Parameters, enum.Enum))
+    ):
         return False
     classes = [kind for kind in type(value).__mro__[:-1] if kind.__module__ not in ("abc", "typing")]
     if any(kind.__module__.startswith("flwr.") and not dataclasses.is_dataclass(kind) for kind in classes):
@@ -484,7 +556,10 @@ def pack_error(error: Exception) -> Json:
 
     Only the name of its class and its arguments are stored.
     """
-    return [_name_of(type(error)), [argument if isinstance(argument, (bool, int, float)) else str(argument) for argument in error.args]]
+    return [
+        _name_of(type(error)),
+        [argument if isinstance(argument, (bool, int, float)) else str(argument) for argument in error.args],
+    ]
 
 
 def unpack_error(packed: Json) -> Exception:

@@ -63,7 +63,11 @@ def save(tensors: Mapping[str, NDArray[Any] | Tensor], metadata: dict[str, str] 
     entries: dict[str, Any] = {} if metadata is None else {METADATA: metadata}
     end = 0
     for name, tensor in ordered:
-        entries[name] = {"dtype": DTYPES[tensor.dtype.name], "shape": tensor.shape, "data_offsets": [end, end + tensor.nbytes]}
+        entries[name] = {
+            "dtype": DTYPES[tensor.dtype.name],
+            "shape": tensor.shape,
+            "data_offsets": [end, end + tensor.nbytes],
+        }
         end += tensor.nbytes
     header = json.dumps(entries, separators=(",", ":")).encode()
     header += b" " * (-len(header) % _LENGTH_BYTES)

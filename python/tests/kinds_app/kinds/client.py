@@ -59,7 +59,9 @@ def boost(arrays: list[Any], context: Context) -> tuple[list[Any], int]:
     rng = np.random.default_rng([int(context.node_config["partition-id"]), count_training(context)])
     features = rng.normal(size=(50, 4))
     model = xgboost.Booster(model_file=bytearray(arrays[0].tobytes())) if arrays[0].size else None
-    model = xgboost.train({"nthread": 1, "max_depth": 2}, xgboost.DMatrix(features, features[:, 0] > 0), 1, xgb_model=model)
+    model = xgboost.train(
+        {"nthread": 1, "max_depth": 2}, xgboost.DMatrix(features, features[:, 0] > 0), 1, xgb_model=model
+    )
     return [np.frombuffer(model[model.num_boosted_rounds() - 1 :].save_raw("json"), np.uint8)], 50
 
 
@@ -108,5 +110,7 @@ def train_here(message: Message, context: Context) -> Message:
 
 @modern.evaluate()
 def evaluate_here(message: Message, context: Context) -> Message:
-    metrics = MetricRecord({"num-examples": 1, "loss": loss(message.content.array_records["arrays"].to_numpy_ndarrays())})
+    metrics = MetricRecord(
+        {"num-examples": 1, "loss": loss(message.content.array_records["arrays"].to_numpy_ndarrays())}
+    )
     return Message(RecordDict({"metrics": metrics}), reply_to=message)

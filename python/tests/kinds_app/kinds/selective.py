@@ -30,7 +30,9 @@ def zeros() -> ArrayRecord:
 
 
 def minimum(context: Context, *names: str) -> dict[str, Any]:
-    return dict.fromkeys(names or ("min_train_nodes", "min_evaluate_nodes", "min_available_nodes"), int(context.run_config["nodes"]))
+    return dict.fromkeys(
+        names or ("min_train_nodes", "min_evaluate_nodes", "min_available_nodes"), int(context.run_config["nodes"])
+    )
 
 
 def loss_of(arrays: list[Any]) -> float:
@@ -58,7 +60,10 @@ def best_model(grid: Grid, context: Context) -> Outcome:
         def start(self, grid: Grid, arrays: Any) -> Any:  # type: ignore[override]
             best = 0, arrays
             for server_round in range(1, ROUNDS + 1):
-                arrays, _ = self.aggregate_train(server_round, grid.send_and_receive(self.configure_train(server_round, arrays, ConfigRecord(), grid)))
+                arrays, _ = self.aggregate_train(
+                    server_round,
+                    grid.send_and_receive(self.configure_train(server_round, arrays, ConfigRecord(), grid)),
+                )
                 best = min(best, (server_round, arrays), key=lambda pair: loss_of(pair[1].to_numpy_ndarrays()))
             return best[1].to_numpy_ndarrays(), {"best": best[0]}
 
@@ -83,7 +88,9 @@ def best_model_files(grid: Grid, context: Context) -> Outcome:
                 Path("losses.json").write_text(json.dumps(self.losses))
             return arrays.to_numpy_ndarrays(), self.losses
 
-    result: Outcome = SavesBest(**minimum(context)).start(grid, zeros(), lambda _, arrays: MetricRecord({"loss": loss_of(arrays.to_numpy_ndarrays())}))
+    result: Outcome = SavesBest(**minimum(context)).start(
+        grid, zeros(), lambda _, arrays: MetricRecord({"loss": loss_of(arrays.to_numpy_ndarrays())})
+    )
     return result
 
 
@@ -136,10 +143,13 @@ def long(grid: Grid, context: Context) -> Outcome:
     """Has so many rounds that a checkpoint does not list them all."""
     means: list[float] = []
     averaging = FedAvg(fraction_evaluate=0, **minimum(context))
-    averaging.start(grid, zeros(), LONG_ROUNDS, evaluate_fn=lambda _, arrays: means.append(float(arrays["0"].numpy().mean())))
+    averaging.start(
+        grid, zeros(), LONG_ROUNDS, evaluate_fn=lambda _, arrays: means.append(float(arrays["0"].numpy().mean()))
+    )
     return [], means
 
 
 KINDS: dict[str, Callable[[Grid, Context], Outcome]] = {
-    kind.__name__.replace("_", "-"): kind for kind in (early_stopping, best_model, best_model_files, byte_counter, legacy_results, long)
+    kind.__name__.replace("_", "-"): kind
+    for kind in (early_stopping, best_model, best_model_files, byte_counter, legacy_results, long)
 }

@@ -8,13 +8,14 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-from checkpoint_store.flower import restore, save
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.common import ndarrays_to_parameters
 from flwr.server import LegacyContext, ServerAppComponents, ServerConfig
 from flwr.server import strategy as legacy
 from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
 from flwr.serverapp import Grid, ServerApp, strategy
+
+from checkpoint_store.flower import restore, save
 
 from . import selective
 from .selective import Outcome, minimum
@@ -31,7 +32,11 @@ def legacy_minimum(context: Context) -> dict[str, Any]:
 
 
 def outcome(result: strategy.Result) -> Outcome:
-    return result.arrays.to_numpy_ndarrays(), [result.train_metrics_clientapp, result.evaluate_metrics_clientapp, result.evaluate_metrics_serverapp]
+    return result.arrays.to_numpy_ndarrays(), [
+        result.train_metrics_clientapp,
+        result.evaluate_metrics_clientapp,
+        result.evaluate_metrics_serverapp,
+    ]
 
 
 def message_api(grid: Grid, context: Context) -> Outcome:
@@ -41,7 +46,9 @@ def message_api(grid: Grid, context: Context) -> Outcome:
         return MetricRecord({"sum": float(arrays["0"].numpy().sum())})
 
     timeout_s = 5 if context.run_config["fault"] == "hang" else 3600
-    return outcome(strategy.FedAdam(**minimum(context)).start(grid, initial(context), ROUNDS, timeout_s, evaluate_fn=evaluate))
+    return outcome(
+        strategy.FedAdam(**minimum(context)).start(grid, initial(context), ROUNDS, timeout_s, evaluate_fn=evaluate)
+    )
 
 
 def sampled(grid: Grid, context: Context) -> Outcome:
@@ -89,16 +96,25 @@ def xgboost(grid: Grid, context: Context) -> Outcome:
 def legacy_api(grid: Grid, context: Context) -> Outcome:
     models = []
     parameters = ndarrays_to_parameters(initial(context).to_numpy_ndarrays())
-    adam = legacy.FedAdam(initial_parameters=parameters, evaluate_fn=lambda _, arrays, __: models.append(arrays), **legacy_minimum(context))
+    adam = legacy.FedAdam(
+        initial_parameters=parameters,
+        evaluate_fn=lambda _, arrays, __: models.append(arrays),
+        **legacy_minimum(context),
+    )
     ServerApp(server_fn=lambda _: ServerAppComponents(strategy=adam, config=ServerConfig(ROUNDS)))(grid, context)
     return models[-1], None
 
 
 def legacy_workflow(grid: Grid, context: Context, fit: Any = None) -> Outcome:
-    averaging = legacy.FedAvg(fit_metrics_aggregation_fn=lambda all: {"loss": sum(one["loss"] for _, one in all)}, **legacy_minimum(context))
+    averaging = legacy.FedAvg(
+        fit_metrics_aggregation_fn=lambda all: {"loss": sum(one["loss"] for _, one in all)}, **legacy_minimum(context)
+    )
     own = LegacyContext(context, ServerConfig(ROUNDS), averaging)
     DefaultWorkflow(fit_workflow=fit)(grid, own)
-    return own.state.array_records["parameters"].to_numpy_ndarrays(), [own.history.losses_distributed, own.history.metrics_distributed_fit]
+    return own.state.array_records["parameters"].to_numpy_ndarrays(), [
+        own.history.losses_distributed,
+        own.history.metrics_distributed_fit,
+    ]
 
 
 def secagg_plus(grid: Grid, context: Context) -> Outcome:
@@ -109,15 +125,30 @@ def secagg_plus(grid: Grid, context: Context) -> Outcome:
 def own_loop(grid: Grid, context: Context) -> Outcome:
     done, arrays = restore(initial(context))
     for server_round in range(done + 1, ROUNDS + 1):
-        replies = grid.send_and_receive([Message(RecordDict({"arrays": arrays}), node, "train") for node in grid.get_node_ids()])
-        arrays = ArrayRecord([np.mean([reply.content.array_records["arrays"]["0"].numpy() for reply in replies], axis=0)])
+        replies = grid.send_and_receive(
+            [Message(RecordDict({"arrays": arrays}), node, "train") for node in grid.get_node_ids()]
+        )
+        arrays = ArrayRecord(
+            [np.mean([reply.content.array_records["arrays"]["0"].numpy() for reply in replies], axis=0)]
+        )
         save(server_round, arrays)
     return arrays.to_numpy_ndarrays(), None
 
 
 KINDS: dict[str, Callable[[Grid, Context], Outcome]] = {
     kind.__name__.replace("_", "-"): kind
-    for kind in (message_api, sampled, own_start, several_starts, dp_wrapper, xgboost, legacy_api, legacy_workflow, secagg_plus, own_loop)
+    for kind in (
+        message_api,
+        sampled,
+        own_start,
+        several_starts,
+        dp_wrapper,
+        xgboost,
+        legacy_api,
+        legacy_workflow,
+        secagg_plus,
+        own_loop,
+    )
 }
 app = ServerApp()
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from checkpoint_store import Store
 from flwr.app import ArrayRecord, Context, Message, MetricRecord
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
+
+from checkpoint_store import Store
 
 from . import server_app
 
@@ -21,7 +22,9 @@ def main(grid: Grid, context: Context) -> None:
     store.wait_until_leading()
     store.latest()
 
-    def observed(self: FedAvg, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
+    def observed(
+        self: FedAvg, server_round: int, replies: Iterable[Message]
+    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         arrays, metrics = aggregate(self, server_round, replies)
         if arrays is not None:
             store.put(server_round, b"".join(array.data for array in arrays.values()))
