@@ -83,7 +83,7 @@ pub(crate) fn store_file(store_dir: &Path, node: NodeId) -> PathBuf {
 /// The system provides no random numbers.
 pub fn jobs_on(node: &Node, settings: &Settings, observer: jobs::Observer) -> anyhow::Result<Arc<Jobs>> {
     let (random, lease_timeout) =
-        (identity::secret()?, Duration::from_nanos(settings.shared.election_timeout_hi_ns));
+        (identity::secret()?, Duration::from_nanos(settings.common.election_timeout_hi_ns));
     let nonce = u64::from_le_bytes(std::array::from_fn(|index| random[index]));
     let clock = || std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
     Ok(Arc::new(Jobs::new(node.clone(), lease_timeout, nonce, clock, observer)))

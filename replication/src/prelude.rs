@@ -10,7 +10,7 @@ pub use crate::store::majority::{NewestOfMajority, PROMISED, VERSION, Version};
 pub use crate::store::refill::Refill;
 pub use crate::store::retained::Retained;
 pub use crate::store::settings::{
-    Conditions, Description, Flag, Membership, Quorum, QuorumRule, Replicas, Rules, Shared,
+    CommonOptions, Conditions, Description, Flag, Membership, Quorum, QuorumRule, Replicas, Rules,
 };
 pub use crate::{
     Checkpoint, Confirmation, Context, Digest, Epoch, Guarantee, Guarantees, NodeId, Options, PinnedBlob,

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use replication::store::settings::{Conditions, Shared};
+use replication::store::settings::{CommonOptions, Conditions};
 use replication::{Autopilot, Compression, Exchange, Options as _, Payload, Settings};
 use serde::{Deserialize, Serialize};
 
@@ -40,8 +40,11 @@ impl StoreOptions {
     fn heartbeat_ms(&self) -> u32 {
         self.heartbeat_ms.unwrap_or_else(|| {
             let timeout_ns = u64::from(self.election_timeout_ms()[0]) * NS_PER_MS;
-            (Shared::default_heartbeat_ns(&raft::Raft::DESCRIPTION, &Conditions::default(), timeout_ns)
-                / NS_PER_MS) as u32
+            (CommonOptions::default_heartbeat_ns(
+                &raft::Raft::DESCRIPTION,
+                &Conditions::default(),
+                timeout_ns,
+            ) / NS_PER_MS) as u32
         })
     }
 
@@ -75,7 +78,7 @@ impl StoreOptions {
     pub(crate) fn settings(&self) -> Settings {
         let ns = |ms: u32| u64::from(ms) * NS_PER_MS;
         let [election_timeout_lo_ns, election_timeout_hi_ns] = self.election_timeout_ms().map(ns);
-        let shared = Shared {
+        let common = CommonOptions {
             payload: Payload::Digest,
             exchange: Exchange::Swarm,
             compression: self.compression.unwrap_or(Compression::Auto),
@@ -89,7 +92,7 @@ impl StoreOptions {
                 min_voters: self.min_voters.unwrap_or(DEFAULT_MIN_VOTERS),
             }),
         };
-        Settings { options: raft::Raft.into(), shared }
+        Settings { options: raft::Raft.into(), common }
     }
 }
 

@@ -208,7 +208,7 @@ impl Cluster {
         let round_trips: BTreeMap<_, _> = self.planes.replication.round_trips().into_iter().collect();
         let voters = jobs.iter().flat_map(|jobs| jobs.store().status().voters).collect::<BTreeSet<_>>();
         let is_demoted =
-            |node| settings.shared.autopilot.is_some() && !voters.is_empty() && !voters.contains(&node);
+            |node| settings.common.autopilot.is_some() && !voters.is_empty() && !voters.contains(&node);
         let describe = |(host, report): (Host, Option<Report>)| HostStatus {
             node: host.node,
             role: if leader == Some(host.node) {

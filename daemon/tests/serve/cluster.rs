@@ -15,7 +15,7 @@ use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::intercept::Intercepted;
 use replication::net::transport::{Class, Lane, Transport};
 use replication::node::{Disk, Network, Planes};
-use replication::store::settings::{Conditions, Shared};
+use replication::store::settings::{CommonOptions, Conditions};
 use replication::testkit::conformance::parameters;
 use replication::{
     AdmissionState, Backend, Blobs, Bootstrap, Compression, Digest, Epoch, Exchange, MAX_PARAMETER_BYTES,
@@ -136,17 +136,17 @@ impl Cluster {
             losses: 1,
             answer_ns: 0,
         };
-        let shared = Shared {
+        let common = CommonOptions {
             payload,
             exchange: Exchange::Swarm,
             compression: Compression::Auto,
-            ..Shared::of(choice.description, &conditions)
+            ..CommonOptions::of(choice.description, &conditions)
         };
-        let mut options = (choice.defaults)(&shared, &conditions);
+        let mut options = (choice.defaults)(&common, &conditions);
         if store == "gossip-2" {
             options = options.with_flag("replicas", "2").unwrap();
         }
-        let settings = Settings { options, shared };
+        let settings = Settings { options, common };
         let nodes: Vec<NodeId> = (1..=conditions.nodes).map(NodeId).collect();
         let replication = ChannelNetwork::with_limits(
             seed,
@@ -282,7 +282,7 @@ impl Cluster {
             ..NodeConfig::new(store, Network::Provided(planes))
         };
         let running = Node::start(config).await?;
-        let lease_timeout = Duration::from_nanos(self.settings.shared.election_timeout_hi_ns);
+        let lease_timeout = Duration::from_nanos(self.settings.common.election_timeout_hi_ns);
         let jobs = Arc::new(Jobs::new(running.clone(), lease_timeout, nonce << 32, || 0, Arc::new(drop)));
         learning.serve(jobs.clone());
         self.host(node).jobs = Some(jobs.clone());

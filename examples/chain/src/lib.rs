@@ -24,7 +24,7 @@ replication::register!(Chain);
 impl Options for Chain {
     const DESCRIPTION: Description = Description::new("chain", "Chain replication through a majority.");
 
-    fn defaults(_: &Shared, _: &Conditions) -> Self {
+    fn defaults(_: &CommonOptions, _: &Conditions) -> Self {
         Self
     }
 

@@ -14,7 +14,8 @@ use replication::store::config::{Config, Opening};
 use replication::store::refill::Refill;
 use replication::store::retained::Retained;
 use replication::store::settings::{
-    Conditions, Description, Membership, Quorum, QuorumRule, Replicas, Rules, Shared, StorageMedium, exact_ms,
+    CommonOptions, Conditions, Description, Membership, Quorum, QuorumRule, Replicas, Rules, StorageMedium,
+    exact_ms,
 };
 use replication::{
     Checkpoint, ConfigError, Context, Epoch, Guarantee, Guarantees, NodeId, Options, PinnedBlob, Protocol,
@@ -41,8 +42,8 @@ replication::register!(External);
 impl External {
     /// Returns how long a lease lasts without renewal: the upper bound of the election timeout.
     #[must_use]
-    pub fn lease(shared: &Shared) -> Duration {
-        Duration::from_nanos(shared.election_timeout_hi_ns)
+    pub fn lease(common: &CommonOptions) -> Duration {
+        Duration::from_nanos(common.election_timeout_hi_ns)
     }
 
     fn declared(&self) -> Declared {
@@ -58,7 +59,7 @@ impl Options for External {
         ..Description::new("external", "An external system, through an adapter.")
     };
 
-    fn defaults(_shared: &Shared, _conditions: &Conditions) -> Self {
+    fn defaults(_common: &CommonOptions, _conditions: &Conditions) -> Self {
         Self::default()
     }
 
@@ -72,13 +73,13 @@ impl Options for External {
 }
 
 impl Rules for External {
-    fn detection_ns(&self, shared: &Shared) -> (u64, u64) {
-        let Shared { election_timeout_hi_ns: lease_ns, heartbeat_ns, .. } = *shared;
+    fn detection_ns(&self, common: &CommonOptions) -> (u64, u64) {
+        let CommonOptions { election_timeout_hi_ns: lease_ns, heartbeat_ns, .. } = *common;
         if self.declared().failover { (lease_ns, lease_ns + heartbeat_ns) } else { (0, 0) }
     }
 
-    fn describe(&self, shared: &Shared) -> String {
-        let (lease, heartbeat) = (exact_ms(shared.election_timeout_hi_ns), exact_ms(shared.heartbeat_ns));
+    fn describe(&self, common: &CommonOptions) -> String {
+        let (lease, heartbeat) = (exact_ms(common.election_timeout_hi_ns), exact_ms(common.heartbeat_ns));
         let election = if self.declared().failover {
             format!("lease {lease}, renewed every {heartbeat}")
         } else {

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use replication::store::settings::Shared;
+use replication::store::settings::CommonOptions;
 use replication::{Exchange, Payload, Settings};
 use workloads::federated::{Config, EngineKind, Partition, Policy, Profile, Training};
 use workloads::keyvalue::Freshness;
@@ -40,7 +40,7 @@ pub fn plan(nodes: u64) -> Plan {
     };
     let backend = Settings {
         options: Settings::named("raft", nodes).expect("the test links the protocols").options,
-        shared: Shared {
+        common: CommonOptions {
             payload: Payload::Inline,
             exchange: Exchange::default(),
             compression: Default::default(),

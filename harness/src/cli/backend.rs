@@ -7,7 +7,7 @@ use std::path::Path;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use external::{External, System};
-use replication::store::settings::{Conditions, Description, Shared};
+use replication::store::settings::{CommonOptions, Conditions, Description};
 use replication::{Autopilot, Backend, Compression, Exchange, Payload, Settings};
 use schema::exit::Usage;
 use schema::link::Link;
@@ -282,16 +282,16 @@ impl BackendArgs {
             losses: self.survive.unwrap_or(USUAL_LOSSES),
             answer_ns: link.answer_ns(checkpoint_bytes.unwrap_or(0)),
         };
-        let mut shared = Shared::of(backend, &conditions);
+        let mut common = CommonOptions::of(backend, &conditions);
         if let Some(DurationRange { low, high }) = self.election_timeout {
-            (shared.election_timeout_lo_ns, shared.election_timeout_hi_ns) =
+            (common.election_timeout_lo_ns, common.election_timeout_hi_ns) =
                 (nanoseconds(low), nanoseconds(high));
-            shared.heartbeat_ns = Shared::default_heartbeat_ns(backend, &conditions, nanoseconds(low));
+            common.heartbeat_ns = CommonOptions::default_heartbeat_ns(backend, &conditions, nanoseconds(low));
         }
         if let Some(interval) = self.heartbeat {
-            shared.heartbeat_ns = nanoseconds(interval.0);
+            common.heartbeat_ns = nanoseconds(interval.0);
         }
-        shared.payload = match self.payload {
+        common.payload = match self.payload {
             Some(PayloadArg::Inline) => Payload::Inline,
             Some(PayloadArg::Digest) => Payload::Digest,
             // Give all replicating stores the same default, `--payload digest`, so that comparisons between
@@ -299,7 +299,7 @@ impl BackendArgs {
             None if backend.elects && checkpoint_bytes.is_some() => Payload::Digest,
             None => backend.payload,
         };
-        shared.exchange = match self.exchange {
+        common.exchange = match self.exchange {
             Some(ExchangeArg::Star) => Exchange::Star,
             Some(ExchangeArg::Swarm) => Exchange::Swarm,
             // On a shared medium such as Wi-Fi, let the aggregator send to every node. Forwarding by other
@@ -308,23 +308,23 @@ impl BackendArgs {
             None if link.shared_air => Exchange::Star,
             None => Exchange::Swarm,
         };
-        shared.compression = match self.compression {
+        common.compression = match self.compression {
             None | Some(CompressionArg::Off) => Compression::Off,
             Some(CompressionArg::Auto) => Compression::Auto,
             Some(CompressionArg::On) => Compression::On,
         };
-        shared.fast_failover = self.fast_failover;
-        shared.adaptive = self.adaptive_timeout
+        common.fast_failover = self.fast_failover;
+        common.adaptive = self.adaptive_timeout
             || (self.election_timeout.is_none() && !self.own.0.contains_key("suspicion"));
         let mut options = match self.backend.system()? {
             Some(system) => External { system, host: None }.into(),
-            None => defaults(&shared, &conditions),
+            None => defaults(&common, &conditions),
         };
         for (flag, value) in &self.own.0 {
             options = options.with_flag(flag, value).map_err(|invalid| Usage(invalid.to_string()))?;
         }
-        let mut settings = Settings { options, shared };
-        settings.shared.autopilot = self.autopilot(&settings, &conditions)?;
+        let mut settings = Settings { options, common };
+        settings.common.autopilot = self.autopilot(&settings, &conditions)?;
         self.check_promise(&settings, nodes)?;
         Ok(settings)
     }
@@ -336,11 +336,11 @@ impl BackendArgs {
 
     /// Applies `--voter-grace` and `--min-voters` to the backend's default.
     fn autopilot(&self, settings: &Settings, conditions: &Conditions) -> Result<Option<Autopilot>, Usage> {
-        let Settings { shared, .. } = settings;
-        let default = Autopilot::of(settings.description(), shared.election_timeout_hi_ns, conditions.losses);
+        let Settings { common, .. } = settings;
+        let default = Autopilot::of(settings.description(), common.election_timeout_hi_ns, conditions.losses);
         let is_supported = settings.supports_autopilot(conditions.nodes);
         let voter_grace_ns = match self.voter_grace {
-            None => shared.autopilot.filter(|_| is_supported).map(|_| default.voter_grace_ns),
+            None => common.autopilot.filter(|_| is_supported).map(|_| default.voter_grace_ns),
             Some(Grace::Never) => None,
             Some(Grace::After(grace)) if is_supported => Some(nanoseconds(grace)),
             Some(grace) => {
@@ -448,26 +448,26 @@ mod tests {
     #[test]
     fn every_backend_has_defaults_that_fit_it() {
         let raft = plan(&[]);
-        assert_eq!((raft.options, raft.shared.payload), (Raft.into(), Payload::Digest));
-        assert_eq!(plan(&["--workload", "kv"]).shared.payload, Payload::Inline);
+        assert_eq!((raft.options, raft.common.payload), (Raft.into(), Payload::Digest));
+        assert_eq!(plan(&["--workload", "kv"]).common.payload, Payload::Inline);
         assert_eq!(
-            (raft.shared.election_timeout_hi_ns, raft.shared.heartbeat_ns),
+            (raft.common.election_timeout_hi_ns, raft.common.heartbeat_ns),
             (2_000_000_000, 100_000_000)
         );
         let subset = plan(&["--backend", "raft-subset"]);
         assert_eq!(subset.options, RaftSubset { voters: 3 }.into());
         let autopilot = Some(Autopilot { voter_grace_ns: 10_000_000_000, min_voters: 3 });
-        assert_eq!((raft.shared.autopilot, subset.shared.autopilot), (autopilot, autopilot));
-        assert_eq!(subset.shared.payload, Payload::Digest);
+        assert_eq!((raft.common.autopilot, subset.common.autopilot), (autopilot, autopilot));
+        assert_eq!(subset.common.payload, Payload::Digest);
         let gossip = plan(&["--backend", "gossip"]);
         assert_eq!(
             gossip.options,
             Gossip { replicas: 6, fan_out: 2, suspicion: Thousandths(6000), detector: Detector::Swim }.into()
         );
-        assert_eq!((gossip.shared.payload, gossip.shared.heartbeat_ns), (Payload::Digest, 250_000_000));
+        assert_eq!((gossip.common.payload, gossip.common.heartbeat_ns), (Payload::Digest, 250_000_000));
         assert_eq!(gossip.detection_ns().0, 1_500_000_000, "the middle of the election timeout");
         let backup = plan(&["--backend", "backup"]);
-        assert_eq!((backup.options, backup.shared.payload), (Backup { backups: 1 }.into(), Payload::Digest));
+        assert_eq!((backup.options, backup.common.payload), (Backup { backups: 1 }.into(), Payload::Digest));
         assert_eq!(plan(&["--backend", "local"]).options, Local::default().into());
         for backend in ["none", "local", "raft", "raft-subset", "gossip", "backup"] {
             plan(&["--backend", backend, "--nodes", "2"]);
@@ -478,8 +478,8 @@ mod tests {
     fn timers_of_large_clusters_are_longer_unless_they_are_given() {
         let timers = |words: &str| {
             let words = format!("--placement simulated --engine none --nodes 400 {words}");
-            let Shared { election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns, .. } =
-                plan(&words.split_whitespace().collect::<Vec<_>>()).shared;
+            let CommonOptions { election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns, .. } =
+                plan(&words.split_whitespace().collect::<Vec<_>>()).common;
             [election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns].map(|ns| ns / 1_000_000)
         };
         assert_eq!(timers(""), [2000, 4000, 200]);
@@ -520,7 +520,8 @@ mod tests {
         let timers = |words: &str| {
             let words = format!("--placement netns --engine none {words}");
             let settings = plan(&words.split_whitespace().collect::<Vec<_>>());
-            let Shared { election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns, .. } = settings.shared;
+            let CommonOptions { election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns, .. } =
+                settings.common;
             [election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns].map(|ns| ns / 1_000_000)
         };
         assert_eq!(timers("--link lan"), [1000, 2000, 100]);
@@ -537,7 +538,7 @@ mod tests {
         let gossip = plan(&["--backend", "gossip", "--suspicion", "8.5", "--heartbeat", "100"]);
         assert_eq!(gossip.detection_ns(), (850_000_000, 850_000_000));
         let matched = plan(&["--backend", "gossip", "--election-timeout", "150-300", "--heartbeat", "30"]);
-        assert_eq!((matched.shared.heartbeat_ns, matched.detection_ns().0), (30_000_000, 225_000_000));
+        assert_eq!((matched.common.heartbeat_ns, matched.detection_ns().0), (30_000_000, 225_000_000));
         let shifted = plan(&["--backend", "gossip", "--election-timeout", "2-3s"]);
         assert_eq!(shifted.detection_ns().0, 2_500_000_000);
     }

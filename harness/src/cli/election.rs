@@ -93,7 +93,7 @@ impl ElectionArgs {
         let (seed, trials, fault, logs) = (trial.plan.seed(), self.trials, self.fault, self.logs);
         trial.plan.workload = WorkloadPlan::Elections(Elections { seed, trials, fault, logs });
         // The trials must be independent, but an adaptive timeout would learn from each paused aggregator.
-        trial.plan.backend.shared.adaptive = self.store.adaptive_timeout;
+        trial.plan.backend.common.adaptive = self.store.adaptive_timeout;
         trial.validate()?;
         Ok(trial)
     }

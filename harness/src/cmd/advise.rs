@@ -183,7 +183,7 @@ fn candidates(args: &AdviseArgs) -> Result<(Vec<Candidate>, Vec<String>), Usage>
     let replayed = with(job.clone(), replay.clone());
     let plans = backends.iter().map(|name| check(&with(replayed.clone(), [("backend", text(name))])));
     let plan =
-        plans.min_by_key(|plan| Reverse(plan.as_ref().ok().map(|plan| plan.backend.shared.heartbeat_ns)));
+        plans.min_by_key(|plan| Reverse(plan.as_ref().ok().map(|plan| plan.backend.common.heartbeat_ns)));
     let plan = plan.ok_or_else(|| Usage("no backend of this program has failover".into()))?.map_err(
         |Usage(error)| {
             Usage(error.replace("--parameter-bytes", "--parameters").replace("--fit-time", "--round-every"))
@@ -215,7 +215,7 @@ fn candidates(args: &AdviseArgs) -> Result<(Vec<Candidate>, Vec<String>), Usage>
         // Without `--nodes`, the availability trace decides how many nodes take part.
         faulty.remove("nodes");
     }
-    let heartbeat = [("heartbeat", text(&exact_ms(plan.backend.shared.heartbeat_ns)))];
+    let heartbeat = [("heartbeat", text(&exact_ms(plan.backend.common.heartbeat_ns)))];
     let (job, faulty) = (with(job, heartbeat.clone()), with(faulty, heartbeat));
     let survive = text(&args.survive).filter(|_| args.survive > 1);
     let candidate = |name: String, backend: &str, own| Candidate {

@@ -95,7 +95,7 @@ pub(crate) fn values(
     row.extend(factors.into_iter().map(|factor| (factor.column.to_owned(), factor.value)));
     let faults: Vec<String> = trial.faults.iter().map(ToString::to_string).collect();
     let payload =
-        plan.external_name().map_or_else(|| plan.backend.shared.payload.to_string(), |_| String::new());
+        plan.external_name().map_or_else(|| plan.backend.common.payload.to_string(), |_| String::new());
     row.extend(
         [
             ("trial", scheduled.trial.to_string()),

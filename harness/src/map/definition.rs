@@ -335,7 +335,7 @@ mod tests {
         definition.select(&["Cellular".into()]).unwrap();
         let heartbeats_ms = |definition: &Definition| -> BTreeSet<u64> {
             let runs = definition.runs().unwrap().into_iter();
-            runs.map(|run| run.trial.plan.backend.shared.heartbeat_ms()).collect()
+            runs.map(|run| run.trial.plan.backend.common.heartbeat_ms()).collect()
         };
         assert_eq!(heartbeats_ms(&definition), [2000].into());
         definition.set("heartbeat", "300ms");

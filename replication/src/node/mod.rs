@@ -364,10 +364,10 @@ impl Starting {
             joins: config.joins,
             replaces: config.replaces,
             liveness: planes.liveness.clone(),
-            exchange: config.store.settings.shared.exchange,
-            compression: config.store.settings.shared.compression,
+            exchange: config.store.settings.common.exchange,
+            compression: config.store.settings.common.compression,
             carrier: config.carries_checkpoints.then(|| planes.learning.clone()),
-            adaptive: config.store.settings.shared.adaptive,
+            adaptive: config.store.settings.common.adaptive,
             ..Site::new(planes.replication.clone(), config.observer.clone())
         })
     }

@@ -156,7 +156,7 @@ impl QuicNetwork {
         let replication = QuicTransport::bind(self.config(Plane::Replication, own.replication, store))?;
         let learning = QuicTransport::bind(self.config(Plane::Learning, own.learning, store))?;
         let mut liveness = None;
-        if store.settings.shared.fast_failover {
+        if store.settings.common.fast_failover {
             liveness =
                 Some(TcpLiveness::bind(self.identity.clone(), own.replication, self.liveness_peers()).await?);
         }
@@ -185,7 +185,7 @@ impl QuicNetwork {
             quiet_keep_alive: Some(timeouts.quiet_keep_alive).filter(|quiet| *quiet > timeouts.keep_alive),
             control_idle_timeout: timeouts.idle_timeout,
             bulk_unused_after: self.bulk_unused_after,
-            probe_after: Duration::from_nanos(store.settings.shared.heartbeat_ns),
+            probe_after: Duration::from_nanos(store.settings.common.heartbeat_ns),
             handshake_timeout: HANDSHAKE_TIMEOUT.max(TIMEOUT_PER_NODE * nodes),
             seed,
             corruption: corruption.clone(),
@@ -320,7 +320,7 @@ impl IdleTimeouts {
 /// Returns how long a peer may be silent before its connections are closed: the longest election timeout, but
 /// at least `LEAST_SILENCE`, and at least `TIMEOUT_PER_NODE` for each node.
 fn silence(store: &Settings, nodes: u64) -> Duration {
-    silence_after(store.detection_ns().1, store.shared.election_timeout_hi_ns, nodes)
+    silence_after(store.detection_ns().1, store.common.election_timeout_hi_ns, nodes)
 }
 
 fn silence_after(detection_ns: u64, election_timeout_ns: u64, nodes: u64) -> Duration {

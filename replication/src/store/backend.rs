@@ -17,7 +17,7 @@ use super::config::{Autopilot, Compression, Config, ElectionTimeout, InvalidSett
 use super::protocol::{Context, Protocol};
 use super::refill::Refill;
 use super::settings::{
-    Conditions, Description, Membership, NS_PER_MS, PUT_TIMEOUT_MS, Rules, Shared, Shortfall, exact_ms,
+    CommonOptions, Conditions, Description, Membership, NS_PER_MS, PUT_TIMEOUT_MS, Rules, Shortfall, exact_ms,
 };
 use super::survivor::ReadLog;
 use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
@@ -38,7 +38,7 @@ pub trait Options: Rules + Serialize + DeserializeOwned + Any + Send + Sync {
     const READ_LOG: Option<ReadLog> = None;
 
     /// Returns the options that apply if the user gives none.
-    fn defaults(shared: &Shared, conditions: &Conditions) -> Self;
+    fn defaults(common: &CommonOptions, conditions: &Conditions) -> Self;
 
     /// Starts the protocol on one node. The settings have passed [`Rules::check`].
     fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>>;
@@ -194,7 +194,7 @@ pub struct Backend {
     /// The backend's name, flags and capabilities.
     pub description: &'static Description,
     /// See [`Options::defaults`].
-    pub defaults: fn(&Shared, &Conditions) -> AnyOptions,
+    pub defaults: fn(&CommonOptions, &Conditions) -> AnyOptions,
     parse: fn(Value) -> serde_json::Result<AnyOptions>,
     pub(super) contradict: Option<Contradict>,
     pub(crate) read_log: Option<ReadLog>,
@@ -212,7 +212,7 @@ impl Backend {
     pub const fn of<O: Options>() -> Self {
         Self {
             description: const { &O::DESCRIPTION },
-            defaults: |shared, conditions| O::defaults(shared, conditions).into(),
+            defaults: |common, conditions| O::defaults(common, conditions).into(),
             parse: |fields| O::deserialize(fields).map(AnyOptions::from),
             contradict: O::CONTRADICT,
             read_log: O::READ_LOG,
@@ -267,7 +267,7 @@ pub struct Settings {
     pub options: AnyOptions,
     /// The settings that all backends share.
     #[serde(flatten)]
-    pub shared: Shared,
+    pub common: CommonOptions,
 }
 
 impl Settings {
@@ -276,21 +276,21 @@ impl Settings {
     #[must_use]
     pub fn new(options: impl Into<AnyOptions>) -> Self {
         let options = options.into();
-        let defaults = Shared::of(options.0.description(), &Conditions::default());
-        Self { options, shared: Shared { payload: Payload::Digest, ..defaults } }
+        let defaults = CommonOptions::of(options.0.description(), &Conditions::default());
+        Self { options, common: CommonOptions { payload: Payload::Digest, ..defaults } }
     }
 
     /// Like [`new`](Self::new), with the default options of the registered backend `name` for `nodes` nodes.
     #[must_use]
     pub fn named(name: &str, nodes: u64) -> Option<Self> {
         let (backend, conditions) = (Backend::named(name)?, Conditions { nodes, losses: 1, answer_ns: 0 });
-        Some(Self::new((backend.defaults)(&Shared::of(backend.description, &conditions), &conditions)))
+        Some(Self::new((backend.defaults)(&CommonOptions::of(backend.description, &conditions), &conditions)))
     }
 
     /// Sets how checkpoint bytes are replicated.
     #[must_use]
     pub fn with_payload(mut self, payload: Payload) -> Self {
-        self.shared.payload = payload;
+        self.common.payload = payload;
         self
     }
 
@@ -298,12 +298,12 @@ impl Settings {
     /// [`with_heartbeat_ms`](Self::with_heartbeat_ms) afterwards.
     #[must_use]
     pub fn with_election_timeout(mut self, election_timeout: ElectionTimeout) -> Self {
-        self.shared.election_timeout_lo_ns = election_timeout.from_ms.saturating_mul(NS_PER_MS);
-        self.shared.election_timeout_hi_ns = election_timeout.to_ms.saturating_mul(NS_PER_MS);
-        self.shared.heartbeat_ns = Shared::default_heartbeat_ns(
+        self.common.election_timeout_lo_ns = election_timeout.from_ms.saturating_mul(NS_PER_MS);
+        self.common.election_timeout_hi_ns = election_timeout.to_ms.saturating_mul(NS_PER_MS);
+        self.common.heartbeat_ns = CommonOptions::default_heartbeat_ns(
             self.description(),
             &Conditions::default(),
-            self.shared.election_timeout_lo_ns,
+            self.common.election_timeout_lo_ns,
         );
         self
     }
@@ -311,15 +311,15 @@ impl Settings {
     /// Sets the interval between heartbeats, or between gossip rounds.
     #[must_use]
     pub fn with_heartbeat_ms(mut self, heartbeat_ms: u64) -> Self {
-        self.shared.heartbeat_ns = heartbeat_ms.saturating_mul(NS_PER_MS);
+        self.common.heartbeat_ns = heartbeat_ms.saturating_mul(NS_PER_MS);
         self
     }
 
     /// Turns on the [`Autopilot`], with this grace period and the default minimum of voters.
     #[must_use]
     pub fn with_voter_grace(mut self, grace: Duration) -> Self {
-        let default = Autopilot::of(self.description(), self.shared.election_timeout_hi_ns, 1);
-        self.shared.autopilot = Some(Autopilot { voter_grace_ns: grace.as_nanos() as u64, ..default });
+        let default = Autopilot::of(self.description(), self.common.election_timeout_hi_ns, 1);
+        self.common.autopilot = Some(Autopilot { voter_grace_ns: grace.as_nanos() as u64, ..default });
         self
     }
 
@@ -353,7 +353,7 @@ impl Settings {
     #[must_use]
     pub fn retained(&self, bytes: u64, on_disk: bool) -> usize {
         // Without its bytes in a log, a checkpoint replaces the previous one only once it is safely replicated.
-        let one_is_enough = self.description().elects && self.shared.payload == Payload::Digest;
+        let one_is_enough = self.description().elects && self.common.payload == Payload::Digest;
         // On disk, keep the previous checkpoint too, as a fallback for disaster recovery (`recover`).
         let least = if one_is_enough && !on_disk { 1 } else { 2 };
         ((RETAINED_BYTES / bytes.max(1)) as usize).clamp(least, DEFAULT_RETAINED)
@@ -364,10 +364,10 @@ impl Settings {
     /// # Errors
     /// Returns the first invalid setting.
     pub fn check(&self, nodes: u64) -> Result<(), InvalidSetting> {
-        self.shared.check_timers(self.rules())?;
-        self.rules().check(&self.shared, nodes)?;
-        self.shared.autopilot.map_or(Ok(()), |autopilot| autopilot.check(&self.shared))?;
-        if self.shared.payload == Payload::Inline && self.description().payload == Payload::Digest {
+        self.common.check_timers(self.rules())?;
+        self.rules().check(&self.common, nodes)?;
+        self.common.autopilot.map_or(Ok(()), |autopilot| autopilot.check(&self.common))?;
+        if self.common.payload == Payload::Inline && self.description().payload == Payload::Digest {
             let problem = format!("{} does not carry checkpoints in its own messages", self.name());
             return Err(InvalidSetting::new("payload", Payload::Inline, problem, "use --payload digest"));
         }
@@ -382,25 +382,25 @@ impl Settings {
     /// first in line to take over. For backends without failover, both are 0.
     #[must_use]
     pub fn detection_ns(&self) -> (u64, u64) {
-        self.rules().detection_ns(&self.shared)
+        self.rules().detection_ns(&self.common)
     }
 
     /// Returns a one-line summary of the effective settings.
     #[must_use]
     pub fn describe(&self) -> String {
-        let summary = self.rules().describe(&self.shared);
+        let summary = self.rules().describe(&self.common);
         if !self.description().elects {
             return format!("backend {}: {summary}", self.name());
         }
-        let compression = match self.shared.compression {
+        let compression = match self.common.compression {
             Compression::Off => String::new(),
             used => format!(", compression {used}"),
         };
-        let autopilot = self.shared.autopilot.map_or_else(String::new, |autopilot| {
+        let autopilot = self.common.autopilot.map_or_else(String::new, |autopilot| {
             let fate = if self.description().replaces_voters { "replaced" } else { "demoted" };
             format!("; dead voters {fate} after {}", exact_ms(autopilot.voter_grace_ns))
         });
-        format!("backend {}, payload {}{compression}: {summary}{autopilot}", self.name(), self.shared.payload)
+        format!("backend {}, payload {}{compression}: {summary}{autopilot}", self.name(), self.common.payload)
     }
 
     /// Checks whether enough nodes are alive to acknowledge writes. If not, returns how many are alive and
@@ -448,16 +448,16 @@ impl StoreConfig {
     }
 
     pub(super) fn resolve(&self) -> Config {
-        let shared = &self.settings.shared;
+        let common = &self.settings.common;
         Config {
             nodes: self.nodes.clone(),
-            payload: shared.payload,
-            election_timeout: shared.election_timeout(),
-            heartbeat_ms: shared.heartbeat_ms(),
+            payload: common.payload,
+            election_timeout: common.election_timeout(),
+            heartbeat_ms: common.heartbeat_ms(),
             min_put_timeout_ms: self.min_put_timeout_ms,
             retained: self.retained,
             seed: self.seed,
-            autopilot: shared.autopilot,
+            autopilot: common.autopilot,
         }
     }
 

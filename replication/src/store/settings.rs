@@ -142,9 +142,9 @@ impl Conditions {
 
 /// The settings that all backends share: timers, and how checkpoint bytes are transferred.
 ///
-/// [`Shared::of`] computes the defaults.
+/// [`CommonOptions::of`] computes the defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shared {
+pub struct CommonOptions {
     /// Whether checkpoint bytes are replicated in the log or separately.
     pub payload: Payload,
     /// How bytes that are not part of the log are distributed to several nodes.
@@ -189,8 +189,8 @@ impl Autopilot {
         }
     }
 
-    pub(crate) fn check(self, shared: &Shared) -> Result<(), InvalidSetting> {
-        let least = shared.heartbeat_ns.saturating_mul(2);
+    pub(crate) fn check(self, common: &CommonOptions) -> Result<(), InvalidSetting> {
+        let least = common.heartbeat_ns.saturating_mul(2);
         if self.voter_grace_ns < least {
             let problem = "one late heartbeat would cost a voter its vote";
             let remedy = format!("use {} or more", exact_ms(least));
@@ -203,14 +203,14 @@ impl Autopilot {
     }
 }
 
-/// Cluster size above which [`Shared::of`] scales up the timers.
+/// Cluster size above which [`CommonOptions::of`] scales up the timers.
 const USUAL_NODES: u64 = 100;
 
 /// Upper bound of a heartbeat interval that is derived from the election timeout. Protocols also retry requests at
 /// this interval, so a longer one would slow them down for a negligible saving.
 const MAX_DERIVED_HEARTBEAT_MS: u64 = 2000;
 
-impl Shared {
+impl CommonOptions {
     /// Returns the default settings of `backend` under `conditions`. On fast links, the election timeout is
     /// 1-2 s.
     ///
@@ -328,14 +328,14 @@ pub trait Rules: fmt::Debug {
     ///
     /// # Errors
     /// Returns the first invalid setting.
-    fn check(&self, _shared: &Shared, _nodes: u64) -> Result<(), InvalidSetting> {
+    fn check(&self, _common: &CommonOptions, _nodes: u64) -> Result<(), InvalidSetting> {
         Ok(())
     }
 
     /// Returns the effective shortest and longest time from the last contact with the aggregator until it is
     /// suspected, in nanoseconds. Both are 0 for backends without failover.
-    fn detection_ns(&self, shared: &Shared) -> (u64, u64) {
-        (shared.election_timeout_lo_ns, shared.election_timeout_hi_ns)
+    fn detection_ns(&self, common: &CommonOptions) -> (u64, u64) {
+        (common.election_timeout_lo_ns, common.election_timeout_hi_ns)
     }
 
     /// Returns whether failures are detected by the election timeout, rather than by a number of missed
@@ -345,8 +345,8 @@ pub trait Rules: fmt::Debug {
     }
 
     /// Formats the effective settings for display.
-    fn describe(&self, shared: &Shared) -> String {
-        shared.timers()
+    fn describe(&self, common: &CommonOptions) -> String {
+        common.timers()
     }
 
     /// Returns the nodes that must be alive for a write to be acknowledged.

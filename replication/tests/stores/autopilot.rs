@@ -132,7 +132,7 @@ async fn a_fleet_shrinks_below_its_first_majority_and_grows_again() {
 #[tokio::test(start_paused = true)]
 async fn the_voters_do_not_shrink_below_the_minimum() {
     for mut settings in backends(7) {
-        settings.shared.autopilot = settings.shared.autopilot.map(|on| Autopilot { min_voters: 6, ..on });
+        settings.common.autopilot = settings.common.autopilot.map(|on| Autopilot { min_voters: 6, ..on });
         let mut cluster = Cluster::start(7, settings).await;
         for _ in 0..2 {
             cluster.cut_off(cluster.follower());
@@ -159,7 +159,7 @@ async fn a_minority_does_not_demote_the_majority() {
 #[tokio::test(start_paused = true)]
 async fn dead_voters_keep_their_vote_without_the_autopilot_or_a_majority_quorum() {
     let mut raft = Settings::new(Raft);
-    raft.shared.autopilot = None;
+    raft.common.autopilot = None;
     let gossip = Settings::named("gossip", 5).unwrap();
     let two_replicas = Settings::new(Gossip { replicas: 2, ..*gossip.options.downcast().unwrap() });
     for settings in [raft, two_replicas, Settings::named("ledger", 5).unwrap()] {

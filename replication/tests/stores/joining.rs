@@ -326,7 +326,7 @@ async fn a_crash_during_a_change_of_members_leaves_a_working_cluster() {
     let mut outcomes = BTreeMap::new();
     // The first crashed node has to stay a member, so that the second crash can make the change fail.
     let mut backend = gossip(5, 3);
-    backend.settings.shared.autopilot = None;
+    backend.settings.common.autopilot = None;
     for after_ms in 4..=8 {
         let mut cluster = Cluster::start(5, backend.clone()).await;
         cluster.put().await;

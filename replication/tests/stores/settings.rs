@@ -2,13 +2,13 @@
 
 use protocols::gossip::{Detector, Thousandths};
 use protocols::{Backup, Gossip, Ledger, Local, Memory, Raft, RaftSubset};
-use replication::store::settings::{Membership, Replicas, Shared};
+use replication::store::settings::{CommonOptions, Membership, Replicas};
 use replication::{AnyOptions, DEFAULT_RETAINED, Exchange, NodeId, Payload, Settings};
 
 fn plan(options: impl Into<replication::AnyOptions>) -> Settings {
     Settings {
         options: options.into(),
-        shared: Shared {
+        common: CommonOptions {
             adaptive: false,
             payload: Payload::Inline,
             exchange: Exchange::Star,
@@ -64,7 +64,7 @@ fn a_shortfall_is_reported_once_the_backend_cannot_acknowledge() {
 #[test]
 fn a_ledger_needs_four_nodes_and_more_than_two_thirds_alive() {
     let mut ledger = plan(Ledger);
-    ledger.shared.payload = Payload::Digest;
+    ledger.common.payload = Payload::Digest;
     let short = |nodes, alive: u64| ledger.shortfall(&membership(1..=nodes, 1..=alive, []));
     for (nodes, needed) in [(4, 3), (5, 4), (7, 5), (10, 7)] {
         assert_eq!(short(nodes, needed), None);
@@ -120,7 +120,7 @@ fn expected_replicas_depend_on_the_backend() {
 #[test]
 fn gossip_reports_its_effective_timeout() {
     let mut gossip = plan(gossip());
-    gossip.shared.heartbeat_ns = 250_000_000;
+    gossip.common.heartbeat_ns = 250_000_000;
     assert_eq!(gossip.detection_ns(), (1_500_000_000, 1_500_000_000));
     assert!(gossip.describe().contains("about 1500ms"), "{}", gossip.describe());
     assert_eq!(plan(subset()).detection_ns(), (1_000_000_000, 2_000_000_000));
@@ -130,10 +130,10 @@ fn gossip_reports_its_effective_timeout() {
 fn only_one_large_checkpoint_is_retained_in_memory() {
     let mut raft = plan(Raft);
     assert_eq!(raft.retained(16_000_000, false), 2, "the log also holds the bytes");
-    raft.shared.payload = Payload::Digest;
+    raft.common.payload = Payload::Digest;
     let backup = plan(Backup { backups: 2 });
     for mut plan in [raft, plan(gossip()), backup, plan(Ledger)] {
-        plan.shared.payload = Payload::Digest;
+        plan.common.payload = Payload::Digest;
         let retained = [(16_000_000, false), (16_000_000, true), (248_024, false)]
             .map(|(bytes, on_disk)| plan.retained(bytes, on_disk));
         assert_eq!(retained, [1, 2, DEFAULT_RETAINED], "{}", plan.name());

@@ -118,7 +118,7 @@ impl Controller {
             results: self.recorder.dir().to_path_buf(),
             workload: plan.workload.settings().name().into(),
             backend: plan.server(),
-            payload: Some(plan.backend.shared.payload)
+            payload: Some(plan.backend.common.payload)
                 .filter(|_| plan.external_name().is_none() && plan.backend.description().elects),
             seed: plan.seed(),
             nodes: cluster.size() as u64,

@@ -82,7 +82,7 @@ impl Timeouts {
         Timers {
             detection_lo_ns,
             detection_hi_ns,
-            heartbeat_ns: plan.backend.shared.heartbeat_ns,
+            heartbeat_ns: plan.backend.common.heartbeat_ns,
             round_deadline_ns: plan.job().map_or(0, |job| job.round_deadline_ms.saturating_mul(1_000_000)),
             start_timeout_ns: nanoseconds(self.start),
             stall_timeout_ns: nanoseconds(self.stall),

@@ -115,7 +115,7 @@ fn store_of(start: &Start, local: Option<&LocalSystem>) -> StoreConfig {
     let mut store =
         StoreConfig::new(plan.backend.clone(), plan.initial_members().into_iter().chain([start.node]));
     store.seed = plan.seed();
-    store.settings.shared.exchange = plan.exchange();
+    store.settings.common.exchange = plan.exchange();
     if let Some((system, local)) = plan.system().zip(local) {
         store.settings.options = External { system: system.clone(), host: Some(local.host.clone()) }.into();
         return store.retaining(1);

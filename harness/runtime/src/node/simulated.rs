@@ -103,7 +103,7 @@ impl Simulation {
     /// Connects a node to both planes.
     pub(crate) fn join(&self, start: &Start) -> Planes {
         let node = start.node;
-        let liveness = start.plan.backend.shared.fast_failover.then(|| self.liveness.of(node));
+        let liveness = start.plan.backend.common.fast_failover.then(|| self.liveness.of(node));
         Planes::new(self.learning.join(node), self.replication.join(node), liveness)
     }
 

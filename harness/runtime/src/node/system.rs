@@ -33,7 +33,7 @@ impl LocalSystem {
             dir: disk.folder(start.node),
             shared_dir: disk.dir.join("shared"),
             secret: start.identity.shared_secret().context("the node was given no secret")?.into(),
-            lease: External::lease(&plan.backend.shared),
+            lease: External::lease(&plan.backend.common),
             checkpoint_bytes: plan.job().map_or(0, |job| job.parameter_bytes),
             log: None,
         };

@@ -152,7 +152,7 @@ mod tests {
             message.starts_with("--metrics 127.0.0.1:65534: 3 consecutive ports would exceed 65535"),
             "{message}"
         );
-        plan.backend.shared.fast_failover = true;
+        plan.backend.common.fast_failover = true;
         assert!(refused("5000", &plan).contains("used for liveness connections (--replication-port)"));
         assert_eq!(at("8080").validate(&plan), Ok(()), "UDP ports do not conflict");
         plan.placement = PlacementKind::Netns;

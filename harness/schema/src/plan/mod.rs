@@ -302,7 +302,7 @@ impl Plan {
         match (self.peer(), self.system()) {
             (Some(peer), _) => peer.name().to_owned(),
             (None, Some(system)) => {
-                format!("backend {}: {}", system.name(), self.backend.rules().describe(&self.backend.shared))
+                format!("backend {}: {}", system.name(), self.backend.rules().describe(&self.backend.common))
             }
             (None, None) => self.backend.describe(),
         }
@@ -402,7 +402,7 @@ impl Plan {
             (board, learning, "the leaderboard"),
             (peer, learning, "client connections"),
             (peer, replication, "connections between members"),
-            (self.backend.shared.fast_failover, replication, "liveness connections"),
+            (self.backend.common.fast_failover, replication, "liveness connections"),
         ];
         let used = listening.into_iter().filter(|(is_used, ..)| *is_used);
         used.map(|(_, (port, option), purpose)| TcpPort { port, option, purpose }).collect()
@@ -413,7 +413,7 @@ impl Plan {
     /// concurrent transfers would only cause packet loss there.
     #[must_use]
     pub fn exchange(&self) -> Exchange {
-        match self.backend.shared.exchange {
+        match self.backend.common.exchange {
             Exchange::Swarm if self.link.shared_air => Exchange::Turns,
             asked => asked,
         }

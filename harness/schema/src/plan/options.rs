@@ -36,8 +36,8 @@ impl Trial {
         let plan = &self.plan;
         let mut options = Options(Vec::new());
         options.store(&plan.backend);
-        options.flag("adaptive-timeout", plan.backend.shared.adaptive);
-        options.flag("fast-failover", plan.backend.shared.fast_failover);
+        options.flag("adaptive-timeout", plan.backend.common.adaptive);
+        options.flag("fast-failover", plan.backend.common.fast_failover);
         let of_hosts = self.inventory.as_ref().map(|inventory| inventory.resources()).unwrap_or_default();
         for given in plan.suitability.iter().filter(|given| !of_hosts.contains(given)) {
             options.add("suitability", given);
@@ -108,19 +108,19 @@ impl Options {
     fn store(&mut self, settings: &Settings) {
         let backend = settings.description();
         let (low, high) = (
-            exact_ms(settings.shared.election_timeout_lo_ns),
-            exact_ms(settings.shared.election_timeout_hi_ns),
+            exact_ms(settings.common.election_timeout_lo_ns),
+            exact_ms(settings.common.election_timeout_hi_ns),
         );
         let system = settings.options.downcast().map(|External { system, .. }| system.selector());
         self.add("backend", system.unwrap_or(backend.name.into()));
         self.add("election-timeout", format_args!("{low}-{high}"));
         if backend.elects {
-            self.add("payload", settings.shared.payload);
-            self.add("exchange", word(settings.shared.exchange));
-            self.add("compression", settings.shared.compression);
+            self.add("payload", settings.common.payload);
+            self.add("exchange", word(settings.common.exchange));
+            self.add("compression", settings.common.compression);
         }
-        self.add("heartbeat", exact_ms(settings.shared.heartbeat_ns));
-        if let Some(autopilot) = settings.shared.autopilot {
+        self.add("heartbeat", exact_ms(settings.common.heartbeat_ns));
+        if let Some(autopilot) = settings.common.autopilot {
             self.add("voter-grace", exact_ms(autopilot.voter_grace_ns));
             self.add("min-voters", autopilot.min_voters);
         } else if backend.demotes_voters {

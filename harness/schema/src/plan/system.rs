@@ -54,7 +54,7 @@ impl Trial {
         if job.policy != Policy::First {
             return unsupported("--policy", &policy(job.policy), "leave it out");
         }
-        if plan.backend.shared.fast_failover {
+        if plan.backend.common.fast_failover {
             return unsupported("--fast-failover", &"", "leave it out");
         }
         // These faults are injected by a node's own transport, which the system does not use.

@@ -270,7 +270,7 @@ mod tests {
         let mut other = Trial { durability: disk, ..trial("kill@node:4,round:3") };
         other.plan.backend.options =
             Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(6000), detector: Detector::Swim }.into();
-        other.plan.backend.shared.payload = Payload::Digest;
+        other.plan.backend.common.payload = Payload::Digest;
         assert_eq!(other.validate(), Ok(()));
         other.plan.backend.options = Memory::default().into();
         let message = other.validate().unwrap_err().to_string();
@@ -321,7 +321,7 @@ mod tests {
         assert!(refused(&trial(&["join@round:4"])).contains("the run has 3 rounds"));
         let mut shrinks = trial(&["leave@worker,round:1"]);
         job(&mut shrinks.plan).min_fit_clients = 1;
-        shrinks.plan.backend.shared.payload = Payload::Digest;
+        shrinks.plan.backend.common.payload = Payload::Digest;
         for options in [
             Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(6000), detector: Detector::Swim }.into(),
             Backup { backups: 2 }.into(),

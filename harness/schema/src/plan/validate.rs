@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_option_value_and_remedy() {
-        let message = refused(|plan| plan.backend.shared.heartbeat_ns = 500_000_000);
+        let message = refused(|plan| plan.backend.common.heartbeat_ns = 500_000_000);
         assert!(
             message.starts_with(
                 "--heartbeat 500ms: not below half of the low end of --election-timeout 1000ms-2000ms"
@@ -211,10 +211,10 @@ mod tests {
             "{message}"
         );
         assert!(
-            refused(|plan| plan.backend.shared.election_timeout_hi_ns = 1_000_000_000)
+            refused(|plan| plan.backend.common.election_timeout_hi_ns = 1_000_000_000)
                 .starts_with("--election-timeout 1000ms-1000ms:")
         );
-        assert!(refused(|plan| plan.backend.shared.heartbeat_ns = 0).starts_with("--heartbeat 0ms:"));
+        assert!(refused(|plan| plan.backend.common.heartbeat_ns = 0).starts_with("--heartbeat 0ms:"));
         assert!(refused(|plan| job(plan).training.batch_size = 0).starts_with("--batch-size 0:"));
         assert!(refused(|plan| job(plan).training.batch_size = 101).contains("more than the 100 examples"));
         assert!(
@@ -259,7 +259,7 @@ mod tests {
     fn backends_reject_out_of_range_settings() {
         let with = |options| {
             refused(move |plan| {
-                plan.backend.shared.payload = Payload::Digest;
+                plan.backend.common.payload = Payload::Digest;
                 plan.backend.options = options;
             })
         };

@@ -6,7 +6,7 @@ use replication::store::config::{Config, Opening};
 use replication::store::refill::Refill;
 use replication::store::settings::Flag;
 use replication::store::settings::{
-    Conditions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Rules, Shared,
+    CommonOptions, Conditions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Rules,
 };
 use replication::{Context, Options, Protocol};
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ impl Options for Backup {
         )
     };
 
-    fn defaults(_shared: &Shared, conditions: &Conditions) -> Self {
+    fn defaults(_common: &CommonOptions, conditions: &Conditions) -> Self {
         Self { backups: conditions.losses.min(conditions.nodes.saturating_sub(1)) as u32 }
     }
 
@@ -62,14 +62,14 @@ impl Rules for Backup {
         false
     }
 
-    fn check(&self, _shared: &Shared, nodes: u64) -> Result<(), InvalidSetting> {
+    fn check(&self, _common: &CommonOptions, nodes: u64) -> Result<(), InvalidSetting> {
         let none = "no checkpoint would survive the loss of the aggregator";
         InvalidSetting::check_count("backups", self.backups, nodes - 1, nodes, none)
     }
 
-    fn describe(&self, shared: &Shared) -> String {
+    fn describe(&self, common: &CommonOptions) -> String {
         let s = if self.backups == 1 { "" } else { "s" };
-        format!("{} backup{s}; {} for the first successor", self.backups, shared.timers())
+        format!("{} backup{s}; {} for the first successor", self.backups, common.timers())
     }
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {

@@ -7,7 +7,7 @@ use replication::store::refill::Refill;
 use replication::store::settings::Conditions;
 use replication::store::settings::Flag;
 use replication::store::settings::{
-    Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, Shared, exact_ms,
+    CommonOptions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, exact_ms,
     majority_of,
 };
 use replication::{Context, Options, Protocol};
@@ -22,9 +22,9 @@ const MIN_SUSPICION_MILLI: u32 = 2000;
 
 /// Returns the default of `--suspicion`: the middle of the election timeout range, in thousandths of the
 /// heartbeat interval. Returns 0 if the interval is zero.
-fn middle_milli(shared: &Shared) -> u32 {
-    let doubled = u128::from(shared.election_timeout_lo_ns) + u128::from(shared.election_timeout_hi_ns);
-    let milli = (doubled * 1000).checked_div(2 * u128::from(shared.heartbeat_ns)).unwrap_or(0);
+fn middle_milli(common: &CommonOptions) -> u32 {
+    let doubled = u128::from(common.election_timeout_lo_ns) + u128::from(common.election_timeout_hi_ns);
+    let milli = (doubled * 1000).checked_div(2 * u128::from(common.heartbeat_ns)).unwrap_or(0);
     u32::try_from(milli).unwrap_or(u32::MAX)
 }
 
@@ -105,11 +105,11 @@ impl Options for Gossip {
         ..Description::new("gossip", "Checkpoints are announced by gossip and pulled from any replica.")
     };
 
-    fn defaults(shared: &Shared, &Conditions { nodes, .. }: &Conditions) -> Self {
+    fn defaults(common: &CommonOptions, &Conditions { nodes, .. }: &Conditions) -> Self {
         Self {
             replicas: majority_of(nodes as usize) as u32,
             fan_out: nodes.saturating_sub(1).min(2) as u32,
-            suspicion: Thousandths(middle_milli(shared)),
+            suspicion: Thousandths(middle_milli(common)),
             detector: Detector::Swim,
         }
     }
@@ -132,7 +132,7 @@ impl Gossip {
 }
 
 impl Rules for Gossip {
-    fn check(&self, _shared: &Shared, nodes: u64) -> Result<(), InvalidSetting> {
+    fn check(&self, _common: &CommonOptions, nodes: u64) -> Result<(), InvalidSetting> {
         let none = "no node would store a checkpoint";
         InvalidSetting::check_count("replicas", self.replicas, nodes, nodes, none)?;
         InvalidSetting::check_count("fan-out", self.fan_out, nodes - 1, nodes, "no node would gossip")?;
@@ -145,8 +145,8 @@ impl Rules for Gossip {
         Ok(())
     }
 
-    fn detection_ns(&self, shared: &Shared) -> (u64, u64) {
-        let timeout = u128::from(shared.heartbeat_ns) * u128::from(self.suspicion.0) / 1000;
+    fn detection_ns(&self, common: &CommonOptions) -> (u64, u64) {
+        let timeout = u128::from(common.heartbeat_ns) * u128::from(self.suspicion.0) / 1000;
         let timeout = u64::try_from(timeout).unwrap_or(u64::MAX);
         (timeout, timeout)
     }
@@ -163,8 +163,8 @@ impl Rules for Gossip {
         u64::from(self.replicas).saturating_sub(1).min(nodes.saturating_sub(self.replicas.into()))
     }
 
-    fn describe(&self, shared: &Shared) -> String {
-        let (timeout, interval) = (exact_ms(self.detection_ns(shared).0), exact_ms(shared.heartbeat_ns));
+    fn describe(&self, common: &CommonOptions) -> String {
+        let (timeout, interval) = (exact_ms(self.detection_ns(common).0), exact_ms(common.heartbeat_ns));
         let later = match self.detector {
             Detector::Swim => "",
             Detector::EventuallyPerfect => ", later after each false suspicion",

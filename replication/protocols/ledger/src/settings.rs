@@ -7,7 +7,7 @@ use replication::store::config::{Config, Opening};
 use replication::store::refill::Refill;
 use replication::store::settings::Conditions;
 use replication::store::settings::{
-    Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, Shared,
+    CommonOptions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules,
 };
 use replication::{Context, Options, Protocol};
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,7 @@ impl Options for Ledger {
     };
     const CONTRADICT: Option<Contradict> = Some(byzantine::contradict);
 
-    fn defaults(_shared: &Shared, _conditions: &Conditions) -> Self {
+    fn defaults(_common: &CommonOptions, _conditions: &Conditions) -> Self {
         Self
     }
 
@@ -56,7 +56,7 @@ impl Options for Ledger {
 }
 
 impl Rules for Ledger {
-    fn check(&self, _shared: &Shared, nodes: u64) -> Result<(), InvalidSetting> {
+    fn check(&self, _common: &CommonOptions, nodes: u64) -> Result<(), InvalidSetting> {
         if nodes < LEAST_MEMBERS as u64 {
             let problem = "a ledger needs three correct nodes to outvote a Byzantine one";
             return Err(InvalidSetting::new("nodes", nodes, problem, "use 4 or more, or another --backend"));
@@ -64,12 +64,12 @@ impl Rules for Ledger {
         Ok(())
     }
 
-    fn detection_ns(&self, shared: &Shared) -> (u64, u64) {
-        (shared.election_timeout_lo_ns, shared.election_timeout_lo_ns)
+    fn detection_ns(&self, common: &CommonOptions) -> (u64, u64) {
+        (common.election_timeout_lo_ns, common.election_timeout_lo_ns)
     }
 
-    fn describe(&self, shared: &Shared) -> String {
-        format!("uses the minimum election timeout; {}", shared.timers())
+    fn describe(&self, common: &CommonOptions) -> String {
+        format!("uses the minimum election timeout; {}", common.timers())
     }
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {

@@ -17,7 +17,7 @@ use replication::store::config::{Config, Opening};
 use replication::store::refill::Refill;
 use replication::store::retained::Retained;
 use replication::store::settings::{
-    Conditions, Description, Membership, Quorum, QuorumRule, Replicas, Rules, Shared, StorageMedium,
+    CommonOptions, Conditions, Description, Membership, Quorum, QuorumRule, Replicas, Rules, StorageMedium,
 };
 use replication::{
     Checkpoint, ConfigError, Context, Epoch, Guarantee, Guarantees, NodeId, Options, Payload, PinnedBlob,
@@ -68,7 +68,7 @@ impl<const ON_DISK: bool> Options for Unreplicated<ON_DISK> {
         }
     };
 
-    fn defaults(_shared: &Shared, _conditions: &Conditions) -> Self {
+    fn defaults(_common: &CommonOptions, _conditions: &Conditions) -> Self {
         Self
     }
 
@@ -82,11 +82,11 @@ impl<const ON_DISK: bool> Options for Unreplicated<ON_DISK> {
 }
 
 impl<const ON_DISK: bool> Rules for Unreplicated<ON_DISK> {
-    fn detection_ns(&self, _shared: &Shared) -> (u64, u64) {
+    fn detection_ns(&self, _common: &CommonOptions) -> (u64, u64) {
         (0, 0)
     }
 
-    fn describe(&self, _shared: &Shared) -> String {
+    fn describe(&self, _common: &CommonOptions) -> String {
         "the lowest node is the aggregator; no failover".into()
     }
 

@@ -8,7 +8,7 @@ use replication::store::config::{Config, Opening};
 use replication::store::refill::Refill;
 use replication::store::settings::Flag;
 use replication::store::settings::{
-    Conditions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, Shared,
+    CommonOptions, Conditions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules,
     majority_of,
 };
 use replication::store::survivor::ReadLog;
@@ -37,7 +37,7 @@ impl Options for Raft {
     };
     const READ_LOG: Option<ReadLog> = Some(recover::read);
 
-    fn defaults(_shared: &Shared, _conditions: &Conditions) -> Self {
+    fn defaults(_common: &CommonOptions, _conditions: &Conditions) -> Self {
         Self
     }
 
@@ -79,7 +79,7 @@ impl Options for RaftSubset {
         ..Raft::DESCRIPTION
     };
 
-    fn defaults(_shared: &Shared, conditions: &Conditions) -> Self {
+    fn defaults(_common: &CommonOptions, conditions: &Conditions) -> Self {
         Self { voters: (2 * conditions.losses + 1).min(conditions.nodes) as u32 }
     }
 
@@ -118,12 +118,12 @@ impl Rules for Raft {
 }
 
 impl Rules for RaftSubset {
-    fn check(&self, _shared: &Shared, nodes: u64) -> Result<(), InvalidSetting> {
+    fn check(&self, _common: &CommonOptions, nodes: u64) -> Result<(), InvalidSetting> {
         InvalidSetting::check_count("voters", self.voters, nodes, nodes, "no node would vote")
     }
 
-    fn describe(&self, shared: &Shared) -> String {
-        format!("{} voters; {}", self.voters, shared.timers())
+    fn describe(&self, common: &CommonOptions) -> String {
+        format!("{} voters; {}", self.voters, common.timers())
     }
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {

@@ -41,7 +41,7 @@ pub(super) fn floor_ns(
     let draws =
         (0..bound.eligible.max(1)).map(|_| if low < high { rng.random_range(low..high) } else { low });
     let earliest = draws.min().unwrap_or(low);
-    let age = rng.random_range(0..settings.shared.heartbeat_ns.max(1));
+    let age = rng.random_range(0..settings.common.heartbeat_ns.max(1));
     if bound.told_at_once {
         return 0;
     }
@@ -54,7 +54,7 @@ mod tests {
     use protocols::gossip::{Detector, Thousandths};
     use protocols::{Backup, Gossip, Raft, RaftSubset};
     use rand::SeedableRng as _;
-    use replication::store::settings::Shared;
+    use replication::store::settings::CommonOptions;
     use schema::stats::median;
 
     use super::*;
@@ -64,11 +64,11 @@ mod tests {
     fn plan(options: impl Into<replication::AnyOptions>) -> Settings {
         Settings {
             options: options.into(),
-            shared: Shared {
+            common: CommonOptions {
                 election_timeout_lo_ns: 150 * MS,
                 election_timeout_hi_ns: 300 * MS,
                 heartbeat_ns: 30 * MS,
-                ..schema::example::plan(5).backend.shared
+                ..schema::example::plan(5).backend.common
             },
         }
     }

@@ -198,17 +198,17 @@ impl Repeated {
         let heartbeat_age_ns = election.heard_at_ns.map(|at_ns| injected_at_ns.saturating_sub(at_ns));
         let nodes = run.trial.plan.nodes();
         let eligible = floor::eligible(&plan, &nodes, ahead);
-        let told_at_once = plan.shared.fast_failover && self.elections.fault == ElectionFault::Kill;
+        let told_at_once = plan.common.fast_failover && self.elections.fault == ElectionFault::Kill;
         let bound = Bound { eligible, told_at_once };
         let row = rows::Election {
             backend: plan.name().into(),
             nodes: nodes.len() as u64,
             trial,
             seed: run.trial.plan.seed(),
-            election_timeout_lo_ns: plan.shared.election_timeout_lo_ns,
-            election_timeout_hi_ns: plan.shared.election_timeout_hi_ns,
-            heartbeat_ns: plan.shared.heartbeat_ns,
-            fast_failover: plan.shared.fast_failover,
+            election_timeout_lo_ns: plan.common.election_timeout_lo_ns,
+            election_timeout_hi_ns: plan.common.election_timeout_hi_ns,
+            heartbeat_ns: plan.common.heartbeat_ns,
+            fast_failover: plan.common.fast_failover,
             equal_logs: ahead.is_none(),
             fault: self.elections.fault.to_string(),
             killed_node: killed.0,
@@ -231,7 +231,7 @@ impl Repeated {
     /// Returns the delay until the next fault: a few heartbeats plus a uniformly random part of a heartbeat
     /// interval.
     async fn settle(&mut self, run: &mut Controller) -> Result<Duration, Halt> {
-        let heartbeat_ns = run.trial.plan.backend.shared.heartbeat_ns;
+        let heartbeat_ns = run.trial.plan.backend.common.heartbeat_ns;
         let phase = Duration::from_nanos(self.rng.random_range(0..heartbeat_ns.max(1)));
         let heartbeats = Duration::from_nanos(SETTLED_HEARTBEATS * heartbeat_ns);
         if self.elections.logs == Logs::Unequal {
@@ -246,7 +246,7 @@ impl Repeated {
     /// Makes the logs unequal: disconnects the aggregator from as many followers as it can lose while keeping
     /// a majority, then asks it to write. Returns the number of followers that have the write.
     async fn let_some_fall_behind(&mut self, run: &mut Controller, epoch: Epoch) -> Result<u64, Halt> {
-        let phase = self.rng.random_range(0..run.trial.plan.backend.shared.heartbeat_ns.max(1));
+        let phase = self.rng.random_range(0..run.trial.plan.backend.common.heartbeat_ns.max(1));
         self.pause(run, Duration::from_nanos(phase)).await?;
         let mut behind: Vec<NodeId> =
             run.trial.plan.nodes().into_iter().filter(|node| *node != epoch.node).collect();

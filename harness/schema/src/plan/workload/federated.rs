@@ -131,7 +131,7 @@ impl WorkloadSettings for Config {
         // uploads the model, which makes two. With the inline payload, each checkpoint write adds at most one
         // more. Otherwise a write sends only a digest, because the nodes already have the model from
         // training.
-        let written = if plan.backend.shared.payload == Payload::Inline { writes } else { 0.0 };
+        let written = if plan.backend.common.payload == Payload::Inline { writes } else { 0.0 };
         let bytes = self.parameter_bytes as f64 * workers * (2.0 + written);
         let rate = plan.link.rate_mbit_per_s.map_or(BYTES_PER_NS, |mbit| (mbit / 8000.0).min(BYTES_PER_NS));
         let round = training + bytes / rate + 6.0 * plan.link.delay_ms * 1e6;
@@ -165,7 +165,7 @@ fn check_size(job: &Config, plan: &Plan) -> Result<(), Usage> {
         }
     }
     // An inline checkpoint is a single message, whose limit also applies in a simulation.
-    let is_inline = plan.backend.shared.payload == Payload::Inline && plan.backend.description().elects;
+    let is_inline = plan.backend.common.payload == Payload::Inline && plan.backend.description().elects;
     let is_shared = plan.placement == PlacementKind::Simulated && !is_inline;
     let most = if is_shared { MAX_SIMULATED_PARAMETER_BYTES } else { MAX_PARAMETER_BYTES };
     if !bytes.is_multiple_of(4) || bytes == 0 || bytes > most {
