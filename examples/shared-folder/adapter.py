@@ -23,7 +23,8 @@ def flush(path):
 
 class Adapter:
     def configure(self, request):
-        self.node, self.dir = request["node"], Path(request["shared_dir"])
+        self.node = request["node"]
+        self.dir = Path(request["shared_dir"])
         self.lease_s = request["lease_ms"] / 1000
         return {"servers": []}
 
@@ -84,7 +85,8 @@ class Adapter:
         return {"record": state["record"]}
 
 
-adapter, output = Adapter(), threading.Lock()
+adapter = Adapter()
+output = threading.Lock()
 
 
 def respond(request):

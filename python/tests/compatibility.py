@@ -37,7 +37,8 @@ class SeparateHosts(Hosts):
     """Three hosts and some trainers that share no files of the app."""
 
     def __init__(self, app: Path, trainers: int, run_config: str) -> None:
-        self._source, self._original = app, files_in(app)
+        self._source = app
+        self._original = files_in(app)
         super().__init__(3, trainers, Path("."), run_config)
 
     def workdir(self, name: int | str) -> Path:
@@ -61,13 +62,15 @@ def differing(one: Written, other: Written) -> set[str]:
 def try_kind(kind: str) -> str:
     call = 5 if kind in selective.KINDS else 3
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
-        expected, expected_files = uninterrupted(kind=kind), files_in(Path(folder))
+        expected = uninterrupted(kind=kind)
+        expected_files = files_in(Path(folder))
     with SeparateHosts(KINDS_APP, 3, f"kind='{kind}' hold='../hold' hold-call={call}") as hosts:
         hosts.wait_for(f"call {call}")
         hosts.kill(first := hosts.server())
         (done,) = hosts.wait_for(r"resumes after round (\d+)")
         hosts.hold.unlink()
-        files, got = hosts.finish(*set(hosts.nodes) - {first}), hosts.outcome()
+        files = hosts.finish(*set(hosts.nodes) - {first})
+        got = hosts.outcome()
         warnings = re.findall(UNFAITHFUL, hosts.log())
         if kind == "byte-counter":
             assert got != expected and f"rounds 1 to {done} is not faithful: start()" in "".join(warnings), hosts.log()
@@ -140,7 +143,8 @@ def main() -> None:
                 else try_kind(name)
             )
         except (AssertionError, TimeoutError) as error:
-            result, has_failed = f"FAILED: {error}", True
+            result = f"FAILED: {error}"
+            has_failed = True
         print(f"| {name} | flwr {flwr.__version__} | {result} |", flush=True)
     sys.exit(has_failed)
 

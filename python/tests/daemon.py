@@ -149,7 +149,8 @@ class Cluster:
     @contextmanager
     def busy(self) -> Iterator[None]:
         """Keep checkpoints of another job moving from node 1 to the others, so that its progress counter grows."""
-        done, store = threading.Event(), self.store("busy")
+        done = threading.Event()
+        store = self.store("busy")
 
         def write() -> None:
             while not done.wait(0.05):

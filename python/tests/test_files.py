@@ -33,8 +33,10 @@ def read_tree(folder: Path) -> dict[str, bytes]:
 
 
 def archive_of(name: str, kind: bytes) -> bytes:
-    entry, buffer = tarfile.TarInfo(name), io.BytesIO()
-    entry.type, entry.linkname = kind, "../.."
+    entry = tarfile.TarInfo(name)
+    buffer = io.BytesIO()
+    entry.type = kind
+    entry.linkname = "../.."
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         archive.addfile(entry)
     return buffer.getvalue()
@@ -164,7 +166,8 @@ class FilesTest(DaemonTest):
     def test_a_failed_download_leaves_the_destination_as_it_was(self) -> None:
         self.store.put(1, self.file)
         (self.out / "model").write_bytes(b"old")
-        self.store.timeout_s, self.proxy.cuts = 0.1, [(len(DATA) - 1, None)] * 1000
+        self.store.timeout_s = 0.1
+        self.proxy.cuts = [(len(DATA) - 1, None)] * 1000
         with self.assertRaises(Unavailable):
             self.store.download(self.out / "model")
         self.assertEqual(os.listdir(self.out), ["model"])

@@ -56,7 +56,9 @@ class Mortal(Loopback):
         folder: Path | None = None,
     ) -> None:
         super().__init__(app, nodes, run_config or {}, folder)
-        self.requests, self.kill_at, self.is_dead = 0, set(kill_at), False
+        self.requests = 0
+        self.kill_at = set(kill_at)
+        self.is_dead = False
 
     def send(self, message: Json, files: Files) -> None:
         # The legacy server's threads turn any exception into a failed client, and continue.
@@ -86,7 +88,8 @@ def answer(message: Message, context: Context) -> Message:
     """A ClientApp whose reply depends on every part of the message."""
     node = int(context.node_config["partition-id"]) + 1
     settings: Any = message.content.config_records["config"]
-    current_round, lr = settings["server-round"], settings.get("lr", 0.5)
+    current_round = settings["server-round"]
+    lr = settings.get("lr", 0.5)
     values = {name: array.numpy() for name, array in message.content.array_records["arrays"].items()}
     loss = float(sum(np.sum(value**2) for value in values.values())) + node / current_round
     metrics = MetricRecord({"loss": loss, "train_loss": loss, "num-examples": node, "norm_bit": node % 2})
@@ -110,7 +113,8 @@ class Plain(Grid):
     """A Grid that calls clients directly, bypassing the runtime. Raises `Killed` at request number `kill_at`."""
 
     def __init__(self, kill_at: int | None = None) -> None:
-        self.requests, self.kill_at = 0, kill_at
+        self.requests = 0
+        self.kill_at = kill_at
         compat.set_identity(1, 1)
 
     set_run = run = create_message = push_messages = pull_messages = None  # type: ignore[assignment]
@@ -324,7 +328,9 @@ class RuntimeTest(FlowerTest):
         class Keeper(FedAvg):
             def __init__(self, host: str, shared: list[int]) -> None:
                 super().__init__()
-                self.folder, self.shared, self.lock = Path(host), shared, threading.Lock()
+                self.folder = Path(host)
+                self.shared = shared
+                self.lock = threading.Lock()
                 self.seen: dict[str, Any] = collections.defaultdict(lambda: collections.deque(maxlen=2))
                 self.order: dict[int, Any] = collections.OrderedDict()
 
@@ -398,7 +404,8 @@ class RuntimeTest(FlowerTest):
 
     def test_a_loop_may_run_two_strategies_at_once_and_change_their_aggregates(self) -> None:
         def app(grid: Grid, _: Context) -> Any:
-            strategies, models = [FedAvg(), FedAvgM(server_momentum=0.5)], [np.ones(2), np.zeros(2)]
+            strategies = [FedAvg(), FedAvgM(server_momentum=0.5)]
+            models = [np.ones(2), np.zeros(2)]
             for server_round in range(1, 5):
                 sent = [
                     one.configure_train(server_round, ArrayRecord([own]), ConfigRecord(), grid)
@@ -419,7 +426,8 @@ class RuntimeTest(FlowerTest):
             random.seed(0)
             FedAvg(fraction_train=0.1, min_train_nodes=1).start(grid, model())
 
-        hosts, reasons = Loopback(fail, NODES, {}), set()
+        hosts = Loopback(fail, NODES, {})
+        reasons = set()
         for failures in range(5):
             with self.assertRaisesRegex(RoundFailed, rf"\(sample {failures + 1}\)") as failed:
                 hosts.run(app, failures)
@@ -470,7 +478,9 @@ class RuntimeTest(FlowerTest):
                 return super().aggregate_train(server_round, replies)
 
         def app(grid: Grid, _: Context) -> Any:
-            first, arrays, rounds = Impatient(), model(), itertools.count(1)
+            first = Impatient()
+            arrays = model()
+            rounds = itertools.count(1)
             while not first.is_done:
                 server_round = next(rounds)
                 arrays, _metrics = first.aggregate_train(

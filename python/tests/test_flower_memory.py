@@ -156,9 +156,11 @@ class SpooledArrayTest(SpoolTest):
 
     def test_it_behaves_like_any_array(self) -> None:
         plain = model()
-        plain["complex"], plain["other"] = Array(np.array([1j])), Array("", (), "other", b"abc")
+        plain["complex"] = Array(np.array([1j]))
+        plain["other"] = Array("", (), "other", b"abc")
         packer = Packer()
-        packed, file = packer.pack(plain, ""), bytes(packer.take_file())
+        packed = packer.pack(plain, "")
+        file = bytes(packer.take_file())
         lazy = Unpacker(spool.keep(file, self.folder), is_lazy=True).unpack(packed)
         self.assertEqual((packer := Packer()).pack(lazy, ""), packed)
         self.assertEqual(bytes(packer.take_file()), file)
@@ -260,7 +262,8 @@ class FormatTest(SpoolTest):
         def twice(message: Message, _: Context) -> Message:
             return Message(RecordDict({"one": arrays, "other": arrays}), reply_to=message)
 
-        arrays, replies = model(), list[Message]()
+        arrays = model()
+        replies = list[Message]()
         Loopback(twice, 1, {}).run(
             lambda grid, _: replies.extend(grid.send_and_receive([Message(RecordDict(), 1001, "query")]))
         )

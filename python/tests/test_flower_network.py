@@ -28,8 +28,10 @@ class Nat:
         # Bytes that each host has sent to the trainer.
         self.received = dict.fromkeys(hosts.nodes, 0)
         # Bytes that may still pass, to and from the trainer. If either is used up, the trainer is cut off.
-        self.down, self.up = math.inf, math.inf
-        self._selector, self._closed = selectors.DefaultSelector(), False
+        self.down = math.inf
+        self.up = math.inf
+        self._selector = selectors.DefaultSelector()
+        self._closed = False
         self._routes: dict[int, tuple[socket.socket, str]] = {}
         self._outer: dict[int, socket.socket] = {}
         self._needs_new_ports = False
@@ -49,7 +51,8 @@ class Nat:
     def mend(self, up: float = math.inf) -> None:
         """End the cut. The trainer has a new address afterwards."""
         self._needs_new_ports = True
-        self.down, self.up = math.inf, up
+        self.down = math.inf
+        self.up = up
 
     def __enter__(self) -> Nat:
         return self
@@ -80,12 +83,14 @@ class Nat:
                     if not data or min(self.down, self.up) <= 0:
                         continue
                     if self._needs_new_ports:
-                        self._needs_new_ports, self._outer = False, {}
+                        self._needs_new_ports = False
+                        self._outer = {}
                     if sock is inner:
                         if node not in self._outer:
                             self._outer[node] = self._open(node, host)
                             self._outer[node].connect((host, LEARNING_PORT))
-                        trainer, self.up = sender, self.up - len(data)
+                        trainer = sender
+                        self.up = self.up - len(data)
                         self._outer[node].send(data)
                     elif sock is self._outer.get(node) and trainer:
                         self.down -= len(data)

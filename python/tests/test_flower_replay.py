@@ -51,7 +51,8 @@ def new_host() -> Iterator[Path]:
 
 @contextmanager
 def logged() -> Iterator[io.StringIO]:
-    logger, handler = logging.getLogger("flwr"), logging.StreamHandler(text := io.StringIO())
+    logger = logging.getLogger("flwr")
+    handler = logging.StreamHandler(text := io.StringIO())
     level = logger.level
     logger.setLevel(logging.INFO)
     try:
@@ -80,13 +81,15 @@ class ReplayTest(FlowerTest):
     def fail_over(self, app: App, kill_at: int = AFTER_ROUND_4, hosts: Mortal | None = None, **settings: Any) -> Any:
         """Kill `app`, and return its result on another host. Sets `files` and `warnings` to those of that host."""
         self.hosts = hosts = hosts or Mortal(add_one, 2)
-        hosts.kill_at, hosts.settings = {kill_at}, hosts.settings | settings
+        hosts.kill_at = {kill_at}
+        hosts.settings = hosts.settings | settings
         with new_host(), logged() as self.first_log, suppress(Exception, Killed):
             hosts.run(app)
         self.assertTrue(hosts.is_dead)
         with new_host() as folder, logged() as self.log:
             result = hosts.finish(app)
-            self.files, self.warnings = files_in(folder), unfaithful(self.log)
+            self.files = files_in(folder)
+            self.warnings = unfaithful(self.log)
         return result
 
     def kept(self) -> list[str]:
@@ -144,7 +147,8 @@ class FaithfulTest(ReplayTest):
                 evaluate_fn=lambda _, arrays: seen.append(arrays["0"].numpy()[0]),
             )
 
-        draws, seen = iter([10.0, 50.0]), list[float]()
+        draws = iter([10.0, 50.0])
+        seen = list[float]()
         self.fail_over(app)
         self.assertEqual((seen[-6:], self.warnings), ([10, 11, 12, 13, 14, 15], ""))
 
@@ -169,7 +173,8 @@ class FaithfulTest(ReplayTest):
                 diary.events.append(f"evaluated {server_round}")
                 seen.append((list(diary.events), diary.latest, str(getattr(diary, "scores", None))))
 
-            diary, seen = Diary(), list[Any]()
+            diary = Diary()
+            seen = list[Any]()
             diary.start(grid, small(), 5, evaluate_fn=evaluate)
             return seen
 
@@ -236,7 +241,8 @@ class FaithfulTest(ReplayTest):
 
     def test_a_seeded_generator_continues_if_the_replay_has_repeated_its_draws(self) -> None:
         def app(grid: Grid, _: Context) -> list[float]:
-            own, draws = random.Random(7), []
+            own = random.Random(7)
+            draws = []
             FedAvg().start(grid, small(), 6, evaluate_fn=lambda *_: draws.append(own.random()))
             return draws
 
@@ -289,13 +295,15 @@ class WarningTest(ReplayTest):
     def test_a_wrapper_of_the_grid(self) -> None:
         class Meter:
             def __init__(self, grid: Grid) -> None:
-                self.grid, self.get_node_ids = grid, grid.get_node_ids
+                self.grid = grid
+                self.get_node_ids = grid.get_node_ids
 
             def send_and_receive(self, messages: Iterable[Message], timeout: Any = None) -> Any:
                 return self.grid.send_and_receive(messages)
 
         def only_for_sending(grid: Any, _: Context) -> None:
-            averaging, meter = FedAvg(), Meter(grid)
+            averaging = FedAvg()
+            meter = Meter(grid)
             for at in range(1, 8):
                 averaging.aggregate_train(
                     at, meter.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid))
@@ -435,7 +443,9 @@ class WarningTest(ReplayTest):
 
     def test_a_loop_that_computes_another_model_or_asks_the_clients(self) -> None:
         def app(grid: Grid, _: Context) -> None:
-            averaging, arrays, host = FedAvg(), small(), next(hosts)
+            averaging = FedAvg()
+            arrays = small()
+            host = next(hosts)
             for at in range(1, 6):
                 average: Any = averaging.aggregate_train(
                     at, grid.send_and_receive(averaging.configure_train(at, arrays, ConfigRecord(), grid))
@@ -492,7 +502,8 @@ class BudgetTest(ReplayTest):
             return [FedAvg().start(grid, small(), rounds).arrays["0"].numpy()[0] for rounds in (2, 4)]
 
         def alternating(grid: Grid, _: Context) -> Any:
-            strategies, models = [FedAdam(), FedAdam(eta=0.5)], [small(), small()]
+            strategies = [FedAdam(), FedAdam(eta=0.5)]
+            models = [small(), small()]
             for at in range(1, 5):
                 for index, one in enumerate(strategies):
                     models[index] = (
@@ -536,7 +547,8 @@ class MemoryTest(SpoolTest):
 
             FedAvg(fraction_evaluate=0).start(grid, large_model(), 6, evaluate_fn=evaluate)
 
-        hosts, peaks = Loopback(add_one, 2, {}, self.folder), list[int]()
+        hosts = Loopback(add_one, 2, {}, self.folder)
+        peaks = list[int]()
         self.enterContext(patch("gc.collect", COLLECT))
         tracemalloc.start()
         self.addCleanup(tracemalloc.stop)

@@ -25,7 +25,8 @@ class Machines(Hosts):
         self.source = Path(
             shutil.copytree(KINDS_APP, self.folder / "app", ignore=shutil.ignore_patterns("__pycache__"))
         )
-        self.app, self.options = ACCEPT, [*ACCEPT, *["--no-train"] * bool(trainers)]
+        self.app = ACCEPT
+        self.options = [*ACCEPT, *["--no-train"] * bool(trainers)]
         for number in range(1, trainers + 1) if start else ():
             self.start_trainer(number)
         self.start(*self.nodes if start else (), options=self.options)
@@ -164,7 +165,8 @@ class SubmitTest(unittest.TestCase):
 
     def test_what_is_not_part_of_an_app_is_not_sent(self) -> None:
         with Machines(1) as machines:
-            app, outside = machines.source, machines.folder / "outside"
+            app = machines.source
+            outside = machines.folder / "outside"
             outside.touch()
             for name, entry in (("up.fab", "../outside"), ("absolute.fab", str(outside))):
                 with zipfile.ZipFile(machines.folder / name, "w") as bundle:

@@ -168,7 +168,8 @@ class MetricsTest(unittest.TestCase):
                 reported: dict[tuple[int, str], Any] = {}
                 hosts = Observed(client.app, 3, config(kind=kind))
                 hosts.run(server.app)
-                first, reported = reported, {}
+                first = reported
+                reported = {}
                 hosts.run(server.app)
                 self.assertEqual((len(first), reported), (count, first))
 

@@ -117,7 +117,8 @@ class LeaseTest(DaemonTest):
 
     def test_a_lease_outlasts_a_suspended_daemon(self) -> None:
         cluster = self.enterContext(Cluster(1))
-        store, silence_s = cluster.store("plates"), 1.0
+        store = cluster.store("plates")
+        silence_s = 1.0
         with patch("checkpoint_store.lease.SILENCE_S", silence_s), store.acquire():
             cluster.process(1).send_signal(signal.SIGSTOP)
             time.sleep(2 * silence_s)  # The length of the fault.

@@ -129,14 +129,16 @@ class RetryTest(DaemonTest):
     def test_time_with_progress_does_not_count_and_is_left_for_retries(self) -> None:
         self.enterContext(self.cluster.busy())
         self.store.timeout_s = 2
-        self.proxy.delays_s, self.proxy.refusals = [2.5], [(503, "unavailable")]
+        self.proxy.delays_s = [2.5]
+        self.proxy.refusals = [(503, "unavailable")]
         self.store.put(1, b"one")
         self.assertEqual(self.proxy.count("PUT"), 2)
 
     def test_a_request_times_out_if_there_is_no_progress_or_it_is_unknown(self) -> None:
         self.store.timeout_s = 1
         for answers in ([True], [False], [True, False]):
-            self.proxy.passes_poll, self.proxy.delays_s = itertools.cycle(answers).__next__, [TIMEOUT_S]
+            self.proxy.passes_poll = itertools.cycle(answers).__next__
+            self.proxy.delays_s = [TIMEOUT_S]
             with self.assertRaisesRegex(Unavailable, "no progress"):
                 self.store.put(1, b"one")
         self.assertEqual(self.proxy.count("PUT"), 3)
@@ -164,7 +166,8 @@ class RetryTest(DaemonTest):
     def test_a_client_waits_for_a_daemon_that_is_just_starting(self) -> None:
         cluster = self.enterContext(Cluster(1, start=False))
         store = cluster.store("plates")
-        pause, starts = store._transport.pause, iter([(1,)])
+        pause = store._transport.pause
+        starts = iter([(1,)])
 
         def start_after_the_first_attempt(*args: Any) -> None:
             pause(*args)

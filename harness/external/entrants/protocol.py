@@ -25,7 +25,8 @@ class LeaderFirst:
     """
 
     def __init__(self, lease_ms):
-        self.lease_s, self.free_since = lease_ms / 1000, None
+        self.lease_s = lease_ms / 1000
+        self.free_since = None
 
     def may_take(self, is_free, is_leader):
         """Call this on every `acquire`. `is_leader` is a function, which is called only for a free lease."""
@@ -93,7 +94,8 @@ class Transfer:
     """
 
     # etcd and NATS limit messages to 1.5 MiB and 1 MiB.
-    MIN_CHUNK_BYTES, MAX_CHUNK_BYTES = 64_000, 1_000_000
+    MIN_CHUNK_BYTES = 64_000
+    MAX_CHUNK_BYTES = 1_000_000
     MAX_CHUNKS = 8
     # A checkpoint up to this size is not worth splitting.
     SMALL_BYTES = 256 * 1024
@@ -117,7 +119,9 @@ class Transfer:
             self.window_bytes = max(min(fits, limit), self.MIN_CHUNK_BYTES)
             return result
 
-        results, pending, pending_bytes = [], collections.deque(), 0
+        results = []
+        pending = collections.deque()
+        pending_bytes = 0
         while True:
             data = file.read(min(max(self.window_bytes // 4, self.MIN_CHUNK_BYTES), self.MAX_CHUNK_BYTES))
             while pending and (not data or pending_bytes + len(data) > self.window_bytes):

@@ -28,7 +28,8 @@ def mesh(rng):
     ids = range(1, NODES + 1)
     etx = {(a, b): math.inf for a in ids for b in ids}
     for link in links:
-        a, b = link["source"], link["target"]
+        a = link["source"]
+        b = link["target"]
         etx[a, b] = etx[b, a] = 1 / (link["source_tq"] * link["target_tq"])
     for via, a, b in itertools.product(ids, repeat=3):
         etx[a, b] = min(etx[a, b], etx[a, via] + etx[via, b])
@@ -68,7 +69,9 @@ def cellular(rng, mbit_per_s, slowest_measured_mbit_per_s):
     # The measured traces have up to four gaps a minute, which last up to 5.7 s and take up to 10.7 % of the time.
     gaps_ms = [end - start for start, end in gaps]
     assert len(gaps) >= 4 and max(gaps_ms) >= 5_745 and sum(gaps_ms) >= 0.107 * 60_000
-    times, level, credit = [], 0.0, 0.0
+    times = []
+    level = 0.0
+    credit = 0.0
     for ms in range(1, 60_001):
         if ms % 250 == 0:
             level = 0.9 * level + rng.gauss(0, 0.25)

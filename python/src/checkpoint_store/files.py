@@ -145,13 +145,17 @@ def _walk(root: Path, folder: Path, exclude: list[list[str]]) -> Iterator[_Entry
         name = PurePosixPath(path.relative_to(root))
         if any(_matches(pattern, name.parts) for pattern in exclude):
             continue
-        status, header = path.lstat(), tarfile.TarInfo(str(name))
+        status = path.lstat()
+        header = tarfile.TarInfo(str(name))
         if stat.S_ISDIR(status.st_mode):
-            header.type, header.mode = tarfile.DIRTYPE, 0o755
+            header.type = tarfile.DIRTYPE
+            header.mode = 0o755
         elif stat.S_ISLNK(status.st_mode):
-            header.type, header.linkname = tarfile.SYMTYPE, _link_target(root, name)
+            header.type = tarfile.SYMTYPE
+            header.linkname = _link_target(root, name)
         elif stat.S_ISREG(status.st_mode):
-            header.size, header.mode = status.st_size, stat.S_IMODE(status.st_mode)
+            header.size = status.st_size
+            header.mode = stat.S_IMODE(status.st_mode)
         else:
             continue
         # As text, because a float cannot hold nanoseconds.
@@ -171,7 +175,8 @@ def _changed(path: Path) -> OSError:
 
 
 def _require_unchanged(entry: _Entry) -> None:
-    now, before = entry.path.stat(), entry.status
+    now = entry.path.stat()
+    before = entry.status
     if (now.st_ino, now.st_size, now.st_mtime_ns) != (before.st_ino, before.st_size, before.st_mtime_ns):
         raise _changed(entry.path)
 
@@ -187,7 +192,8 @@ def _read_file(entry: _Entry) -> Iterator[bytes]:
                     raise _changed(entry.path)
                 yield piece
 
-        sent, again = hashlib.sha256(), hashlib.sha256()
+        sent = hashlib.sha256()
+        again = hashlib.sha256()
         for piece in pieces():
             if entry.may_grow:
                 sent.update(piece)
@@ -239,7 +245,8 @@ def _unpack(folder: Path, pieces: Iterable[bytes]) -> int:
     Does not use `extractall`, which cannot reject unsafe paths before Python 3.11.4.
     """
     folder.mkdir()
-    size, stream = 0, _Reader(pieces)
+    size = 0
+    stream = _Reader(pieces)
     entries: dict[PurePosixPath, tarfile.TarInfo] = {}
     with tarfile.open(fileobj=stream, mode="r|", bufsize=PIECE_BYTES, encoding="utf-8") as archive:
         for entry in archive:
@@ -287,5 +294,6 @@ class _Reader(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         piece = self._rest or next(self._pieces, b"")
         count = min(len(buffer), len(piece))
-        buffer[:count], self._rest = piece[:count], piece[count:]
+        buffer[:count] = piece[:count]
+        self._rest = piece[count:]
         return count

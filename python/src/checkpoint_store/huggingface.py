@@ -170,13 +170,15 @@ class _Uploader(TrainerCallback):
     def restore(self, keep_local: bool) -> Path | None:
         """Download the newest checkpoint, and return its folder. With `keep_local`, a new job starts from local files."""
         self._turn.step, own = self._turn.ranks.first(lambda: self._restore(keep_local))
-        self._position, self._early_stop = own.get("position"), own.get("early_stop")
+        self._position = own.get("position")
+        self._early_stop = own.get("early_stop")
         return self._folder(self._turn.step) if self._turn.step else None
 
     def _restore(self, keep_local: bool) -> tuple[int, dict[str, Any]]:
         self._output_dir.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=self._output_dir, prefix=".restore-") as temporary:
-            newest, best = Path(temporary, "newest"), Path(temporary, "best")
+            newest = Path(temporary, "newest")
+            best = Path(temporary, "best")
             round = self._turn.download(newest)
             if round is None:
                 if self._turn.training and not keep_local:
@@ -189,7 +191,8 @@ class _Uploader(TrainerCallback):
                 )
             state = _state(newest)
             own = json.loads((newest / OWN_FILE).read_text()) if (newest / OWN_FILE).exists() else {}
-            step, best_step = state["global_step"], _step_of(state.get("best_model_checkpoint"))
+            step = state["global_step"]
+            best_step = _step_of(state.get("best_model_checkpoint"))
             staged = {self._folder(step): newest}
             # `load_best_model_at_end` needs the earlier checkpoint that the Trainer has recorded as the best.
             if best_step is not None:
@@ -249,7 +252,8 @@ class _Uploader(TrainerCallback):
     def resuming_streams(self) -> Iterator[None]:
         """Correct where the Trainer resumes in data without a length. It assumes that the first pass has never ended."""
         trainer: Any = self._trainer
-        position, initialize = self._position, getattr(trainer, "_init_training_state", None)
+        position = self._position
+        initialize = getattr(trainer, "_init_training_state", None)
         if position is None or initialize is None or trainer.args.ignore_data_skip:
             if position is not None and position[0] > 0:
                 _log.warning(
@@ -344,7 +348,8 @@ class _Uploader(TrainerCallback):
         )
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        turn, step = self._turn, state.global_step
+        turn = self._turn
+        step = state.global_step
         if self._is_unsaved(state, control):
             self._has_saved_end = control.should_training_stop
             early_stop = turn.early_stop(state.max_steps)
@@ -405,7 +410,8 @@ class _Uploader(TrainerCallback):
         # An operator may have removed the checkpoint, or the cluster may have no quorum. The next save tries again.
         with suppress(StoreError):
             self._pins.pin(best)
-            previous, self._pinned = self._pinned, best
+            previous = self._pinned
+            self._pinned = best
             if previous is None:
                 # A round has only one pin, so an operator's cannot be told from this one.
                 _log.warning(

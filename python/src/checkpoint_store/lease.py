@@ -101,7 +101,8 @@ class Lease:
         options = {"progress_timeout_s": progress_timeout_s, "lease_timeout_s": lease_timeout_s}
         body = {name: value for name, value in options.items() if value is not None}
         interval_s = math.inf if progress_timeout_s is None else _interval_s(progress_timeout_s)
-        deadline, waits = Deadline(transport.timeout_s), 0
+        deadline = Deadline(transport.timeout_s)
+        waits = 0
         while True:
             try:
                 sock = transport.connect(SILENCE_S)

@@ -244,7 +244,8 @@ class _Pruning:
         """Return the masks, and change `weights` so that a model that is not pruned yet can load them."""
         masks = {}
         for path, name in (pruned for pruned in self._pruned() if pruned not in self._pruned_before):
-            module, key = self._model.get_submodule(path), f"{path}.{name}".lstrip(".")
+            module = self._model.get_submodule(path)
+            key = f"{path}.{name}".lstrip(".")
             original, mask = masks[path, name] = (
                 getattr(module, f"{name}_orig").detach(),
                 getattr(module, f"{name}_mask"),
@@ -380,7 +381,8 @@ class _Last(Checkpoint):
                     group["lr"] = rate
 
     def _restore_loaders(self, loop: Any, restored: dict[str, Any], stateful: bool) -> None:
-        loaders, fetcher = loop._combined_loader, loop._data_fetcher
+        loaders = loop._combined_loader
+        fetcher = loop._data_fetcher
         if restored["between_epochs"]:
             if restored["loaders"]:
                 loaders._load_state_dicts(restored["loaders"])
@@ -411,7 +413,8 @@ class _Last(Checkpoint):
         # Clear Lightning's restart flag. While it is set, ReduceLROnPlateau is not stepped at the end of an
         # epoch that was resumed halfway.
         loop._restarting = False
-        reason, every = saver.stop_reason(), saver.every_n_steps
+        reason = saver.stop_reason()
+        every = saver.every_n_steps
         if (
             trainer.is_last_batch
             or trainer.global_step == trainer.max_steps

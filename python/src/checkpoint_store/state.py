@@ -108,8 +108,10 @@ class StagedFolder:
         for rank, path in enumerate(paths):
             file = path.open("rb")
             weakref.finalize(self, file.close)
-            content, entry = files.read(path_of(file)), tarfile.TarInfo(file_name(rank))
-            entry.size, entry.mtime = content.length, int(time.time())
+            content = files.read(path_of(file))
+            entry = tarfile.TarInfo(file_name(rank))
+            entry.size = content.length
+            entry.mtime = int(time.time())
             self._parts.append((entry.tobuf(tarfile.GNU_FORMAT), content, bytes(-content.length % tarfile.BLOCKSIZE)))
 
     def body(self) -> files.Body:

@@ -226,7 +226,8 @@ class Store:
         if self._saving is not None:
             self._saving.join()
             self._saving = None
-        error, self._save_error = self._save_error, None
+        error = self._save_error
+        self._save_error = None
         if error is not None:
             raise error
 
@@ -234,7 +235,8 @@ class Store:
         """Read the newest checkpoint into memory, or return None if the job has none. For a folder, use `download()`."""
 
         def receive(response: HTTPResponse, _: Deadline) -> Checkpoint:
-            round, epoch = int(response.headers["checkpoint-round"]), response.headers["checkpoint-epoch"]
+            round = int(response.headers["checkpoint-round"])
+            epoch = response.headers["checkpoint-epoch"]
             if _is_folder(response):
                 raise Refused(f"round {round} of job {self.job!r} is a folder: call download(path) instead of latest()")
             return Checkpoint(round, epoch, response.read())
@@ -253,7 +255,8 @@ class Store:
         """
 
         def receive(response: HTTPResponse, deadline: Deadline) -> CheckpointInfo:
-            headers, folder = response.headers, _is_folder(response)
+            headers = response.headers
+            folder = _is_folder(response)
             try:
                 with local_errors():
                     size = files.write(
@@ -508,7 +511,8 @@ def _error_of(status: int, body: bytes) -> StoreError:
     """Convert a JSON error response to an exception."""
     try:
         answer: dict[str, Any] = json.loads(body)
-        code, reason = answer["error"], answer["reason"]
+        code = answer["error"]
+        reason = answer["reason"]
     except (ValueError, TypeError, KeyError):
         return StoreError(
             f"HTTP status {status} from something other than `checkpoint-store serve` ({body[:200]!r}): check CHECKPOINT_STORE_URL"

@@ -144,7 +144,8 @@ class _Objects:
 
     def _accumulated(self, parameter: Any) -> Any:
         """Return the gradient of `parameter`, if the optimizer has yet to apply it."""
-        gradient, applied = parameter.grad, self._applied.get(id(parameter))
+        gradient = parameter.grad
+        applied = self._applied.get(id(parameter))
         if gradient is None or (applied and applied[1] == gradient._version and applied[0]() is gradient):
             return None
         return gradient if gradient.is_sparse or gradient.any() else None

@@ -287,7 +287,8 @@ class Turn:
         after: Callable[[], None] = lambda: None,
     ) -> None:
         """Store `data` as the checkpoint of `step` in the background, between calls of `before` and `after` there."""
-        self.step, self.round = step, self.next_round(step)
+        self.step = step
+        self.round = self.next_round(step)
         if self._lease is not None:
             put = self.store._prepare_put(self.round, data, None, defer=True)
 

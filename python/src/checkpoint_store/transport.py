@@ -46,7 +46,8 @@ class Deadline:
         Data that an earlier attempt already transferred earns no extension, so a transfer that keeps failing at the
         same point still times out.
         """
-        position, left_s = 0, self.at - time.monotonic()
+        position = 0
+        left_s = self.at - time.monotonic()
         for piece in pieces:
             position += len(piece)
             if position > self._furthest_bytes:

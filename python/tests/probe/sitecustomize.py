@@ -21,7 +21,8 @@ def observe() -> None:
 
     def writing(method, select):  # type: ignore[no-untyped-def]
         def observed(*args, **kwargs):  # type: ignore[no-untyped-def]
-            result, packer = method(*args, **kwargs), StatePacker()
+            result = method(*args, **kwargs)
+            packer = StatePacker()
             try:
                 content = bytes(packer.take_file(packer.pack(select(result), "")))
             except TypeError:
@@ -37,7 +38,8 @@ def observe() -> None:
             time.sleep(0.02)
         return dropped
 
-    unheld, Recorder._store = Recorder._store, store
+    unheld = Recorder._store
+    Recorder._store = store
     Recorder._start = writing(Recorder._start, lambda result: result)
     # The second value is the time taken.
     Server.fit = writing(Server.fit, lambda result: vars(result[0]))

@@ -56,7 +56,8 @@ class Stream(IterableDataset):
     """Yields `items` for `passes` passes, or endlessly, and has no length."""
 
     def __init__(self, items: Any, passes: int | None) -> None:
-        self.items, self.passes = items, passes
+        self.items = items
+        self.passes = passes
 
     def __iter__(self) -> Iterator[Any]:
         return itertools.chain.from_iterable(itertools.repeat(self.items, *filter(None, [self.passes])))
@@ -160,7 +161,8 @@ def lightning(
             self.network = network
             self.backbone = network[0]
             self.hparams["value"] = hyperparameter
-            self.lr, self.batch_size = 0.05, 4
+            self.lr = 0.05
+            self.batch_size = 4
 
         def train_dataloader(self) -> Any:
             return DataLoader(data, batch_size=self.batch_size, shuffle=True)

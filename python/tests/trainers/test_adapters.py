@@ -142,7 +142,8 @@ class Adapter(DaemonTest):
 
     def check_failed_saves(self) -> None:
         """Training goes on after failed saves, also the first, and the operator sees them."""
-        request, failures = self.store._transport.request, itertools.count()
+        request = self.store._transport.request
+        failures = itertools.count()
 
         def fail_twice(method: str, *args: Any) -> bytes:
             if method == "PUT" and (failed := next(failures)) <= 2:
@@ -393,7 +394,8 @@ class TorchTest(Adapter):
                 cluster.kill(3)
                 signal.raise_signal(signal.SIGTERM)
 
-        store, started = cluster.store(self.job), time.monotonic()
+        store = cluster.store(self.job)
+        started = time.monotonic()
         store.timeout_s = 120
         with self.assertLogs("checkpoint_store", "WARNING") as logs, self.assertRaises(Stopped):
             self.train(store, on_step)
@@ -526,7 +528,8 @@ class LightningTest(Adapter):
             "accumulate_grad_batches": 2,
         }
         self.store.forget()
-        batches, kill = itertools.count(1), kill_at(4)
+        batches = itertools.count(1)
+        kill = kill_at(4)
         with self.assertRaises(Killed):
             self.train(self.store, lambda _: kill(next(batches)), **options)
         self.assertEqual(self.train(self.store, int, **options), self.train(None, int, **options))

@@ -59,7 +59,8 @@ class Etcd:
         # The local member lives and dies with this adapter, so there is no other to fall back on.
         local = clients.pop(self.node)
         channel = grpc.insecure_channel(local, CHANNEL_OPTIONS)
-        self.kv, self.leases = stubs.KVStub(channel), stubs.LeaseStub(channel)
+        self.kv = stubs.KVStub(channel)
+        self.leases = stubs.LeaseStub(channel)
         self.maintenance = stubs.MaintenanceStub(channel)
 
         data = os.path.join(request.dir, "etcd")
@@ -187,11 +188,14 @@ class Etcd:
         found = [kv.value for response in result.responses for kv in response.response_range.kvs]
         if len(found) < 3:
             return {"record": None}
-        version, manifest, head = found[0], json.loads(found[1]), found[2]
+        version = found[0]
+        manifest = json.loads(found[1])
+        head = found[2]
 
         def read_chunk(index):
             # The member has applied this revision, so it need not ask the leader again.
-            key, revision = chunk_key(version, index), result.header.revision
+            key = chunk_key(version, index)
+            revision = result.header.revision
             query = pb.RangeRequest(key=key, revision=revision, serializable=True)
             return call(request, self.kv.Range, query).kvs[0].value
 

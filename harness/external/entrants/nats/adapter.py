@@ -27,18 +27,24 @@ CHUNK_TIMEOUT_S = 5
 
 class Nats:
     def configure(self, request):
-        self.node, self.secret, self.replicas = request.node, request.secret, min(len(request.nodes), 5)
+        self.node = request.node
+        self.secret = request.secret
+        self.replicas = min(len(request.nodes), 5)
         self.lease_s = request.lease_ms / 1000
         self.transfer = protocol.Transfer(request.lease_ms)
         self.leader_first = protocol.LeaderFirst(request.lease_ms)
         self.client = None
-        self.state, self.revision, self.renewed_at = EMPTY, 0, time.monotonic()
-        self.updating, self.putting = threading.Lock(), threading.Lock()
+        self.state = EMPTY
+        self.revision = 0
+        self.renewed_at = time.monotonic()
+        self.updating = threading.Lock()
+        self.putting = threading.Lock()
         self.loop = asyncio.new_event_loop()
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
 
         others = {n["node"]: n["address"] for n in request.nodes}
-        address, port = others.pop(self.node), request.ports["route"]
+        address = others.pop(self.node)
+        port = request.ports["route"]
         self.server = f"{address}:{request.ports['client']}"
         config = {
             "server_name": f"node{self.node}",
@@ -80,7 +86,8 @@ class Nats:
     def observe(self, state, revision):
         if (state["token"], state["renewals"]) != (self.state["token"], self.state["renewals"]):
             self.renewed_at = time.monotonic()
-        self.state, self.revision = state, revision
+        self.state = state
+        self.revision = revision
 
     def refresh(self, request):
         try:
@@ -105,7 +112,8 @@ class Nats:
                     return False, self.state
                 if fields is not None:
                     state = {**self.state, **fields}
-                    value, timeout_s = json.dumps(state).encode(), min(request.left_s(), self.lease_s)
+                    value = json.dumps(state).encode()
+                    timeout_s = min(request.left_s(), self.lease_s)
                     try:
                         self.observe(state, self.run(timeout_s, self.kv.update, "state", value, self.revision))
                         return True, state

@@ -29,7 +29,9 @@ class Body:
     """Streams a line and then a file, without copying the file."""
 
     def __init__(self, request, line, file):
-        self.request, self.line, self.file = request, io.BytesIO(line), file
+        self.request = request
+        self.line = io.BytesIO(line)
+        self.file = file
 
     def read(self, size=-1):
         self.request.left_s()
@@ -42,12 +44,15 @@ class S3:
         def derive(purpose):
             return hashlib.sha256(f"{request.secret} {purpose}".encode())
 
-        self.node, self.ports = request.node, request.ports
+        self.node = request.node
+        self.ports = request.ports
         self.addresses = {n["node"]: n["address"] for n in request.nodes}
         self.aggregator = min(self.addresses)
-        self.token, self.acquiring = None, threading.Lock()
+        self.token = None
+        self.acquiring = threading.Lock()
         self.admin_token = derive("admin").hexdigest()
-        self.key_id, self.key = "GK" + derive("key id").hexdigest()[:24], derive("key").hexdigest()
+        self.key_id = "GK" + derive("key id").hexdigest()[:24]
+        self.key = derive("key").hexdigest()
         # With derived identities, nodes know each other in advance, and a wiped node keeps its place.
         pairs = {n: nacl.bindings.crypto_sign_seed_keypair(derive(n).digest()) for n in self.addresses}
         self.ids = {node: public.hex() for node, (public, _) in pairs.items()}
@@ -163,7 +168,8 @@ class S3:
     def put(self, request):
         if self.token is not None and request.token < self.token:
             return {"stored": False}
-        key, line = PREFIX + request.version(), json.dumps(request.record).encode() + b"\n"
+        key = PREFIX + request.version()
+        line = json.dumps(request.record).encode() + b"\n"
         # Garage splits an object into blocks and pipelines them, so a multipart upload would gain nothing.
         with open(request.file, "rb") as file:
             size = len(line) + os.fstat(file.fileno()).st_size

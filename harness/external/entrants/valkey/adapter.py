@@ -52,7 +52,9 @@ BARRIER = ("INCR", "barrier")
 
 class Valkey:
     def configure(self, request):
-        self.node, self.lease_ms, self.confirmations = request.node, request.lease_ms, len(request.nodes) // 2
+        self.node = request.node
+        self.lease_ms = request.lease_ms
+        self.confirmations = len(request.nodes) // 2
         self.transfer = protocol.Transfer(request.lease_ms)
         self.leader_first = protocol.LeaderFirst(request.lease_ms)
         # Repeating a write on another connection would hide it from WAITAOF.
@@ -97,7 +99,9 @@ class Valkey:
         return None
 
     def configs(self, request, address, others, primary):
-        port, sentinel_port, secret = request.ports["data"], request.ports["sentinel"], request.secret
+        port = request.ports["data"]
+        sentinel_port = request.ports["sentinel"]
+        secret = request.secret
         common = [f"bind {address}", f"bind-source-addr {address}", f"requirepass {secret}"]
         server = [
             f"port {port}",
@@ -135,7 +139,8 @@ class Valkey:
     def send(self, request, *batches):
         """Pipelines each list of commands to the primary, on one connection, and returns all results."""
         request.left_s()
-        pool, results = self.primary.connection_pool, []
+        pool = self.primary.connection_pool
+        results = []
         connection = pool.get_connection("")
         try:
             for batch in batches:

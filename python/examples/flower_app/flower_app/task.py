@@ -65,7 +65,8 @@ def _forward(model: Model, pictures: Floats) -> list[Floats]:
     outputs: list[Floats] = []
     passed = pictures
     for name in LAYERS:
-        weight, bias = model[f"{name}.weight"], model[f"{name}.bias"]
+        weight = model[f"{name}.weight"]
+        bias = model[f"{name}.bias"]
         found: Floats
         if weight.ndim == 4:
             windows = sliding_window_view(passed, (5, 5), axis=(2, 3))

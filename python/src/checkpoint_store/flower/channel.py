@@ -34,12 +34,14 @@ class Channel:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        socket, nothing = os.dup(0), os.open(os.devnull, os.O_RDWR)
+        socket = os.dup(0)
+        nothing = os.open(os.devnull, os.O_RDWR)
         os.dup2(nothing, 0)
         # Close the socket in forked children, such as data loaders. If a child kept it open, the daemon would
         # not notice when this process dies.
         os.register_at_fork(after_in_child=lambda: os.dup2(nothing, socket))
-        self._reader, self._writer = open(socket, "rb", closefd=False), open(socket, "wb", closefd=False)
+        self._reader = open(socket, "rb", closefd=False)
+        self._writer = open(socket, "wb", closefd=False)
         self._sending = threading.Lock()
         self._inbox: SimpleQueue[tuple[Json, Files]] = SimpleQueue()
         threading.Thread(target=self._read, name="checkpoint-store channel", daemon=True).start()

@@ -85,7 +85,9 @@ class Checkpoints:
 
     def resume(self, server_round: int) -> dict[Key, Entry]:
         """Continue after the newest checkpoint, which is that of `server_round`. Returns its journal."""
-        self.round, sizes, texts = server_round, self.storage.sizes, self.storage.texts
+        self.round = server_round
+        sizes = self.storage.sizes
+        texts = self.storage.texts
         kept = {
             int(path.removeprefix(KEPT).partition(".")[0])
             for path in sizes
@@ -99,7 +101,8 @@ class Checkpoints:
             bytes(texts[f"results-{index}.jsonl"])
             for index in range(sum(path.startswith("results-") for path in texts))
         ] or [b""]
-        entries, unstored = dict[Key, Entry](), list[Entry]()
+        entries = dict[Key, Entry]()
+        unstored = list[Entry]()
         for line in (json.loads(line) for file in self._results for line in file.splitlines()):
             if isinstance(line, int):
                 while unstored:
@@ -129,7 +132,8 @@ class Checkpoints:
 
     def release(self) -> None:
         """Free what was read."""
-        self._open, self.storage.texts = None, {}
+        self._open = None
+        self.storage.texts = {}
 
     def add(self, key: Key, **values: Any) -> None:
         """Add a call to the journal. Raises `TypeError` if a value cannot be stored."""
@@ -151,7 +155,9 @@ class Checkpoints:
         The oldest rounds are dropped first, but those in `final` last, and those in `needed` never.
         """
         limit = min(self.budget_bytes, self.budget_bytes if self.room_bytes is None else self.room_bytes)
-        used, dropped, forget = sum(map(_on_disk, self._sizes.values())), [], list[str]()
+        used = sum(map(_on_disk, self._sizes.values()))
+        dropped = []
+        forget = list[str]()
         if used > limit:
             for at in sorted((at for at in self._sizes if at not in needed), key=lambda at: (at in final, at)):
                 if used > limit * (1 if at in final else _USED_AFTER_DROP):
@@ -166,7 +172,8 @@ class Checkpoints:
             return {**files, **{f"results-{index}.jsonl": file for index, file in enumerate(self._results)}, RUN: about}
 
         self.room_bytes = self.storage.save(server_round, pack, keep, forget)
-        self.round, self._sizes[server_round] = server_round, {name: len(file) for name, file in files.items()}
+        self.round = server_round
+        self._sizes[server_round] = {name: len(file) for name, file in files.items()}
         return dropped
 
     def _append(self, line: Json) -> None:

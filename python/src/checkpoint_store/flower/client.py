@@ -77,7 +77,9 @@ class Client:
     def __init__(
         self, app: Callable[[Message, Context], Message], node_config: dict[str, Any], path: Path | None
     ) -> None:
-        self._app, self._node_config, self._path = app, node_config, path
+        self._app = app
+        self._node_config = node_config
+        self._path = path
         self._state = self._read()
         self._replies: deque[_Reply] = deque(maxlen=_CACHED_REPLIES)
         # The traceback, if the app has raised an exception while it processed the last message.
@@ -86,7 +88,8 @@ class Client:
 
     def answer(self, text: str, files: Files) -> tuple[str, Files]:
         """Return the reply to the message with header `text`. If the app raises, reply with an error and keep the old state."""
-        header, self.traceback = json.loads(text), None
+        header = json.loads(text)
+        self.traceback = None
         state = self._state.before(header)
         key = hashlib.blake2b(
             json.dumps([header[part] for part in ("task", "run_id", "round", "run_config", "node_config")]).encode()
@@ -107,14 +110,17 @@ class Client:
             reply.token = state.token
             self._write(replace(state, current=reply.state))
         except Exception as error:
-            reason, self.traceback = f"{type(error).__name__}: {error}", format_traceback(error)
+            reason = f"{type(error).__name__}: {error}"
+            self.traceback = format_traceback(error)
             return json.dumps({"error": [compat.CLIENT_APP_RAISED_EXCEPTION, reason]}), {}
         self._collector.count(*files.values(), *reply.files.values(), reply.state)
         self._collector.collect()
         return reply.header, reply.files
 
     def _execute(self, header: Json, files: Files, state: bytes) -> tuple[str, Files, bytes]:
-        run_id, node_id, task = header["run_id"], header["node_id"], header["task"]
+        run_id = header["run_id"]
+        node_id = header["node_id"]
+        task = header["task"]
         compat.set_identity(run_id, node_id)
         content = Unpacker(*files.values(), is_lazy=True).unpack(task["content"])
         route = compat.SERVER_NODE_ID, node_id
@@ -127,10 +133,8 @@ class Client:
         if not isinstance(reply, Message):
             raise TypeError(f"the ClientApp returned {type(reply).__name__} instead of a Message")
         packer = Packer()
-        had_state, state = (
-            bool(state),
-            bytes(packer.take_file(packer.pack(context.state, ""))) if context.state else b"",
-        )
+        had_state = bool(state)
+        state = bytes(packer.take_file(packer.pack(context.state, ""))) if context.state else b""
         if reply.has_error():
             return json.dumps({"error": [reply.error.code, reply.error.reason]}), {}, state
         packer = Packer(is_reply=True)

@@ -45,7 +45,9 @@ def set_identity(run_id: int, node_id: int) -> None:
     """Set the run and node id that flwr 1.38 and later use as the sender of each new `Message`."""
     with suppress(ImportError):
         identity = importlib.import_module("flwr.supercore.task_identity").TaskIdentity
-        identity.task_id, identity.run_id, identity.node_id = 1, run_id, node_id
+        identity.task_id = 1
+        identity.run_id = run_id
+        identity.node_id = node_id
 
 
 def make_run(run_id: int) -> Any:

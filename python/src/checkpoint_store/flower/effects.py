@@ -66,7 +66,8 @@ class Variables(MutableMapping[str, Any]):
     def add_closures(self, strategy: Any) -> None:
         """Add the variables that the strategy's methods and callbacks share with enclosing functions."""
         cells: dict[str, types.CellType] = {}
-        queue, seen = [strategy], set()
+        queue = [strategy]
+        seen = set()
         for item in queue:
             if id(item) in seen:
                 continue
@@ -95,7 +96,8 @@ class Variables(MutableMapping[str, Any]):
 
     def fingerprints(self) -> Snapshot:
         """Return the names of the app's modules and classes, and the `fingerprint()` of each variable."""
-        values, scopes = {name: self[name] for name in self._cells if name in self}, _scopes(len(sys.modules))
+        values = {name: self[name] for name in self._cells if name in self}
+        scopes = _scopes(len(sys.modules))
         for name, scope in scopes.items():
             values |= {
                 f"{name}.{key}": value
@@ -157,12 +159,10 @@ def watching_files() -> Iterator[list[str]]:
     """Yield a list that afterwards has the files that the block has written."""
     written: list[str] = []
     opened: list[str] = []
-    thread, started_ns, sizes, start_bytes = (
-        threading.get_ident(),
-        time.clock_gettime_ns(_FILE_CLOCK),
-        _open_files(),
-        _written_bytes(),
-    )
+    thread = threading.get_ident()
+    started_ns = time.clock_gettime_ns(_FILE_CLOCK)
+    sizes = _open_files()
+    start_bytes = _written_bytes()
 
     def listen(path: str, flags: int) -> None:
         if flags & os.O_ACCMODE != os.O_RDONLY and threading.get_ident() == thread:
@@ -196,7 +196,8 @@ def on_repeated_appends(report: Callable[[str], None], has_begun: Callable[[], b
 
     Returns a function that ends the reports.
     """
-    read, written = set[str](), set[str]()
+    read = set[str]()
+    written = set[str]()
 
     def listen(path: str, flags: int) -> None:
         if path in written:

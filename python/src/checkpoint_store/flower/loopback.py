@@ -39,7 +39,8 @@ class Loopback:
         self.clients = {
             node: Client(client_app, {}, folder and folder / f"{node}.context") for node in range(1, nodes + 1)
         }
-        self._run_config, self._folder = run_config, folder
+        self._run_config = run_config
+        self._folder = folder
         self.settings = {"replay": "faithful", "replay_budget_bytes": 1 << 30}
         self.room_bytes = 1 << 40
         self._tokens = itertools.count(1)

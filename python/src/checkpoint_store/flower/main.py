@@ -79,7 +79,8 @@ def _list_outputs(app_dir: Path, listing: Path) -> None:
 
     The daemon notices changes of the app's files, and must not mistake the app's own results for one.
     """
-    prefix, listed = os.path.join(os.path.realpath(app_dir), ""), {os.path.realpath(listing)}
+    prefix = os.path.join(os.path.realpath(app_dir), "")
+    listed = {os.path.realpath(listing)}
     effects.runtime_files.add(os.path.abspath(listing))
 
     def observe(event: str, arguments: tuple[Any, ...]) -> None:

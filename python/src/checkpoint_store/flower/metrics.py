@@ -24,7 +24,8 @@ def report(server_round: int, method: str, result: Any) -> Json:
     loss = None
     # The metrics come last. The legacy API's evaluations return the loss before them.
     if isinstance(result, list | tuple) and result:
-        loss, result = result[0] if len(result) == 2 else None, result[-1]
+        loss = result[0] if len(result) == 2 else None
+        result = result[-1]
     metrics = {**_items(result), **({} if loss is None else {"loss": loss})}
     values = list(itertools.islice(_numbers(metrics), _MAX_VALUES))
     return {"type": "metrics", "round": server_round, "source": _SOURCES[method], "values": values} if values else None

@@ -54,7 +54,8 @@ class _Data:
         return np.asarray(array, order="F") if self.order == "F" else array
 
     def read(self) -> bytes:
-        tensor, file = self.tensor, io.BytesIO()
+        tensor = self.tensor
+        file = io.BytesIO()
         if self.kind == "npy" and self.order == "F":
             np.save(file, self.numpy(), allow_pickle=False)
             return file.getvalue()
@@ -136,7 +137,8 @@ class Packer:
 
         The file refers to the tensors instead of copying them. Values that are packed later may still refer to them too.
         """
-        tensors, self._tensors = self._tensors, {}
+        tensors = self._tensors
+        self._tensors = {}
         metadata = None if about is None else {_METADATA_KEY: json.dumps(about, separators=(",", ":"))}
         return save({name: tensor for name, (_, tensor) in tensors.items()}, metadata)
 
@@ -203,7 +205,8 @@ class Unpacker:
     """
 
     def __init__(self, *files: File, is_lazy: bool = False, is_reply: bool = False) -> None:
-        self._is_lazy, self._is_reply = is_lazy, is_reply
+        self._is_lazy = is_lazy
+        self._is_reply = is_reply
         limit = _MAX_REPLY_HEADER_BYTES if is_reply else MAX_HEADER_BYTES
         self._tensors = {name: tensor for file in files for name, tensor in index(file, limit)[0].items()}
 
@@ -258,7 +261,8 @@ def _view_npy(data: bytes) -> NDArray[Any] | None:
     if (header := _NPY_HEADER.match(data)) is None:
         return None
     try:
-        dtype, shape = np.dtype(header["dtype"].decode()), list(map(int, header["shape"].replace(b",", b" ").split()))
+        dtype = np.dtype(header["dtype"].decode())
+        shape = list(map(int, header["shape"].replace(b",", b" ").split()))
         if (
             dtype.name not in DTYPES
             or not dtype.isnative

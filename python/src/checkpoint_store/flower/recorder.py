@@ -294,7 +294,8 @@ class Recorder:
         """Store or replay the model from which a fit starts."""
         if fit.has_initial_model or not isinstance(model, (ArrayRecord, Parameters)):
             return
-        fit.has_initial_model, key = True, fit.take_key("initial")
+        fit.has_initial_model = True
+        key = fit.take_key("initial")
         if fit.random_state is not None:
             # Undo the sampling of a client, which a replay does not repeat.
             random.setstate(fit.random_state)
@@ -307,11 +308,9 @@ class Recorder:
             self._replay.correct_initial_model(fit, key, model)
 
     def _configure_train(self, strategy: Any, call: Call, caller: FrameType) -> list[Any]:
-        fit, server_round, model = (
-            self._fit_of(strategy),
-            call.get(0, "server_round"),
-            call.get(1, "arrays", "parameters"),
-        )
+        fit = self._fit_of(strategy)
+        server_round = call.get(0, "server_round")
+        model = call.get(1, "arrays", "parameters")
         if fit.round and server_round <= fit.round:
             fit = self._begin(strategy)
         tracker = self._track(fit)
@@ -319,12 +318,10 @@ class Recorder:
             tracker.add_mapping("train_config", call.get(2, "config"))
         self._note_initial_model(fit, model)
         self._round += 1
-        fit.round, fit.job_round, fit.calls, fit.is_replayed = (
-            server_round,
-            self._round,
-            Counter(),
-            self._replay is not None,
-        )
+        fit.round = server_round
+        fit.job_round = self._round
+        fit.calls = Counter()
+        fit.is_replayed = self._replay is not None
         if self._replay is None:
             self.errors.clear()
             fit.model = copy_of(model)
@@ -396,12 +393,15 @@ class Recorder:
                 self.errors.setdefault(reply.metadata.src_node_id, (reply.error.reason, True))
         if fit.awaited and not any(fit.is_legacy or reply.has_content() for reply in replies):
             raise self._round_failed(fit)
-        fit.awaited, key = 0, fit.key("aggregate_train")
+        fit.awaited = 0
+        key = fit.key("aggregate_train")
         aggregate = self._record(fit, "aggregate_train", call, replies=replies)
-        model, fit.model = aggregate[0] or fit.model, None
+        model = aggregate[0] or fit.model
+        fit.model = None
         # Rounds that no strategy has configured are not counted, and so never stored.
         if self._round:
-            fit.checkpoint, self._unstored[repr(key)] = 0, copy_of(aggregate[0])
+            fit.checkpoint = 0
+            self._unstored[repr(key)] = copy_of(aggregate[0])
         # If another strategy is in the middle of a round, postpone the checkpoint. Postpone it only once per
         # fit, because the other strategy may never finish its round.
         if fit.index not in self._deferred and any(other.awaited and not other.has_ended for other in self._fits):
@@ -417,7 +417,8 @@ class Recorder:
         return self._record(fit, "evaluate", call) if self._replay is None else self._replay.evaluate(fit, call)
 
     def _run(self, call: Call) -> Any:
-        self._in_call, self._in_skipped_call = True, not call.name.startswith("evaluate")
+        self._in_call = True
+        self._in_skipped_call = not call.name.startswith("evaluate")
         try:
             result = call.method(*call.args, **call.kwargs)
             return list(result) if isinstance(result, Iterator) else result
@@ -435,11 +436,14 @@ class Recorder:
             job_round=self._round,
         )
         if (previous := self._last_fit(strategy)) is not None:
-            fit.tracker, previous.has_ended = previous.tracker, True
+            fit.tracker = previous.tracker
+            previous.has_ended = True
         # Free the state of the strategies that cannot train again in their fit.
         for other in self._fits:
             if other.tracker is not None and (other is previous or other.strategy() is None):
-                other.flags, other.tracker, other.has_ended = other.pack_flags(), None, True
+                other.flags = other.pack_flags()
+                other.tracker = None
+                other.has_ended = True
         if self._replay is not None:
             saved = self._replay.run.get("fits", [])[fit.index : fit.index + 1]
             if not saved or saved[0]["name"] != fit.name:
@@ -563,13 +567,14 @@ class Recorder:
     @contextmanager
     def _watching(self, fit: Fit, key: Key, method: str) -> Iterator[list[str]]:
         """Store what the call `key` changes, for a replay that skips it. Yields a list that afterwards has the files that it wrote."""
-        name, trackers = key[2], (self._track(fit), self._shared)
-        is_skipped, packer, changes = name != "evaluate", StatePacker(), []
+        name = key[2]
+        trackers = (self._track(fit), self._shared)
+        is_skipped = name != "evaluate"
+        packer = StatePacker()
+        changes = []
         # Taking a fingerprint flushes open files, so do that just before their sizes are read, both times.
-        before, variables = (
-            [tracker.fingerprints() for tracker in trackers],
-            self._variables.fingerprints() if is_skipped else None,
-        )
+        before = [tracker.fingerprints() for tracker in trackers]
+        variables = self._variables.fingerprints() if is_skipped else None
         with effects.watching_files() if is_skipped else nullcontext(list[str]()) as files:
             try:
                 yield files

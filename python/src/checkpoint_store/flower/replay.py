@@ -57,8 +57,12 @@ class Replay:
         self.entries = checkpoints.resume(run["round"])
         # Whether the last stored aggregation has been replayed.
         self.is_over = False
-        self._checkpoints, self._options, self._fidelity = checkpoints, options, report
-        self._shared, self._execute, self._on_result = shared, execute, on_result
+        self._checkpoints = checkpoints
+        self._options = options
+        self._fidelity = report
+        self._shared = shared
+        self._execute = execute
+        self._on_result = on_result
         # The model that stands in for rounds that were not kept, and the call that returned it.
         self._substitute: tuple[Key, Any] | None = None
 
@@ -112,10 +116,12 @@ class Replay:
 
     def aggregate_train(self, fit: Fit) -> tuple[Any, ...]:
         """Return the round's aggregate and metrics, and restore the state after its aggregation."""
-        key, saved = fit.key("aggregate_train"), self.run["fits"][fit.index]
+        key = fit.key("aggregate_train")
+        saved = self.run["fits"][fit.index]
         entry = self.skip(fit, "aggregate_train")
         aggregate = self.model(fit, key), *(entry.get("result") or [None])
-        fit.checkpoint, self.is_over = entry.checkpoint, list(key) == self.run["last"]
+        fit.checkpoint = entry.checkpoint
+        self.is_over = list(key) == self.run["last"]
         if fit.is_exact:
             about, unpacker = self._checkpoints.read(entry.checkpoint)
             for part in ("state", "optimizer"):
@@ -154,10 +160,12 @@ class Replay:
         """Run the app's evaluation again if possible. Its recorded outcome counts, so that the app takes the same course."""
         if self._options.is_fast or not fit.is_exact:
             return self.skip(fit, "evaluate").get("result")
-        entry, result = self.entries.get(fit.take_key("evaluate")), self._execute(call)
+        entry = self.entries.get(fit.take_key("evaluate"))
+        result = self._execute(call)
         if entry is None or entry.get("is_unstorable"):
             return result
-        recorded, raised = entry.get("result"), entry.get("raised")
+        recorded = entry.get("result")
+        raised = entry.get("raised")
         if differences := ["an exception"] if raised else list(_differences(recorded, result, "the result")):
             self._fidelity.find(fidelity.OTHER_EVALUATION, fit.job_round, differences)
         if raised:

@@ -118,7 +118,8 @@ class _Mirror:
     """A temporary folder with the job's newest checkpoint, from which the next one is made."""
 
     def __init__(self, store: Store) -> None:
-        self._store, self._folder = store, Path(tempfile.mkdtemp(), "checkpoint")
+        self._store = store
+        self._folder = Path(tempfile.mkdtemp(), "checkpoint")
         weakref.finalize(self, shutil.rmtree, self._folder.parent, ignore_errors=True)
 
     def open(self) -> Storage:

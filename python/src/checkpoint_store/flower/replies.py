@@ -22,7 +22,9 @@ class StandIn(ClientProxy):
     def __init__(self, cid: str = "replay", examples: int = 1, metrics: Any = None, loss: float = 0.0) -> None:
         super().__init__(cid)
         self.node_id = int(cid) if cid.isdecimal() else 0
-        self._examples, self._metrics, self._loss = examples, metrics or {}, loss
+        self._examples = examples
+        self._metrics = metrics or {}
+        self._loss = loss
 
     def fit(self, ins: FitIns, *_: Any, **__: Any) -> FitRes:
         return FitRes(Status(Code.OK, ""), ins.parameters, self._examples, self._metrics)

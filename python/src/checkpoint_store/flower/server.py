@@ -71,7 +71,9 @@ class Server(Grid):
     """
 
     def __init__(self, job: str, run_config: dict[str, Any], start: Json, files: Files, send: Port) -> None:
-        self._run_config, self._send, self._token = run_config, send, start["token"]
+        self._run_config = run_config
+        self._send = send
+        self._token = start["token"]
         self._changed = threading.Condition()
         self._sending = threading.Lock()
         self._pending: dict[str, _Pending] = {}
@@ -168,7 +170,8 @@ class Server(Grid):
         content = packed = None
         for message in messages:
             if message.content is not content or not batches:
-                content, packer = message.content, Packer()
+                content = message.content
+                packer = Packer()
                 packed = packer.pack(content, "")
                 if not batches or packer.sources != batches[-1][0].sources:
                     batches.append((packer, []))
@@ -212,8 +215,10 @@ class Server(Grid):
         return replies
 
     def _register(self, message: Message, content: Json) -> Json:
-        metadata, now = message.metadata, time.monotonic()
-        node_id, trains = metadata.dst_node_id, metadata.message_type.startswith("train")
+        metadata = message.metadata
+        now = time.monotonic()
+        node_id = metadata.dst_node_id
+        trains = metadata.message_type.startswith("train")
         if trains and not self._recorder.is_recording and not self._has_warned:
             self._has_warned = True
             log.warning(_OWN_LOOP)
@@ -307,7 +312,8 @@ class Server(Grid):
 
         A new node inherits the `partition-id` of a removed node, or gets a new one if no node was removed.
         """
-        partitions, trainers = self._notes["partitions"], set(map(_flower_id, message["trainers"]))
+        partitions = self._notes["partitions"]
+        trainers = set(map(_flower_id, message["trainers"]))
         ready = list(map(_flower_id, message["ready"]))
         for node_id in ready:
             if node_id not in partitions:
@@ -342,7 +348,8 @@ class Server(Grid):
         with self._changed:
             while self._answer is None:
                 self._changed.wait()
-            answer, self._answer = self._answer, None
+            answer = self._answer
+            self._answer = None
             return answer
 
 

@@ -35,7 +35,8 @@ class Stream:
     """A file whose bytes are produced in parts, each time that they are needed. `bytes(stream)` joins them."""
 
     def __init__(self, size: int, parts: Callable[[], Iterable[Part]]) -> None:
-        self._size, self.parts = size, parts
+        self._size = size
+        self.parts = parts
 
     def __len__(self) -> int:
         return self._size
@@ -50,7 +51,8 @@ class Spooled:
     """A file on disk. It owns `descriptor`."""
 
     def __init__(self, size: int, descriptor: int) -> None:
-        self._size, self.descriptor = size, descriptor
+        self._size = size
+        self.descriptor = descriptor
         weakref.finalize(self, os.close, descriptor)
 
     def __len__(self) -> int:

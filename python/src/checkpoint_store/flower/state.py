@@ -287,7 +287,8 @@ class Tracker:
         lost = []
         for (namespace, key), now in self.fingerprints().items():
             if before.get((namespace, key)) != now:
-                value, trial = self._namespaces[namespace][key], StatePacker()
+                value = self._namespaces[namespace][key]
+                trial = StatePacker()
                 try:
                     trial.pack(value, "")
                 except (TypeError, RecursionError):
@@ -412,7 +413,8 @@ class Generators:
 
     def reseed(self, described: Json) -> bool:
         """Reseed the generators that are not as `described` by another process. Returns whether the app had seeded any of them."""
-        exact, was_seeded = set(), False
+        exact = set()
+        was_seeded = False
         for generator, initial in self._initial:
             # Generators with the same seed cannot be told apart, so all of them must match.
             former = {last for first, last in described if first == initial}
@@ -457,7 +459,8 @@ def _digest(generator: Any) -> int:
 def fingerprint(value: Any) -> list[Any]:
     """Return a summary that changes when `value` does. Of a large value it covers a sample, so that it is cheap."""
     summary: list[Any] = []
-    torch, parts = sys.modules.get("torch"), [value]
+    torch = sys.modules.get("torch")
+    parts = [value]
     for part in parts:
         kind = type(part)
         children: Any = None

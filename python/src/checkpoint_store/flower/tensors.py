@@ -92,7 +92,9 @@ def index(file: File, max_header_bytes: int = MAX_HEADER_BYTES) -> tuple[dict[st
     length = int.from_bytes(read(file, 0, min(len(file), _LENGTH_BYTES)), "little")
     if length > min(max_header_bytes, len(file) - _LENGTH_BYTES):
         raise ValueError("the header of a safetensors file is too long")
-    tensors, start, end = {}, _LENGTH_BYTES + length, 0
+    tensors = {}
+    start = _LENGTH_BYTES + length
+    end = 0
     try:
         entries = json.loads(read(file, _LENGTH_BYTES, length))
         metadata = entries.pop(METADATA, {})

@@ -27,7 +27,9 @@ FAULTS = {
 
 def count_training(context: Context) -> int:
     record = context.state.config_records.get("calls", ConfigRecord({"count": 0}))
-    count, config, partition = int(str(record["count"])) + 1, context.run_config, context.node_config["partition-id"]
+    count = int(str(record["count"])) + 1
+    config = context.run_config
+    partition = context.node_config["partition-id"]
     context.state["calls"] = ConfigRecord({"count": count})
     print(f"partition {partition} of {context.node_config['num-partitions']} trains, call {count}")
     if config["fault"] == "raise" and count == 2:
@@ -47,7 +49,8 @@ def count_training(context: Context) -> int:
 
 def train(arrays: list[Any], context: Context) -> tuple[list[Any], int]:
     """The new arrays, and the number of examples."""
-    count, place = count_training(context), int(context.node_config["partition-id"]) + 1
+    count = count_training(context)
+    place = int(context.node_config["partition-id"]) + 1
     if context.run_config["kind"] in selective.KINDS:
         return [array + 1 for array in arrays], place
     return [(array - 0.1 * np.sin(array * place + count)).astype(array.dtype) for array in arrays], place

@@ -76,7 +76,8 @@ def best_model_files(grid: Grid, context: Context) -> Outcome:
 
     class SavesBest(FedAvg):
         def start(self, grid: Grid, arrays: Any, evaluate_fn: Any) -> Any:  # type: ignore[override]
-            self.best_loss, self.losses = np.inf, list[float]()
+            self.best_loss = np.inf
+            self.losses = list[float]()
             for server_round in range(1, ROUNDS + 1):
                 messages = self.configure_train(server_round, arrays, ConfigRecord(), grid)
                 replies = grid.send_and_receive(messages=messages, timeout=3600)

@@ -76,7 +76,8 @@ def own_start(grid: Grid, context: Context) -> Outcome:
 
 def several_starts(grid: Grid, context: Context) -> Outcome:
     first = strategy.FedAvg(**minimum(context)).start(grid, initial(context), 1)
-    arrays, second = first.arrays, strategy.FedYogi(**minimum(context))
+    arrays = first.arrays
+    second = strategy.FedYogi(**minimum(context))
     for rounds in (1, 2):
         arrays = second.start(grid, arrays, rounds).arrays
     return arrays.to_numpy_ndarrays() + first.arrays.to_numpy_ndarrays(), first.evaluate_metrics_clientapp

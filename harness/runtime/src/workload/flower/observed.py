@@ -18,7 +18,8 @@ app = ServerApp()
 @app.main()
 def main(grid: Grid, context: Context) -> None:
     """Run the app."""
-    store, aggregate = Store("flower-app"), FedAvg.aggregate_train
+    store = Store("flower-app")
+    aggregate = FedAvg.aggregate_train
     store.wait_until_leading()
     store.latest()
 
