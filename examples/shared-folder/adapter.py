@@ -79,7 +79,7 @@ class Adapter:
             if state["record"] is None:
                 return {"record": None}
             # An open file can still be read after a later put has deleted it.
-            source = open(self.dir / state["file"], "rb")
+            source = (self.dir / state["file"]).open("rb")
         with source, open(request["file"], "wb") as target:
             shutil.copyfileobj(source, target)
         return {"record": state["record"]}

@@ -1,4 +1,6 @@
-"""A PyTorch loop that survives its host. Start it on several hosts: one trains, and another takes over if that one dies.
+"""A PyTorch loop that survives its host.
+
+Start it on several hosts: one trains, and another takes over if that one dies.
 
 Only the two marked lines differ from a loop without checkpoints.
 """

@@ -78,7 +78,10 @@ def try_kind(kind: str) -> str:
         assert agree(kind, got, expected), f"{got}, but {expected} without a kill:\n{hosts.log()}"
         assert not differing(files, expected_files), f"these files differ: {differing(files, expected_files)}"
         assert not warnings, warnings
-        return f"resumed after round {done}, {'same bits' if got == expected else 'same sum'}, {len(files)} identical files"
+        return (
+            f"resumed after round {done}, {'same bits' if got == expected else 'same sum'}, "
+            f"{len(files)} identical files"
+        )
 
 
 def run_app(app: Path, trainers: int, run_config: str, kill_after: int | None = None) -> tuple[Written, str]:

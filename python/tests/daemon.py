@@ -200,9 +200,11 @@ class Proxy:
         self.requests: list[str] = []
         # How long a request is held back.
         self.delays_s: list[float] = []
-        # Status and code of errors that a test cannot provoke in the daemon, such as a full disk. The request is not forwarded.
+        # Status and code of errors that a test cannot provoke in the daemon, such as a full disk. The request is not
+        # forwarded.
         self.refusals: list[tuple[int, str]] = []
-        # (Bytes, seconds): pause the response body at that offset. None drops the connection; at offset 0, before the headers.
+        # (Bytes, seconds): pause the response body at that offset. None drops the connection; at offset 0, before the
+        # headers.
         self.cuts: list[tuple[int, float | None]] = []
         # Decides whether a progress poll is forwarded.
         self.passes_poll: Callable[[], bool] = lambda: True
@@ -246,9 +248,8 @@ class Proxy:
                 if self.refusals:
                     status, code = self.refusals.pop(0)
                     body = json.dumps({"error": code, "reason": f"because of {code}"}).encode()
-                    return client.sendall(
-                        b"HTTP/1.1 %d Refused\r\ncontent-length: %d\r\n\r\n%s" % (status, len(body), body)
-                    )
+                    client.sendall(b"HTTP/1.1 %d Refused\r\ncontent-length: %d\r\n\r\n%s" % (status, len(body), body))
+                    return
                 cut = self.cuts.pop(0) if self.cuts else None
             with socket.create_connection(self._target) as daemon:
                 for sock in (client, daemon):

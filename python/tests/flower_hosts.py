@@ -17,7 +17,8 @@ from daemon import Cluster, wait_until
 KINDS_APP = Path(__file__).with_name("kinds_app").absolute()
 sys.path.insert(0, str(KINDS_APP))
 
-from kinds import client, selective, server  # noqa: E402
+from kinds import client, server  # noqa: E402
+from kinds import selective as selective  # noqa: E402
 
 
 def config(**changes: Any) -> dict[str, Any]:

@@ -1,4 +1,7 @@
-"""Flower apps give the same result wherever they are killed. The daemons are simulated, except in the `Replicated` tests."""
+"""Flower apps give the same result wherever they are killed.
+
+The daemons are simulated, except in the `Replicated` tests.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,10 @@ class Killed(BaseException):
 
 
 class Mortal(Loopback):
-    """A loopback that kills the server after each request whose number is in `kill_at`. Only messages and checkpoints count."""
+    """A loopback that kills the server after each request whose number is in `kill_at`.
+
+    Only messages and checkpoints count.
+    """
 
     def __init__(
         self,
@@ -245,7 +251,7 @@ class RuntimeTest(FlowerTest):
             # It subtracts in place, which integers do not allow.
             arrays = {key: array for key, array in model().items() if name != "QFedAvg" or key != "batches"}
 
-            def app(grid: Grid, _: Any = None) -> Any:
+            def app(grid: Grid, _: Any = None, make: Any = make, arrays: Any = arrays) -> Any:
                 return outcome(start(make(), grid, arrays=ArrayRecord(arrays)))
 
             expected = app(Plain())
@@ -281,8 +287,8 @@ class RuntimeTest(FlowerTest):
             )
             return [metrics["count"] for metrics in result.train_metrics_clientapp.values()]
 
-        attempts: Any
-        for attempts, calls in [(itertools.repeat(0), [1, 2, 3, 4]), (itertools.count(), [1, 2, 3, 3, 3, 4])]:
+        for sequence, calls in [(itertools.repeat(0), [1, 2, 3, 4]), (itertools.count(), [1, 2, 3, 3, 3, 4])]:
+            attempts: Any = sequence
             executed: list[int] = []
             self.assertEqual((Mortal(count, 1, kill_at=[5, 6]).finish(app), executed), ([1, 2, 3, 4], calls))
 
@@ -409,7 +415,7 @@ class RuntimeTest(FlowerTest):
             for server_round in range(1, 5):
                 sent = [
                     one.configure_train(server_round, ArrayRecord([own]), ConfigRecord(), grid)
-                    for one, own in zip(strategies, models)
+                    for one, own in zip(strategies, models, strict=True)
                 ]
                 for at in (1, 0):
                     average: Any = strategies[at].aggregate_train(server_round, grid.send_and_receive(sent[at]))[0]
@@ -520,7 +526,7 @@ class RuntimeTest(FlowerTest):
         ]
         for app, reason in apps:
             with self.assertRaisesRegex(OtherJob, f"{reason}.*`checkpoint-store rm"):
-                hosts.finish(lambda grid, _: app(grid))
+                hosts.finish(lambda grid, _, app=app: app(grid))
         self.assertEqual(hosts.requests, requests)
 
     def test_a_round_without_results_is_not_stored(self) -> None:

@@ -1,4 +1,4 @@
-"""The runtime holds no copy of a large model beside the app's own, and untrusted replies cannot make it allocate much."""
+"""The runtime holds no extra copy of a large model, and untrusted replies cannot make it allocate much."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ class SpooledArrayTest(SpoolTest):
         for name, make in STRATEGIES.items():
             arrays = {key: array for key, array in model().items() if name != "QFedAvg" or key != "batches"}
 
-            def app(grid: Grid, _: Any = None) -> Any:
+            def app(grid: Grid, _: Any = None, make: Any = make, arrays: Any = arrays) -> Any:
                 return outcome(start(make(), grid, arrays=ArrayRecord(arrays)))
 
             self.assertEqual(Mortal(answer, kill_at=[4], folder=self.folder).finish(app), app(Plain()), name)

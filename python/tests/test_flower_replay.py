@@ -316,7 +316,10 @@ class WarningTest(ReplayTest):
             )
 
     def test_any_use_of_the_messages_or_replies_is_noticed(self) -> None:
-        clean = "def start(self):\n m = self.configure_train(1)\n r: list = list(grid.send_and_receive(messages=m))\n self.aggregate_train(1, r)\n "
+        clean = (
+            "def start(self):\n m = self.configure_train(1)\n r: list = list(grid.send_and_receive(messages=m))\n"
+            " self.aggregate_train(1, r)\n "
+        )
         with new_host() as folder:
             for at, use in enumerate(
                 ["pass", "print(len(r))", "if m: pass", "self.last = r", "n = r; meter(n)", "return r[0]"]
@@ -564,7 +567,7 @@ class ReplicatedTest(ReplayTest, DaemonTest):
         expected = watch_models(Plain())
         for budget, seen in [(10 * ROUND_BYTES, expected), (0, expected[:1] + expected[4:])]:
 
-            def make() -> Replicated:
+            def make(budget: int = budget) -> Replicated:
                 return Replicated(FedAvg(), f"{self.job}-{budget}", self.proxy.url, replay_budget_bytes=budget)
 
             with suppress(Killed):

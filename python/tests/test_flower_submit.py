@@ -31,6 +31,12 @@ class Machines(Hosts):
             self.start_trainer(number)
         self.start(*self.nodes if start else (), options=self.options)
 
+    def refusal(self, *arguments: str) -> str:
+        """Run a command line that must exit with 2, and return all its output."""
+        code, output = self.attempt(*arguments)
+        assert code == 2, f"exit code {code}: {output}"
+        return output
+
     def attempt(self, *arguments: str, node: int = 1) -> tuple[int, str]:
         """Run the command line, and return its exit code and all its output."""
         command = [str(BINARY), *arguments, "--url", self.url(node)]
@@ -81,12 +87,14 @@ class SubmitTest(unittest.TestCase):
             for role in ("server", "client"):
                 path = machines.source / f"kinds/{role}.py"
                 path.write_text(
-                    f"{path.read_text()}\nif not __import__('os').path.exists('{role}-installed'): import absent_package\n"
+                    f"{path.read_text()}\n"
+                    f"if not __import__('os').path.exists('{role}-installed'): import absent_package\n"
                 )
             code, output = machines.attempt("submit", "app", "--run-config", "nodes=1")
             self.assertRegex(
                 output,
-                r"job kinds has failed: nodes 1, 2: the app imports absent_package, .* pip install 'absent-package>=2'`",
+                r"job kinds has failed: nodes 1, 2: "
+                r"the app imports absent_package, .* pip install 'absent-package>=2'`",
             )
             self.assertEqual((code, machines.status("kinds")["state"]), (1, "failed"))
 
@@ -107,8 +115,8 @@ class SubmitTest(unittest.TestCase):
             client.write_text(f"{client.read_text()}\nimport absent_package\n")
             self.assertIn("node 1 does not train", machines.command(1, "submit", "broken", "--job", "broken"))
             self.assertRegex(
-                "%d %s" % machines.attempt("submit", "app", "--job", "broken"),
-                "^2 error: job broken is running on node 1",
+                machines.refusal("submit", "app", "--job", "broken"),
+                "^error: job broken is running on node 1",
             )
             self.assertIn(
                 uninterrupted(nodes=1), machines.command(1, "submit", "app", "--run-config", "nodes=1", "--follow")
@@ -139,7 +147,7 @@ class SubmitTest(unittest.TestCase):
     def test_a_bundle_runs_only_where_it_is_accepted_and_changes_need_consent(self) -> None:
         with Machines(2, start=False) as machines:
             machines.start(1, 2)
-            self.assertRegex("%d %s" % machines.attempt("submit", "app"), "^2 error: no reachable host accepts runs")
+            self.assertRegex(machines.refusal("submit", "app"), "^error: no reachable host accepts runs")
             machines.kill(2)
             machines.start(2, options=ACCEPT)
             subprocess.run(
@@ -158,7 +166,8 @@ class SubmitTest(unittest.TestCase):
             code, output = machines.attempt(*again)
             self.assertRegex(
                 output,
-                'job kinds has reached round 4, but hold is "other" instead of "". To continue it, add --accept-changes',
+                'job kinds has reached round 4, but hold is "other" instead of "". '
+                "To continue it, add --accept-changes",
             )
             self.assertEqual((code, machines.status("kinds")["state"]), (2, "finished"))
             self.assertIn("resumes after round 4", machines.command(1, *again, "--accept-changes", "--follow"))
@@ -181,7 +190,7 @@ class SubmitTest(unittest.TestCase):
                 (["app", "--exclude", "link", "--run-config", "nods=1"], "the app has no key nods"),
             ]
             for arguments, message in cases:
-                self.assertRegex("%d %s" % machines.attempt("submit", *arguments), f"^2 error: .*{message}")
+                self.assertRegex(machines.refusal("submit", *arguments), f"^error: .*{message}")
             self.assertEqual((machines.command(1, "jobs"), outside.read_text()), ("no jobs\n", ""))
 
             shutil.copy(machines.folder / "cluster.toml", app)
@@ -220,7 +229,8 @@ class ChangeTest(unittest.TestCase):
                 (hosts.source / name).write_text("1")
             with (hosts.source / "kinds/server.py").open("a") as server:
                 server.write(
-                    "\nopen('app/result.json', 'a').write('the app has started') if __import__('os').path.exists('store-1') else None\n"
+                    "\nopen('app/result.json', "
+                    "'a').write('the app has started') if __import__('os').path.exists('store-1') else None\n"
                 )
 
             def restart(config: str) -> None:
@@ -242,7 +252,10 @@ class ChangeTest(unittest.TestCase):
             restart("")
             hosts.wait_for("giving up")
             hosts.until("kinds", "failed")
-            changes = 'hold is "" instead of "hold", conf.yaml has changed, data.csv has changed. To continue it, run `checkpoint-store (.*)`'
+            changes = (
+                'hold is "" instead of "hold", conf.yaml has changed, data.csv has changed. '
+                "To continue it, run `checkpoint-store (.*)`"
+            )
             (remedy,) = re.findall(changes, hosts.command(1, "jobs"))
             hosts.command(1, "resume", "--job", "kinds")
             hosts.wait_for("giving up", count=2)

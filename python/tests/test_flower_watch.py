@@ -34,7 +34,13 @@ def get(url: str) -> str:
 
 def browse(hosts: Hosts, url: str) -> str:
     """Return the page as Chromium has understood it."""
-    quiet = "--disable-gpu --disable-background-networking --disable-component-update --no-first-run --no-proxy-server".split()
+    quiet = [
+        "--disable-gpu",
+        "--disable-background-networking",
+        "--disable-component-update",
+        "--no-first-run",
+        "--no-proxy-server",
+    ]
     command = [
         "chromium",
         "--headless",
@@ -89,7 +95,10 @@ class WatchTest(unittest.TestCase):
             self.assertEqual(follower.wait(TIMEOUT_S), 0)
             log = hosts.command(others[1], "logs", "--job", "kinds")
             self.assertEqual((hosts.folder / "followed").read_text(), log)
-            story = rf"started on node {first}.*ROUND 1/4.*ROUND 3/4.*failover from node {first} to.*resumes after round 2.*ROUND 4/4"
+            story = (
+                rf"started on node {first}.*ROUND 1/4.*ROUND 3/4.*failover from node {first} to.*"
+                r"resumes after round 2.*ROUND 4/4"
+            )
             self.assertRegex(log, rf"(?s){story}.*{hosts.outcome()}\ncheckpoint-store: the ServerApp has finished\n$")
             listed = ["online", "online", "offline", "online"]
             wait_until(

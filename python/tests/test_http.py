@@ -1,4 +1,4 @@
-"""Files, folders, ranges and deletion across three hosts, with the parts of the HTTP API that the client does not use."""
+"""Files, folders, ranges and deletion across three hosts, through parts of the HTTP API that the client omits."""
 
 from __future__ import annotations
 

@@ -47,7 +47,10 @@ class LeaseTest(DaemonTest):
 
     def under_run(self, code: str, *options: str) -> subprocess.CompletedProcess[str]:
         """Run `code` under `checkpoint-store run --dir ckpt`, with `store`."""
-        start = "import os, sys, time; from pathlib import Path; from checkpoint_store import *; store = Store(); ckpt = Path('ckpt')\n"
+        start = (
+            "import os, sys, time; from pathlib import Path; from checkpoint_store import *; store = Store(); "
+            "ckpt = Path('ckpt')\n"
+        )
         command = [
             str(BINARY),
             "run",
@@ -203,8 +206,10 @@ class LeaseTest(DaemonTest):
             "    try: store.put(1, data)\n"
             "    except Refused as error: print(error)\n"
             "refused(ckpt)\n"
-            "for folder in (ckpt / 'checkpoint-500', Path('other')): folder.mkdir(); (folder / 'model.pt').write_text('x')\n"
-            "for data in (b'x', ckpt / 'checkpoint-500/model.pt', ckpt / 'checkpoint-500', Path('other')): refused(data)\n"
+            "for folder in (ckpt / 'checkpoint-500', Path('other')): folder.mkdir(); "
+            "(folder / 'model.pt').write_text('x')\n"
+            "for data in (b'x', ckpt / 'checkpoint-500/model.pt', ckpt / 'checkpoint-500', Path('other')): "
+            "refused(data)\n"
             "assert not store.history()\n"
             "store.put(1, Path('other/../ckpt'))"
         )
@@ -219,7 +224,10 @@ class LeaseTest(DaemonTest):
 
     def test_a_block_that_ends_without_finish_does_not_finish_the_job_under_run(self) -> None:
         # The second start, if `run` makes one, ends the test.
-        code = "if store.history(): sys.exit(1)\nwith store.acquire(): (ckpt / 'model').write_text('x'); store.put(1, ckpt)"
+        code = (
+            "if store.history(): sys.exit(1)\n"
+            "with store.acquire(): (ckpt / 'model').write_text('x'); store.put(1, ckpt)"
+        )
         run = self.under_run(code, "--max-failures=1")
         self.assertEqual(self.cluster.rounds(self.job), [1], run.stderr)
         self.assertNotEqual(self.cluster.status(self.job)["state"], "finished")

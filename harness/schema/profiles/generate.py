@@ -80,7 +80,7 @@ def cellular(rng, mbit_per_s, slowest_measured_mbit_per_s):
             times += [ms] * int(credit)
             credit %= 1
     assert len(times) * 12 / 60_000 <= slowest_measured_mbit_per_s, len(times)
-    return "".join(f"{ms}\n" for ms in times + [60_000])
+    return "".join(f"{ms}\n" for ms in [*times, 60000])
 
 
 def spot(rng):

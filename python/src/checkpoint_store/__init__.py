@@ -1,4 +1,4 @@
-"""Client of `checkpoint-store serve`, which replicates training checkpoints so that a job survives the loss of its host."""
+"""Client of `checkpoint-store serve`, which replicates checkpoints so that a training job survives its host."""
 
 from .errors import (
     CheckpointLost,

@@ -16,10 +16,10 @@ class StoreError(Exception):
 
 
 class Stopped(SystemExit):
-    """An adapter stopped training before its end, because of a signal or `checkpoint-store stop`. The job is not finished.
+    """An adapter stopped training before its end, because of a signal or `checkpoint-store stop`.
 
-    This is no `StoreError`: unless it is caught, it ends the process with the exit code 128 + `signal`, so that the rest
-    of the script does not take the model for the final one.
+    The job is not finished. This is no `StoreError`: unless it is caught, it ends the process with the exit code
+    128 + `signal`, so that the rest of the script does not take the model for the final one.
     """
 
     def __init__(self, signal: int) -> None:

@@ -1,4 +1,7 @@
-"""Converts between files or folders on disk and streams of bytes, in constant memory. A folder is streamed as a tar archive."""
+"""Converts between files or folders on disk and streams of bytes, in constant memory.
+
+A folder is streamed as a tar archive.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +28,23 @@ PIECE_BYTES = 256 * 1024
 END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
 EXCLUDE_VARIABLE = "CHECKPOINT_STORE_EXCLUDE"
 ALWAYS_EXCLUDED = ("/lost+found", "/.checkpoint-*")
-# The files that may grow while they are stored. They are recognised by name, because a half-written checkpoint also only grows.
-LOGS = "*.log *.log.[0-9]* *log*.txt *.out *.err *.csv *.tsv *.jsonl *.tfevents.* *.wandb log stdout stderr".split()
+# The files that may grow while they are stored. They are recognised by name, because a half-written checkpoint also
+# only grows.
+LOGS = [
+    "*.log",
+    "*.log.[0-9]*",
+    "*log*.txt",
+    "*.out",
+    "*.err",
+    "*.csv",
+    "*.tsv",
+    "*.jsonl",
+    "*.tfevents.*",
+    "*.wandb",
+    "log",
+    "stdout",
+    "stderr",
+]
 _EXCLUDE_IT = f"leave it out with exclude= or {EXCLUDE_VARIABLE}"
 
 
@@ -70,8 +88,8 @@ class _Entry:
 def read(path: Path, exclude: Sequence[str] = ()) -> Body:
     """Return a request body that streams the file at `path`, or a tar archive if `path` is a folder.
 
-    A folder is scanned only once, so that a retry sends the same checkpoint even if a log grows. If any other file changes
-    meanwhile, the stream raises `OSError` before its end, so the daemon discards the upload.
+    A folder is scanned only once, so that a retry sends the same checkpoint even if a log grows. If any other file
+    changes meanwhile, the stream raises `OSError` before its end, so the daemon discards the upload.
     """
     status = path.stat()
     if stat.S_ISREG(status.st_mode):
@@ -118,14 +136,20 @@ def _matches(pattern: Sequence[str], parts: Sequence[str]) -> bool:
 
 
 def _stays_inside(link: PurePosixPath, target: str) -> bool:
-    """Return whether a symbolic link resolves inside the folder. After a name, `..` could climb from wherever another link leads."""
+    """Return whether a symbolic link resolves inside the folder.
+
+    After a name, `..` could climb from wherever another link leads.
+    """
     parts = PurePosixPath(target).parts
     climbs = parts.count("..")
     return not target.startswith("/") and climbs < len(link.parts) and ".." not in parts[climbs:]
 
 
 def _link_target(root: Path, link: PurePosixPath) -> str:
-    """Return the target of a symbolic link. An absolute one inside `root` becomes relative, so that it works on any host."""
+    """Return the target of a symbolic link.
+
+    An absolute one inside `root` becomes relative, so that it works on any host.
+    """
     target = os.readlink(root / link)
     if target.startswith("/"):
         for top in (*reversed(Path(target).parents), Path(target)):
@@ -182,7 +206,10 @@ def _require_unchanged(entry: _Entry) -> None:
 
 
 def _read_file(entry: _Entry) -> Iterator[bytes]:
-    """Yield as many bytes as the file had at the scan. Raises unless it is unchanged, or is a log that still begins with them."""
+    """Yield as many bytes as the file had at the scan.
+
+    Raises unless it is unchanged, or is a log that still begins with them.
+    """
     with entry.path.open("rb", buffering=0) as file:
 
         def pieces() -> Iterator[bytes]:

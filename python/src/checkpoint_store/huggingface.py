@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_callback import ExportableState
@@ -68,7 +68,8 @@ def train(
         )
     if "://" in str(args.output_dir) or str(args.output_dir).startswith("unix:"):
         raise Refused(
-            f"output_dir={args.output_dir!r} would become a local folder: name a folder, and put the URL in CHECKPOINT_STORE_URL"
+            f"output_dir={args.output_dir!r} would become a local folder: "
+            "name a folder, and put the URL in CHECKPOINT_STORE_URL"
         )
     store = job if isinstance(job, Store) else Store(job)
     jit = _remove_jit_checkpoints(trainer)
@@ -118,7 +119,10 @@ def _remove_jit_checkpoints(trainer: Trainer) -> Any:
 
 @contextmanager
 def _reporting_skipped_batches(trainer: Any, progress: Callable[[], None]) -> Iterator[None]:
-    """Report progress while a resumed Trainer reads the batches of a stream that it has already trained. No callback runs then."""
+    """Report progress while a resumed Trainer reads the batches of a stream that it has already trained.
+
+    No callback runs then.
+    """
     resume = getattr(trainer, "get_resumed_dataloader", None)
 
     def report(batch: Any) -> Any:
@@ -168,7 +172,10 @@ class _Uploader(TrainerCallback):
         self._has_saved_end = False
 
     def restore(self, keep_local: bool) -> Path | None:
-        """Download the newest checkpoint, and return its folder. With `keep_local`, a new job starts from local files."""
+        """Download the newest checkpoint, and return its folder.
+
+        With `keep_local`, a new job starts from local files.
+        """
         self._turn.step, own = self._turn.ranks.first(lambda: self._restore(keep_local))
         self._position = own.get("position")
         self._early_stop = own.get("early_stop")
@@ -186,7 +193,8 @@ class _Uploader(TrainerCallback):
                 return 0, {}
             if missing := _missing_files(newest):
                 raise Refused(
-                    f"round {round} of job {self._turn.store.job!r} lacks {missing}, so training cannot resume from it: "
+                    f"round {round} of job {self._turn.store.job!r} lacks {missing}, "
+                    "so training cannot resume from it: "
                     "roll back to a complete round, or use another job name"
                 )
             state = _state(newest)
@@ -225,7 +233,7 @@ class _Uploader(TrainerCallback):
         return step, own
 
     def _local_after(self, step: int) -> list[Path]:
-        """Return the local checkpoints of later steps, which the Trainer would overwrite, or delete to keep its limit."""
+        """Return the local checkpoints of later steps, which the Trainer would overwrite or delete."""
         numbers = (folder.name.removeprefix("checkpoint-") for folder in self._output_dir.glob("checkpoint-*"))
         return [
             self._output_dir / f"checkpoint-{number}" for number in numbers if number.isdecimal() and int(number) > step
@@ -250,14 +258,18 @@ class _Uploader(TrainerCallback):
 
     @contextmanager
     def resuming_streams(self) -> Iterator[None]:
-        """Correct where the Trainer resumes in data without a length. It assumes that the first pass has never ended."""
+        """Correct where the Trainer resumes in data without a length.
+
+        It assumes that the first pass has never ended.
+        """
         trainer: Any = self._trainer
         position = self._position
         initialize = getattr(trainer, "_init_training_state", None)
         if position is None or initialize is None or trainer.args.ignore_data_skip:
             if position is not None and position[0] > 0:
                 _log.warning(
-                    "this Trainer cannot resume a streamed dataset after its first pass, so the job will end with other weights"
+                    "this Trainer cannot resume a streamed dataset after its first pass, "
+                    "so the job will end with other weights"
                 )
             yield
             return
@@ -284,14 +296,15 @@ class _Uploader(TrainerCallback):
         self._is_stream = not has_length(kwargs["train_dataloader"])
         if self._is_stream and args.save_strategy == "epoch":
             _log.warning(
-                'with save_strategy="epoch", a streamed dataset is saved only when a pass ends, and an endless one never: use "steps"'
+                'with save_strategy="epoch", a streamed dataset is saved only when a pass ends, '
+                'and an endless one never: use "steps"'
             )
         if self._turn.step and not args.restore_callback_states_from_checkpoint:
             self._restore_callbacks(state)
 
     def _restore_callbacks(self, state: TrainerState) -> None:
         """Restore the state of callbacks such as early stopping. The Trainer's own option would replace the objects."""
-        saved: dict[str, Any] = getattr(state, "stateful_callbacks")
+        saved = cast(dict[str, Any], state.stateful_callbacks)
         for name, entries in saved.items():
             callbacks = [
                 each
@@ -300,7 +313,7 @@ class _Uploader(TrainerCallback):
             ]
             # For several callbacks of one class, the Trainer appends to a list at every save.
             for callback, entry in zip(
-                reversed(callbacks), reversed(entries if isinstance(entries, list) else [entries])
+                reversed(callbacks), reversed(entries if isinstance(entries, list) else [entries]), strict=False
             ):
                 for attribute, value in entry.get("attributes", {}).items():
                     setattr(callback, attribute, value)
@@ -341,7 +354,10 @@ class _Uploader(TrainerCallback):
             control.should_save = True
 
     def _is_unsaved(self, state: TrainerState, control: TrainerControl) -> bool:
-        """The Trainer can save the last step of an epoch twice. That is only news if it has decided to stop in between."""
+        """The Trainer can save the last step of an epoch twice.
+
+        That is only news if it has decided to stop in between.
+        """
         return bool(
             state.global_step > self._turn.step
             or (state.global_step and control.should_training_stop and not self._has_saved_end)
@@ -365,7 +381,8 @@ class _Uploader(TrainerCallback):
             except (Refused, OSError) as error:
                 turn.skip(step, error)
             else:
-                # Pin a new best round at once. After an outage, two newer rounds can arrive before a later attempt succeeds.
+                # Pin a new best round at once. After an outage, two newer rounds can arrive before a later attempt
+                # succeeds.
                 new_best = self._best_round if self._best_round != previous_best else None
                 turn.upload(step, self._folder(step), partial(self._pin, previous_best), partial(self._pin, new_best))
         if control.should_training_stop:
@@ -394,7 +411,7 @@ class _Uploader(TrainerCallback):
         (folder / OWN_FILE).write_text(json.dumps(own))
 
     def _before_save(self, control: TrainerControl) -> None:
-        """Save if the job has to stop, and wait for the running upload if the Trainer is about to save, stop or evaluate.
+        """Save if the job has to stop, and wait for the upload if the Trainer is about to save, stop or evaluate.
 
         The Trainer may then rewrite or delete the folder that is being uploaded.
         """
@@ -415,7 +432,8 @@ class _Uploader(TrainerCallback):
             if previous is None:
                 # A round has only one pin, so an operator's cannot be told from this one.
                 _log.warning(
-                    "the best round, now %s, is unpinned when a better one follows, even if you pin it too: keep it with `checkpoint-store get`",
+                    "the best round, now %s, is unpinned when a better one follows, even if you pin it too: "
+                    "keep it with `checkpoint-store get`",
                     best,
                 )
             else:

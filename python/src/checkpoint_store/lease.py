@@ -32,7 +32,7 @@ _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 def _close_in_child() -> None:
-    """Close the lease sockets in a forked child, such as a DataLoader worker, so that the lease ends with the parent."""
+    """Close the lease sockets in a forked child, such as a DataLoader worker, so the lease ends with the parent."""
     for sock in list(_sockets):
         # Close the file descriptor directly. `sock.close()` would be deferred until the HTTP response is
         # closed, and `sock.shutdown()` would also end the parent's lease.
@@ -84,7 +84,8 @@ class Lease:
             return None
         if not token.isdecimal():
             raise Refused(
-                f"CHECKPOINT_STORE_LEASE={token!r} is not a token: unset it; `checkpoint-store run` sets it for its command"
+                f"CHECKPOINT_STORE_LEASE={token!r} is not a token: unset it; "
+                "`checkpoint-store run` sets it for its command"
             )
         return cls(job, transport, flush, int(token), None, PROGRESS_INTERVAL_S)
 
@@ -128,7 +129,8 @@ class Lease:
                         waits += 1
                         if waits == 1:
                             _log.info("waiting for the lease of job %s", job)
-                        # The daemon repeats its line after some seconds. Most waits are over by then, and need no explanation.
+                        # The daemon repeats its line after some seconds. Most waits are over by then, and need no
+                        # explanation.
                         elif waits == 2 and _needs_resume(transport, job):
                             _log.warning("job %s is stopped; waiting for `checkpoint-store resume --job %s`", job, job)
                     raise Unavailable(f"{transport.url} ended the wait for the lease of job {job!r}")
@@ -190,7 +192,8 @@ class Lease:
     def release(self, error: str | None = None) -> None:
         """Wait for the background save, then let another process have the lease. Releasing twice does nothing.
 
-        The job is not finished. `checkpoint-store jobs` shows it as stopped, or as failed if `error` says what went wrong.
+        The job is not finished. `checkpoint-store jobs` shows it as stopped, or as failed if `error` says what went
+        wrong.
         """
         # A forked child shares this object, but the lease is its parent's.
         if os.getpid() != self._pid:
@@ -212,7 +215,8 @@ class Lease:
             # Closing the connection ends the lease too, and the daemon needs no client to store a deferred checkpoint.
             if self._deferred and type(failure) is Unavailable:
                 _log.warning(
-                    "only this host has the last checkpoint of job %s: keep its daemon running until the quorum is back",
+                    "only this host has the last checkpoint of job %s: "
+                    "keep its daemon running until the quorum is back",
                     self._job,
                 )
             elif self._deferred:

@@ -13,7 +13,7 @@ import logging
 import signal
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
@@ -68,26 +68,28 @@ def fit(
     if every_n_steps is not None and every_n_steps < 1:
         raise Refused(f"every_n_steps={every_n_steps!r}: use 1 or more, or None to save after each epoch only")
     store = job if isinstance(job, Store) else Store(job)
-    if getattr(trainer, "fast_dev_run"):
+    if cast(Any, trainer).fast_dev_run:
         if store._lease is not None and store._lease.inherited:
             raise Refused(
-                f"fast_dev_run would finish job {store.job!r} after one step: start the script without `checkpoint-store run`"
+                f"fast_dev_run would finish job {store.job!r} after one step: "
+                "start the script without `checkpoint-store run`"
             )
         _log.warning("fast_dev_run is set, so job %s is neither loaded nor saved", store.job)
         trainer.fit(model, *args, **kwargs)
         return
     _start_processes(trainer)
     with Turn(store, progress_timeout_s, lease_timeout_s) as turn, turn.restored() as restored:
-        # The other signals are caught later, because Lightning requeues a Slurm job only if its signal has no handler yet.
+        # The other signals are caught later, because Lightning requeues a Slurm job only if its signal has no handler
+        # yet.
         turn.catch_signals((signal.SIGTERM, signal.SIGINT))
         saver = _Saver(turn, every_n_steps, is_checked=kwargs.get("weights_only") is not False)
         if restored is not None:
             _, kwargs["ckpt_path"], own = restored
             saver.own_file = own if own != kwargs["ckpt_path"] else None
             saver.is_resumed = True
-        callbacks: list[Callback] = getattr(trainer, "callbacks")
-        # With another limit, `max_time` only ends this process's turn. The adapter then watches the time itself, because
-        # Lightning would end the job as it does for early stopping.
+        callbacks = _all_callbacks(trainer)
+        # With another limit, `max_time` only ends this process's turn. The adapter then watches the time itself,
+        # because Lightning would end the job as it does for early stopping.
         if trainer.max_steps != -1 or trainer.max_epochs not in (None, -1):
             saver.timers = {
                 callback: callback._duration
@@ -118,13 +120,13 @@ def fit(
             for timer, duration in saver.timers.items():
                 timer._duration = duration
             # Get the list of callbacks again, because Lightning replaces it during `fit()`.
-            callbacks = getattr(trainer, "callbacks")
+            callbacks = _all_callbacks(trainer)
             callbacks[:] = [callback for callback in callbacks if not isinstance(callback, (_First, _Last))]
         turn.finish(early=trainer.should_stop)
 
 
 def _start_processes(trainer: Trainer) -> None:
-    """Start and connect the processes of a parallel trainer, as `fit()` would, because they wait for the lease together."""
+    """Start and connect a parallel trainer's processes, as `fit()` would, because they wait for the lease together."""
     require_one_host()
     if trainer.num_nodes > 1:
         raise Refused(f"num_nodes={trainer.num_nodes}: {SEVERAL_HOSTS}")
@@ -138,8 +140,14 @@ def _start_processes(trainer: Trainer) -> None:
         strategy.launcher.launch(strategy.setup_environment, trainer=trainer)
 
 
+def _all_callbacks(trainer: Trainer) -> list[Callback]:
+    """Return the trainer's own list of callbacks, which `Trainer` does not declare as an attribute."""
+    callbacks: list[Callback] = cast(Any, trainer).callbacks
+    return callbacks
+
+
 def _callbacks(trainer: Trainer, *kinds: type) -> list[Any]:
-    return [callback for callback in getattr(trainer, "callbacks") if isinstance(callback, kinds)]
+    return [callback for callback in _all_callbacks(trainer) if isinstance(callback, kinds)]
 
 
 def _tuned(trainer: Trainer) -> dict[str, Any]:
@@ -192,15 +200,16 @@ class _Saver:
         early_stop = self.turn.early_stop(self.limit)
         checkpoint[KEY]["early_stop"] = early_stop if trainer.should_stop else None
         own: dict[str, Any] = {"random": random_state()}
-        # The extra epoch in which weight averaging updates BatchNorm ends by applying the previous step's gradients again.
+        # The extra epoch in which weight averaging updates BatchNorm ends by applying the previous step's gradients
+        # again.
         if any(
             trainer.current_epoch == swa.swa_end + 1 and swa._model_contains_batch_norm
             for swa in _callbacks(trainer, StochasticWeightAveraging)
         ):
             own["gradients"] = [parameter.grad for parameter in trainer.lightning_module.parameters()]
         loop = checkpoint["loops"]["fit_loop"]
-        # Move the data loaders' state to our own entry, and restore it ourselves. Lightning would give every process the
-        # state of the first. It would also ignore the state of an exhausted loader, or run an empty epoch with it.
+        # Move the data loaders' state to our own entry, and restore it ourselves. Lightning would give every process
+        # the state of the first. It would also ignore the state of an exhausted loader, or run an empty epoch with it.
         own["loaders"] = loop["state_dict"].pop("combined_loader", [])
         if between_epochs:
             # Lightning has already counted the next epoch as ready. Undo that, because the epoch has not
@@ -226,7 +235,8 @@ def _warn_of_best_file(callback: ModelCheckpoint) -> None:
     best = callback.best_model_path
     is_lost = best and not callback._fs.exists(best)
     _log.warning(
-        "the files of ModelCheckpoint(monitor=%r) are not replicated, so %s: put its dirpath on storage that all hosts share",
+        "the files of ModelCheckpoint(monitor=%r) are not replicated, so %s: "
+        "put its dirpath on storage that all hosts share",
         callback.monitor,
         f"this host lacks the best model so far, {best}" if is_lost else "a failover can lose the best model",
     )
@@ -246,10 +256,9 @@ class _Pruning:
         for path, name in (pruned for pruned in self._pruned() if pruned not in self._pruned_before):
             module = self._model.get_submodule(path)
             key = f"{path}.{name}".lstrip(".")
-            original, mask = masks[path, name] = (
-                getattr(module, f"{name}_orig").detach(),
-                getattr(module, f"{name}_mask"),
-            )
+            original = getattr(module, f"{name}_orig").detach()
+            mask = getattr(module, f"{name}_mask")
+            masks[path, name] = (original, mask)
             weights.pop(f"{key}_orig", None)
             weights.pop(f"{key}_mask", None)
             weights[key] = original * mask
@@ -268,7 +277,7 @@ class _Pruning:
             with torch.no_grad():
                 parameter.copy_(original)
             prune.custom_from_mask(module, name, mask.to(parameter.device))
-        for layer, weights in zip(self._initial_layers(), state["initial"]):
+        for layer, weights in zip(self._initial_layers(), state["initial"], strict=False):
             layer.load_state_dict(weights)
         # On a CPU, Lightning's reset makes the model share its memory with the copies, so that training changes both.
         for callback in self._callbacks if state["is_shared"] else ():
@@ -361,8 +370,10 @@ class _Last(Checkpoint):
             saver.every_n_steps = saver.every_n_steps or STREAM_EVERY_N_STEPS
             if not stateful and trainer.is_global_zero:
                 _log.warning(
-                    "the training data has neither a length nor a state_dict(), so a resumed job reads the epoch's batches again to "
-                    "skip them, and ends with other weights unless they come in the same order. torchdata's StatefulDataLoader avoids that"
+                    "the training data has neither a length nor a state_dict(), "
+                    "so a resumed job reads the epoch's batches again to "
+                    "skip them, and ends with other weights unless they come in the same order. "
+                    "torchdata's StatefulDataLoader avoids that"
                 )
         if self._restored is not None:
             self._restore_loaders(loop, self._restored, stateful)
@@ -372,7 +383,10 @@ class _Last(Checkpoint):
             self._restored = None
 
     def _restore_averaging(self, trainer: Trainer) -> None:
-        """Set up the schedule of weight averaging. Lightning would wait for the next epoch, and then change the rates."""
+        """Set up the schedule of weight averaging.
+
+        Lightning would wait for the next epoch, and then change the rates.
+        """
         for swa in _callbacks(trainer, StochasticWeightAveraging):
             if swa._scheduler_state is not None and trainer.current_epoch <= swa.swa_end:
                 rates = [(group, group["lr"]) for group in trainer.optimizers[0].param_groups]
@@ -389,7 +403,7 @@ class _Last(Checkpoint):
                 # Create and discard one iterator. A loader applies the restored state to its next iterator,
                 # and that state describes the exhausted iterator of the previous epoch.
                 iter(loaders)
-            for generator, state in zip(_generators(loop), restored.get("generators", [])):
+            for generator, state in zip(_generators(loop), restored.get("generators", []), strict=False):
                 generator.set_state(state)
             # Clear Lightning's restart flags, so that the next epoch creates a new iterator from the restored
             # random generators.
@@ -429,7 +443,8 @@ class _Last(Checkpoint):
         elif reason or (every and trainer.global_step // every != saver.turn.step // every):
             # Postpone the save during gradient accumulation and just before a validation. Resuming from such a step
             # would lose the gradients or skip the validation.
-            if not (loop._should_accumulate() or loop.epoch_loop._should_check_val_fx(loop._data_fetcher)):
+            is_postponed = loop._should_accumulate() or loop.epoch_loop._should_check_val_fx(loop._data_fetcher)
+            if not is_postponed:
                 saver.save(trainer, between_epochs=False)
                 if reason:
                     saver.turn.stop(reason)

@@ -1,5 +1,8 @@
 # mypy: disable-error-code="import-not-found"
-"""The processes of one trainer, as torchrun starts them on a host. Only the first of them, rank 0, talks to the store."""
+"""The processes of one trainer, as torchrun starts them on a host.
+
+Only the first of them, rank 0, talks to the store.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +22,18 @@ _T = TypeVar("_T")
 
 
 class Ranks:
-    """All processes must create this object and call its methods in the same order. With one process, they send nothing."""
+    """All processes must create this object and call its methods in the same order.
+
+    With one process, they send nothing.
+    """
 
     def __init__(self) -> None:
         require_one_host()
         distributed = dist.is_available() and dist.is_initialized()
         if not distributed and "LOCAL_RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
             raise Refused(
-                "a launcher has started several processes: call torch.distributed.init_process_group() before the adapter"
+                "a launcher has started several processes: "
+                "call torch.distributed.init_process_group() before the adapter"
             )
         self.rank: int = dist.get_rank() if distributed else 0
         self.size: int = dist.get_world_size() if distributed else 1
@@ -44,7 +51,10 @@ class Ranks:
         return values
 
     def strongest(self, value: int) -> int:
-        """Return the greatest `value` of all processes that is not 0, or else 0. This is cheap enough for every step."""
+        """Return the greatest `value` of all processes that is not 0, or else 0.
+
+        This is cheap enough for every step.
+        """
         if self.size == 1:
             return value
         values = torch.zeros(self.size, dtype=torch.int64, device="cpu")
@@ -53,7 +63,10 @@ class Ranks:
         return int(max(filter(None, values.tolist()), default=0))
 
     def each(self, action: Callable[[], _T]) -> list[_T]:
-        """Run `action` in every process, and return all results. An error of the store or a disk is raised in all of them."""
+        """Run `action` in every process, and return all results.
+
+        An error of the store or a disk is raised in all of them.
+        """
         result: Any
         try:
             result = action()

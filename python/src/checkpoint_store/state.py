@@ -54,7 +54,10 @@ def require_loadable(path: Path) -> None:
     except pickle.UnpicklingError as error:
         found = re.search(r"GLOBAL (\S+)|but got <class '(.+?)'>", str(error))
         kind = found[1] or found[2] if found else "an unknown type"
-        remedy = "replace that value by a number, string, list or tensor, or allow its type with torch.serialization.add_safe_globals()"
+        remedy = (
+            "replace that value by a number, string, list or tensor, "
+            "or allow its type with torch.serialization.add_safe_globals()"
+        )
         # PyTorch fills only the built-in containers, even if another type is allowed.
         if kind in ("collections.deque", "collections.defaultdict") or re.search(
             "Can only (append|extend|SETITEM)", str(error)
@@ -68,7 +71,7 @@ def stage(state: object, check: bool) -> IO[bytes]:
 
     A growing buffer in memory would take almost twice as long. With `check`, the file is loaded as a test.
     """
-    file = tempfile.TemporaryFile()
+    file = tempfile.TemporaryFile()  # noqa: SIM115 (the caller closes it)
     try:
         # Pass the open file rather than its path. Reopening would truncate the file, and ext4 then flushes the
         # file to disk when it is closed, which would slow down the save.
@@ -149,12 +152,12 @@ def set_random_state(state: dict[str, Any]) -> None:
 
 
 def set_gradients(parameters: Iterable[Any], gradients: Iterable[Any]) -> None:
-    for parameter, gradient in zip(parameters, gradients):
+    for parameter, gradient in zip(parameters, gradients, strict=False):
         parameter.grad = None if gradient is None else gradient.to(parameter.device)
 
 
 class Freezing:
-    """Tracks which parts of a model have been frozen, unfrozen or switched between `train()` and `eval()` since this object was created."""
+    """Tracks which parts of a model are frozen, unfrozen or switched between `train()` and `eval()` from now on."""
 
     def __init__(self, model: torch.nn.Module) -> None:
         self._model = model

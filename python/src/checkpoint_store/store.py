@@ -95,7 +95,8 @@ class Store:
             job = os.environ.get("CHECKPOINT_STORE_JOB") or "job"
         if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", job):
             raise Refused(
-                f"job {job!r}: a job's name has 1 to 64 characters of A-Z a-z 0-9 . _ - and begins with a letter or digit"
+                f"job {job!r}: a job's name has 1 to 64 characters of A-Z a-z 0-9 . "
+                "_ - and begins with a letter or digit"
             )
         self.job = job
         self.url = url or os.environ.get("CHECKPOINT_STORE_URL") or DEFAULT_URL
@@ -120,8 +121,8 @@ class Store:
     def acquire(self, progress_timeout_s: float | None = None, lease_timeout_s: float | None = None) -> Lease:
         """Block until this process holds the job's lease. Raises `JobFinished` if the job is marked as finished.
 
-        The lease is held until it is released (use the result in a `with` statement), or this process or its daemon ends.
-        With `progress_timeout_s` it is also lost after that long without a `put()` or `progress()`.
+        The lease is held until it is released (use the result in a `with` statement), or this process or its daemon
+        ends. With `progress_timeout_s` it is also lost after that long without a `put()` or `progress()`.
         `lease_timeout_s` is how long this host may be unreachable before a standby takes over.
         Under `checkpoint-store run`, this returns that command's lease at once.
         """
@@ -140,7 +141,8 @@ class Store:
             return self._lease
         if self._lease is not None and self._lease.held:
             raise Refused(
-                f"this Store already holds the lease of job {self.job!r}: call acquire() once, outside the training loop"
+                f"this Store already holds the lease of job {self.job!r}: "
+                "call acquire() once, outside the training loop"
             )
         self.wait()
         self._lease = Lease.acquire(self.job, self._transport, self.wait, progress_timeout_s, lease_timeout_s)
@@ -163,7 +165,8 @@ class Store:
         Other processes that are waiting in `acquire()` then get `JobFinished`.
         """
         if self._finish_instead is not None:
-            return self._finish_instead()
+            self._finish_instead()
+            return
         self.wait()
         self._require_lease("finish").finish()
 
@@ -176,11 +179,11 @@ class Store:
         `set_retention(best=...)`.
 
         `data` is bytes, or the path of a file or folder. A retry reads the files again, so they must not change until
-        this method returns; only logs may grow. Raises `OSError` if a file changes, cannot be read or is a link that leads out of
-        the folder. `exclude` lists patterns, as in `.gitignore`, of paths to leave out.
+        this method returns; only logs may grow. Raises `OSError` if a file changes, cannot be read or is a link that
+        leads out of the folder. `exclude` lists patterns, as in `.gitignore`, of paths to leave out.
 
-        After `acquire()` every write carries the lease's token, and after `lead()` the leader's epoch. So a process that
-        was cut off cannot overwrite the rounds of its successor.
+        After `acquire()` every write carries the lease's token, and after `lead()` the leader's epoch. So a process
+        that was cut off cannot overwrite the rounds of its successor.
         """
         self._check_data(data)
         return _info(json.loads(self._prepare_put(round, data, metric, exclude)()))
@@ -194,12 +197,16 @@ class Store:
         exclude: Sequence[str] = (),
         defer: bool = False,
     ) -> None:
-        """Start a `put()` in a thread, after waiting for the previous one. A path must not change until `wait()` returns.
+        """Start a `put()` in a thread, after waiting for the previous one.
 
-        A failure is logged at once, and raised by the next call that reads or writes checkpoints, `progress()` or `wait()`.
+        A path must not change until `wait()` returns.
 
-        With `defer`, which needs the lease, a cluster without a quorum is no failure: this host's daemon keeps the newest
-        such checkpoint and replicates it when the quorum is back. `wait()` then does not wait for that, but `finish()` does.
+        A failure is logged at once, and raised by the next call that reads or writes checkpoints, `progress()` or
+        `wait()`.
+
+        With `defer`, which needs the lease, a cluster without a quorum is no failure: this host's daemon keeps the
+        newest such checkpoint and replicates it when the quorum is back. `wait()` then does not wait for that, but
+        `finish()` does.
         """
         self._check_data(data)
         copy = bytes(data) if isinstance(data, (bytearray, memoryview)) else data
@@ -232,7 +239,10 @@ class Store:
             raise error
 
     def latest(self) -> Checkpoint | None:
-        """Read the newest checkpoint into memory, or return None if the job has none. For a folder, use `download()`."""
+        """Read the newest checkpoint into memory, or return None if the job has none.
+
+        For a folder, use `download()`.
+        """
 
         def receive(response: HTTPResponse, _: Deadline) -> Checkpoint:
             round = int(response.headers["checkpoint-round"])
@@ -348,7 +358,10 @@ class Store:
                 self._transport.pause(error, deadline)
 
     def step_down(self, to: int | None = None) -> Leader:
-        """Transfer leadership to node `to`, or to a node that the store picks. Does nothing if this host is not the leader."""
+        """Transfer leadership to node `to`, or to a node that the store picks.
+
+        Does nothing if this host is not the leader.
+        """
         try:
             return self._leadership("POST", "/v1/leader/step-down", {"to": to} if to else {})
         except NotLeader:
@@ -395,8 +408,10 @@ class Store:
         require_one_host()
         if not isinstance(data, os.PathLike) or Path(data).resolve() != Path(folder).resolve():
             raise Refused(
-                f"`checkpoint-store run` restores each checkpoint as the whole of {folder}, so the next start could not use "
-                f"{os.fspath(data) if isinstance(data, os.PathLike) else 'bytes'}: save into that folder, and put Path({folder!r})"
+                f"`checkpoint-store run` restores each checkpoint as the whole of {folder}, "
+                "so the next start could not use "
+                f"{os.fspath(data) if isinstance(data, os.PathLike) else 'bytes'}: "
+                f"save into that folder, and put Path({folder!r})"
             )
 
     def _prepare_put(
@@ -515,7 +530,8 @@ def _error_of(status: int, body: bytes) -> StoreError:
         reason = answer["reason"]
     except (ValueError, TypeError, KeyError):
         return StoreError(
-            f"HTTP status {status} from something other than `checkpoint-store serve` ({body[:200]!r}): check CHECKPOINT_STORE_URL"
+            f"HTTP status {status} from something other than `checkpoint-store serve` ({body[:200]!r}): "
+            "check CHECKPOINT_STORE_URL"
         )
     if code == "not_leader":
         return NotLeader(reason, _leader(answer["leader"]) if "leader" in answer else None)

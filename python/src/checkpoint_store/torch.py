@@ -39,12 +39,13 @@ def resumable(
     background every `every` steps, with the number of completed steps as the checkpoint's round.
 
     After the last step, they are saved once more and the job is marked as finished. After SIGTERM or
-    `checkpoint-store stop`, they are saved at the end of the step, and `Stopped` is raised. Leaving the loop early saves
-    nothing more and releases the lease, so that a standby process resumes the job.
+    `checkpoint-store stop`, they are saved at the end of the step, and `Stopped` is raised. Leaving the loop early
+    saves nothing more and releases the lease, so that a standby process resumes the job.
     """
     if not isinstance(steps, Sequence):
         raise Refused(
-            f"cannot resume within a {type(steps).__name__}: pass range(epochs) or range(steps), and load data inside the loop"
+            f"cannot resume within a {type(steps).__name__}: "
+            "pass range(epochs) or range(steps), and load data inside the loop"
         )
     if every < 1:
         raise Refused(f"every={every!r}: use 1 or more steps between checkpoints")
@@ -96,7 +97,10 @@ def _run(steps: Sequence[_T], turn: Turn, every: int, objects: _Objects) -> Iter
 
 
 def _restore(turn: Turn, objects: _Objects) -> tuple[int, object]:
-    """Load the newest checkpoint. Returns its step, or 0 if there is none, and what it has recorded of `Turn.early_stop()`."""
+    """Load the newest checkpoint.
+
+    Returns its step, or 0 if there is none, and what it has recorded of `Turn.early_stop()`.
+    """
     with turn.restored() as restored:
         if restored is None:
             return 0, None

@@ -63,7 +63,8 @@ class Turn:
         # The last signal received, and the reason for which this process wants to stop.
         self._signal = 0
         self._stop = 0
-        # The last signal that the program also handles itself. Its handler may end training, which only looks like early stopping.
+        # The last signal that the program also handles itself. Its handler may end training, which only looks like
+        # early stopping.
         self._handled = 0
         self._has_saved = False
         # If the newest checkpoint is not stored: the reason, and a function that tries again.
@@ -80,7 +81,8 @@ class Turn:
         with self._cleanup:
             if self._lease is None or error is None:
                 return
-            # A signal often ends the program with another error, for example because it has killed the workers of a pool.
+            # A signal often ends the program with another error, for example because it has killed the workers of a
+            # pool.
             failed = is_failure(error) and not self._signal
             # A generator is not told why its loop was left.
             text = f"an exception or `break` ended the loop; its checkpoint is of step {self.step}"
@@ -95,7 +97,8 @@ class Turn:
             self._lease = self._acquire()
         except JobFinished:
             _log.warning(
-                "job %s is finished, so its last checkpoint is loaded and nothing is trained. To train on, run `checkpoint-store resume --job %s`",
+                "job %s is finished, so its last checkpoint is loaded and nothing is trained. "
+                "To train on, run `checkpoint-store resume --job %s`",
                 self.store.job,
                 self.store.job,
             )
@@ -129,7 +132,10 @@ class Turn:
 
     @contextmanager
     def restored(self) -> Iterator[tuple[int, Path, Path] | None]:
-        """Download what `save()` stored. Yields its round, the first process's file and this process's file, or None."""
+        """Download what `save()` stored.
+
+        Yields its round, the first process's file and this process's file, or None.
+        """
         with tempfile.TemporaryDirectory() as temporary:
             path = self.ranks.gather(Path(temporary, "checkpoint"))[0]
             round = self.ranks.first(lambda: self.download(path))
@@ -154,7 +160,10 @@ class Turn:
     # Stopping
 
     def catch_signals(self, signals: tuple[signal.Signals, ...] = SIGNALS) -> None:
-        """Turn signals that would kill the process into requests to stop. The program's own handlers are still called."""
+        """Turn signals that would kill the process into requests to stop.
+
+        The program's own handlers are still called.
+        """
         if not self.training or threading.current_thread() is not threading.main_thread():
             return
         for number in signals:
@@ -194,7 +203,7 @@ class Turn:
             self.store.progress()
 
     def stop_reason(self) -> int:
-        """Report progress, and return the reason to stop that any process has: a signal, `WHEN_SAVED`, or 0 for none."""
+        """Report progress, and return any process's reason to stop: a signal, `WHEN_SAVED`, or 0 for none."""
         self.progress()
         requested = self._lease is not None and self._lease.stop_requested
         return self.ranks.strongest(self._stop or WHEN_SAVED * requested)
@@ -219,7 +228,10 @@ class Turn:
         raise Stopped(number)
 
     def early_stop(self, limit: object) -> object:
-        """Return what a checkpoint records when the program has decided to stop before `limit`. See `has_stopped_early()`."""
+        """Return what a checkpoint records when the program has decided to stop before `limit`.
+
+        See `has_stopped_early()`.
+        """
         return None if self.ranks.strongest(self._handled) else limit
 
     def has_stopped_early(self, recorded: object, limit: object) -> bool:
@@ -231,7 +243,10 @@ class Turn:
         return recorded == limit
 
     def finish(self, early: bool = False) -> None:
-        """Mark the job as finished, once its last checkpoint is stored. `early` says that it has not reached its limit."""
+        """Mark the job as finished, once its last checkpoint is stored.
+
+        `early` says that it has not reached its limit.
+        """
         if not self.training:
             return
         if early and (number := self.ranks.strongest(self._handled)):
@@ -272,7 +287,8 @@ class Turn:
                 folder = state.StagedFolder()
                 self.ranks.first(lambda: folder.open(paths))
             except (Refused, OSError) as error:
-                return self.skip(step, error)
+                self.skip(step, error)
+                return
         self.upload(step, folder.body())
 
     def next_round(self, step: int) -> int:
@@ -312,7 +328,8 @@ class Turn:
 
     def _failed(self, step: int, error: Exception, retry: Callable[[], object] | None, is_first: bool) -> None:
         self._unsaved = error, retry
-        # Another process may have taken over. Or the program has a mistake, which is best reported before it has trained long.
+        # Another process may have taken over. Or the program has a mistake, which is best reported before it has
+        # trained long.
         if isinstance(error, (LeaseLost, OldRound)) or (is_first and isinstance(error, Refused)):
             raise error
         if self._lease is not None:
@@ -325,7 +342,10 @@ class Turn:
             self._lease._report(f"step {step} is not saved: {error}")
 
     def flush(self) -> None:
-        """Wait for the upload, and repeat it once if it has failed. Raises unless the daemon has the newest checkpoint."""
+        """Wait for the upload, and repeat it once if it has failed.
+
+        Raises unless the daemon has the newest checkpoint.
+        """
         self.store.wait()
         if self._unsaved is not None:
             error, retry = self._unsaved

@@ -1,4 +1,4 @@
-"""HTTP requests to the local daemon, over TCP or a Unix socket, with retries and timeouts that allow for slow transfers."""
+"""HTTP requests to the local daemon, over TCP or a Unix socket, with retries and timeouts that suit slow transfers."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 # mypy: disable-error-code="import-not-found"
-"""Keeps the workers of a data loader alive when a signal reaches the whole process group, so that the trainer can save."""
+"""Keeps a data loader's workers alive when a signal reaches the whole process group, so that the trainer can save."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ POLL_S = 1.0
 
 
 def shield_from(signals: Collection[signal.Signals]) -> None:
-    """Make the workers that start from now on ignore `signals`, except for the SIGTERM with which their loader ends them.
+    """Make workers that start from now on ignore `signals`, except for the SIGTERM with which their loader ends them.
 
-    This extends the function that PyTorch's and torchdata's workers call first, so other child processes are not affected.
+    This extends the function that PyTorch's and torchdata's workers call first, so other child processes are not
+    affected.
     """
     handling = vars(signal_handling)
     set_handlers = handling["_set_worker_signal_handlers"]

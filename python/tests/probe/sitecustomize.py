@@ -1,7 +1,7 @@
 """Loaded by every Python process of `compatibility.py --app`, to observe a ServerApp that it cannot change.
 
-Writes what the app's fits return to files in the working directory. If HOLD_ROUND is set, waits after storing that round
-while the file HOLD_FILE exists.
+Writes what the app's fits return to files in the working directory. If HOLD_ROUND is set, waits after storing that
+round while the file HOLD_FILE exists.
 """
 
 import itertools

@@ -1,4 +1,6 @@
-"""Measures how long a background save blocks training, against `torch.save` to a local file. The target is at most 1.2 times.
+"""Measures how long a background save blocks training, against `torch.save` to a local file.
+
+The target is at most 1.2 times.
 
 Both are measured in turns on an idle store, as when checkpoints are further apart than an upload takes.
 """
@@ -49,9 +51,8 @@ def main() -> None:
         del steps
     for name, values in times_s.items():
         print(f"{name:17} median {statistics.median(values):.3f} s, from {min(values):.3f} to {max(values):.3f} s")
-    print(
-        f"blocked / torch.save: {statistics.median(times_s['training blocked']) / statistics.median(times_s['torch.save']):.2f}"
-    )
+    ratio = statistics.median(times_s["training blocked"]) / statistics.median(times_s["torch.save"])
+    print(f"blocked / torch.save: {ratio:.2f}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Tiny training jobs with dropout, shuffling, Adam and a schedule, so that any state that is lost changes their weights.
+"""Tiny training jobs with dropout, shuffling, Adam and a schedule, so that any lost state changes their weights.
 
 Each takes a `Store`, or None to train without an adapter, and calls `on_step` with the number of each step before it.
 As a program, it is one host of test_failover.py.
@@ -281,7 +281,8 @@ def huggingface(
 def main() -> None:
     """Arguments: the job's function, its options as JSON, and a step. Prints each step, then the digest.
 
-    Before that step, the first process waits until a file `go` exists. Without CHECKPOINT_STORE_URL, no adapter is used.
+    Before that step, the first process waits until a file `go` exists. Without CHECKPOINT_STORE_URL, no adapter is
+    used.
     """
     name, options, pause_at = sys.argv[1:]
     is_first = os.environ.get("LOCAL_RANK", "0") == "0"

@@ -1,4 +1,7 @@
-"""Ways in which these libraries resume wrongly or lose a checkpoint without an error. The adapters avoid each of them."""
+"""Ways in which these libraries resume wrongly or lose a checkpoint without an error.
+
+The adapters avoid each of them.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from fractions import Fraction
 from functools import partial
 from io import StringIO
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 from unittest.mock import patch
 
 import torch
@@ -92,7 +95,7 @@ class Adapter(DaemonTest):
         return steps, self.train(store, steps.append, **options)
 
     def check_resumes(self, kills: dict[int, int], **options: Any) -> None:
-        """Check that a job killed before each step in `kills` resumes at the mapped step and matches a run without an adapter."""
+        """Check that a job killed before each step in `kills` resumes at the mapped step and matches a plain run."""
         steps, weights = self.steps_and_weights(None, **options)
         for victim, first in kills.items():
             with self.subTest(victim=victim, **options):
@@ -110,7 +113,7 @@ class Adapter(DaemonTest):
             self.assertEqual(self.steps_and_weights(self.store, **options()), ([], weights))
 
     def check_stops(self, on_step: jobs.OnStep, first: int, code: int = 143, **options: Any) -> None:
-        """Check that `on_step` stops the job without finishing it, and that it resumes at step `first` to the same weights."""
+        """Check that `on_step` stops the job unfinished, and that it resumes at step `first` to the same weights."""
         steps, weights = self.steps_and_weights(None, **options)
         self.store.forget()
         handlers = [signal.getsignal(number) for number in signal.Signals]
@@ -183,7 +186,7 @@ class Adapter(DaemonTest):
             self.assertEqual(self.steps_and_weights(cluster.store(self.job, 2), **options), ([], weights))
 
     def check_lost_round(self, kill: int, first: int, **options: Any) -> None:
-        """After the only copy of the newest round is damaged, the job resumes from the round before, and saves again."""
+        """If the only copy of the newest round is damaged, the job resumes from the round before, and saves again."""
         cluster = self.enterContext(Cluster(1))
         store = cluster.store(self.job)
         steps, weights = self.steps_and_weights(None, **options)
@@ -206,7 +209,7 @@ class Adapter(DaemonTest):
             self.assertEqual(self.steps_and_weights(self.store, **limit), ([], weights))
 
     def check_early_stop(self, last: int, higher_limit: dict[str, Any], **options: Any) -> None:
-        """The decision to stop after step `last` survives a signal in that step and a kill before the job is finished."""
+        """The decision to stop after step `last` survives a signal in that step and a kill before the job finishes."""
         steps, weights = self.steps_and_weights(None, **options)
         self.assertEqual(steps[-1], last)
         self.store.forget()
@@ -410,7 +413,7 @@ class TorchTest(Adapter):
         for _ in resumable(range(1), self.store, model=torch.nn.Linear(1, 1)):
             context = multiprocessing.get_context("fork")
             started = context.Event()
-            child = context.Process(target=lambda: (started.set(), time.sleep(20)))
+            child = context.Process(target=lambda started=started: (started.set(), time.sleep(20)))
             child.start()
             started.wait()
             child.terminate()
@@ -433,7 +436,7 @@ class TorchTest(Adapter):
         self.check_outage()
 
     def test_a_full_temporary_folder_does_not_end_training(self) -> None:
-        files = iter([lambda: open("/dev/full", "wb"), tempfile.TemporaryFile])
+        files = iter([partial(open, "/dev/full", "wb"), tempfile.TemporaryFile])
         with (
             patch("tempfile.TemporaryFile", lambda: next(files)()),
             self.assertLogs("checkpoint_store", "WARNING") as logs,
@@ -559,7 +562,7 @@ class LightningTest(Adapter):
         self.check_fenced()
 
     def test_saves_do_not_depend_on_lightnings_writer(self) -> None:
-        """Lightning's writer ignores a PermissionError, and in asynchronous mode can delete the old checkpoint too early."""
+        """Lightning's writer ignores a PermissionError, and if asynchronous can delete the old checkpoint too early."""
         denied = PermissionError(errno.EACCES, "denied")
         with patch("fsspec.core.url_to_fs", side_effect=denied), self.assertRaises(Killed):
             self.train(self.store, kill_at(9), plugins=[AsyncCheckpointIO()], enable_checkpointing=False)
@@ -695,8 +698,10 @@ class LightningTest(Adapter):
         self.check_resumes({5: 5, 11: 9, 15: 13}, make_callbacks=lambda: [BackboneFinetuning(1)])
         for options in ({}, {"use_lottery_ticket_hypothesis": False}, {"make_pruning_permanent": False}):
             pruning = partial(ModelPruning, "l1_unstructured", amount=0.2, **options)
-            self.check_resumes({5: 5, 11: 9}, make_callbacks=lambda: [pruning()])
-            self.check_resumes({7: 7}, make_callbacks=lambda: [pruning()], stateful=True, every_n_steps=1)
+            self.check_resumes({5: 5, 11: 9}, make_callbacks=lambda pruning=pruning: [pruning()])
+            self.check_resumes(
+                {7: 7}, make_callbacks=lambda pruning=pruning: [pruning()], stateful=True, every_n_steps=1
+            )
 
     def test_data_without_a_length_is_saved_within_its_epoch(self) -> None:
         self.enterContext(patch("checkpoint_store.lightning.STREAM_EVERY_N_STEPS", 3))
@@ -711,7 +716,7 @@ class LightningTest(Adapter):
 
 class HuggingFaceTest(Adapter):
     train = staticmethod(jobs.huggingface)
-    BEST = {
+    BEST: ClassVar[dict[str, Any]] = {
         "eval_strategy": "steps",
         "eval_steps": 2,
         "load_best_model_at_end": True,

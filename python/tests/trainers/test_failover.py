@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 import unittest
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -33,7 +34,7 @@ class Host:
         node: int,
         name: str,
         options: dict[str, Any],
-        launcher: list[str],
+        launcher: Sequence[str],
         run: bool,
         pause_at: int = 0,
     ) -> None:
@@ -79,7 +80,7 @@ class Host:
 
 class FailoverTest(unittest.TestCase):
     def begin(
-        self, name: str, options: dict[str, Any], launcher: list[str] = [], run: bool = False
+        self, name: str, options: dict[str, Any], launcher: Sequence[str] = (), run: bool = False
     ) -> tuple[Host, Host]:
         """Start a trainer that pauses before step 11, and a standby."""
         self.cluster = self.enterContext(Cluster(3))
@@ -98,9 +99,9 @@ class FailoverTest(unittest.TestCase):
         return victim, standby
 
     def check_kill(
-        self, name: str, saved_round: int, saved_step: int, options: dict[str, Any] = {}, **how: Any
+        self, name: str, saved_round: int, saved_step: int, options: dict[str, Any] | None = None, **how: Any
     ) -> None:
-        victim, standby = self.begin(name, options, **how)
+        victim, standby = self.begin(name, options or {}, **how)
         wait_until(lambda: saved_round in self.cluster.rounds(name), "the background save")
         self.cluster.kill(1)
         os.kill(victim.trainer(), signal.SIGKILL)
@@ -109,9 +110,9 @@ class FailoverTest(unittest.TestCase):
         print(f"{self.id()}: training resumed {time.monotonic() - killed:.1f} s after the kill", file=sys.stderr)
         self.assertEqual(standby.result(), (list(range(saved_step + 1, jobs.STEPS + 1)), self.expected))
 
-    def check_preemption(self, name: str, saved_step: int, options: dict[str, Any] = {}, **how: Any) -> None:
+    def check_preemption(self, name: str, saved_step: int, options: dict[str, Any] | None = None, **how: Any) -> None:
         """Only the first training process gets SIGTERM, so that no supervisor knows of it."""
-        victim, standby = self.begin(name, options, **how)
+        victim, standby = self.begin(name, options or {}, **how)
         os.kill(victim.trainer(), signal.SIGTERM)
         (victim.folder / "go").touch()
         self.assertEqual(standby.result(), (list(range(saved_step + 1, jobs.STEPS + 1)), self.expected))

@@ -58,7 +58,7 @@ class S3:
         self.ids = {node: public.hex() for node, (public, _) in pairs.items()}
         meta = os.path.join(request.dir, "meta")
         os.makedirs(meta, exist_ok=True)
-        for name, content in zip(("node_key.pub", "node_key"), pairs[self.node]):
+        for name, content in zip(("node_key.pub", "node_key"), pairs[self.node], strict=True):
             protocol.write_private(os.path.join(meta, name), content)
 
         address = self.addresses[self.node]
@@ -133,7 +133,9 @@ class S3:
             change("ApplyClusterLayout", version=1)
         if not any(ask_all("ListKeys")):
             change("ImportKey", accessKeyId=self.key_id, secretAccessKey=self.key, name="harness")
-        buckets = sum(ask_all("ListBuckets"), []) or [change("CreateBucket", globalAlias=BUCKET)]
+        buckets = [bucket for listed in ask_all("ListBuckets") for bucket in listed]
+        if not buckets:
+            buckets = [change("CreateBucket", globalAlias=BUCKET)]
         permissions = {"read": True, "write": True}
         change("AllowBucketKey", bucketId=buckets[0]["id"], accessKeyId=self.key_id, permissions=permissions)
 

@@ -75,7 +75,7 @@ class Valkey:
             others = [other for other in addresses.values() if other != address]
             primary = request.retry(LookupError, lambda: self.find_primary(request, address, others))
             configs = self.configs(request, address, others, primary or addresses[min(addresses)])
-            for path, lines in zip(paths, configs):
+            for path, lines in zip(paths, configs, strict=True):
                 protocol.write_private(path, "\n".join(lines) + "\n")
         # Without the umask, the rewritten files would show the password to everybody.
         server = ["sh", "-c", 'umask 077 && exec valkey-server "$@"', "sh"]

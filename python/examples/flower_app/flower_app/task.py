@@ -1,5 +1,7 @@
-"""Image classification with the network of Dautov and Husom (2024), which has 62,006 parameters. Each node generates its
-own synthetic images."""
+"""Image classification with the network of Dautov and Husom (2024), which has 62,006 parameters.
+
+Each node generates its own synthetic images.
+"""
 
 from __future__ import annotations
 

@@ -40,8 +40,8 @@ class Channel:
         # Close the socket in forked children, such as data loaders. If a child kept it open, the daemon would
         # not notice when this process dies.
         os.register_at_fork(after_in_child=lambda: os.dup2(nothing, socket))
-        self._reader = open(socket, "rb", closefd=False)
-        self._writer = open(socket, "wb", closefd=False)
+        self._reader = os.fdopen(socket, "rb", closefd=False)
+        self._writer = os.fdopen(socket, "wb", closefd=False)
         self._sending = threading.Lock()
         self._inbox: SimpleQueue[tuple[Json, Files]] = SimpleQueue()
         threading.Thread(target=self._read, name="checkpoint-store channel", daemon=True).start()

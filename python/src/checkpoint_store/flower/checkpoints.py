@@ -3,7 +3,7 @@
 A checkpoint is a folder:
 
     model.safetensors       the global model, under its own names
-    state.safetensors       the state of the strategy, and what else a replay needs of the calls since the last checkpoint
+    state.safetensors       the strategy's state, and what else a replay needs of the calls since the last checkpoint
     optimizer.safetensors   the part of that state that is needed only to continue the training
     run.json                what is known about the run as a whole
     results-N.jsonl         the journal: one line for each call that has ended, with its result but without models
@@ -44,9 +44,9 @@ Key = tuple[int, int, str, int]
 class Storage:
     """Access to a job's checkpoints. `sizes` lists the files of the newest one, and `texts` has its JSON files.
 
-    `load(paths)` returns files of the newest checkpoint. `save(round, pack, keep, forget)` durably stores the files that
-    `pack()` returns, with the files in `KEPT` except `forget`. `keep` maps files of the previous checkpoint to new paths in
-    `KEPT`. It returns how many bytes the disks can spare for that folder.
+    `load(paths)` returns files of the newest checkpoint. `save(round, pack, keep, forget)` durably stores the files
+    that `pack()` returns, with the files in `KEPT` except `forget`. `keep` maps files of the previous checkpoint to new
+    paths in `KEPT`. It returns how many bytes the disks can spare for that folder.
     """
 
     sizes: dict[str, int]

@@ -87,7 +87,10 @@ class Client:
         self._collector = Collector()
 
     def answer(self, text: str, files: Files) -> tuple[str, Files]:
-        """Return the reply to the message with header `text`. If the app raises, reply with an error and keep the old state."""
+        """Return the reply to the message with header `text`.
+
+        If the app raises, reply with an error and keep the old state.
+        """
         header = json.loads(text)
         self.traceback = None
         state = self._state.before(header)

@@ -68,7 +68,10 @@ def make_message(
     group_id: str,
     ttl_s: float,
 ) -> Message:
-    """Build a received message. `route` is (sender, receiver); `ids` is (message id, id of the message it replies to)."""
+    """Build a received message.
+
+    `route` is (sender, receiver); `ids` is (message id, id of the message it replies to).
+    """
     metadata = Metadata(
         run_id=run_id,
         message_id=ids[0],

@@ -192,7 +192,7 @@ def watching_files() -> Iterator[list[str]]:
 
 
 def on_repeated_appends(report: Callable[[str], None], has_begun: Callable[[], bool]) -> Callable[[], None]:
-    """Report each file that exists already when this process appends to it, or reads and rewrites it once the rounds `has_begun`.
+    """Report each existing file that this process appends to, or reads and rewrites once the rounds `has_begun`.
 
     Returns a function that ends the reports.
     """
@@ -319,7 +319,7 @@ def wrapper_of(grid: Any) -> str | None:
 
 @functools.cache
 def uses_messages(file: str, line: int) -> bool:
-    """Return whether the app's function that calls a `configure_*` method at `line` may look at the messages or replies.
+    """Return whether the app's function that calls a `configure_*` method at `line` may read messages or replies.
 
     It does not if it only passes the messages to `send_and_receive()`, and the replies to an `aggregate_*` method.
     """

@@ -16,27 +16,30 @@ NOT_KEPT = (
     "To keep more rounds in future, raise {option} and leave the disks half empty"
 )
 FAST = (
-    "the replay is fast, so the app's evaluation is not run again. It returns its recorded results, but writes no files "
-    "and changes no variables. Use {option} if the app depends on that"
+    "the replay is fast, so the app's evaluation is not run again. "
+    "It returns its recorded results, but writes no files and changes no variables. "
+    "Use {option} if the app depends on that"
 )
 READS_MESSAGES = (
     "{place} handles the messages or the single replies of a round, which are not stored, so whatever it counts or "
-    "collects misses these rounds. Do that in the strategy's configure_* and aggregate_* methods, and keep the result in an attribute"
+    "collects misses these rounds. "
+    "Do that in the strategy's configure_* and aggregate_* methods, and keep the result in an attribute"
 )
 SENDS_MESSAGES = (
     "the app sends messages of its own, so the clients answer them again, from their present state. "
     "Send them in the strategy's configure_* or aggregate_* methods, and keep the result in an attribute"
 )
 WRITES_FILES = (
-    "{method}() writes files, but is not run again, so what it wrote is only in the files of the earlier run, on its host. "
-    "Write them in evaluate_fn or after the training"
+    "{method}() writes files, but is not run again, so what it wrote is only in the files of the earlier run, "
+    "on its host. Write them in evaluate_fn or after the training"
 )
 APPENDS = (
     "the app adds to {path}, which exists already, so this file may have these rounds twice. "
     "Let the app empty the file when it starts, or write a file per round"
 )
 UNSTORABLE = (
-    "{method}() changes {name}, which cannot be stored, so it has its initial value again, and later rounds may give another model. "
+    "{method}() changes {name}, which cannot be stored, so it has its initial value again, "
+    "and later rounds may give another model. "
     "Keep only numbers, text, arrays and collections in it, or give it state_dict() and load_state_dict()"
 )
 OTHER_EVALUATION = (
@@ -47,10 +50,15 @@ OTHER_MODEL = (
     "the app's loop computes another model from the aggregate than it did before, so the training may continue from a "
     "different model. Compute it in the strategy's aggregate_* method, or checkpoint the loop with restore() and save()"
 )
-OTHER_CALLS = "the app calls {method}(), which it did not do before, and gets no result. Checkpoint its loop with restore() and save()"
+OTHER_CALLS = (
+    "the app calls {method}(), which it did not do before, and gets no result. "
+    "Checkpoint its loop with restore() and save()"
+)
 RESEEDED = (
-    "the app has drawn from a seeded random generator in code that is not run again. The generator is now seeded by the "
-    "system, so that no noise is used twice, and later draws differ from those of an uninterrupted run. Seed it from the round number if that matters"
+    "the app has drawn from a seeded random generator in code that is not run again. "
+    "The generator is now seeded by the system, so that no noise is used twice, "
+    "and later draws differ from those of an uninterrupted run. "
+    "Seed it from the round number if that matters"
 )
 
 _MAX_EXAMPLES = 3

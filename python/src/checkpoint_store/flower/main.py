@@ -128,7 +128,8 @@ def _load(app_dir: Path, project: dict[str, Any], role: str) -> Any:
     reference = project["tool"]["flwr"]["app"]["components"].get(f"{role}app", "")
     module, _, attribute = reference.partition(":")
     wrong = Refused(
-        f"{app_dir}/pyproject.toml: {role}app = {reference!r} is not a {kind.__name__}; use the form 'package.module:app'"
+        f"{app_dir}/pyproject.toml: {role}app = {reference!r} is not a {kind.__name__}; "
+        "use the form 'package.module:app'"
     )
     if not (module and attribute):
         raise wrong
@@ -139,8 +140,10 @@ def _load(app_dir: Path, project: dict[str, Any], role: str) -> Any:
     except ImportError as error:
         if (error.name or "").partition(".")[0] == "flwr":
             raise Refused(
-                f"the app needs another version of flwr than {flwr.__version__}, which has moved or removed a name that it imports "
-                f"({str(error).partition(' (')[0]}); install the version that its pyproject.toml names, or update the app"
+                f"the app needs another version of flwr than {flwr.__version__}, "
+                "which has moved or removed a name that it imports "
+                f"({str(error).partition(' (')[0]}); "
+                "install the version that its pyproject.toml names, or update the app"
             ) from None
         if not isinstance(error, ModuleNotFoundError) or not error.name:
             raise

@@ -18,7 +18,7 @@ _MAX_VALUES = 301
 
 
 def report(server_round: int, method: str, result: Any) -> Json:
-    """Return the message to the daemon with the numbers in `result`, which `method` has returned, or None if there are none."""
+    """Return the message to the daemon with the numbers in the `result` of `method`, or None if there are none."""
     if method not in _SOURCES:
         return None
     loss = None

@@ -35,7 +35,8 @@ _MAX_REPLY_HEADER_BYTES = 16 << 20
 _METADATA_KEY = "checkpoint_store"
 _NPY_HEADER = re.compile(
     rb"\x93NUMPY\x01\x00(?P<length>..)"
-    rb"\{'descr': '(?P<dtype>[<>|][biuf]\d)', 'fortran_order': (?P<fortran>True|False), 'shape': \((?P<shape>[\d, ]*)\), \} *\n",
+    rb"\{'descr': '(?P<dtype>[<>|][biuf]\d)', 'fortran_order': (?P<fortran>True|False), "
+    rb"'shape': \((?P<shape>[\d, ]*)\), \} *\n",
     re.DOTALL,
 )
 _RECORDS: dict[str, Any] = {kind.__name__: kind for kind in (ArrayRecord, ConfigRecord, MetricRecord, RecordDict)}
@@ -135,7 +136,7 @@ class Packer:
     def take_file(self, about: Json = None) -> Stream:
         """Return the tensors added since the last call as a safetensors file, with `about` as metadata.
 
-        The file refers to the tensors instead of copying them. Values that are packed later may still refer to them too.
+        The file refers to the tensors instead of copying them. Values packed later may still refer to them too.
         """
         tensors = self._tensors
         self._tensors = {}
@@ -171,7 +172,10 @@ class Packer:
         raise TypeError(f"a {type(value).__qualname__}")
 
     def pack_bytes(self, data: bytes | _Data, name: str) -> Json:
-        """Add `data` as a tensor. An .npy file is stored as the array that it encodes, so that other programs can read it."""
+        """Add `data` as a tensor.
+
+        An .npy file is stored as the array that it encodes, so that other programs can read it.
+        """
         if isinstance(data, _Data):
             return [data.kind, self.refer(data, data.tensor, name)[0], data.order]
         array = _view_npy(data)
@@ -251,13 +255,16 @@ def join(prefix: str, key: object) -> str:
 
 
 def about_of(file: File) -> Json:
-    """Return the `about` metadata of a file from `Packer.take_file()`. Raises `ValueError` or `KeyError` for other files."""
+    """Return the `about` metadata of a file from `Packer.take_file()`.
+
+    Raises `ValueError` or `KeyError` for other files.
+    """
     return json.loads(index(file)[1][_METADATA_KEY])
 
 
 def _view_npy(data: bytes) -> NDArray[Any] | None:
-    # NumPy's own parser uses `ast`. In some releases of Python 3.11 that fails if two threads use it while garbage, such as
-    # a spooled file, is finalized (CPython issue 106905). Flower's legacy API packs messages on many threads.
+    # NumPy's own parser uses `ast`. In some releases of Python 3.11 that fails if two threads use it while garbage,
+    # such as a spooled file, is finalized (CPython issue 106905). Flower's legacy API packs messages on many threads.
     if (header := _NPY_HEADER.match(data)) is None:
         return None
     try:

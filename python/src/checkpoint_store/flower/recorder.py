@@ -3,8 +3,8 @@
 A checkpoint is written when a round has been aggregated, before any client sees the result.
 
 After a failover, the app starts again from its first line, and the stored rounds are *replayed*. The `configure_*` and
-`aggregate_*` methods are *skipped*: the former return no messages, the latter return what they did before, and the state
-that they changed is restored. The app's own loop and its evaluation run again, with each round's own model.
+`aggregate_*` methods are *skipped*: the former return no messages, the latter return what they did before, and the
+state that they changed is restored. The app's own loop and its evaluation run again, with each round's own model.
 
 A *fit* is one call of a strategy's `start()`, or one run of Flower's legacy API.
 """
@@ -42,8 +42,17 @@ from .state import OPTIMIZER_ATTRIBUTES, Generators, StatePacker, Tracker, pack_
 _T = TypeVar("_T")
 
 METHODS = frozenset(
-    "start initialize_parameters evaluate configure_train configure_fit configure_evaluate "
-    "aggregate_train aggregate_fit aggregate_evaluate".split()
+    [
+        "start",
+        "initialize_parameters",
+        "evaluate",
+        "configure_train",
+        "configure_fit",
+        "configure_evaluate",
+        "aggregate_train",
+        "aggregate_fit",
+        "aggregate_evaluate",
+    ]
 )
 # The entries of `Context.state` in which Flower's legacy workflows keep the model and the round number. They
 # are not saved with the rest of that state, because the replay rebuilds them.
@@ -59,7 +68,10 @@ class OtherJob(Refused):
 
 
 class RoundFailed(StoreError):
-    """No client returned a result, so the round is not stored. `is_app_fault` is false if the clients were only unreachable."""
+    """No client returned a result, so the round is not stored.
+
+    `is_app_fault` is false if the clients were only unreachable.
+    """
 
     def __init__(self, reason: str, is_app_fault: bool, clients: int) -> None:
         super().__init__(reason)
@@ -116,7 +128,8 @@ class Recorder:
         self._stop_watching_appends: Callable[[], None] = lambda: None
         if run:
             self.notes = run["notes"]
-            # This outlasts the replay, because the calls between the newest checkpoint and the next may have run before too.
+            # This outlasts the replay, because the calls between the newest checkpoint and the next may have run before
+            # too.
             self._stop_watching_appends = effects.on_repeated_appends(self._report_append, lambda: bool(self._fits))
             self._replay = Replay(
                 run,
@@ -166,7 +179,10 @@ class Recorder:
                 self._foresee(fidelity.READS_MESSAGES.format(place=effects.place_of(caller.f_code)))
 
     def on_node_ids(self, node_ids: list[int]) -> list[int]:
-        """Return what `Grid.get_node_ids()` should return if `node_ids` are available. A replayed round has its former nodes."""
+        """Return what `Grid.get_node_ids()` should return if `node_ids` are available.
+
+        A replayed round has its former nodes.
+        """
         fit = self._current
         if fit is None or fit.has_ended or self._is_manual or self._in_skipped_call:
             return node_ids
@@ -240,7 +256,8 @@ class Recorder:
             packed = packer.pack(value, "")
         except TypeError as error:
             raise Refused(
-                f"save({server_round}, ...): the value contains {error}; implement state_dict() and load_state_dict() on it"
+                f"save({server_round}, ...): the value contains {error}; "
+                "implement state_dict() and load_state_dict() on it"
             ) from None
         # Such a loop is not replayed, so it needs no earlier rounds.
         self._checkpoints.budget_bytes = 0
@@ -566,7 +583,10 @@ class Recorder:
 
     @contextmanager
     def _watching(self, fit: Fit, key: Key, method: str) -> Iterator[list[str]]:
-        """Store what the call `key` changes, for a replay that skips it. Yields a list that afterwards has the files that it wrote."""
+        """Store what the call `key` changes, for a replay that skips it.
+
+        Yields a list that afterwards has the files that it wrote.
+        """
         name = key[2]
         trackers = (self._track(fit), self._shared)
         is_skipped = name != "evaluate"
@@ -638,7 +658,8 @@ class Recorder:
             "foreseen": self._fidelity.foreseen,
             "generators": self._generators.describe() if self._generators else [],
         }
-        # A fit that may train again cannot resume without its last round. An app often uses the result of a finished one.
+        # A fit that may train again cannot resume without its last round. An app often uses the result of a finished
+        # one.
         needed = {fit.checkpoint for fit in self._fits if not fit.has_ended and fit.strategy() is not None}
         dropped = self._checkpoints.write(
             server_round, lambda: {"notes": self.notes, **run}, files, needed, {fit.checkpoint for fit in self._fits}
@@ -683,8 +704,8 @@ def restore(value: _T) -> tuple[int, _T]:
     Returns the last round that `save()` stored and the value that it saved. If there is no checkpoint, returns `(0,
     value)`.
 
-    Objects with `state_dict()` in `value` are restored in place. From this call on, strategies are no longer checkpointed
-    automatically. Under `flwr run` it always returns `(0, value)`.
+    Objects with `state_dict()` in `value` are restored in place. From this call on, strategies are no longer
+    checkpointed automatically. Under `flwr run` it always returns `(0, value)`.
 
         done, arrays = restore(arrays)
         for server_round in range(done + 1, rounds + 1):

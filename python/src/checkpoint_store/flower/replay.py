@@ -9,7 +9,6 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from json import loads
 from typing import Any
 
 import flwr
@@ -40,7 +39,8 @@ class Options:
 class Replay:
     """The replay of the rounds up to the newest of `checkpoints`, whose run.json is `run`.
 
-    `shared` tracks the state outside the strategies. `execute` runs a call of the app, and `on_result` gets each call's result.
+    `shared` tracks the state outside the strategies. `execute` runs a call of the app, and `on_result` gets each call's
+    result.
     """
 
     def __init__(
@@ -157,7 +157,10 @@ class Replay:
         return self.skip(fit, call.name).get("result")
 
     def evaluate(self, fit: Fit, call: Call) -> Any:
-        """Run the app's evaluation again if possible. Its recorded outcome counts, so that the app takes the same course."""
+        """Run the app's evaluation again if possible.
+
+        Its recorded outcome counts, so that the app takes the same course.
+        """
         if self._options.is_fast or not fit.is_exact:
             return self.skip(fit, "evaluate").get("result")
         entry = self.entries.get(fit.take_key("evaluate"))
@@ -205,7 +208,7 @@ def _differences(old: Any, new: Any, name: str) -> Iterator[str]:
             yield from _differences(*pair, name)
     else:
         try:
-            is_same = math.isclose(old, new, rel_tol=_TOLERANCE) or math.isnan(old) and math.isnan(new)
+            is_same = math.isclose(old, new, rel_tol=_TOLERANCE) or (math.isnan(old) and math.isnan(new))
         except (TypeError, ValueError, RuntimeError):
             is_same = repr(old) == repr(new)
         if not is_same:

@@ -75,13 +75,19 @@ def rebuild_replies(described: list[Any], is_legacy: bool) -> list[Any]:
 
 
 def stand_ins(described: list[Any] | None, model: Parameters, trains: bool) -> list[Any]:
-    """Return what a legacy `configure_*` method returns in a replayed round. `described` comes from `describe_replies()`."""
+    """Return what a legacy `configure_*` method returns in a replayed round.
+
+    `described` comes from `describe_replies()`.
+    """
     instruction = (FitIns if trains else EvaluateIns)(model, {})
     return [(StandIn(*arguments), instruction) for arguments in described or [()]]
 
 
 def replay_workflow(workflow: Any, server_round: int, trains: bool) -> None:
-    """Do the bookkeeping of a legacy workflow for a replayed round. Stand-ins would not do, because SecAgg+ needs real clients."""
+    """Do the bookkeeping of a legacy workflow for a replayed round.
+
+    Stand-ins would not do, because SecAgg+ needs real clients.
+    """
     if trains:
         model, metrics = workflow.strategy.aggregate_fit(server_round, [], [])
         if model:

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from flwr.app import Context, Error, Message, RecordDict
 from flwr.serverapp import Grid
@@ -37,9 +37,11 @@ _LINEAGE = 8
 
 _GUARANTEES = """\
 After a failover, the ServerApp starts from its first line, and replays the stored rounds without the clients.
-A warning says where a replay differs from the original run. A loop without a strategy stores nothing, unless it calls save()."""
+A warning says where a replay differs from the original run. \
+A loop without a strategy stores nothing, unless it calls save()."""
 _OWN_LOOP = (
-    "This app sends training messages without a strategy, so nothing is stored, and a failover starts it again from round 1. "
+    "This app sends training messages without a strategy, so nothing is stored, "
+    "and a failover starts it again from round 1. "
     "Add restore() and save() of checkpoint_store.flower to its loop."
 )
 
@@ -372,5 +374,5 @@ def _intercept_strategies() -> None:
             recorder.active.workflow = workflow
 
     for base in STRATEGIES:
-        setattr(base, "__getattribute__", lookup)
+        cast(Any, base).__getattribute__ = lookup
     compat.on_new_workflow(remember)

@@ -104,7 +104,7 @@ def read_parts(file: bytes | Spooled, offset: int, size: int) -> Iterator[Part]:
 
 
 def keep(file: File, folder: Path | None) -> bytes | Spooled:
-    """Return a copy of `file` that refers to nothing else: on the disk of `folder` if it is large, and otherwise in memory.
+    """Return an independent copy of `file`: on the disk of `folder` if it is large, and otherwise in memory.
 
     Reads a `Stream` exactly once. If the disk has no room, logs a warning and uses memory.
     """

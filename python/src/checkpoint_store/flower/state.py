@@ -40,7 +40,8 @@ STRATEGIES = (Strategy, LegacyStrategy)
 _COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (tuple, set, frozenset)}
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
 _DELETED = {"deleted": None}
-# The attributes in which Flower's own strategies keep the state of their optimizer, which is as large as the model or larger.
+# The attributes in which Flower's own strategies keep the state of their optimizer, which is as large as the model or
+# larger.
 OPTIMIZER_ATTRIBUTES = ("m_t", "v_t", "momentum_vector")
 # A fingerprint covers this many of a value's parts, and this many elements of each array.
 _FINGERPRINT_PARTS = 2000
@@ -163,10 +164,10 @@ class StateUnpacker(Unpacker):
                     is_original
                     and type(current) is np.ndarray
                     and (current.shape, current.dtype) == (array.shape, array.dtype)
+                    and current.flags.writeable
                 ):
-                    if current.flags.writeable:
-                        current[...] = array
-                        return self.arrays.setdefault(reference[0], current)
+                    current[...] = array
+                    return self.arrays.setdefault(reference[0], current)
                 return self.arrays.setdefault(reference[0], array)
             case "defaultdict", [name, items]:
                 factory = _class_named(name) if name else getattr(current, "default_factory", None)
@@ -282,7 +283,10 @@ class Tracker:
     def pack_changes(
         self, before: dict[tuple[str, str], Any], packer: StatePacker, with_arrays: bool
     ) -> tuple[Json, list[str]]:
-        """Pack the values whose `fingerprints()` have changed. Also returns the names of those that cannot be packed."""
+        """Pack the values whose `fingerprints()` have changed.
+
+        Also returns the names of those that cannot be packed.
+        """
         state: dict[str, dict[str, Json]] = {}
         lost = []
         for (namespace, key), now in self.fingerprints().items():
@@ -381,7 +385,8 @@ class Tracker:
                 continue
             if isinstance(value, _GENERATORS):
                 self._warn(
-                    f"{namespace}.{key} is a random generator: it is never stored, and may be seeded anew after a failover"
+                    f"{namespace}.{key} is a random generator: "
+                    "it is never stored, and may be seeded anew after a failover"
                 )
                 continue
             packer = StatePacker()
@@ -391,7 +396,8 @@ class Tracker:
                 what = error if isinstance(error, TypeError) else "a cycle"
                 if warns:
                     self._warn(
-                        f"Changes inside {namespace}.{key}, if any, will not survive a failover: it contains {what}. Add state_dict() and load_state_dict() to it"
+                        f"Changes inside {namespace}.{key}, if any, will not survive a failover: it contains {what}. "
+                        "Add state_dict() and load_state_dict() to it"
                     )
             else:
                 yield key, value, packed, list(packer.sources.values())
@@ -401,7 +407,8 @@ class Generators:
     """The random generators that exist when training starts: those of Python and NumPy, and PyTorch's global one.
 
     Their states are never stored. After a failover, an app with a fixed seed would draw the same differential-privacy
-    noise as in its first rounds. So each generator is seeded anew, unless the replay has brought it to its former state.
+    noise as in its first rounds. So each generator is seeded anew, unless the replay has brought it to its former
+    state.
     """
 
     def __init__(self) -> None:
@@ -412,7 +419,10 @@ class Generators:
         return [[initial, _digest(generator)] for generator, initial in self._initial]
 
     def reseed(self, described: Json) -> bool:
-        """Reseed the generators that are not as `described` by another process. Returns whether the app had seeded any of them."""
+        """Reseed the generators that are not as `described` by another process.
+
+        Returns whether the app had seeded any of them.
+        """
         exact = set()
         was_seeded = False
         for generator, initial in self._initial:

@@ -72,7 +72,7 @@ def best_model(grid: Grid, context: Context) -> Outcome:
 
 
 def best_model_files(grid: Grid, context: Context) -> Outcome:
-    """Like Flower's example advanced-pytorch: a custom `start()` that compares with an attribute, and saves each new best model."""
+    """Like Flower's advanced-pytorch: a custom `start()` compares with an attribute, and saves each new best model."""
 
     class SavesBest(FedAvg):
         def start(self, grid: Grid, arrays: Any, evaluate_fn: Any) -> Any:  # type: ignore[override]

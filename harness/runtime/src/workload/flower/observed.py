@@ -1,4 +1,7 @@
-"""The built-in ServerApp for stock Flower. It also puts each average into this host's in-memory store, to time the rounds."""
+"""The built-in ServerApp for stock Flower.
+
+It also puts each average into this host's in-memory store, to time the rounds.
+"""
 
 from __future__ import annotations
 
