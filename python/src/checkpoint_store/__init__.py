@@ -18,7 +18,8 @@ from .errors import (
     Unavailable,
 )
 from .lease import Lease
-from .store import Checkpoint, CheckpointInfo, Leader, Store
+from .records import Checkpoint, CheckpointInfo, Leader
+from .store import Store
 
 __all__ = [
     "Checkpoint",

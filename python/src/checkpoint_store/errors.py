@@ -5,10 +5,7 @@ They do not derive from `OSError`, because training frameworks often ignore that
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from .store import Leader
+from .records import Leader
 
 
 class StoreError(Exception):

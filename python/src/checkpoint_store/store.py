@@ -13,7 +13,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 from http.client import HTTPResponse
 from pathlib import Path
@@ -36,6 +35,7 @@ from .errors import (
     Unavailable,
 )
 from .lease import Lease
+from .records import Checkpoint, CheckpointInfo, Leader
 from .transport import DEFAULT_URL, RETRY_PAUSE_S, SILENCE_S, Deadline, Transport, local_errors
 
 Data = bytes | bytearray | memoryview | os.PathLike[str]
@@ -43,40 +43,6 @@ Data = bytes | bytearray | memoryview | os.PathLike[str]
 MAX_ROUND = 1 << 53
 
 _log = logging.getLogger("checkpoint_store")
-
-
-@dataclass(frozen=True)
-class Leader:
-    """The cluster's leader. `epoch` and `node` are None while there is none; `here` is true if it is this host."""
-
-    epoch: str | None
-    node: int | None
-    here: bool
-
-
-@dataclass(frozen=True)
-class Checkpoint:
-    """A job's newest checkpoint: its round, the epoch that wrote it, and its bytes."""
-
-    round: int
-    epoch: str
-    data: bytes = field(repr=False)
-
-
-@dataclass(frozen=True)
-class CheckpointInfo:
-    """Describes a stored checkpoint.
-
-    `download()` does not fill in `metric` and `pinned`, so `==` ignores these two fields.
-    """
-
-    round: int
-    epoch: str
-    digest: str
-    bytes: int
-    folder: bool
-    metric: float | None = field(default=None, compare=False)
-    pinned: bool = field(default=False, compare=False)
 
 
 class Store:
