@@ -122,6 +122,7 @@ impl fmt::Display for AdmissionState {
             [node] => format!("node {node}"),
             _ => format!("nodes {}", nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")),
         };
+
         match self {
             Self::Connecting { unreachable } => write!(f, "waiting for {}", list(unreachable)),
             Self::Empty { unreachable } => write!(f, "the store is empty; waiting for {}", list(unreachable)),

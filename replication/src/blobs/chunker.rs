@@ -36,25 +36,32 @@ impl Chunker {
         if data.is_empty() || !(at_end || sees_enough) {
             return None;
         }
+
         let offset = self.offset;
         let up_to = |end: u64, most: usize| (end - offset).min(most.min(data.len()) as u64) as usize;
         let bytes = match self.layout.tensor_after(offset) {
             Some(tensor) if tensor.start <= offset => {
                 if tensor.start == offset {
-                    (self.tensor, self.count) = (tensor.name.clone(), 0);
+                    self.tensor = tensor.name.clone();
+                    self.count = 0;
                 }
                 up_to(tensor.end, CHUNK_BYTES)
             }
             next => {
                 let limit = up_to(next.map_or(u64::MAX, |tensor| tensor.start), MAX_CHUNK_BYTES);
-                FastCDC::new(data, CHUNK_BYTES / 2, CHUNK_BYTES, MAX_CHUNK_BYTES).cut(0, limit).1
+                let (_, end) =
+                    FastCDC::new(data, CHUNK_BYTES / 2, CHUNK_BYTES, MAX_CHUNK_BYTES).cut(0, limit);
+                end
             }
         };
+
         let mut anchor = Anchor::default();
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.tensor).update(&self.count.to_le_bytes());
         hasher.finalize_xof().fill(&mut anchor);
-        (self.offset, self.count) = (offset + bytes as u64, self.count + 1);
+
+        self.offset = offset + bytes as u64;
+        self.count += 1;
         Some((bytes, anchor))
     }
 }

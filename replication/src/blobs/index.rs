@@ -140,13 +140,13 @@ struct Staged {
 #[derive(Debug, Default)]
 pub(super) struct Index {
     on_disk: bool,
-    /// Whether the backend has referred to the blobs of all its stored records.
+    /// Whether the backend has retained the blobs of all its stored records.
     is_loaded: bool,
     blobs: BTreeMap<Digest, Entry>,
     chunks: BTreeMap<Digest, StoredChunk>,
     /// The digests that retained checkpoints refer to, each with the id of the last such checkpoint. Includes
     /// blobs that are not stored on this node.
-    referred: BTreeMap<Digest, CheckpointId>,
+    retained: BTreeMap<Digest, CheckpointId>,
     /// The newest checkpoint of each slot.
     newest: BTreeMap<Slot, (CheckpointId, Digest)>,
     /// The staged blobs, oldest first.
@@ -203,6 +203,7 @@ impl Index {
                 index.rows.remove(CHUNKS, chunk_key(offset));
                 continue;
             }
+
             index.garbage.push(end..offset);
             end = extent(offset, chunk.bytes.into()).end;
             index.chunks.insert(
@@ -211,8 +212,10 @@ impl Index {
             );
             found.push(chunk);
         }
+
         index.garbage.push(end..index.space.end());
         index.garbage.retain(|range| !range.is_empty());
+
         for (digest, manifest, content) in blobs {
             let chunks = manifest.iter().flat_map(|manifest| manifest.chunks());
             let damaged: Vec<_> = chunks.filter(|chunk| index.offset_of(chunk).is_none()).collect();
@@ -221,6 +224,7 @@ impl Index {
             index.stage(digest, Purpose::Recovered, now);
             index.unpin(digest, now);
         }
+
         let (unused, used): (Vec<Chunk>, Vec<Chunk>) =
             found.into_iter().partition(|chunk| index.chunks[&chunk.digest].references == 1);
         index.release_chunks(&used);
@@ -253,8 +257,9 @@ impl Index {
         manifest: Option<Arc<Manifest>>,
         content: Content,
     ) -> &mut Entry {
-        if let (Some(manifest), Content::Chunks { .. }, false) =
-            (&manifest, &content, self.blobs.contains_key(&digest))
+        if let Some(manifest) = &manifest
+            && matches!(content, Content::Chunks { .. })
+            && !self.blobs.contains_key(&digest)
         {
             self.retain_chunks(manifest.chunks());
         }
@@ -335,18 +340,18 @@ impl Index {
     /// Called when all bytes of the blob `digest` have arrived.
     pub(super) fn completed(&mut self, digest: Digest, now: Instant) {
         let awaited = self.awaited.remove(&digest).unwrap_or_default();
-        if !awaited.is_empty() || self.referred.contains_key(&digest) {
+        if !awaited.is_empty() || self.retained.contains_key(&digest) {
             self.save(digest);
         }
         awaited.into_iter().for_each(|record| self.replace_complete(record, now));
     }
 
-    /// Like [`refer`](Self::refer), for a checkpoint whose bytes may not have arrived yet. Until they have,
+    /// Like [`Self::retain_for_checkpoint`], but the bytes may not have arrived yet. Until they have,
     /// the slot's newest complete checkpoint is kept.
     pub(super) fn apply(&mut self, record: &Record, now: Instant) {
         let slot = record.id.slot;
-        let earlier = self.referred.get(&record.digest).copied().filter(|earlier| earlier.slot == slot);
-        self.refer(record.id, record.digest, now);
+        let earlier = self.retained.get(&record.digest).copied().filter(|earlier| earlier.slot == slot);
+        self.retain_for_checkpoint(record.id, record.digest, now);
         if self.holds(record.digest) {
             self.replace_complete(record.clone(), now);
         } else {
@@ -442,7 +447,7 @@ impl Index {
     pub(super) fn stage(&mut self, digest: Digest, purpose: Purpose, now: Instant) {
         let is_settled = match purpose {
             Purpose::Write(id) => self.is_decided(id),
-            Purpose::Provided | Purpose::Recovered => self.referred.contains_key(&digest),
+            Purpose::Provided | Purpose::Recovered => self.retained.contains_key(&digest),
         };
         if is_settled {
             return;
@@ -495,7 +500,7 @@ impl Index {
     }
 
     pub(super) fn keeps_checkpoints_on_disk(&self) -> bool {
-        self.on_disk && !self.referred.is_empty()
+        self.on_disk && !self.retained.is_empty()
     }
 
     /// Records that the backend has loaded its records, so that the other blobs on disk may expire.
@@ -509,11 +514,13 @@ impl Index {
         self.unstage_where(now, |staged| {
             staged.until <= now && (is_loaded || staged.purpose != Purpose::Recovered)
         });
+
         if let Some((chunks, _)) = self.leftovers.take_if(|(_, until)| *until <= now) {
             self.release_chunks(&chunks);
         }
         let abandoned = self.ahead.remove_where(|until| until <= now);
         self.release_chunks(&abandoned);
+
         while self.staged.iter().map(|staged| staged.bytes).sum::<u64>() > MAX_STAGED_BYTES.get() {
             let has_successor = |at: &usize| {
                 self.staged.iter().enumerate().any(|(later, other)| {
@@ -526,6 +533,7 @@ impl Index {
                     }
                 })
             };
+
             let Some(oldest) =
                 (0..self.staged.len()).find(has_successor).and_then(|at| self.staged.remove(at))
             else {
@@ -553,24 +561,33 @@ impl Index {
     /// Returns whether the blob `digest` is no longer needed for `write`: the slot has an acknowledged
     /// checkpoint that is at least as new as `write`, and no retained checkpoint refers to the blob.
     pub(super) fn is_obsolete(&self, write: CheckpointId, digest: Digest) -> bool {
-        self.is_decided(write) && !self.referred.contains_key(&digest)
+        self.is_decided(write) && !self.retained.contains_key(&digest)
     }
 
-    pub(super) fn refer(&mut self, id: CheckpointId, digest: Digest, now: Instant) {
-        self.referred.insert(digest, id);
+    /// Keeps the blob `digest`, which need not have arrived yet, because the checkpoint `id` refers to it.
+    ///
+    /// Invariant: a blob in `retained` is never collected. That is a set and not a count, so one call of
+    /// [`release_from_checkpoints`](Self::release_from_checkpoints) undoes all calls for a digest.
+    pub(super) fn retain_for_checkpoint(&mut self, id: CheckpointId, digest: Digest, now: Instant) {
+        self.retained.insert(digest, id);
         self.uploaded.take_if(|uploaded| *uploaded == digest);
         if !self.is_decided(id) {
             self.newest.insert(id.slot, (id, digest));
         }
         self.save(digest);
+
+        // This must come last: unstaging may drop the last pin, which collects a blob that is not retained.
         self.unstage_where(now, |staged| match staged.purpose {
             Purpose::Write(write) => write.slot == id.slot && write <= id,
             Purpose::Provided | Purpose::Recovered => staged.digest == digest,
         });
     }
 
-    pub(super) fn release(&mut self, digest: Digest, now: Instant) {
-        self.referred.remove(&digest);
+    /// Ends the retention of the blob `digest`, and collects it unless it is pinned.
+    ///
+    /// Checkpoints with the same bytes share a blob, so the caller must have dropped all of them, in every slot.
+    pub(super) fn release_from_checkpoints(&mut self, digest: Digest, now: Instant) {
+        self.retained.remove(&digest);
         // A blob that is still arriving stays awaited. On a slow link, retention may drop every checkpoint
         // before its transfer ends.
         if !self.blobs.contains_key(&digest) {
@@ -586,7 +603,7 @@ impl Index {
     /// Returns the newest complete blob of `slot` other than `digest`. To save traffic, the chunks of
     /// `digest` can be sent as differences from that blob.
     pub(super) fn base(&self, slot: Slot, digest: Digest) -> Option<Digest> {
-        let others = self.referred.iter().filter(|(other, id)| id.slot == slot && **other != digest);
+        let others = self.retained.iter().filter(|(other, id)| id.slot == slot && **other != digest);
         let newest = others.filter(|(other, _)| self.is_chunked(**other)).max_by_key(|(_, id)| **id);
         let fallback = self.newest_complete(slot).map(|record| record.digest);
         newest
@@ -594,12 +611,13 @@ impl Index {
             .or(fallback.filter(|other| *other != digest && self.is_chunked(*other)))
     }
 
-    /// Removes the blob if it is neither pinned nor referred to.
+    /// Removes the blob if it is neither pinned nor retained for a checkpoint.
     fn collect(&mut self, digest: Digest, now: Instant) {
         let MapEntry::Occupied(entry) = self.blobs.entry(digest) else { return };
-        if entry.get().pins > 0 || self.referred.contains_key(&digest) {
+        if entry.get().pins > 0 || self.retained.contains_key(&digest) {
             return;
         }
+
         self.awaited.remove(&digest);
         match entry.remove() {
             Entry { manifest: Some(manifest), content: Content::Chunks { .. }, saved: true, .. } => {
@@ -684,7 +702,8 @@ impl Index {
             let Some((stored, left)) = stored.zip(bytes.checked_sub(chunk.bytes.into())) else {
                 return false;
             };
-            (stored.checked, bytes) = (self.checks, left);
+            stored.checked = self.checks;
+            bytes = left;
             true
         });
         due
@@ -723,7 +742,8 @@ impl Index {
     pub(super) fn written(&mut self, chunk: Chunk, offset: u64) {
         match self.chunks.get_mut(&chunk.digest) {
             Some(stored) if stored.offset.is_none() => {
-                (stored.offset, stored.bytes) = (Some(offset), chunk.bytes);
+                stored.offset = Some(offset);
+                stored.bytes = chunk.bytes;
                 stored.checked = self.checks;
                 self.unsynced.push((chunk, offset));
                 self.forget_damage(chunk.digest);
@@ -828,11 +848,11 @@ mod tests {
     fn bytes_that_arrive_after_their_write_was_decided_are_kept_only_if_it_is_retained() {
         let (mut index, now) = (Index::default(), Instant::now());
         let retained = stage(&mut index, 1, id("a", 2), now);
-        index.refer(id("a", 2), retained, now);
+        index.retain_for_checkpoint(id("a", 2), retained, now);
         let late = stage(&mut index, 2, id("a", 1), now);
         stage(&mut index, 1, id("a", 2), now);
         assert!(index.holds(retained) && !index.holds(late));
-        index.release(retained, now);
+        index.release_from_checkpoints(retained, now);
         assert!(!index.holds(retained));
     }
 
@@ -840,9 +860,9 @@ mod tests {
     fn a_write_keeps_bytes_that_an_older_checkpoint_releases() {
         let (mut index, now) = (Index::default(), Instant::now());
         let digest = stage(&mut index, 1, id("a", 1), now);
-        index.refer(id("a", 1), digest, now);
+        index.retain_for_checkpoint(id("a", 1), digest, now);
         stage(&mut index, 1, id("b", 1), now);
-        index.release(digest, now);
+        index.release_from_checkpoints(digest, now);
         assert!(index.holds(digest));
     }
 }

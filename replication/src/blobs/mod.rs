@@ -167,12 +167,14 @@ impl Blobs {
                 );
             }
         }
+
         let mut chunks = Vec::new();
         for (key, row) in storage.load(CHUNKS)? {
             let (digest, bytes) = storage.decode(&row)?;
             let offset = key[..].try_into().map_err(|_| storage.damaged("a chunk has no offset".into()))?;
             chunks.push((Chunk { digest, bytes, anchor: [0; 4] }, u64::from_be_bytes(offset)));
         }
+
         let mut index = Index::recovered(storage.chunks().len(), chunks, blobs, Instant::now());
         let promises = storage.load(PROMISES)?.into_iter().map(|(key, _)| storage.decode(&key));
         let fallbacks = storage.load(FALLBACKS)?.into_iter().map(|(_, record)| storage.decode(&record));
@@ -373,7 +375,9 @@ impl Blobs {
     fn assembly(&self, manifest: &Manifest) -> Content {
         let mut known = BTreeMap::new();
         for (_, entry) in self.index().complete() {
-            if let (Some(other), Content::Bytes(bytes)) = (&entry.manifest, &entry.content) {
+            if let Some(other) = &entry.manifest
+                && let Content::Bytes(bytes) = &entry.content
+            {
                 let chunks = other.chunks().iter().zip(0..);
                 known.extend(
                     chunks.map(|(chunk, at)| ((chunk.digest, chunk.bytes), bytes.slice(other.slice(at)))),
@@ -465,14 +469,17 @@ impl Blobs {
         Ok(())
     }
 
-    /// Records that checkpoint `id` refers to the blob `digest`, so that the blob is kept until it is
-    /// [released](Self::release). For backends that accept a record only together with its bytes.
-    pub fn refer(&self, id: CheckpointId, digest: Digest) {
-        self.update(|index, now| index.refer(id, digest, now));
+    /// Keeps the blob `digest` for the checkpoint `id`, until it is [released](Self::release_from_checkpoints).
+    /// For backends that accept a record only together with its bytes.
+    ///
+    /// Calls are not counted: one release ends the retention for all checkpoints with this digest.
+    pub fn retain_for_checkpoint(&self, id: CheckpointId, digest: Digest) {
+        self.update(|index, now| index.retain_for_checkpoint(id, digest, now));
     }
 
-    /// Like [`refer`](Self::refer), for backends with a log, where a record can arrive before its bytes. The
-    /// slot's newest complete checkpoint is kept until a newer one is complete, even if it is released.
+    /// Like [`Self::retain_for_checkpoint`], for backends with a log, where a record can arrive before its
+    /// bytes. The slot's newest complete checkpoint is kept until a newer one is complete, even if it is
+    /// released.
     pub fn apply(&self, record: &Record) {
         self.update(|index, now| index.apply(record, now));
     }
@@ -550,8 +557,8 @@ impl Blobs {
 
     /// Records that no retained checkpoint refers to the blob `digest` any more, so that it can be deleted.
     /// The caller must first queue the removal of all database rows that refer to the blob.
-    pub fn release(&self, digest: Digest) {
-        self.update(|index, now| index.release(digest, now));
+    pub fn release_from_checkpoints(&self, digest: Digest) {
+        self.update(|index, now| index.release_from_checkpoints(digest, now));
         self.0.changes.notify();
     }
 

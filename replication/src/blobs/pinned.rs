@@ -115,7 +115,8 @@ impl PinnedBlob {
     /// Reads the next batch of a stream: as much of `range` as the first [`READ_AHEAD_CHUNKS`] chunks cover,
     /// or all of it if the blob is in memory.
     async fn read_some(&self, range: Range<u64>) -> Result<Vec<Bytes>, StoreError> {
-        let (None, Some(manifest)) = (self.bytes_in_memory(), self.manifest()) else {
+        let is_in_memory = self.bytes_in_memory().is_some();
+        let Some(manifest) = self.manifest().filter(|_| !is_in_memory) else {
             let bytes = self.bytes_in_memory().unwrap_or_default();
             return Ok(vec![bytes.slice(range.start as usize..range.end as usize)]);
         };

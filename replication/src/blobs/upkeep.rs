@@ -63,6 +63,7 @@ impl Blobs {
         if garbage.is_empty() {
             return true;
         }
+
         // This empty update queues any database changes that are left over from loading the index, so that
         // the flush below includes them.
         self.update(|_, _| ());
@@ -70,6 +71,7 @@ impl Blobs {
             self.index().garbage.append(&mut garbage);
             return false;
         }
+
         garbage.sort_by_key(|range| range.start);
         garbage.dedup_by(|next, merged| {
             let is_adjacent = merged.end == next.start;
@@ -78,6 +80,7 @@ impl Blobs {
             }
             is_adjacent
         });
+
         let blobs = self.clone();
         let free = move || {
             let Some(file) = blobs.0.storage.as_ref().map(|storage| storage.chunks()) else { return };
@@ -148,6 +151,7 @@ impl Blobs {
                 let blobs = self.clone();
                 offload(true, move || blobs.reread_chunks()).await;
             }
+
             let chunked =
                 |(digest, entry): (_, &super::index::Entry)| entry.manifest.as_ref().map(|_| digest);
             let digests: Vec<_> = self.index().complete().filter_map(chunked).collect();
@@ -158,6 +162,7 @@ impl Blobs {
                     is_intact &= blob.missing().is_empty();
                 }
             }
+
             self.0.repairs.send_modify(|repairs| repairs.attempted = Some(request));
             let requested = repairs.wait_for(|repairs| repairs.requested > request);
             let _ = timeout(if is_intact { SCRUB_INTERVAL.get() } else { interval }, requested).await;

@@ -129,13 +129,15 @@ impl Timers {
 
     /// Returns the round-trip time to `peer`, or zero if it is not connected.
     pub fn round_trip(&self, peer: NodeId) -> Duration {
-        let of_peer = |sorted: &[(NodeId, Duration)]| Some(sorted.iter().find(|(node, _)| *node == peer)?.1);
+        let of_peer = |sorted: &[(NodeId, Duration)]| {
+            sorted.iter().find(|(node, _)| *node == peer).map(|(_, time)| *time)
+        };
         self.allowance(of_peer) / ROUND_TRIPS_PER_TIMEOUT
     }
 
     /// Returns the median round-trip time to the connected peers.
     pub(crate) fn median_round_trip(&self) -> Duration {
-        self.allowance(|sorted| Some(sorted.get(sorted.len() / 2)?.1)) / ROUND_TRIPS_PER_TIMEOUT
+        self.allowance(|sorted| sorted.get(sorted.len() / 2).map(|(_, time)| *time)) / ROUND_TRIPS_PER_TIMEOUT
     }
 
     /// Returns the factor (at least 1) by which to lengthen the election timeout, so that its lower bound,
@@ -249,7 +251,8 @@ impl Timers {
             sleep(step).await;
             let progress = self.progress(peer);
             if progress != seen {
-                (seen, moved_at) = (progress, Instant::now());
+                seen = progress;
+                moved_at = Instant::now();
             }
         }
     }

@@ -172,6 +172,7 @@ impl QuicNetwork {
         };
         let nodes = self.hosts.len() as u32;
         let timeouts = IdleTimeouts::of(plane, self.learning, &store.settings, nodes.into());
+
         let seed = store.seed ^ self.identity.node().0;
         // Mixing in the port gives each plane a different sequence of packet losses.
         let impaired = impair::wrapper(
@@ -179,6 +180,7 @@ impl QuicNetwork {
             seed ^ (u64::from(bind.port()) << 32),
             self.faults.injected.clone(),
         );
+
         let mut config = QuicConfig {
             peers: self.peers_on(plane),
             keep_alive: timeouts.keep_alive,
@@ -320,7 +322,8 @@ impl IdleTimeouts {
 /// Returns how long a peer may be silent before its connections are closed: the longest election timeout, but
 /// at least `LEAST_SILENCE`, and at least `TIMEOUT_PER_NODE` for each node.
 fn silence(store: &Settings, nodes: u64) -> Duration {
-    silence_after(store.detection_ns().1, store.common.election_timeout_hi_ns, nodes)
+    let (_, longest_detection_ns) = store.detection_ns();
+    silence_after(longest_detection_ns, store.common.election_timeout_hi_ns, nodes)
 }
 
 fn silence_after(detection_ns: u64, election_timeout_ns: u64, nodes: u64) -> Duration {

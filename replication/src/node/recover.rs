@@ -45,13 +45,17 @@ pub async fn recover(source: &StoreFile, targets: &[StoreFile]) -> Result<Option
     storage.identify(source.node, &source.cluster).await?;
     let blobs = Blobs::open(storage.clone()).inspect(Blobs::verify)?;
     let survivor = Survivor::of(&storage, blobs.clone()).await?;
+
     match &survivor {
         None => {}
         Some(survivor) if in_place => {
             let rows = survivor.state.alone(&storage, &survivor.checkpoints.slots, source.node)?;
             let rows = rows.ok_or_else(|| storage.damaged("it has no Raft log".into()))?;
             // Mark the blobs as referenced. Otherwise they would be garbage-collected once `survivor` is dropped.
-            survivor.records().into_iter().for_each(|record| blobs.refer(record.id, record.digest));
+            survivor
+                .records()
+                .into_iter()
+                .for_each(|record| blobs.retain_for_checkpoint(record.id, record.digest));
             storage.write(admission::next_generation(&storage, rows)?);
             storage.flush().await?;
         }
@@ -64,6 +68,7 @@ pub async fn recover(source: &StoreFile, targets: &[StoreFile]) -> Result<Option
             }
         }
     }
+
     storage.close().await;
     Ok(survivor)
 }

@@ -68,7 +68,7 @@ impl Archive {
         };
         storage.claim(node, cluster).await?;
         let (table, rows) = RecordTable::open(&storage, CHECKPOINTS)?;
-        rows.values().flatten().for_each(|record| blobs.refer(record.id, record.digest));
+        rows.values().flatten().for_each(|record| blobs.retain_for_checkpoint(record.id, record.digest));
         Ok(Opened { archive: Self(Some((storage, table))), rows })
     }
 

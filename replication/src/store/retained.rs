@@ -100,21 +100,23 @@ impl Retained {
     pub fn replace(&mut self, records: Acknowledged) {
         let before = std::mem::replace(&mut self.records, records);
         self.pending.clear();
-        self.records.records().for_each(|record| self.context.blobs().refer(record.id, record.digest));
+        self.records
+            .records()
+            .for_each(|record| self.context.blobs().retain_for_checkpoint(record.id, record.digest));
         let kept: BTreeSet<Digest> = self.records.records().map(|record| record.digest).collect();
         let released = before.records().map(|record| record.digest).filter(|digest| !kept.contains(digest));
         self.save(before.slots().chain(self.records.slots()).collect::<BTreeSet<_>>(), released.collect());
     }
 
     fn added(&self, &Record { id, digest, bytes, .. }: &Record) {
-        self.context.blobs().refer(id, digest);
+        self.context.blobs().retain_for_checkpoint(id, digest);
         self.context.observer.observe(StoreEvent::Applied { id, digest, bytes });
     }
 
     /// Releases bytes only after the rows that referred to them have been replaced.
     fn save(&self, slots: impl IntoIterator<Item = Slot>, released: Vec<Digest>) {
         self.archive.save(&self.records, slots);
-        released.into_iter().for_each(|digest| self.context.blobs().release(digest));
+        released.into_iter().for_each(|digest| self.context.blobs().release_from_checkpoints(digest));
     }
 
     fn is_acknowledged(&self, record: &Record) -> bool {

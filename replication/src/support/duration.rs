@@ -40,6 +40,7 @@ pub fn parse_duration(text: &str, bare: Bare) -> Result<Duration, String> {
             bare.suffix()
         )
     };
+
     let seconds_per_unit = match unit {
         "ms" => 0.001,
         "s" => 1.0,
@@ -49,6 +50,7 @@ pub fn parse_duration(text: &str, bare: Bare) -> Result<Duration, String> {
     };
     let number: f64 = digits.trim().parse().map_err(|_| invalid())?;
     let seconds = number * seconds_per_unit;
+
     if !seconds.is_finite() || seconds < 0.0 {
         return Err(invalid());
     }

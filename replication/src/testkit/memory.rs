@@ -79,10 +79,10 @@ impl Shared {
         let (admission, released) = self.acknowledged.insert(checkpoint.record().clone());
         admission.into_result(id)?;
         if admission == Admission::New {
-            self.blobs.refer(id, digest);
+            self.blobs.retain_for_checkpoint(id, digest);
         }
         for digest in released {
-            self.blobs.release(digest);
+            self.blobs.release_from_checkpoints(digest);
         }
         Ok(Receipt {
             id,

@@ -366,7 +366,7 @@ impl Core {
             learned
         };
         if let Learned::New(released) = &learned {
-            released.iter().for_each(|digest| self.blobs.release(*digest));
+            released.iter().for_each(|digest| self.blobs.release_from_checkpoints(*digest));
         }
         self.bytes_arrived(announced.digest);
         self.changes.notify();
@@ -390,7 +390,7 @@ impl Core {
             let mut state = self.state();
             let held = state.catalogue.arrived(digest, self.local);
             for announced in &held {
-                self.blobs.refer(announced.id, digest);
+                self.blobs.retain_for_checkpoint(announced.id, digest);
                 // Evict older checkpoints, with two exceptions. If this node has promised a later epoch to a
                 // candidate, it keeps them because the candidate may still fetch them. If this node is the
                 // writer, it evicts them only once enough replicas have the new checkpoint.
@@ -418,7 +418,7 @@ impl Core {
             // below.
             keep_slot(&self.archive, &state.catalogue, id.slot);
         }
-        released.into_iter().for_each(|digest| self.blobs.release(digest));
+        released.into_iter().for_each(|digest| self.blobs.release_from_checkpoints(digest));
     }
 
     /// Acknowledges a checkpoint to its writer once it is durable, unless this node has promised a later

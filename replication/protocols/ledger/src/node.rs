@@ -278,7 +278,10 @@ impl Node {
         let admitted = content.puts.iter().zip(&changes.admissions);
         self.settle(&state.chain, admitted.filter(|(_, how)| **how == Admission::New).map(|(put, _)| put));
         // Release the bytes of evicted checkpoints only now, when no stored record refers to them any more.
-        changes.released.into_iter().for_each(|digest| self.transfers.blobs().release(digest));
+        changes
+            .released
+            .into_iter()
+            .for_each(|digest| self.transfers.blobs().release_from_checkpoints(digest));
         if changes.new_epoch {
             let began_now = live || state.claimed == Some(content.epoch);
             state.leads = began_now && content.epoch.node == self.local();
@@ -311,7 +314,7 @@ impl Node {
         self.journal.commit(&state.chain, None, slots, &discarded, Some(&snapshot), logged);
         self.settle(&state.chain, now.records());
         for record in before.records().filter(|record| !now.refers_to(record.digest)) {
-            blobs.release(record.digest);
+            blobs.release_from_checkpoints(record.digest);
         }
         let latest = now.latest().map(|record| record.id);
         self.observer.observe(StoreEvent::SnapshotInstalled { latest });

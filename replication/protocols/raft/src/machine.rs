@@ -203,7 +203,7 @@ impl Machine {
         self.save(state, Some(id.slot));
         self.settle(state, (admission == Admission::New).then_some(id));
         for digest in released {
-            self.blobs.release(digest);
+            self.blobs.release_from_checkpoints(digest);
         }
         Answer::Admitted(admission)
     }
@@ -303,7 +303,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             self.save(&state, slots);
             self.settle(&state, image.acknowledged.records().map(|record| record.id));
             for record in before.records().filter(|record| !image.acknowledged.refers_to(record.digest)) {
-                self.blobs.release(record.digest);
+                self.blobs.release_from_checkpoints(record.digest);
             }
             state.snapshot = Some((meta.clone(), image));
         }

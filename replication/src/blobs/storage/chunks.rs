@@ -134,17 +134,16 @@ impl ChunkFile {
             Backing::Absent => Ok(0),
         };
         let length = Mutex::new(length.map_err(|error| explain(&name, &error))?);
-        let (unwritable, failure, full, unsynced, syncing_bytes, running) = Default::default();
         Ok(Self {
             name,
             backing,
             length,
-            unwritable,
-            failure,
-            full,
-            unsynced,
-            syncing_bytes,
-            running,
+            unwritable: RwLock::default(),
+            failure: OnceLock::default(),
+            full: AtomicBool::default(),
+            unsynced: Mutex::default(),
+            syncing_bytes: AtomicU64::default(),
+            running: Mutex::default(),
             gate: None,
         })
     }
@@ -220,6 +219,7 @@ impl ChunkFile {
             }
             Backing::Absent => Err(ErrorKind::NotFound.into()),
         });
+
         if written.is_ok() {
             let mut unsynced = locked(&self.unsynced);
             match unsynced.last_mut().filter(|last| last.end <= offset && end - last.start <= WRITEBACK_BYTES)
@@ -228,6 +228,7 @@ impl ChunkFile {
                 None => unsynced.push(offset..end),
             }
         }
+
         if let Err(error @ StorageError::Io { .. }) = &written {
             self.failure.get_or_init(|| error.clone());
         }

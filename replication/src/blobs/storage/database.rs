@@ -173,19 +173,23 @@ impl Database {
             if has_wal && (1..=LOG_BYTES).contains(&length) {
                 return Err(StorageError::Damaged { file, reason: "it is too short".into() });
             }
+
             let opened = builder().create_with_backend(medium.after(if has_wal { LOG_BYTES } else { 0 }));
             let mut redb = opened.map_err(|error: DatabaseError| explain(&file, error))?;
             // A result of `false` is not an error: it means that redb rebuilt its allocator state, which
             // affects no row.
             redb.check_integrity().map_err(|error| explain(&file, error))?;
+
             let database = Self { redb, file, wal: Mutex::default(), logged: Mutex::default() };
             if has_wal {
                 let generation = database.generation(&database.begin_read()?)?;
                 let (wal, changes) = Wal::open(medium, generation).map_err(io)?;
                 let mut logged = Logged::new();
                 changes.iter().for_each(|changes| merge(&mut logged, changes));
-                (*locked(&database.wal), *locked(&database.logged)) = (Some(wal), (generation, logged));
+                *locked(&database.wal) = Some(wal);
+                *locked(&database.logged) = (generation, logged);
             }
+
             database.check_format()?;
             Ok(database)
         })
@@ -266,6 +270,7 @@ impl Database {
                     rows.insert(Bytes::copy_from_slice(key.value()), Bytes::copy_from_slice(value.value()));
                 }
             }
+
             for (table, changes) in logged {
                 let rows = dump.entry(table).or_default();
                 for (key, value) in changes {
@@ -275,6 +280,7 @@ impl Database {
                     };
                 }
             }
+
             dump.retain(|_, rows| !rows.is_empty());
             Ok(dump)
         })
@@ -330,6 +336,7 @@ impl Database {
         changes.iter().for_each(|changes| merge(&mut all, changes));
         let stored = Some(Bytes::copy_from_slice(&generation.to_le_bytes()));
         all.entry(META.into()).or_default().insert(Bytes::from_static(GENERATION_KEY), stored);
+
         guarded(&self.file, || {
             let mut writing = self.redb.begin_write().map_err(|error| self.explain(error))?;
             writing.set_durability(Durability::Immediate).map_err(|error| self.explain(error))?;
@@ -345,6 +352,7 @@ impl Database {
             }
             writing.commit().map_err(|error| self.explain(error))
         })?;
+
         *locked(&self.logged) = (generation, Logged::new());
         wal.iter_mut().for_each(|wal| wal.restart(generation));
         Ok(())

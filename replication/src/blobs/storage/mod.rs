@@ -347,7 +347,9 @@ impl Storage {
     /// Returns whether [`identify`](Self::identify) has recorded a non-empty cluster name in the file.
     pub fn has_cluster_name(&self) -> Result<bool, StorageError> {
         let owner = self.writer().database()?.get(META, CLUSTER_KEY)?;
-        owner.map_or(Ok(false), |owner| Ok(!self.decode::<(NodeId, String)>(&owner)?.1.is_empty()))
+        let Some(owner) = owner else { return Ok(false) };
+        let (_, cluster): (NodeId, String) = self.decode(&owner)?;
+        Ok(!cluster.is_empty())
     }
 
     /// Returns how many times this node's store has been rebuilt from its peers. The count survives the loss

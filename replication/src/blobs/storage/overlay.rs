@@ -60,7 +60,8 @@ impl StorageBackend for Overlay {
 
     fn set_len(&self, length: u64) -> io::Result<()> {
         let mut changes = self.changes();
-        (changes.length, changes.visible) = (length, changes.visible.min(length));
+        changes.length = length;
+        changes.visible = changes.visible.min(length);
         Ok(())
     }
 

@@ -145,7 +145,8 @@ impl Wal {
                 commit.body
             };
             changes.extend(wire::decode::<Vec<Logged>>(&rows).map_err(|_| damaged("is malformed"))?);
-            (wal.end, wal.logged_bytes) = (page + commit.pages, wal.logged_bytes + rows.len());
+            wal.end = page + commit.pages;
+            wal.logged_bytes += rows.len();
         }
         Ok((wal, changes))
     }
@@ -174,12 +175,15 @@ impl Wal {
         }
         self.medium.write((self.end * PAGE_BYTES) as u64, &pages)?;
         self.medium.sync_data()?;
-        (self.end, self.logged_bytes) = (end, logged_bytes);
+        self.end = end;
+        self.logged_bytes = logged_bytes;
         Ok(true)
     }
 
     /// Empties the log. redb must have durably stored all commits, together with the new `generation`.
     pub(super) fn restart(&mut self, generation: u64) {
-        (self.generation, self.end, self.logged_bytes) = (generation, 0, 0);
+        self.generation = generation;
+        self.end = 0;
+        self.logged_bytes = 0;
     }
 }

@@ -379,7 +379,8 @@ impl Writer {
                     let waiting = self
                         .wake
                         .wait_timeout_while(queue, RETRY, |queue| !(queue.closing || queue.flush_requested));
-                    waiting.unwrap_or_else(PoisonError::into_inner).0.closing
+                    let (queue, _) = waiting.unwrap_or_else(PoisonError::into_inner);
+                    queue.closing
                 } else {
                     let waiting = self.wake.wait_while(queue, |queue| !queue.due());
                     waiting.unwrap_or_else(PoisonError::into_inner).closing
@@ -394,31 +395,26 @@ impl Writer {
 
     /// Commits the queue and notifies the waiters.
     fn commit(&self) {
-        let (priority, ordered, waiters, failed) = {
-            let mut queue = self.queue();
-            queue.committing = (queue.oldest_waiter(), queue.bytes);
-            (queue.bytes, queue.flush_requested) = (0, false);
-            let (priority, ordered) =
-                (std::mem::take(&mut queue.priority), std::mem::take(&mut queue.ordered));
-            (priority, ordered, std::mem::take(&mut queue.waiters), queue.failed.clone())
-        };
+        let mut queue = self.queue();
+        queue.committing = (queue.oldest_waiter(), queue.bytes);
+        queue.bytes = 0;
+        queue.flush_requested = false;
+        let priority = std::mem::take(&mut queue.priority);
+        let ordered = std::mem::take(&mut queue.ordered);
+        let waiters = std::mem::take(&mut queue.waiters);
+        let failed = queue.failed.clone();
+        drop(queue);
+
         let is_full = |result: &Result<(), StorageError>| matches!(result, Err(StorageError::Full { .. }));
         let all = failed.map_or_else(|| self.apply(&[&priority, &ordered], Space::Ordinary), Err);
         // This also succeeds without priority rows: an earlier commit may have taken those of a waiting flush.
         let priority_only =
             if is_full(&all) { self.apply(&[&priority], Space::Reserved) } else { all.clone() };
+
         let mut finished = Vec::new();
         {
             let mut queue = self.queue();
-            if queue.full != is_full(&all) {
-                let file = &self.file;
-                if queue.full {
-                    tracing::info!(file, "the disk has space again");
-                } else {
-                    tracing::warn!(file, "the disk is full: writes are queued until there is space");
-                }
-            }
-            queue.full = is_full(&all);
+            self.set_full(&mut queue, is_full(&all));
             queue.committing = (None, 0);
             if is_full(&all) {
                 queue.put_back(Lane::Ordered, ordered);
@@ -426,12 +422,14 @@ impl Writer {
             if is_full(&priority_only) {
                 queue.put_back(Lane::Priority, priority);
             }
+
             // Any error other than a full disk loses these writes. Stop writing for good, because later
             // writes could depend on them.
             let lost = [&all, &priority_only].into_iter().find(|result| result.is_err() && !is_full(result));
             if let Some(Err(error)) = lost {
                 queue.failed.get_or_insert(error.clone());
             }
+
             let mut waiting = Vec::new();
             for waiter in waiters {
                 let result = if waiter.lane == Lane::Priority { &priority_only } else { &all };
@@ -443,10 +441,24 @@ impl Writer {
             }
             queue.waiters.splice(0..0, waiting);
         }
+
         self.drained.notify_waiters();
         for (done, result) in finished {
             done(result);
         }
+    }
+
+    /// Records whether the disk is full, and logs when that changes.
+    fn set_full(&self, queue: &mut Queue, is_full: bool) {
+        if queue.full != is_full {
+            let file = &self.file;
+            if queue.full {
+                tracing::info!(file, "the disk has space again");
+            } else {
+                tracing::warn!(file, "the disk is full: writes are queued until there is space");
+            }
+        }
+        queue.full = is_full;
     }
 
     /// Commits one transaction. Closes the database if the disk is full, because redb accepts nothing
@@ -475,10 +487,12 @@ impl Writer {
         let database = self.open_database().clone().filter(|_| self.queue().failed.is_none());
         // An error loses nothing, because the log is read again when the file is opened.
         let _ = database.map(|database| database.empty_wal());
+
         // Drop the writer's handles. A read that is in progress has its own, and keeps the file open until it
         // finishes.
         drop(self.open_database().take());
         drop(self.medium.lock().unwrap_or_else(PoisonError::into_inner).take());
+
         let closed = StorageError::Closed { file: self.file.clone() };
         let (waiters, closers) = {
             let mut queue = self.queue();
@@ -486,6 +500,7 @@ impl Writer {
             queue.released = true;
             (std::mem::take(&mut queue.waiters), std::mem::take(&mut queue.closers))
         };
+
         self.drained.notify_waiters();
         for waiter in waiters {
             (waiter.done)(Err(closed.clone()));

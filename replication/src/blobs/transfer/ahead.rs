@@ -98,10 +98,12 @@ impl Transfers {
         if !locked(&self.ahead_backoff).admits() {
             return;
         }
+
         // Start with a single chunk, so that little is wasted if the link is slow.
         let probe = vec![first.remove(0)];
         let rest = stream::iter(first).chain(stream::poll_fn(|context| chunks.poll_recv(context)));
         let mut batches = stream::iter([probe]).chain(rest.ready_chunks(CHUNKS_PER_BATCH));
+
         let (mut in_flight, mut window, mut due) = (FuturesUnordered::new(), 1, Instant::now());
         let has_succeeded = loop {
             tokio::select! {
@@ -119,6 +121,7 @@ impl Transfers {
                 else => break true,
             }
         };
+
         locked(&self.ahead_backoff).record(has_succeeded);
         if has_succeeded {
             // Let all replicas sync now, instead of one after the other as the write reaches them.

@@ -83,6 +83,7 @@ pub(super) fn encode(chunk: Bytes, base: Option<(u32, Bytes)>) -> (Encoding, Byt
                 .collect::<io::Result<Vec<_>>>()?
                 .concat())
         };
+
         let mut delta = None;
         if let Some((index, base)) = &base {
             let encoded = planes(&combine(chunk.to_vec(), base, subtract))?;
@@ -93,11 +94,13 @@ pub(super) fn encode(chunk: Bytes, base: Option<(u32, Bytes)>) -> (Encoding, Byt
             }
             delta = Some((Encoding::Delta(*index), encoded));
         }
+
         let (planes, whole) = (planes(&chunk)?, zstd.compress(&chunk)?);
         let direct =
             if planes.len() < whole.len() { (Encoding::Planes, planes) } else { (Encoding::Zstd, whole) };
         Ok(delta.filter(|(_, delta)| delta.len() < direct.1.len()).unwrap_or(direct))
     };
+
     match compress() {
         Ok((encoding, compressed)) if compressed.len() < chunk.len() => (encoding, compressed.into()),
         _ => (Encoding::Raw, chunk),

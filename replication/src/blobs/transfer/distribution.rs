@@ -103,10 +103,12 @@ impl Distribution {
         let (record, transport) = (checkpoint.record(), &self.transfers.transport);
         let digest = record.digest;
         *locked(&self.transfers.led_epoch) = Some(record.id.epoch);
+
         // An offer of a small blob carries all its bytes, so ask first if the peers may have them already.
         let asks_first = known.any && checkpoint.blob().manifest().is_none();
         let others = receivers.iter().copied().filter(|node| *node != transport.local() && !asks_first);
         let is_under_way = self.transfers.spread(checkpoint, others.collect());
+
         let outgoing = self.transfers.outgoing(checkpoint.blob().clone(), Some(record.id));
         let mut replicas = BTreeSet::from([transport.local()]);
         let wait = match is_under_way {
@@ -114,6 +116,7 @@ impl Distribution {
             false if known.any => Some(Duration::ZERO),
             false => None,
         };
+
         let (mut deliveries, mut handles) = (JoinSet::new(), Vec::new());
         let has_quorum = Arc::new(AtomicBool::new(false));
         for peer in receivers.difference(&replicas).copied() {
@@ -122,12 +125,14 @@ impl Distribution {
             let delivery = self.deliver(peer, outgoing.clone(), in_progress.or(wait), has_quorum.clone());
             handles.push((peer, deliveries.spawn(delivery)));
         }
+
         while !enough(&replicas) {
             match deliveries.join_next().await {
                 Some(delivered) => replicas.extend(delivered.ok().flatten()),
                 None => return Err(self.shortfall(receivers, &replicas).await),
             }
         }
+
         has_quorum.store(true, Ordering::Relaxed);
         self.limit_backlogs(handles, record.bytes);
         self.background().spawn(async move { while deliveries.join_next().await.is_some() {} });
@@ -178,6 +183,7 @@ impl Distribution {
     ) -> impl Future<Output = Option<NodeId>> + Send + 'static {
         let (transfers, pause) = (self.transfers.clone(), self.pause);
         let push = Push::begin(self.pushes.clone(), outgoing.blob.digest(), peer);
+
         async move {
             let _push = push;
             let mut received = false;
@@ -189,6 +195,7 @@ impl Distribution {
                         received = transfers.wait_for_delivery(peer, &outgoing, timeout) => received,
                         () = transfers.obsolete(&outgoing) => return None,
                     };
+
                     let waited =
                         !timeout.is_zero() && begun.elapsed() >= timeout.min(MAX_PROVISION_TIMEOUT.get());
                     if received || !waited || transfers.timers().progress(None) == before {
@@ -204,6 +211,7 @@ impl Distribution {
                     timeout = transfers.timers().reply_timeout(timeout.max(stall_timeout(0)));
                 }
             }
+
             if !received && !transfers.push(peer, &outgoing, false, pause).await {
                 return None;
             }

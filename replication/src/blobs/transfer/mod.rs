@@ -372,6 +372,7 @@ impl Transfers {
             let round_trip = self.transport.round_trips().into_iter().find(|(node, _)| *node == peer);
             locked(&self.rates).begin(peer, round_trip.map(|(_, time)| time), hops, Instant::now())
         });
+
         let sent = request.body_len();
         // The response to a relayed piece waits for other nodes, so it says little about this node's link.
         let timed_bytes = if hops == 1 { sent } else { 0 };
@@ -382,12 +383,14 @@ impl Transfers {
         let response = self.timers.transfer(Some(peer), stall_timeout(bytes) * hops, response).await;
         let response =
             response.map_err(|_| TransportError::Refused { peer, reason: "the transfer stalled".into() })?;
+
         match &response {
             Err(TransportError::Refused { reason, .. }) if reason == protocol::DISK_FULL => {
                 locked(&self.full).insert(peer)
             }
             _ => locked(&self.full).remove(&peer),
         };
+
         let response = response?;
         if let Some(flight) = flight {
             locked(&self.rates).end(flight, (sent + response.body_len()) as u64, Instant::now());
@@ -404,6 +407,7 @@ impl Transfers {
                 tokio::time::sleep(RECHECK_INTERVAL).await;
             }
         };
+
         let stalled = async {
             // Double the allowed pause as the transfer goes on. A long transfer indicates a slow link, on
             // which retransmissions cause longer pauses.
@@ -415,6 +419,7 @@ impl Transfers {
             }
             self.timers.stalled(None, idle).await;
         };
+
         tokio::select! {
             biased;
             _ = self.blobs.arrival(digest) => false,

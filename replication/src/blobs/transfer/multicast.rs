@@ -91,11 +91,13 @@ impl Transfers {
             return true;
         }
         let Some(strategy) = strategy else { return false };
+
         let mut spreading = locked(&self.spreading);
         spreading.retain(|_, transfers| {
             transfers.retain(Transfer::is_running);
             !transfers.is_empty()
         });
+
         let transfers = spreading.entry(id.slot).or_default();
         // A write that timed out is retried, so its transfer may be running already.
         if transfers.iter().all(|transfer| transfer.digest != blob.digest()) {

@@ -454,6 +454,7 @@ impl Transfers {
         if pull.chunks.is_empty() {
             return Ok(response(&Pulled::Root).with_segment(blob.root()));
         }
+
         if blob
             .manifest()
             .and_then(|manifest| manifest.size_of(&pull.chunks))
@@ -461,6 +462,7 @@ impl Transfers {
         {
             return Err(Refusal(format!("invalid or oversized chunk list for {}", pull.digest)));
         }
+
         let base = pull.base.and_then(|base| self.blobs.get(base));
         // Leave out damaged chunks instead of waiting for their repair. Waiting could deadlock if the
         // requesting peer is itself repairing the same blob.

@@ -90,6 +90,7 @@ impl Transfers {
                     // No replica is left to ask: wait for the pending requests.
                     None => Some(asked.next().await.ok_or(StoreError::Missing { digest })?),
                 };
+
                 match answer {
                     Some(Ok(blob)) => return Ok(blob),
                     Some(Err(PullError::Storage(error))) => return Err(error.into()),
@@ -97,6 +98,7 @@ impl Transfers {
                 }
             }
         };
+
         tokio::select! {
             biased;
             blob = self.blobs.arrival(digest) => Ok(blob),
@@ -165,6 +167,7 @@ impl Transfers {
                 let base = pull.base.filter(|_| compress);
                 Pull { chunks, compress, base, left_bytes: before, is_last: left_bytes == 0, ..pull.clone() }
             });
+
             let (mut in_flight, mut outcome) = (FuturesUnordered::new(), Ok(()));
             loop {
                 // After an error, send no new requests. Still wait for those in flight, because their chunks
@@ -177,6 +180,7 @@ impl Transfers {
             }
             outcome?;
         }
+
         incoming.complete().await?.ok_or(PullError::NotHere)
     }
 

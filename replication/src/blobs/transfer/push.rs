@@ -110,6 +110,7 @@ impl Transfers {
                 Some(manifest) => Some(self.exclusive(peer, manifest.digest()).await),
                 None => None,
             };
+
             let (mut is_offered, mut fewest, mut futile) = (is_offered, usize::MAX, 0);
             while futile < MAX_FUTILE_PASSES {
                 if let Some(queued) = &queued {
@@ -120,12 +121,14 @@ impl Transfers {
                 } else {
                     self.offer(peer, outgoing).await
                 };
+
                 match holding {
                     Ok(Holding::Stored) => return true,
                     Ok(Holding::Missing { chunks, has_base }) => {
                         let missing: Vec<u32> = chunks.into_iter().flatten().collect();
                         futile = if missing.len() < fewest { 0 } else { futile + 1 };
-                        (is_offered, fewest) = (true, fewest.min(missing.len()));
+                        is_offered = true;
+                        fewest = fewest.min(missing.len());
                         if self.send_all(peer, outgoing, missing, has_base).await {
                             return true;
                         }
@@ -141,6 +144,7 @@ impl Transfers {
             }
             false
         };
+
         // In a swarm, other nodes may relay the chunks to the peer, so traffic with any node counts as
         // progress.
         let watched = Some(peer).filter(|_| !is_offered);

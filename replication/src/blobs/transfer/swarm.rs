@@ -80,17 +80,20 @@ impl Transfers {
             self.exchange.max_concurrent_receivers().unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS),
         );
         let (begun, unanswered) = (Instant::now(), watch::Sender::new(receivers.len()));
+
         // With more receivers than chunks, each relay serves many nodes in turn, and the last of them hears nothing
         // for a long time. That must not count as a failure of the relays, or the sender would send it a whole copy.
         let chunks = outgoing.blob.manifest().map_or(0, |manifest| manifest.chunks().len());
         let relays_deadline = (receivers.len() > chunks)
             .then(|| begun + 2 * self.estimates(&outgoing.blob, receivers).swarm_duration());
+
         let serve = async |receiver: NodeId| {
             // Enter the receiver's queue, so that transfers of older checkpoints wait for this one.
             let _queued =
                 outgoing.subject.write.map(|write| self.enqueue(receiver, write, outgoing.blob.size()));
             let holding = self.offer(receiver, outgoing).await;
             unanswered.send_modify(|count| *count -= 1);
+
             match (holding, &turns) {
                 (Ok(Holding::Stored | Holding::Nothing), _) => return,
                 (Ok(Holding::Missing { chunks, has_base }), Some(turns)) => {
@@ -101,6 +104,7 @@ impl Transfers {
                     let _ =
                         timeout(OFFER_GRACE.max(begun.elapsed()), unanswered.wait_for(|count| *count == 0))
                             .await;
+
                     let place = places.acquire().await;
                     let lanes = if outgoing.blob.size() < PIPELINED_BYTES.get() { 1 } else { 2 };
                     join_all((0..lanes).map(|_| self.send_turns(receiver, outgoing, turns))).await;
@@ -113,6 +117,7 @@ impl Transfers {
             }
             self.push_unless_gone(receiver, outgoing, true).await;
         };
+
         let served = receivers.iter().map(async |receiver| {
             serve(*receiver).await;
             on_reached(*receiver);
@@ -230,7 +235,8 @@ impl Relay {
         let blobs = transfers.blobs();
         while !blobs.holds(digest) {
             let (pieces, longest_gap): (u64, Duration) = pace();
-            let next_piece = blobs.until(|| (pace().0 != pieces || blobs.holds(digest)).then_some(()));
+            let has_new_piece = || matches!(pace(), (received, _) if received != pieces);
+            let next_piece = blobs.until(|| (has_new_piece() || blobs.holds(digest)).then_some(()));
             let rest = IDLE_AFTER.max(2 * longest_gap);
             // Limit the wait according to the gaps between earlier pieces. Otherwise unrelated traffic with a
             // slow node would count as progress and prolong the wait.

@@ -56,10 +56,12 @@ impl Transfers {
     ) -> Vec<NodeId> {
         // Serve near nodes first, so that each subtree tends to stay in one region.
         receivers.sort_by_cached_key(|node| self.timers.round_trip(*node));
+
         let (mut waiting, mut unreached) = (VecDeque::from(receivers), Vec::new());
         let (mut pushes, mut subtrees) = (FuturesUnordered::new(), FuturesUnordered::new());
         // The push that the next one waits for, and a future that ends the wait early.
         let mut current: Option<(NodeId, BoxFuture<'_, ()>)> = None;
+
         loop {
             if current.is_none()
                 && let Some(node) = waiting.pop_front()
@@ -67,6 +69,7 @@ impl Transfers {
                 pushes.push(async move { (node, self.push_while_connected(node, outgoing).await) });
                 current = Some((node, self.is_too_slow(node, outgoing.blob.size(), step).boxed()));
             }
+
             tokio::select! {
                 biased;
                 Some((node, took)) = pushes.next() => {

@@ -68,6 +68,7 @@ impl<'a> Turns<'a> {
                 .map(|(node, _)| *node)
                 .collect()
         };
+
         let mut missing = receiver.missing.iter();
         let first = missing.next()?;
         let size = |index: &u32| u64::from(self.manifest.chunks()[*index as usize].bytes);
@@ -77,6 +78,7 @@ impl<'a> Turns<'a> {
             bytes <= receiver.piece_bytes && lacking(index) == nodes
         });
         let chunks: Vec<u32> = [first].into_iter().chain(more).copied().collect();
+
         let mut has_base = true;
         for (_, receiver) in self.receivers.iter_mut().filter(|(other, _)| nodes.binary_search(other).is_ok())
         {
@@ -85,6 +87,7 @@ impl<'a> Turns<'a> {
             }
             has_base &= receiver.has_base;
         }
+
         nodes.retain(|other| *other != node);
         Some(Turn { chunks, relay_to: nodes, has_base })
     }

@@ -80,8 +80,12 @@ impl Uplink {
             sorted.sort_by(f64::total_cmp);
             sorted.get(sorted.len() / 2).copied()
         };
-        let (total_bytes_per_s, single_bytes_per_s) = (median(&self.total), median(&self.single));
-        Links { round_trip, total_bytes_per_s, single_bytes_per_s, ..Links::default() }
+        Links {
+            round_trip,
+            total_bytes_per_s: median(&self.total),
+            single_bytes_per_s: median(&self.single),
+            ..Links::default()
+        }
     }
 }
 

@@ -149,6 +149,7 @@ impl Paths {
         let is_no_folder = |path: &str| self.0.get(path).is_some_and(|kind| *kind != FileKind::Folder);
         let has_children =
             || self.0.range(as_folder.clone()..).next().is_some_and(|(next, _)| next.starts_with(&as_folder));
+
         let problem = if path.len() > MAX_PATH_BYTES {
             "is longer than 1024 bytes"
         } else if path.split('/').any(|component| matches!(component, "" | "." | "..")) {

@@ -127,6 +127,7 @@ impl TcpLiveness {
         let routes = lock(&self.routes).clone();
         let address = routes.peers.get(&node).copied().ok_or(io::ErrorKind::AddrNotAvailable)?;
         let name = ServerName::try_from(routes.identity.name_of(node)).map_err(io::Error::other)?;
+
         let connecting = async {
             let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
             // Connect from this node's own IP address, because packet captures attribute traffic to nodes by
@@ -134,6 +135,7 @@ impl TcpLiveness {
             if !self.local.ip().is_unspecified() {
                 socket.bind(SocketAddr::new(self.local.ip(), 0))?;
             }
+
             let stream = socket.connect(address).await?;
             stream.set_nodelay(true)?;
             let stream = Counting { stream, counters: self.counters.clone() };
@@ -143,6 +145,7 @@ impl TcpLiveness {
             }
             io::Result::Ok(stream)
         };
+
         let mut stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await??;
         self.counters.connections.fetch_add(1, Ordering::Relaxed);
         // Any data, error or end of stream counts as a closed connection.
@@ -199,6 +202,7 @@ async fn listen(listener: Listener) {
                 continue;
             }
         };
+
         let listener = listener.clone();
         tokio::spawn(async move {
             match tokio::time::timeout(HANDSHAKE_TIMEOUT, accept(&listener, stream)).await {
@@ -219,7 +223,8 @@ async fn accept(listener: &Listener, stream: TcpStream) -> io::Result<(NodeId, A
     let routes = lock(&listener.routes).clone();
     let candidates: Vec<NodeId> = routes.peers.keys().copied().collect();
     let mut stream = routes.acceptor.accept(stream).await?;
-    let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let (_, session) = stream.get_ref();
+    let certificate = session.peer_certificates().and_then(<[_]>::first);
     let node = certificate.and_then(|certificate| routes.identity.whose(certificate, &candidates));
     let node = node.ok_or_else(|| io::Error::other("the certificate does not belong to a peer"))?;
     stream.write_u8(ESTABLISHED).await?;

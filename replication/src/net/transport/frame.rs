@@ -127,6 +127,7 @@ impl Header {
         if version != VERSION {
             return Err(FrameError::Version { ours: VERSION, theirs: version });
         }
+
         let status = *Status::ALL
             .get(usize::from(status))
             .ok_or(FrameError::Unknown { field: "status", value: status })?;
@@ -140,6 +141,7 @@ impl Header {
             head_bytes: u32::from_be_bytes([h0, h1, h2, h3]),
             body_bytes: u64::from_be_bytes([b0, b1, b2, b3, b4, b5, b6, b7]),
         };
+
         let head_bytes = u64::from(header.head_bytes);
         within([("head", head_bytes, MAX_HEAD_BYTES), ("body", header.body_bytes, max_body_bytes)])?;
         Ok(header)

@@ -80,9 +80,8 @@ impl Bottleneck {
     /// Congestion control raises each sender's window until a packet is dropped. With more senders or a
     /// smaller buffer, each window reaches that point sooner, so a larger fraction is dropped.
     pub(super) fn overflow_loss(&self, flows: usize, round_trip: Duration) -> f64 {
-        let (Some(buffer_bytes), Capacity::Rate { bytes_per_s }) = (self.buffer_bytes, &self.capacity) else {
-            return 0.0;
-        };
+        let Some(buffer_bytes) = self.buffer_bytes else { return 0.0 };
+        let Capacity::Rate { bytes_per_s } = &self.capacity else { return 0.0 };
         let in_flight_bytes = buffer_bytes as f64 + *bytes_per_s as f64 * round_trip.as_secs_f64();
         let window_packets = (in_flight_bytes / MTU_BYTES / flows as f64).max(MIN_WINDOW_PACKETS);
         LOSSES_PER_WINDOW / window_packets

@@ -94,6 +94,7 @@ impl Gate {
                 Standing::Empty(ticket)
             }
         };
+
         let decode = |(peer, mark): (Bytes, Bytes)| Ok((storage.decode(&peer)?, storage.decode(&mark)?));
         let state = State {
             standing,
@@ -110,13 +111,13 @@ impl Gate {
             problems: BTreeMap::new(),
             leads: None,
         };
-        let (transport, observer) = (site.transport.clone(), site.observer.clone());
+
         Ok(Arc::new(Self {
-            transport,
+            transport: site.transport.clone(),
             storage,
             supervisor: site.supervisor.clone(),
             backend,
-            observer,
+            observer: site.observer.clone(),
             state: Mutex::new(state),
             changes: Changes::default(),
         }))
@@ -137,7 +138,8 @@ impl Gate {
         self.storage.flush().await?;
         let incarnation = self.storage.incarnation()?;
         let mut state = self.state();
-        (state.standing, state.incarnation) = (standing, incarnation);
+        state.standing = standing;
+        state.incarnation = incarnation;
         Ok(())
     }
 
@@ -184,15 +186,19 @@ impl Gate {
     fn witness(&self, peer: NodeId, stamp: Option<Stamp>) -> bool {
         let mut guard = self.state();
         let state = &mut *guard;
-        let (Some(stamp), Standing::Member(own), true) = (stamp, &mut state.standing, state.admitted) else {
+        if !state.admitted {
             return false;
-        };
+        }
+        let Some(stamp) = stamp else { return false };
+        let Standing::Member(own) = &mut state.standing else { return false };
+
         if stamp.cluster != own.id {
             let recovered = stamp.cluster.generation > own.id.generation;
             drop(guard);
             self.report_peer(peer, AdmissionState::OtherCluster { peer, recovered });
             return false;
         }
+
         state.excluded.remove(&peer);
         state.problems.remove(&peer);
         // Do not flush the following writes. It is enough that they become durable with the next flush.
@@ -319,9 +325,11 @@ impl Handler for Inbox {
             gate.witness(from, stamp);
             return Ok(gate.stamp(from, gate.on_survey(from, wire::decode(&request.head)?)));
         }
+
         let Some(backend) = self.backend().await else {
             return Ok(Frame::new(0, wire::encode(&None::<Stamp>)));
         };
+
         let unreadable = |error: StorageError| Refusal(error.to_string());
         let response = match request.tag {
             wire::ADMISSION_TABLES => {

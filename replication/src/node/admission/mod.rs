@@ -88,6 +88,7 @@ pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64)
         let gate = Gate::open(&site, storage, refill, nonce).await?;
         let inbox = Inbox::serve(&gate);
         let site = Site { blobs: Some(site.open_blobs()?), ..site };
+
         let gated = |tasks| Arc::new(Gated { gate: gate.clone(), inbox: inbox.clone(), _tasks: tasks });
         let mut node = Applicant {
             gate: gate.clone(),
@@ -97,6 +98,7 @@ pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64)
             nonce,
             fetched: BTreeMap::new(),
         };
+
         let blobs = node.transfers.blobs().clone();
         // Run garbage collection during admission. Rebuilding the store may need the disk space of the old
         // chunks.
@@ -106,6 +108,7 @@ pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64)
             () = blobs.collect_garbage() => {}
         }
         node.fetched.clear();
+
         let mut tasks = JoinSet::new();
         tasks.spawn(node.check_with_late_peers());
         Ok(Site { observer: gate.clone(), transport: gated(tasks), ..site })
@@ -159,6 +162,7 @@ impl Applicant {
             let reports = self.ask(reachable).await;
             let mut peers: BTreeSet<NodeId> = gate.transport.peers().into_iter().collect();
             peers.extend(initial.iter().filter(|node| **node != local));
+
             let (standing, byzantine_nodes) = (gate.state().standing.clone(), gate.backend.byzantine_nodes());
             let survey = Survey {
                 local,
@@ -170,12 +174,15 @@ impl Applicant {
                 byzantine_nodes,
                 settled,
             };
+
             if self.perform(survey.decide(bootstrap, joins, self.nonce), &survey).await? {
                 let mut state = gate.state();
-                (state.admitted, state.waiting) = (true, None);
+                state.admitted = true;
+                state.waiting = None;
                 state.confirmed.extend(survey.reports.keys());
                 return Ok(());
             }
+
             let pause = (changed_at.elapsed() / 10).clamp(RETRY_INTERVAL, MAX_RETRY_INTERVAL);
             match timeout(pause, connected.changed()).await {
                 Ok(Ok(())) => changed_at = Instant::now(),
@@ -209,6 +216,7 @@ impl Applicant {
             Step::Recover { old, new } => return self.recover(survey, old, new).await,
             Step::Wait(waiting) => waiting,
         };
+
         if survey.settled {
             self.gate.report(waiting);
         }
@@ -303,6 +311,7 @@ impl Applicant {
             }
             let Some(seed) = self.seed(&donors, &lacking) else { return Ok(None) };
             self.fetched.retain(|digest, _| seed.needed().any(|record| record.digest == *digest));
+
             let lacked = lacking.len();
             for record in seed.needed().rev() {
                 let known = self.fetched.contains_key(&record.digest) || lacking.contains(&record.digest);
@@ -315,6 +324,7 @@ impl Applicant {
                     }
                 }
             }
+
             if lacking.len() == lacked {
                 if loss == Loss::Accepted && lacked > 0 {
                     tracing::warn!(
@@ -336,10 +346,12 @@ impl Applicant {
                 return Ok(blob);
             }
         }
+
         let mut sources: Vec<_> =
             donors.iter().filter(|(node, _)| **node != self.gate.transport.local()).collect();
         // Ask the leader last, because its link is the busiest.
         sources.sort_by_key(|(_, donor)| donor.leads.is_some());
+
         let mut failure = PullError::NotHere;
         for (source, _) in sources {
             match self.transfers.pull(*source, (record.id, record.digest, record.bytes), true).await {
@@ -373,7 +385,8 @@ impl Applicant {
 
     async fn transfer(&self, peer: NodeId, request: Frame) -> Option<Frame> {
         let response = self.gate.request(peer, Class::Blob, request);
-        Some(self.timers.transfer(Some(peer), stall_timeout(0), response).await.ok()?.ok()?.0)
+        let (frame, _) = self.timers.transfer(Some(peer), stall_timeout(0), response).await.ok()?.ok()?;
+        Some(frame)
     }
 
     /// Asks `peers` for the status of their stores, and returns the reports of the peers that respond.
@@ -397,6 +410,7 @@ impl Applicant {
         // which tells them that this node is admitted.
         let confirmed = self.gate.state().confirmed.iter().copied().collect();
         self.ask(confirmed).await;
+
         let mut witnesses = 0;
         while witnesses <= self.gate.backend.byzantine_nodes() {
             let is_late = |peer: &NodeId| !self.gate.state().confirmed.contains(peer);
@@ -408,10 +422,12 @@ impl Applicant {
                 }
                 continue;
             }
+
             let reports = self.ask(late).await;
             if reports.is_empty() {
                 sleep(RETRY_INTERVAL).await;
             }
+
             let mut state = self.gate.state();
             let cluster = |standing: &Standing| standing.cluster().map(|cluster| cluster.id);
             for (peer, report) in reports {
@@ -420,6 +436,7 @@ impl Applicant {
                 state.confirmed.insert(peer);
             }
         }
+
         let cluster = {
             let mut state = self.gate.state();
             state.admitted = false;

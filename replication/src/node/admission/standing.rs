@@ -130,17 +130,17 @@ impl Survey<'_> {
             Standing::Empty(_) => None,
             Standing::RolledBack(_, id) | Standing::Member(Cluster { id, .. }) => Some(*id),
         };
-        if let Some((own, newest)) = own.zip(newest) {
-            let members = self.members_of(newest);
-            if newest.generation > own.generation && members.len() > self.byzantine_nodes {
-                return Step::Wait(AdmissionState::OtherCluster { peer: members[0], recovered: true });
-            }
+
+        if let Some(peer) = own.zip(newest).and_then(|(own, newest)| self.fenced_by(own, newest)) {
+            return Step::Wait(AdmissionState::OtherCluster { peer, recovered: true });
         }
+
         if let Standing::Member(cluster) = &self.standing
             && self.witnessed(cluster.id) > Some(self.mark)
         {
             return Step::Demote(cluster.id);
         }
+
         if let Some(old) = own.filter(|_| bootstrap == Bootstrap::Recover) {
             let id = old.recovered(nonce as u32);
             let recover = Step::Recover { old, new: Cluster { id, invited: self.tickets() } };
@@ -150,6 +150,7 @@ impl Survey<'_> {
                 Step::Wait(AdmissionState::Connecting { unreachable })
             };
         }
+
         let ticket = match &self.standing {
             Standing::Member(cluster) if heard_enough => return Step::Start(cluster.clone()),
             Standing::Member(_) => return Step::Wait(AdmissionState::Connecting { unreachable }),
@@ -162,6 +163,7 @@ impl Survey<'_> {
                 backend: report.protocol.clone(),
             });
         }
+
         if let Some(id) = own.or(newest) {
             let mut cluster = self.cluster(id);
             let invited = cluster.invited.remove(&self.local) == Some(ticket);
@@ -172,17 +174,30 @@ impl Survey<'_> {
                 Step::Refill { cluster, needs_quorum: !invited }
             };
         }
+
         if !self.reports.values().all(|report| matches!(report.standing, Standing::Empty(_))) {
             return Step::Wait(self.no_quorum(ClusterId::default()));
         }
         if joins || !(unreachable.is_empty() || (bootstrap == Bootstrap::Majority && has_majority)) {
             return Step::Wait(AdmissionState::Empty { unreachable });
         }
+
+        Step::Start(self.new_cluster(ticket))
+    }
+
+    /// Returns a peer whose cluster was recovered without this node, if enough peers confirm that.
+    fn fenced_by(&self, own: ClusterId, newest: ClusterId) -> Option<NodeId> {
+        let members = self.members_of(newest);
+        (newest.generation > own.generation && members.len() > self.byzantine_nodes).then(|| members[0])
+    }
+
+    /// Returns the cluster that the empty nodes form. `ticket` is that of this node.
+    fn new_cluster(&self, ticket: Ticket) -> Cluster {
         let invited = self.tickets();
         // Derive the cluster id from the ticket of the node with the lowest id, so that nodes that bootstrap
         // concurrently choose the same cluster id.
         let lowest = invited.range(..self.local).next().map_or(ticket, |(_, ticket)| *ticket);
-        Step::Start(Cluster { id: ClusterId { generation: 0, nonce: lowest as u32 }, invited })
+        Cluster { id: ClusterId { generation: 0, nonce: lowest as u32 }, invited }
     }
 
     pub(super) fn unreachable(&self) -> Vec<NodeId> {

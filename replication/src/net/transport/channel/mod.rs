@@ -181,8 +181,10 @@ impl ChannelNetwork {
             datagrams: Mutex::default(),
             kept_alive: Mutex::default(),
         });
+
         lock(&self.net.endpoints).insert(node, endpoint.clone());
         self.net.change(Scope::Of(node), |model| model.set_up(node, true));
+
         // If the node has restarted, its old connections still count as open until the peers notice the
         // crash.
         let connected = lock(&self.net.model).connected(node);
@@ -331,6 +333,7 @@ impl Net {
             let mut model = lock(&self.model);
             (model.take_changed(), model.nodes().count() <= MAX_BULK_MESH + 1)
         };
+
         for (node, peers) in changed {
             let Some(endpoint) = lock(&self.endpoints).get(&node).cloned() else { continue };
             endpoint.connected.send_if_modified(|connected| {
@@ -353,6 +356,7 @@ impl Net {
                 changed
             });
         }
+
         self.changes.notify();
     }
 
@@ -370,6 +374,7 @@ impl Net {
             Some(_) => (overhead::of_frame(bytes), overhead::of_frame(bytes).link_bytes()),
             None => (Cost { datagrams: bytes.div_ceil(PACKET_BYTES), bytes }, bytes),
         };
+
         let departure = lock(&self.model).send(from.id, to, lane, link_bytes, now);
         let lost = departure.lost_packets;
         let mut sent = cost;
@@ -377,6 +382,7 @@ impl Net {
             from.datagram(lane, |count| count.lost_packets += lost);
             sent += Cost { datagrams: lost, bytes: lost * PACKET_BYTES.min(bytes) };
         }
+
         if let Some(timeouts) = quic {
             if lane == Lane::Control {
                 sent += lock(&from.kept_alive).sent(to, now);
@@ -384,6 +390,7 @@ impl Net {
             self.at_both_ends((from, to), lane, |end, peer| end.used(peer, lane, now, timeouts));
         }
         self.count_sent(from, &departure.relays, lane, sent);
+
         let mut arrives = departure.arrives;
         if !departure.bottlenecks.is_empty() {
             // Wait until the first byte reaches the bottlenecks. Only then is it known which other messages
@@ -392,10 +399,11 @@ impl Net {
             let mut interfaces = lock(&self.interfaces);
             for bottleneck in &departure.bottlenecks {
                 let Departure { first_arrives, link_bytes, .. } = departure;
-                arrives = arrives
-                    .max(interfaces.pass(bottleneck, (from.id, to), lane, first_arrives, link_bytes).1);
+                let passage = interfaces.pass(bottleneck, (from.id, to), lane, first_arrives, link_bytes);
+                arrives = arrives.max(passage.last_byte);
             }
         }
+
         sleep_until(arrives).await;
         while !lock(&self.model).carries(from.id, to) {
             self.changes.until(|| lock(&self.model).carries(from.id, to).then_some(())).await;
@@ -405,6 +413,7 @@ impl Net {
         if let Some(in_flight) = in_flight {
             in_flight.arrived();
         }
+
         let Some(to) = lock(&self.endpoints).get(&to).cloned() else { return };
         to.datagram(lane, |count| {
             count.received_datagrams += cost.datagrams;
@@ -516,12 +525,14 @@ impl Net {
         let bytes = frame::encoded_len(&request);
         from.frames.sent(class, bytes);
         self.carry(from, to, class.lane(), bytes).await;
+
         let endpoint = lock(&self.endpoints).get(&to).cloned();
         let Some(endpoint) = endpoint else { return std::future::pending().await };
         endpoint.frames.received(class, bytes);
         if lock(&self.model).duplicates(from.id, to) {
             self.deliver_again(from, to, class.lane(), request.clone());
         }
+
         let result = match self.arrived((from.id, to), (Status::Request, class), request) {
             Ok(request) => run_handler(self.clone(), endpoint.clone(), from.id, joined(request)).await?,
             // Refuse a corrupt request, as the QUIC transport does.
@@ -534,6 +545,7 @@ impl Net {
             },
             Err(refusal) => (frame::refusal(&refusal.0), true),
         };
+
         let bytes = frame::encoded_len(&response);
         endpoint.frames.sent(class, bytes);
         self.carry(&endpoint, from.id, class.lane(), bytes).await;
@@ -541,6 +553,7 @@ impl Net {
         if class.lane() == Lane::Bulk && self.quic().is_some() {
             from.datagram(class.lane(), |count| overhead::of_acknowledgement().add_to(count));
         }
+
         let status = if refused { Status::Refusal } else { Status::Response };
         let response = self.arrived((to, from.id), (status, class), response).map_err(|error| {
             let reason = format!("its response is invalid: {error}");
@@ -602,6 +615,7 @@ async fn run_handler(
             answer = handler.handle(from, request) => Some(answer),
         }
     }));
+
     match (&mut task.0).await {
         Ok(Some(answer)) => Ok(answer),
         Err(error) => {

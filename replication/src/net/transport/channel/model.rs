@@ -479,6 +479,7 @@ impl Model {
         let LinkSpec { jitter, loss, .. } = self.link;
         let Route { delay: distance, loss: route_loss, mut bottlenecks, relays } = self.route(from, to);
         let delay = self.delay(from, to) + distance;
+
         let is_congestion_controlled = self.quic.is_some() && lane == Lane::Bulk;
         let overflow = match is_congestion_controlled {
             true => lock(&self.interfaces).overflow_loss(&bottlenecks, (from, to), delay * 2, now),
@@ -486,24 +487,29 @@ impl Model {
         };
         let dropped_bytes = (bytes as f64 * overflow / (1.0 - overflow)) as u64;
         let link_bytes = bytes + dropped_bytes;
-        let (first, mut leaves) = match bottlenecks.first().map(|first| first.queue) {
-            None | Some(Queue::Downlink(_)) => (now, now),
+
+        let passage = match bottlenecks.first().map(|first| first.queue) {
+            None | Some(Queue::Downlink(_)) => Passage { first_byte: now, last_byte: now },
             Some(_) => lock(&self.interfaces).pass(&bottlenecks.remove(0), (from, to), lane, now, link_bytes),
         };
+        let mut leaves = passage.last_byte;
+
         let loss = 1.0 - (1.0 - loss) * (1.0 - self.lost_share(from, to).min(1.0)) * (1.0 - route_loss);
         if is_congestion_controlled {
             let connection = self.connections.entry(Pair::new(from, to)).or_default();
             let slow_start = delay * 2 * connection.slow_start_round_trips(from < to, bytes);
             leaves = leaves.max(now + slow_start.max(congested_time(bytes, delay * 2, loss)));
         }
+
         let retransmission = self.link.retransmission_timeout() + distance * 2;
         let rng = self.rng(from, to);
         let share = rng.random::<f64>();
         let jitter = if jitter.is_zero() { jitter } else { jitter.mul_f64(share) };
+
         // Treat a control message as one packet, so that its exact size does not affect the random losses.
         let mut missing = if lane == Lane::Control { 1 } else { bytes.div_ceil(PACKET_BYTES) };
         let mut arrives = leaves + delay + jitter;
-        let first_arrives = first + delay + jitter;
+        let first_arrives = passage.first_byte + delay + jitter;
         let mut lost_packets = dropped_bytes / PACKET_BYTES;
         for _ in 0..if loss > 0.0 { MAX_RETRANSMISSIONS } else { 0 } {
             missing = (0..missing).map(|_| u64::from(rng.random::<f64>() < loss)).sum();
@@ -513,6 +519,7 @@ impl Model {
             lost_packets += missing;
             arrives += retransmission;
         }
+
         Departure { arrives, first_arrives, bottlenecks, link_bytes, relays, lost_packets }
     }
 
@@ -528,10 +535,15 @@ impl Model {
     }
 }
 
+/// The times at which a message has passed a bottleneck.
+pub(super) struct Passage {
+    first_byte: Instant,
+    pub(super) last_byte: Instant,
+}
+
 impl Interfaces {
     /// Queues a message at the bottleneck `at`. `ready` is the time at which its first byte arrives there.
-    /// Returns the times at which its first and its last byte have passed. Control messages overtake bulk
-    /// data. Calls must be made in ascending order of `ready`.
+    /// Control messages overtake bulk data. Calls must be made in ascending order of `ready`.
     pub(super) fn pass(
         &mut self,
         at: &Bottleneck,
@@ -539,7 +551,7 @@ impl Interfaces {
         lane: Lane,
         ready: Instant,
         bytes: u64,
-    ) -> (Instant, Instant) {
+    ) -> Passage {
         let start = *self.start.get_or_insert(ready);
         let (ready, bytes) = (ready.saturating_duration_since(start), bytes as f64 * at.transmissions);
         let busy = self.queues.entry(at.queue).or_default();
@@ -552,7 +564,7 @@ impl Interfaces {
             busy.flows.insert(flow, start + last);
             busy.earliest_flow = busy.earliest_flow.into_iter().chain([start + last]).min();
         }
-        (start + first, start + last)
+        Passage { first_byte: start + first, last_byte: start + last }
     }
 
     /// Returns when the last queued message passes. Valid only for bottlenecks with a constant rate.

@@ -46,9 +46,14 @@ impl Bound {
         let parameters = socket::endpoint_config(config)?;
         let endpoint =
             Endpoint::new_with_abstract_socket(parameters, None, socket.clone(), Arc::new(TokioRuntime));
-        let (endpoint, first_attempts) =
-            (endpoint.map_err(failed)?, Arc::new(Semaphore::new(link::MAX_FIRST_ATTEMPTS)));
-        Ok(Self { endpoint, socket, bare_socket, addr, granted_buffer, first_attempts })
+        Ok(Self {
+            endpoint: endpoint.map_err(failed)?,
+            socket,
+            bare_socket,
+            addr,
+            granted_buffer,
+            first_attempts: Arc::new(Semaphore::new(link::MAX_FIRST_ATTEMPTS)),
+        })
     }
 
     fn close(&self) {
@@ -86,10 +91,12 @@ impl Running {
                 connection.closed().await;
             }
         }
+
         for tasks in self.keeping.values_mut() {
             tasks.shutdown().await;
         }
         self.accepting.shutdown().await;
+
         let Some(bound) = Arc::into_inner(self.bound) else { return };
         bound.socket.release();
         // Poll until the socket is dropped. A socket with injected delay first sends its delayed datagrams,

@@ -102,7 +102,8 @@ impl InjectedFaults {
     /// datagrams. Replaces the previous faults. Datagrams to other destinations are not lost.
     pub fn set(&self, losses: BTreeMap<SocketAddr, f64>, delay: Duration) {
         let faults = &mut *lock(&self.0);
-        (faults.losses, faults.delay) = (losses, delay);
+        faults.losses = losses;
+        faults.delay = delay;
     }
 
     /// Sets a permanent delay for each destination. Later calls of [`set`](Self::set) do not change these
@@ -201,6 +202,7 @@ async fn release(socket: Arc<dyn AsyncUdpSocket>, mut arriving: mpsc::Receiver<D
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             else => return,
         }
+
         let Some((_, datagram)) = waiting.pop_first() else { continue };
         // Retry while the socket is full. On any other error, drop the datagram.
         while socket
@@ -229,12 +231,14 @@ impl AsyncUdpSocket for ImpairedSocket {
         let (link_loss, delay) = self.faults.towards(transmit.destination);
         let mut decided = lock(&self.decided);
         let now = Instant::now();
+
         // Bypass the delay queue only if no earlier datagram to this destination is still in it. Otherwise
         // datagrams would be reordered when an injected delay ends.
         if !self.always && delay.is_zero() && decided.last_due.get(&transmit.destination) <= Some(&now) {
             let lost = link_loss > 0.0 && decided.schedule.next_fate(link_loss) == DatagramFate::Lost;
             return if lost { Ok(()) } else { self.inner.try_send(transmit) };
         }
+
         let due = match decided.schedule.next_fate(link_loss) {
             DatagramFate::Lost => return Ok(()),
             // If the socket is full, queue the datagram without deciding its fate again.
@@ -244,9 +248,11 @@ impl AsyncUdpSocket for ImpairedSocket {
             },
             DatagramFate::Leaves(after) => now + after + delay,
         };
+
         decided.last_due.retain(|_, last| *last > now);
         let last_due = decided.last_due.entry(transmit.destination).or_insert(due);
         *last_due = due.max(*last_due);
+
         let delayed = Delayed {
             due: *last_due,
             destination: transmit.destination,

@@ -191,6 +191,7 @@ impl From<ConnectionError> for Failure {
             let alert = u8::try_from(code.checked_sub(0x100)?).ok()?;
             Some(Self::Tls { alert, by_peer, reason: error.to_string() })
         };
+
         match &error {
             ConnectionError::TransportError(own) if let Some(failure) = tls(own.code.into(), false) => {
                 failure
@@ -221,12 +222,11 @@ pub(super) async fn maintain(
     first_attempts: Arc<Semaphore>,
     (peer, lane): (NodeId, Lane),
 ) {
-    let stream = (peer.0 << 1) | u64::from(lane == Lane::Bulk);
-    let mut rng = ChaCha8Rng::seed_from_u64(shared.config.seed);
-    rng.set_stream(stream);
+    let mut rng = backoff_rng(shared.config.seed, peer, lane);
     let mut serving = JoinSet::new();
     let (mut failures, mut failing_since) = (0, Instant::now());
     let waits = shared.local > peer && !shared.is_client();
+
     loop {
         while serving.try_join_next().is_some() {}
         until_liveness(&shared, peer, lane, false).await;
@@ -235,6 +235,7 @@ pub(super) async fn maintain(
             // Waiting cannot fail, because `shared` owns the sender of the watch channel.
             let _ = shared.bulk_needs.subscribe().wait_for(|needs| needs.contains_key(&peer)).await;
         }
+
         let delay = if waits && !when_needed { HIGHER_ID_DELAY } else { Duration::ZERO };
         if failures == 0 {
             failing_since = Instant::now();
@@ -250,6 +251,7 @@ pub(super) async fn maintain(
             failures = 0;
             continue;
         }
+
         // Limit the concurrency of first attempts only. Retries are already spaced by the backoff, and
         // retries to dead peers must not delay attempts to reach live peers.
         let turn = if failures == 0 { first_attempts.acquire().await.ok() } else { None };
@@ -259,6 +261,7 @@ pub(super) async fn maintain(
         let limit = shared.config.handshake_timeout * HANDSHAKE_ROUND_TRIPS;
         let result = timeout(limit, dial(&shared, &endpoint, peer, lane)).await;
         drop(turn);
+
         match result.unwrap_or_else(|_| Err(Failure::Lost("no answer".into()))) {
             Ok((link, counting)) => {
                 failures = 0;
@@ -274,6 +277,14 @@ pub(super) async fn maintain(
             }
         }
     }
+}
+
+/// Returns the random numbers for the backoff of one connection, independent of those of the others.
+fn backoff_rng(seed: u64, peer: NodeId, lane: Lane) -> ChaCha8Rng {
+    let stream = (peer.0 << 1) | u64::from(lane == Lane::Bulk);
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    rng.set_stream(stream);
+    rng
 }
 
 fn backoff(rng: &mut ChaCha8Rng, failures: u32, outage: Duration) -> Duration {
@@ -301,6 +312,7 @@ async fn dial(
     let name = shared.config.identity.name_of(peer);
     let mut connecting =
         endpoint.connect_with(config, addr, &name).map_err(|error| Failure::Lost(error.to_string()))?;
+
     let connecting = async {
         let first_reply = timeout(shared.config.handshake_timeout, connecting.handshake_data()).await;
         first_reply.map_err(|_| Failure::Lost("no answer".into()))??;
@@ -314,11 +326,13 @@ async fn dial(
         () = until_liveness(shared, peer, lane, true) => return Err(Failure::Duplicate),
         connection = connecting => connection?,
     };
+
     let counting = shared.pool.count(lane, connection.clone());
     if shared.pool.live(peer, lane).is_some() {
         connection.close(code::DUPLICATE, b"");
         return Err(Failure::Duplicate);
     }
+
     let attempt = shared.next_attempt();
     let greeting = Greeting { incarnation: shared.incarnation, attempt };
     let (mut send, mut recv) = connection.open_bi().await?;
@@ -330,6 +344,7 @@ async fn dial(
         Greeting::decode(&answer)
     };
     let answer = greeted.await.inspect_err(|failure| close_on(&connection, failure))?;
+
     let origin = Origin { dialled_by: shared.local, attempt, peer_incarnation: answer.incarnation };
     Ok((Link::new(peer, lane, origin, connection), counting))
 }
@@ -350,12 +365,14 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
             incoming.refuse();
             continue;
         };
+
         let shared = shared.clone();
         serving.spawn(async move {
             let addr = incoming.remote_address();
             let limit = shared.config.handshake_timeout * HANDSHAKE_ROUND_TRIPS;
             let result = timeout(limit, accept_connection(&shared, incoming)).await;
             drop(slot);
+
             match result.unwrap_or_else(|_| Err(Failure::Lost("handshake not completed".into()))) {
                 Ok((admitted, mut answer)) => {
                     // Answer the greeting. Ignore errors: they occur only if the connection is lost, and the
@@ -399,17 +416,20 @@ async fn accept_connection(
         connection.set_receive_window(VarInt::from_u32(CONTROL_WINDOW_BYTES));
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(MAX_CONTROL_STREAMS));
     }
+
     let (send, mut recv) = connection.accept_bi().await?;
     let bytes = recv.read_to_end(GREETING_BYTES).await.map_err(|error| Failure::of(&connection, &error));
     let greeting = bytes
         .and_then(|bytes| Greeting::decode(&bytes))
         .inspect_err(|failure| close_on(&connection, failure))?;
+
     let origin =
         Origin { dialled_by: peer, attempt: greeting.attempt, peer_incarnation: greeting.incarnation };
     let link = Link::new(peer, lane, origin, connection);
     if peer == CLIENT {
         return Ok((Admitted::Client(link, counting), send));
     }
+
     refuse_second_process(shared, &link).await.inspect_err(|failure| close_on(&link.connection, failure))?;
     let (entry, replaced) = shared.pool.admit(link, counting).map_err(|Duplicate(entry)| {
         // Closing immediately is safe: the dialling node sends no requests until its greeting is answered.
@@ -446,6 +466,7 @@ fn identify(shared: &Shared, connection: &Connection) -> Result<(NodeId, Lane), 
         .as_deref()
         .and_then(|certificates| certificates.first())
         .ok_or_else(|| Failure::refused("it has no certificate"))?;
+
     let mut candidates = shared.peers();
     candidates.push(shared.local);
     if shared.config.clients {
@@ -458,6 +479,7 @@ fn identify(shared: &Shared, connection: &Connection) -> Result<(NodeId, Lane), 
         Some(peer) => peer,
         None => return Err(Failure::refused("its certificate does not belong to a peer")),
     };
+
     let protocol = connection
         .handshake_data()
         .and_then(|data| data.downcast::<HandshakeData>().ok())
@@ -476,6 +498,7 @@ async fn serve(shared: Arc<Shared>, entry: PoolEntry, replaced: Option<Link>) {
     let link = &entry.link;
     lock(&shared.failures).remove(&link.peer);
     tracing::debug!(peer = %link.peer, lane = ?link.lane, dialled_by = %link.origin.dialled_by, "connected");
+
     let mut handlers = JoinSet::new();
     let mut retired = replaced.is_none();
     let mut retirement = pin!(retire(replaced.map(Retiring), link.origin.peer_incarnation));
@@ -483,6 +506,7 @@ async fn serve(shared: Arc<Shared>, entry: PoolEntry, replaced: Option<Link>) {
     let (mut usage, mut looks) = (Usage::since(Instant::now()), shared.looks());
     let is_watched = link.lane == Lane::Control && shared.config.quiet_keep_alive.is_some();
     let mut silence = pin!(until_silent(&link.connection, &link.requests, &shared.config));
+
     let reason = loop {
         tokio::select! {
             () = &mut silence, if is_watched => break ConnectionError::TimedOut,
@@ -573,6 +597,7 @@ impl Shared {
             Failure::Duplicate => None,
         };
         lock(&self.failures).extend(cause.filter(|_| lane == Lane::Control).map(|cause| (peer, cause)));
+
         match failure {
             Failure::Refused(reason) | Failure::Tls { by_peer: false, reason, .. } => {
                 self.refused_connection(peer, reason)

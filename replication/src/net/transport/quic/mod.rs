@@ -156,11 +156,16 @@ impl QuicConfig {
         }
     }
 
-    /// Returns the keep-alive interval and the idle timeout that quinn applies to a control connection.
-    fn quic_timers(&self) -> (Duration, Duration) {
-        let (keep_alive, idle_timeout) = (self.keep_alive, self.control_idle_timeout);
-        self.quiet_keep_alive.map_or((keep_alive, idle_timeout), |quiet_keep_alive| {
-            (quiet_keep_alive, IdleTimeouts { keep_alive, idle_timeout, quiet_keep_alive }.quiet_timeout())
+    /// Returns the keep-alive interval that quinn applies to a control connection.
+    fn quic_keep_alive(&self) -> Duration {
+        self.quiet_keep_alive.unwrap_or(self.keep_alive)
+    }
+
+    /// Returns the idle timeout that quinn applies to a control connection.
+    fn quic_idle_timeout(&self) -> Duration {
+        let idle_timeout = self.control_idle_timeout;
+        self.quiet_keep_alive.map_or(idle_timeout, |quiet_keep_alive| {
+            IdleTimeouts { keep_alive: self.keep_alive, idle_timeout, quiet_keep_alive }.quiet_timeout()
         })
     }
 }
@@ -385,12 +390,14 @@ impl QuicTransport {
         if config.keep_alive >= config.control_idle_timeout {
             return Err(BindError::Config("keep_alive must be below control_idle_timeout".into()));
         }
+
         let (addr, granted_buffer, sent) = (bound.addr, bound.granted_buffer, bound.socket.sent.clone());
         let (server, control, bulk) = connection_configs(&config, granted_buffer, config.peers.len())?;
         // Only nodes accept connections. A client need not, because nodes never dial it.
         if config.identity.node() != identity::CLIENT {
             bound.endpoint.set_server_config(Some(server));
         }
+
         let mut incarnation = [0; 8];
         identity::random(&mut incarnation)?;
         let peers = config.peers.clone();
@@ -418,6 +425,7 @@ impl QuicTransport {
             signer: Arc::new(config.identity.keyring()?),
             config,
         });
+
         let mut accepting = JoinSet::new();
         if !shared.is_client() {
             accepting.spawn(link::accept(shared.clone(), bound.endpoint.clone()));
@@ -430,6 +438,7 @@ impl QuicTransport {
             running: Mutex::new(Some(running)),
             closing: tokio::sync::Mutex::new(()),
         });
+
         transport.set_peers(peers)?;
         Ok(transport)
     }
@@ -466,16 +475,19 @@ impl QuicTransport {
         peers.remove(&shared.local);
         let config = QuicConfig { identity, ..shared.config.clone() };
         let (server, control, bulk) = connection_configs(&config, shared.granted_buffer, peers.len())?;
+
         let mut running = lock(&self.running);
         let Some(running) = running.as_mut() else { return Ok(()) };
         if !shared.is_client() {
             running.accept(server);
         }
         *lock(&shared.routes) = Routes { identity: config.identity, peers: peers.clone(), control, bulk };
+
         running.keeping.retain(|id, _| peers.contains_key(id));
         for link in shared.pool.remove_unless(|id| peers.contains_key(&id)) {
             link.connection.close(closing::code::REFUSED, b"no longer a peer");
         }
+
         for id in peers.into_iter().filter(|(_, addr)| addr.port() != 0).map(|(id, _)| id) {
             running.keeping.entry(id).or_insert_with(|| {
                 let keep = |lane| {

@@ -225,11 +225,13 @@ impl Pool {
                 drop(state);
                 return Err(Duplicate(PoolEntry { pool: self.clone(), link, _counting: counting }));
             }
+
             state.links.insert((link.peer, link.lane), link.clone());
             let incarnation = link.origin.peer_incarnation;
             if state.processes.get(&link.peer).is_none_or(|process| process.incarnation != incarnation) {
                 state.processes.insert(link.peer, Process { incarnation, port: Port::Unknown });
             }
+
             // A new control connection can show that the peer has restarted or abandoned its old connections.
             // Close the old bulk connection now in that case, because it would time out much later.
             let earlier = state.live(link.peer, Lane::Bulk).filter(|bulk| {
@@ -242,6 +244,7 @@ impl Pool {
             }
             current
         };
+
         self.publish();
         Ok((PoolEntry { pool: self.clone(), link, _counting: counting }, current))
     }

@@ -59,6 +59,7 @@ async fn process_ended(shared: &Shared, peer: NodeId) {
     loop {
         sleep(shared.config.probe_after).await;
         let Ok(_permit) = shared.probes.try_acquire() else { continue };
+
         // Collect the connections before probing, so that a new connection to a restarted peer is not closed
         // by mistake.
         let lanes = [Lane::Control, Lane::Bulk];
@@ -68,6 +69,7 @@ async fn process_ended(shared: &Shared, peer: NodeId) {
         let Some(process) = shared.pool.process(peer).filter(|process| process.port != Port::Shielded) else {
             continue;
         };
+
         let closed =
             port_is_closed(shared.config.bind.ip(), connection.remote_address(), connection.rtt() + GRACE);
         match closed.await {
@@ -83,6 +85,7 @@ async fn process_ended(shared: &Shared, peer: NodeId) {
                         continue;
                     }
                 }
+
                 shared.pool.probed(peer, process, None);
                 tracing::debug!(%peer, "the process has ended");
                 connections.iter().for_each(|connection| connection.close(closing::code::CLOSING, b""));

@@ -55,21 +55,18 @@ impl Drop for OpenRequest {
 
 /// Pings the peer while requests wait for it. Returns when pings have gone unanswered for the idle timeout.
 pub(super) async fn until_silent(connection: &Connection, requests: &Requests, config: &QuicConfig) {
-    let received = || {
-        let stats = connection.stats();
-        (stats.udp_rx.datagrams, stats.frame_rx.stream)
-    };
     loop {
         requests.started.notified().await;
-        let mut before = received();
+        let mut before = Received::on(connection);
         // Measure the silence by counting checks, not by the clock, so that a pause of this process does not
         // count as silence of the peer.
         let mut since_first_ping = None::<Duration>;
         loop {
             tokio::time::sleep(config.keep_alive).await;
-            let now = received();
-            since_first_ping =
-                since_first_ping.filter(|_| now.0 == before.0).map(|time| time + config.keep_alive);
+            let now = Received::on(connection);
+            since_first_ping = since_first_ping
+                .filter(|_| now.datagrams == before.datagrams)
+                .map(|time| time + config.keep_alive);
             match since_first_ping {
                 Some(time) if time >= config.control_idle_timeout.max(connection.rtt() * MIN_ROUND_TRIPS) => {
                     return;
@@ -77,11 +74,27 @@ pub(super) async fn until_silent(connection: &Connection, requests: &Requests, c
                 None if !requests.are_waiting() => break,
                 _ => {}
             }
+
             // quinn has no API to send a ping, so send a one-byte datagram, which the peer also acknowledges.
-            if now.1 == before.1 && connection.send_datagram(Bytes::from_static(&[0])).is_ok() {
+            if now.stream_frames == before.stream_frames
+                && connection.send_datagram(Bytes::from_static(&[0])).is_ok()
+            {
                 since_first_ping.get_or_insert_default();
             }
             before = now;
         }
+    }
+}
+
+/// How much a connection has received so far.
+struct Received {
+    datagrams: u64,
+    stream_frames: u64,
+}
+
+impl Received {
+    fn on(connection: &Connection) -> Self {
+        let stats = connection.stats();
+        Self { datagrams: stats.udp_rx.datagrams, stream_frames: stats.frame_rx.stream }
     }
 }

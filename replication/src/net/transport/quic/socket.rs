@@ -147,7 +147,7 @@ pub(super) fn client_config(
     let tls = config.identity.client_config(config.plane, lane)?;
     let crypto = QuicClientConfig::try_from(tls).map_err(|error| BindError::Crypto(error.to_string()))?;
     let mut client = quinn::ClientConfig::new(Arc::new(crypto));
-    let keep_alive = lane.idle_time(config.quic_timers().0);
+    let keep_alive = lane.idle_time(config.quic_keep_alive());
     client.transport_config(Arc::new(transport_config(config, lane, bulk_window, Some(keep_alive))?));
     Ok(client)
 }
@@ -161,12 +161,13 @@ fn transport_config(
     bulk_window: u32,
     keep_alive: Option<Duration>,
 ) -> Result<TransportConfig, BindError> {
-    let idle = IdleTimeout::try_from(lane.idle_time(config.quic_timers().1))
+    let idle = IdleTimeout::try_from(lane.idle_time(config.quic_idle_timeout()))
         .map_err(|_| BindError::Config("the idle timeout is too long for QUIC".into()))?;
     let (window, streams) = match lane {
         Lane::Control => (CONTROL_WINDOW_BYTES, MAX_CONTROL_STREAMS),
         Lane::Bulk => (bulk_window, MAX_BULK_STREAMS),
     };
+
     let mut mtu_discovery = MtuDiscoveryConfig::default();
     mtu_discovery.minimum_change(LEAST_MTU_STEP_BYTES);
     let mut transport = TransportConfig::default();

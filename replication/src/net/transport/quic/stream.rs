@@ -123,6 +123,7 @@ async fn ask(
     let (send, recv) =
         connection.open_bi().await.map_err(|_| shared.gone(TransportError::Unreachable { peer }))?;
     let mut halves = Halves { send, recv, done: false };
+
     // Ignore the error: this fails only if the stream has ended, and the write below reports that.
     let _ = halves.send.set_priority(priority(class));
     match halves.send.write_all_chunks(&mut buffers).await {
@@ -137,6 +138,7 @@ async fn ask(
         Err(WriteError::ConnectionLost(error)) => return Err(interrupted(lost(&error))),
         Err(error) => return Err(interrupted(error.to_string())),
     }
+
     let received = receive(&mut halves.recv, shared.config.max_body_bytes).await;
     let (header, response) = received.map_err(|error| match error {
         ReceiveError::Frame(error) => interrupted(format!("its response is invalid: {error}")),
@@ -144,6 +146,7 @@ async fn ask(
     })?;
     halves.done = true;
     shared.frames.received(class, frame::encoded_len(&response));
+
     match header.status {
         Status::Response => Ok(response),
         Status::Refusal => Err(TransportError::Refused { peer, reason: frame::refusal_text(&response) }),
@@ -203,17 +206,20 @@ async fn exchange(shared: &Shared, peer: NodeId, lane: Lane, halves: &mut Halves
             return refuse(shared, peer, &error.to_string(), halves).await;
         }
     };
+
     let class = header.class;
     if header.status != Status::Request || class.lane() != lane {
         return refuse(shared, peer, "not a request of this lane", halves).await;
     }
     shared.frames.received(class, frame::encoded_len(&request));
+
     let mut handler = shared.handler.subscribe();
     let handler = match handler.wait_for(Option::is_some).await {
         Ok(handler) => handler.clone(),
         Err(_) => return,
     };
     let Some(handler) = handler else { return };
+
     let (status, response) = match handler.handle(peer, request).await {
         Ok(response) => (Status::Response, response),
         Err(refusal) => (Status::Refusal, frame::refusal(&refusal.0)),
@@ -258,6 +264,7 @@ async fn respond(
         }
     };
     shared.config.corruption.apply(&mut buffers);
+
     // Ignore the error: this fails only if the stream has ended, and the write below reports that.
     let _ = halves.send.set_priority(priority(class));
     match halves.send.write_all_chunks(&mut buffers).await {
