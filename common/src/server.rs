@@ -99,10 +99,12 @@ impl Endpoint {
             {
                 std::fs::remove_file(path)?;
             }
+
             let listener = UnixListener::bind(path)?;
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
             Ok(Listener::Unix(listener))
         };
+
         bound.await.map_err(|error| {
             let remedy = if error.kind() == ErrorKind::AddrInUse {
                 "stop the process that uses it, or choose"

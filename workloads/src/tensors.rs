@@ -243,6 +243,7 @@ fn npy(name: String, content: &[u8]) -> Result<Tensor, TensorError> {
     let length = length.iter().rev().fold(0, |length, byte| length << 8 | usize::from(*byte));
     let (header, bytes) = rest.split_at_checked(length).ok_or_else(invalid)?;
     let header = str::from_utf8(header).map_err(|_| invalid())?;
+
     let after = |key: &str| header.split_once(key).map(|(_, value)| value.trim_start());
     let kind = after("'descr':").and_then(|value| value.split('\'').nth(1)).ok_or_else(invalid)?;
     let unsupported = |problem: String| TensorError::Unsupported { name: name.clone(), problem };
@@ -250,6 +251,7 @@ fn npy(name: String, content: &[u8]) -> Result<Tensor, TensorError> {
         .into_iter()
         .find(|(_, known)| *known == kind)
         .ok_or_else(|| unsupported(format!("has unsupported type {kind}; convert it to float32")))?;
+
     let shape = after("'shape':").and_then(|value| value.strip_prefix('(')?.split(')').next());
     let lengths = shape.ok_or_else(invalid)?.split(',').map(str::trim).filter(|length| !length.is_empty());
     let shape: Vec<usize> = lengths.map(str::parse).collect::<Result<_, _>>().map_err(|_| invalid())?;
@@ -257,6 +259,7 @@ fn npy(name: String, content: &[u8]) -> Result<Tensor, TensorError> {
     if columns_first && shape.len() > 1 {
         return Err(unsupported("is in column-major order; apply np.ascontiguousarray() first".into()));
     }
+
     // Check that the data length matches the shape and element type.
     TensorView::new(dtype, shape.clone(), bytes).map_err(|_| invalid())?;
     Ok(Tensor { name, dtype, shape, bytes: bytes.into() })
@@ -277,6 +280,7 @@ pub fn read_model(path: &Path) -> Result<Vec<f32>, TensorError> {
         let tensor = found.get(wanted.name).filter(fits).ok_or_else(|| {
             TensorError::OtherModel(format!("an array {} of shape {:?}", wanted.name, wanted.shape))
         })?;
+
         match tensor.dtype {
             Dtype::F32 => parameters
                 .extend(tensor.bytes.as_chunks().0.iter().map(|element| f32::from_le_bytes(*element))),
@@ -288,6 +292,7 @@ pub fn read_model(path: &Path) -> Result<Vec<f32>, TensorError> {
             }
         }
     }
+
     model::check(&parameters).map_err(|error| TensorError::OtherModel(format!("finite values: {error}")))?;
     Ok(parameters)
 }

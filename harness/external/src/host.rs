@@ -329,9 +329,10 @@ impl Host {
         let file = self.exchange_file();
         let Latest { record } =
             self.call("latest", json!({ "file": file.0 }), self.transfer_timeout()).await?;
-        let (Some(record), path, limit) = (record, file.0.clone(), self.setup.checkpoint_bytes) else {
-            return Ok(None);
-        };
+        let Some(record) = record else { return Ok(None) };
+
+        let path = file.0.clone();
+        let limit = self.setup.checkpoint_bytes;
         let read = blocking(move || match fs::metadata(&path)?.len() {
             bytes if bytes > limit => {
                 Err(io::Error::other(format!("it has {bytes} bytes, more than any put")))

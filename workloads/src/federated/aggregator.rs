@@ -47,6 +47,7 @@ impl Aggregator {
                 }
                 restored => restored?,
             };
+
             let from = restored.as_ref().map(|restored| restored.held);
             let global = match restored {
                 Some(restored) => restored.parameters,
@@ -55,6 +56,7 @@ impl Aggregator {
                 })?,
             };
             (self.events)(Event::Restored { epoch, from: from.map(|held| held.id), digest: global.digest() });
+
             let mut leadership = Leadership::new(self, epoch, &failover.suspected, from.is_some(), global);
             let is_starting =
                 from.is_none() && failover.suspected.is_empty() && !self.worker.was_instructed();
@@ -63,6 +65,7 @@ impl Aggregator {
                 outcome = leadership.rounds(from, failover.finished_round) => outcome,
                 () = self.yield_if_cut_off(epoch, is_starting) => return Err(Stopped::Deposed),
             };
+
             match outcome {
                 // The store has a newer checkpoint than expected, because an earlier write with an unknown
                 // outcome took effect. Start over from that checkpoint.
@@ -81,6 +84,7 @@ impl Aggregator {
         let mut connected = self.learning.connected();
         let mut registrations = self.registrations.subscribe();
         let is_enough = |registrations: &Registrations| registrations.joined.len() >= needed as usize;
+
         // Wait for enough workers to register, then wait until too few of them are connected. A broken link
         // soon shows up as a disconnect, because registered workers get regular requests. At the start of the
         // job, allow more time to register, because workers may still be loading their data.
@@ -93,6 +97,7 @@ impl Aggregator {
                 };
                 let _ = connected.wait_for(is_short).await;
             }
+
             if let Some(to) = self.better_connected(needed).await {
                 (self.events)(Event::TransferringLeadership { epoch, to });
                 match self.store.step_down(Some(to)).await {
@@ -119,6 +124,7 @@ impl Aggregator {
         if is_enough(&own) {
             return None;
         }
+
         let candidates = self.store.candidates();
         let (near, far): (Vec<NodeId>, Vec<NodeId>) = candidates.iter().partition(|node| own.contains(node));
         let ask = async |node| Some((node, probe::reachable_from(&self.learning, node, None).await?));
@@ -127,11 +133,13 @@ impl Aggregator {
         if let Some((node, _)) = near.first().filter(|(_, peers)| is_enough(peers)) {
             return Some(*node);
         }
+
         // Keep only the neighbours that could win an election. Such a neighbour, this node and the candidates
         // that the neighbour reaches must together form a majority.
         near.retain(|(_, peers)| {
             2 * (2 + peers.iter().filter(|peer| candidates.contains(peer)).count()) > candidates.len() + 1
         });
+
         let ask_through_neighbour = async |node| {
             let rank = near.iter().position(|(_, peers)| peers.contains(&node))?;
             let peers = probe::reachable_from(&self.learning, node, Some(near[rank].0)).await?;
@@ -174,6 +182,7 @@ impl Leadership<'_> {
                 self.aggregator.worker.keep(self.global.clone()).await;
                 fitted = Some(outcome);
             }
+
             let storing = self.store_averaged(position.round, fitted.as_ref(), &mut written);
             let evaluated = if self.aggregator.reuses() && self.config().fraction_train < 1.0 {
                 // Evaluate first. The evaluation sends the parameters to the sampled workers, so the store
@@ -184,11 +193,14 @@ impl Leadership<'_> {
             } else if self.aggregator.reuses() {
                 // Store and evaluate concurrently. The replicas get the checkpoint's bytes with the
                 // evaluation request, so the write would stall if the evaluation waited for it.
-                try_join(storing, async { Ok(self.evaluate(position.round).await) }).await?.1
+                let evaluating = async { Ok(self.evaluate(position.round).await) };
+                let ((), evaluated) = try_join(storing, evaluating).await?;
+                evaluated
             } else {
                 storing.await?;
                 self.evaluate(position.round).await
             };
+
             let fitness = fitted.as_ref().map(|fitted| fitted.fitness.clone()).unwrap_or_default();
             self.finished(position.round, begun, fitted, evaluated);
             if position.round < self.config().rounds {
@@ -196,8 +208,13 @@ impl Leadership<'_> {
             }
             position = Position { round: position.round + 1, step: Step::Fit };
         }
-        let (epoch, rounds) = (self.epoch, self.config().rounds);
-        self.emit(Event::Completed { epoch, rounds, last: written, digest: self.global.digest() });
+
+        self.emit(Event::Completed {
+            epoch: self.epoch,
+            rounds: self.config().rounds,
+            last: written,
+            digest: self.global.digest(),
+        });
         Ok(())
     }
 
@@ -211,6 +228,7 @@ impl Leadership<'_> {
         fitness.retain(|node, _| candidates.contains(node));
         let own = self.aggregator.worker.fitness();
         let Some(to) = self.selector.select(self.begun.elapsed(), own, &fitness) else { return Ok(()) };
+
         let epoch = self.epoch;
         self.emit(Event::TransferringLeadership { epoch, to });
         let learning = &self.aggregator.learning;
@@ -225,6 +243,7 @@ impl Leadership<'_> {
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err(format!("the successor did not respond within {LEADERSHIP_TRANSFER_TIMEOUT:?}")),
         };
+
         match transferred {
             Ok(_) => Err(Stopped::Deposed),
             Err(reason) => {
@@ -266,10 +285,12 @@ impl Leadership<'_> {
         {
             return Ok(());
         }
+
         let writer = Writer { store: self.aggregator.store.as_ref(), events: &self.aggregator.events };
         // Unless workers are sampled, the instructions bring these parameters to every node.
         let _announcement = (self.config().fraction_train >= 1.0)
             .then(|| self.aggregator.courier.announce(self.global.digest()));
+
         loop {
             let id = CheckpointId { epoch: self.epoch, round, phase, slot: Slot::Global };
             let put = writer.put_global(profile, id, &self.global, metadata.clone());

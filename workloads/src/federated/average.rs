@@ -79,12 +79,14 @@ impl Average {
         if examples == 0 {
             return Err(AverageError::NoExamples);
         }
+
         let weight = examples as f64;
         let bound = self.bound + f64::from(largest) * weight;
         let total = self.examples.checked_add(examples).filter(|_| weight < CAPACITY && bound < CAPACITY);
         let Some(total) = total else {
             return Err(AverageError::TooLarge { largest, examples });
         };
+
         let weight = weight * SCALE;
         // Wrapping addition is safe, because the capacity check above rules out overflow. Checked addition
         // would prevent vectorisation.
@@ -96,7 +98,9 @@ impl Average {
             let term = |parameter: f32| rounded(f64::from(parameter) * weight);
             terms.for_each(|(sum, parameter)| *sum = sum.wrapping_add(term(*parameter)));
         }
-        (self.examples, self.bound) = (total, bound);
+
+        self.examples = total;
+        self.bound = bound;
         self.uploads += 1;
         Ok(())
     }

@@ -272,6 +272,7 @@ fn read_records(
         let path = file_in(folder, files(split)[(group[0].0 / FILE_RECORDS) as usize]);
         let file = File::open(&path).map_err(DataError::io("open", &path))?;
         let layout = Layout::read(&path, BufReader::new(&file))?;
+
         for (index, position) in group {
             let record = index % FILE_RECORDS;
             let place = layout.place_of(record);
@@ -303,8 +304,11 @@ fn scan_records(
         match layout.fill(record, &mut bytes, |bytes| reader.read_exact(bytes)) {
             Ok(()) => check_label(file, record, &bytes)?,
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                let (file, bytes) = (file.to_owned(), layout.place_of(record));
-                return Err(DataError::Truncated { file, bytes, record: record.into() });
+                return Err(DataError::Truncated {
+                    file: file.to_owned(),
+                    bytes: layout.place_of(record),
+                    record: record.into(),
+                });
             }
             Err(error) => return Err(fail(error)),
         }
@@ -335,6 +339,7 @@ fn scan_archive(path: &Path, split: Split, mut each: impl FnMut(u32, &Record)) -
         let is_it = |number: &usize| [names[*number], python_name(names[*number])].contains(&name);
         let Some(at) = missing.iter().position(is_it) else { continue };
         let number = missing.remove(at);
+
         let (file, size) = (path.join(name), entry.size());
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, entry);
         let layout = Layout::read(&file, &mut reader)?;
@@ -345,6 +350,7 @@ fn scan_archive(path: &Path, split: Split, mut each: impl FnMut(u32, &Record)) -
             break;
         }
     }
+
     if let Some(number) = missing.first() {
         return Err(DataError::Missing { file: path.join(names[*number]) });
     }

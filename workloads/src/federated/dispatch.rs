@@ -150,6 +150,7 @@ impl Leadership<'_> {
             let (begun, asked) = (Instant::now(), workers.len() as u32);
             let epoch = self.epoch;
             self.emit(Event::RoundStarted { epoch, round, workers: asked });
+
             let Collected { results, average, unable, refused, fitness } = self.collect(round, workers).await;
             let workers = results.len() as u32;
             if let Some(average) = average.filter(|_| workers >= enough) {
@@ -160,6 +161,7 @@ impl Leadership<'_> {
                 let loss = losses.sum::<Option<f64>>().map(|sum| sum / examples as f64);
                 return Ok(Fitted { parameters, examples, begun, fit_ns, workers, loss, fitness });
             }
+
             if let Some(reason) = refused {
                 if asked - unable < enough {
                     let problem =
@@ -172,6 +174,7 @@ impl Leadership<'_> {
                     return Err(Stopped::Failed(format!("{problem}; last error: {reason}")));
                 }
             }
+
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
@@ -192,17 +195,10 @@ impl Leadership<'_> {
             .into_iter()
             .map(|worker| async move { (worker, self.fit_one(worker, round, transfer, in_slices).await) })
             .collect();
+
         let mut collected = Collected::default();
         let parameters = if in_slices { 0 } else { config.parameters() };
         let mut average = self.aggregator.worker.learner().average(0..parameters);
-        let fail = |collected: &mut Collected, worker: NodeId, failure: Failure| {
-            let reason = failure.to_string();
-            collected.unable += u32::from(matches!(failure, Failure::Unable(_)));
-            if !matches!(failure, Failure::Lost(_)) {
-                collected.refused = Some(format!("worker {worker}: {reason}"));
-            }
-            self.emit(Event::WorkerFailed { epoch: self.epoch, round, worker, reason });
-        };
         while let Some((worker, fitted)) = deadline.next(&mut asked, collected.results.len() as u32).await {
             missing.remove(&worker);
             let added = fitted.and_then(|(result, update)| {
@@ -214,9 +210,10 @@ impl Leadership<'_> {
             });
             match added {
                 Ok(result) => drop(collected.results.insert(worker, result)),
-                Err(failure) => fail(&mut collected, worker, failure),
+                Err(failure) => self.record_failure(&mut collected, round, worker, failure),
             }
         }
+
         drop(asked);
         // Stop the transfer of the global parameters: workers that missed the deadline no longer need
         // them.
@@ -225,9 +222,11 @@ impl Leadership<'_> {
             let reason = "no result before the round's deadline".to_owned();
             self.emit(Event::WorkerFailed { epoch: self.epoch, round, worker, reason });
         }
+
         collected.average = if in_slices {
             let mut results = std::mem::take(&mut collected.results);
-            let on_excluded = |missing: Missing| fail(&mut collected, missing.worker, missing.into());
+            let on_excluded =
+                |missing: Missing| self.record_failure(&mut collected, round, missing.worker, missing.into());
             let average = self.average_in_slices(&mut results, on_excluded).await;
             collected.results = results;
             average
@@ -235,6 +234,15 @@ impl Leadership<'_> {
             average.finish_encoded()
         };
         collected
+    }
+
+    fn record_failure(&self, collected: &mut Collected, round: u64, worker: NodeId, failure: Failure) {
+        let reason = failure.to_string();
+        collected.unable += u32::from(matches!(failure, Failure::Unable(_)));
+        if !matches!(failure, Failure::Lost(_)) {
+            collected.refused = Some(format!("worker {worker}: {reason}"));
+        }
+        self.emit(Event::WorkerFailed { epoch: self.epoch, round, worker, reason });
     }
 
     /// Starts to send the global parameters to those `workers` that may lack them. Returns `None` if the
@@ -306,6 +314,7 @@ impl Leadership<'_> {
             Some(transfer) => self.reached(worker, transfer).await,
             None => attach = known.is_some(),
         }
+
         loop {
             let frame = protocol::frame(tag, &instruction);
             let (class, frame) = if attach {
@@ -318,6 +327,7 @@ impl Leadership<'_> {
             } else {
                 self.aggregator.learning.request(worker, class, frame).await?
             };
+
             match protocol::head(&response)? {
                 Answer::Done(done) => {
                     self.delivered().insert(worker, self.global.digest());
@@ -341,6 +351,7 @@ impl Leadership<'_> {
         // Evaluate on the workers that are sampled for the next round, because they need these parameters for
         // that round anyway.
         let workers = self.config().sample(round + 1, workers);
+
         let mut deadline = self.deadline();
         let transfer = self.send_global(&workers).await;
         let transfer = transfer.as_ref();
@@ -352,6 +363,7 @@ impl Leadership<'_> {
                 (worker, evaluation)
             })
             .collect();
+
         let (mut count, mut total) = (0, Evaluation::default());
         while let Some((worker, result)) = deadline.next(&mut results, count).await {
             match result {

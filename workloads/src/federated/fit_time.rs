@@ -72,6 +72,7 @@ impl FromStr for Distribution {
             let parsed = parse_duration(time, Bare::Seconds);
             parsed.map(|time| time.as_millis() as u64).map_err(|problem| format!("'{time}' is {problem}"))
         };
+
         match text.trim().split(':').collect::<Vec<_>>()[..] {
             [time] if time.starts_with(|c: char| !c.is_alphabetic()) => Ok(Self::Constant { ms: ms(time)? }),
             ["uniform", low, high] => match (ms(low)?, ms(high)?) {

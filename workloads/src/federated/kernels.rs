@@ -40,6 +40,7 @@ fn multiply(out: &mut [f32], a: Matrix<'_>, b: Matrix<'_>, accumulate: bool) {
     assert_eq!(out.len(), a.rows * b.columns, "the output has the size of the product");
     // Compute the transposed product, because the gemm library writes its result in column-major order.
     let (rows, columns) = (b.columns, a.rows);
+
     // SAFETY: the strides address rows x columns elements of each slice, whose lengths are checked above and in
     // `Matrix::new`; `out` is borrowed mutably, so it overlaps neither factor, and it is initialised.
     unsafe {
@@ -214,6 +215,7 @@ impl ConvPoolRelu {
         let mut dweight = vec![0.0; taps * channels];
         let mut dbias = vec![0.0; channels];
         let mut scratch = self.scratch();
+
         let results = y.chunks_exact(self.result()).zip(dy.chunks_exact(self.result()));
         for (i, (image, (y, dy))) in x.chunks_exact(self.image()).zip(results).enumerate() {
             self.convolve(image, weight, bias, &mut scratch);
@@ -228,6 +230,7 @@ impl ConvPoolRelu {
                 self.fold(&scratch.unfolded, &mut dx[i * self.image()..][..self.image()]);
             }
         }
+
         let by_channel = (0..channels).flat_map(|channel| dweight[channel..].iter().step_by(channels));
         [dx, by_channel.copied().collect(), dbias]
     }

@@ -136,6 +136,7 @@ impl<'a> Leadership<'a> {
         let own = usize::from(self.config().aggregator_trains);
         let mut registrations = self.aggregator.registrations.subscribe();
         let mut connected = self.aggregator.learning.connected();
+
         loop {
             let joined = {
                 let registrations = registrations.borrow_and_update();
@@ -146,11 +147,13 @@ impl<'a> Leadership<'a> {
                 let present = registrations.joined.iter().filter(|node| connected.contains(node));
                 present.copied().collect::<BTreeSet<NodeId>>()
             };
+
             if let Some(worker) = joined.first().copied()
                 && !self.serving.swap(true, Ordering::Relaxed)
             {
                 self.emit(Event::Serving { epoch: self.epoch, worker });
             }
+
             let complete = self.assembled.load(Ordering::Relaxed)
                 || self.expected.is_subset(&joined)
                 || Instant::now() >= self.deadline;
@@ -162,6 +165,7 @@ impl<'a> Leadership<'a> {
             if complete && !std::mem::replace(&mut reported_waiting, true) {
                 self.emit(Event::WaitingForWorkers { epoch: self.epoch, present: count, needed: enough });
             }
+
             tokio::select! {
                 changed = registrations.changed() => changed.map_err(|_| Stopped::Deposed)?,
                 changed = connected.changed() => changed.map_err(|_| Stopped::Deposed)?,

@@ -39,9 +39,9 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
     let courier = Arc::new(Courier::new(participant.learning.clone(), blobs, participant.exchange));
     let worker = Arc::new(Worker::new(&participant, courier.clone()));
     worker.keep(initial.clone()).await;
+
     let Participant { config, store, learning, events, .. } = participant;
     let initial = Initial::new(&config, initial);
-    let node = learning.local();
     let registrations = watch::Sender::new(Registrations::default());
     let predecessors = Arc::new(Mutex::new(Predecessors::default()));
     learning.serve(Arc::new(Inbox {
@@ -49,16 +49,16 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
         registrations: registrations.clone(),
         predecessors: predecessors.clone(),
     }));
-    let aggregator = Aggregator {
-        config,
-        store: store.clone(),
-        learning: learning.clone(),
-        courier,
-        worker: worker.clone(),
-        registrations,
-        initial,
-        events: events.clone(),
-    };
+
+    let aggregator = Aggregator { config, store, learning, courier, worker, registrations, initial, events };
+
+    follow_epochs(&aggregator, &predecessors).await
+}
+
+/// Acts as the aggregator or as a worker in each epoch, until the store closes or the job fails.
+async fn follow_epochs(aggregator: &Aggregator, predecessors: &Mutex<Predecessors>) -> Result<(), JobError> {
+    let Aggregator { store, learning, worker, events, .. } = aggregator;
+    let node = learning.local();
 
     let measures = aggregator.config.policy == Policy::Latency;
     let mut probing = pin!(async {
@@ -67,17 +67,19 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
         }
         std::future::pending::<()>().await;
     });
+
     let mut aggregating = store.aggregator();
     loop {
         let current = *aggregating.borrow_and_update();
         if let Some(epoch) = current {
             worker.observe_epoch(epoch);
         }
+
         let leading = async {
             match current {
                 Some(epoch) if epoch.node == node => {
-                    let failover = lock(&predecessors).fail_over(Instant::now());
-                    lead(&aggregator, epoch, &failover).await
+                    let failover = lock(predecessors).fail_over(Instant::now());
+                    lead(aggregator, epoch, &failover).await
                 }
                 Some(epoch) => {
                     worker.join(epoch).await;
@@ -86,6 +88,7 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
                 None => Ok(()),
             }
         };
+
         tokio::select! {
             biased;
             changed = aggregating.wait_for(|now| *now != current) => if changed.is_err() { return Ok(()) },
@@ -94,8 +97,9 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
             }
             () = &mut probing => {}
         }
+
         if let Some(epoch) = current {
-            lock(&predecessors).replaced(epoch.node, Instant::now());
+            lock(predecessors).replaced(epoch.node, Instant::now());
             if epoch.node == node {
                 events(Event::Deposed { epoch });
             }

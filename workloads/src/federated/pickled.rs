@@ -81,16 +81,19 @@ impl Head {
             };
             words.push(word);
         }
-        let mut described = words.iter();
-        let is_array = ARRAY.iter().all(|expected| described.any(|word| word == expected));
-        if labels.len() != FILE_RECORDS as usize
-            || !is_array
-            || words.last().is_none_or(|last| last != ROWS_FIRST)
-        {
+
+        if labels.len() != FILE_RECORDS as usize || !describes_images(&words) {
             return Err(io::ErrorKind::InvalidData.into());
         }
         Ok(Self { labels, bytes: MAX_HEAD_BYTES - from.limit() })
     }
+}
+
+/// Returns whether `words` describe the array of images, in row-major order.
+fn describes_images(words: &[String]) -> bool {
+    let mut described = words.iter();
+    let is_array = ARRAY.iter().all(|expected| described.any(|word| word == expected));
+    is_array && words.last().is_some_and(|last| last == ROWS_FIRST)
 }
 
 fn bytes<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {

@@ -194,6 +194,7 @@ fn fit(log_shares: &mut [[f64; CLASSES]], examples_per_node: u32, available: [f6
             let each = f64::from(examples_per_node) / weights.iter().sum::<f64>();
             wanted.iter_mut().zip(weights).for_each(|(wanted, weight)| *wanted += weight * each);
         }
+
         let mut fits = true;
         for class in 0..CLASSES {
             // A class without examples is never sampled, whatever its proportion.

@@ -71,6 +71,7 @@ pub(super) async fn fetch(
     let request = protocol::frame(protocol::FETCH_UPDATE, &(update, slice));
     let timers = Timers::new(learning.clone());
     let mut failure = Missing::new(worker, Cause::Unreachable, "");
+
     for _ in 0..FETCH_ATTEMPTS {
         let response = learning.request(worker, Class::LearningBulk, request.clone());
         match timers.transfer(Some(worker), FETCH_TIMEOUT, response).await {
@@ -112,6 +113,7 @@ impl Worker {
                 (of, own.map_err(|reason| Missing::new(of.worker, Cause::Refused, reason)))
             })
             .buffer_unordered(FETCHES_AT_ONCE);
+
         let mut average = self.learner().average(slice.start as usize..slice.end as usize);
         let mut missing = Vec::new();
         while let Some((of, bytes)) = fetched.next().await {
@@ -121,6 +123,7 @@ impl Worker {
             });
             missing.extend(added.err());
         }
+
         if !missing.is_empty() {
             return Err(missing);
         }
@@ -177,7 +180,6 @@ impl Leadership<'_> {
     pub(super) async fn average_in_slices(
         &self,
         results: &mut BTreeMap<NodeId, FitResult>,
-
         mut on_excluded: impl FnMut(Missing),
     ) -> Option<Bytes> {
         let mut averagers: BTreeSet<NodeId> =
@@ -189,7 +191,7 @@ impl Leadership<'_> {
             ..Progress::default()
         };
         let progress = Mutex::new(start());
-        let progress = || lock(&progress);
+
         while results.len() >= self.config().min_fit_clients as usize {
             // If no worker is left to average slices, the aggregator averages them itself.
             let own = BTreeSet::from([self.epoch.node]);
@@ -202,56 +204,70 @@ impl Leadership<'_> {
                     examples: result.examples,
                 })
                 .collect();
-            join_all(asked.iter().flat_map(|worker| std::iter::repeat_n(*worker, SLICES_AT_ONCE)).map(
-                async |worker| {
-                    while !progress().missed.contains_key(&worker) {
-                        let Some(slice) = progress().waiting.pop_front() else { return };
 
-                        let order = SliceOrder { epoch: self.epoch, slice, updates: updates.clone() };
-                        let averaged = self.ask_for_slice(worker, &order).await;
-                        let mut progress = progress();
-                        match averaged {
-                            Ok(averaged) => {
-                                let begin = order.slice.start as usize * size_of::<f32>();
-                                progress.averaged.write(begin, &averaged);
-                                progress.done += 1;
-                            }
-                            Err(missing) => {
-                                progress.waiting.push_front(order.slice);
-                                let missing = missing.into_iter().map(|missing| (missing.worker, missing));
-                                progress.missed.entry(worker).or_default().extend(missing);
-                            }
-                        }
-                    }
-                },
-            ))
-            .await;
-            let missed = std::mem::take(&mut progress().missed);
-            if progress().done == slices.len() {
-                return Some(std::mem::take(&mut progress().averaged).finish());
+            let lanes = asked.iter().flat_map(|worker| std::iter::repeat_n(*worker, SLICES_AT_ONCE));
+            join_all(lanes.map(|worker| self.assign_slices(worker, &updates, &progress))).await;
+
+            let missed = std::mem::take(&mut lock(&progress).missed);
+            if lock(&progress).done == slices.len() {
+                return Some(std::mem::take(&mut lock(&progress).averaged).finish());
             }
             let out = if averagers.is_empty() {
                 missed.into_values().flatten().collect()
             } else {
-                let missing = missed.values().flat_map(BTreeMap::values);
-                let unreachable = missing.filter(|missing| missing.cause == Cause::Unreachable);
-                let reachable = self.reachable(unreachable.map(|missing| missing.worker).collect()).await;
-                let out = excluded(&missed, results.len(), &reachable);
-                // Assign no more slices to a worker that failed or whose own update was excluded. Also drop a
-                // worker that could not fetch an update that stays included, because it would fail again.
-                let is_explained = |missing: &Missed| {
-                    !missing.is_empty() && missing.keys().all(|worker| out.contains_key(worker))
-                };
-                averagers.retain(|node| !out.contains_key(node) && missed.get(node).is_none_or(is_explained));
-                out
+                self.exclude_failed(&missed, results.len(), &mut averagers).await
             };
+
             if !out.is_empty() {
                 results.retain(|worker, _| !out.contains_key(worker));
-                *progress() = start();
+                *lock(&progress) = start();
             }
             out.into_values().for_each(&mut on_excluded);
         }
         None
+    }
+
+    /// Lets `worker` average one waiting slice after another, until none is left or it fails.
+    async fn assign_slices(&self, worker: NodeId, updates: &[Contribution], progress: &Mutex<Progress>) {
+        while !lock(progress).missed.contains_key(&worker) {
+            let Some(slice) = lock(progress).waiting.pop_front() else { return };
+            let order = SliceOrder { epoch: self.epoch, slice, updates: updates.to_vec() };
+            let averaged = self.ask_for_slice(worker, &order).await;
+
+            let mut progress = lock(progress);
+            match averaged {
+                Ok(averaged) => {
+                    let begin = order.slice.start as usize * size_of::<f32>();
+                    progress.averaged.write(begin, &averaged);
+                    progress.done += 1;
+                }
+                Err(missing) => {
+                    progress.waiting.push_front(order.slice);
+                    let missing = missing.into_iter().map(|missing| (missing.worker, missing));
+                    progress.missed.entry(worker).or_default().extend(missing);
+                }
+            }
+        }
+    }
+
+    /// Returns which of the `updates` to exclude from the average, and removes the `averagers` that have failed.
+    async fn exclude_failed(
+        &self,
+        missed: &BTreeMap<NodeId, Missed>,
+        updates: usize,
+        averagers: &mut BTreeSet<NodeId>,
+    ) -> BTreeMap<NodeId, Missing> {
+        let missing = missed.values().flat_map(BTreeMap::values);
+        let unreachable = missing.filter(|missing| missing.cause == Cause::Unreachable);
+        let reachable = self.reachable(unreachable.map(|missing| missing.worker).collect()).await;
+        let out = excluded(missed, updates, &reachable);
+
+        // Assign no more slices to a worker that failed or whose own update was excluded. Also drop a
+        // worker that could not fetch an update that stays included, because it would fail again.
+        let is_explained =
+            |missing: &Missed| !missing.is_empty() && missing.keys().all(|worker| out.contains_key(worker));
+        averagers.retain(|node| !out.contains_key(node) && missed.get(node).is_none_or(is_explained));
+        out
     }
 
     async fn ask_for_slice(&self, worker: NodeId, order: &SliceOrder) -> Result<Bytes, Vec<Missing>> {

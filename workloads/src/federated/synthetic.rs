@@ -95,12 +95,14 @@ pub(super) fn render(seed: u64, split: Split, index: u32, pixels: &mut [u8; PIXE
         Split::Test => 1,
     };
     let mut rng = generator(seed, "synthetic example", &[half, index.into()]);
+
     let class = usize::from(label(index));
     let own = Wave::new(rng.random_range(-PHASE..=PHASE), DIRECTIONS[class % 5], WAVELENGTHS[class / 5]);
     let across = (rng.random_range(-1_000..=1_000), rng.random_range(-1_000..=1_000));
     let other = Wave::new(rng.random_range(0..PERIOD), across, rng.random_range(5..16));
     let (contrast, interference) = (rng.random_range(60..110), rng.random_range(0..20));
     let brightness = rng.random_range(118..138);
+
     rng.fill_bytes(pixels);
     for (channel, plane) in pixels.chunks_exact_mut((SIDE * SIDE) as usize).enumerate() {
         let shade = brightness + tint(class, channel) + rng.random_range(-OWN_TINT..=OWN_TINT);

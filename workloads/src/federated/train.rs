@@ -260,6 +260,7 @@ pub(super) fn check_fit(
     if order.examples() != examples.len() {
         return Err(EngineError::Order { order: order.examples(), examples: examples.len() });
     }
+
     let refuse = |setting, value, rule| Err(EngineError::Setting { setting, value, rule });
     if order.epochs == 0 {
         return refuse("local_epochs", 0.0, "it must be at least 1");

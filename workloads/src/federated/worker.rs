@@ -292,10 +292,12 @@ impl Worker {
         if current > epoch {
             return Ok(Answer::Stale(current));
         }
+
         let number = self.instructions.start();
         let Some(parameters) = self.parameters(parameters, sent).await? else {
             return Ok(Answer::ParametersMissing);
         };
+
         let mut newer = self.epoch.subscribe();
         let dropped = tokio::select! {
             biased;
@@ -306,6 +308,7 @@ impl Worker {
                 work(parameters).await
             } => return Ok(done.map_or_else(Answer::Failed, Answer::Done)),
         };
+
         (self.events)(Event::WorkDropped { epoch, round });
         Ok(if dropped > epoch {
             Answer::Stale(dropped)
@@ -322,6 +325,7 @@ impl Worker {
         if self.writes == Some(Profile::Prototype) {
             self.write_received(instruction, &parameters).await;
         }
+
         let known = |update: &Arc<FinishedUpdate>| update.round == round && update.start == start;
         if self.writes == Some(Profile::Workers) && !std::mem::replace(&mut self.state().asked_store, true) {
             let recovered = self.recover().await;
@@ -330,6 +334,7 @@ impl Worker {
                 self.state().update = recovered;
             }
         }
+
         let finished = self.state().update.clone().filter(known);
         let finished = match finished {
             Some(finished) => finished,
@@ -348,6 +353,7 @@ impl Worker {
                 finished
             }
         };
+
         if self.writes == Some(Profile::Workers) {
             self.write_own(instruction, &finished).await;
         }

@@ -299,6 +299,7 @@ impl Client {
                 Ok(Err(error)) => (error.to_string(), !matches!(error, TransportError::Unreachable { .. })),
                 Err(_) => (format!("node {node} did not respond"), true),
             };
+
             // `maybe` tells the caller that the request may have taken effect. Of the requests sent with
             // `ask`, only `Leave` and `AddNode` change anything.
             let maybe = maybe && matches!(request, Request::Leave | Request::AddNode);
@@ -366,7 +367,8 @@ impl Client {
             Some(session) => session,
             None => match self.call(&Request::Write(Command::OpenSession), begun).await {
                 Ok(Response::Written { effect: Effect::Opened(session), .. }) => {
-                    (self.session, self.serial) = (Some(session), 0);
+                    self.session = Some(session);
+                    self.serial = 0;
                     session
                 }
                 Ok(other) => return Err(unexpected(&other)),
@@ -382,6 +384,7 @@ impl Client {
                 }
             },
         };
+
         self.serial += 1;
         Ok(Origin { session, serial: self.serial })
     }
@@ -396,6 +399,7 @@ impl Client {
             redirected: BTreeSet::new(),
             redirected_before: BTreeSet::new(),
         };
+
         loop {
             let attempt_until = until.min(Instant::now() + self.settings.attempt_timeout);
             self.tally.attempts += 1;
@@ -414,6 +418,7 @@ impl Client {
                     Next::Retry
                 }
             };
+
             match next {
                 Next::Done(response) => return Ok(response),
                 Next::Follow => {}
@@ -434,6 +439,7 @@ impl Client {
         answer: Result<replication::net::transport::Frame, TransportError>,
     ) -> Result<Next, ClientError> {
         let protocol = |reason: String| Err(ClientError::Protocol { reason });
+
         let response = match answer {
             Ok(frame) => match decode(frame) {
                 Ok(response) => response,
@@ -447,6 +453,7 @@ impl Client {
             }
             Err(error) => return protocol(error.to_string()),
         };
+
         match response {
             Response::Redirect { leader: Some(leader) } if self.nodes.contains(&leader) => {
                 self.tally.redirects += 1;

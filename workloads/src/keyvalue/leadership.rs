@@ -54,10 +54,12 @@ impl Shared {
         {
             return error;
         }
+
         let policy = SnapshotPolicy::of(self.store.guarantees());
         let mut waiting = VecDeque::new();
         let mut snapshots = SnapshotWriter::default();
         let mut wait = BatchWait::default();
+
         loop {
             wait.receive(&mut queue, &mut waiting).await;
             let (begun, (commands, replies)) = (Instant::now(), take(&mut waiting));
@@ -70,10 +72,12 @@ impl Shared {
                     return error;
                 }
             };
+
             for ((effect, index), reply) in effects.into_iter().zip(first..).zip(replies) {
                 // The client may have stopped waiting.
                 let _ = reply.send(written(effect, index));
             }
+
             wait = BatchWait::after(answered, waiting.len() + queue.len(), begun.elapsed());
             if let Err(error) = snapshots.keep_up(self, epoch, policy).await {
                 return error;
@@ -116,6 +120,7 @@ impl Shared {
                 // runs.
                 std::future::pending::<()>().await;
             }
+
             let lease = waiting.iter().all(|read| read.freshness == Freshness::Lease);
             match self.confirm(epoch, lease).await {
                 Ok(()) => {
@@ -255,6 +260,7 @@ impl SnapshotWriter {
         while let Some(ended) = self.running.try_join_next() {
             self.ended(shared, ended)?;
         }
+
         let (since, state_bytes) = {
             let replica = lock(&shared.replica);
             (replica.since_snapshot(), replica.machine().bytes())
@@ -268,6 +274,7 @@ impl SnapshotWriter {
                 put(&store, checkpoint).await.map(drop).map_err(|failed| failed.error)
             });
         }
+
         if since.batches >= policy.limit
             && let Some(ended) = self.running.join_next().await
         {

@@ -108,12 +108,14 @@ impl Load {
             let error = || OutOfRange { what, range: "from 0 to 1".into(), given: given.to_string() };
             if (0.0..=1.0).contains(&given) { Ok(()) } else { Err(error()) }
         };
+
         between("clients", self.clients.into(), 0, MAX_CLIENTS.into())?;
         between("entries", self.entries.into(), 1, MAX_ENTRIES.into())?;
         between("value-size", self.value_bytes.into(), NUMBER_BYTES as u64, MAX_VALUE_BYTES as u64)?;
         share("read-ratio", self.read_ratio)?;
         share("delete-ratio", self.delete_ratio)?;
         share("read-ratio and delete-ratio together", self.read_ratio + self.delete_ratio)?;
+
         if let Some(rate) = self.rate.filter(|rate| !(rate.is_finite() && *rate > 0.0)) {
             return Err(OutOfRange { what: "rate", range: "above 0".into(), given: rate.to_string() });
         }
@@ -322,6 +324,7 @@ impl<D: KeyValueStore> Runner<D> {
         let start_ns = (self.clock)();
         self.written += u64::from(kind == Kind::Set);
         let written = ((u64::from(self.client) + 1) << 40) | self.written;
+
         let mut under_way = self.log.begin(Operation {
             stage,
             client: self.client,
@@ -335,6 +338,7 @@ impl<D: KeyValueStore> Runner<D> {
             node: 0,
             attempts: 1,
         });
+
         let operation = &mut under_way.operation;
         let ended = match kind {
             Kind::Get => self.store.get(&name).await.map(|found| {
@@ -344,6 +348,7 @@ impl<D: KeyValueStore> Runner<D> {
             Kind::Set => self.store.set(&name, value(written, self.load.value_bytes as usize)).await,
             Kind::Delete => self.store.delete(&name).await,
         };
+
         operation.end_ns = (self.clock)();
         operation.ended = ended.err().unwrap_or(Ended::Ok);
         operation.node = self.store.last_node();

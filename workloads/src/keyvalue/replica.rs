@@ -145,12 +145,14 @@ impl Replica {
         for newest in join_all((0..SLOTS).map(|slot| store.newest(slot_of(slot)))).await {
             heads.extend(served(store, newest, &mut incomplete)?);
         }
+
         let snapshot = store.latest().await?;
         let mut replica = Self::of_snapshot(snapshot.as_ref())?;
         replica.highest = heads.iter().map(|head| head.id().round).max().unwrap_or(0).max(replica.highest);
         if let Some(snapshot) = snapshot.filter(|_| may_diverge(store)) {
             heads.retain(|head| head.id().epoch >= snapshot.id().epoch);
         }
+
         if let Some(head) = heads.into_iter().max_by_key(Checkpoint::id)
             && Some(head.id()) > replica.last
         {
@@ -169,6 +171,7 @@ impl Replica {
                 Err(error) => return Err(error),
             }
         }
+
         replica.incomplete = incomplete;
         Ok(replica)
     }
@@ -254,8 +257,7 @@ impl Position {
         let Some(newest) = newest.filter(|newest| newest.id().round >= next) else { return Ok(None) };
         let batch = batch_of(&newest)?;
         if newest.id().round == next && batch.previous == self.last {
-            let (id, bytes) = (newest.id(), newest.parameters().len() as u64);
-            return Ok(Some(Step::Batch { id, bytes, batch }));
+            return Ok(Some(Step::Batch { id: newest.id(), bytes: newest.parameters().len() as u64, batch }));
         }
         Ok(Some(Step::Replace(Box::new(Replica::load(store).await?))))
     }

@@ -271,6 +271,7 @@ impl Shared {
         let must_wait = |replica: &Replica| {
             leads.is_some() && replica.is_incomplete() && begun.elapsed() < MISSING_BATCH_TIMEOUT
         };
+
         let replica = loop {
             match self.load(epoch).await {
                 Ok(Some(replica)) if !must_wait(&replica) => break replica,
@@ -280,6 +281,7 @@ impl Shared {
             }
             sleep(PAUSE).await;
         };
+
         *lock(&self.replica) = replica;
         match leads {
             Some(epoch) => self.lead(epoch).await,

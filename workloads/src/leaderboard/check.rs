@@ -51,6 +51,7 @@ pub fn check(ranking: &[RankingEntry], cast: &BTreeMap<String, VotesCast>) -> Re
             let lost = acknowledged - votes;
             return Err(RankingMismatch::Lost { player: player.to_owned(), lost, acknowledged, votes });
         }
+
         let cast = acknowledged + unknown;
         if votes > cast {
             return Err(RankingMismatch::Doubled {

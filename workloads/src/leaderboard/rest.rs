@@ -89,16 +89,19 @@ async fn add_vote(
         }
         Err(rejection) => return refuse(StatusCode::BAD_REQUEST, rejection.body_text()),
     };
+
     let Vote { player } = match serde_json::from_slice(&body) {
         Ok(vote) => vote,
         Err(error) => {
             return refuse(StatusCode::BAD_REQUEST, format_args!("the body is not a vote: {error}"));
         }
     };
+
     let key = match headers.get(IDEMPOTENCY_KEY).map(HeaderValue::to_str).transpose() {
         Ok(key) => key.map(str::to_owned),
         Err(_) => return refuse(StatusCode::BAD_REQUEST, Invalid::Key),
     };
+
     match service.vote(&player, key).await {
         Ok(Counted { votes, key }) => {
             answer(StatusCode::OK, &json!({ "player": player, "votes": votes, "idempotency_key": key }))

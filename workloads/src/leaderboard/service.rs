@@ -113,6 +113,7 @@ impl VoteService {
         if self.server.read_replica(|machine| board::is_full_for(machine, player)) {
             return Err(VoteError::BoardFull);
         }
+
         let _permit = self.concurrent.try_acquire().map_err(|_| VoteError::Busy)?;
         let until = begun + VOTE_TIMEOUT;
         let (mut unsure, mut pause) = (false, PAUSE);
@@ -123,6 +124,7 @@ impl VoteService {
                 Ok(_) => {}
                 Err(_) => unsure = true,
             }
+
             if Instant::now() + pause >= until {
                 return Err(VoteError::NoLeader { waited: begun.elapsed(), maybe: unsure, key });
             }

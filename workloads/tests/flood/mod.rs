@@ -156,7 +156,8 @@ impl Flood {
             self.round += 1;
             return Some(Step::Send(self.message()));
         }
-        (self.instance, self.round) = (self.instance + 1, 0);
+        self.instance += 1;
+        self.round = 0;
         let instance = self.instance;
         self.received.retain(|(of, _), _| *of >= instance);
         let decided = std::mem::take(&mut self.known).into_iter();

@@ -67,8 +67,7 @@ impl FloodServer {
             waiting: VecDeque::new(),
             proposed: Vec::new(),
         };
-        let (state, to_send) = (Mutex::new(state), Mutex::new(Some(to_send)));
-        Self(Arc::new(Shared { state, outgoing, to_send }))
+        Self(Arc::new(Shared { state: Mutex::new(state), outgoing, to_send: Mutex::new(Some(to_send)) }))
     }
 
     /// Sends this node's multicasts over `transport` until the future is dropped. The transport must be

@@ -130,9 +130,11 @@ impl<'a> Search<'a> {
         let mut start = Configuration { low: 0, beyond: vec![], happened: vec![], value: None };
         self.take_reads(&mut start);
         let most = if mode == Mode::Pruned { MAX_CONFIGURATIONS } else { MAX_EXPLAINING };
+
         let mut furthest = start.low;
         let mut tried = HashSet::from([start.clone()]);
         let mut stack = vec![(self.candidates(&start, mode), start)];
+
         while let Some((candidates, configuration)) = stack.last_mut() {
             if configuration.low >= self.certain.len() {
                 return Found::Order;
@@ -141,6 +143,7 @@ impl<'a> Search<'a> {
                 stack.pop();
                 continue;
             };
+
             let next = self.after(configuration, candidate);
             furthest = furthest.max(next.low);
             if tried.len() >= most {
@@ -150,6 +153,7 @@ impl<'a> Search<'a> {
                 stack.push((self.candidates(&next, mode), next));
             }
         }
+
         match self.certain.get(furthest) {
             Some(stuck_at) => Found::None { stuck_at: **stuck_at },
             None => Found::Order,

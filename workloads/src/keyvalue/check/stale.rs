@@ -26,11 +26,13 @@ pub fn staleness(history: &[Operation]) -> Staleness {
             operations.iter().copied().filter(|operation| operation.kind != Kind::Get).collect();
         let acknowledged: Vec<&Operation> =
             writes.iter().copied().filter(|operation| operation.ended == Ended::Ok).collect();
+
         // `first_ends[i]` is the earliest end time among the acknowledged writes from index `i` on.
         let mut first_ends = vec![u64::MAX; acknowledged.len() + 1];
         for at in (0..acknowledged.len()).rev() {
             first_ends[at] = first_ends[at + 1].min(acknowledged[at].end_ns);
         }
+
         for read in operations.iter().filter(|read| read.kind == Kind::Get && read.ended == Ended::Ok) {
             total.reads += 1;
             let Some(written_by) = written_until(&writes, read) else {
