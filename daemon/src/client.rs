@@ -231,11 +231,13 @@ impl Client {
     ) -> anyhow::Result<Bytes> {
         bar.reset();
         bar.set_length(source.bytes());
+
         let content_type = if source.is_folder { TAR } else { "application/octet-stream" };
         let ((pieces, queue), bar) = (mpsc::channel(4), bar.clone());
         let reading = tokio::task::spawn_blocking(move || {
             source.write(BufWriter::with_capacity(PIECE_BYTES, Pipe(pieces)), &bar)
         });
+
         // If the files cannot be read, abort the request body with an error, so that the daemon never
         // mistakes a partial upload for a complete one.
         let (failed, mut failure) = mpsc::channel(1);
@@ -247,6 +249,7 @@ impl Client {
         });
         let pieces =
             stream::unfold(queue, async |mut queue| queue.recv().await.map(|piece| (Ok(piece), queue)));
+
         let response = self.send(method, path, content_type, Body::from_stream(pieces.chain(end))).await;
         match failure.try_recv() {
             Ok(error) => Err(error),

@@ -128,6 +128,7 @@ impl Daemon {
     ) -> anyhow::Result<()> {
         let listener = OptionFuture::from(self.listen.as_ref().map(Endpoint::bind)).await.transpose()?;
         let (starting, cluster, readiness) = self.bind(log.clone()).await?;
+
         let mut tasks = JoinSet::new();
         if let Some(address) = self.monitor {
             tasks.spawn(Endpoint::Tcp(address).bind().await?.serve(http::monitoring(cluster.clone())));
@@ -135,39 +136,17 @@ impl Daemon {
         if let Some(listener) = listener {
             tasks.spawn(listener.serve(http::daemon(readiness.clone(), cluster.clone())));
         }
+
         let (resolver, surveyor, mut monitor) = (cluster.clone(), cluster.clone(), JoinSet::new());
         tasks.spawn(async move { match resolver.resolve_names().await {} });
         let (mut status_log, print) = (StatusLog::default(), log.clone());
         let observe =
             move |status: &Status| status_log.update(status, Instant::now()).into_iter().for_each(&*print);
         monitor.spawn(async move { surveyor.monitor(observe).await });
-        log(format!(
-            "node {} in a cluster of {}: {}",
-            self.node,
-            self.file.roster.hosts.len(),
-            self.file.store
-        ));
-        if let Some(listen) = &self.listen {
-            log(format!("jobs of this host use {listen}"));
-        }
 
-        let mut ending = Box::pin(async {
-            let is_fenced = tokio::select! {
-                () = stop => return Ok(()),
-                // Compare with the roster from the start: a peer may have sent a newer one by now.
-                roster = cluster.removed() => roster.recoveries > self.file.roster.recoveries,
-                Some(reason) = monitor.join_next() => return Err(anyhow!(reason?)),
-            };
-            if is_fenced {
-                return Err(anyhow!(
-                    "this host is fenced: the cluster was recovered without it. `checkpoint-store backup DIR --store {}` saves its checkpoints. {REJOIN}",
-                    self.store_dir.display()
-                ));
-            }
-            log("this host was removed from the cluster; its store is no longer needed".into());
-            tokio::time::sleep(REMOVAL_LINGER).await;
-            Ok(())
-        });
+        self.log_start(&log);
+
+        let mut ending = Box::pin(self.until_ending(stop, &cluster, &mut monitor, &log));
         let mut ended_early = Ok(());
         let Some(node) = starting.open_unless(Box::pin(async { ended_early = (&mut ending).await })).await?
         else {
@@ -178,27 +157,24 @@ impl Daemon {
 
         let running = Running { jobs: jobs.clone(), cluster: cluster.clone(), log: log.clone() };
         let (leases, own, joins) = (jobs.clone(), node.clone(), cluster.clone());
-        tasks.spawn(
-            async move { match tokio::join!(leases.maintain_leases(), joins.complete_joins(&own)).0 {} },
-        );
+        tasks.spawn(async move {
+            let (never, _) = tokio::join!(leases.maintain_leases(), joins.complete_joins(&own));
+            match never {}
+        });
         tasks.spawn(log_problems(jobs.problems(), log.clone(), readiness.clone()));
+
         let mut ended = tokio::select! {
             biased;
             ended = ending => ended,
             reason = node.failure() => Err(anyhow!(reason)),
             ended = application(running) => ended,
         };
+
         // A machine that is preempted or shut down signals the daemon together with the trainer.
-        if ended.is_ok()
-            && cluster.roster().host(self.node).is_some()
-            && let Some(drained) = jobs.drain()
-        {
-            log(format!("waiting up to {:?} for this host's trainers to save and stop", self.grace));
-            tokio::select! {
-                _ = timeout(self.grace, drained) => {}
-                _ = tokio::signal::ctrl_c() => {}
-            }
+        if ended.is_ok() && cluster.roster().host(self.node).is_some() {
+            self.wait_for_trainers(&jobs, &log).await;
         }
+
         if ended.is_ok() && jobs.own_epoch().is_ok() && !node.store.candidates().is_empty() {
             // If the leadership transfer fails, the other hosts elect a leader after their election timeout.
             let _ = timeout(TRANSFER_TIMEOUT, jobs.step_down(None)).await;
@@ -211,6 +187,54 @@ impl Daemon {
         ended
     }
 
+    fn log_start(&self, log: &Log) {
+        log(format!(
+            "node {} in a cluster of {}: {}",
+            self.node,
+            self.file.roster.hosts.len(),
+            self.file.store
+        ));
+        if let Some(listen) = &self.listen {
+            log(format!("jobs of this host use {listen}"));
+        }
+    }
+
+    /// Waits until this host has to end. That is an error if it was fenced, or if `monitor` has found a reason.
+    async fn until_ending(
+        &self,
+        stop: BoxFuture<'_, ()>,
+        cluster: &Cluster,
+        monitor: &mut JoinSet<String>,
+        log: &Log,
+    ) -> anyhow::Result<()> {
+        let is_fenced = tokio::select! {
+            () = stop => return Ok(()),
+            // Compare with the roster from the start: a peer may have sent a newer one by now.
+            roster = cluster.removed() => roster.recoveries > self.file.roster.recoveries,
+            Some(reason) = monitor.join_next() => return Err(anyhow!(reason?)),
+        };
+        if is_fenced {
+            return Err(anyhow!(
+                "this host is fenced: the cluster was recovered without it. `checkpoint-store backup DIR --store {}` saves its checkpoints. {REJOIN}",
+                self.store_dir.display()
+            ));
+        }
+
+        log("this host was removed from the cluster; its store is no longer needed".into());
+        tokio::time::sleep(REMOVAL_LINGER).await;
+        Ok(())
+    }
+
+    /// Gives this host's trainers the grace period to save and stop.
+    async fn wait_for_trainers(&self, jobs: &Jobs, log: &Log) {
+        let Some(drained) = jobs.drain() else { return };
+        log(format!("waiting up to {:?} for this host's trainers to save and stop", self.grace));
+        tokio::select! {
+            _ = timeout(self.grace, drained) => {}
+            _ = tokio::signal::ctrl_c() => {}
+        }
+    }
+
     /// Binds this host's ports, and starts to answer requests from other daemons.
     async fn bind(&self, log: Log) -> anyhow::Result<(Starting, Arc<Cluster>, Readiness)> {
         let (node, roster) = (self.node, &self.file.roster);
@@ -220,7 +244,9 @@ impl Daemon {
         // Only this host's own address matters here, so use it for every host. `Cluster::connect` sets the
         // peers' real addresses later.
         network.hosts = roster.hosts.iter().map(|host| (host.node, bind)).collect();
-        (network.learning, network.bulk_unused_after) = (LEARNING_PLANE, Some(BULK_UNUSED_AFTER));
+        network.learning = LEARNING_PLANE;
+        network.bulk_unused_after = Some(BULK_UNUSED_AFTER);
+
         let readiness = Readiness::default();
         let events = Events { node, log: log.clone(), readiness: readiness.clone() };
         let members =
@@ -228,6 +254,7 @@ impl Daemon {
         // Keep two records per slot. In practice this applies only to the roster (the list of hosts), because
         // each job sets its own retention.
         let store = StoreConfig::new(self.file.store.settings(), members).retaining(2);
+
         let starting = Node::bind(NodeConfig {
             disk: Some(Disk::File(store_file(&self.store_dir, node))),
             cluster: self.file.id.clone(),
@@ -237,6 +264,7 @@ impl Daemon {
             ..NodeConfig::new(store, Network::Quic(Box::new(network)))
         })
         .await?;
+
         let local = Local { node, file_path: self.file_path.clone(), bind, jobs: readiness.clone(), log };
         let cluster = Arc::new(Cluster::new(local, self.file.clone(), starting.planes.clone()));
         cluster.connect()?;

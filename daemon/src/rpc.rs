@@ -84,11 +84,13 @@ pub(crate) async fn call_leader<F: Future<Output = Reply>>(
                 None => Err(Error::Unavailable("there is no leader; see `checkpoint-store status`".into())),
             }
         };
+
         let outcome = tokio::select! {
             biased;
             outcome = attempt => outcome,
             Ok(_) = epochs.wait_for(|now| *now != epoch) => Err(Error::Unavailable("the leader has changed".into())),
         };
+
         let error = match outcome {
             Ok(Err(Error::NotLeader { .. })) => Error::Unavailable("the leader has changed".into()),
             Ok(Err(error @ Error::NotReady(_))) | Err(error) => error,
@@ -98,6 +100,7 @@ pub(crate) async fn call_leader<F: Future<Output = Reply>>(
         if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + LEADER_TIMEOUT) {
             return Err(error);
         }
+
         let changed = async {
             if epochs.wait_for(|now| *now != epoch).await.is_err() {
                 // The store is closed, so the leader will never change.

@@ -95,12 +95,14 @@ impl LsArgs {
         if let Some(job) = self.job.as_ref().filter(|_| listed.is_empty()) {
             self.connection.client().job(job).await?;
         }
+
         if self.json {
             return print_json(&listed);
         } else if listed.is_empty() {
             print_line("no checkpoints");
             return Ok(());
         }
+
         let row = |info: CheckpointInfo| {
             [
                 info.job.to_string(),
@@ -113,12 +115,15 @@ impl LsArgs {
                 info.replicas.len().to_string(),
             ]
         };
+
         let header = ["JOB", "ROUND", "SIZE", "KIND", "METRIC", "PINNED", "DIGEST", "COPIES"];
         let rows = listed.into_iter().map(row);
         if self.job.is_some() {
             print_line(Table::new(header, rows));
         } else {
-            let ([header @ .., _], rows) = (header, rows.map(|[row @ .., _]| row));
+            // Only the listing of one job counts the copies, so drop that column.
+            let [header @ .., _] = header;
+            let rows = rows.map(|[row @ .., _]| row);
             print_line(Table::new(header, rows));
         }
         Ok(())
@@ -147,17 +152,20 @@ impl GetArgs {
         } else if !parent.is_dir() {
             bail!(BadInput(format!("{} is not a folder; create it first", parent.display())));
         }
+
         let download = client.retrying(RETRY_TIMEOUT).open(job, self.round, self.job.lease(), false).await?;
         if is_empty_folder && !download.is_folder {
             bail!(BadInput(format!("the checkpoint is a file, and {shown} is a folder; name a new file")));
         }
         warn_if_stale(&client).await;
+
         let (round, bar) = (download.round, progress_bar());
         let staged = tokio::select! {
             staged = download.stage_in(parent, &bar) => staged?,
             _ = stop_signal()? => bail!("interrupted"),
         };
         bar.finish_and_clear();
+
         std::fs::rename(&staged.path, &path).with_context(|| format!("cannot write {shown}"))?;
         print_line(format_args!("wrote round {round} of job {job} to {shown}"));
         Ok(())
@@ -188,24 +196,10 @@ impl PutArgs {
         let (client, job, bar) = (self.job.connection.client(), &self.job.job, progress_bar());
         let put = Put { round: self.round, lease: self.job.lease(), metric: self.metric };
         let exclude = self.exclude.with_environment()?;
-        // torchrun sets this for its workers, so it is found even if `run` could not see it in a script.
-        if let Some(hosts) =
-            std::env::var("GROUP_WORLD_SIZE").ok().filter(|hosts| put.lease.is_some() && hosts != "1")
-        {
-            bail!(BadInput(format!(
-                "torchrun has {hosts} nodes (GROUP_WORLD_SIZE), which could resume from different steps after a failure; train on one host"
-            )));
+        if put.lease.is_some() {
+            check_resumable(&self.path)?;
         }
-        if let Some(dir) = std::env::var_os(DIR_VARIABLE).filter(|_| put.lease.is_some())
-            && self.path.canonicalize().ok() != Path::new(&dir).canonicalize().ok()
-        {
-            bail!(BadInput(format!(
-                "{} is not the folder that `run` restores, so the next start could not resume from it. Store {} \
-                 instead, and leave files out with --exclude",
-                self.path.display(),
-                dir.display()
-            )));
-        }
+
         // Under `run`, a signal that stops the command must not cut off its last checkpoint. `run` kills this
         // process when the grace period ends.
         let _ignored = put.lease.map(|_| stop_signal()).transpose()?;
@@ -213,6 +207,7 @@ impl PutArgs {
         let retry_timeout = if put.lease.is_some() { std::time::Duration::MAX } else { RETRY_TIMEOUT };
         let stored = client.retrying(retry_timeout).put(job, &self.path, &exclude, put, &bar).await;
         bar.finish_and_clear();
+
         let is_fatal = |error: &anyhow::Error| {
             error.is::<NoAnswer>() || matches!(code_of(error), Some(Code::BadRequest | Code::LeaseLost))
         };
@@ -228,10 +223,32 @@ impl PutArgs {
             }
             (Err(error), _) => return Err(error),
         };
+
         let hosts = if replicas.len() == 1 { "1 host".into() } else { format!("{} hosts", replicas.len()) };
         print_line(format_args!("stored round {round} of job {job}: {} on {hosts}", size(bytes)));
         Ok(())
     }
+}
+
+/// Refuses a checkpoint at `path` from which `run` could not resume the job.
+fn check_resumable(path: &Path) -> anyhow::Result<()> {
+    // torchrun sets this for its workers, so it is found even if `run` could not see it in a script.
+    if let Some(hosts) = std::env::var("GROUP_WORLD_SIZE").ok().filter(|hosts| hosts != "1") {
+        bail!(BadInput(format!(
+            "torchrun has {hosts} nodes (GROUP_WORLD_SIZE), which could resume from different steps after a failure; train on one host"
+        )));
+    }
+    if let Some(dir) = std::env::var_os(DIR_VARIABLE)
+        && path.canonicalize().ok() != Path::new(&dir).canonicalize().ok()
+    {
+        bail!(BadInput(format!(
+            "{} is not the folder that `run` restores, so the next start could not resume from it. Store {} \
+             instead, and leave files out with --exclude",
+            path.display(),
+            dir.display()
+        )));
+    }
+    Ok(())
 }
 
 #[derive(Debug, Args)]

@@ -109,8 +109,10 @@ pub(super) async fn run_beside(
             .collect(),
         directory: roster.into(),
     };
+
     let mut file = cluster.watch();
     let (participants, watched) = watch::channel(of(&file.borrow_and_update()));
+
     let running = async {
         match apps {
             Some(Apps::Own(app)) => {
@@ -129,12 +131,14 @@ pub(super) async fn run_beside(
             }
         }
     };
+
     let following = async {
         while file.changed().await.is_ok() {
             participants.send_replace(of(&file.borrow_and_update()));
         }
         Ok(())
     };
+
     tokio::select! {
         never = running => match never {},
         ended = following => ended,
@@ -202,6 +206,7 @@ impl TrainerCommand {
             let (client, path) = (connection.client(), format!("/v1/trainers/{number}"));
             client.retrying(RETRY_TIMEOUT).call::<Trainers>(method, &path, &()).await
         };
+
         let out = match self {
             Self::List(connection) => {
                 print_line(view::trainers(&connection.client().get("/v1/status").await?));
@@ -232,6 +237,7 @@ impl TrainerCommand {
                 issue.write(&cluster, number)?
             }
         };
+
         let out = out.display();
         print_line(format_args!(
             "{out}: move it to the trainer, and start `checkpoint-store serve --trainer {out}` with --flower APP_DIR or --accept-runs"

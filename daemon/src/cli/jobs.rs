@@ -59,6 +59,7 @@ impl StopArgs {
         let (client, job) = (self.job.connection.client(), &self.job.job);
         client.job(job).await?;
         self.job.call::<()>(Method::POST, "/stop", &json!({ "force": self.force })).await?;
+
         let deadline = Instant::now() + Duration::from_secs(self.wait.into());
         loop {
             let JobStatus { state, host, round, .. } = client.job(job).await?;

@@ -43,6 +43,7 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
                 status => Some(status?),
             },
         };
+
         let (path, retry_timeout) =
             (format!("/v1/jobs/{job}/log?from={next}"), if follow { Duration::MAX } else { RETRY_TIMEOUT });
         let part: LogPart = client.retrying(retry_timeout).get(&path).await?;
@@ -55,6 +56,7 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
             }
             next = part.next;
         }
+
         if !follow {
             if part.lines.is_empty() {
                 client.job(job).await?;
@@ -64,6 +66,7 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
             }
             return Ok(());
         }
+
         match status.filter(|_| part.is_current).map(|status| (status.state, status.last_error)) {
             Some((JobState::Finished, _)) => return Ok(()),
             Some((JobState::Failed, error)) => {

@@ -40,6 +40,7 @@ impl StatusArgs {
             }
             sleep(RETRY_INTERVAL).await;
         };
+
         if self.json {
             print_json(&status)?;
         } else {
@@ -47,6 +48,7 @@ impl StatusArgs {
             hosts.notes.push(status.verdict.clone());
             print_line(hosts);
         }
+
         Ok(match status.health {
             Health::Healthy if self.wait == 0 || status.is_settled() => 0,
             Health::Healthy | Health::Degraded => EXIT_FAILED,

@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use futures_util::FutureExt as _;
 use replication::node::recover::{StoreFile, recover};
-use replication::{Bootstrap, StorageError, Survivor};
+use replication::{Bootstrap, NodeId, StorageError, Survivor};
 use tokio::time::sleep;
 
 use super::serve::HostArgs;
@@ -42,6 +42,7 @@ impl RecoverArgs {
                 path.display()
             )));
         }
+
         let store = StoreFile { path, node, cluster: file.id.clone() };
         let survivor = match recover(&store, &[]).await {
             Err(StorageError::InUse { .. }) => {
@@ -51,28 +52,10 @@ impl RecoverArgs {
                 found?.with_context(|| format!("{} is empty; use another host", store.path.display()))?
             }
         };
-        let mut peers = running_peers(file, node).await?;
-        let mut voters: Vec<_> =
-            file.roster.hosts.iter().filter(|host| !host.joining).map(|host| host.node).collect();
-        let mut remedy = "start this host again";
-        if let Some(log) = survivor.log().filter(|_| file.store.voter_grace_s.is_some()) {
-            // Demoted hosts cannot elect a leader, however many of them run.
-            voters = log.voters;
-            peers.retain(|peer| voters.contains(&peer.node));
-            remedy =
-                "start this host again. If they elect no leader, repeat this on the host that failed last";
-        }
-        let own_vote = usize::from(voters.contains(&node));
-        let is_majority = |peers: usize| peers > 0 && 2 * (peers + own_vote) > voters.len();
-        let intact: Vec<_> = peers.iter().filter(|peer| peer.has_store).map(|peer| peer.node).collect();
-        if is_majority(intact.len()) {
-            bail!(BadInput(format!(
-                "other hosts are running (nodes: {}), and are a majority with this one; {remedy}",
-                list(intact)
-            )));
-        }
+
+        let keeps_hosts = can_keep_hosts(file, node, &survivor).await?;
         show(&store, survivor);
-        let keeps_hosts = is_majority(peers.len());
+
         match (self.accept_loss, keeps_hosts) {
             (false, false) => print_line(
                 "Nothing was changed. If the other hosts are permanently lost, repeat this with\n\
@@ -87,6 +70,32 @@ impl RecoverArgs {
         }
         Ok(())
     }
+}
+
+/// Returns whether the running hosts are a majority together with `node`, so that they can stay in the cluster.
+/// Fails if those with an intact store are a majority too, because that needs no recovery.
+async fn can_keep_hosts(file: &ClusterFile, node: NodeId, survivor: &Survivor) -> anyhow::Result<bool> {
+    let mut peers = running_peers(file, node).await?;
+    let mut voters: Vec<_> =
+        file.roster.hosts.iter().filter(|host| !host.joining).map(|host| host.node).collect();
+    let mut remedy = "start this host again";
+    if let Some(log) = survivor.log().filter(|_| file.store.voter_grace_s.is_some()) {
+        // Demoted hosts cannot elect a leader, however many of them run.
+        voters = log.voters;
+        peers.retain(|peer| voters.contains(&peer.node));
+        remedy = "start this host again. If they elect no leader, repeat this on the host that failed last";
+    }
+
+    let own_vote = usize::from(voters.contains(&node));
+    let is_majority = |peers: usize| peers > 0 && 2 * (peers + own_vote) > voters.len();
+    let intact: Vec<_> = peers.iter().filter(|peer| peer.has_store).map(|peer| peer.node).collect();
+    if is_majority(intact.len()) {
+        bail!(BadInput(format!(
+            "other hosts are running (nodes: {}), and are a majority with this one; {remedy}",
+            list(intact)
+        )));
+    }
+    Ok(is_majority(peers.len()))
 }
 
 /// Prints the checkpoints that a recovery keeps, and those that it is known to lose.

@@ -83,6 +83,7 @@ impl SubmitArgs {
             let path = format!("/v1/jobs/{job}/app?id={id}&replaces={replaces}");
             client.retrying(RETRY_TIMEOUT).send_source::<()>(Method::PUT, &path, source.clone(), &bar).await
         };
+
         if let Some(job) = &self.job {
             let existing = client.jobs().await?.into_iter().find(|status| status.job == *job);
             if let Some(status) = &existing {
@@ -90,6 +91,7 @@ impl SubmitArgs {
             }
             return send(job, existing.is_some()).await.map(|()| job.clone());
         }
+
         let mut refused = None;
         loop {
             let job = free_name(&package.project.code.job, &client.jobs().await?);
@@ -109,18 +111,21 @@ impl SubmitArgs {
         status: &JobStatus,
         package: &Package,
     ) -> anyhow::Result<()> {
-        if let (job, Some(host)) = (&status.job, status.host) {
+        let job = &status.job;
+        if let Some(host) = status.host {
             bail!(BadInput(format!(
                 "job {job} is running on node {host}; run `checkpoint-store stop --job {job}` first"
             )));
         }
-        let (job, Some(round)) = (&status.job, status.round) else { return Ok(()) };
+
+        let Some(round) = status.round else { return Ok(()) };
         let path = format!("/v1/jobs/{job}/inputs");
         let inputs: Option<Inputs> = client.retrying(RETRY_TIMEOUT).get(&path).await?;
         let changes = match inputs {
             Some(inputs) => inputs.changes(None, &package.project),
             None => Some("what it was started with is unknown".into()),
         };
+
         match changes {
             Some(changes) if !self.accept_changes => bail!(BadInput(format!(
                 "job {job} has reached round {round}, but {changes}. To continue it, add --accept-changes. For a new \
@@ -164,6 +169,7 @@ async fn report_start(client: &Client, job: &JobName) -> anyhow::Result<()> {
         }
         sleep(RETRY_INTERVAL).await;
     };
+
     match (status.state, status.host) {
         (JobState::Failed, _) => bail!(
             "job {job} has failed: {}\nCorrect the cause. Then run `checkpoint-store resume --job {job}`, or submit \
@@ -177,6 +183,7 @@ async fn report_start(client: &Client, job: &JobName) -> anyhow::Result<()> {
         (_, Some(host)) => print_line(format_args!("node {host} runs its ServerApp")),
         (state, None) => print_line(format_args!("it is {state}")),
     }
+
     for Standing { node, failure, .. } in standings(client).await? {
         if let Some(RunFailure { reason, .. }) = failure.filter(|failure| failure.run.job == *job) {
             print_line(format_args!("warning: node {node} cannot run the ServerApp: {reason}"));

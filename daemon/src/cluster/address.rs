@@ -71,8 +71,10 @@ impl FromStr for Address {
             }
             _ => (text, None),
         };
+
         let port = port.map(|port| port.parse().ok().filter(|port| (1..u16::MAX).contains(port)));
         let port = port.map(|port| port.ok_or("the port must be from 1 to 65534")).transpose()?;
+
         let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         let is_label = |label: &str| {
             (1..64).contains(&label.len())
@@ -82,6 +84,7 @@ impl FromStr for Address {
         let is_name = host.len() < 254
             && host.split('.').all(is_label)
             && host.contains(|c: char| c.is_ascii_alphabetic());
+
         match host.parse::<IpAddr>() {
             Ok(ip) => Ok(Self { host: ip.to_canonical().to_string(), port }),
             Err(_) if is_name => Ok(Self { host: host.to_ascii_lowercase(), port }),

@@ -47,6 +47,7 @@ impl Cluster {
         let (node, epoch) = self.as_leader()?;
         let version = self.load_roster(&node).await?;
         let roster = self.roster();
+
         let next = match operation {
             Operation::Add { address, replaces } => {
                 let next = roster.with(address, replaces)?;
@@ -70,6 +71,7 @@ impl Cluster {
             Operation::RemoveTrainer(number) => roster.without_trainer(number)?,
             Operation::RotateSecret => return self.rotate_secret().await.map(|()| roster),
         };
+
         self.commit_roster(&node, epoch, version, next).await?;
         Ok(self.roster())
     }

@@ -161,6 +161,7 @@ impl Status {
                     [one] => vec![format!("node {one} is not working")],
                     _ => vec![format!("nodes {} are not working", failed.join(", "))],
                 };
+
                 let works = |node| hosts.iter().any(|host| host.node == node && host.problem.is_none());
                 if copies.is_none() {
                     tolerates = 0;
@@ -175,6 +176,7 @@ impl Status {
                         _ => format!("only {count} working hosts have round {round} of job {job}"),
                     });
                 }
+
                 let margin = match tolerates {
                     0 => "tolerates no failure".into(),
                     1 => "tolerates 1 more failure".into(),
@@ -187,6 +189,7 @@ impl Status {
                 }
             }
         };
+
         Self { node, health, tolerates, verdict, hosts, trainers: Vec::new() }
     }
 }

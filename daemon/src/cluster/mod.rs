@@ -90,8 +90,15 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(local: Local, file: ClusterFile, planes: Planes) -> Self {
-        let (saving, operating, resolved, application) = Default::default();
-        Self { local, planes, file: watch::Sender::new(file), saving, operating, resolved, application }
+        Self {
+            local,
+            planes,
+            file: watch::Sender::new(file),
+            saving: tokio::sync::Mutex::default(),
+            operating: tokio::sync::Mutex::default(),
+            resolved: Mutex::default(),
+            application: OnceLock::default(),
+        }
     }
 
     pub(crate) fn id(&self) -> String {
@@ -130,6 +137,7 @@ impl Cluster {
         if new == old {
             return Ok(());
         }
+
         let (path, written) = (self.local.file_path.clone(), new.clone());
         let saved = tokio::task::spawn_blocking(move || written.write(&path, true)).await;
         if let Err(error) = saved.unwrap_or_else(|error| Err(error.into())) {
@@ -142,6 +150,7 @@ impl Cluster {
             }
             (self.local.log)(problem);
         }
+
         self.log_changes(&old.roster, &new.roster);
         self.file.send_replace(new);
         self.connect()

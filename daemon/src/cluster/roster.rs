@@ -125,12 +125,14 @@ impl Roster {
         } else if replication == learning || replication == 0 || learning == 0 {
             return Err("learning_port and replication_port must be two different ports".into());
         }
+
         let Trainers { numbers, last } = &self.trainers;
         if numbers.len() > MAX_TRAINERS {
             return Err(format!("a cluster has at most {MAX_TRAINERS} trainers"));
         } else if !numbers.is_sorted_by(|one, next| one < next) || numbers.last() > Some(last) {
             return Err("trainers must be listed in ascending order, up to `last`".into());
         }
+
         let mut previous = NodeId(0);
         for (index, Host { node, address, replaces, .. }) in self.hosts.iter().enumerate() {
             let conflicts = |other: &&Host| {
@@ -186,6 +188,7 @@ impl Roster {
         {
             return Ok(self.clone());
         }
+
         replaces.map(|old| self.member(old)).transpose()?;
         if let Some(first) = self.hosts.iter().find(|host| replaces.is_some() && host.replaces == replaces) {
             let node = first.node;

@@ -74,12 +74,15 @@ pub(crate) async fn running_peers(file: &ClusterFile, node: NodeId) -> anyhow::R
             ),
         ))
     };
+
     let identity = file.secrets.identity(node, roster)?;
     let config = QuicConfig::new(identity, Plane::Learning, SocketAddr::new(any_interface(), 0));
     let transport =
         QuicTransport::bind(QuicConfig { peers: roster.hosts.iter().filter_map(peer).collect(), ..config })?;
+
     let _ = timeout(PROBE_TIMEOUT, transport.ready(&transport.peers())).await;
     let connected = transport.connected().borrow().clone();
+
     let ask = async |node| {
         let sent = rpc::send(&*transport, node, rpc::encode(REQUEST_TAG, &Request::Survey(roster.clone())));
         let report =
@@ -87,6 +90,7 @@ pub(crate) async fn running_peers(file: &ClusterFile, node: NodeId) -> anyhow::R
         RunningPeer { node, has_store: report.is_none_or(|report| report.cluster.is_some()) }
     };
     let peers = join_all(connected.into_iter().map(ask)).await;
+
     transport.close().await;
     Ok(peers)
 }
@@ -103,6 +107,7 @@ impl Cluster {
                     .find(|stored| store.blobs().is_intact(stored.content.digest))?;
                 Some((catalog.job.to_string(), newest.round))
             };
+
             let catalogs = Catalog::all(&store.known());
             let contents =
                 catalogs.iter().flat_map(|catalog| &catalog.checkpoints).map(|stored| stored.content);
@@ -112,6 +117,7 @@ impl Cluster {
                 .sum();
             rounds.extend(catalogs.into_iter().filter_map(held));
         }
+
         Report {
             roster: self.roster(),
             version: env!("CARGO_PKG_VERSION").into(),
@@ -203,12 +209,14 @@ impl Cluster {
         let jobs = self.jobs().ok();
         let copies = OptionFuture::from(jobs.as_ref().map(|jobs| Box::pin(jobs.copies())));
         let (reports, copies) = tokio::join!(join_all(hosts.iter().map(|host| self.ask(host.node))), copies);
+
         let leader = jobs.as_ref().and_then(|jobs| jobs.leader()).map(|epoch| epoch.node);
         let settings = self.options().settings();
         let round_trips: BTreeMap<_, _> = self.planes.replication.round_trips().into_iter().collect();
         let voters = jobs.iter().flat_map(|jobs| jobs.store().status().voters).collect::<BTreeSet<_>>();
         let is_demoted =
             |node| settings.common.autopilot.is_some() && !voters.is_empty() && !voters.contains(&node);
+
         let describe = |(host, report): (Host, Option<Report>)| HostStatus {
             node: host.node,
             role: if leader == Some(host.node) {
@@ -238,10 +246,12 @@ impl Cluster {
             rounds: report.map(|report| report.rounds).unwrap_or_default(),
             address: host.address,
         };
+
         let online: BTreeSet<&u32> = reports.iter().flatten().flat_map(|report| &report.trainers).collect();
         let trainers = self.roster().trainers.numbers.into_iter();
         let trainers =
             trainers.map(|number| TrainerStatus { number, online: online.contains(&number) }).collect();
+
         let hosts = hosts.into_iter().zip(reports).map(describe).collect();
         let quorum = jobs.map(|jobs| Quorum {
             needed: jobs.quorum(),
@@ -258,6 +268,7 @@ impl Cluster {
             (self.planes.learning.connected(), self.planes.replication.connected());
         let (mut file, mut readiness) = (self.file.subscribe(), self.local.jobs.subscribe());
         let mut changed_at = Instant::now();
+
         loop {
             let mut epochs = self.jobs().ok().map(|jobs| jobs.store().aggregator());
             epochs.iter_mut().for_each(|epochs| epochs.mark_unchanged());
@@ -266,6 +277,7 @@ impl Cluster {
                 return format!("{reason}, {CLONED}");
             }
             observe(&status);
+
             // Stop if most hosts belong to a different cluster than this host. This happens when this host
             // lost its store, restarted with an old single-host cluster file, and formed a cluster of its
             // own.
@@ -274,12 +286,14 @@ impl Cluster {
             if 2 * strangers > status.hosts.len() {
                 return "this host's store belongs to a different cluster than the stores of most hosts; move it away and start again".into();
             }
+
             let is_settled = status.is_settled();
             let pause = if is_settled {
                 HEALTHY_INTERVAL
             } else {
                 (changed_at.elapsed() / 4).min(UNHEALTHY_INTERVAL)
             };
+
             // Always wait the minimum interval, so that a burst of changes causes only one poll.
             sleep(MIN_INTERVAL).await;
             tokio::select! {

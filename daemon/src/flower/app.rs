@@ -58,16 +58,20 @@ impl Project {
             let missing = || invalid(format!("{PROJECT_FILE} has no {path}"));
             at(path).and_then(toml::Value::as_str).ok_or_else(missing)
         };
+
         text("tool.flwr.app.components.serverapp").and(text("tool.flwr.app.components.clientapp"))?;
         let job = job.unwrap_or(job_name(text("project.name")?));
+
         let mut defaults = RunConfig::default();
         if let Some(table) = at("tool.flwr.app.config").and_then(toml::Value::as_table) {
             defaults.add("", table).map_err(|problem| BadInput(format!("{PROJECT_FILE}: {problem}")))?;
         }
         let run_config = defaults.overridden(overrides)?;
+
         let listed = files::list(dir, |_| false)
             .map_err(|error| invalid(format!("{} cannot be read ({error})", dir.display())))?;
         let outputs = state_dir.and_then(|dir| std::fs::read(dir.join(format!("{job}.outputs"))).ok());
+
         Ok(Self {
             code: Code { job, digest: files::code_digest(dir, &listed) },
             run_config,

@@ -101,7 +101,8 @@ fn pairs(mut text: &str) -> Result<Table, String> {
                 "{line} is invalid; write a string in quotes, as in \"name='text' rate=0.1\""
             ));
         }
-        (lines, text) = (format!("{lines}{line}\n"), rest);
+        lines = format!("{lines}{line}\n");
+        text = rest;
     }
     if !text.trim().is_empty() {
         return Err(format!("{} has no value; use KEY=VALUE", text.trim()));

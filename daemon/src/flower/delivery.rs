@@ -51,7 +51,8 @@ impl Contact {
             Some(since) if now - since >= limit => Absence::Overdue(limit),
             Some(_) => Absence::Awaited,
             None => {
-                (self.away_since, self.cuts) = (Some(now), self.cuts + 1);
+                self.away_since = Some(now);
+                self.cuts += 1;
                 Absence::Begun(limit)
             }
         }

@@ -57,6 +57,7 @@ pub(crate) fn list(dir: &Path, skips: impl Fn(&Path) -> bool) -> io::Result<Vec<
             Err(_) if !is_top => continue,
             entries => entries?.collect::<io::Result<Vec<_>>>()?,
         };
+
         let is_foreign = |entry: &fs::DirEntry| {
             let name = entry.file_name();
             name == "pyvenv.cfg" || name == "conda-meta" || has_extension(name.as_ref(), "redb")
@@ -64,12 +65,14 @@ pub(crate) fn list(dir: &Path, skips: impl Fn(&Path) -> bool) -> io::Result<Vec<
         if !is_top && entries.iter().any(is_foreign) {
             continue;
         }
+
         entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
             let (name, path) = (entry.file_name(), folder.join(entry.file_name()));
             if name.as_encoded_bytes().starts_with(b".") || is_foreign(&entry) || skips(&path) {
                 continue;
             }
+
             let kind = entry.file_type()?;
             if kind.is_dir() && name != "__pycache__" && path != Path::new("build") {
                 folders.push_back(path);

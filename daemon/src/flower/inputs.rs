@@ -110,6 +110,7 @@ pub(super) async fn compare_machines(
 ) -> Infallible {
     let (mut present, mut answers, mut is_unsaved) = (BTreeSet::new(), FuturesUnordered::new(), false);
     presences.mark_changed();
+
     loop {
         tokio::select! {
             Ok(()) = presences.changed() => {

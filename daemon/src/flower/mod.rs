@@ -183,6 +183,7 @@ impl Loaded {
         let courier = Arc::new(jobs.node().courier(app.job().slot()));
         let (worker, working) =
             Worker::new(app.clone(), true, client, courier.clone(), log.clone(), observer.clone());
+
         let host = Host {
             app,
             jobs,
@@ -195,6 +196,7 @@ impl Loaded {
         };
         let server = Server::new(host, started);
         let runtime = Arc::new(Runtime { courier: courier.clone(), worker, server: server.clone() });
+
         let running = async move {
             tokio::select! {
                 never = courier.maintain() => never,
@@ -225,10 +227,12 @@ impl Handler for Runtime {
         } else if Courier::takes(&request) {
             return self.courier.handle(from, request).await;
         }
+
         let request = rpc::decode(request)?;
         if matches!(request, protocol::Request::UntilUnable) {
             self.server.until_failed().await;
         }
+
         let readers = match &request {
             protocol::Request::Fetch { readers, .. } => readers.clone(),
             _ => Vec::new(),

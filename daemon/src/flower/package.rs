@@ -68,6 +68,7 @@ pub fn extract_bundle(bundle: impl Read + Seek) -> anyhow::Result<TempDir> {
     let mut archive =
         zip::ZipArchive::new(bundle).ok().with_context(|| format!("it is not a FAB; {NAME_AN_APP}"))?;
     ensure!(archive.len() <= MAX_FILES, "it has more than {MAX_FILES} files");
+
     let (folder, mut left_bytes) = (tempfile::tempdir()?, MAX_APP_BYTES);
     for index in 0..archive.len() {
         let entry = archive.by_index(index)?;
@@ -78,6 +79,7 @@ pub fn extract_bundle(bundle: impl Read + Seek) -> anyhow::Result<TempDir> {
         if entry.is_dir() {
             continue;
         }
+
         // The sizes that an archive states need not be true.
         let written = create(&folder.path().join(&name))
             .and_then(|mut file| io::copy(&mut entry.take(left_bytes + 1), &mut file));
@@ -99,6 +101,7 @@ fn copy(from: &Path, exclude: &Exclude, to: &Path) -> anyhow::Result<usize> {
         from.join(PROJECT_FILE).is_file(),
         "it has no {PROJECT_FILE}; name the folder that `flwr run` takes"
     );
+
     let (root, remedy) = (from.canonicalize()?, "leave it out with --exclude");
     let ignored = Ignored::parse(&fs::read_to_string(from.join(".gitignore")).unwrap_or_default());
     let listed = files::list(from, |path| exclude.matches(path) || ignored.matches(path))?;
@@ -106,6 +109,7 @@ fn copy(from: &Path, exclude: &Exclude, to: &Path) -> anyhow::Result<usize> {
         listed.iter().any(|path| path == Path::new(PROJECT_FILE)),
         "--exclude or its .gitignore leaves out {PROJECT_FILE}, which every app needs"
     );
+
     let mut sources = Vec::new();
     for path in &listed {
         // A link must not bring in a file that is left out, such as a key.
@@ -118,6 +122,7 @@ fn copy(from: &Path, exclude: &Exclude, to: &Path) -> anyhow::Result<usize> {
             _ => bail!("{} is a link, and not to a file of the app; {remedy}", path.display()),
         }
     }
+
     let bytes: u64 = sources.iter().map(|(_, metadata, _)| metadata.len()).sum();
     if let Some((largest, ..)) = sources.iter().max_by_key(|(_, metadata, _)| metadata.len()) {
         ensure!(
@@ -128,6 +133,7 @@ fn copy(from: &Path, exclude: &Exclude, to: &Path) -> anyhow::Result<usize> {
             largest.display()
         );
     }
+
     for (path, metadata, source) in &sources {
         let copied = || {
             let mut copy = create(&to.join(path))?;
@@ -162,6 +168,7 @@ pub(super) async fn install(
             .map_err(|error| anyhow::anyhow!("cannot unpack the app: {}", error.root_cause()))
             .with_context(|| apps.display().to_string())?;
     }
+
     let (environment, run) = (environment.clone(), run.clone());
     tokio::task::spawn_blocking(move || {
         let options = match fs::read(dir.join(OPTIONS_FILE)) {

@@ -101,11 +101,13 @@ impl Process {
             let remedy = "install the package checkpoint-store[flower] there, or name another one";
             BadInput(format!("--python {}: {problem}; {remedy}", environment.python.display()))
         };
+
         let (mut group, socket, output) = spawn(environment, role, app).map_err(|error| refuse(&error))?;
         let (reader, writer) = socket.into_split();
         let mut reader = Reader(BufReader::with_capacity(READ_BUFFER_BYTES, reader));
         let first = reader.read(&Blobs::default()).await;
         output.catch_up().await;
+
         match first {
             Ok((FromPython::Ready { protocol: VERSION }, _)) => {
                 Ok(Self { group, reader, writer: Writer(writer), output })
@@ -134,6 +136,7 @@ impl Environment {
 fn spawn(environment: &Environment, role: Role, app: &[OsString]) -> io::Result<(Group, UnixStream, Output)> {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;
+
     let mut command = Command::new(&environment.python);
     // Python's output goes to standard error: under `harness run`, this node's standard output carries messages
     // to the controller.
@@ -142,6 +145,7 @@ fn spawn(environment: &Environment, role: Role, app: &[OsString]) -> io::Result<
         Role::Server => command.stdout(pipe.try_clone()?).stderr(pipe),
         Role::Client | Role::Check => command.stdout(io::stderr()),
     };
+
     let role = match role {
         Role::Server => "server",
         Role::Client => "client",
@@ -150,6 +154,7 @@ fn spawn(environment: &Environment, role: Role, app: &[OsString]) -> io::Result<
     command.args(["-u", "-c", BOOTSTRAP, role]).arg(std::path::absolute(&environment.state_dir)?).args(app);
     command.args(environment.node_config.iter().map(|change| format!("--node-config={change}")));
     command.env("FLWR_TELEMETRY_ENABLED", "0");
+
     let child = command.stdin(OwnedFd::from(theirs)).process_group(0).spawn()?;
     let id = child.id().and_then(|id| Pid::from_raw(id as i32));
     Ok((Group { child, id }, UnixStream::from_std(ours)?, output))
@@ -175,11 +180,13 @@ impl Reader {
             "the records of a message are too large; send arrays instead"
         );
         ensure!(line.ends_with(b"\n"), io::Error::from(io::ErrorKind::UnexpectedEof));
+
         let (message, files): (FromPython, Vec<(String, u64)>) =
             serde_json::from_slice(&line).context("Python sent a malformed message")?;
         if files.is_empty() {
             return Ok((message, None));
         }
+
         let mut upload = blobs.upload_folder();
         for (path, size) in files {
             upload.next_file(&path).await?;

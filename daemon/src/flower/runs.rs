@@ -106,11 +106,13 @@ impl Dispatcher {
                     }
                     sleep(INSTALL_INTERVAL).await;
                 };
+
                 log(format!("job {}: running the app in {}", run.job, app.dir.display()));
                 let (worker, working) = Worker::of_trainer(app, None, courier.clone(), log.clone());
                 self.deploy(run, Ok(worker));
                 working.await
             };
+
             tokio::select! {
                 biased;
                 () = async { drop(offered.wait_for(|offer| offer.as_ref().map(|offer| &offer.run) != current.as_ref()).await) } => {}
@@ -130,10 +132,12 @@ impl Dispatcher {
     ) -> Infallible {
         let started = Instant::now();
         log("this host runs the Flower apps that `checkpoint-store submit` sends".into());
+
         loop {
             jobs.accept_runs(None);
             self.deployed.send_replace(None);
             let Some(run) = next_run(jobs, None).await else { continue };
+
             let server = OnceLock::new();
             let work = async {
                 // The package stays pinned, so that trainers can download it.
@@ -144,14 +148,18 @@ impl Dispatcher {
                     loaded.start(jobs.clone(), participants.clone(), log.clone(), Arc::new(drop));
                 self.deploy(&run, Ok(runtime.clone()));
                 let server = server.get_or_init(|| runtime.server.clone());
-                tokio::join!(running, async { give_up(jobs, &run, server.until_failed().await).await }).0
+                let giving_up = async { give_up(jobs, &run, server.until_failed().await).await };
+                let (never, _) = tokio::join!(running, giving_up);
+                never
             };
+
             let replaced = async {
                 next_run(jobs, Some(&run)).await;
                 if let Some(server) = server.get() {
                     let _ = timeout(WIND_DOWN, server.until_idle()).await;
                 }
             };
+
             tokio::select! {
                 () = replaced => {}
                 never = Box::pin(work) => match never {},
@@ -183,6 +191,7 @@ impl Dispatcher {
                 }
                 Err(error) => error.to_string(),
             };
+
             if logged.replace(reason.clone()).as_ref() != Some(&reason) {
                 log(format!("job {}: {reason}", run.job));
                 self.deploy(run, Err(reason.clone()));
@@ -277,6 +286,7 @@ impl Handler for Dispatcher {
             }
             _ => {}
         }
+
         let mut deployed = self.deployed.subscribe();
         let current = deployed.borrow_and_update().clone();
         let Some((_, Ok(handler))) = current else {

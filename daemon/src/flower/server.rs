@@ -54,8 +54,12 @@ pub(super) struct Server {
 impl Server {
     /// `started` is the time at which this host started.
     pub(super) fn new(host: Host, started: Instant) -> Arc<Self> {
-        let (failure, is_serving) = Default::default();
-        Arc::new(Self { host: Arc::new(host), started, failure, is_serving })
+        Arc::new(Self {
+            host: Arc::new(host),
+            started,
+            failure: watch::Sender::default(),
+            is_serving: watch::Sender::default(),
+        })
     }
 
     /// Returns whether `node` may read the blob `digest`: the submitted app, or the arrays of a message that this
@@ -101,17 +105,20 @@ impl Server {
         // Whether this host has seen the ServerApp run anywhere. Until then, it waits longer for absent
         // machines, because they are probably still starting.
         let mut has_run = false;
+
         loop {
             let process = match process.take() {
                 Some(process) => process,
-                None => match tokio::join!(Process::restart(app, Role::Server), sleep(pause)).0 {
-                    Ok(process) => process,
-                    Err(BadInput(reason)) => return reason,
+                None => match tokio::join!(Process::restart(app, Role::Server), sleep(pause)) {
+                    (Ok(process), ()) => process,
+                    (Err(BadInput(reason)), ()) => return reason,
                 },
             };
+
             let (mut claim, token) = self.acquire(job, &mut has_run).await;
             self.is_serving.send_replace(true);
             let start_up = Some(self.started + START_UP).filter(|_| !std::mem::replace(&mut has_run, true));
+
             let mut lease = claim.state.clone();
             let stopped = async move {
                 drop(lease.wait_for(|state| matches!(state, LeaseState::Held { stop: true, .. })).await)
@@ -121,6 +128,7 @@ impl Server {
                 Box::pin(session::run(self.host.clone(), process, token, start_up, &mut failures, stopped))
                     .await
             };
+
             let ending = tokio::select! {
                 biased;
                 state = claim.state.wait_for(|state| matches!(state, LeaseState::Lost { .. })) => match state.as_deref() {
@@ -129,11 +137,13 @@ impl Server {
                 },
                 ending = session => ending,
             };
+
             pause = if matches!(ending, Ending::Unfit(_)) { UNFIT_PAUSE } else { Duration::ZERO };
             if matches!(ending, Ending::Finished | Ending::Stopped | Ending::LeaseLost(_)) {
                 self.dismiss_machines().await;
             }
             let (release, is_final) = conclude(ending, job, &mut failures, &**log);
+
             // Release the lease, so that another host can run the ServerApp while this host imports the app
             // again. If that takes long, dropping the claim does it.
             if let Some(release) = release.clone() {
@@ -141,7 +151,7 @@ impl Server {
             }
             drop(claim);
             self.is_serving.send_replace(false);
-            if let (Some(Release::Failed(reason)), true) = (release, is_final) {
+            if is_final && let Some(Release::Failed(reason)) = release {
                 return reason;
             }
         }
@@ -178,12 +188,14 @@ impl Server {
                     "standing by for the job's lease, because node {node} leads but cannot run the ServerApp"
                 ));
             }
+
             let mut claim = self.host.jobs.claim(job.clone(), Terms::default());
             let state = tokio::select! {
                 biased;
                 state = claim.state.wait_for(|state| *state != LeaseState::Waiting) => state.ok().as_deref().cloned(),
                 () = self.until_spare(deputy_in) => None,
             };
+
             match state {
                 Some(LeaseState::Held { token, .. }) => return (claim, token),
                 Some(LeaseState::Finished) => {
@@ -304,6 +316,7 @@ fn conclude(
             _ => (reason, "the ServerApp failed again with the same error and will be restarted".into()),
         },
     };
+
     log(line.trim_end().into());
     (Some(Release::Failed(reason)), false)
 }

@@ -21,7 +21,7 @@ use super::machines::{Presences, Training};
 use super::output::Output;
 use super::process::{Process, Reader, Writer, is_closed};
 use super::protocol::{DECLINES, FromPython, Letter, Outgoing, Presence, Request, ToPython};
-use super::sharing::Sharing;
+use super::sharing::{Plan, Prefetched, Sharing};
 use super::worker::fetch;
 use super::{Event, Participants, inputs, name_of};
 use crate::cluster::{Directory, Trainers};
@@ -168,6 +168,7 @@ pub(super) async fn run(
         output,
         to_python,
     });
+
     let (jobs, job, shown) = (&session.host.jobs, session.host.app.job(), Arc::downgrade(&session));
     // If the lease is already lost, the caller ends the session.
     let _ = jobs.show_machines(job, token, move || {
@@ -176,6 +177,7 @@ pub(super) async fn run(
             .map(|it| it.training.describe(&it.presences.borrow(), &it.contacts))
             .unwrap_or_default()
     });
+
     let ended = tokio::select! {
         () = stopped => Ok(Ending::Stopped),
         reason = session.until_blocking_queue() => Ok(Ending::Hopeless(reason)),
@@ -184,6 +186,7 @@ pub(super) async fn run(
         ended = session.serve(reader, start_up, failures) => ended,
         Err(error) = write_all(writer, queue) => Err(error),
     };
+
     let ending = match ended {
         Ok(ending) => ending,
         Err(error) if is_closed(&error) => {
@@ -194,7 +197,14 @@ pub(super) async fn run(
             error.downcast::<Error>().map_or_else(|error| Ending::Unfit(format!("{error:#}")), Ending::from)
         }
     };
-    match &ending {
+
+    log_ending(&session, &ending).await;
+    ending
+}
+
+/// Closes the job's log with the cause of `ending`. A finished app has closed it, and without the lease nobody can.
+async fn log_ending(session: &Session, ending: &Ending) {
+    match ending {
         Ending::Finished | Ending::LeaseLost(_) => {}
         Ending::Stopped => session.close_log("the ServerApp was stopped").await,
         Ending::Interrupted(reason) | Ending::Hopeless(reason) => session.close_log(reason).await,
@@ -205,7 +215,6 @@ pub(super) async fn run(
             session.close_log(&format!("the ServerApp failed: {reason}\n{details}")).await;
         }
     }
-    ending
 }
 
 async fn write_all(
@@ -281,8 +290,10 @@ impl Session {
                 },
                 known,
             };
+
             let answer = self.host.ask(node, request).await.map_err(|error| error.to_string());
             known = answer.clone().ok();
+
             let (name, now) = (name_of(node), Instant::now());
             let Err(reason) = &answer else {
                 if let Some(away) = self.contacts.answered(node, known == Some(Presence::Ready), now) {
@@ -291,6 +302,7 @@ impl Session {
                 self.record(node, answer);
                 continue;
             };
+
             // A node that is awaited stays ready, so that the strategy still samples it.
             match self.contacts.unanswered(node, now) {
                 Absence::Begun(limit) => self.log(format!(
@@ -357,6 +369,7 @@ impl Session {
                 |all: &Presences| nodes.iter().all(|node| all.contains_key(node) || Some(*node) == skipped);
             let _ = timers.reply(limit, async { drop(presences.wait_for(have_answered).await) }).await;
         }
+
         let absent = |all: &Presences| -> Vec<String> {
             nodes
                 .iter()
@@ -371,17 +384,20 @@ impl Session {
             self.log(format!("waiting up to {seconds} s for {}", awaited.join(", ")));
             let _ = timeout_at(deadline, presences.wait_for(|all| absent(all).is_empty())).await.map(drop);
         }
+
         if start_up.is_some() {
             let have_loaded =
                 |all: &Presences| all.values().all(|presence| *presence != Ok(Presence::Loading));
             let _ =
                 timeout_at(Instant::now() + LOAD_TIMEOUT, presences.wait_for(have_loaded)).await.map(drop);
         }
+
         let all = presences.borrow();
         for (node, reason) in all.iter().filter_map(|(node, presence)| Some((node, presence.as_ref().err()?)))
         {
             self.log(format!("starting without {}: {reason}", name_of(*node)));
         }
+
         let hosts = all
             .iter()
             .filter(|(node, _)| Trainers::number(**node).is_none())
@@ -427,6 +443,7 @@ impl Session {
         if let Err(ending) = self.gather(start_up).await {
             return Ok(ending);
         }
+
         let checkpoint = match self.retry(|| jobs.open(job, None, Some(self.token))).await {
             Err(Error::NoCheckpoint(_)) => None,
             opened => Some(opened?),
@@ -436,8 +453,10 @@ impl Session {
                 format!("job {job} has checkpoints that this runtime did not write; use another --job");
             return Err(Error::Refused(reason).into());
         }
+
         failures.reached(checkpoint.as_ref().map(|(stored, _)| stored.round));
         self.output.journal.resume(checkpoint.as_ref().map_or(0, |(stored, _)| stored.round));
+
         let resumes = checkpoint.is_some();
         let archive = match checkpoint {
             Some((stored, newest)) => self.open_archive(stored.round, &newest).await?,
@@ -446,6 +465,7 @@ impl Session {
         let stored = archive.sizes();
         let small: Vec<String> = stored.keys().filter(|path| path.contains(".json")).cloned().collect();
         let small = archive.select(self.host.courier.blobs(), &small).await?;
+
         let inputs = match self.retry(|| inputs::admit(&self.host, self.token, resumes)).await? {
             Ok(inputs) => inputs,
             Err(refusal) => return Ok(Ending::Hopeless(refusal)),
@@ -453,8 +473,9 @@ impl Session {
         let warn = |line| self.log(line);
         let compare =
             inputs::compare_machines(&self.host, self.token, inputs, self.presences.subscribe(), &warn);
-        let mut presences = self.presences.subscribe();
-        let mut nodes = self.nodes();
+
+        let presences = self.presences.subscribe();
+        let nodes = self.nodes();
         let Nodes { trainers, ready } = nodes.clone();
         self.send(
             ToPython::Start {
@@ -468,23 +489,30 @@ impl Session {
             Some(small),
         )
         .await;
-        let updates = async {
-            while presences.changed().await.is_ok() {
-                let Nodes { trainers, ready } = self.nodes();
-                if std::mem::replace(&mut nodes, Nodes { trainers: trainers.clone(), ready: ready.clone() })
-                    != nodes
-                {
-                    self.send(ToPython::Nodes { trainers, ready }, None).await;
-                }
-            }
-            std::future::pending().await
-        };
+
         tokio::select! {
             ended = self.obey(reader, archive, failures) => ended,
             never = self.watch_disks() => match never {},
-            never = updates => never,
+            never = self.announce_nodes(presences, nodes) => match never {},
             never = Box::pin(compare) => match never {},
         }
+    }
+
+    /// Tells Python whenever the available nodes change. `nodes` are those that it knows already.
+    async fn announce_nodes(
+        &self,
+        mut presences: watch::Receiver<Presences>,
+        mut nodes: Nodes,
+    ) -> Infallible {
+        while presences.changed().await.is_ok() {
+            let current = self.nodes();
+            if current != nodes {
+                nodes = current.clone();
+                let Nodes { trainers, ready } = current;
+                self.send(ToPython::Nodes { trainers, ready }, None).await;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Returns the files of the checkpoint `newest`, which is that of `round`, and of its base.
@@ -496,7 +524,8 @@ impl Session {
         match self.retry(|| jobs.open(job, Some(base), token)).await {
             // The job can resume without the base. Python reports the rounds that the replay lacks.
             Err(Error::Lost(_)) => Ok(Archive::new(newest, None)),
-            opened => Ok(Archive::new(newest, Some(&opened?.1))),
+            Err(error) => Err(error),
+            Ok((_, base)) => Ok(Archive::new(newest, Some(&base))),
         }
     }
 
@@ -518,6 +547,7 @@ impl Session {
     ) -> anyhow::Result<Ending> {
         let (jobs, job, blobs) = (&self.host.jobs, self.host.app.job(), self.host.courier.blobs());
         let mut outbox = Outbox::default();
+
         loop {
             match reader.read(self.host.courier.blobs()).await? {
                 (FromPython::Send { messages, same_arrays }, arrays) => {
@@ -598,8 +628,10 @@ impl Outbox {
         while let Some(ended) = self.deliveries.try_join_next() {
             ended.ok().and_then(|id| self.pending.remove(&id));
         }
+
         self.arrays.extend(arrays.clone().filter(|arrays| self.arrays.back() != Some(arrays)));
         self.arrays.drain(..self.arrays.len().saturating_sub(KEPT_MESSAGES));
+
         // Only hosts relay the arrays to each other. Trainers have no connections to other trainers, and
         // hosts do not accept relayed chunks from trainers.
         let (own, ready) = (session.host.jobs.node().id(), session.nodes().ready);
@@ -608,31 +640,26 @@ impl Outbox {
             .into_iter()
             .filter(|node| is_relay(node) && messages.iter().any(|message| message.node == *node))
             .collect();
-        let planned = arrays.as_ref().and_then(|arrays| {
-            self.last.retain(|_, last| last.try_recv() == Err(TryRecvError::Empty));
-            let is_idle = |node: &NodeId| !self.last.contains_key(node);
-            let nodes = messages.iter().map(|message| message.node);
-            let trainers = nodes.filter(|node| Trainers::number(*node).is_some() && is_idle(node)).collect();
-            let presences = session.presences.borrow();
-            let hosts = presences.iter().filter(|(node, presence)| {
-                is_relay(node) && matches!(presence, Ok(Presence::Ready | Presence::ServesOnly))
-            });
-            session.sharing.plan(arrays.into(), trainers, hosts.map(|(node, _)| *node).collect())
-        });
+
+        let planned =
+            arrays.as_ref().and_then(|arrays| self.plan_sharing(session, &messages, arrays, is_relay));
         let (plan, prefetched) = planned.unzip();
         let mut prefetched = prefetched.unwrap_or_default();
         relays.extend(plan.iter().flat_map(|plan| plan.helpers.keys()));
         relays.sort_unstable();
         relays.dedup();
+
         let swarm: Option<Arc<Transfer>> = arrays
             .as_ref()
             .and_then(|arrays| session.host.courier.spread(arrays, relays.clone()))
             .map(Arc::new);
+
         while self.sharings.try_join_next().is_some() {}
         if let Some(plan) = plan {
             let (session, swarm) = (session.clone(), swarm.clone());
             self.sharings.spawn(async move { session.sharing.run(plan, swarm.as_deref()).await });
         }
+
         for message in messages {
             let (id, node, (answered, waiting)) = (message.id, message.node, oneshot::channel());
             (session.host.observer)(Event::Sent { to: node, trains: message.trains });
@@ -640,20 +667,14 @@ impl Outbox {
                 (session.clone(), arrays.clone(), self.last.insert(node, waiting));
             let swarm = swarm.clone().filter(|_| relays.contains(&node));
             let previous = prefetched.remove(&node).or(previous);
+
             let delivery = self.deliveries.spawn(async move {
                 let _answered = answered;
                 let _training = message.trains.then(|| session.training.begin(node));
                 if let Some(swarm) = swarm {
-                    let mut presences = session.presences.subscribe();
-                    // Wait until the arrays have reached the node, but give up if the node is no longer
-                    // ready. The transfer itself would wait for a disconnected node to return, which would
-                    // block the training round.
-                    let is_gone = |all: &Presences| all.get(&node) != Some(&Ok(Presence::Ready));
-                    tokio::select! {
-                        () = swarm.reached(node) => {}
-                        () = async { drop(presences.wait_for(is_gone).await) } => {}
-                    }
+                    until_reached(&session, &swarm, node).await;
                 }
+
                 if let Some(previous) = previous {
                     let _ = previous.await;
                 }
@@ -662,6 +683,37 @@ impl Outbox {
             });
             self.pending.insert(id, delivery);
         }
+    }
+
+    /// Plans which hosts help to send `arrays` to those receivers of `messages` that are idle trainers.
+    fn plan_sharing(
+        &mut self,
+        session: &Session,
+        messages: &[Outgoing],
+        arrays: &PinnedBlob,
+        is_relay: impl Fn(&NodeId) -> bool,
+    ) -> Option<(Plan, BTreeMap<NodeId, Prefetched>)> {
+        self.last.retain(|_, last| last.try_recv() == Err(TryRecvError::Empty));
+        let is_idle = |node: &NodeId| !self.last.contains_key(node);
+        let nodes = messages.iter().map(|message| message.node);
+        let trainers = nodes.filter(|node| Trainers::number(*node).is_some() && is_idle(node)).collect();
+
+        let presences = session.presences.borrow();
+        let hosts = presences.iter().filter(|(node, presence)| {
+            is_relay(node) && matches!(presence, Ok(Presence::Ready | Presence::ServesOnly))
+        });
+        session.sharing.plan(arrays.into(), trainers, hosts.map(|(node, _)| *node).collect())
+    }
+}
+
+/// Waits until the arrays have reached `node`, but gives up if the node is no longer ready. The transfer itself
+/// would wait for a disconnected node to return, which would block the training round.
+async fn until_reached(session: &Session, swarm: &Transfer, node: NodeId) {
+    let mut presences = session.presences.subscribe();
+    let is_gone = |all: &Presences| all.get(&node) != Some(&Ok(Presence::Ready));
+    tokio::select! {
+        () = swarm.reached(node) => {}
+        () = async { drop(presences.wait_for(is_gone).await) } => {}
     }
 }
 

@@ -107,6 +107,7 @@ impl Sharing {
     pub(super) async fn run(&self, Plan { arrays, own, helpers }: Plan, swarm: Option<&Transfer>) {
         let (server, started) = (self.host.jobs.node().id(), Instant::now());
         let mut direct = Some(Box::pin(self.prefetch(server, arrays, own, None)));
+
         let served: BTreeMap<_, _> = helpers.keys().map(|helper| (*helper, AtomicBool::new(false))).collect();
         let helping =
             join_all(helpers.into_iter().zip(served.values()).map(|((helper, group), served)| async move {
@@ -125,6 +126,7 @@ impl Sharing {
                 }
                 served.store(true, Ordering::Relaxed);
             }));
+
         let overdue = async {
             if let Some(direct) = &mut direct {
                 direct.await;
@@ -132,10 +134,12 @@ impl Sharing {
             direct = None;
             sleep_until(started + started.elapsed() * MAX_SLOWDOWN + GRACE).await;
         };
+
         tokio::select! {
             _ = helping => {}
             () = overdue => {}
         }
+
         for (helper, _) in served.iter().filter(|(_, served)| !served.load(Ordering::Relaxed)) {
             let rest = started.elapsed() * REST_FACTOR;
             lock(&self.resting).insert(*helper, Instant::now() + rest);
@@ -144,6 +148,7 @@ impl Sharing {
                 "{name} sends the model too slowly; this host takes its share for {seconds} s"
             ));
         }
+
         if let Some(direct) = direct {
             direct.await;
         }

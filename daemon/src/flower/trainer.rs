@@ -84,8 +84,10 @@ impl Trainer {
             keeps_bulk: true,
             ..QuicConfig::new(file.identity.clone(), Plane::Learning, bind)
         })?;
+
         let courier = Courier::standalone(transport.clone(), state_dir.join("messages.redb")).await;
         let courier = Arc::new(courier.with_context(|| format!("cannot use {}", state_dir.display()))?);
+
         let dispatcher = Arc::<Dispatcher>::default();
         let (worker, working): (Arc<dyn Handler>, _) = match apps {
             Apps::Own((app, process)) => {
@@ -102,9 +104,11 @@ impl Trainer {
                 )
             }
         };
+
         let directory = watch::Sender::new(file.directory.clone());
         let dialling = dial(&transport, file, path, directory.subscribe(), log);
         transport.serve(Arc::new(Endpoint { courier: courier.clone(), worker, directory }));
+
         let ended = tokio::select! {
             () = stop => Ok(()),
             Err(error) = dialling => Err(error),
@@ -127,6 +131,7 @@ async fn dial(
 ) -> anyhow::Result<Infallible> {
     let is_dual_stack = transport.local_addr().ip() == Ipv6Addr::UNSPECIFIED;
     let (mut peers, mut logged) = (BTreeMap::<NodeId, SocketAddr>::new(), None);
+
     loop {
         let current = directory.borrow_and_update().clone();
         if std::mem::replace(&mut file.directory, current.clone()) != current {
@@ -138,6 +143,7 @@ async fn dial(
                 ));
             }
         }
+
         let (connected, before) = (transport.connected().borrow().clone(), peers.clone());
         peers.retain(|node, _| current.hosts.iter().any(|(host, _)| host == node));
         for (node, address) in current.hosts.into_iter().filter(|(node, _)| !connected.contains(node)) {
@@ -152,28 +158,37 @@ async fn dial(
         if peers != before {
             transport.set_peers(peers.clone())?;
         }
+
         let _ = timeout(RESOLVE_INTERVAL, directory.changed()).await;
-        let failures: Vec<_> = peers.keys().filter_map(|node| transport.failure(*node)).collect();
-        let problem = match failures.iter().find(|failure| **failure != ConnectFailure::NoAnswer) {
-            Some(ConnectFailure::Certificate) => Some(
-                "the cluster has another secret now; get a new file with `checkpoint-store trainer renew`",
-            ),
-            // If some host is connected, the trainer works, so do not report other failures. A certificate
-            // error (above) is the exception: after a secret rotation, existing connections stay open but no
-            // new one can be made.
-            _ if !transport.connected().borrow().is_empty() => None,
-            Some(ConnectFailure::AlreadyRunning(_)) => Some(
-                "another machine uses this credential file; get one for each with `checkpoint-store trainer add`",
-            ),
-            Some(ConnectFailure::Protocol) => {
-                Some("the hosts run an incompatible version; install the same one here")
-            }
-            Some(_) => Some("the hosts do not know this trainer; see `checkpoint-store trainer list`"),
-            None => Some("no host answers; check that they are running, and that their UDP ports are open"),
-        };
+        let problem = connection_problem(transport, &peers);
         if let Some(problem) = problem.filter(|_| problem != logged) {
             log(format!("cannot connect to the hosts: {problem}"));
         }
         logged = problem;
+    }
+}
+
+/// Returns why this trainer cannot connect to `peers`, and the remedy, or `None` if it can.
+fn connection_problem(
+    transport: &QuicTransport,
+    peers: &BTreeMap<NodeId, SocketAddr>,
+) -> Option<&'static str> {
+    let failures: Vec<_> = peers.keys().filter_map(|node| transport.failure(*node)).collect();
+    match failures.iter().find(|failure| **failure != ConnectFailure::NoAnswer) {
+        Some(ConnectFailure::Certificate) => {
+            Some("the cluster has another secret now; get a new file with `checkpoint-store trainer renew`")
+        }
+        // If some host is connected, the trainer works, so do not report other failures. A certificate
+        // error (above) is the exception: after a secret rotation, existing connections stay open but no
+        // new one can be made.
+        _ if !transport.connected().borrow().is_empty() => None,
+        Some(ConnectFailure::AlreadyRunning(_)) => Some(
+            "another machine uses this credential file; get one for each with `checkpoint-store trainer add`",
+        ),
+        Some(ConnectFailure::Protocol) => {
+            Some("the hosts run an incompatible version; install the same one here")
+        }
+        Some(_) => Some("the hosts do not know this trainer; see `checkpoint-store trainer list`"),
+        None => Some("no host answers; check that they are running, and that their UDP ports are open"),
     }
 }

@@ -109,7 +109,6 @@ impl Worker {
             None if app.environment.trains => Presence::Loading,
             None => Presence::ServesOnly,
         });
-        let (watchers, last_server, announced, received, last_traceback, ended) = Default::default();
         let worker = Arc::new(Self {
             app,
             is_host,
@@ -117,14 +116,15 @@ impl Worker {
             log,
             observer,
             presence,
-            watchers,
-            last_server,
-            announced,
-            received,
-            last_traceback,
-            ended,
+            watchers: watch::Sender::default(),
+            last_server: Mutex::default(),
+            announced: Mutex::default(),
+            received: tokio::sync::Mutex::default(),
+            last_traceback: Mutex::default(),
+            ended: Notify::default(),
             tasks,
         });
+
         (worker.clone(), async move {
             if worker.app.environment.trains {
                 worker.work(process, queue).await;
@@ -150,9 +150,11 @@ impl Worker {
                 self.watchers.send_modify(|tokens| tokens.push(token));
                 *lock(&self.last_server) = Some(from);
                 let _watcher = Watcher(&self.watchers, token);
+
                 let difference = self.difference(&code, &run_config);
                 self.announce(from, difference.as_deref());
                 let differs = difference.map(Presence::Differs);
+
                 let mut presence = self.presence.subscribe();
                 let is_news = |own: &Presence| Some(differs.as_ref().unwrap_or(own)) != known.as_ref();
                 let _ = presence.wait_for(is_news).await;
@@ -229,7 +231,9 @@ impl Worker {
                 let (reply, replied) = oneshot::channel();
                 let task = Task { token, header: letter.header.clone(), arrays, trains };
                 let _ = self.tasks.send((task, reply)).await;
-                received.message.insert((letter, replied.shared())).1.clone()
+                let replied = replied.shared();
+                received.message = Some((letter, replied.clone()));
+                replied
             }
         };
         drop(received);
@@ -242,6 +246,7 @@ impl Worker {
             if process.is_none() {
                 process = self.reload().await;
             }
+
             let queued = match (next.take(), &process) {
                 (Some(queued), _) => Some(queued),
                 (None, Some(_)) => queue.recv().await,
@@ -252,6 +257,7 @@ impl Worker {
             if task.trains {
                 (self.observer)(Event::Training);
             }
+
             // Let the ClientApp finish its task even if the request is cancelled, because after a failover
             // the new server may ask for the same result. Abort the task only if the same server sends two
             // different messages in a row, which shows that it has stopped waiting for the first reply.
@@ -259,12 +265,14 @@ impl Worker {
                 reply.closed().await;
                 let mut token = task.token;
                 while let Some(queued) = queue.recv().await {
-                    let sender = next.insert(queued).0.token;
+                    let (newer, _) = next.insert(queued);
+                    let sender = newer.token;
                     if std::mem::replace(&mut token, sender) == sender {
                         break;
                     }
                 }
             };
+
             let outcome = tokio::select! {
                 biased;
                 outcome = self.execute_with_retry(&mut process, &task) => outcome,
@@ -277,6 +285,7 @@ impl Worker {
                     continue;
                 }
             };
+
             let _ = reply.send(outcome.map(|(header, blob)| {
                 let arrays = blob.as_ref().map(BlobRef::from);
                 replies.extend(blob);
@@ -326,6 +335,7 @@ impl Worker {
     ) -> Result<(String, Option<PinnedBlob>), Error> {
         let mut running =
             process.take().ok_or_else(|| Error::Unavailable("its ClientApp is not running".into()))?;
+
         let exchange = async {
             running
                 .writer
@@ -336,6 +346,7 @@ impl Worker {
                 _ => bail!("the ClientApp's process sent no reply"),
             }
         };
+
         match exchange.await {
             Ok((reply, None)) => {
                 *process = Some(running);

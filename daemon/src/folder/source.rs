@@ -73,12 +73,14 @@ impl Source {
                 _ => BadInput(format!("{} cannot be read: {error}; {EXCLUDE_IT}", path.display())).into(),
             }
         };
+
         let metadata = root.metadata().map_err(|error| unreadable(root, error))?;
         if !metadata.is_dir() {
             ensure!(metadata.is_file(), BadInput(format!("{} is not a file or a folder", root.display())));
             let item = Item::new(root.into(), String::new(), FileKind::File, &metadata);
             return Ok(Self { is_folder: false, items: vec![item] });
         }
+
         let logs: Vec<Pattern> = LOGS.split(' ').flat_map(str::parse).collect();
         let (mut items, mut paths, mut pending) = (Vec::new(), Paths::default(), vec![root.to_owned()]);
         while let Some(folder) = pending.pop() {
@@ -88,6 +90,7 @@ impl Source {
                 if exclude.matches(relative) {
                     continue;
                 }
+
                 let refuse =
                     |problem| BadInput(format!("{} {problem}; change it, or {EXCLUDE_IT}", path.display()));
                 let text =
@@ -106,6 +109,7 @@ impl Source {
                 } else {
                     FileKind::File
                 };
+
                 let mut item = Item::new(path.clone(), text(relative)?, kind, &metadata);
                 if logs.iter().any(|log| log.matches(relative)) {
                     item.check = Check::Log;
@@ -114,6 +118,7 @@ impl Source {
                 items.push(item);
             }
         }
+
         items.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(Self { is_folder: true, items })
     }
@@ -179,10 +184,12 @@ impl Source {
                 to.write_all(tar::padding(&item.entry))?;
             }
         }
+
         // The writer of a file may only have paused while that file was read.
         if let Some(item) = self.files().find(|item| item.has_changed()) {
             return Err(Changed(item.path.clone()).into());
         }
+
         if self.is_folder {
             to.write_all(tar::END)?;
         }

@@ -23,6 +23,7 @@ pub(crate) fn header(entry: &FileEntry) -> Vec<u8> {
         FileKind::Symlink(target) => (EntryType::Symlink, 0o777, target.as_str()),
         FileKind::HardLink(target) => (EntryType::Link, 0o644, target.as_str()),
     };
+
     let (seconds, nanos) = (entry.modified_ns / NANOS_PER_SECOND, entry.modified_ns % NANOS_PER_SECOND);
     let (mut header, mut builder) = (Header::new_gnu(), Builder::new(Vec::new()));
     header.set_entry_type(kind);
@@ -31,11 +32,13 @@ pub(crate) fn header(entry: &FileEntry) -> Vec<u8> {
     header.set_uid(0);
     header.set_gid(0);
     header.set_mtime(seconds);
+
     let time = format!("{seconds}.{nanos:09}");
     let records = [
         (nanos > 0).then_some(("mtime", time.as_bytes())),
         header.set_link_name_literal(target).is_err().then_some(("linkpath", target.as_bytes())),
     ];
+
     // Cannot fail: the path is valid, and writing to a vector succeeds.
     let _ = builder.append_pax_extensions(records.into_iter().flatten());
     let _ = builder.append_data(&mut header, &entry.path, io::empty());
@@ -54,8 +57,10 @@ pub(crate) fn describe(entry: &mut Entry<'_, impl Read>) -> io::Result<Option<Fi
         String::from_utf8(bytes.to_vec()).map_err(|_| io::Error::other("a path in it is not UTF-8"))
     };
     let relative = |path: &str| path.strip_prefix("./").unwrap_or(path).to_owned();
+
     let mut path = relative(&text(&entry.path_bytes())?);
     let target = text(&entry.link_name_bytes().unwrap_or_default())?;
+
     let kind = match entry.header().entry_type() {
         EntryType::Regular | EntryType::Continuous => match entry.header().mode() {
             Ok(mode) if mode & 0o100 != 0 => FileKind::Executable,
@@ -71,12 +76,14 @@ pub(crate) fn describe(entry: &mut Entry<'_, impl Read>) -> io::Result<Option<Fi
         EntryType::XGlobalHeader | EntryType::Fifo | EntryType::Char | EntryType::Block => return Ok(None),
         _ => return Err(io::Error::other(format!("{path} is not a regular file, a folder or a link"))),
     };
+
     let mut modified_ns = entry.header().mtime().ok().and_then(|time| time.checked_mul(NANOS_PER_SECOND));
     for record in entry.pax_extensions()?.into_iter().flatten().flatten() {
         if record.key() == Ok("mtime") {
             modified_ns = record.value().ok().and_then(parse_time);
         }
     }
+
     let bytes = if kind.has_content() { entry.size() } else { 0 };
     let is_kept = !Exclude::default().matches(Path::new(&path));
     Ok(is_kept.then(|| FileEntry { path, bytes, kind, modified_ns: modified_ns.unwrap_or(0) }))

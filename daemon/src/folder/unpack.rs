@@ -39,23 +39,30 @@ pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<Vec<Checksum
     fs::create_dir(root)?;
     // `syncfs` reports the write errors that occur after the file was opened.
     let file_system = File::open(root)?;
+
     let (mut paths, mut entries, mut folders) = (Paths::default(), Vec::new(), BTreeSet::new());
     for content in ::tar::Archive::new(Unending(archive)).entries()? {
         let mut content = content?;
         let Some(entry) = tar::describe(&mut content)? else { continue };
         paths.insert(&entry).map_err(io::Error::other)?;
+
         let parents = Path::new(&entry.path).ancestors().skip(usize::from(entry.kind != FileKind::Folder));
         for folder in parents.map(|folder| root.join(folder)) {
             if folders.insert(folder.clone()) {
                 fs::create_dir_all(folder)?;
             }
         }
+
         entries.push(match entry.kind.has_content() {
             true if entries.len() < MAX_SYNCS => write_file(&root.join(&entry.path), entry, content)?,
-            true => write_unsynced(&root.join(&entry.path), entry, content)?.1,
+            true => {
+                let (_, written) = write_unsynced(&root.join(&entry.path), entry, content)?;
+                written
+            }
             false => Checksummed { entry, blake3: String::new() },
         });
     }
+
     // Links come last, so that nothing is written through one even where the file system ignores case.
     for Checksummed { entry, .. } in &entries {
         match &entry.kind {
@@ -64,12 +71,14 @@ pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<Vec<Checksum
             _ => {}
         }
     }
+
     // Creating an entry changes the time of its folder, so these times are set at the end.
     for Checksummed { entry, .. } in &entries {
         if matches!(entry.kind, FileKind::Folder | FileKind::Symlink(_)) {
             set_time(&root.join(&entry.path), entry)?;
         }
     }
+
     if entries.len() > MAX_SYNCS {
         rustix::fs::syncfs(file_system)?;
     } else {

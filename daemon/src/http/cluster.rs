@@ -7,9 +7,6 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse};
 use futures_util::future::join_all;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
 use replication::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -19,10 +16,8 @@ use utoipa_axum::routes;
 
 use super::extract::{Empty, Json, Path, Problem, Query};
 use super::page::{self, Overview};
-use crate::cluster::{
-    Address, Cluster, Health, Host, HostStatus, Operation, Role, Status, TrainerStatus, Trainers,
-};
-use crate::jobs::{Catalog, JobName, JobState, JobStatus, MachineState, Metrics};
+use crate::cluster::{Address, Cluster, Host, Operation, Status, Trainers};
+use crate::jobs::{Catalog, JobName, Metrics};
 
 /// The page plots this many jobs: those that have stored a checkpoint most recently.
 const PLOTTED_JOBS: usize = 3;
@@ -182,112 +177,10 @@ async fn status_page(
     ([(header::CONTENT_SECURITY_POLICY, policy)], Html(page::render(&overview, &plotted)))
 }
 
-/// One sample of a metric: its label, and its value if the value is known.
-type Sample = ([(&'static str, String); 1], Option<u64>);
-
 /// Metrics in the OpenMetrics text format.
 #[utoipa::path(get, path = "/metrics", responses((status = 200, content(("application/openmetrics-text")))))]
 async fn metrics(State(cluster): Shared) -> impl IntoResponse {
     let Overview { status, jobs, catalogs } = overview(&cluster).await;
-    let (states, jobs) = (jobs.unwrap_or_default(), catalogs.unwrap_or_default());
-    let mut registry = Registry::with_prefix("checkpoint_store");
-    let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-    for (name, help, value) in [
-        ("available", "Whether this host can store checkpoints", status.obstacle().is_none().into()),
-        ("healthy", "Whether every host works", (status.health == Health::Healthy).into()),
-        ("tolerated_failures", "How many more hosts may fail", status.tolerates as u64),
-    ] {
-        registry.register(name, help, prometheus_client::metrics::gauge::ConstGauge::new(gauge(value)));
-    }
-    let mut family = |name, help, values: Vec<Sample>| {
-        let family = Family::<_, Gauge>::default();
-        for (labels, value) in values {
-            value.inspect(|value| _ = family.get_or_create(&labels).set(gauge(*value)));
-        }
-        registry.register(name, help, family);
-    };
-    let per_host = |value: fn(&HostStatus) -> Option<u64>| {
-        status.hosts.iter().map(|host| ([("node", host.node.to_string())], value(host))).collect()
-    };
-    family(
-        "host_up",
-        "Whether the host is a working replica",
-        per_host(|host| Some(host.problem.is_none().into())),
-    );
-    family(
-        "host_leader",
-        "Whether the host is the leader",
-        per_host(|host| Some((host.role == Role::Leader).into())),
-    );
-    family(
-        "host_round_trip_microseconds",
-        "Round-trip time to the host",
-        per_host(|host| host.round_trip_us),
-    );
-    family(
-        "host_free_disk_bytes",
-        "Free space on the disk of its store",
-        per_host(|host| host.free_disk_bytes),
-    );
-    let online =
-        |trainer: &TrainerStatus| ([("trainer", trainer.number.to_string())], Some(trainer.online.into()));
-    family(
-        "trainer_up",
-        "Whether the trainer is connected to a host",
-        status.trainers.iter().map(online).collect(),
-    );
-    let per_job = |value: fn(&Catalog) -> Option<u64>| {
-        jobs.iter().map(|catalog| ([("name", catalog.job.to_string())], value(catalog))).collect()
-    };
-    family("job_round", "The job's newest round", per_job(|catalog| Some(catalog.newest()?.round)));
-    family(
-        "job_checkpoint_bytes",
-        "Size of the job's newest checkpoint",
-        per_job(|catalog| Some(catalog.newest()?.content.bytes)),
-    );
-    family(
-        "job_checkpoints",
-        "Number of retained checkpoints",
-        per_job(|catalog| Some(catalog.checkpoints.len() as u64)),
-    );
-    let per_state = |value: fn(&JobStatus) -> Option<u64>| {
-        states.iter().map(|job| ([("name", job.job.to_string())], value(job))).collect()
-    };
-    family("job_node", "The node on which the job's trainer runs", per_state(|job| Some(job.host?.0)));
-    family("job_standbys", "Number of trainers that wait", per_state(|job| Some(job.standbys.len() as u64)));
-    family("job_restarts", "Number of trainers after the first", per_state(|job| Some(job.restarts)));
-    family(
-        "job_checkpoint_age_seconds",
-        "Time since the job's last checkpoint",
-        per_state(|job| job.checkpoint_age_s),
-    );
-    let (current, errors) = (Family::<_, Gauge>::default(), Family::<_, Gauge>::default());
-    let (counts, problems) = (Family::<_, Gauge>::default(), Family::<_, Gauge>::default());
-    for JobStatus { job, state: actual, last_error, machines, .. } in &states {
-        let name = || ("name", job.to_string());
-        for state in MachineState::ALL {
-            let count = machines.iter().filter(|machine| machine.state == state).count();
-            counts.get_or_create(&[name(), ("state", state.to_string())]).set(gauge(count as u64));
-        }
-        for (machine, reason) in
-            machines.iter().filter_map(|machine| Some((machine, machine.reason.as_ref()?)))
-        {
-            let (machine, state) = (("machine", machine.name.clone()), ("state", machine.state.to_string()));
-            problems.get_or_create(&[name(), machine, state, ("reason", reason.clone())]).set(1);
-        }
-        for state in JobState::ALL {
-            current.get_or_create(&[name(), ("state", state.to_string())]).set((state == *actual).into());
-        }
-        if let Some(error) = last_error {
-            errors.get_or_create(&[name(), ("error", error.clone())]).set(1);
-        }
-    }
-    registry.register("job_state", "Whether the job is in this state", current);
-    registry.register("job_last_error", "The job's most recent error, as a label", errors);
-    registry.register("job_machines", "Number of a Flower app's machines in this state", counts);
-    registry.register("job_machine_problem", "Why a machine does not train, as a label", problems);
-    let mut text = String::new();
-    // Writing into a string does not fail.
-    let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
+    let text = super::metrics::render(&status, &jobs.unwrap_or_default(), &catalogs.unwrap_or_default());
     ([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)
 }

@@ -648,6 +648,7 @@ fn file_content(blob: &PinnedBlob, file: Range<u64>, request: &HeaderMap) -> Res
     // condition can never match.
     let asked = request.get(header::RANGE).filter(|_| !request.contains_key(header::IF_RANGE));
     let asked = asked.and_then(|range| parse_range(range.to_str().ok()?, size));
+
     let content = |part: &Range<u64>| {
         let headers = [
             ("content-type", "application/octet-stream".to_owned()),
@@ -656,6 +657,7 @@ fn file_content(blob: &PinnedBlob, file: Range<u64>, request: &HeaderMap) -> Res
         ];
         (headers, Body::from_stream(blob.read(file.start + part.start..file.start + part.end)))
     };
+
     match asked {
         None => content(&(0..size)).into_response(),
         Some(part) if part.is_empty() => {
@@ -748,6 +750,7 @@ async fn upload(
             if let Fence::Lease(token) = fence {
                 jobs.begin_upload(job, token)?;
             }
+
             let blob =
                 receive(&jobs, &headers, &mut body.by_ref().inspect(|_| activity.moved_bytes())).await?;
             let stored = match fence {
@@ -758,11 +761,13 @@ async fn upload(
             };
             stored.inspect(|_| activity.succeeded())
         };
+
         Ok(match stored.await.map_err(|error| Problem::of(&jobs, error))? {
             Some(stored) => Json(CheckpointInfo::new(job, &stored)).into_response(),
             None => StatusCode::ACCEPTED.into_response(),
         })
     };
+
     let answer: Result<Response, Problem> = answer.await;
     if answer.as_ref().is_err_and(|problem| problem.error != Code::TooLarge) {
         // Read the rest of the body before responding: many clients read the response only after they have

@@ -5,7 +5,7 @@
 //!   extract   request parsing and error responses    archive   folders as tar streams
 //!   server    TCP and Unix socket listeners          page      the status page
 //!   plot      the page's plots of metrics            runs      submitted Flower apps
-//!   peer      which user has sent a request
+//!   peer      which user has sent a request          metrics   the OpenMetrics text
 //! ```
 //!
 //! The interface is meant for processes on the same host, and must not be usable by websites that are open in
@@ -16,6 +16,7 @@ pub(crate) mod archive;
 mod cluster;
 mod extract;
 mod jobs;
+mod metrics;
 mod page;
 mod plot;
 mod runs;
@@ -57,17 +58,21 @@ pub fn openapi() -> serde_json::Value {
     info.description =
         Some("Replicated checkpoints of training jobs. Every host serves this to its own processes.".into());
     let mut document = OpenApi::new(info, Paths::new());
+
     let mut schemas = vec![(Problem::name().into(), Problem::schema())];
     Problem::schemas(&mut schemas);
     document.components = Some(ComponentsBuilder::new().schemas_from_iter(schemas).build());
+
     document.merge(jobs::routes().into_openapi());
     document.merge(runs::routes().into_openapi());
     document.merge(cluster::read_only_routes().into_openapi());
     document.merge(cluster::changing_routes().into_openapi());
+
     // Rewrite the wildcard `{*path}` as `{path}`: OpenAPI has no syntax for a path parameter that contains
     // slashes.
     let paths = std::mem::take(&mut document.paths.paths).into_iter();
     document.paths.paths = paths.map(|(path, item)| (path.replace("{*", "{"), item)).collect();
+
     let mut document = serde_json::json!(document);
     for (_, operation) in members(&mut document["paths"]).flat_map(|(_, item)| members(item)) {
         // Every route answers errors in the same format.

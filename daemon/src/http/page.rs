@@ -45,6 +45,7 @@ pub(super) fn render(
         Health::Degraded => "degraded",
         Health::Unavailable => "unavailable",
     };
+
     let page = html! {
         (DOCTYPE)
         html lang="en" {

@@ -111,6 +111,7 @@ fn plot(name: &str, sources: &BTreeMap<Source, Series>, x: &Axis, failovers: &[F
     let range = values().reduce(f64::min).zip(values().reduce(f64::max));
     let y = range.map(|(low, high)| Axis::new(low, high, 0.0));
     let percent = |position: f64| format!("{position:.1}%");
+
     html! {
         figure {
             figcaption { bdi { (name) } }

@@ -54,6 +54,7 @@ async fn submit(
         left_bytes = rest.ok_or("it is too large")?;
         piece
     });
+
     let answer = async {
         if !peer.is_some_and(|Extension(peer)| peer.is_trusted()) {
             let reason = "submitting executes code, so run this as the daemon's user, or as root";
@@ -61,14 +62,17 @@ async fn submit(
         } else if !has_content_type(&headers, TAR) {
             return Err(Problem::bad("the body has to be a folder: send content-type: application/x-tar"));
         }
+
         let Ready(jobs) = ready?;
         let app = archive::read(&mut body, jobs.store().blobs().upload_folder()).await?;
         if app.size() > MAX_APP_BYTES {
             return Err(Problem::new(Code::TooLarge, format!("the app exceeds {MAX_APP_BYTES} bytes")));
         }
+
         jobs.submit(&job, id, &app, replaces).await?;
         Ok(StatusCode::NO_CONTENT)
     };
+
     let answer = answer.await;
     // Many clients read the response only after they have sent the whole request.
     while let Some(Ok(_)) = body.next().await {}

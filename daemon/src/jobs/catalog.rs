@@ -211,9 +211,13 @@ impl Versioned for Catalog {
             let Content { digest, bytes, is_folder } = content;
             Listed { round, epoch, is_data: digest == data, bytes, is_folder, metric, pinned }
         };
-        let listed = postcard::to_stdvec(&Vec::from_iter(self.checkpoints.iter().map(listed)));
-        let catalog = serde_json::to_string(&Self { checkpoints: Vec::new(), ..self.clone() });
-        let (Ok(catalog), Ok(listed)) = (catalog, listed) else { unreachable!("plain data encodes") };
+        let Ok(listed) = postcard::to_stdvec(&Vec::from_iter(self.checkpoints.iter().map(listed))) else {
+            unreachable!("plain data encodes")
+        };
+        let Ok(catalog) = serde_json::to_string(&Self { checkpoints: Vec::new(), ..self.clone() }) else {
+            unreachable!("plain data encodes")
+        };
+
         [(CATALOG_KEY, catalog), (CHECKPOINTS_KEY, BASE64.encode(listed)), (RETAIN_KEY, older.join(","))]
             .map(|(key, value)| (key.into(), value))
             .into()
@@ -296,13 +300,9 @@ impl Catalog {
                 let has_same_bytes = self.newest().is_some_and(|newest| newest.content == content);
                 let is_repeat = has_same_bytes && (metric.is_none() || metric == self.checkpoints[0].metric);
                 let round = round.unwrap_or(newest + u64::from(!is_repeat));
-                if !(1..=MAX_ROUND).contains(&round) {
-                    return Err(Error::Invalid(format!("round {round}: rounds count from 1 to {MAX_ROUND}")));
-                } else if metric.is_some_and(|metric| !metric.is_finite()) {
-                    return Err(Error::Invalid(
-                        "the metric must be a finite number; leave it out otherwise".into(),
-                    ));
-                } else if round == newest && has_same_bytes {
+                check_put(round, metric)?;
+
+                if round == newest && has_same_bytes {
                     // This put is a retry of the newest checkpoint. Write that checkpoint again in the
                     // current epoch, because an earlier leader may have failed before replicating it fully.
                     next.checkpoints[0].epoch = epoch;
@@ -322,34 +322,45 @@ impl Catalog {
                 }
                 next.version = self.version + (round - newest);
             }
-            Change::Pin { round, pinned } => {
-                next.checkpoints[self.position(round)?].pinned = pinned;
-                if next.checkpoints.iter().filter(|stored| stored.pinned).count() > MAX_RETAINED {
-                    return Err(Error::Invalid(format!(
-                        "a job has at most {MAX_RETAINED} pins; remove one first"
-                    )));
-                }
+            Change::Pin { round, pinned } => next.set_pinned(round, pinned)?,
+            Change::Retain(retention) => next.set_retention(retention)?,
+            Change::Rollback { round } => next.roll_back(round)?,
+            Change::Delete => {
+                next.checkpoints.clear();
+                next.retention = Retention::default();
             }
-            Change::Retain(retention) => {
-                if !(1..=MAX_RETAINED).contains(&retention.last) || retention.best > MAX_RETAINED {
-                    let limits =
-                        format!("last must be from 1 to {MAX_RETAINED}, and best from 0 to {MAX_RETAINED}");
-                    return Err(Error::Invalid(limits));
-                }
-                next.retention = retention;
-            }
-            Change::Rollback { round } => {
-                let mut dropped = next.checkpoints.drain(..self.position(round)?);
-                if let Some(Stored { round, .. }) = dropped.find(|stored| stored.pinned) {
-                    return Err(Error::Refused(format!(
-                        "the rollback would drop the pinned round {round}; unpin it first"
-                    )));
-                }
-            }
-            Change::Delete => (next.checkpoints, next.retention) = Default::default(),
         }
+
         next.discard_unretained();
         Ok(next)
+    }
+
+    fn set_pinned(&mut self, round: u64, pinned: bool) -> Result<(), Error> {
+        let position = self.position(round)?;
+        self.checkpoints[position].pinned = pinned;
+        if self.checkpoints.iter().filter(|stored| stored.pinned).count() > MAX_RETAINED {
+            return Err(Error::Invalid(format!("a job has at most {MAX_RETAINED} pins; remove one first")));
+        }
+        Ok(())
+    }
+
+    fn set_retention(&mut self, retention: Retention) -> Result<(), Error> {
+        if !(1..=MAX_RETAINED).contains(&retention.last) || retention.best > MAX_RETAINED {
+            let limits = format!("last must be from 1 to {MAX_RETAINED}, and best from 0 to {MAX_RETAINED}");
+            return Err(Error::Invalid(limits));
+        }
+        self.retention = retention;
+        Ok(())
+    }
+
+    fn roll_back(&mut self, round: u64) -> Result<(), Error> {
+        let mut dropped = self.checkpoints.drain(..self.position(round)?);
+        if let Some(Stored { round, .. }) = dropped.find(|stored| stored.pinned) {
+            return Err(Error::Refused(format!(
+                "the rollback would drop the pinned round {round}; unpin it first"
+            )));
+        }
+        Ok(())
     }
 
     fn discard_unretained(&mut self) {
@@ -372,6 +383,15 @@ impl Catalog {
         self.checkpoints.retain(|stored| kept.contains(&stored.round));
         self.bases.retain(|base| kept.contains(base));
     }
+}
+
+fn check_put(round: u64, metric: Option<f64>) -> Result<(), Error> {
+    if !(1..=MAX_ROUND).contains(&round) {
+        return Err(Error::Invalid(format!("round {round}: rounds count from 1 to {MAX_ROUND}")));
+    } else if metric.is_some_and(|metric| !metric.is_finite()) {
+        return Err(Error::Invalid("the metric must be a finite number; leave it out otherwise".into()));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

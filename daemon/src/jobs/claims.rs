@@ -211,7 +211,8 @@ impl LocalClaims {
     pub(super) fn activity(self: &Arc<Self>, job: &JobName, token: u64) -> Result<Activity, Error> {
         let mut state = lock(&self.state);
         let (id, entry) = state.holder(job, token)?;
-        (entry.active, entry.moved) = (entry.active + 1, Instant::now());
+        entry.active += 1;
+        entry.moved = Instant::now();
         Ok(Activity { claim: Some((self.clone(), *id)), is_active: true })
     }
 
@@ -222,7 +223,9 @@ impl LocalClaims {
         token: u64,
         access: impl FnOnce(&mut Held) -> T,
     ) -> Result<T, Error> {
-        Ok(access(&mut lock(&self.state).holder(job, token)?.1.held))
+        let mut state = lock(&self.state);
+        let (_, entry) = state.holder(job, token)?;
+        Ok(access(&mut entry.held))
     }
 
     /// Returns the job and token of each lease that has a deferred checkpoint or is abandoned.
@@ -295,6 +298,7 @@ impl LocalClaims {
             let Some(entry) = entries.get_mut(&id).filter(|entry| !entry.state.borrow().is_final()) else {
                 continue;
             };
+
             let state = match state {
                 // The leader's reason may be that a standby holds the lease by now.
                 LeaseState::Lost { .. }
@@ -305,6 +309,7 @@ impl LocalClaims {
                 LeaseState::Held { token, .. } if *is_draining => LeaseState::Held { token, stop: true },
                 state => state,
             };
+
             if *entry.state.borrow() != state {
                 entry.progressed = Instant::now();
                 entry.state.send_replace(state);
@@ -328,7 +333,8 @@ impl Drop for LeaseClaim {
         let State { entries, .. } = &mut *lock(&self.claims.state);
         match entries.get_mut(&self.id) {
             Some(entry) if entry.token().is_some() && entry.held.has_pending_work() => {
-                (entry.held.is_abandoned, entry.progressed) = (true, Instant::now());
+                entry.held.is_abandoned = true;
+                entry.progressed = Instant::now();
                 entry.held.terms.progress_timeout = Some(ABANDONED_TIMEOUT);
                 self.claims.deferred.notify_one();
             }
@@ -385,7 +391,9 @@ impl Activity {
     pub fn succeeded(&mut self) {
         let ended = usize::from(std::mem::take(&mut self.is_active));
         self.update(|entry, now| {
-            (entry.active, entry.progressed, entry.is_failing) = (entry.active - ended, now, false);
+            entry.active -= ended;
+            entry.progressed = now;
+            entry.is_failing = false;
         });
     }
 }

@@ -50,6 +50,7 @@ pub(super) async fn count(node: &Node, leader: &Leader, quorum: usize) -> Result
     let census = Census::take(node, &before).await;
     let checkpoints =
         || before.iter().flat_map(|catalog| catalog.checkpoints.iter().map(|stored| (&catalog.job, stored)));
+
     // A checkpoint may have too few copies only because its job has dropped it in the meantime.
     let is_short = checkpoints().any(|(_, stored)| census.hosts_of(stored).len() < quorum);
     let after = if is_short { &leader.list().await? } else { &before };
@@ -59,6 +60,7 @@ pub(super) async fn count(node: &Node, leader: &Leader, quorum: usize) -> Result
             .and_then(|catalog| catalog.find(Some(stored.round)))
             .is_some_and(|now| now.content == stored.content)
     };
+
     let describe = |(job, stored): (&JobName, &Stored)| Copies {
         job: job.clone(),
         round: stored.round,
@@ -113,6 +115,7 @@ impl Census {
         if !self.hosts_of(wanted).is_empty() {
             return None;
         }
+
         let (job, round) = (&catalog.job, wanted.round);
         let intact = catalog.checkpoints.iter().filter(|stored| !self.hosts_of(stored).is_empty());
         let intact: Vec<u64> = intact.map(|stored| stored.round).collect();
@@ -129,6 +132,7 @@ impl Census {
                 named("round", &intact)
             ),
         };
+
         Some(match &self.silent[..] {
             [] => {
                 Error::Lost(format!("round {round} of job {job} is lost: no host has an intact copy. {rest}"))

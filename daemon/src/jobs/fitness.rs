@@ -122,7 +122,8 @@ impl Fitness {
     /// considers this host the leader.
     pub(super) fn update(&mut self, disk: Option<String>, leads: bool, now: Instant) {
         let since = self.disk.as_ref().map_or(now, |trouble| trouble.since);
-        (self.disk, self.leads) = (disk.map(|reason| DiskTrouble { reason, since }), leads);
+        self.disk = disk.map(|reason| DiskTrouble { reason, since });
+        self.leads = leads;
         let disk = self.disk.as_ref().map(|trouble| Problem::Disk(trouble.reason.clone()));
         self.problem = disk.or_else(|| self.blocked_port());
         if self.problem.is_some() {

@@ -37,7 +37,8 @@ impl Held {
     }
 
     fn saved(&mut self) {
-        (self.is_unsaved, self.error) = (false, None);
+        self.is_unsaved = false;
+        self.error = None;
     }
 }
 
@@ -87,6 +88,7 @@ impl Jobs {
             held.admit(&upload).map(|()| (held.committing.clone(), held.deferred.replace(upload.clone())))
         })??;
         self.claims.deferred.notify_one();
+
         let commit = async {
             let _turn = committing.lock().await;
             self.send(job, Fence::Lease(token), &upload).await
@@ -95,6 +97,7 @@ impl Jobs {
             Err(Error::Unavailable(_)) => Ok(None),
             outcome => outcome.map(Some),
         };
+
         let _ = self.claims.with(job, token, |held| match outcome {
             Ok(None) => held.saved(),
             Ok(Some(_)) => {
@@ -152,6 +155,7 @@ impl Jobs {
                 let Ok((is_busy, is_abandoned, release)) = self.claims.with(&job, token, state) else {
                     continue;
                 };
+
                 let outcome = match release.filter(|_| is_abandoned) {
                     _ if is_busy || self.leader().is_none() => None,
                     Some(release) => Some(self.release(&job, token, release).await),

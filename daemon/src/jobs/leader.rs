@@ -81,7 +81,6 @@ impl Leader {
         outage: Arc<Mutex<Outage>>,
         observer: Observer,
     ) -> Self {
-        let (jobs, hosts, submitting) = Default::default();
         Self {
             node,
             epoch,
@@ -90,9 +89,9 @@ impl Leader {
             lease_timeout,
             outage,
             observer,
-            jobs,
-            hosts,
-            submitting,
+            jobs: Mutex::default(),
+            hosts: Mutex::default(),
+            submitting: tokio::sync::Mutex::default(),
         }
     }
 
@@ -104,8 +103,14 @@ impl Leader {
             let history = Register::new(store.clone(), name.history_slot(), epoch, Index::default());
             let attachment =
                 |kind: Kind| Register::new(store.clone(), kind.slot(name), epoch, Attachment::default());
-            let (app, inputs) = (attachment(Kind::App), attachment(Kind::Inputs));
-            Arc::new(Job { catalog, lease, history, app, inputs, error: Mutex::default() })
+            Arc::new(Job {
+                catalog,
+                lease,
+                history,
+                app: attachment(Kind::App),
+                inputs: attachment(Kind::Inputs),
+                error: Mutex::default(),
+            })
         };
         lock(&self.jobs).entry(name.clone()).or_insert_with(new).clone()
     }
@@ -136,6 +141,7 @@ impl Leader {
         for catalog in &catalogs {
             leases.entry(catalog.job.clone()).or_default();
         }
+
         let describe = |(name, stored): (JobName, Lease)| {
             let job = self.job(&name);
             let lease = job.lease.known().unwrap_or(stored);
@@ -149,11 +155,13 @@ impl Leader {
                 ..lease.describe(name, self.is_held(&lease), &claimants, &standing_by, job.error_of(&lease))
             }
         };
+
         let mut statuses: Vec<JobStatus> = leases.into_iter().map(describe).collect();
         for run in queue::queue(queue::submissions(&records)).iter().skip(1) {
             let waits = |status: &&mut JobStatus| status.job == run.job && status.host.is_none();
             statuses.iter_mut().filter(waits).for_each(|status| status.state = JobState::Queued);
         }
+
         self.node.store.confirm(self.epoch, Confirmation::Index).await?;
         Ok(statuses)
     }
@@ -212,6 +220,7 @@ impl Leader {
     ) -> Result<(), Error> {
         let (job, content) = (self.job(name), Content { digest, bytes, is_folder: true });
         let blob = fetch(&self.node, Kind::App.slot(name), content, &[from]).await?;
+
         // One submission at a time, so that each gets its own position.
         let _submitting = self.submitting.lock().await;
         let mut writer = job.app.writer().await;
@@ -225,15 +234,18 @@ impl Leader {
         } else if !replaces && (lease.job.is_some() || job.catalog.read().await?.newest().is_some()) {
             return Err(Error::Refused(format!("job {name} exists; use another name")));
         }
+
         self.authorize(&job, from, None).await?;
         let others = queue::submissions(&self.node.store.list().await?);
         let position = others.iter().map(|other| other.submission.position + 1).max().unwrap_or(0);
+
         self.detach(&job.inputs).await?;
         let submission = Some(Submission { job: name.clone(), id, position });
         writer
             .write(Attachment { version: current.version + 1, content: Some(content), submission }, blob)
             .await?;
         self.update_lease(&job, &|lease| Some(lease.submit(name))).await?;
+
         tracing::info!(job = %name, "submitted");
         Ok(())
     }
@@ -347,6 +359,7 @@ impl Leader {
             }
             _ => None,
         };
+
         let mut writer = job.catalog.writer().await;
         let mut attempts = 1..=MAX_ATTEMPTS;
         let (mut catalog, receipt) = loop {
@@ -366,23 +379,15 @@ impl Leader {
             if change == Change::Delete && current.version == 0 && writer.confirm().await?.version == 0 {
                 return self.delete_history_and_lease(&job).await.map(|()| current);
             }
-            let blob = match next.newest() {
-                Some(newest) => match read(&self.node, &current, newest).await {
-                    // The record then carries no data. Otherwise a pinned round that is lost could be neither
-                    // unpinned nor rolled back.
-                    Err(Error::Lost(_)) if matches!(change, Change::Pin { .. } | Change::Retain(_)) => {
-                        self.empty_blob().await?
-                    }
-                    blob => blob?,
-                },
-                None => self.empty_blob().await?,
-            };
+
+            let blob = self.data_for(change, &current, &next).await?;
             match change {
                 Change::Put { .. } => self.authorize(&job, from, token).await?,
                 Change::Rollback { .. } => drop(self.update_lease(&job, &Lease::revoke).await?),
                 Change::Delete => self.delete_history_and_lease(&job).await?,
                 Change::Pin { .. } | Change::Retain(_) => {}
             }
+
             if let Some(receipt) = writer.receipt().filter(|_| next.version == current.version) {
                 break (current, receipt.clone());
             }
@@ -397,10 +402,24 @@ impl Leader {
                 }
             }
         };
+
         if let Some(newest) = catalog.checkpoints.first_mut() {
             newest.replicas = receipt.replicas;
         }
         Ok(catalog)
+    }
+
+    /// Returns the data of the record that changes `current` to `next`: the newest checkpoint of `next`.
+    async fn data_for(&self, change: Change, current: &Catalog, next: &Catalog) -> Result<PinnedBlob, Error> {
+        let Some(newest) = next.newest() else { return self.empty_blob().await };
+        match read(&self.node, current, newest).await {
+            // The record then carries no data. Otherwise a pinned round that is lost could be neither
+            // unpinned nor rolled back.
+            Err(Error::Lost(_)) if matches!(change, Change::Pin { .. } | Change::Retain(_)) => {
+                self.empty_blob().await
+            }
+            blob => blob,
+        }
     }
 
     fn report(&self, change: Change, catalog: &Catalog, receipt: &replication::Receipt, took: Duration) {
@@ -481,11 +500,13 @@ impl Leader {
         } else if lock(&self.outage).excuses_silence(Instant::now()) {
             return true;
         }
+
         let transport = &self.node.planes.learning;
         let round_trip = transport.round_trips().into_iter().find(|(peer, _)| *peer == holder.node);
         let limit = self
             .lease_timeout
             .max(MIN_LEASE_ROUND_TRIPS * round_trip.map_or(Duration::ZERO, |(_, time)| time));
+
         let reported = lock(&self.hosts).get(&holder.node).map(|report| report.arrived);
         match (reported, holder.timeout_ms.map(Duration::from_millis)) {
             (_, Some(own)) => reported.unwrap_or(self.since).elapsed() < limit.max(own),
@@ -513,6 +534,7 @@ impl Leader {
                 *lock(&self.job(&claim.job).error) = Some(LeaseError { token, message });
             }
         }
+
         {
             let mut hosts = lock(&self.hosts);
             let is_newer = |Report { claims: known, .. }: &Report| {
@@ -523,6 +545,7 @@ impl Leader {
             }
             hosts.insert(from, Report { claims: report.clone(), arrived: Instant::now() });
         }
+
         let decide = |claim: Claim| {
             let (leader, id) = (self.clone(), claim.id);
             async move {
@@ -537,8 +560,10 @@ impl Leader {
                 Some((id, state))
             }
         };
+
         let answers: BTreeMap<_, _> =
             join_all(report.claims.into_iter().map(decide)).await.into_iter().flatten().collect();
+
         // A new holder may release its lease before its host reports again, and must not look like a standby then.
         for claim in lock(&self.hosts).get_mut(&from).into_iter().flat_map(|report| &mut report.claims.claims)
         {
@@ -563,6 +588,7 @@ impl Leader {
         // quorum, so waiting for it would make the hosts' lease reports pile up.
         let mut writer = job.lease.try_writer()?;
         let lease = writer.read().await.ok()?;
+
         let answer = || lease.answer(from, &claim, self.epoch, |holder| self.is_alive(holder));
         let is_silent = |holder: Holder| holder != claim.holder(from) && !self.has_withdrawn(holder);
         if answer().is_none() && lease.holder().is_some_and(is_silent) {
@@ -576,6 +602,7 @@ impl Leader {
         if let Some(state) = answer() {
             return Some(state);
         }
+
         let granted = lease.grant(&claim.job, claim.holder(from), self.epoch, job.error_of(&lease));
         writer.write(granted.clone(), self.empty_blob().await.ok()?).await.ok()?;
         tracing::info!(job = %claim.job, node = %from, token = granted.token, "lease granted");

@@ -390,6 +390,7 @@ impl Lease {
             }
         }
         standbys.sort_unstable();
+
         let state = match self.status {
             Status::Finished => JobState::Finished,
             Status::Granted(..) if is_alive => JobState::Running,
@@ -400,6 +401,7 @@ impl Lease {
             Status::Stopped => JobState::Stopped,
             Status::Granted(..) | Status::Failed => JobState::Failed,
         };
+
         JobStatus {
             job,
             state,

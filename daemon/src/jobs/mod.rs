@@ -236,7 +236,8 @@ async fn fetch(
     if let Some(known) = known
         && let Some(checkpoint) = node.store.open(Query::Named(known.id)).await?
     {
-        return Ok(checkpoint.into_parts().1);
+        let (_, blob) = checkpoint.into_parts();
+        return Ok(blob);
     }
     // `Node::fetch` needs a record, so build a placeholder. It uses the job's slot, so that the job's
     // previous checkpoint serves as the base for delta compression. It uses round 0, so that the downloaded
@@ -536,21 +537,25 @@ impl Jobs {
             if let Some(epoch) = current.filter(|epoch| epoch.node != self.node.id()) {
                 *lock(&self.followed) = Some(epoch.node);
             }
+
             // `as_leader` is called for its side effects. If this node has just become the leader, the call
             // starts the period in which lease holders must report to it. If this node is no longer the
             // leader, the call drops its leader state and so frees the blobs that were pinned there.
             let _ = self.as_leader();
+
             let takes_new = lock(&self.fitness).is_fit(Instant::now());
             let report = self.claims.report(takes_new);
             let mut is_idle = false;
             let has_claims = !report.claims.is_empty() || !self.claims.is_empty();
             // An unfit host reports no standbys, and must report them once it is fit again.
             let is_recovering = !takes_new && self.claims.has_standbys();
+
             let asked = self.try_call::<BTreeMap<u64, LeaseState>>(Request::Claims(report));
             if let Ok(Some(Ok(answers))) = timeout(CLAIM_TIMEOUT, asked).await {
                 self.claims.update(answers);
                 is_idle = !has_claims && !is_recovering;
             }
+
             tokio::select! {
                 biased;
                 () = self.claims.changed.notified() => {}
@@ -682,6 +687,7 @@ impl Jobs {
             Ok(leader) if may_resume => Box::pin(leader.confirmed_catalog(job)).await?,
             _ => self.catalog(job, token).await?,
         };
+
         let (found, blob) = loop {
             let Some(stored) = catalog.find(round) else { break (None, None) };
             match read(&self.node, &catalog, stored).await {
@@ -696,6 +702,7 @@ impl Jobs {
                 blob => break (Some(stored), Some(blob?)),
             }
         };
+
         if round.is_none() && self.own_epoch().is_ok() {
             let from = found.map(|stored| (catalog.id(stored.epoch), stored.content.digest));
             (self.observer)(Use::Resumed { job: job.clone(), from });

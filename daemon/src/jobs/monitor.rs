@@ -44,57 +44,61 @@ impl Jobs {
 
     /// Runs forever. Each activity has its own loop, because all but the decisions may wait for a long time.
     pub(super) async fn monitor(&self) -> Infallible {
-        let probing = async {
-            let mut since_page = 0;
-            loop {
-                since_page += 1;
-                let [as_leader, as_follower] = PROBES_PER_PAGE;
-                let due = if self.own_epoch().is_ok() { as_leader } else { as_follower };
-                let writes_page = since_page >= due || self.claims.holds_lease() || self.problem().is_some();
-                if writes_page {
-                    since_page = 0;
-                }
-                self.node.probe_disk(writes_page).await;
-                sleep(PROBE_INTERVAL).await;
-            }
-        };
-        let surveying = async {
-            let timers = [&self.node.planes.learning, &self.node.planes.replication]
-                .map(|plane| Timers::new(plane.clone()));
-            loop {
-                let next = Instant::now() + SURVEY_INTERVAL;
-                let [learning, replication] =
-                    timers.each_ref().map(|timers| timers.reply_timeout(SURVEY_INTERVAL));
-                let survey = self.survey(learning.max(replication)).await;
-                lock(&self.fitness).record(survey);
-                sleep_until(next).await;
-            }
-        };
-        let deciding = async {
-            let mut progress = 0;
-            loop {
-                self.decide(&mut progress);
-                sleep(CLAIM_INTERVAL).await;
-            }
-        };
-        let transferring = async {
-            let mut problems = self.problems();
-            loop {
-                // Waiting cannot fail, because `self` owns the sender.
-                let _ = problems.wait_for(Option::is_some).await;
-                let successor = lock(&self.fitness).successor();
-                if successor.is_some() && self.step_down(successor).await.is_ok() {
-                    lock(&self.fitness).transferred_leadership();
-                }
-                sleep(SURVEY_INTERVAL).await;
-            }
-        };
         tokio::select! {
             biased;
-            never = probing => never,
-            never = surveying => never,
-            never = deciding => never,
-            never = transferring => never,
+            never = self.keep_probing_disk() => never,
+            never = self.keep_surveying() => never,
+            never = self.keep_deciding() => never,
+            never = self.transfer_leadership_when_unfit() => never,
+        }
+    }
+
+    async fn keep_probing_disk(&self) -> Infallible {
+        let mut since_page = 0;
+        loop {
+            since_page += 1;
+            let [as_leader, as_follower] = PROBES_PER_PAGE;
+            let due = if self.own_epoch().is_ok() { as_leader } else { as_follower };
+            let writes_page = since_page >= due || self.claims.holds_lease() || self.problem().is_some();
+            if writes_page {
+                since_page = 0;
+            }
+            self.node.probe_disk(writes_page).await;
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    async fn keep_surveying(&self) -> Infallible {
+        let timers = [&self.node.planes.learning, &self.node.planes.replication]
+            .map(|plane| Timers::new(plane.clone()));
+        loop {
+            let next = Instant::now() + SURVEY_INTERVAL;
+            let [learning, replication] =
+                timers.each_ref().map(|timers| timers.reply_timeout(SURVEY_INTERVAL));
+            let survey = self.survey(learning.max(replication)).await;
+            lock(&self.fitness).record(survey);
+            sleep_until(next).await;
+        }
+    }
+
+    async fn keep_deciding(&self) -> Infallible {
+        let mut progress = 0;
+        loop {
+            self.decide(&mut progress);
+            sleep(CLAIM_INTERVAL).await;
+        }
+    }
+
+    async fn transfer_leadership_when_unfit(&self) -> Infallible {
+        let mut problems = self.problems();
+        loop {
+            // Waiting cannot fail, because `self` owns the sender.
+            let _ = problems.wait_for(Option::is_some).await;
+            let successor = lock(&self.fitness).successor();
+            if successor.is_some() && self.step_down(successor).await.is_ok() {
+                lock(&self.fitness).transferred_leadership();
+            }
+            sleep(SURVEY_INTERVAL).await;
         }
     }
 
@@ -102,6 +106,7 @@ impl Jobs {
     fn decide(&self, progress: &mut u64) {
         let (disk, leads, now) = (self.node.disk_trouble(), self.own_epoch().is_ok(), Instant::now());
         let own_progress = if self.claims.is_empty() { 0 } else { self.node.progress() };
+
         let mut fitness = lock(&self.fitness);
         fitness.update(disk, leads, now);
         // Once the leader has fetched a checkpoint from this host, only the leader sees its bytes move.
@@ -114,17 +119,20 @@ impl Jobs {
         let is_cut_off = fitness.problem() == Some(&Problem::NoReplication);
         let problem = fitness.problem().map(ToString::to_string);
         drop(fitness);
+
         lock(&self.outage).observe(self.leader().is_some(), now);
         let is_new = self.problem.send_if_modified(|old| std::mem::replace(old, problem.clone()) != problem);
         if is_new && self.claims.has_standbys() {
             self.claims.changed.notify_one();
         }
+
         if is_new && is_cut_off && leads {
             // A firewall usually blocks only incoming packets. The followers then still get this leader's
             // heartbeats, and would elect no successor until the connections time out.
             let transport = &self.node.planes.replication;
             transport.peers().into_iter().for_each(|peer| transport.disconnect(peer));
         }
+
         self.claims.expire(&circumstances, now);
     }
 

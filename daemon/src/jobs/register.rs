@@ -146,9 +146,15 @@ impl<V: Versioned> Writer<'_, V> {
         let metadata = value.metadata(blob.digest());
         let outcome = store.commit(Checkpoint::pinned(id, blob, metadata)).await;
         match &outcome {
-            Ok(receipt) => (*lock(known), self.writes.receipt) = (Some(value), Some(receipt.clone())),
+            Ok(receipt) => {
+                *lock(known) = Some(value);
+                self.writes.receipt = Some(receipt.clone());
+            }
             Err(StoreError::Unavailable { .. }) => return outcome,
-            Err(StoreError::Superseded { .. }) => (*lock(known), self.writes.receipt) = (None, None),
+            Err(StoreError::Superseded { .. }) => {
+                *lock(known) = None;
+                self.writes.receipt = None;
+            }
             Err(_) => {}
         }
         self.writes.unsettled = None;

@@ -76,6 +76,7 @@ pub(crate) fn hosts(status: &Status) -> Table {
     for (job, round) in status.hosts.iter().flat_map(|host| &host.rounds) {
         newest.entry(job).and_modify(|newest| *newest = round.max(*newest)).or_insert(round);
     }
+
     let row = |host: &HostStatus| {
         let state = match (&host.problem, host.reachable) {
             (None, _) if host.missing_bytes > Some(0) => "catching up",
@@ -83,6 +84,7 @@ pub(crate) fn hosts(status: &Status) -> Table {
             (Some(_), true) => "not ready",
             (Some(_), false) => "unreachable",
         };
+
         // With several jobs, show for how many of them the host is up to date, instead of its newest round.
         let round = if newest.len() > 1 && !host.rounds.is_empty() {
             let current = host.rounds.iter().filter(|(job, round)| newest.get(job) == Some(round)).count();
@@ -90,6 +92,7 @@ pub(crate) fn hosts(status: &Status) -> Table {
         } else {
             list(host.rounds.values())
         };
+
         [
             format!("{}{}", host.node, if host.node == status.node { "*" } else { "" }),
             host.address.to_string(),
@@ -101,6 +104,7 @@ pub(crate) fn hosts(status: &Status) -> Table {
             list(host.free_disk_bytes.map(size)),
         ]
     };
+
     let header = ["Node", "Address", "Role", "State", "RTT", "Version", "Round", "Free"];
     let notes = status.hosts.iter().filter_map(host_note).collect();
     Table { notes, ..Table::new(header, status.hosts.iter().map(row)) }

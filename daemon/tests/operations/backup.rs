@@ -179,7 +179,7 @@ fn a_killed_backup_stays_usable_and_an_interrupted_restore_continues() {
     put(&hosts, 1, "3 4");
     let mut backup = Intercepted::start(&hosts, 1, BACKUP);
     let _half_sent = backup.until("/checkpoints/3?")(100_000);
-    wait_for("the download", || (hosts.run(1, "ls ../backup/.checkpoint-*/checkpoint").0 == 0).then_some(()));
+    wait_for("the download", || hosts.succeeds(1, "ls ../backup/.checkpoint-*/checkpoint").then_some(()));
     for second in [BACKUP, RESTORE] {
         hosts.exits(1, second, 1, "another backup or restore is using");
     }
@@ -259,7 +259,7 @@ fn a_lost_round_fails_the_backup_but_displaces_no_intact_one() {
     );
     hosts.ok(1, "cmp ../round-1 ../rescued/jobs/a/1-*[!n]");
     hosts.start(1, "");
-    wait_for("the daemon", || (hosts.run(1, "checkpoint-store ls").0 == 0).then_some(()));
+    wait_for("the daemon", || hosts.succeeds(1, "checkpoint-store ls").then_some(()));
     let output = hosts.exits(1, BACKUP, 1, "cannot copy round 4");
     assert!(output.contains("job a: rounds 2, 1;"), "{output}");
 }

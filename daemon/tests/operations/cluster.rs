@@ -66,7 +66,7 @@ fn dead_hosts_lose_their_vote_and_get_it_back() {
         hosts.lead(1);
         hosts.daemons.retain(|host, _| *host <= 3);
         wait_for("two demotions", || {
-            (hosts.run(1, "checkpoint-store status --json").1.matches("\"demoted\"").count() == 2)
+            (hosts.output(1, "checkpoint-store status --json").matches("\"demoted\"").count() == 2)
                 .then_some(())
         });
         hosts.exits(1, "checkpoint-store status", 1, "tolerates 1 more failure");
@@ -83,7 +83,7 @@ fn dead_hosts_lose_their_vote_and_get_it_back() {
     hosts.daemons.clear();
     (4..=5).for_each(|host| hosts.start(host, ""));
     for host in 4..=5 {
-        wait_for("the daemon", || (hosts.run(host, "checkpoint-store member list").0 == 0).then_some(()));
+        wait_for("the daemon", || hosts.succeeds(host, "checkpoint-store member list").then_some(()));
     }
     hosts.exits(1, "checkpoint-store recover --accept-loss", 0, "a cluster of its own");
 }
@@ -125,7 +125,7 @@ fn a_leader_with_a_full_disk_is_reported_and_replaced() {
     hosts.lead(1);
     hosts.ok(2, "head -c 12000000 /dev/urandom > one && head -c 12000000 /dev/urandom > two && checkpoint-store put --job a one");
     wait_for("a put beyond the leader's disk", || {
-        (hosts.run(2, "checkpoint-store put --job a two").0 == 0).then_some(())
+        hosts.succeeds(2, "checkpoint-store put --job a two").then_some(())
     });
     hosts.exits(
         2,
@@ -154,7 +154,7 @@ fn two_wiped_hosts_name_the_recovery_command_and_wait_for_it() {
     let mut hosts = Hosts::three("");
     let reads = |hosts: &Hosts, host, status: &str, text: &str| {
         wait_for(text, || {
-            hosts.run(host, "checkpoint-store member list").0.eq(&0).then_some(())?;
+            hosts.succeeds(host, "checkpoint-store member list").then_some(())?;
             let response = hosts.http(host, "GET", "/v1/jobs/plates/checkpoints/latest");
             (response.starts_with(&format!("HTTP/1.1 {status}")) && response.contains(text)).then_some(())
         });
@@ -383,7 +383,7 @@ fn the_page_shows_hosts_jobs_and_checkpoints_in_a_browser() {
             Err(ureq::Error::StatusCode(404))
         ));
     }
-    assert_eq!(hosts.run(1, "command -v chromium").0, 0, "this test needs chromium");
+    assert!(hosts.succeeds(1, "command -v chromium"), "this test needs chromium");
     let sandbox = if rustix::process::geteuid().is_root() { "--no-sandbox" } else { "" };
     let quiet = "--disable-gpu --disable-background-networking --disable-component-update --no-first-run --no-proxy-server";
     let page = hosts.ok(

@@ -138,7 +138,7 @@ impl Hosts {
     /// Starts a daemon whose store is on a file system of only 24 MB.
     pub(crate) fn start_on_small_disk(&self, host: u8, options: &str) -> Process {
         let unshare = "unshare --map-root-user --mount";
-        assert_eq!(self.run(host, &format!("{unshare} true")).0, 0, "this test needs user namespaces");
+        assert!(self.succeeds(host, &format!("{unshare} true")), "this test needs user namespaces");
         let serve = format!("checkpoint-store serve --listen $CHECKPOINT_STORE_URL {options}");
         let command =
             format!("{unshare} sh -c 'mkdir store && mount -t tmpfs -o size=24m none store && exec {serve}'");
@@ -155,6 +155,17 @@ impl Hosts {
     pub(crate) fn run(&self, host: u8, script: &str) -> (i32, String) {
         let output = self.shell(host, script).output().unwrap();
         (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    }
+
+    pub(crate) fn succeeds(&self, host: u8, script: &str) -> bool {
+        let (code, _) = self.run(host, script);
+        code == 0
+    }
+
+    /// Returns all output of `script`, whether or not it succeeds.
+    pub(crate) fn output(&self, host: u8, script: &str) -> String {
+        let (_, output) = self.run(host, script);
+        output
     }
 
     #[track_caller]

@@ -152,10 +152,10 @@ fn a_disk_that_small_checkpoints_have_filled_is_freed_by_a_deletion() {
     hosts.ok(1, "head -c 10000000 /dev/urandom > large && checkpoint-store put --job large large");
     let put =
         |job: u32| format!("head -c 250000 /dev/urandom > small && checkpoint-store put --job {job} small");
-    let refused = (0..100).find(|job| hosts.run(1, &put(*job)).0 != 0).unwrap();
+    let refused = (0..100).find(|job| !hosts.succeeds(1, &put(*job))).unwrap();
     hosts.exits(1, &put(refused), 1, "is full: free some space");
     hosts.ok(1, "checkpoint-store rm --job large");
-    wait_for("room", || (hosts.run(1, &put(refused)).0 == 0).then_some(()));
+    wait_for("room", || hosts.succeeds(1, &put(refused)).then_some(()));
 }
 
 #[test]

@@ -52,7 +52,7 @@ impl Site {
         // from the addresses.
         self.hosts.start(host, &format!("--node {host}"));
         wait_for("the daemon", || {
-            (!self.hosts.run(host, "checkpoint-store member list").1.contains("error")).then_some(())
+            (!self.hosts.output(host, "checkpoint-store member list").contains("error")).then_some(())
         });
         let command = "checkpoint-store run --job plates --dir state --max-failures 9 -- sh ../trainer";
         self.trainers.entry(host).or_insert_with(|| self.hosts.spawn(host, command, "run.log"));
@@ -97,7 +97,8 @@ impl Site {
             ["pin", "41"] => {
                 self.pinned = wait_for("a pin", || {
                     let (round, _) = *self.acknowledged().last()?;
-                    (self.hosts.run(6, &format!("checkpoint-store pin --job plates {round}")).0 == 0)
+                    self.hosts
+                        .succeeds(6, &format!("checkpoint-store pin --job plates {round}"))
                         .then_some(round)
                 });
                 self.check(6);

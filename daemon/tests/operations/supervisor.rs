@@ -44,7 +44,7 @@ fn logs(hosts: &Hosts, host: u8, text: &str) {
 /// Waits until `jobs --json` shows the `wanted` fields for the only job.
 fn shows(hosts: &Hosts, wanted: &Value) {
     wait_for(&wanted.to_string(), || {
-        let jobs: Value = serde_json::from_str(&hosts.run(1, "checkpoint-store jobs --json").1).ok()?;
+        let jobs: Value = serde_json::from_str(&hosts.output(1, "checkpoint-store jobs --json")).ok()?;
         wanted.as_object().unwrap().iter().all(|(field, value)| jobs[0][field] == *value).then_some(())
     });
 }

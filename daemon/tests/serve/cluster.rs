@@ -251,7 +251,9 @@ impl Cluster {
         if host.process.is_some() {
             return;
         }
-        (host.starts, host.failure, host.reported) = (host.starts + 1, None, Vec::new());
+        host.starts += 1;
+        host.failure = None;
+        host.reported = Vec::new();
         let (cluster, nonce) = (self.clone(), host.starts * 100 + node.0);
         let process = tokio::spawn(async move {
             let failure =
@@ -325,7 +327,9 @@ impl Cluster {
     pub(crate) fn replace_disk(&self, node: NodeId, disk: SimulatedDisk) {
         self.kill(node);
         let mut host = self.host(node);
-        (host.disk, host.lost, host.replaced_at) = (disk, true, Some(Instant::now()));
+        host.disk = disk;
+        host.lost = true;
+        host.replaced_at = Some(Instant::now());
     }
 
     pub(crate) fn wipe(&self, node: NodeId) {

@@ -282,8 +282,12 @@ impl Auditor {
                 Some(*index) > seen && version.is_on(&host) && has_record()
             };
             if let Some((index, _)) = lineage.retained().filter(is_new).last() {
-                let (at, start) = (Instant::now(), self.cluster.host(node).starts);
-                let seen = Sighting { index, at, start, is_durable: false };
+                let seen = Sighting {
+                    index,
+                    at: Instant::now(),
+                    start: self.cluster.host(node).starts,
+                    is_durable: false,
+                };
                 self.seen.lock().unwrap().entry((node, job.name.clone())).or_default().push(seen);
             }
         }
@@ -682,7 +686,8 @@ fn a_fork_counts_as_loss_only_if_it_was_acknowledged() {
     for parent in [None, Some(0), Some(0), Some(2)] {
         lineage.add(parent);
     }
-    (lineage.0[0].replicas, lineage.0[3].replicas) = (vec![NodeId(1)], vec![NodeId(1)]);
+    lineage.0[0].replicas = vec![NodeId(1)];
+    lineage.0[3].replicas = vec![NodeId(1)];
     assert!(lineage.lost().is_empty());
     lineage.0[1].replicas = vec![NodeId(1)];
     assert_eq!(lineage.lost(), [2]);

@@ -111,6 +111,7 @@ impl Directory {
         if names_in(root).iter().any(is_foreign) && read_manifest(root)?.is_none() {
             bail!(BadInput(format!("{shown} is not empty and has no {MANIFEST}; name a new folder")));
         }
+
         let unwritable =
             |error| BadInput(format!("{shown} cannot be written ({error}); name another folder"));
         DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(unwritable)?;
@@ -119,15 +120,18 @@ impl Directory {
             Err(TryLockError::WouldBlock) => bail!(in_use(root)),
             locked => locked.with_context(|| format!("cannot lock {shown}"))?,
         }
+
         let empty = Manifest { checkpoint_store_backup: FORMAT, jobs: BTreeMap::new() };
         let directory =
             Self { root: root.into(), manifest: read_manifest(root)?.unwrap_or(empty), _lock: Some(lock) };
+
         // Remove the temporary files of a backup that was killed.
         for name in names_in(root) {
             if name.to_string_lossy().starts_with(OWN_FILES) && name != Path::new(LOCK) {
                 remove(&root.join(name))?;
             }
         }
+
         if !root.join(MANIFEST).exists() {
             directory.write_json(&root.join(MANIFEST), &directory.manifest)?;
             sync(&root.join(".."))?;
@@ -161,7 +165,8 @@ impl Directory {
     /// their recorded size and were not modified after their index.
     pub(super) fn has(&self, job: &JobName, checkpoint: &Checkpoint, verify: bool) -> bool {
         let Ok(source) = self.source(job, checkpoint) else { return false };
-        let indexed = self.paths(job, checkpoint).1.metadata().and_then(|index| index.modified());
+        let (_, index) = self.paths(job, checkpoint);
+        let indexed = index.metadata().and_then(|index| index.modified());
         (!verify && indexed.is_ok_and(|time| source.is_untouched_since(time))) || source.verify().is_ok()
     }
 

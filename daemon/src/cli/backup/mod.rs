@@ -65,9 +65,11 @@ impl BackupArgs {
         };
         let mut directory = Directory::create(&self.dir)?;
         let jobs: BTreeSet<JobName> = directory.manifest.jobs.keys().cloned().chain(origin.jobs()).collect();
+
         if let Some(unknown) = self.forget.iter().find(|job| !jobs.contains(job)) {
             bail!(BadInput(format!("--forget {unknown}: neither the backup nor the cluster has that job")));
         }
+
         let mut failed = Vec::new();
         for job in &jobs {
             match self.update(&origin, &mut directory, job).await {
@@ -76,6 +78,7 @@ impl BackupArgs {
                 Err(error) => return Err(error.context(format!("cannot back up job {job}"))),
             }
         }
+
         ensure!(failed.is_empty(), "the backup of these jobs is incomplete: {}", failed.join(", "));
         if directory.manifest.jobs.is_empty() {
             print_line("no checkpoints");
@@ -103,16 +106,12 @@ impl BackupArgs {
                     return Ok(true);
                 }
                 Some(old) if !continues(&job, old) => {
-                    eprintln!(
-                        "job {name}: its {} cannot replace the backup's {}, because the job went back or was started \
-                         anew. Use another folder, or replace them with --forget {name}",
-                        rounds(&job.checkpoints),
-                        rounds(&old.checkpoints)
-                    );
+                    explain_divergence(name, &job, old);
                     return Ok(false);
                 }
                 _ => {}
             }
+
             let (mut is_complete, mut copied_bytes) = (true, 0);
             // The newest comes first, because it matters most and a running job may drop it later.
             for (age, checkpoint) in std::mem::take(&mut job.checkpoints).into_iter().enumerate() {
@@ -130,12 +129,14 @@ impl BackupArgs {
                     }
                 }
             }
+
             let Some(newest) = job.checkpoints.first().map(|checkpoint| checkpoint.round) else {
                 return Ok(false);
             };
             // If the newest rounds could not be copied, the backup may have newer ones than those that could.
             let newer = old.into_iter().flat_map(|old| old.checkpoints).filter(|old| old.round > newest);
             job.checkpoints.splice(..0, newer);
+
             let summary = format!("job {name}: {}; copied {}", rounds(&job.checkpoints), size(copied_bytes));
             directory.commit(name, Some(job))?;
             print_line(summary);
@@ -160,4 +161,14 @@ impl BackupArgs {
         directory.add(job, checkpoint, download, &progress_bar()).await?;
         Ok(Some(checkpoint.bytes))
     }
+}
+
+/// Tells the user why `job` cannot replace `old`, its earlier state in the backup.
+fn explain_divergence(name: &JobName, job: &Job, old: &Job) {
+    eprintln!(
+        "job {name}: its {} cannot replace the backup's {}, because the job went back or was started \
+         anew. Use another folder, or replace them with --forget {name}",
+        rounds(&job.checkpoints),
+        rounds(&old.checkpoints)
+    );
 }

@@ -46,6 +46,7 @@ impl Origin {
         let found = path.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
         let mut files: Vec<PathBuf> = found.chain(path.is_file().then(|| path.into())).collect();
         files.retain(|file| file.extension().is_some_and(|extension| extension == "redb"));
+
         let survivor = match &files[..] {
             [] => bail!(refuse("there is no node-N.redb; name a host's store folder")),
             [file] => match Survivor::inspect(file).await {
@@ -57,6 +58,7 @@ impl Origin {
             _ => bail!(refuse("there are several stores; name one of the files node-N.redb")),
         };
         let survivor = survivor.ok_or_else(|| refuse("the store is empty; use that of another host"))?;
+
         // Include the records without data, so that the rounds that this store lacks are reported. If a newest
         // checkpoint is missing, its catalog may no longer list the older one that the store has kept instead.
         let mut catalogs: BTreeMap<_, _> = Catalog::all(survivor.records())
@@ -71,6 +73,7 @@ impl Origin {
                 catalog.checkpoints.splice(..0, newer);
             }
         }
+
         Ok(Self::Store { survivor: Box::new(survivor), catalogs })
     }
 

@@ -126,9 +126,11 @@ async fn restore(
         let path = format!("/v1/jobs/{name}/{path}");
         client.retrying(RETRY_TIMEOUT).call::<Value>(method, &path, &body).await.map(drop)
     };
+
     // The job stays stopped if the restore is interrupted, so that no trainer resumes from an older round.
     call(Method::POST, "stop", json!({})).await?;
     call(Method::PUT, "retention", json!(job.retention)).await?;
+
     // Oldest first, because rounds only increase.
     for checkpoint in job.checkpoints.iter().rev().filter(|checkpoint| Some(checkpoint.round) >= newest) {
         let Checkpoint { round, metric, pinned, .. } = *checkpoint;
@@ -141,6 +143,7 @@ async fn restore(
             call(Method::PUT, &format!("checkpoints/{round}/pin"), Value::Null).await?;
         }
     }
+
     match job.state {
         JobState::Stopped => Ok(()),
         JobState::Finished => call(Method::POST, "finish", json!({})).await,

@@ -35,10 +35,12 @@ pub(super) fn uses_one_host(
     // An elastic job gives a range, such as 1:4.
     let is_several =
         |count: &str| count.split(':').any(|count| count.parse().is_ok_and(|count: u64| count > 1));
+
     let text = command.join(" ".as_ref());
     let text = text.to_string_lossy();
     let words: Vec<&str> =
         text.split([' ', '\n', '\t', '=', '"', '\'']).filter(|word| !word.is_empty()).collect();
+
     let launcher = words.iter().position(|word| LAUNCHERS.contains(&word.rsplit('/').next().unwrap_or(word)));
     // The words after the script are its own options, and there `--num-nodes` may be the size of a graph.
     let launched = &words[launcher.unwrap_or(words.len())..];
@@ -46,6 +48,7 @@ pub(super) fn uses_one_host(
     let of_launcher = launched.windows(2).filter(|pair| HOST_OPTIONS.contains(&&*pair[0].replace('_', "-")));
     let of_lightning = words.windows(2).filter(|pair| pair[0] == "--trainer.num_nodes");
     let option = of_launcher.chain(of_lightning).find(|pair| is_several(pair[1]));
+
     let set =
         |name: &str| variable(name).filter(|count| is_several(count)).map(|count| format!("{name}={count}"));
     if let Some(sign) = option.map(|pair| pair.join(" ")).or_else(|| launcher.and(set("PET_NNODES"))) {

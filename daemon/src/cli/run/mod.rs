@@ -209,10 +209,12 @@ impl Runner {
         if previous.as_ref() == Some(&owner) {
             return Ok(owner);
         }
+
         let files = self.dir.files().map_err(|error| self.refuse(format_args!("cannot read it: {error}")))?;
         if files.is_empty() {
             return Ok(owner);
         }
+
         let listed = self.call::<Vec<FileInfo>>(Method::GET, "checkpoints/latest/files", json!({})).await;
         let stored: BTreeMap<PathBuf, u64> = match listed {
             Err(error) if error.is::<NoAnswer>() => return Err(error),
@@ -223,6 +225,7 @@ impl Runner {
         let Some((extra, _)) = files.iter().find(|(path, bytes)| stored.get(*path) != Some(bytes)) else {
             return Ok(owner);
         };
+
         let (job, extra) = (&owner.job, extra.display());
         let problem = match previous {
             Some(Owner { cluster, .. }) if cluster != owner.cluster => format!(
@@ -250,6 +253,7 @@ impl Runner {
                     None => break,
                 },
             };
+
             let mut round = None;
             let reason = match self.hold(claim, token, lock, &mut round, signals).await? {
                 Outcome::Completed => break,
@@ -272,11 +276,13 @@ impl Runner {
                     format!("the job is not finished, because {reason}"),
                 )?,
             };
+
             log(reason);
             if let Err(signal) = unless_stopped(signals, sleep(STANDBY_HEAD_START)).await {
                 return Ok(exit_code(signal));
             }
         }
+
         log(format_args!(
             "job {0} is finished; `checkpoint-store resume --job {0}` lets it run again",
             self.job()
@@ -310,6 +316,7 @@ impl Runner {
             if self.dir.owner().as_ref() != Some(&owner) {
                 lock.set_owner(&owner)?;
             }
+
             let terms = Terms { progress_timeout, lease_timeout, folders_only: true };
             let mut claim = self.client.claim(self.job(), terms).await?;
             loop {
@@ -323,6 +330,7 @@ impl Runner {
                 }
             }
         };
+
         let waiting = async {
             loop {
                 match attempt().await {
@@ -332,6 +340,7 @@ impl Runner {
                 sleep(RETRY_INTERVAL).await;
             }
         };
+
         tokio::select! {
             acquired = waiting => acquired,
             never = self.explain_wait() => match never {},
@@ -377,6 +386,7 @@ impl Runner {
                     (format!("progress?lease={token}"), json!({ "progress_timeout_s": limit.as_secs_f64() }));
                 self.call::<()>(Method::POST, &path, body).await?;
             }
+
             let process = Process::spawn(&self.args.command, &self.environment(token, *round), &lock.tag)?;
             match self.supervise(process, &mut claim, token, lock, signals).await? {
                 Outcome::Completed => match unless_stopped(signals, self.finish(token)).await {
@@ -386,6 +396,7 @@ impl Runner {
                 outcome => Ok(outcome),
             }
         };
+
         let outcome = match work.await {
             Err(error) if error.is::<NoAnswer>() || code_of(&error) == Some(Code::LeaseLost) => {
                 Ok(Outcome::Lost(error.to_string()))
@@ -395,6 +406,17 @@ impl Runner {
             }
             outcome => outcome,
         };
+
+        self.release(token, outcome, signals).await
+    }
+
+    /// Releases the lease unless it has ended. Returns `outcome`, or the signal that has interrupted the release.
+    async fn release(
+        &self,
+        token: u64,
+        outcome: anyhow::Result<Outcome>,
+        signals: &mut Signals,
+    ) -> anyhow::Result<Outcome> {
         let (error, limit) = match &outcome {
             Ok(Outcome::Completed | Outcome::FailedAfterFinish(_) | Outcome::Lost(_)) => return outcome,
             Ok(Outcome::Signalled(_)) => (None, RELEASE_TIMEOUT),
@@ -402,6 +424,7 @@ impl Runner {
             Ok(Outcome::Failed(reason)) => (Some(reason.clone()), Duration::MAX),
             Err(error) => (Some(error.to_string()), RELEASE_TIMEOUT),
         };
+
         let path = format!("release?lease={token}");
         let release = timeout(limit, self.call::<()>(Method::POST, &path, json!({ "error": error })));
         let released = unless_stopped(signals, release).await;
@@ -420,6 +443,7 @@ impl Runner {
         let context = || format!("cannot restore into {}, which is unchanged", self.args.dir.display());
         let rounds: Vec<CheckpointInfo> =
             self.call(Method::GET, &format!("checkpoints?lease={token}"), json!({})).await?;
+
         let staging = self.dir.staging().with_context(context)?;
         let mut restored = None;
         for CheckpointInfo { round, folder, .. } in &rounds {
@@ -436,6 +460,7 @@ impl Runner {
                 }
             }
         }
+
         if restored.is_none() && !rounds.is_empty() {
             bail!(BadInput(format!(
                 "all rounds of job {0} are lost. If {1} has a checkpoint, run `checkpoint-store put --job {0} {1}`; to \
@@ -444,6 +469,7 @@ impl Runner {
                 self.args.dir.display()
             )));
         }
+
         let nothing = staging.path().join("nothing");
         let aside = self
             .dir
@@ -458,6 +484,7 @@ impl Runner {
                 Err(error) => log(format_args!("warning: cannot delete older files next to it: {error}")),
             }
         }
+
         self.remove_markers(|_| true).with_context(context)?;
         let round = restored.map(|(round, _)| round);
         log(round.map_or("starting: the job has no checkpoint yet".into(), |round| {
@@ -502,6 +529,7 @@ impl Runner {
         let mut stopping = Stopping::new(self.args.grace, self.args.explicit_finish);
         let has_exited = Cell::new(false);
         let mut storing = pin!(self.store_on_request(token, &has_exited));
+
         loop {
             let signal = tokio::select! {
                 biased;
@@ -521,8 +549,10 @@ impl Runner {
                 process.signal(signal).await;
             }
         }
+
         process.kill(&lock.tag).await?;
         has_exited.set(true);
+
         let conclude = async {
             storing.await;
             // The news that the command has finished the job may still be on its way.
@@ -599,6 +629,7 @@ impl Runner {
             }
             finished => finished?,
         }
+
         let rounds =
             self.client.get::<Vec<CheckpointInfo>>(&format!("/v1/jobs/{}/checkpoints", self.job())).await;
         if rounds.is_ok_and(|rounds| rounds.is_empty()) {

@@ -198,7 +198,10 @@ pub(in crate::cli) async fn keep(command: Vec<OsString>) -> anyhow::Result<()> {
             _ = exits.recv() => {}
             () = sleep(KILL_INTERVAL), if is_killing => {}
             byte = socket.read_u8(), if !is_killing => match byte.map(|byte| Signal::from_named_raw(byte.into())) {
-                Ok(signal) if has_exited => (parting, signalled) = (signal, HashSet::new()),
+                Ok(signal) if has_exited => {
+                    parting = signal;
+                    signalled = HashSet::new();
+                }
                 // Like a terminal. A shell waits for its command to die of SIGINT before it reacts.
                 Ok(Some(Signal::INT)) => _ = kill_process_group(main, Signal::INT),
                 Ok(Some(signal)) => send(main, signal),

@@ -114,6 +114,7 @@ impl Stopping {
             Some(status) => Some(format!("the command failed ({status})")),
             None => Some("the command was killed".into()),
         };
+
         match (self.lease, self.signal, failure) {
             (Some(LeaseState::Finished), _, None) => Outcome::Completed,
             (_, Some(signal), _) => Outcome::Signalled(signal),

@@ -179,12 +179,14 @@ impl Swap<'_> {
                 let inside = walk(&entry.path(), &|_| true).unwrap_or_default();
                 inside.iter().any(|(inner, _)| exclude.matches(&path.join(inner)))
             };
+
             if exclude.matches(&path) {
                 staying.push(entry.file_name());
                 continue;
             } else if old.is_dir() && old.mode() & OWNER_WRITE == 0 {
                 self.read_only.push((entry.path(), old.mode()));
             }
+
             if old.is_dir() && new.as_ref().map_or_else(has_excluded, Metadata::is_dir) {
                 self.times.extend(new.and_then(|new| new.modified().ok()).map(|time| (entry.path(), time)));
                 self.plan(&path)?;
@@ -198,6 +200,7 @@ impl Swap<'_> {
                 self.renames.push(Rename { from: entry.path(), to: self.aside.join(path) });
             }
         }
+
         let new = self.staged.join(relative);
         for entry in new.is_dir().then(|| new.read_dir()).transpose()?.into_iter().flatten() {
             let entry = entry?;
@@ -216,18 +219,21 @@ impl Swap<'_> {
                 let _ = fs::set_permissions(folder, fs::Permissions::from_mode(mode | extra));
             }
         };
+
         set_modes(OWNER_WRITE);
         for (done, Rename { from, to }) in self.renames.iter().enumerate() {
             let renamed = to.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::rename(from, to));
             if let Err(error) = renamed {
                 self.renames[..done].iter().rev().for_each(|Rename { from, to }| _ = fs::rename(to, from));
                 set_modes(0);
+
                 // Remove the folders that were created for the renames, so that they do not count as moved aside.
                 let parents = self.renames[..=done].iter().flat_map(|rename| rename.to.ancestors().skip(1));
                 let mut created: Vec<_> =
                     parents.filter(|parent| parent.starts_with(&self.workdir.aside)).collect();
                 created.sort();
                 created.into_iter().rev().for_each(|folder| _ = fs::remove_dir(folder));
+
                 return Err(io::Error::other(format!(
                     "cannot move {} to {} ({error}); move it yourself, or leave it out with --exclude",
                     from.display(),
@@ -235,6 +241,7 @@ impl Swap<'_> {
                 )));
             }
         }
+
         // Setting the time of another user's folder fails, which is no reason to refuse the checkpoint.
         self.times
             .iter()

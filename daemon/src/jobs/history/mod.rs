@@ -125,7 +125,8 @@ impl Index {
         if let Some(round) = segment.metrics.resumed {
             segment.metrics.failovers.extend(replaces.take().map(|from| Failover { round, from, to: node }));
         }
-        (self.version, self.next_line) = (self.version + 1, self.next_line + line_count);
+        self.version += 1;
+        self.next_line += line_count;
         self.author = Some(Author { node, token, sequence, has_closed: is_last, replaces });
         Some(segment)
     }
@@ -162,6 +163,7 @@ pub(super) async fn append(
 ) -> Result<(), Error> {
     let mut index = writer.read().await?;
     let Some(mut segment) = index.admit(author, token, batch, unix_s) else { return Ok(()) };
+
     let mut encoded = segment.encode();
     while let Some(Extent { bytes, .. }) =
         index.segments.pop_if(|older| older.bytes < 2 * encoded.len() as u64)
@@ -173,11 +175,14 @@ pub(super) async fn append(
             older => older?,
         };
         older.extend(segment);
-        (encoded, segment) = (older.encode(), older);
+        encoded = older.encode();
+        segment = older;
     }
+
     let mut upload = node.store.blobs().upload_file();
     upload.write(&encoded).await?;
     let blob = upload.finish().await?;
+
     index.segments.push(Extent { bytes: blob.size(), end_line: index.next_line });
     index.digests.push(blob.digest());
     Ok(writer.write(index, blob).await.map(drop)?)
@@ -319,6 +324,7 @@ impl Jobs {
     /// # Errors
     /// [`Error::Unavailable`].
     pub async fn metrics(&self, job: &JobName) -> Result<Metrics, Error> {
-        Ok(self.history(job, None).await?.0.metrics)
+        let (all, _) = self.history(job, None).await?;
+        Ok(all.metrics)
     }
 }

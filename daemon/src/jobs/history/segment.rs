@@ -62,7 +62,8 @@ impl Series {
             width *= 2;
             let intervals: BTreeMap<u64, _> =
                 self.points.iter().map(|(round, value)| (round.div_ceil(width), (*round, *value))).collect();
-            (self.points, self.is_thinned) = (intervals.into_values().collect(), true);
+            self.points = intervals.into_values().collect();
+            self.is_thinned = true;
         }
         self.points.extend(first);
     }

@@ -1,0 +1,182 @@
+//! The metrics of hosts and jobs, in the OpenMetrics text format.
+
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+use crate::cluster::{Health, HostStatus, Role, Status, TrainerStatus};
+use crate::jobs::{Catalog, JobState, JobStatus, MachineState};
+
+/// One sample of a metric: its label, and its value if the value is known.
+type Sample = ([(&'static str, String); 1], Option<u64>);
+
+pub(super) fn render(status: &Status, jobs: &[JobStatus], catalogs: &[Catalog]) -> String {
+    let mut registry = Registry::with_prefix("checkpoint_store");
+    register_health(&mut registry, status);
+    register_hosts(&mut registry, status);
+    register_checkpoints(&mut registry, catalogs);
+    register_jobs(&mut registry, jobs);
+    register_machines(&mut registry, jobs);
+
+    let mut text = String::new();
+    // Writing into a string does not fail.
+    let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
+    text
+}
+
+fn register_health(registry: &mut Registry, status: &Status) {
+    for (name, help, value) in [
+        ("available", "Whether this host can store checkpoints", status.obstacle().is_none().into()),
+        ("healthy", "Whether every host works", (status.health == Health::Healthy).into()),
+        ("tolerated_failures", "How many more hosts may fail", status.tolerates as u64),
+    ] {
+        registry.register(name, help, prometheus_client::metrics::gauge::ConstGauge::new(gauge(value)));
+    }
+}
+
+fn register_hosts(registry: &mut Registry, status: &Status) {
+    let per_host = |value: fn(&HostStatus) -> Option<u64>| {
+        status.hosts.iter().map(|host| ([("node", host.node.to_string())], value(host))).collect()
+    };
+    register_family(
+        registry,
+        "host_up",
+        "Whether the host is a working replica",
+        per_host(|host| Some(host.problem.is_none().into())),
+    );
+    register_family(
+        registry,
+        "host_leader",
+        "Whether the host is the leader",
+        per_host(|host| Some((host.role == Role::Leader).into())),
+    );
+    register_family(
+        registry,
+        "host_round_trip_microseconds",
+        "Round-trip time to the host",
+        per_host(|host| host.round_trip_us),
+    );
+    register_family(
+        registry,
+        "host_free_disk_bytes",
+        "Free space on the disk of its store",
+        per_host(|host| host.free_disk_bytes),
+    );
+
+    let online =
+        |trainer: &TrainerStatus| ([("trainer", trainer.number.to_string())], Some(trainer.online.into()));
+    register_family(
+        registry,
+        "trainer_up",
+        "Whether the trainer is connected to a host",
+        status.trainers.iter().map(online).collect(),
+    );
+}
+
+fn register_checkpoints(registry: &mut Registry, catalogs: &[Catalog]) {
+    let per_job = |value: fn(&Catalog) -> Option<u64>| {
+        catalogs.iter().map(|catalog| ([("name", catalog.job.to_string())], value(catalog))).collect()
+    };
+    register_family(
+        registry,
+        "job_round",
+        "The job's newest round",
+        per_job(|catalog| Some(catalog.newest()?.round)),
+    );
+    register_family(
+        registry,
+        "job_checkpoint_bytes",
+        "Size of the job's newest checkpoint",
+        per_job(|catalog| Some(catalog.newest()?.content.bytes)),
+    );
+    register_family(
+        registry,
+        "job_checkpoints",
+        "Number of retained checkpoints",
+        per_job(|catalog| Some(catalog.checkpoints.len() as u64)),
+    );
+}
+
+fn register_jobs(registry: &mut Registry, jobs: &[JobStatus]) {
+    let per_job = |value: fn(&JobStatus) -> Option<u64>| {
+        jobs.iter().map(|job| ([("name", job.job.to_string())], value(job))).collect()
+    };
+    register_family(
+        registry,
+        "job_node",
+        "The node on which the job's trainer runs",
+        per_job(|job| Some(job.host?.0)),
+    );
+    register_family(
+        registry,
+        "job_standbys",
+        "Number of trainers that wait",
+        per_job(|job| Some(job.standbys.len() as u64)),
+    );
+    register_family(
+        registry,
+        "job_restarts",
+        "Number of trainers after the first",
+        per_job(|job| Some(job.restarts)),
+    );
+    register_family(
+        registry,
+        "job_checkpoint_age_seconds",
+        "Time since the job's last checkpoint",
+        per_job(|job| job.checkpoint_age_s),
+    );
+
+    let current = Family::<_, Gauge>::default();
+    let errors = Family::<_, Gauge>::default();
+    for JobStatus { job, state: actual, last_error, .. } in jobs {
+        let name = || ("name", job.to_string());
+        for state in JobState::ALL {
+            current.get_or_create(&[name(), ("state", state.to_string())]).set((state == *actual).into());
+        }
+        if let Some(error) = last_error {
+            errors.get_or_create(&[name(), ("error", error.clone())]).set(1);
+        }
+    }
+    registry.register("job_state", "Whether the job is in this state", current);
+    registry.register("job_last_error", "The job's most recent error, as a label", errors);
+}
+
+fn register_machines(registry: &mut Registry, jobs: &[JobStatus]) {
+    let counts = Family::<_, Gauge>::default();
+    let problems = Family::<_, Gauge>::default();
+    for JobStatus { job, machines, .. } in jobs {
+        let name = || ("name", job.to_string());
+        for state in MachineState::ALL {
+            let count = machines.iter().filter(|machine| machine.state == state).count();
+            counts.get_or_create(&[name(), ("state", state.to_string())]).set(gauge(count as u64));
+        }
+        for machine in machines {
+            let Some(reason) = &machine.reason else { continue };
+            let labels = [
+                name(),
+                ("machine", machine.name.clone()),
+                ("state", machine.state.to_string()),
+                ("reason", reason.clone()),
+            ];
+            problems.get_or_create(&labels).set(1);
+        }
+    }
+
+    registry.register("job_machines", "Number of a Flower app's machines in this state", counts);
+    registry.register("job_machine_problem", "Why a machine does not train, as a label", problems);
+}
+
+/// Registers a gauge with those of the `samples` whose value is known.
+fn register_family(registry: &mut Registry, name: &str, help: &str, samples: Vec<Sample>) {
+    let family = Family::<_, Gauge>::default();
+    for (labels, value) in samples {
+        if let Some(value) = value {
+            family.get_or_create(&labels).set(gauge(value));
+        }
+    }
+    registry.register(name, help, family);
+}
+
+fn gauge(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}
