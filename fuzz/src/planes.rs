@@ -1,7 +1,7 @@
 //! Targets for frames and for the messages between nodes.
 
 use bytes::Bytes;
-use protocols::{backup, gossip, ledger, local, raft};
+use protocols::{gossip, ledger, local, raft};
 use replication::fuzz::{again, greeting, stable};
 use replication::net::transport::Frame;
 use replication::net::transport::Refusal;
@@ -154,11 +154,10 @@ fn checkpoint(bytes: &[u8]) -> Checkpoint {
 
 type Decode = fn(&Frame) -> Result<(), Refusal>;
 
-const REQUESTS: [Decode; 6] = [
+const REQUESTS: [Decode; 5] = [
     replication::fuzz::request,
     raft::fuzz::request,
     gossip::fuzz::request,
-    backup::fuzz::request,
     ledger::fuzz::request,
     |frame| match frame.tag {
         local::EPOCH => stable(frame, again::<replication::Epoch>),
@@ -166,10 +165,5 @@ const REQUESTS: [Decode; 6] = [
     },
 ];
 
-const RESPONSES: [Decode; 5] = [
-    replication::fuzz::response,
-    raft::fuzz::response,
-    gossip::fuzz::response,
-    backup::fuzz::response,
-    ledger::fuzz::response,
-];
+const RESPONSES: [Decode; 4] =
+    [replication::fuzz::response, raft::fuzz::response, gossip::fuzz::response, ledger::fuzz::response];

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use common::{ELECTION_TIMEOUT, HEARTBEAT_MS, PUT_TIMEOUT_MS};
 use criterion::Criterion;
+use protocols::Gossip;
 use protocols::gossip::{Detector, Thousandths};
-use protocols::{Backup, Gossip};
 use replication::net::transport::Transport as _;
 use replication::net::transport::identity::{Authority, Plane};
 use replication::net::transport::quic::{QuicConfig, QuicTransport};
@@ -40,7 +40,7 @@ fn raft(payload: Payload) -> StoreConfig {
     common::raft(nodes(), payload)
 }
 
-fn backends() -> [(&'static str, StoreConfig); 4] {
+fn backends() -> [(&'static str, StoreConfig); 3] {
     let settings = Settings::new(Gossip {
         replicas: 2,
         fan_out: 2,
@@ -50,17 +50,7 @@ fn backends() -> [(&'static str, StoreConfig); 4] {
     .with_heartbeat_ms(HEARTBEAT_MS);
     let gossip =
         StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed: 1, ..StoreConfig::new(settings, nodes()) };
-    let settings = Settings::new(Backup { backups: 1 })
-        .with_election_timeout(ELECTION_TIMEOUT)
-        .with_heartbeat_ms(HEARTBEAT_MS);
-    let backup =
-        StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed: 1, ..StoreConfig::new(settings, nodes()) };
-    [
-        ("raft_inline", raft(Payload::Inline)),
-        ("raft_digest", raft(Payload::Digest)),
-        ("gossip", gossip),
-        ("backup", backup),
-    ]
+    [("raft_inline", raft(Payload::Inline)), ("raft_digest", raft(Payload::Digest)), ("gossip", gossip)]
 }
 
 struct Cluster {

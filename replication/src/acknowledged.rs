@@ -173,50 +173,6 @@ impl Acknowledged {
         self.unreferenced(discarded)
     }
 
-    /// Acknowledges `record`, which the aggregator of `epoch` wrote or took over from an earlier epoch. If
-    /// checkpoints of earlier epochs would cause the ordering rules to refuse `record`, they are dropped
-    /// first, because the new aggregator does not build on them. Returns the same as
-    /// [`Acknowledged::insert`].
-    pub fn overrule(&mut self, record: Record, epoch: Epoch) -> (Admission, Vec<Digest>) {
-        let mut dropped = Vec::new();
-        if let Some(slot) = self.slots.get_mut(&record.id.slot) {
-            // A late copy of an inherited checkpoint is refused below, so it must not displace its own bytes.
-            let is_late = slot.back().is_some_and(|newest| newest.id.epoch >= epoch);
-            slot.retain(|known| {
-                let is_same = *known == record || (is_late && known.digest == record.digest);
-                let kept = known.id.epoch >= epoch || is_same || Self::follows(record.id, known.id);
-                if !kept {
-                    dropped.push(known.digest);
-                }
-                kept
-            });
-        }
-        let (admission, mut released) = self.insert(record);
-        dropped.retain(|digest| !self.refers_to(*digest));
-        released.extend(dropped);
-        (admission, released)
-    }
-
-    /// Inserts an acknowledged record that may have arrived late. Unlike `insert`, it accepts the record even
-    /// if the slot has newer ones. A record that is already known, or too old to be retained, counts as a
-    /// repeat. Also returns the digests that no retained checkpoint refers to any more.
-    pub(crate) fn fill(&mut self, record: Record) -> (Admission, Vec<Digest>) {
-        let slot = self.slots.entry(record.id.slot).or_default();
-        let at = slot.partition_point(|known| known.id < record.id);
-        let id = record.id;
-        if slot.iter().any(|known| known.id == id) {
-            return (Admission::Repeat, Vec::new());
-        }
-        let mut filled = slot.clone();
-        filled.insert(at, record);
-        let discarded = discard_before(&mut filled, slot.len(), self.retained);
-        if !filled.iter().any(|known| known.id == id) {
-            return (Admission::Repeat, Vec::new());
-        }
-        *slot = filled;
-        (Admission::New, self.unreferenced(discarded))
-    }
-
     /// Returns whether any retained checkpoint has this digest.
     pub fn refers_to(&self, digest: Digest) -> bool {
         self.records().any(|record| record.digest == digest)
@@ -319,33 +275,6 @@ mod tests {
         assert_eq!(acknowledged.insert(part(1)).0, Admission::New);
         assert_eq!(acknowledged.insert(part(2)).0, Admission::New);
         assert_eq!(acknowledged.insert(part(1)).0, Admission::Repeat);
-    }
-
-    #[test]
-    fn a_later_epoch_drops_checkpoints_it_does_not_build_on() {
-        let mut acknowledged = Acknowledged::new(4);
-        for round in 4..=6 {
-            acknowledged.insert(record(1, round, Phase::AggregateFit, round as u8));
-        }
-        let (stays, later) = (record(1, 4, Phase::AggregateFit, 4), record(2, 5, Phase::AggregateFit, 50));
-        let (admission, dropped) = acknowledged.overrule(later.clone(), later.id.epoch);
-        assert_eq!((admission, dropped), (Admission::New, vec![Digest::of(&[5]), Digest::of(&[6])]));
-        assert_eq!(acknowledged.records().cloned().collect::<Vec<_>>(), [stays.clone(), later.clone()]);
-        let late = acknowledged.overrule(stays, later.id.epoch);
-        assert_eq!(late, (Admission::Repeat, vec![]), "a late message of the same epoch drops nothing");
-        let stale = record(1, 5, Phase::AggregateFit, 5);
-        assert_eq!(acknowledged.overrule(stale, later.id.epoch).0, Admission::Superseded(later.id));
-    }
-
-    #[test]
-    fn a_late_copy_of_an_inherited_checkpoint_does_not_drop_its_bytes() {
-        let mut acknowledged = Acknowledged::new(4);
-        let (held, newest) = (record(1, 4, Phase::AggregateFit, 4), record(3, 5, Phase::AggregateFit, 5));
-        acknowledged.insert(held.clone());
-        acknowledged.overrule(newest.clone(), newest.id.epoch);
-        let late = acknowledged.overrule(record(2, 4, Phase::AggregateFit, 4), newest.id.epoch);
-        assert_eq!(late, (Admission::Superseded(newest.id), vec![]));
-        assert_eq!(acknowledged.records().cloned().collect::<Vec<_>>(), [held, newest]);
     }
 
     #[test]

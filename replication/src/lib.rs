@@ -72,7 +72,7 @@
 //! # Backends
 //!
 //! A backend is a [`Protocol`] with its [`Options`], in a crate of its own. This project has Raft, gossip,
-//! primary-backup, a Byzantine ledger and two backends without replication. docs/ADD-A-PROTOCOL.md adds another.
+//! a Byzantine ledger and two backends without replication. docs/ADD-A-PROTOCOL.md adds another.
 //!
 //! Backends differ in how they behave during a network partition. Check [`CheckpointStore::guarantees`]
 //! instead of relying on a backend's name. For unit tests, [`testkit::memory`] provides an in-process store.

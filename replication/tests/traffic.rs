@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use protocols::gossip::{Detector, Thousandths};
-use protocols::{Backup, Gossip, Ledger, Raft, RaftSubset};
+use protocols::{Gossip, Ledger, Raft, RaftSubset};
 use replication::net::transport::identity::{Authority, Plane};
 use replication::net::transport::quic::{QuicConfig, QuicTransport};
 use replication::net::transport::{DatagramCount, Transport};
@@ -61,13 +61,6 @@ fn gossip() -> StoreConfig {
         detector: Detector::Swim,
     })
     .with_heartbeat_ms(GOSSIP_INTERVAL_MS);
-    StoreConfig { min_put_timeout_ms: 10_000, seed: 1, ..StoreConfig::new(settings, nodes()) }
-}
-
-fn backup() -> StoreConfig {
-    let settings = Settings::new(Backup { backups: 2 })
-        .with_election_timeout(ELECTION_TIMEOUT)
-        .with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: 10_000, seed: 1, ..StoreConfig::new(settings, nodes()) }
 }
 
@@ -240,12 +233,6 @@ async fn raft_digest_with_reuse() {
 async fn raft_subset_inline() {
     let three = RaftSubset { voters: 3 };
     let cost = cost(raft(three, Payload::Inline), Sender::Store, 3).await;
-    assert!(cost.all <= 1.07 * 2.0, "{} S", cost.all);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backup_to_two() {
-    let cost = cost(backup(), Sender::Store, 3).await;
     assert!(cost.all <= 1.07 * 2.0, "{} S", cost.all);
 }
 

@@ -12,7 +12,7 @@
 //! Each workload is written against the [`replication::CheckpointStore`] trait. The store elects a leader,
 //! called the *aggregator*, and replicates its checkpoints. After a failover, the new aggregator resumes from
 //! the newest acknowledged checkpoint. The caller supplies the store and the network transport, so the same
-//! code runs on Raft, gossip or primary-backup, over QUIC or an in-process network.
+//! code runs on Raft, gossip or the ledger, over QUIC or an in-process network.
 //!
 //! # Example
 //!

@@ -11,7 +11,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use protocols::gossip::{Detector, Thousandths};
-use protocols::{Backup, Gossip, Raft};
+use protocols::{Gossip, Raft};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -67,13 +67,6 @@ fn gossip(seed: u64) -> StoreConfig {
         detector: Detector::Swim,
     })
     .with_heartbeat_ms(100);
-    StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, nodes()) }
-}
-
-fn backup(seed: u64) -> StoreConfig {
-    let settings = replication::Settings::new(Backup { backups: 2 })
-        .with_election_timeout(ELECTION_TIMEOUT)
-        .with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
@@ -252,49 +245,45 @@ fn falsify(history: &[Operation]) -> Vec<Operation> {
 }
 
 #[test]
-fn gossip_and_backup_converge_with_bounded_staleness() {
+fn gossip_converges_with_bounded_staleness() {
     for seed in 0..5 {
-        for backend in [gossip(seed), backup(seed)] {
-            let history = simulate(seed, async {
-                let cluster = Cluster::start(seed, backend.clone()).await;
-                let begun = Instant::now();
-                let clock: Clock = Arc::new(move || begun.elapsed().as_nanos() as u64);
-                let load = load(seed, Freshness::Local);
-                let clients = (0..CLIENTS).map(|number| cluster.client(number, load.settings())).collect();
-                let log = Log::default();
-                let clients = stage(runners(load, clients, &clock, &log), Stage::Fill).await;
-                let clients = stage(clients, Stage::Load).await;
-                cluster.converge().await;
-                stage(clients, Stage::Verify).await;
-                cluster.close().await;
-                log.take()
-            });
-            let stale = staleness(&history);
-            assert!(acknowledged(&history) > 100 && stale.made_up == 0, "seed {seed}: {stale:?}");
-            assert!(stale.most_ns < 2_000_000_000, "seed {seed}, {backend:?}: {stale:?}");
-            let verified: Vec<Operation> = history
-                .into_iter()
-                .filter(|operation| operation.stage != Stage::Load || operation.kind != Kind::Get)
-                .collect();
-            assert_eq!(linearizable(&verified), Verdict::Linearizable, "seed {seed}: final reads");
-        }
+        let history = simulate(seed, async {
+            let cluster = Cluster::start(seed, gossip(seed)).await;
+            let begun = Instant::now();
+            let clock: Clock = Arc::new(move || begun.elapsed().as_nanos() as u64);
+            let load = load(seed, Freshness::Local);
+            let clients = (0..CLIENTS).map(|number| cluster.client(number, load.settings())).collect();
+            let log = Log::default();
+            let clients = stage(runners(load, clients, &clock, &log), Stage::Fill).await;
+            let clients = stage(clients, Stage::Load).await;
+            cluster.converge().await;
+            stage(clients, Stage::Verify).await;
+            cluster.close().await;
+            log.take()
+        });
+        let stale = staleness(&history);
+        assert!(acknowledged(&history) > 100 && stale.made_up == 0, "seed {seed}: {stale:?}");
+        assert!(stale.most_ns < 2_000_000_000, "seed {seed}: {stale:?}");
+        let verified: Vec<Operation> = history
+            .into_iter()
+            .filter(|operation| operation.stage != Stage::Load || operation.kind != Kind::Get)
+            .collect();
+        assert_eq!(linearizable(&verified), Verdict::Linearizable, "seed {seed}: final reads");
     }
 }
 
 #[test]
-fn replicas_of_gossip_and_backup_converge_after_faults() {
+fn replicas_of_gossip_converge_after_faults() {
     for seed in 0..5 {
-        for backend in [gossip(seed), backup(seed)] {
-            let history = simulate(seed, async {
-                let cluster = Cluster::start(seed, backend.clone()).await;
-                let load = Load { duration_ns: 8_000_000_000, ..load(seed, Freshness::Local) };
-                let history = history(&cluster, load).await;
-                cluster.close().await;
-                history
-            });
-            assert!(acknowledged(&history) > 100, "seed {seed}: {} writes", acknowledged(&history));
-            assert_eq!(staleness(&history).made_up, 0, "seed {seed}, {backend:?}");
-        }
+        let history = simulate(seed, async {
+            let cluster = Cluster::start(seed, gossip(seed)).await;
+            let load = Load { duration_ns: 8_000_000_000, ..load(seed, Freshness::Local) };
+            let history = history(&cluster, load).await;
+            cluster.close().await;
+            history
+        });
+        assert!(acknowledged(&history) > 100, "seed {seed}: {} writes", acknowledged(&history));
+        assert_eq!(staleness(&history).made_up, 0, "seed {seed}");
     }
 }
 

@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn only_working_voters_count() {
         assert_eq!(verdict("LFFj", 2, 1), "healthy: tolerates 1 more failure");
-        assert_eq!(verdict("LFFFF", 2, 1), "healthy: tolerates 1 more failure", "a backup has one copy");
+        assert_eq!(verdict("LFFFF", 2, 1), "healthy: tolerates 1 more failure", "only two hosts have a copy");
         assert_eq!(verdict("LFfJ", 2, 1), "degraded: node 3 is not working; tolerates no failure");
         assert_eq!(verdict("LffJ", 2, 1), "unavailable: a write needs 2 working hosts, and there are 1");
         assert_eq!(verdict("FFl", 2, 1), "unavailable: there is no working leader");

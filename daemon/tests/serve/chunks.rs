@@ -186,10 +186,6 @@ fn differences_are_found_across_step_numbers_in_paths() {
 #[test]
 fn a_replica_that_returns_gets_the_newest_checkpoint_first_and_resumes_after_a_crash() {
     on_every_store(async |cluster| {
-        if cluster.settings.name() == "backup" {
-            // Skip `backup`: with this backend, one of the three nodes holds no replica.
-            return;
-        }
         let away = cluster.others(cluster.leader().await)[0];
         cluster.kill(away);
         let older = cluster.try_put(2, parameters(2, 4 * SIZE)).await.unwrap();

@@ -29,7 +29,7 @@ use crate::lagging::Lagging;
 
 /// The backends that replicate checkpoints. `raft-inline` is `raft` with the checkpoint data inside the log
 /// entries (`--payload inline`).
-pub(crate) const STORES: [&str; 6] = ["raft", "raft-inline", "raft-subset", "gossip", "backup", "ledger"];
+pub(crate) const STORES: [&str; 5] = ["raft", "raft-inline", "raft-subset", "gossip", "ledger"];
 
 /// How long a test waits for an expected result, in simulated time, once all faults are repaired.
 pub(crate) const BOUND: Duration = Duration::from_secs(90);

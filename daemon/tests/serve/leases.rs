@@ -114,9 +114,7 @@ fn a_standby_takes_over_within_three_seconds_from_a_dead_trainer_and_from_a_dead
         cluster.network(|plane| plane.isolate(two));
         third.token().await;
         println!("{:?}", died.elapsed());
-        // The time limit does not apply to the `backup` backend. It must first replace the failed backup
-        // node, which has its own timeout.
-        assert!(died.elapsed() < FAILOVER || cluster.settings.name() == "backup", "{:?}", died.elapsed());
+        assert!(died.elapsed() < FAILOVER, "{:?}", died.elapsed());
     });
 }
 

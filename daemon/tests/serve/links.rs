@@ -15,9 +15,8 @@ const QUARTER_MBIT_PER_S: u64 = 31_250;
 /// between.
 const TRAINING: Duration = Duration::from_secs(40);
 
-/// Checks that longer round-trip times cause neither a failed write nor an election. They could with openraft
-/// 0.10.0-alpha.37, where heartbeat replies that take longer than `heartbeat_interval` do not renew the
-/// leader's lease (`core/heartbeat/worker.rs`).
+/// Checks that longer round-trip times cause neither a failed write nor an election, even if a reply takes
+/// longer than the heartbeat interval.
 #[test]
 fn changing_round_trips_cost_neither_a_write_nor_the_leader() {
     for store in STORES {
@@ -68,9 +67,7 @@ fn a_put_over_a_slow_link_succeeds_at_once_and_sends_nothing_twice() {
 
 #[test]
 fn one_slow_host_does_not_hold_up_a_fast_quorum() {
-    // Skip `backup`, which has no quorum: a write waits for the chosen backup node, even if that node is
-    // slow.
-    for store in STORES.into_iter().filter(|store| *store != "backup") {
+    for store in STORES {
         simulate(1, async {
             let cluster = Cluster::running(store).await;
             let slow = cluster.others(cluster.leader().await)[0];

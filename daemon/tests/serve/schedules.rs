@@ -719,11 +719,6 @@ fn gossip_2() {
 }
 
 #[test]
-fn backup() {
-    check("backup");
-}
-
-#[test]
 fn ledger() {
     check("ledger");
 }

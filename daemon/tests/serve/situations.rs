@@ -106,47 +106,23 @@ fn a_refilled_ledger_member_keeps_its_votes() {
 
 #[test]
 fn a_repeated_put_is_acknowledged_only_with_its_replicas() {
-    for store in ["gossip", "backup"] {
-        simulate(1, async {
-            let cluster = Cluster::running(store).await;
-            let first = cluster.epoch().unwrap();
-            let others = cluster.others(first.node);
-            others.iter().for_each(|node| cluster.kill(*node));
-            cluster.try_put(2, value(2)).await.unwrap_err();
-            cluster.kill(first.node);
-            [first.node, others[0]].into_iter().for_each(|node| cluster.start(node));
-            let leader = cluster.leader().await;
-            // Only list the checkpoints. Reading the newest one would write it back, and so acknowledge it.
-            let inherited =
-                cluster.ready(leader).await.catalog(&job(), None).await.unwrap().checkpoints.remove(0);
-            assert_eq!((inherited.round, inherited.epoch), (2, first), "the put was not inherited");
-
-            cluster.others(leader).into_iter().for_each(|node| cluster.kill(node));
-            cluster.refuses(2).await;
-            cluster.start_all();
-            assert!(cluster.put(2).await.replicas.len() >= 2);
-        });
-    }
-}
-
-#[test]
-fn a_backup_successor_goes_on_without_a_lost_checkpoint_that_it_once_read() {
     simulate(1, async {
-        let cluster = Cluster::new("backup", 4, 1);
-        cluster.start_all();
-        let put = async || cluster.try_put(1, parameters(1, 300_000)).await.ok();
-        let stored = cluster.until("round 1 to be stored", put).await;
-        let successor = NodeId(3);
-        let jobs = cluster.ready(successor).await;
-        assert_eq!(jobs.local_catalog(&job()).await.unwrap().version, 1);
-        let dropped = async {
-            while jobs.store().holds(stored.content.digest) {
-                sleep(RETRY_PAUSE).await;
-            }
-        };
-        timeout(Duration::from_secs(3600), dropped).await.expect("a host that is no replica drops the bytes");
+        let cluster = Cluster::running("gossip").await;
+        let first = cluster.epoch().unwrap();
+        let others = cluster.others(first.node);
+        others.iter().for_each(|node| cluster.kill(*node));
+        cluster.try_put(2, value(2)).await.unwrap_err();
+        cluster.kill(first.node);
+        [first.node, others[0]].into_iter().for_each(|node| cluster.start(node));
+        let leader = cluster.leader().await;
+        // Only list the checkpoints. Reading the newest one would write it back, and so acknowledge it.
+        let inherited =
+            cluster.ready(leader).await.catalog(&job(), None).await.unwrap().checkpoints.remove(0);
+        assert_eq!((inherited.round, inherited.epoch), (2, first), "the put was not inherited");
 
-        stored.replicas.iter().for_each(|node| cluster.kill(*node));
-        assert_eq!(cluster.put(1).await.epoch.node, successor);
+        cluster.others(leader).into_iter().for_each(|node| cluster.kill(node));
+        cluster.refuses(2).await;
+        cluster.start_all();
+        assert!(cluster.put(2).await.replicas.len() >= 2);
     });
 }

@@ -164,7 +164,7 @@ pub struct BackendArgs {
     /// Number of simultaneous node failures to tolerate without losing acknowledged data or availability
     /// [default: 1].
     ///
-    /// The defaults of --voters (raft-subset) and --backups (backup) are chosen to meet this number. If the
+    /// The default of --voters (raft-subset) is chosen to meet this number. If the
     /// backend cannot tolerate this many failures, the command exits with an error.
     #[arg(long, value_name = "N", help_heading = "Replication", value_parser = clap::value_parser!(u64).range(1..=schema::plan::MAX_SIMULATED_NODES))]
     pub survive: Option<u64>,
@@ -173,7 +173,7 @@ pub struct BackendArgs {
     /// --link].
     ///
     /// With --backend gossip, the middle of the range is the default time for detecting a failure (see
-    /// --suspicion). With --backend backup, the range applies to the node that is first in line to take over. With an
+    /// --suspicion). With an
     /// external system, the upper bound is the duration of the aggregator's lease.
     #[arg(long, value_name = "LO-HI", help_heading = "Replication")]
     pub election_timeout: Option<DurationRange>,
@@ -432,7 +432,7 @@ impl BackendArgs {
 mod tests {
 
     use protocols::gossip::{Detector, Thousandths};
-    use protocols::{Backup, Gossip, Local, Raft, RaftSubset};
+    use protocols::{Gossip, Local, Raft, RaftSubset};
 
     use super::super::convert::tests::{parse, repeated};
     use super::*;
@@ -466,10 +466,8 @@ mod tests {
         );
         assert_eq!((gossip.common.payload, gossip.common.heartbeat_ns), (Payload::Digest, 250_000_000));
         assert_eq!(gossip.detection_ns().0, 1_500_000_000, "the middle of the election timeout");
-        let backup = plan(&["--backend", "backup"]);
-        assert_eq!((backup.options, backup.common.payload), (Backup { backups: 1 }.into(), Payload::Digest));
         assert_eq!(plan(&["--backend", "local"]).options, Local::default().into());
-        for backend in ["none", "local", "raft", "raft-subset", "gossip", "backup"] {
+        for backend in ["none", "local", "raft", "raft-subset", "gossip"] {
             plan(&["--backend", backend, "--nodes", "2"]);
         }
     }
@@ -496,8 +494,6 @@ mod tests {
     fn survive_sets_the_replica_count_or_is_rejected() {
         let subset = plan(&["--backend", "raft-subset", "--survive", "2"]);
         assert!(matches!(subset.options.downcast(), Some(RaftSubset { voters: 5, .. })), "{subset:?}");
-        let backup = plan(&["--backend", "backup", "--survive", "3"]);
-        assert_eq!(backup.options, Backup { backups: 3 }.into());
         for (words, survived) in [
             ("--backend raft-subset --nodes 6 --survive 3", 2),
             ("--backend raft-subset --voters 3 --survive 2", 1),
@@ -551,19 +547,16 @@ mod tests {
                 "--voters 3: not supported by --backend raft; leave it out, or use --backend \
                  raft-subset",
             ),
-            ("--backend backup --voter-grace 5", "--voter-grace 5000ms: with these options, backup does not"),
             ("--backend gossip --nodes 5 --replicas 2 --voter-grace 5", "--voter-grace 5000ms: with these"),
             (
                 "--backend ledger --nodes 4 --min-voters 4",
                 "--min-voters 4: no voter would lose its vote; give a",
             ),
-            ("--backend backup --replicas 2", "--replicas 2: not supported by --backend backup;"),
             (
                 "--backend raft-subset --suspicion 6",
                 "--suspicion 6: not supported by --backend raft-subset; leave it out, or use --backend gossip",
             ),
             ("--backend raft --fan-out 2", "--fan-out 2: not supported by --backend raft;"),
-            ("--backend gossip --backups 1", "--backups 1: not supported by --backend gossip;"),
             (
                 "--backend none --payload digest",
                 "--payload digest: not supported by --backend none: it does not replicate",
@@ -590,7 +583,6 @@ mod tests {
             ),
             ("--suitability 1:cpu=5", "--suitability 1:cpu=5: not supported by --backend raft:"),
             ("--backend gossip --payload inline", "--payload inline: gossip does not carry"),
-            ("--backend backup --payload inline", "--payload inline: backup does not carry"),
             ("--backend raft-subset --voters 11", "--voters 11: there are only 10 nodes; use 1 to 10"),
             ("--backend gossip --heartbeat 0", "--heartbeat 0ms: below 1ms"),
             ("--backend gossip --heartbeat 1s", "--suspicion 1.5: one late probe"),
@@ -613,7 +605,7 @@ mod tests {
             "--backend raft-subset --voters 5 --voter-grace 1.5s --suitability 2:cpu=5,mains=no",
             "--backend gossip --nodes 7 --replicas 2 --detector eventually-perfect --suspicion 7.25 --suitability 1:memory=9",
             "--backend gossip --election-timeout 700-1500 --heartbeat 300",
-            "--backend backup --backups 3 --payload digest --no-reuse",
+            "--backend raft --payload digest --no-reuse",
         ] {
             let args = parse(&words.split(' ').collect::<Vec<_>>());
             let trial = args.to_trial(3).unwrap();

@@ -161,7 +161,7 @@ mod tests {
             ("--nodes 2", "--nodes 2: too few to elect"),
             ("--trials 0", "--trials 0: out of range"),
             ("--backend none", "--backend none: it has no elections; use"),
-            ("--backend backup --backups 2 --nodes 3", "--nodes 3: after one node fails, too few nodes"),
+            ("--backend gossip --replicas 3 --nodes 3", "--nodes 3: after one node fails, too few nodes"),
             (
                 "--backend raft-subset --voters 2",
                 "--nodes 5: after one node fails, no majority is left: 1 of 2 voters",

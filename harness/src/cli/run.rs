@@ -207,7 +207,7 @@ pub struct RunArgs {
     ///
     /// WHEN is as for --fault, but does not repeat. WHO is aggregator, worker, random or node:ID. A joining node gets the next
     /// unused ID and its own training data. An aggregator transfers leadership before it leaves. Requires a
-    /// backend with elections. With the backends gossip and backup, enough nodes must remain to replicate a
+    /// backend with elections. With gossip, enough nodes must remain to replicate a
     /// checkpoint.
     #[arg(long, value_name = "join@WHEN|leave@WHO,WHEN", help_heading = "Membership")]
     pub member: Vec<Change>,

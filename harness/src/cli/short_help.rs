@@ -18,7 +18,7 @@ pub(super) struct ShortHelp {
     examples: &'static [&'static str],
 }
 
-const BACKEND: (&str, &str) = ("backend", "raft, gossip, backup, ...");
+const BACKEND: (&str, &str) = ("backend", "raft, gossip, ledger, ...");
 const ELECTION_TIMEOUT: (&str, &str) = ("election-timeout", "Election timeout [default: 1000-2000ms]");
 const FAULT: (&str, &str) = ("fault", "Inject a fault, such as kill@aggregator,round:2");
 const JSON: (&str, &str) = ("json", "Print the summary as JSON");

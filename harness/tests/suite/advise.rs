@@ -33,7 +33,7 @@ fn the_recommended_command_finishes_the_job() {
 #[test]
 fn weaker_guarantees_are_offered_with_their_risk_where_only_they_finish() {
     let (text, _) = advise("--nodes 7 --survive 4 --round-every 5s");
-    assert!(text.contains("Use gossip") || text.contains("Use backup"), "{text}");
+    assert!(text.contains("Use gossip"), "{text}");
     assert!(text.contains("The risk: in a network partition"), "{text}");
 }
 

@@ -66,9 +66,3 @@ fn gossip_survives_two_aggregator_kills() {
         "{summary}"
     );
 }
-
-#[test]
-fn backups_survive_two_aggregator_kills() {
-    let run = two_kills(&["--backend", "backup", "--backups", "2"], "kill@aggregator,round:4");
-    assert_survived(&run, 3);
-}

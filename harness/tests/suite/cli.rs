@@ -165,7 +165,6 @@ fn usage_errors_name_option_value_and_remedy() {
             "--nodes 244 --examples-per-node 9 --test-examples-per-node 9 --member join@round:1",
             "use at most 243",
         ),
-        ("--backend backup --backups 10", "error: --backups 10: there are only 10 nodes; use 1 to 9"),
     ] {
         if cfg!(feature = "torch") && options == "--engine torch" {
             continue;
@@ -287,7 +286,6 @@ fn help_names_every_option_with_its_default() {
         "majority]",
         "Backend raft-subset:",
         "Backend gossip:",
-        "Backend backup:",
         "Replication:",
         "Training:",
         "Output:",

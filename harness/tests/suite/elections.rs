@@ -112,7 +112,7 @@ fn raft_elects_repeatedly_and_every_sample_is_kept() {
 
 #[test]
 fn an_aggregator_that_is_cut_off_is_replaced_and_comes_back() {
-    crate::side_by_side(["raft", "backup"], |backend| {
+    crate::side_by_side(["raft", "gossip"], |backend| {
         let options = ["--backend", backend, "--nodes", "3", "--trials", "2", "--fault", "partition"];
         let elections = elections(&[&CALM[..], &options].concat());
         for row in elections.assert_done(2) {
@@ -145,14 +145,8 @@ fn gossip_elects_a_new_aggregator() {
 }
 
 #[test]
-fn a_backup_becomes_the_new_aggregator() {
-    elections(&[&CALM[..], &["--backend", "backup", "--nodes", "3", "--trials", "2"]].concat())
-        .assert_done(2);
-}
-
-#[test]
 fn a_closed_liveness_connection_skips_the_election_timeout() {
-    for backend in ["raft", "backup"] {
+    for backend in ["raft", "gossip"] {
         let options = ["--backend", backend, "--nodes", "3", "--trials", "2", "--fast-failover"];
         let elections = elections(&[&LONG[..], &options].concat());
         for row in elections.assert_done(2) {

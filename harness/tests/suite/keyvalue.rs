@@ -26,7 +26,7 @@ fn completed(run: &Run) -> Value {
 
 #[test]
 fn every_backend_serves_a_load_and_passes_its_check() {
-    for backend in ["raft", "raft-subset", "gossip", "backup"] {
+    for backend in ["raft", "raft-subset", "gossip"] {
         let run = load(&["--backend", backend, "--delete-ratio", "0.1"]);
         let summary = completed(&run);
         let operations = run.rows("operations.csv");

@@ -44,7 +44,6 @@ fn five_nodes_become_seven_and_then_four_within_ten_rounds() {
         &["--backend", "raft", "--payload", "digest"],
         &["--backend", "raft-subset"],
         &["--backend", "gossip"],
-        &["--backend", "backup"],
     ];
     side_by_side(backends, |backend| {
         let job = ["--nodes", "5", "--rounds", "10"];
@@ -72,7 +71,7 @@ fn five_nodes_become_seven_and_then_four_within_ten_rounds() {
 #[test]
 fn a_node_without_a_disk_rejoins_under_a_new_id() {
     let faults = ["--fault", "restart@worker,round:2", "--fault", "restart@aggregator,round:4"];
-    let stores = [("raft", "inline"), ("raft", "digest"), ("gossip", "digest"), ("backup", "digest")];
+    let stores = [("raft", "inline"), ("raft", "digest"), ("gossip", "digest")];
     side_by_side(stores, |(backend, payload)| {
         let job = ["--nodes", "5", "--rounds", "10", "--backend", backend, "--payload", payload];
         let run = run(&[&job[..], &ROUNDS, &faults].concat());

@@ -79,42 +79,36 @@ fn leadership_reaches_a_well_connected_node_that_is_two_hops_away() {
     });
 }
 
-/// The stores that acknowledge a write on two nodes, and so accept losses.
-const TWO_REPLICAS: [&str; 2] = ["--backend gossip --replicas 2", "--backend backup --backups 1"];
+/// A store that acknowledges a write on two nodes, and so accepts losses.
+const TWO_REPLICAS: &str = "--backend gossip --replicas 2";
 
 #[test]
 fn an_isolated_worker_deposes_nobody() {
-    side_by_side(TWO_REPLICAS, |store| {
-        for job in [
-            "--rounds 4 --fit-time 5s --fault partition@node:5,round:2,for:12s",
-            "--rounds 1 --fit-time 40s --fault partition@worker,every:15s,for:3s",
-        ] {
-            let summary = finished(&format!("{store} --nodes 5 --min-fit-clients 2 {job}"));
-            assert!(summary["epochs"] == 1 && summary["checkpoints_lost"] == 0, "{store} {job}: {summary}");
-        }
-    });
+    for job in [
+        "--rounds 4 --fit-time 5s --fault partition@node:5,round:2,for:12s",
+        "--rounds 1 --fit-time 40s --fault partition@worker,every:15s,for:3s",
+    ] {
+        let summary = finished(&format!("{TWO_REPLICAS} --nodes 5 --min-fit-clients 2 {job}"));
+        assert!(summary["epochs"] == 1 && summary["checkpoints_lost"] == 0, "{job}: {summary}");
+    }
 }
 
 #[test]
 fn the_side_with_the_newest_checkpoint_prevails() {
-    side_by_side(TWO_REPLICAS, |store| {
-        // Nodes 4 and 5 elect an aggregator with a higher epoch, but are too few for a round.
-        let cut = cut_all_but(|a, b| (a < 4) == (b < 4));
-        let job = "--nodes 5 --rounds 7 --fit-time 10s --min-fit-clients 2 --round-deadline 12s";
-        let summary = finished(&format!("{store} {job} --fault {cut},for:45s"));
-        assert!(summary["rival_aggregators"] == 1 && summary["checkpoints_lost"] == 0, "{store}: {summary}");
-    });
+    // Nodes 4 and 5 elect an aggregator with a higher epoch, but are too few for a round.
+    let cut = cut_all_but(|a, b| (a < 4) == (b < 4));
+    let job = "--nodes 5 --rounds 7 --fit-time 10s --min-fit-clients 2 --round-deadline 12s";
+    let summary = finished(&format!("{TWO_REPLICAS} {job} --fault {cut},for:45s"));
+    assert!(summary["rival_aggregators"] == 1 && summary["checkpoints_lost"] == 0, "{summary}");
 }
 
 #[test]
 fn a_job_goes_on_and_counts_the_loss_if_all_replicas_of_its_checkpoint_die() {
-    side_by_side(TWO_REPLICAS, |store| {
-        let job = "--rounds 2 --fit-time 10s --link wifi-pi3 --fraction-train 0.3 --min-fit-clients 2";
-        let options = format!("{store} {job} --parameter-bytes 4MB --fault kill@majority,round:2");
-        // The seed selects the victims, which include both replicas in about half of the runs.
-        let lost = |seed| figure(&finished(&format!("{options} --seed {seed}")), "/checkpoints_lost");
-        assert_eq!((1..=10).map(lost).find(|lost| *lost > 0), Some(1), "{store}");
-    });
+    let job = "--rounds 2 --fit-time 10s --link wifi-pi3 --fraction-train 0.3 --min-fit-clients 2";
+    let options = format!("{TWO_REPLICAS} {job} --parameter-bytes 4MB --fault kill@majority,round:2");
+    // The seed selects the victims, which include both replicas in about half of the runs.
+    let lost = |seed| figure(&finished(&format!("{options} --seed {seed}")), "/checkpoints_lost");
+    assert_eq!((1..=10).map(lost).find(|lost| *lost > 0), Some(1));
 }
 
 #[test]

@@ -88,9 +88,8 @@ fn raft_digest_costs_the_same_without_reuse_and_next_to_nothing_with_it() {
 
 #[test]
 #[ignore = "needs root and iproute2"]
-fn raft_subset_and_backups_cost_only_their_few_replicas() {
+fn raft_subset_costs_only_its_few_replicas() {
     with_heartbeats(&["--backend", "raft-subset", "--voters", "3", "--payload", "inline"], 1.07 * 2.0);
-    with_heartbeats(&["--backend", "backup", "--backups", "2", "--no-reuse"], 1.07 * 2.0);
 }
 
 #[test]

@@ -53,7 +53,7 @@ fn a_link_fault_that_ends_while_a_node_is_down_does_not_survive_its_restart() {
 
 #[test]
 fn the_same_seed_gives_the_same_folder_byte_for_byte() {
-    side_by_side(["raft", "raft-subset", "gossip", "backup", "ledger"], |backend| {
+    side_by_side(["raft", "raft-subset", "gossip", "ledger"], |backend| {
         let words = format!(
             "--backend {backend} --nodes 7 --fit-time 1s --fault kill@aggregator,round:3 --fault loss:5@all,round:4"
         );
@@ -76,7 +76,7 @@ fn every_store_survives_the_same_faults_as_with_real_processes() {
         "--member join@round:2 --member leave@aggregator,round:3",
         "--fast-failover --fault kill@aggregator,round:2",
     ];
-    let backends = ["raft", "raft-subset", "gossip", "backup", "ledger"];
+    let backends = ["raft", "raft-subset", "gossip", "ledger"];
     let cases = faults.iter().flat_map(|fault| backends.map(|backend| (*fault, backend)));
     for (fault, backend) in cases {
         let files = simulated(&format!("--backend {backend} --nodes 7 --fit-time 1s {fault}"));
@@ -103,7 +103,7 @@ fn assert_recovered(files: &BTreeMap<String, Vec<u8>>, rounds: u64, case: &str) 
 
 #[test]
 fn restarted_nodes_recover_from_their_simulated_disks_deterministically() {
-    side_by_side(["local", "raft", "raft-subset", "gossip", "backup", "ledger"], |backend| {
+    side_by_side(["local", "raft", "raft-subset", "gossip", "ledger"], |backend| {
         let words = format!(
             "--backend {backend} --nodes 5 --fit-time 1s --durability disk --fault restart@all,round:3"
         );
@@ -116,7 +116,7 @@ fn restarted_nodes_recover_from_their_simulated_disks_deterministically() {
 
 #[test]
 fn a_wiped_node_is_refilled_and_the_cluster_survives_the_next_failure() {
-    side_by_side(["raft", "raft-subset", "gossip", "backup", "ledger"], |backend| {
+    side_by_side(["raft", "raft-subset", "gossip", "ledger"], |backend| {
         // Wipe the disk of a follower, and of the aggregator. Node 2 is chosen because it stores checkpoints
         // under every backend.
         for wipe in ["node:2,round:3", "aggregator,round:3", "aggregator,round:3,after:0s"] {
@@ -157,7 +157,6 @@ fn simulated_traffic_matches_real_sockets() {
         "--backend raft-subset --payload inline",
         "--backend raft-subset --payload digest",
         "--backend gossip",
-        "--backend backup",
         "--backend ledger",
     ] {
         let words = format!("{options} --nodes 10 --rounds 4 --fit-time 500ms");
@@ -281,8 +280,7 @@ fn measured_elections() -> BTreeMap<String, Vec<u64>> {
 #[test]
 fn simulated_elections_take_as_long_as_real_ones() {
     let measured = measured_elections();
-    assert_eq!(measured.keys().collect::<Vec<_>>(), ["backup", "gossip", "ledger", "raft"]);
-    side_by_side(["raft", "gossip", "backup", "ledger"], |backend| {
+    side_by_side(["raft", "gossip", "ledger"], |backend| {
         let dir = tempfile::tempdir().unwrap();
         let words = format!(
             "election --placement simulated --backend {backend} --fault stop --election-timeout 150-300ms --heartbeat 30ms \
@@ -293,10 +291,7 @@ fn simulated_elections_take_as_long_as_real_ones() {
         let simulated = rows(&results(&dir.path().join("out")).join("elections.csv"));
         let simulated: Vec<u64> = simulated.iter().map(|row| row["agreed_ns"].parse().unwrap()).collect();
         assert_eq!(simulated.len(), 200);
-        // The real nodes had disks and the simulated ones do not. With disks, the `backup` backend waits one
-        // more heartbeat interval before it replaces the aggregator, so add that interval.
-        let for_disks = if backend == "backup" { 30_000_000 } else { 0 };
-        let simulated = median(&simulated).unwrap() + for_disks;
+        let simulated = median(&simulated).unwrap();
         let measured = median(&measured[backend]).unwrap();
         let ratio = simulated as f64 / measured as f64;
         assert!((0.9..=1.1).contains(&ratio), "{backend}: {simulated} ns beside {measured} ns");
@@ -340,7 +335,7 @@ fn what_cannot_be_simulated_is_refused_and_nothing_is_written() {
 
 #[test]
 fn every_store_finishes_when_the_round_trip_grows_during_a_run() {
-    side_by_side(["raft", "raft-subset", "gossip", "backup", "ledger"], |backend| {
+    side_by_side(["raft", "raft-subset", "gossip", "ledger"], |backend| {
         for one_way_ms in [55, 400] {
             let words = format!(
                 "--backend {backend} --nodes 4 --rounds 3 --fit-time 5s --fault delay:{one_way_ms}@all,round:2"
@@ -352,7 +347,7 @@ fn every_store_finishes_when_the_round_trip_grows_during_a_run() {
 
 #[test]
 fn every_store_finishes_over_slow_links_without_sending_parameters_again() {
-    side_by_side(["raft", "raft-subset", "gossip", "backup", "ledger"], |backend| {
+    side_by_side(["raft", "raft-subset", "gossip", "ledger"], |backend| {
         let words = format!(
             "--backend {backend} --nodes 4 --link rate_mbit_per_s=0.25 --parameter-bytes 4MB --rounds 1"
         );

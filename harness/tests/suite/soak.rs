@@ -31,15 +31,14 @@ fn draw(seed: u64) -> Drawn {
     let rng = &mut ChaCha8Rng::seed_from_u64(seed);
     let nodes = rng.random_range(3..=9_u64);
     let majority = nodes / 2 + 1;
-    let (store, promises) = match rng.random_range(0..5) {
+    let (store, promises) = match rng.random_range(0..4) {
         0 => ("--backend raft --payload inline".into(), true),
         1 => ("--backend raft --payload digest".into(), true),
         2 => ("--backend raft-subset --voters 3 --voter-grace 3s".into(), true),
-        3 => {
+        _ => {
             let replicas = if rng.random() { majority } else { rng.random_range(1..=nodes) };
             (format!("--backend gossip --replicas {replicas}"), replicas >= majority)
         }
-        _ => (format!("--backend backup --backups {}", rng.random_range(1..=2)), false),
     };
     let rounds = rng.random_range(10..=100);
     let (bytes, profile) = (

@@ -378,8 +378,7 @@ impl Settings {
     /// aggregator until the node suspects that the aggregator has failed.
     ///
     /// These values can differ from the configured election timeout. For gossip, both are roughly the gossip
-    /// interval multiplied by the `suspicion` option. For backup, they are the timeouts of the node that is
-    /// first in line to take over. For backends without failover, both are 0.
+    /// interval multiplied by the `suspicion` option. For backends without failover, both are 0.
     #[must_use]
     pub fn detection_ns(&self) -> (u64, u64) {
         self.rules().detection_ns(&self.common)

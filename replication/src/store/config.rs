@@ -154,7 +154,7 @@ impl Config {
 /// which here would include entire backends.
 pub type Opening<S> = BoxFuture<'static, Result<S, ConfigError>>;
 
-/// How Raft replicates the bytes of a checkpoint. Gossip, primary-backup and the ledger require
+/// How Raft replicates the bytes of a checkpoint. Gossip and the ledger require
 /// [`Digest`](Self::Digest).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

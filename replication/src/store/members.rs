@@ -4,8 +4,8 @@
 //! creates configurations, and each differs from the previous one by one node. A new aggregator takes the
 //! newest configuration that it can find and relabels it with its own epoch.
 //!
-//! The backends decide when one configuration may follow another (`gossip::membership`,
-//! `backup::membership`). This module does not deal with quorums or checkpoints.
+//! The protocol decides when one configuration may follow another, as in `gossip::membership`.
+//! This module does not deal with quorums or checkpoints.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

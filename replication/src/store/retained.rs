@@ -7,7 +7,7 @@ use super::protocol::Context;
 use crate::acknowledged::{Acknowledged, Admission, Query};
 use crate::blobs::PinnedBlob;
 use crate::blobs::storage::StorageError;
-use crate::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, HeldCheckpoint, Record, Slot};
+use crate::checkpoint::{Checkpoint, CheckpointId, Digest, HeldCheckpoint, Record, Slot};
 use crate::error::StoreError;
 use crate::event::StoreEvent;
 
@@ -75,25 +75,6 @@ impl Retained {
         if !released.is_empty() {
             self.save([id.slot], released);
         }
-    }
-
-    /// On a follower, adds a record from the leader of `epoch`, and drops conflicting records of earlier epochs.
-    /// If `is_late`, the checkpoint is already acknowledged, and is accepted even if its slot has newer ones.
-    ///
-    /// # Errors
-    /// [`StoreError::Superseded`].
-    pub fn accept(&mut self, record: &Record, epoch: Epoch, is_late: bool) -> Result<(), StoreError> {
-        let (admission, mut released) = if is_late {
-            self.records.fill(record.clone())
-        } else {
-            self.records.overrule(record.clone(), epoch)
-        };
-        if admission == Admission::New {
-            self.added(record);
-            released.extend(self.records.replace_older(record.id, self.context.config.retained));
-        }
-        self.save([record.id.slot], released);
-        admission.into_result(record.id)
     }
 
     /// Replaces all records. None of the new ones is pending.

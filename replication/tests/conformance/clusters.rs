@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use protocols::gossip::{Detector, Thousandths};
-use protocols::{Backup, Gossip, Ledger, Local, Raft, RaftSubset};
+use protocols::{Gossip, Ledger, Local, Raft, RaftSubset};
 use redb::backends::InMemoryBackend;
 use replication::net::transport::Transport;
 use replication::net::transport::identity::{Authority, Plane};
@@ -52,13 +52,6 @@ pub(crate) fn gossip(replicas: u32, interval_ms: u64) -> StoreConfig {
         detector: Detector::Swim,
     })
     .with_heartbeat_ms(interval_ms);
-    StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
-}
-
-pub(crate) fn backup(backups: u32) -> StoreConfig {
-    let settings = Settings::new(Backup { backups })
-        .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
-        .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
 }
 

@@ -12,7 +12,7 @@ use replication::testkit::conformance::Cluster;
 use replication::testkit::memory::MemoryCluster;
 use replication::{AnyStore, NodeId, Payload};
 
-use self::clusters::{ChannelCluster, QuicCluster, backup, gossip, ledger, local, raft, raft_subset};
+use self::clusters::{ChannelCluster, QuicCluster, gossip, ledger, local, raft, raft_subset};
 
 fn five() -> Vec<NodeId> {
     (1..=5).map(NodeId).collect()
@@ -92,11 +92,6 @@ on_channel!(raft_subset_inline_channel, ChannelCluster::start(raft_subset(Payloa
 on_channel!(raft_subset_digest_channel, ChannelCluster::start(raft_subset(Payload::Digest)));
 on_quic!(raft_subset_inline_quic, QuicCluster::start(raft_subset(Payload::Inline)));
 on_quic!(raft_subset_digest_quic, QuicCluster::start(raft_subset(Payload::Digest)));
-
-on_channel!(backup_channel, ChannelCluster::start(backup(2)));
-on_quic!(backup_quic, QuicCluster::start(backup(2)));
-on_channel!(backup_disk_channel, ChannelCluster::start_on_disk(backup(2)));
-on_quic!(backup_disk_quic, QuicCluster::start_on_disk(backup(2)));
 
 on_channel!(local_channel, ChannelCluster::start(local()));
 on_quic!(local_quic, QuicCluster::start(local()));

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use protocols::gossip::{Detector, Thousandths};
-use protocols::{Backup, Gossip, Ledger, Raft, RaftSubset};
+use protocols::{Gossip, Ledger, Raft, RaftSubset};
 use replication::testkit::faults::{
     Kinds, gated, in_memory, on_disk, schedules, shows_loss, shows_violation, with_liveness,
 };
@@ -53,13 +53,6 @@ fn shrinking(config: StoreConfig) -> StoreConfig {
     with_grace(StoreConfig { nodes: (1..=7).map(NodeId).collect(), ..config }, Duration::from_secs(1))
 }
 
-fn backup(backups: u32, seed: u64) -> StoreConfig {
-    let settings = Settings::new(Backup { backups })
-        .with_election_timeout(ELECTION_TIMEOUT)
-        .with_heartbeat_ms(HEARTBEAT_MS);
-    StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
-}
-
 fn ledger(seed: u64) -> StoreConfig {
     let settings =
         Settings::new(Ledger).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(HEARTBEAT_MS);
@@ -94,19 +87,11 @@ fault_schedules!(gossip_2, |seed| in_memory(gossip(2, seed)));
 fault_schedules!(gossip_2_on_disk, |seed| on_disk(gossip(2, seed)));
 fault_schedules!(gossip_3_that_keeps_one, |seed| in_memory(gossip(3, seed).retaining(1)));
 fault_schedules!(gossip_2_that_keeps_one, |seed| in_memory(gossip(2, seed).retaining(1)));
-// Of five nodes, an aggregator and two backups are a majority, so only one side of a partition can
-// acknowledge writes. With one backup, both sides can.
-fault_schedules!(backup_1, |seed| in_memory(backup(1, seed)));
-fault_schedules!(backup_2, |seed| in_memory(backup(2, seed)));
-fault_schedules!(backup_2_that_keeps_one, |seed| in_memory(backup(2, seed).retaining(1)));
 fault_schedules!(raft_liveness, |seed| with_liveness(in_memory(raft(Raft, Payload::Inline, seed))));
 fault_schedules!(raft_liveness_on_disk, |seed| with_liveness(on_disk(raft(Raft, Payload::Inline, seed))));
 fault_schedules!(raft_subset_liveness, |seed| with_liveness(in_memory(subset(Payload::Inline, seed))));
 fault_schedules!(gossip_3_liveness, |seed| with_liveness(in_memory(gossip(3, seed))));
-fault_schedules!(backup_2_liveness, |seed| with_liveness(in_memory(backup(2, seed))));
 fault_schedules!(gossip_3_on_disk, |seed| on_disk(gossip(3, seed)));
-fault_schedules!(backup_1_on_disk, |seed| on_disk(backup(1, seed)));
-fault_schedules!(backup_2_on_disk, |seed| on_disk(backup(2, seed)));
 fault_schedules!(ledger_in_memory, |seed| in_memory(ledger(seed)));
 fault_schedules!(ledger_that_keeps_one, |seed| in_memory(ledger(seed).retaining(1)));
 fault_schedules!(ledger_on_disk, |seed| on_disk(ledger(seed)));
@@ -117,7 +102,6 @@ simulated_members!(members_of_gossip_3, |seed| in_memory(gossip(3, seed)));
 simulated_members!(members_of_gossip_3_on_disk, |seed| on_disk(gossip(3, seed)));
 simulated_members!(members_of_gossip_3_that_keep_one, |seed| in_memory(gossip(3, seed).retaining(1)));
 simulated_members!(members_of_gossip_1, |seed| in_memory(gossip(1, seed)));
-simulated_members!(members_of_backup_2, |seed| in_memory(backup(2, seed)));
 
 /// Tests that the autopilot is safe, and that it gives every vote back, when partitions and pauses look like deaths.
 macro_rules! simulated_autopilot {
@@ -199,7 +183,6 @@ simulated_failures!(failures_of_raft_inline, |seed| in_memory(raft(Raft, Payload
 simulated_failures!(failures_of_raft_digest, |seed| in_memory(raft(Raft, Payload::Digest, seed)));
 simulated_failures!(failures_of_raft_subset, |seed| in_memory(subset(Payload::Inline, seed)));
 simulated_failures!(failures_of_gossip_3, |seed| in_memory(gossip(3, seed)));
-simulated_failures!(failures_of_backup_2, |seed| in_memory(backup(2, seed)));
 
 /// With fewer replicas than a majority, a partition loses acknowledged checkpoints.
 #[test]
@@ -212,10 +195,4 @@ fn one_replica_is_too_few_for_a_partition() {
 fn one_replica_is_too_few_for_omission_faults() {
     let test = "one_replica_is_too_few_for_omission_faults";
     shows_loss(test, Kinds::Omissions, |seed| in_memory(gossip(1, seed)));
-}
-
-#[test]
-fn one_backup_is_too_few_for_a_partition() {
-    let test = "one_backup_is_too_few_for_a_partition";
-    shows_loss(test, Kinds::Any, |seed| in_memory(backup(1, seed)));
 }

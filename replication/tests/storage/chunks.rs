@@ -12,7 +12,7 @@ use replication::{
 };
 use tokio::time::sleep;
 
-use super::nodes::{Group, assert_resumes, backup, fresh_disks, gossip, ledger, local, raft};
+use super::nodes::{Group, assert_resumes, fresh_disks, gossip, ledger, local, raft};
 use super::power::cut_everywhere_with;
 use super::restart::id;
 
@@ -29,8 +29,8 @@ fn value(round: u64) -> Bytes {
     [parameters(0, FROZEN_BYTES), parameters(round, TRAINED_BYTES)].concat().into()
 }
 
-fn replicated() -> [StoreConfig; 4] {
-    [raft(Payload::Digest), gossip(), backup(), ledger()].map(|backend| backend.retaining(RETAINED))
+fn replicated() -> [StoreConfig; 3] {
+    [raft(Payload::Digest), gossip(), ledger()].map(|backend| backend.retaining(RETAINED))
 }
 
 /// Starts a cluster and writes `rounds` rounds. Returns the cluster and its leader.
@@ -79,11 +79,6 @@ async fn raft_keeps_its_chunks_wherever_power_fails() {
 #[tokio::test(start_paused = true)]
 async fn gossip_keeps_its_chunks_wherever_power_fails() {
     survives_power_loss(gossip(), &[1, 2]).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_primary_and_its_backup_keep_their_chunks_wherever_power_fails() {
-    survives_power_loss(backup(), &[1, 2]).await;
 }
 
 #[tokio::test(start_paused = true)]

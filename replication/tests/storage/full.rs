@@ -15,7 +15,7 @@ use replication::{
 };
 
 use super::disk::Disk;
-use super::nodes::{Group, assert_resumes, backup, fresh_disks, gossip, ledger, local, raft};
+use super::nodes::{Group, assert_resumes, fresh_disks, gossip, ledger, local, raft};
 use super::restart::id;
 
 const ROWS: &str = "rows";
@@ -201,7 +201,7 @@ async fn fills_up(backend: StoreConfig, full: NodeId, aggregates: bool) {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_with_a_full_disk_keeps_running_and_recovers() {
-    for backend in [local(), backup(), gossip(), ledger()] {
+    for backend in [local(), gossip(), ledger()] {
         let group = Group::start(&backend, 1, fresh_disks(&backend)).await;
         let aggregator = group.epoch().await.unwrap().node;
         let other = group.members.keys().copied().find(|node| *node > aggregator).unwrap_or(NodeId(1));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocols::gossip::{Detector, Thousandths};
-use protocols::{Backup, Gossip, Ledger, Local, Raft};
+use protocols::{Gossip, Ledger, Local, Raft};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
     AnyStore, Checkpoint, CheckpointStoreExt as _, ElectionTimeout, Epoch, Metadata, NodeId, Payload,
@@ -58,19 +58,6 @@ pub(crate) fn gossip() -> StoreConfig {
         detector: Detector::Swim,
     })
     .with_heartbeat_ms(100);
-    StoreConfig {
-        min_put_timeout_ms: PUT_TIMEOUT_MS,
-        retained: RETAINED,
-        seed: 1,
-        ..StoreConfig::new(settings, nodes())
-    }
-}
-
-/// Returns a primary-backup configuration in which two of three nodes hold every acknowledged checkpoint.
-pub(crate) fn backup() -> StoreConfig {
-    let settings = Settings::new(Backup { backups: 1 })
-        .with_election_timeout(ElectionTimeout { from_ms: 200, to_ms: 400 })
-        .with_heartbeat_ms(50);
     StoreConfig {
         min_put_timeout_ms: PUT_TIMEOUT_MS,
         retained: RETAINED,

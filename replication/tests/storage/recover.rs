@@ -3,7 +3,7 @@
 
 use replication::{Storage, StoreConfig, Survivor};
 
-use super::nodes::{Group, assert_resumes, backup, fresh_disks, gossip, ledger, local};
+use super::nodes::{Group, assert_resumes, fresh_disks, gossip, ledger, local};
 
 /// Writes rounds, loses all nodes but the aggregator, and starts a new cluster from its storage.
 async fn resumes_from_one(backend: StoreConfig) {
@@ -39,7 +39,7 @@ async fn resumes_from_one(backend: StoreConfig) {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_cluster_resumes_from_one_replica() {
-    for backend in [local(), backup(), gossip(), ledger()] {
+    for backend in [local(), gossip(), ledger()] {
         resumes_from_one(backend).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Tests nodes that join and leave under gossip, primary-backup and the ledger, on the simulated network in
+//! Tests nodes that join and leave under gossip and the ledger, on the simulated network in
 //! virtual time. `tests/simulation` tests the same changes with injected faults.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use protocols::gossip::{Detector, Thousandths};
-use protocols::{Backup, Gossip, Ledger, Local};
+use protocols::{Gossip, Ledger, Local};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::testkit::conformance::{parameters, until};
 use replication::{
@@ -27,13 +27,6 @@ fn gossip(nodes: u64, replicas: u32) -> StoreConfig {
         detector: Detector::Swim,
     })
     .with_heartbeat_ms(100);
-    StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
-}
-
-fn backup(nodes: u64, backups: u32) -> StoreConfig {
-    let settings = Settings::new(Backup { backups })
-        .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
-        .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
@@ -218,11 +211,6 @@ async fn five_become_seven_and_then_four_on_gossip_with_few_replicas() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn five_become_seven_and_then_four_on_backups() {
-    five_become_seven_and_then_four(backup(5, 2), [3, 3, 3].map(with_replicas)).await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_store_without_replication_refuses_new_nodes() {
     let mut cluster =
         Cluster::start(2, StoreConfig::new(Settings::new(Local::default()), [1, 2].map(NodeId))).await;
@@ -234,7 +222,7 @@ async fn a_store_without_replication_refuses_new_nodes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_node_replaces_a_crashed_one() {
-    for (nodes, backend) in [(3, gossip(3, 2)), (3, backup(3, 1)), (4, ledger(4))] {
+    for (nodes, backend) in [(3, gossip(3, 2)), (4, ledger(4))] {
         let mut cluster = Cluster::start(nodes, backend).await;
         cluster.put().await;
         // First a worker is replaced, then the aggregator.
@@ -256,7 +244,7 @@ async fn a_new_node_replaces_a_crashed_one() {
 
 #[tokio::test(start_paused = true)]
 async fn nodes_that_leave_together_do_not_transfer_leadership_to_each_other() {
-    for backend in [gossip(7, 3), gossip(7, 2), backup(7, 2)] {
+    for backend in [gossip(7, 3), gossip(7, 2)] {
         let mut cluster = Cluster::start(7, backend).await;
         cluster.put().await;
         let before = cluster.epoch().unwrap();
@@ -277,7 +265,7 @@ async fn nodes_that_leave_together_do_not_transfer_leadership_to_each_other() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_the_guarantees_need_cannot_leave() {
-    for (nodes, backend) in [(3, gossip(3, 3)), (3, backup(3, 2)), (4, ledger(4))] {
+    for (nodes, backend) in [(3, gossip(3, 3)), (4, ledger(4))] {
         let mut cluster = Cluster::start(nodes, backend).await;
         cluster.put().await;
         for node in 1..=nodes {
@@ -298,7 +286,7 @@ async fn a_node_that_the_guarantees_need_cannot_leave() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_needed_to_acknowledge_writes_cannot_leave() {
-    for (nodes, backend, dead) in [(6, gossip(6, 5), 1), (5, gossip(5, 3), 2), (4, backup(4, 2), 1)] {
+    for (nodes, backend, dead) in [(6, gossip(6, 5), 1), (5, gossip(5, 3), 2)] {
         let mut cluster = Cluster::start(nodes, backend).await;
         cluster.put().await;
         let aggregator = cluster.epoch().unwrap();

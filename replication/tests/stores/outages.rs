@@ -10,7 +10,7 @@ use replication::testkit::conformance::simulate;
 use replication::{AnyStore, Epoch, NodeId, Settings, Silent, Site, StoreConfig, open};
 use tokio::time::{Instant, sleep};
 
-const BACKENDS: [&str; 5] = ["raft", "raft-subset", "gossip", "backup", "ledger"];
+const BACKENDS: [&str; 4] = ["raft", "raft-subset", "gossip", "ledger"];
 const NODES: u64 = 5;
 const OUTAGE: Duration = Duration::from_secs(4);
 /// The longest failover with the default timers, which are 1 to 2 s.
@@ -89,7 +89,7 @@ fn a_timeout_that_was_set_exactly_does_not_learn() {
 
 #[test]
 fn crashes_and_long_partitions_do_not_slow_the_next_failover() {
-    for backend in ["raft", "gossip", "backup"] {
+    for backend in ["raft", "gossip"] {
         simulate(3, async {
             let mut cluster = Cluster::start(backend, true).await;
             assert_eq!(cluster.outages(1, Duration::from_secs(20), Duration::from_secs(15)).await, 1);

@@ -1,7 +1,7 @@
 //! The rules that follow from the settings of each backend.
 
 use protocols::gossip::{Detector, Thousandths};
-use protocols::{Backup, Gossip, Ledger, Local, Memory, Raft, RaftSubset};
+use protocols::{Gossip, Ledger, Local, Memory, Raft, RaftSubset};
 use replication::store::settings::{CommonOptions, Membership, Replicas};
 use replication::{AnyOptions, DEFAULT_RETAINED, Exchange, NodeId, Payload, Settings};
 
@@ -57,8 +57,6 @@ fn a_shortfall_is_reported_once_the_backend_cannot_acknowledge() {
     assert_eq!(short(gossip(), 6, &[]), None);
     let words = short(gossip(), 5, &[]).unwrap().to_string();
     assert!(words.starts_with("too few nodes are left to hold a checkpoint: 5 of 10"), "{words}");
-    assert_eq!(short(Backup { backups: 2 }.into(), 3, &[]), None);
-    assert_eq!(short(Backup { backups: 2 }.into(), 2, &[]).unwrap().needed, 3);
 }
 
 #[test]
@@ -114,7 +112,6 @@ fn expected_replicas_depend_on_the_backend() {
     assert_eq!(expected(subset(), &[2, 3, 4]), Replicas::Nodes(ids([2, 4])));
     assert_eq!(expected(subset(), &[]), Replicas::AnyOf(2));
     assert_eq!(expected(gossip(), &[]), Replicas::AnyOf(3));
-    assert_eq!(expected(Backup { backups: 1 }.into(), &[]), Replicas::AnyOf(2));
 }
 
 #[test]
@@ -131,8 +128,7 @@ fn only_one_large_checkpoint_is_retained_in_memory() {
     let mut raft = plan(Raft);
     assert_eq!(raft.retained(16_000_000, false), 2, "the log also holds the bytes");
     raft.common.payload = Payload::Digest;
-    let backup = plan(Backup { backups: 2 });
-    for mut plan in [raft, plan(gossip()), backup, plan(Ledger)] {
+    for mut plan in [raft, plan(gossip()), plan(Ledger)] {
         plan.common.payload = Payload::Digest;
         let retained = [(16_000_000, false), (16_000_000, true), (248_024, false)]
             .map(|(bytes, on_disk)| plan.retained(bytes, on_disk));
@@ -153,16 +149,9 @@ fn an_even_number_of_voters_causes_a_warning() {
 
 #[test]
 fn every_backend_round_trips_through_json() {
-    let backup = Backup { backups: 2 };
-    for options in [
-        Memory::default().into(),
-        Local::default().into(),
-        Raft.into(),
-        subset(),
-        gossip(),
-        backup.into(),
-        Ledger.into(),
-    ] {
+    for options in
+        [Memory::default().into(), Local::default().into(), Raft.into(), subset(), gossip(), Ledger.into()]
+    {
         let plan = plan(options);
         let text = serde_json::to_string(&plan).unwrap();
         assert_eq!(serde_json::from_str::<Settings>(&text).unwrap(), plan, "{text}");

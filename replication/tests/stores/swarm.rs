@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocols::gossip::{Detector, Thousandths};
-use protocols::{Backup, Gossip, Ledger, Raft, RaftSubset};
+use protocols::{Gossip, Ledger, Raft, RaftSubset};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::{Class, FrameCount, Transport};
 use replication::testkit::conformance::{parameters, simulate, until};
@@ -25,7 +25,7 @@ const BYTES_PER_S: u64 = 6_250_000;
 const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 2000, to_ms: 4000 };
 const HEARTBEAT_MS: u64 = 300;
 
-fn backends() -> [(&'static str, StoreConfig); 3] {
+fn backends() -> [(&'static str, StoreConfig); 2] {
     let nodes: BTreeSet<NodeId> = (1..=NODES).map(NodeId).collect();
     let (min_put_timeout_ms, retained, seed) = (30_000, DEFAULT_RETAINED, 1);
     let settings =
@@ -41,11 +41,7 @@ fn backends() -> [(&'static str, StoreConfig); 3] {
     .with_heartbeat_ms(HEARTBEAT_MS);
     let gossip =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
-    let settings = Settings::new(Backup { backups: NODES as u32 - 1 })
-        .with_election_timeout(ELECTION_TIMEOUT)
-        .with_heartbeat_ms(HEARTBEAT_MS);
-    let backup = StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes) };
-    [("raft", raft), ("gossip", gossip), ("backup", backup)]
+    [("raft", raft), ("gossip", gossip)]
 }
 
 struct Cluster {
@@ -121,7 +117,7 @@ fn a_checkpoint_reaches_all_nodes_in_about_one_and_a_half_transfer_times() {
 
 #[test]
 fn a_crash_or_partition_during_a_transfer_does_not_block_other_nodes() {
-    for (name, backend) in backends().into_iter().take(2) {
+    for (name, backend) in backends() {
         simulate(2, async {
             let cluster = Cluster::start(&backend, Exchange::Swarm).await;
             let others: Vec<NodeId> =
@@ -151,27 +147,6 @@ fn a_crash_or_partition_during_a_transfer_does_not_block_other_nodes() {
     }
 }
 
-#[test]
-fn a_backup_that_crashes_is_replaced_by_one_that_does_not_wait_for_pieces() {
-    let [.., (_, mut backend)] = backends();
-    backend.settings.options = Backup { backups: 3 }.into();
-    simulate(3, async {
-        let cluster = Cluster::start(&backend, Exchange::Swarm).await;
-        let receiver = cluster.stores[&cluster.epoch.node].status().receivers[0];
-        let begun = Instant::now();
-        let breaking = async {
-            tokio::time::sleep(Duration::from_millis(300)).await;
-            cluster.network.crash(receiver);
-        };
-        tokio::join!(cluster.put(1, parameters(9, SIZE)), breaking);
-        let took = begun.elapsed();
-        println!("put with a crashed backup: {took:?}");
-        // The limit of 10 s allows for the connection to the crashed backup to time out, and for one more
-        // copy to be sent.
-        assert!(took < Duration::from_secs(10), "{took:?}");
-    });
-}
-
 /// A checkpoint that is a single chunk, and the time to send one copy of it.
 const SMALL: usize = 250_000;
 const SMALL_COPY: Duration = Duration::from_millis(40);
@@ -183,12 +158,7 @@ fn of_31_nodes(settings: Settings) -> StoreConfig {
 
 #[test]
 fn a_small_checkpoint_goes_down_a_tree_with_every_protocol_that_pushes() {
-    for settings in [
-        Settings::new(Raft),
-        Settings::new(RaftSubset { voters: 29 }),
-        Settings::new(Backup { backups: 30 }),
-        Settings::new(Ledger),
-    ] {
+    for settings in [Settings::new(Raft), Settings::new(RaftSubset { voters: 29 }), Settings::new(Ledger)] {
         simulate(4, async {
             let cluster = Cluster::start(&of_31_nodes(settings.clone()), Exchange::Swarm).await;
             // The first write knows nothing about the links; the later ones have measured them.

@@ -235,7 +235,7 @@ impl Trial {
 #[cfg(test)]
 mod tests {
     use protocols::gossip::{Detector, Thousandths};
-    use protocols::{Backup, Gossip, Memory};
+    use protocols::{Gossip, Memory};
     use replication::Payload;
 
     use super::super::Plan;
@@ -322,15 +322,16 @@ mod tests {
         let mut shrinks = trial(&["leave@worker,round:1"]);
         job(&mut shrinks.plan).min_fit_clients = 1;
         shrinks.plan.backend.common.payload = Payload::Digest;
-        for options in [
-            Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(6000), detector: Detector::Swim }.into(),
-            Backup { backups: 2 }.into(),
-        ] {
-            shrinks.plan.backend.options = options;
-            let message = refused(&shrinks);
-            assert!(message.contains("it leaves 2 nodes, but a checkpoint needs 3 replicas"), "{message}");
-        }
-        shrinks.plan.backend.options = Backup { backups: 1 }.into();
+        let gossip = |replicas| Gossip {
+            replicas,
+            fan_out: 2,
+            suspicion: Thousandths(6000),
+            detector: Detector::Swim,
+        };
+        shrinks.plan.backend.options = gossip(3).into();
+        let message = refused(&shrinks);
+        assert!(message.contains("it leaves 2 nodes, but a checkpoint needs 3 replicas"), "{message}");
+        shrinks.plan.backend.options = gossip(2).into();
         assert_eq!(shrinks.validate(), Ok(()));
         let mut fixed = trial(&["join@round:1"]);
         fixed.plan.backend.options = Memory::default().into();

@@ -187,7 +187,7 @@ mod tests {
     use std::time::Duration;
 
     use protocols::gossip::{Detector, Thousandths};
-    use protocols::{Backup, Gossip, RaftSubset};
+    use protocols::{Gossip, RaftSubset};
     use replication::Payload;
     use workloads::federated::{Partition, Policy};
 
@@ -279,8 +279,6 @@ mod tests {
             (gossip(5, 2, 6000), "--replicas 5:"),
             (gossip(3, 4, 6000), "--fan-out 4:"),
             (gossip(3, 2, 1999), "--suspicion 1.999: one late probe"),
-            (Backup { backups: 0 }.into(), "--backups 0:"),
-            (Backup { backups: 4 }.into(), "--backups 4: there are only 4 nodes; use 1 to 3"),
         ] {
             let message = with(options);
             assert!(message.starts_with(expected), "{message}");

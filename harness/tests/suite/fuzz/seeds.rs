@@ -12,7 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use protocols::gossip::{Detector, Thousandths};
-use protocols::{Backup, Gossip, Ledger, Local, Raft, RaftSubset};
+use protocols::{Gossip, Ledger, Local, Raft, RaftSubset};
 use redb::backends::InMemoryBackend;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::intercept::{Intercepted, Interceptor};
@@ -103,7 +103,7 @@ fn raft(options: impl Into<replication::AnyOptions>, payload: Payload) -> StoreC
 }
 
 /// Returns every backend, with a name for its seed files.
-fn backends() -> [(&'static str, StoreConfig); 7] {
+fn backends() -> [(&'static str, StoreConfig); 6] {
     let (nodes, heartbeat_ms, min_put_timeout_ms, retained, seed) = (nodes(), 60, 3000, DEFAULT_RETAINED, 1);
     let subset = RaftSubset { voters: 3 };
     let settings = Settings::new(Gossip {
@@ -115,11 +115,6 @@ fn backends() -> [(&'static str, StoreConfig); 7] {
     .with_heartbeat_ms(50);
     let gossip =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
-    let settings = Settings::new(Backup { backups: 2 })
-        .with_election_timeout(ELECTION_TIMEOUT)
-        .with_heartbeat_ms(heartbeat_ms);
-    let backup =
-        StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
     let settings =
         Settings::new(Ledger).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(heartbeat_ms);
     let ledger = StoreConfig::new(settings, nodes.clone());
@@ -128,7 +123,6 @@ fn backends() -> [(&'static str, StoreConfig); 7] {
         ("raft-digest", raft(Raft, Payload::Digest)),
         ("raft-subset", raft(subset, Payload::Inline)),
         ("gossip", gossip),
-        ("backup", backup),
         ("ledger", ledger),
         (
             "local",

@@ -52,7 +52,7 @@ pub(super) fn floor_ns(
 mod tests {
 
     use protocols::gossip::{Detector, Thousandths};
-    use protocols::{Backup, Gossip, Raft, RaftSubset};
+    use protocols::{Gossip, Raft, RaftSubset};
     use rand::SeedableRng as _;
     use replication::store::settings::CommonOptions;
     use schema::stats::median;
@@ -98,13 +98,13 @@ mod tests {
         let subset = plan(RaftSubset { voters: 3 });
         assert_eq!(eligible(&subset, &nodes(9), None), 2);
         assert_eq!(eligible(&plan(Raft), &nodes(5), Some(2)), 2);
-        assert_eq!(eligible(&plan(Backup { backups: 2 }), &nodes(5), None), 1);
     }
 
     #[test]
     fn gossip_has_a_fixed_floor_and_fast_failover_has_none() {
         let gossip =
             plan(Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(7500), detector: Detector::Swim });
+        assert_eq!(eligible(&gossip, &nodes(5), None), 1);
         let mut rng = ChaCha8Rng::seed_from_u64(1);
         let bound = Bound { eligible: 1, told_at_once: false };
         assert_eq!(floor_ns(&gossip, bound, Some(5 * MS), &mut rng), 220 * MS);

@@ -119,7 +119,7 @@ impl WorkloadSettings for Elections {
                 "--nodes",
                 nodes,
                 problem,
-                "use more --nodes or --voters, or fewer --backups or --replicas",
+                "use more --nodes or --voters, or fewer --replicas",
             ));
         }
         Ok(())
