@@ -4,8 +4,8 @@
 # Expected from the documentation: a histogram with the default 252 buckets takes about 2 KiB.
 # Observed: the first one fills lookup tables for all sixteen widths, the widest of which has 1.6 million buckets, and
 # keeps them until the process exits. Further histograms take 2 KiB.
-# Impact: openraft 0.10 (0.10.0-alpha.37) creates such a histogram for every Raft node, even without the feature
-# `runtime-stats`. The tables are more than half of a node's memory on a small board.
+# Impact: the tables would be more than half of a Raft node's memory on a small board. openraft 0.10.2 creates such a
+# histogram only with its feature `runtime-stats`.
 #
 # Needs Linux, and Cargo with Rust 1.85 or newer.
 set -euo pipefail

@@ -61,11 +61,12 @@ impl RaftConfig {
         let lease_ms = OPENRAFT_LEASE_MS.max(self.election_timeout.to_ms);
         let config = openraft::Config {
             cluster_name: "checkpoints".into(),
-            // Despite its name, this value is only the timeout of a heartbeat request. openraft's own
-            // heartbeat timer is disabled, and `send_heartbeats` triggers the heartbeats instead.
+            // `send_heartbeats` triggers the heartbeats, and `network` enforces the deadlines of all requests.
+            // This value only decides when openraft logs a reply as late.
             heartbeat_interval: lease_ms - 2,
             enable_heartbeat: false,
-            // Used only as the vote request timeout, since openraft's own elections are disabled.
+            // openraft's own elections are disabled. The range has a single value, so that its unseeded random
+            // generator cannot affect a simulation.
             election_timeout_min: lease_ms - 1,
             election_timeout_max: lease_ms,
             enable_elect: false,
@@ -76,7 +77,7 @@ impl RaftConfig {
             // rebuilds it from its peers. Only stores on disk are rebuilt.
             allow_log_reversion: Some(durable),
             // An unreachable node is retried at every heartbeat.
-            backoff: format!("{0}ms {0}ms {0}ms", self.heartbeat_ms),
+            backoff: Some(format!("{0}ms {0}ms {0}ms", self.heartbeat_ms)),
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: ENTRIES_KEPT.get(),
             ..Default::default()

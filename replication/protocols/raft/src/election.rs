@@ -83,12 +83,11 @@ pub(crate) struct Voter {
 }
 
 /// Publishes the current epoch on `aggregator` and triggers elections, until openraft stops. Signals
-/// `changed` whenever the Raft state changes.
+/// `changed` whenever the Raft state changes on the leader.
 pub(crate) async fn run(
     voter: Voter,
     changed: Arc<Notify>,
     mut deadline: Deadline,
-
     aggregator: watch::Sender<Option<Epoch>>,
     mut liveness: Follower,
 ) {
@@ -113,7 +112,9 @@ pub(crate) async fn run(
         let eligible = votes && !leads;
         let epoch = current_epoch(own, term, votes, notified_epoch);
         publish(&aggregator, epoch, observer.as_ref());
-        changed.notify_one();
+        if leads {
+            changed.notify_one();
+        }
         liveness.follow(aggregator.borrow().filter(|_| eligible));
         attempts = attempts.filter(|attempts| eligible && *aggregator.borrow() <= Some(attempts.epoch));
         // Restart the election timeout when this node becomes a voting follower: it does not run on a leader

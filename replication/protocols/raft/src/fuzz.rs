@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use openraft::raft::{
-    AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-    VoteResponse,
+    SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use replication::checkpoint::NodeId;
 use replication::net::transport::{Frame, Refusal};
@@ -14,7 +13,7 @@ use super::bootstrap::Report;
 use super::group::Notice;
 use super::network::{decode_append, decode_snapshot, encode_append, encode_snapshot};
 use super::tag;
-use super::types::TypeConfig;
+use super::types::{AppendResponse, TypeConfig};
 
 pub fn request(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
@@ -33,7 +32,7 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
 
 pub fn response(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
-        tag::APPEND => stable(frame, again::<AppendEntriesResponse<TypeConfig>>),
+        tag::APPEND => stable(frame, again::<AppendResponse>),
         tag::SNAPSHOT => stable(frame, again::<SnapshotResponse<TypeConfig>>),
         tag::VOTE | tag::PRE_VOTE => stable(frame, again::<VoteResponse<TypeConfig>>),
         tag::TRANSFER => stable(frame, again::<TransferLeaderResponse<TypeConfig>>),

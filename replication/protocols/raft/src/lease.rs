@@ -1,6 +1,6 @@
 //! The follower lease: a follower does not vote while it hears from its leader.
 //!
-//! openraft 0.10.0-alpha.37 uses one fixed duration for two purposes. It is the length of this lease, which
+//! openraft uses one fixed duration for two purposes. It is the length of this lease, which
 //! must be short for a fast failover. It is also how recently a leader must have heard from its followers to
 //! accept writes, which must exceed two round trips. So openraft is configured with a long duration, and this
 //! module ends the lease early.

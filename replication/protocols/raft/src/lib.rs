@@ -146,7 +146,10 @@ impl RaftProtocol {
             restore::restore(local, &config, storage.clone(), transfers.blobs(), observer.clone(), missing)
                 .await?;
         let restored_term = log.term();
+
+        let (announce, aggregator) = watch::channel(None);
         let peers = network::Peers {
+            aggregator: aggregator.clone(),
             transport: transport.clone(),
             timers: timers.clone(),
             heartbeat_interval: Duration::from_millis(config.heartbeat_ms),
@@ -154,15 +157,13 @@ impl RaftProtocol {
             log: log.clone(),
             machine: machine.clone(),
         };
-        let seed = context.seed();
         let starting =
             RaftCore::new(local.0, config.openraft(storage.is_some())?, peers, log.clone(), machine.clone());
         let raft = supervisor
             .clone()
-            .supervise("openraft", Box::pin(types::Seeded::scope(seed, starting)))
+            .supervise("openraft", Box::pin(starting))
             .await
             .map_err(|error| ConfigError::Library { library: "openraft", reason: error.to_string() })?;
-        let (announce, aggregator) = watch::channel(None);
         let proposer = Arc::new(Proposer {
             context: context.clone(),
             raft: raft.clone(),
@@ -422,13 +423,14 @@ impl Protocol for RaftProtocol {
 }
 
 /// Ends a failed leadership transfer: resigns if this node still leads in `epoch` after one election timeout.
-/// Resigning is necessary because openraft cannot cancel a transfer, and refuses writes until the term ends.
+/// openraft refuses writes until the term ends, and would end it only with its own election timer, which is off.
 async fn expire_transfer(proposer: Arc<Proposer>, log: RaftLog, epoch: Option<Epoch>, successor: NodeId) {
     tokio::time::sleep(proposer.election_timeout()).await;
     let Some(epoch) = epoch.filter(|_| *proposer.aggregator.borrow() == epoch) else { return };
     // End this node's term by making it vote for the successor in the next term.
     let vote = types::Vote::new(epoch.counter + 1, successor.0);
-    let resignation = VoteRequest { vote, last_log_id: log.last(), leadership_transfer: true };
+    let leadership_transfer_from = Some(types::Vote::new_committed(epoch.counter, epoch.node.0));
+    let resignation = VoteRequest { vote, last_log_id: log.last(), leadership_transfer_from };
     if proposer.raft.vote(resignation).await.is_ok() {
         // Fails only when the store is closing.
         let _ = proposer.raft.trigger().elect(true).await;
@@ -437,7 +439,7 @@ async fn expire_transfer(proposer: Arc<Proposer>, log: RaftLog, epoch: Option<Ep
 
 /// Compacts the log: triggers a snapshot when the log exceeds its limits.
 async fn compact(raft: RaftCore, log: RaftLog, machine: Machine) {
-    // openraft 0.10.0-alpha.37 builds a snapshot at start-up, but purges the log only after a later one. A
+    // openraft builds a snapshot at start-up, but purges the log only after a later one. A
     // leader aborts sending entries that are due to be purged, so it would otherwise never reach a follower.
     let due = machine.snapshot_index().and_then(|index| index.checked_sub(ENTRIES_KEPT.get()));
     if let Some(upto) = due
@@ -478,20 +480,19 @@ async fn complete(proposer: Arc<Proposer>, mut missing: mpsc::UnboundedReceiver<
     }
 }
 
-/// Sends heartbeats while this node leads.
-///
-/// This replaces the heartbeat timer of openraft 0.10.0-alpha.37, which is often late by up to a fifth of the
-/// interval. That timer checks five times per interval whether a heartbeat is due, and a check that runs a
-/// few microseconds early leaves the heartbeat to the next check.
+/// Sends heartbeats while this node leads. Unlike openraft's own timer, it stops as soon as the leader
+/// [loses its quorum](Proposer::has_lost_quorum).
 async fn send_heartbeats(proposer: Arc<Proposer>) {
     let mut ticks = tokio::time::interval(proposer.heartbeat());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut metrics = proposer.raft.server_metrics();
+    let mut aggregator = proposer.aggregator.clone();
+
     loop {
         let ticked = ticks.tick().await;
-        if metrics.borrow_and_update().current_leader != Some(*proposer.raft.node_id()) {
-            // Skip the ticks until this node's role changes.
-            if metrics.changed().await.is_err() {
+        let leads = aggregator.borrow_and_update().is_some_and(|epoch| epoch.node == proposer.local());
+        if !leads {
+            // Skip the ticks until the leader changes.
+            if aggregator.changed().await.is_err() {
                 return;
             }
             let into_period_ns = ticked.elapsed().as_nanos() % ticks.period().as_nanos();

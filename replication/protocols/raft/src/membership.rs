@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
 use openraft::{ChangeMembers, EmptyNode};
 use replication::checkpoint::NodeId;
 use replication::event::StoreEvent;
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 use super::bootstrap::reports;
 use super::config::Electorate;
 use super::proposer::{Proposer, Retirement};
+use super::types::TypeConfig;
 
 /// How long the learner that is to replace a voter may make no progress in catching up. After that, the
 /// leader tries another node.
@@ -85,11 +87,17 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
     let mut metrics = manager.proposer.raft.server_metrics();
     loop {
         tokio::time::sleep(Duration::from_millis(manager.proposer.config.heartbeat_ms)).await;
-        let leads = metrics.borrow_and_update().current_leader == Some(*manager.proposer.raft.node_id());
+        let committed = *metrics.borrow_watched().committed_membership_config.log_id();
         manager.tick().await;
-        // A follower has nothing to do until its role or the membership changes.
-        if !leads && metrics.changed().await.is_err() {
-            return;
+
+        // A follower has nothing to do until it leads or the membership changes.
+        let has_work = |now: &RaftServerMetrics<TypeConfig>| {
+            now.current_leader == Some(now.id) || *now.committed_membership_config.log_id() != committed
+        };
+        while !has_work(&metrics.borrow_and_update()) {
+            if metrics.changed().await.is_err() {
+                return;
+            }
         }
     }
 }

@@ -19,14 +19,14 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use replication::acknowledged::Acknowledged;
 use replication::blobs::transfer::frame_timeout;
 use replication::checkpoint::{
-    Blob, Digest, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, Manifest, NodeId, Record,
+    Blob, Digest, Epoch, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, Manifest, NodeId, Record,
 };
 use replication::net::timers::Timers;
 use replication::net::transport::{Class, Frame, Refusal, Transport, TransportError};
@@ -35,6 +35,7 @@ use replication::support::limit::Limit;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::config::{ENTRIES_KEPT, Electorate};
@@ -44,7 +45,7 @@ use super::log::{RaftLog, inline};
 use super::machine::{Image, Machine, RaftSnapshot};
 use super::proposer::Proposer;
 use super::tag;
-use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
+use super::types::{AppendResponse, LogId, SnapshotMeta, TypeConfig, Vote};
 use super::validate;
 
 pub(super) type Append = AppendEntriesRequest<TypeConfig>;
@@ -61,6 +62,7 @@ pub(crate) struct Peers {
     pub(crate) machine: Machine,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) timers: Timers,
+    pub(crate) aggregator: watch::Receiver<Option<Epoch>>,
     pub(crate) heartbeat_interval: Duration,
     /// Minimum time to wait for the reply to a heartbeat or an election message.
     pub(crate) reply_timeout: Duration,
@@ -90,24 +92,36 @@ fn rpc_error(error: &TransportError) -> RPCError<TypeConfig> {
 }
 
 impl Peer {
-    /// Sends a request, and returns the response if it passes `check`.
-    async fn call<T: DeserializeOwned>(
+    /// Sends a request, and returns what `check` makes of the response. Every request has a deadline here,
+    /// because openraft waits for as long as it takes.
+    async fn call<Response: DeserializeOwned, Checked>(
         &self,
         class: Class,
         frame: Frame,
-        check: impl FnOnce(&T) -> Result<(), Refusal>,
-    ) -> Result<T, TransportError> {
-        let (peer, Peers { transport, timers, reply_timeout, .. }) = (self.target, &self.peers);
+        check: impl FnOnce(Response) -> Result<Checked, Refusal>,
+    ) -> Result<Checked, TransportError> {
+        let Peers { transport, timers, reply_timeout, .. } = &self.peers;
+        let peer = self.target;
         let idle = frame_timeout(frame.body_len() as u64);
         let response = match class {
             Class::Heartbeat => timers.reply(*reply_timeout, self.heartbeat(frame)).await,
             Class::Election => timers.reply(*reply_timeout, transport.request(peer, class, frame)).await,
             _ => timers.transfer(Some(peer), idle, transport.request(peer, class, frame)).await,
         };
-        let interrupted = |reason: String| TransportError::Interrupted { peer, reason };
-        let response = response.map_err(|error| interrupted(error.to_string()))??;
-        let checked = wire::decode(&response.head).and_then(|response| check(&response).map(|()| response));
-        checked.map_err(|refusal| interrupted(refusal.0))
+
+        let response = response.map_err(|error| self.interrupted(error))??;
+        wire::decode(&response.head).and_then(check).map_err(|Refusal(reason)| self.interrupted(reason))
+    }
+
+    fn interrupted(&self, reason: impl ToString) -> TransportError {
+        TransportError::Interrupted { peer: self.target, reason: reason.to_string() }
+    }
+
+    /// Waits until a later term than `term` has a leader, or this node stops. openraft does not cancel the
+    /// requests of a former leader, whose entries would compete with those of its successor for the link.
+    async fn superseded(&self, term: u64) {
+        let mut aggregator = self.peers.aggregator.clone();
+        let _ = aggregator.wait_for(|epoch| epoch.is_some_and(|epoch| epoch.counter > term)).await;
     }
 
     /// Sends a heartbeat, and repeats it every heartbeat interval until the first reply. openraft itself
@@ -146,7 +160,7 @@ impl Peer {
         tag: u8,
         rpc: &VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let check = |response: &VoteResponse<TypeConfig>| validate::vote(&response.vote);
+        let check = |response: VoteResponse<TypeConfig>| validate::vote(&response.vote).map(|()| response);
         self.call(Class::Election, Frame::new(tag, wire::encode(rpc)), check)
             .await
             .map_err(|error| rpc_error(&error))
@@ -160,7 +174,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         rpc: Append,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let frame = encode_append(&rpc);
         let class = match (rpc.entries.len(), frame.body_len()) {
             (0, _) => Class::Heartbeat,
@@ -171,9 +185,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let response = tokio::select! {
             biased;
             response = self.call(class, frame, |response| validate::append_response(&rpc, response)) => response,
-            () = self.blocks_compaction(first), if class == Class::Log => {
-                Err(TransportError::Interrupted { peer: self.target, reason: "it is too far behind".into() })
-            }
+            () = self.blocks_compaction(first), if class == Class::Log => Err(self.interrupted("it is too far behind")),
+            () = self.superseded(rpc.vote.leader_id.term) => Err(self.interrupted("this node no longer leads")),
         };
         response.map_err(|error| rpc_error(&error))
     }
@@ -200,7 +213,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let frame = Frame::new(tag::TRANSFER, wire::encode(&rpc));
-        self.call(Class::Election, frame, |_| Ok(())).await.map_err(|error| rpc_error(&error))
+        self.call(Class::Election, frame, Ok).await.map_err(|error| rpc_error(&error))
     }
 
     async fn full_snapshot(
@@ -211,7 +224,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let frame = encode_snapshot(&vote, &snapshot.meta, &snapshot.snapshot);
-        let check = |response: &SnapshotResponse<TypeConfig>| validate::vote(&response.vote);
+        let check =
+            |response: SnapshotResponse<TypeConfig>| validate::vote(&response.vote).map(|()| response);
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
@@ -399,9 +413,9 @@ impl Inbox {
         }
         let (raft, lease) = (self.raft.clone(), self.lease.clone());
         uncancelled(async move {
-            let answer = raft.append_entries(rpc).await;
+            let answer = raft.append_entries(rpc).await.map(AppendResponse::from);
             drop(pinned);
-            if let Ok(AppendEntriesResponse::Success | AppendEntriesResponse::Conflict) = answer {
+            if let Ok(AppendResponse::Success | AppendResponse::Conflict) = answer {
                 lease.renew(received).await;
             }
             respond(answer)

@@ -2,15 +2,12 @@
 
 use std::fmt;
 
+use openraft::raft::{AppendError, AppendResult};
 use replication::acknowledged::Admission;
 use replication::checkpoint::{Blob, Record};
 use serde::{Deserialize, Serialize};
 
 use super::runtime::Supervised;
-
-/// The Tokio runtime with a seeded random generator, which makes the timing of openraft's ticks reproducible.
-/// openraft must be started inside `Seeded::scope`.
-pub(crate) type Seeded = openraft_rt::deterministic_rng::DeterministicRng<Supervised>;
 
 openraft::declare_raft_types!(
     /// The types that openraft is instantiated with. They select standard Raft, which has at most one leader
@@ -21,7 +18,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = openraft::impls::EmptyNode,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
-        AsyncRuntime = Seeded,
+        AsyncRuntime = Supervised,
 );
 
 pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
@@ -29,6 +26,29 @@ pub(crate) type LogId = openraft::alias::LogIdOf<TypeConfig>;
 pub(crate) type Entry = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
+
+/// A follower's response to `AppendEntries`: the serializable form of openraft's [`AppendResult`].
+///
+/// It has no log positions, because they follow from the request. That keeps heartbeats small, and a follower
+/// cannot acknowledge entries that were never sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    /// The follower has stored all entries.
+    Success,
+    /// The follower lacks the entry that precedes them.
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<TypeConfig>> for AppendResponse {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
 
 /// The payload of a log entry: a checkpoint, which counts as acknowledged once the entry is applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,11 +1,11 @@
 //! Rejects messages that no correct Raft node would send. These checks are needed because openraft trusts its
 //! input.
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use openraft::{EmptyNode, EntryPayload, Membership};
 use replication::net::transport::Refusal;
 
-use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
+use super::types::{AppendResponse, LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// Upper bound for terms and log indexes, so that incrementing a value from a peer cannot overflow.
 pub(super) const MAX_COUNTER: u64 = u64::MAX / 2;
@@ -38,8 +38,7 @@ pub(super) fn same_log(a: Option<&LogId>, b: Option<&LogId>) -> Result<(), Refus
 fn membership(membership: &Membership<u64, EmptyNode>) -> Result<(), Refusal> {
     let configurations = membership.get_joint_config();
     let has_voters = !configurations.is_empty() && configurations.iter().all(|voters| !voters.is_empty());
-    let all_known = membership.voter_ids().all(|voter| membership.get_node(&voter).is_some());
-    require(has_voters && all_known, "the membership is invalid")
+    require(has_voters, "the membership has no voters")
 }
 
 pub(super) fn candidacy(vote: &Vote, last_log_id: Option<&LogId>) -> Result<(), Refusal> {
@@ -66,20 +65,24 @@ pub(super) fn append(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), R
     Ok(())
 }
 
+/// Checks that `response` is a possible answer to `request`, and adds the log positions that it implies.
 pub(super) fn append_response(
     request: &AppendEntriesRequest<TypeConfig>,
-    response: &AppendEntriesResponse<TypeConfig>,
-) -> Result<(), Refusal> {
-    let fits = match response {
-        AppendEntriesResponse::Success => true,
-        // Followers in this backend append all entries or none, so a partial success is never valid.
-        AppendEntriesResponse::PartialSuccess(_) => false,
-        AppendEntriesResponse::Conflict => request.prev_log_id.is_some(),
-        AppendEntriesResponse::HigherVote(higher) => {
-            vote(higher).is_ok() && higher.leader_id.term > request.vote.leader_id.term
+    response: AppendResponse,
+) -> Result<AppendResult<TypeConfig>, Refusal> {
+    match response {
+        AppendResponse::Success => Ok(Ok(request.last_log_id())),
+        AppendResponse::Conflict => {
+            let log_id =
+                request.prev_log_id.ok_or_else(|| Refusal("the start of a log cannot conflict".into()))?;
+            Ok(Err(AppendError::Conflict { log_id, hint: None }))
         }
-    };
-    require(fits, "the response does not fit the request")
+        AppendResponse::HigherVote(higher) => {
+            vote(&higher)?;
+            require(higher.leader_id.term > request.vote.leader_id.term, "the vote is not of a later term")?;
+            Ok(Err(AppendError::HigherVote(higher)))
+        }
+    }
 }
 
 pub(super) fn snapshot(vote: &Vote, meta: &SnapshotMeta) -> Result<(), Refusal> {

@@ -26,7 +26,7 @@ pub const MAGIC: [u8; 2] = [0xC7, 0x1E];
 
 /// Version of this wire format. It is also part of the TLS application protocol name (ALPN), so nodes of
 /// different versions fail to connect.
-pub const VERSION: u8 = 7;
+pub const VERSION: u8 = 8;
 
 /// Size of the fixed header that precedes a frame's head and body.
 pub const HEADER_BYTES: usize = 22;
