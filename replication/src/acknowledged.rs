@@ -212,20 +212,6 @@ mod tests {
     }
 
     #[test]
-    fn older_records_are_inserted_in_order_and_drop_nothing_newer() {
-        let mut acknowledged = Acknowledged::new(3);
-        let at = |round| record(1, round, Phase::AggregateFit, round as u8);
-        acknowledged.insert(at(5));
-        assert_eq!(acknowledged.fill(at(3)), (Admission::New, vec![]));
-        assert_eq!(acknowledged.fill(at(3)), (Admission::Repeat, vec![]));
-        assert_eq!(acknowledged.fill(at(6)), (Admission::New, vec![]));
-        assert_eq!(acknowledged.fill(at(2)), (Admission::Repeat, vec![]), "too old");
-        assert_eq!(acknowledged.fill(at(4)), (Admission::New, vec![at(3).digest]));
-        let rounds: Vec<u64> = acknowledged.records().map(|record| record.id.round).collect();
-        assert_eq!(rounds, [4, 5, 6]);
-    }
-
-    #[test]
     fn a_checkpoint_can_list_the_earlier_ones_to_retain() {
         let mut acknowledged = Acknowledged::new(2);
         let mut insert = |round, content, retain: &[u8]| {

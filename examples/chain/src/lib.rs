@@ -84,6 +84,11 @@ struct State {
 }
 
 impl State {
+    /// Returns the next chain to try, of `length` peers.
+    fn chain(&self, length: usize) -> Vec<NodeId> {
+        self.live.iter().cycle().skip(self.failures).take(length).copied().collect()
+    }
+
     fn update(&self, under_way: Option<Digest>) -> Update {
         Update { version: self.version, records: self.retained.all().clone(), under_way }
     }
@@ -122,10 +127,24 @@ impl Node {
         let (retained, archive) = Retained::open(&context, "chain").await?;
         let promised = archive.load_state(PROMISED)?.unwrap_or_default();
         let version = archive.load_state(VERSION)?.unwrap_or_default();
-        let (contact, (live, is_ahead, failures)) = (Instant::now(), Default::default());
-        let state = Mutex::new(State { promised, version, retained, contact, live, is_ahead, failures });
-        let (leader, elect, writing) = Default::default();
-        let node = Arc::new(Self { context, archive, leader, elect, writing, state });
+        let state = State {
+            promised,
+            version,
+            retained,
+            contact: Instant::now(),
+            live: Vec::new(),
+            is_ahead: false,
+            failures: 0,
+        };
+
+        let node = Arc::new(Self {
+            context,
+            archive,
+            leader: watch::Sender::new(None),
+            elect: Notify::new(),
+            writing: tokio::sync::Mutex::new(()),
+            state: Mutex::new(state),
+        });
         node.context.spawn(node.clone().run());
         Ok(node)
     }
@@ -161,7 +180,8 @@ impl Node {
 
     /// Sends `message` to all peers. Returns the first replies that make a majority, unless too few agree in time.
     async fn ask_majority(&self, message: Message) -> Option<Vec<(NodeId, Reply)>> {
-        let ((sender, mut replies), limit) = (mpsc::channel(self.needed() * 2 + 1), self.min_timeout());
+        let (sender, mut replies) = mpsc::channel(self.needed() * 2 + 1);
+        let limit = self.min_timeout();
         for peer in self.context.peers() {
             // In tasks of their own, so that slow peers get the message too.
             let (context, message, sender) = (self.context.clone(), message.clone(), sender.clone());
@@ -170,6 +190,7 @@ impl Node {
             });
         }
         drop(sender);
+
         let mut agreed = Vec::new();
         while agreed.len() < self.needed() {
             match replies.recv().await? {
@@ -192,17 +213,15 @@ impl Node {
                 }
                 sleep(self.context.heartbeat()).await;
             }
+
             let contact = self.state().contact;
             let silence =
                 self.min_timeout() + Duration::from_millis(rng.random_range(0..range.to_ms - range.from_ms));
             let forced = tokio::time::timeout_at(contact + silence, self.elect.notified()).await.is_ok();
             if forced || self.state().contact == contact {
                 self.context.report_suspicion(*self.leader.borrow(), contact.elapsed());
-                _ = self
-                    .context
-                    .timers
-                    .transfer(None, self.context.put_timeout(0), self.campaign(forced))
-                    .await;
+                let idle = self.context.put_timeout(0);
+                _ = self.context.timers.transfer(None, idle, self.campaign(forced)).await;
                 self.state().contact = Instant::now();
             }
         }
@@ -213,6 +232,7 @@ impl Node {
         let epoch = Epoch { counter: self.state().promised.counter + 1, node: self.context.local() };
         let forced = std::mem::take(&mut self.state().is_ahead) || forced;
         let promises = self.ask_majority(Message::Prepare { epoch, forced }).await?;
+
         let _writing = self.writing.lock().await;
         let mut newest = self.enter(epoch).ok()?.update(None);
         let voters: Vec<NodeId> = promises.iter().map(|(peer, _)| *peer).collect();
@@ -222,11 +242,15 @@ impl Node {
                 _ => {}
             }
         }
+
         // The inherited records may never have been acknowledged, so replicate them before anybody reads them.
         self.store(Update { version: Version { epoch, sequence: 0 }, ..newest }, &voters).await.ok()?;
         self.state().live = voters;
         self.replicate(epoch, None).await.ok()?;
-        self.enter(epoch).map(|_state| self.context.publish_leader(&self.leader, epoch)).ok()
+
+        let _state = self.enter(epoch).ok()?;
+        self.context.publish_leader(&self.leader, epoch);
+        Some(())
     }
 
     /// Fetches the bytes of `records` from `sources`, and makes the records durable unless newer ones are.
@@ -254,10 +278,9 @@ impl Node {
     /// Sends this node's records down a chain, until one has stored them. Returns the nodes of that chain.
     async fn replicate(&self, epoch: Epoch, under_way: Option<Digest>) -> Result<Vec<NodeId>, StoreError> {
         loop {
-            let (update, mut chain): (_, Vec<_>) = self.enter(epoch).map(|state| {
-                let chain = state.live.iter().cycle().skip(state.failures).take(self.needed());
-                (state.update(under_way), chain.copied().collect())
-            })?;
+            let update = self.enter(epoch)?.update(under_way);
+            let mut chain = self.state().chain(self.needed());
+
             let bytes = update.records.records().map(|record| record.bytes).max().unwrap_or(0);
             let allowed = self.min_timeout() + processing_time(bytes) * chain.len() as u32;
             let passing = self.pass_on(update, &chain);
@@ -266,6 +289,7 @@ impl Node {
                 chain.sort();
                 return Ok(chain);
             }
+
             self.state().failures += 1;
             sleep(self.context.heartbeat()).await;
         }
@@ -275,7 +299,8 @@ impl Node {
         match message {
             Message::Heartbeat(epoch) => {
                 let mut state = self.enter(epoch).inspect_err(|_| self.state().is_ahead = true)?;
-                (state.contact, state.is_ahead) = (Instant::now(), false);
+                state.contact = Instant::now();
+                state.is_ahead = false;
                 self.context.publish_leader(&self.leader, epoch);
             }
             Message::Prepare { epoch, forced } => {
@@ -285,11 +310,13 @@ impl Node {
                 {
                     return Err(StoreError::unavailable("this node has a leader"));
                 }
+
                 let promise = self.enter(epoch).map(|mut state| {
                     state.contact = Instant::now();
                     Reply::Promise(state.update(None))
                 })?;
-                return Ok(self.archive.flush_state().await.map(|()| promise)?);
+                self.archive.flush_state().await?;
+                return Ok(promise);
             }
             Message::Update(update, rest) => {
                 self.enter(update.version.epoch)?.contact = Instant::now();
@@ -320,6 +347,7 @@ impl Protocol for Node {
         self.archive.flush().await?;
         self.archive.save_state(VERSION, &version);
         self.archive.flush_state().await?;
+
         let replicas = self.replicate(id.epoch, self.context.under_way(checkpoint)).await?;
         self.state().retained.acknowledge(id);
         Ok(Receipt { id, digest: checkpoint.digest(), guarantee: self.guarantees().acknowledged, replicas })
@@ -356,13 +384,15 @@ impl Protocol for Node {
     }
 
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        if let (wire::READ, Some(_)) = (request.tag, self.own_epoch()) {
+        if request.tag == wire::READ && self.own_epoch().is_some() {
             return Context::answer_read(self.read(wire::decode(&request.head)?).await);
         }
+
         let message = wire::decode(&request.into_body())?;
         if let Message::Heartbeat(epoch) | Message::Prepare { epoch, .. } | Message::Elect(epoch) = message {
             self.context.authenticate(from, epoch)?;
         }
+
         let reply =
             self.answer(from, message).await.unwrap_or_else(|_| Reply::Refused(self.state().promised));
         Ok(Frame::default().with_segment(wire::encode(&reply)))
@@ -373,8 +403,13 @@ impl Protocol for Node {
     }
 
     fn status(&self) -> Status {
-        let (state, knows_all_records) = (self.state(), self.own_epoch().is_some());
-        let (held, receivers, candidates) = (state.retained.held(), state.live.clone(), self.context.peers());
-        Status { held, knows_all_records, receivers, candidates, ..Status::default() }
+        let state = self.state();
+        Status {
+            held: state.retained.held(),
+            knows_all_records: self.own_epoch().is_some(),
+            receivers: state.live.clone(),
+            candidates: self.context.peers(),
+            ..Status::default()
+        }
     }
 }

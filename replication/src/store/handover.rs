@@ -118,6 +118,7 @@ impl Handover {
                     }
                 }
             };
+
             tokio::select! {
                 biased;
                 changed = aggregator.changed() => if changed.is_err() { return },

@@ -45,6 +45,11 @@ impl Members {
         Self::default()
     }
 
+    /// Returns the epoch of the aggregator that created or adopted this configuration.
+    pub fn epoch(&self) -> Epoch {
+        self.epoch
+    }
+
     pub fn place(&self) -> Place {
         (self.epoch, self.version)
     }
@@ -176,8 +181,10 @@ pub enum Step {
 /// a cluster size to the number of live members that the backend's guarantees require.
 pub fn step(
     members: &Members,
-    (from, request): (NodeId, Request),
-    (living, caught_up): (&BTreeSet<NodeId>, bool),
+    from: NodeId,
+    request: Request,
+    living: &BTreeSet<NodeId>,
+    caught_up: bool,
     needed: impl Fn(usize) -> u32,
 ) -> Step {
     let without = |gone: NodeId| {
@@ -191,6 +198,7 @@ pub fn step(
         let nodes = members.nodes.iter().copied().chain([from]).collect();
         if caught_up { Step::Change(nodes) } else { Step::Wait }
     };
+
     let inside = members.contains(from);
     match request {
         Request::Leave | Request::Demote if !inside => Step::Done,
@@ -226,10 +234,12 @@ pub(super) async fn ask(transport: &dyn Transport, aggregator: Option<Epoch>, re
     let mut next: Vec<NodeId> = connected.iter().rev().copied().collect();
     next.extend(aggregator.map(|epoch| epoch.node));
     let mut asked = BTreeSet::from([transport.local()]);
+
     while let Some(peer) = next.pop() {
         if !connected.contains(&peer) || !asked.insert(peer) {
             continue;
         }
+
         let frame = Frame::new(wire::MEMBERSHIP, wire::encode(&request));
         let asking = transport.request(peer, Class::Election, frame);
         let answer = match tokio::time::timeout(ANSWER_TIMEOUT, asking).await {
@@ -270,25 +280,25 @@ mod tests {
     fn one_node_at_a_time_joins_or_leaves() {
         let three = members([1, 2, 3]);
         let (all, without_3) = (nodes([1, 2, 3, 4]), nodes([1, 2, 4]));
-        let step = |request, state| step(&three, (NodeId(4), request), state, |_| 2);
-        assert_eq!(step(join(None), (&all, false)), Step::Wait, "it has to catch up");
-        assert_eq!(step(join(None), (&all, true)), change_to([1, 2, 3, 4]));
-        assert_eq!(step(join(Some(3)), (&all, true)), Step::Wait, "the replaced node is alive");
-        assert_eq!(step(join(Some(3)), (&without_3, true)), change_to([1, 2]));
-        assert_eq!(step(join(Some(9)), (&all, true)), change_to([1, 2, 3, 4]));
-        assert_eq!(step(Request::Leave, (&all, true)), Step::Done);
+        let step = |request, living, caught_up| step(&three, NodeId(4), request, living, caught_up, |_| 2);
+        assert_eq!(step(join(None), &all, false), Step::Wait, "it has to catch up");
+        assert_eq!(step(join(None), &all, true), change_to([1, 2, 3, 4]));
+        assert_eq!(step(join(Some(3)), &all, true), Step::Wait, "the replaced node is alive");
+        assert_eq!(step(join(Some(3)), &without_3, true), change_to([1, 2]));
+        assert_eq!(step(join(Some(9)), &all, true), change_to([1, 2, 3, 4]));
+        assert_eq!(step(Request::Leave, &all, true), Step::Done);
     }
 
     #[test]
     fn a_node_that_the_guarantees_need_cannot_leave() {
         let three = members([1, 2, 3]);
-        let leaving = step(&three, (NodeId(3), Request::Leave), (&nodes([1, 2, 3]), true), |_| 3);
+        let leaving = step(&three, NodeId(3), Request::Leave, &nodes([1, 2, 3]), true, |_| 3);
         assert_eq!(leaving, Step::TooFew { left: 2, needed: 3 });
         let living = nodes([1, 2, 4]);
-        let replacing = step(&three, (NodeId(4), join(Some(3))), (&living, true), |_| 3);
+        let replacing = step(&three, NodeId(4), join(Some(3)), &living, true, |_| 3);
         assert_eq!(replacing, change_to([1, 2, 3, 4]), "its replacement joins first");
         let four = members([1, 2, 3, 4]);
-        assert_eq!(step(&four, (NodeId(4), join(Some(3))), (&living, true), |_| 3), change_to([1, 2, 4]));
+        assert_eq!(step(&four, NodeId(4), join(Some(3)), &living, true, |_| 3), change_to([1, 2, 4]));
     }
 
     #[test]
@@ -296,7 +306,7 @@ mod tests {
         let majority = |members: usize| members as u32 / 2 + 1;
         let five = members([1, 2, 3, 4, 5]);
         let leaving =
-            |living: &BTreeSet<NodeId>| step(&five, (NodeId(3), Request::Leave), (living, true), majority);
+            |living: &BTreeSet<NodeId>| step(&five, NodeId(3), Request::Leave, living, true, majority);
         assert_eq!(leaving(&nodes([1, 2, 3, 4])), change_to([1, 2, 4, 5]));
         assert_eq!(leaving(&nodes([1, 2, 3])), Step::TooFew { left: 2, needed: 3 });
     }
@@ -307,6 +317,6 @@ mod tests {
         let grown = first.with_nodes([1, 2, 3].map(NodeId).into(), 7);
         assert!(grown.place() > first.place() && first.renewed(second).place() > grown.place());
         assert!(Members::unknown().place() < first.place());
-        assert_eq!(grown.place().1, 8);
+        assert_eq!(grown.version, 8);
     }
 }

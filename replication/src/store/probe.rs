@@ -55,6 +55,7 @@ impl Prober {
         let (mut probes, mut probed, mut next_probe) =
             (FuturesUnordered::new(), BTreeSet::new(), Instant::now());
         let mut watched = None;
+
         loop {
             let is_lengthened = timers.learned_timeout() > self.timeout;
             let target = tokio::select! {
@@ -70,6 +71,7 @@ impl Prober {
                     watched.map(|node| (node, Duration::ZERO))
                 }
             };
+
             if let Some((node, silence)) = target.filter(|(node, _)| *node != self.context.local())
                 && probed.insert(node)
             {

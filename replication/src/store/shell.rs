@@ -49,14 +49,14 @@ pub fn open(config: StoreConfig, site: Site) -> Opening<AnyStore> {
 
 /// One node's checkpoint store, replicated by a [`Protocol`]. Dropping it stops its tasks.
 pub struct Store {
-    shared: Arc<Shared>,
+    inner: Arc<StoreInner>,
     tasks: Arc<Tasks>,
     /// Makes a second `close` wait for the first.
     closing: Mutex<()>,
 }
 
 /// The part of a store that also answers the requests of peers.
-struct Shared {
+struct StoreInner {
     protocol: Arc<dyn Protocol>,
     description: &'static Description,
     context: Context,
@@ -80,6 +80,7 @@ impl Store {
         if site.joins && !description.changes_members {
             return Err(ConfigError::FixedMembers);
         }
+
         let mut resolved = config.resolve();
         if site.joins {
             // All nodes must count the same initial members, because quorums may depend on their number.
@@ -87,57 +88,76 @@ impl Store {
         }
         let supports_autopilot = config.settings.supports_autopilot(resolved.nodes.len() as u64);
         resolved.autopilot = resolved.autopilot.filter(|_| supports_autopilot);
+
         let transfers = site.transfers(description.has_log)?;
         let tasks = Arc::default();
         let context = Context::new(resolved, site, transfers, &tasks);
         let protocol = config.settings.options.start(context.clone()).await?;
-        let detection = Duration::from_nanos(config.settings.detection_ns().0);
+        let (min_detection_ns, _) = config.settings.detection_ns();
+        let detection = Duration::from_nanos(min_detection_ns);
         let prober = Prober::new(context.clone(), protocol.leader(), detection);
-        let shared = Arc::new(Shared {
+        let inner = Arc::new(StoreInner {
             protocol,
             description,
             context: context.clone(),
             prober,
             changing: Mutex::default(),
         });
-        context.transport.serve(shared.clone());
-        context.spawn(context.transfers.clone().maintain());
-        let probing = shared.clone();
-        context.spawn(async move { probing.prober.run().await });
-        if context.joins || context.config.autopilot.is_some() {
-            context.spawn(shared.clone().request_vote());
-        }
-        if let Some(autopilot) = context.config.autopilot {
-            context.spawn(shared.clone().demote_dead_voters(autopilot));
-        }
-        let store = Arc::new(Self { shared, tasks, closing: Mutex::default() });
+
+        context.transport.serve(inner.clone());
+        inner.spawn_tasks();
+
+        let store = Arc::new(Self { inner, tasks, closing: Mutex::default() });
+        store.watch_for_failures();
+        Ok(store)
+    }
+
+    /// Watches the disk, and closes the store after a fatal failure. These tasks hold weak references, so that they
+    /// do not keep the store alive.
+    fn watch_for_failures(self: &Arc<Self>) {
+        let context = &self.inner.context;
         if let Some(storage) = &context.storage {
-            let watched = Arc::downgrade(&store);
-            tokio::spawn(watchdog::run(context.clone(), storage.disk(), watched));
+            tokio::spawn(watchdog::run(context.clone(), storage.disk(), Arc::downgrade(self)));
         }
-        let (failure, supervised) = (context.supervisor.failure(), Arc::downgrade(&store));
+
+        let failure = context.supervisor.failure();
+        let store = Arc::downgrade(self);
         tokio::spawn(async move {
             if failure.await.is_some()
-                && let Some(store) = supervised.upgrade()
+                && let Some(store) = store.upgrade()
             {
                 store.close().await;
             }
         });
-        Ok(store)
     }
 
     /// Returns the protocol if it has the type `P`, so that a test can inspect it.
     #[must_use]
     pub fn protocol<P: Protocol>(&self) -> Option<&P> {
-        (&*self.shared.protocol as &dyn Any).downcast_ref()
+        (&*self.inner.protocol as &dyn Any).downcast_ref()
     }
 
     pub(crate) fn transfers(&self) -> &Arc<Transfers> {
-        &self.shared.context.transfers
+        &self.inner.context.transfers
     }
 }
 
-impl Shared {
+impl StoreInner {
+    /// Starts the tasks that run until the store closes.
+    fn spawn_tasks(self: &Arc<Self>) {
+        let context = &self.context;
+        context.spawn(context.transfers.clone().maintain());
+        let inner = self.clone();
+        context.spawn(async move { inner.prober.run().await });
+
+        if context.joins || context.config.autopilot.is_some() {
+            context.spawn(self.clone().request_vote());
+        }
+        if let Some(autopilot) = context.config.autopilot {
+            context.spawn(self.clone().demote_dead_voters(autopilot));
+        }
+    }
+
     fn current(&self) -> Option<Epoch> {
         *self.protocol.leader().borrow()
     }
@@ -163,9 +183,11 @@ impl Shared {
         let (context, id, bytes) = (&self.context, checkpoint.id(), checkpoint.blob().size());
         checkpoint.within_limits()?;
         self.ensure_open()?;
+
         // A forwarded write is never forwarded again.
         let leader = if from == context.local() { id.epoch.node } else { context.local() };
         may_write(id, from, leader, self.current())?;
+
         let is_forwarded = leader != context.local() && self.description.forwards_writes;
         let is_inline = context.config.payload == Payload::Inline;
         let mut timeout = context.put_timeout(bytes);
@@ -179,6 +201,7 @@ impl Shared {
         } else {
             self.protocol.propose(checkpoint)
         };
+
         let mut epochs = self.protocol.leader();
         tokio::select! {
             biased;
@@ -250,12 +273,14 @@ impl Shared {
                 }
                 request => request,
             };
+
             if let Some(request) = request
                 && let Answer::Rejected(reason) =
                     members::ask(&*context.transport, self.current(), request).await
             {
                 return tracing::error!(reason, "the cluster rejects this node");
             }
+
             let pause = autopilot.map_or(context.heartbeat(), |autopilot| self.check_interval(autopilot));
             tokio::time::sleep(pause).await;
         }
@@ -345,22 +370,22 @@ impl Shared {
 }
 
 #[async_trait]
-impl Handler for Shared {
+impl Handler for StoreInner {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         if self.context.is_closed() {
             return Err(Refusal("the store is closed".into()));
         }
+
         // Large futures are boxed, so that each heartbeat does not allocate and copy room for them.
         match request.tag {
             wire::FORWARD_PUT => {
                 let record: Record = wire::decode(&request.head)?;
-                Ok(wire::response(
-                    &match Box::pin(self.context.transfers.obtain(from, &record, request)).await {
-                        Ok(blob) => Box::pin(self.write(&Checkpoint::of_record(record, blob), from)).await,
-                        Err(error @ StoreError::Missing { .. }) => Err(StoreError::unavailable(error)),
-                        Err(error) => Err(error),
-                    },
-                ))
+                let receipt = match Box::pin(self.context.transfers.obtain(from, &record, request)).await {
+                    Ok(blob) => Box::pin(self.write(&Checkpoint::of_record(record, blob), from)).await,
+                    Err(error @ StoreError::Missing { .. }) => Err(StoreError::unavailable(error)),
+                    Err(error) => Err(error),
+                };
+                Ok(wire::response(&receipt))
             }
             // The list goes into the body, because it may exceed the size limit of a head.
             wire::RECORDS => Ok(Frame::default().with_segment(wire::encode(&self.protocol.records()))),
@@ -385,70 +410,70 @@ impl Handler for Shared {
 #[async_trait]
 impl CheckpointStore for Store {
     fn blobs(&self) -> &Blobs {
-        self.shared.context.blobs()
+        self.inner.context.blobs()
     }
 
     async fn commit(&self, checkpoint: Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
-        self.shared.write(&checkpoint, self.shared.context.local()).await
+        self.inner.write(&checkpoint, self.inner.context.local()).await
     }
 
     async fn open(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         if let Query::Newest(_) = query {
-            self.shared.catch_up_if_leading().await?;
+            self.inner.catch_up_if_leading().await?;
         }
-        self.shared.protocol.read(query).await
+        self.inner.protocol.read(query).await
     }
 
     fn known(&self) -> Vec<Record> {
-        self.shared.protocol.records()
+        self.inner.protocol.records()
     }
 
     async fn list(&self) -> Result<Vec<Record>, StoreError> {
         if !self.status().knows_all_records {
-            return forward::records(&self.shared.context, self.shared.current()).await;
+            return forward::records(&self.inner.context, self.inner.current()).await;
         }
-        self.shared.catch_up_if_leading().await?;
+        self.inner.catch_up_if_leading().await?;
         Ok(self.known())
     }
 
     fn aggregator(&self) -> watch::Receiver<Option<Epoch>> {
-        self.shared.protocol.leader()
+        self.inner.protocol.leader()
     }
 
     async fn confirm(&self, epoch: Epoch, by: Confirmation) -> Result<(), StoreError> {
-        self.shared.protocol.confirm(epoch, by).await
+        self.inner.protocol.confirm(epoch, by).await
     }
 
     async fn step_down(&self, to: Option<NodeId>) -> Result<Epoch, StoreError> {
-        self.shared.protocol.transfer_leadership(self.shared.own_epoch()?, to).await
+        self.inner.protocol.transfer_leadership(self.inner.own_epoch()?, to).await
     }
 
     async fn change_members(&self, change: MemberChange) -> Result<(), StoreError> {
-        let Shared { description, context, .. } = &*self.shared;
+        let StoreInner { description, context, .. } = &*self.inner;
         match change {
-            MemberChange::Remove(node) if description.changes_members => self.shared.remove(node).await,
+            MemberChange::Remove(node) if description.changes_members => self.inner.remove(node).await,
             MemberChange::Leave if description.changes_members => {
                 context.leaving.store(true, Ordering::Relaxed);
-                self.shared.leave().await.inspect_err(|_| context.leaving.store(false, Ordering::Relaxed))
+                self.inner.leave().await.inspect_err(|_| context.leaving.store(false, Ordering::Relaxed))
             }
             _ => Err(StoreError::FixedMembers),
         }
     }
 
     fn guarantees(&self) -> Guarantees {
-        self.shared.protocol.guarantees()
+        self.inner.protocol.guarantees()
     }
 
     fn status(&self) -> Status {
-        self.shared.protocol.status()
+        self.inner.protocol.status()
     }
 
     async fn close(&self) {
-        let (_closing, context) = (self.closing.lock().await, &self.shared.context);
+        let (_closing, context) = (self.closing.lock().await, &self.inner.context);
         context.closed.store(true, Ordering::SeqCst);
         let mut tasks = std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner));
         tasks.shutdown().await;
-        self.shared.protocol.close().await;
+        self.inner.protocol.close().await;
         context.transfers.close();
         if let Some(storage) = &context.storage {
             storage.close().await;
@@ -458,12 +483,12 @@ impl CheckpointStore for Store {
 
 impl fmt::Display for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.shared.protocol.fmt(f)
+        self.inner.protocol.fmt(f)
     }
 }
 
 impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Store").field("context", &self.shared.context).finish_non_exhaustive()
+        f.debug_struct("Store").field("context", &self.inner.context).finish_non_exhaustive()
     }
 }

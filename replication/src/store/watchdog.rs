@@ -82,6 +82,7 @@ impl Watchdog {
         if self.device.0 != device_writes {
             self.device = (device_writes, now);
         }
+
         let waited = since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
         let writing = Duration::from_millis(bytes / SLOWEST_BYTES_PER_MS);
         // A sync shows no progress until it returns. The device's counter tells a slow disk from a hung one.
@@ -92,6 +93,7 @@ impl Watchdog {
             None => (waited < writing, writing),
         };
         self.is_slow = is_working && waited >= self.timeout / CHECKS_PER_TIMEOUT;
+
         let condition = match refusal {
             // Writes that wait for space are pending too, so check this first.
             Some(error) => Condition::Refusing(error),
@@ -99,6 +101,7 @@ impl Watchdog {
             None => Condition::Healthy,
         };
         let has_changed = std::mem::replace(&mut self.condition, condition) != self.condition;
+
         if self.is_unusable() {
             self.unusable_at = now;
         }
@@ -131,6 +134,7 @@ pub(super) async fn run(context: Context, disk: Disk, store: Weak<impl Checkpoin
     // Keep nothing else of the context, so that dropping the store releases its disk.
     let (observer, supervisor) = (context.observer.clone(), context.supervisor.clone());
     drop(context);
+
     let (mut watchdog, mut stepping_down) = (Watchdog::new(put_timeout / 2, Instant::now()), JoinSet::new());
     while let Some((backlog, store)) = disk.backlog().zip(store.upgrade()) {
         if let Some(error) = disk.failure() {
@@ -148,6 +152,7 @@ pub(super) async fn run(context: Context, disk: Disk, store: Weak<impl Checkpoin
             observer.observe(StoreEvent::Disk { trouble });
         }
         supervisor.disk().progress += u64::from(watchdog.is_slow);
+
         let leads = store.aggregator().borrow().map(|epoch| epoch.node == node);
         while stepping_down.try_join_next().is_some() {}
         if watchdog.should_step_down(leads) && stepping_down.is_empty() {
@@ -157,6 +162,7 @@ pub(super) async fn run(context: Context, disk: Disk, store: Weak<impl Checkpoin
         } else {
             drop(store);
         }
+
         tokio::time::sleep(watchdog.timeout / CHECKS_PER_TIMEOUT).await;
     }
 }

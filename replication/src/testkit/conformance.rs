@@ -83,6 +83,7 @@ pub fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> T {
             }
         }));
     });
+
     let panicked = Arc::new(Notify::new());
     PANICKED.set(Some(panicked.clone()));
     let runtime = Builder::new_current_thread()
@@ -158,6 +159,7 @@ impl<C: Cluster> Suite<C> {
                 let _ = futures_util::future::select_all(changes).await;
             }
         };
+
         let agreed = tokio::time::timeout(TIMEOUT, agreement).await;
         agreed.unwrap_or_else(|_| {
             let seen: BTreeMap<NodeId, Option<Epoch>> =
@@ -281,6 +283,7 @@ impl<C: Cluster> Suite<C> {
             );
             writer.commit(folder).await.expect("the upload succeeds");
         }
+
         assert!(self.latest(epoch.node).await.is_none(), "the global slot must stay empty");
         for node in &self.live {
             let store = self.cluster.store(*node);
@@ -387,6 +390,7 @@ impl<C: Cluster> Suite<C> {
             assert_eq!(store.candidates(), []);
             return;
         }
+
         for round in 1..=2 {
             self.put(checkpoint(epoch, round)).await;
             let (old, named) = self.transfer_leadership(epoch).await;
@@ -397,6 +401,7 @@ impl<C: Cluster> Suite<C> {
             assert_eq!(error.outcome(), Outcome::DidNotHappen, "{error}");
             assert_eq!(self.latest(epoch.node).await.map(|latest| latest.id().round), Some(round));
         }
+
         self.crash(epoch.node).await;
         let next = self.aggregator(Some(epoch)).await;
         assert!(next.counter > epoch.counter);
@@ -447,6 +452,7 @@ impl<C: Cluster> Suite<C> {
                 })
             })
             .collect();
+
         for round in 1..=6 {
             self.put(checkpoint(epoch, round)).await;
         }
@@ -457,6 +463,7 @@ impl<C: Cluster> Suite<C> {
         for round in 7..=12 {
             self.put(checkpoint(epoch, round)).await;
         }
+
         for reader in readers {
             tokio::time::timeout(TIMEOUT, reader)
                 .await
@@ -472,17 +479,20 @@ impl<C: Cluster> Suite<C> {
         if !self.cluster.store(epoch.node).guarantees().minority_refuses {
             return;
         }
+
         self.put(checkpoint(epoch, 1)).await;
         let minority = BTreeSet::from([epoch.node]);
         if !self.cluster.isolate(&minority) {
             return;
         }
+
         let isolated = self.cluster.store(epoch.node);
         let attempt = tokio::spawn(async move { isolated.put(checkpoint(epoch, 2)).await });
         let majority: BTreeSet<NodeId> = self.live.difference(&minority).copied().collect();
         let next = self.agreed(&majority, Some(epoch)).await;
         let acknowledged = Checkpoint::new(at(next, 2), parameters(222, 5000), Metadata::new());
         self.put(acknowledged.clone()).await;
+
         self.cluster.repair();
         let isolated =
             tokio::time::timeout(TIMEOUT, attempt).await.expect("the minority gives up").expect("no panic");

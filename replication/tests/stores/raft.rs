@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocols::Raft;
-use protocols::raft::RaftProtocol;
+use protocols::raft::{LogSize, RaftProtocol};
 use replication::Store;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::{Class, Frame, Transport, TransportError};
@@ -129,7 +129,8 @@ async fn memory_stays_bounded_over_a_thousand_rounds() {
                 held <= 2 * (DEFAULT_RETAINED * CHECKPOINT_BYTES) as u64,
                 "node {node} holds {held} bytes"
             );
-            let (entries, logged) = member.store.protocol::<RaftProtocol>().unwrap().log_size();
+            let LogSize { entries, inline_bytes: logged } =
+                member.store.protocol::<RaftProtocol>().unwrap().log_size();
             assert!(
                 entries <= 600 && logged <= 16_000_000,
                 "node {node}: {entries} entries of {logged} bytes"
@@ -183,7 +184,8 @@ async fn a_node_that_missed_the_log_catches_up_from_a_snapshot() {
                 break;
             }
         }
-        let (entries, logged) = cluster.leader(epoch).store.protocol::<RaftProtocol>().unwrap().log_size();
+        let LogSize { entries, inline_bytes: logged } =
+            cluster.leader(epoch).store.protocol::<RaftProtocol>().unwrap().log_size();
         assert!(
             entries <= 600 && logged <= 16_000_000,
             "an unreachable node keeps {entries} entries of {logged} bytes in the log"
@@ -405,7 +407,7 @@ async fn a_slow_follower_does_not_make_the_log_grow() {
     for round in 1..=100 {
         cluster.put(epoch, round, parameters(round, 1 << 20)).await;
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let (_, bytes) = cluster.leader(epoch).store.protocol::<RaftProtocol>().unwrap().log_size();
+        let bytes = cluster.leader(epoch).store.protocol::<RaftProtocol>().unwrap().log_size().inline_bytes;
         assert!(bytes < 40 << 20, "{bytes} bytes after round {round}");
     }
 }

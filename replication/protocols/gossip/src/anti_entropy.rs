@@ -53,7 +53,8 @@ impl State {
         }
         if changed {
             let words = self.profiles.iter().flat_map(|(node, it)| [node.0, it.life, it.score.into()]);
-            (self.profiles_fingerprint, self.news_at) = (fingerprint(words), Some(Instant::now()));
+            self.profiles_fingerprint = fingerprint(words);
+            self.news_at = Some(Instant::now());
         }
     }
 
@@ -89,12 +90,14 @@ impl Core {
         if !self.may_probe() || !self.state().exchanging.insert(peer) {
             return;
         }
+
         let core = self.clone();
         self.spawn(async move {
             let summary = Frame::new(tag::SUMMARY, wire::encode(&core.state().summary(compared.is_some())));
             let request = core.transport.request(peer, Class::Digest, summary);
             let response = core.timers.reply(MESSAGE_TIMEOUT, request).await;
             core.state().exchanging.remove(&peer);
+
             let Ok(Ok(response)) = response else { return };
             let Ok(update) = wire::decode::<Update>(&response.head) else { return };
             let leadership = update.leadership;
@@ -105,6 +108,7 @@ impl Core {
                     core.fetch(rumour.announced, rumour.carried);
                 }
             }
+
             // While this node lacks a checkpoint it keeps asking, because that is how it finds replicas.
             let mut state = core.state();
             let is_settled = missing.is_empty() && leadership <= state.election.leadership();
@@ -120,6 +124,7 @@ impl Core {
         if theirs.profiles != state.profiles_fingerprint {
             profiles.extend(state.profiles.iter().map(|(node, profile)| (*node, *profile)));
         }
+
         let mut only_theirs: BTreeSet<_> = theirs.holds.iter().collect();
         let mut only_here = state.catalogue.to_announce(MAX_ANNOUNCED);
         only_here.retain(|announced| !only_theirs.remove(&announced.key()));
@@ -128,13 +133,16 @@ impl Core {
             only_here.shuffle(&mut state.rng);
             only_here.truncate(MAX_UPDATED);
         }
+
         let timeout = state.suspicions.timeout();
         let carried = state.carried.filter(|(_, at)| at.elapsed() < timeout).map(|(digest, _)| digest);
         drop(state);
+
         let has_news = theirs.leadership > leadership || !profiles.is_empty() || !only_theirs.is_empty();
         if theirs.reciprocate && has_news {
             self.exchange(from, None);
         }
+
         let rumour = |announced: Announcement| self.rumour(announced, carried == Some(announced.digest));
         Update { leadership, profiles, holds: only_here.into_iter().map(rumour).collect() }
     }

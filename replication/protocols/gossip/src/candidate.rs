@@ -54,6 +54,7 @@ pub(super) async fn run(core: Arc<Core>) {
                 Decision::StartElection => Some(Turn::Election(Started::new(&core, state))),
             }
         });
+
         match turn.await {
             Turn::WaitUntil(until) => wait = Some(until),
             Turn::PreVote => checked_at = core.reaches_quorum().await.then(Instant::now),
@@ -124,7 +125,7 @@ async fn run_election(core: &Arc<Core>, Started { epoch, transfer, before, membe
     let won = promised && {
         let state = core.state();
         // This node may have promised a higher epoch meanwhile.
-        let same_members = state.members.place() == members.place() && members.place().0 < epoch;
+        let same_members = state.members.place() == members.place() && members.epoch() < epoch;
         state.election.promised() == epoch && state.election.current() < Some(epoch) && same_members
     };
     if !won {
@@ -156,6 +157,7 @@ async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<N
         let members = state.connected().into_iter().filter(|peer| request.members.contains(*peer));
         members.filter(asked).collect()
     };
+
     let frame = Frame::new(tag::PROMISE, wire::encode(&request));
     let mut answers: FuturesUnordered<_> = peers
         .iter()
@@ -164,6 +166,7 @@ async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<N
             async move { (*peer, response.await) }
         })
         .collect();
+
     let until = Instant::now() + core.timers.reply_timeout(core.config.interval() * 2 + PROMISE_GRACE);
     let (mut granted, mut answered) = (0, 0);
     while let Ok(Some((peer, answer))) = tokio::time::timeout_at(until, answers.next()).await {
@@ -192,10 +195,12 @@ async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<N
                 }
             }
         }
+
         if core.config.linear() && core.state().election.wins(granted, answered) {
             break;
         }
     }
+
     core.state().election.wins(granted, answered).then_some(newest)
 }
 

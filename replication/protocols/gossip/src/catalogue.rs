@@ -85,6 +85,7 @@ impl Catalogue {
         if matches!(known, std::collections::btree_map::Entry::Vacant(_)) && slots >= MAX_SLOTS {
             return Learned::Refused;
         }
+
         let slot = known.or_default();
         if let Some(entry) = slot.get_mut(&announced.order()) {
             if entry.announced != announced {
@@ -93,6 +94,7 @@ impl Catalogue {
             entry.replicas.extend(replica);
             return Learned::Known;
         }
+
         // The bytes of an announced checkpoint may never arrive. So an announcement never evicts the newest
         // stored checkpoint, or the earlier checkpoints that its metadata lists as retained.
         let here = slot.values().rfind(|entry| entry.held);
@@ -105,12 +107,14 @@ impl Catalogue {
         if is_oldest || newer_here >= if listed.is_some() { 1 } else { retained } {
             return Learned::Refused;
         }
+
         self.fingerprint = None;
         let replicas = replica.into_iter().collect();
         slot.insert(
             announced.order(),
             Entry { announced, metadata: None, held: false, replicas, acknowledged: BTreeSet::new() },
         );
+
         let is_listed = |entry: &Entry| {
             entry.held && listed.as_ref().is_some_and(|listed| listed.contains(&entry.announced.digest))
         };
@@ -118,6 +122,7 @@ impl Catalogue {
         let is_full = unlisted.clone().count() > most_known;
         let oldest = unlisted.find(|order| Some(*order) != here).filter(|_| is_full);
         let discarded = oldest.and_then(|oldest| slot.remove(&oldest)).map(|entry| entry.announced.digest);
+
         // Were it new at every hearing, nodes would pass its rumour around for ever, and multiply it.
         if oldest == Some(announced.order()) {
             return Learned::Known;
@@ -143,7 +148,8 @@ impl Catalogue {
         let mut held = Vec::new();
         for entry in self.slots.values_mut().flat_map(BTreeMap::values_mut) {
             if entry.announced.digest == digest && !entry.held && entry.metadata.is_some() {
-                (entry.held, self.fingerprint) = (true, None);
+                entry.held = true;
+                self.fingerprint = None;
                 entry.replicas.insert(local);
                 held.push(entry.announced);
             }

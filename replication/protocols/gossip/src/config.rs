@@ -72,7 +72,8 @@ impl GossipConfig {
 
 impl fmt::Display for GossipConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Gossip { replicas, detector, .. }, interval_ms) = (self.options, self.heartbeat_ms);
+        let Gossip { replicas, detector, .. } = self.options;
+        let interval_ms = self.heartbeat_ms;
         let (of, after_ms) = (self.nodes.len(), self.effective_timeout_ms());
         write!(
             f,

@@ -234,6 +234,7 @@ impl Core {
         };
         let cluster = (members.len(), quorum);
         let election = Election::new(local, cluster, config.interval(), promises, Instant::now());
+
         let mut state = State {
             election,
             catalogue,
@@ -274,6 +275,7 @@ impl Core {
             closed: false,
         };
         state.merge_profiles(&[(local, Profile { life, score })]);
+
         Self {
             config,
             local,
@@ -352,10 +354,13 @@ impl Core {
         if !announced.plausible() {
             return Learned::Refused;
         }
+
         let learned = {
             let mut state = self.state();
             let learned = state.catalogue.learn(announced, replica.filter(|node| *node != self.local));
-            if let (Some(metadata), false) = (metadata, learned == Learned::Refused) {
+            if let Some(metadata) = metadata
+                && learned != Learned::Refused
+            {
                 state.catalogue.describe(announced.id, metadata);
             }
             if matches!(&learned, Learned::New(released) if !released.is_empty()) {
@@ -365,6 +370,7 @@ impl Core {
             }
             learned
         };
+
         if let Learned::New(released) = &learned {
             released.iter().for_each(|digest| self.blobs.release_from_checkpoints(*digest));
         }
@@ -402,6 +408,7 @@ impl Core {
             }
             held
         };
+
         for announced in held {
             let Announcement { id, digest, bytes, .. } = announced;
             self.observer.observe(StoreEvent::Applied { id, digest, bytes });
@@ -511,6 +518,7 @@ impl Core {
             if !known && !state.members.contains(epoch.node) {
                 return false;
             }
+
             let followed = state.election.follow(epoch);
             let Followed::New { previous } = followed else { return false };
             // If the new aggregator is already suspected, restart its time to refute the suspicion. Otherwise
@@ -518,16 +526,19 @@ impl Core {
             state.suspicions.restart_timer(epoch.node, Instant::now());
             if epoch.node != self.local {
                 let peer = state.peers.entry(epoch.node).or_default();
-                (peer.seen, peer.health) = (true, Health::Alive);
+                peer.seen = true;
+                peer.health = Health::Alive;
             }
             self.suspicions_changed.notify_one();
             self.keep_promises(&state);
+
             let mine = previous.filter(|previous| previous.node == self.local && epoch.node != self.local);
             let yields =
                 mine.filter(|mine| state.transferring_leadership != Some(*mine) && !self.config.linear());
             publish_epoch(&self.aggregator, &*self.observer, Some(epoch), |_| !state.closed);
             yields
         };
+
         if let Some(yields) = yields {
             let rivals = Yield { stays: epoch, yields };
             self.report_rivals(rivals);
@@ -536,6 +547,7 @@ impl Core {
                 self.notify(peer, Class::Election, Frame::new(tag::YIELD, wire::encode(&rivals)));
             }
         }
+
         self.changes.notify();
         true
     }

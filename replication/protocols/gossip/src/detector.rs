@@ -271,6 +271,7 @@ impl Suspicions {
             self.entries.insert(node, Entry { incarnation, since: now, mistakes });
             merged.changed = true;
         }
+
         if merged.changed {
             self.fingerprint = Self::fingerprint_of(&self.table());
         }

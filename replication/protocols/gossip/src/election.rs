@@ -306,12 +306,14 @@ impl Election {
                 .filter(|until| now < *until)
                 .map_or(Decision::StartElection, Decision::WaitUntil);
         }
+
         if !self.leaderless(live, profiles, now) {
             self.due = None;
             let start = self.started + self.interval * START_INTERVALS;
             let starting = self.current.is_none() && now < start;
             return if starting { Decision::WaitUntil(start) } else { Decision::Idle };
         }
+
         let due = *self.due.get_or_insert_with(|| {
             let rank = ranked(live, profiles).iter().position(|node| *node == self.local).unwrap_or(0) as u32;
             let own = self.current.is_some_and(|epoch| epoch.node == self.local);
@@ -328,6 +330,7 @@ impl Election {
             let spread = if rank == 0 && !own { 0.0 } else { rng.random_range(0.0..1.0) };
             turn + self.interval.mul_f64(spread)
         });
+
         let due = if self.is_behind { due + self.interval * BEHIND_INTERVALS } else { due };
         if now >= due { Decision::StartElection } else { Decision::WaitUntil(due) }
     }
@@ -384,6 +387,7 @@ impl Election {
         {
             return false;
         }
+
         self.promises.promised = epoch;
         self.fenced_by(epoch);
         // Postpone this node's own election, to give the candidate time to win.

@@ -133,6 +133,7 @@ impl Uploads {
                 self.served.remove(0);
             }
         }
+
         self.running.insert(upload, now);
         if let Some((_, _, last)) = self.served.iter_mut().find(|(of, ..)| *of == digest) {
             *last = now;

@@ -57,6 +57,7 @@ impl Inbox {
         if fenced_by.is_some() {
             return respond(fenced_by);
         }
+
         match self.core.hear(&rumour, None) {
             Learned::New(_) => {
                 let informed = BTreeSet::from([from, announced.writer(), self.core.local]);

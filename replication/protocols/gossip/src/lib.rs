@@ -96,6 +96,7 @@ impl GossipProtocol {
         let recovered = recovery::Recovered::read(&config, local, joins, storage, transfers.blobs()).await?;
         let core = Arc::new(Core::new(config, context.clone(), recovered, resources.score()));
         let inbox = inbox::Inbox { core: core.clone() };
+
         context.spawn(
             supervisor.clone().supervise("gossip connections", probe::watch_connections(core.clone())),
         );

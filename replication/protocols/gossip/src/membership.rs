@@ -106,7 +106,7 @@ impl Core {
             }
             state.members = members.clone();
             state.election.set_cluster_size(members.len());
-            state.election.observe(members.place().0);
+            state.election.observe(members.epoch());
             // Collect acknowledgements for this worker's writes again: the old ones may not be a quorum of
             // the new members.
             state.catalogue.forget_acknowledged(self.local);
@@ -173,6 +173,7 @@ impl Core {
                 async move { (peer, self.timers.reply(response_timeout, request).await) }
             })
             .collect();
+
         let (mut holdings, mut all) = (Holdings::new(), BTreeSet::new());
         while let Some((peer, answer)) = asked.next().await {
             let Ok(Ok(answer)) = answer else { continue };
@@ -201,6 +202,7 @@ impl Core {
         if self.state().committed == Some(place) {
             return Commit::Done;
         }
+
         let deadline = Instant::now() + Duration::from_millis(self.config.min_put_timeout_ms);
         let mut wanted: Option<BTreeSet<Announcement>> = None;
         while Instant::now() < deadline {
@@ -210,6 +212,7 @@ impl Core {
                 peers.retain(|peer| state.members.contains(*peer) || *peer == beside);
                 peers
             };
+
             let Some(own) = self.holds() else { return Commit::UnderWay };
             let kept = async {
                 self.archive.flush_state().await?;
@@ -218,6 +221,7 @@ impl Core {
             if kept.await.is_err() {
                 return Commit::UnderWay;
             }
+
             let (now, mut holdings, mut all) = self.send_members(epoch, peers, true).await;
             all.extend(own.iter().copied());
             holdings.insert(self.local, own.into_iter().collect());
@@ -232,6 +236,7 @@ impl Core {
             if holdings.len() < needed {
                 return Commit::TooFew;
             }
+
             let wanted = wanted.get_or_insert(all);
             self.learn_holdings(wanted, &holdings);
             let held = |announced: &Announcement| {
@@ -241,6 +246,7 @@ impl Core {
                 self.state().committed = Some(place);
                 return Commit::Done;
             }
+
             self.fetch_missing();
             tokio::time::sleep(self.config.interval()).await;
         }
@@ -285,6 +291,7 @@ impl Core {
                 return false;
             }
         }
+
         self.install(&next);
         let nodes: Vec<String> = next.nodes().iter().map(NodeId::to_string).collect();
         tracing::info!(%epoch, members = nodes.join(", "), "members change");
@@ -293,6 +300,7 @@ impl Core {
             tracing::info!(%epoch, "too few of the new members respond: the previous members are restored");
             self.install(&next.with_nodes(before.nodes().clone(), 0));
         }
+
         let committed = commit == Commit::Done;
         if committed {
             let (lost, joined) = (before.nodes() - next.nodes(), next.nodes() - before.nodes());
@@ -318,12 +326,12 @@ impl Core {
         };
         // A new aggregator changes the members only after it has reissued the configuration under its own
         // epoch.
-        if request != Request::MayLeave && (current != Some(epoch) || before.place().0 != epoch) {
+        if request != Request::MayLeave && (current != Some(epoch) || before.epoch() != epoch) {
             return Answer::Elsewhere(current);
         }
         let living = if request.progress().is_some() { live } else { self.answering(epoch).await };
         let needed = |members| self.config.replicas_among(members);
-        let step = step(&before, (from, request), (&living, caught_up), needed);
+        let step = step(&before, from, request, &living, caught_up, needed);
         self.carry_out(epoch, from, before, step).await
     }
 

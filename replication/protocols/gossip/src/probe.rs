@@ -65,9 +65,11 @@ pub(super) async fn run(core: Arc<Core>) {
             next_probe = now + core.config.interval().mul_f64(jitter);
             successor_is_next = !successor_is_next;
         }
+
         if core.state().take_broadcast(now, core.config.interval()) {
             core.probe_all();
         }
+
         let change = core.state().suspicions.next_change(now);
         tokio::select! {
             biased;
@@ -101,6 +103,7 @@ pub(super) async fn watch_connections(core: Arc<Core>) {
             let greeted: Vec<NodeId> = greeted.collect();
             (new, greeted)
         };
+
         greeted.into_iter().for_each(|node| core.probe(node, StateSync::IfDifferent));
         core.announce_leadership(new);
         core.changes.notify();
@@ -117,6 +120,7 @@ pub(super) async fn check_quorum(core: Arc<Core>) {
             (state.election.has_resigned() || state.probe_failed_at >= Some(began)).then_some(epoch)
         };
         let epoch = core.changes.until(due).await;
+
         let has_quorum = core.reaches_quorum().await;
         {
             let state = &mut *core.state();
@@ -166,7 +170,8 @@ impl State {
         let pause = interval.max(self.suspicions.slowest_answer());
         let due = self.must_broadcast && self.broadcast_at.is_none_or(|at| now >= at + pause);
         if due {
-            (self.must_broadcast, self.broadcast_at) = (false, Some(now));
+            self.must_broadcast = false;
+            self.broadcast_at = Some(now);
         }
         due
     }
@@ -223,6 +228,7 @@ impl Core {
             let step = suspicions.probe_timeout(peer, round_trip);
             (step, step * 2 + suspicions.max_probe_timeout(), suspicions.is_suspected(peer))
         };
+
         let unanswered = async {
             sleep(step).await;
             let helpers = {
@@ -239,6 +245,7 @@ impl Core {
                 self.suspect(peer, began);
             }
         };
+
         // Keep the ping open well beyond its timeout, because a late answer still shows that the peer is alive,
         // and how slow it is.
         let direct = async {
@@ -248,6 +255,7 @@ impl Core {
             }
             answered
         };
+
         let (mut direct, mut unanswered) = (pin!(direct), pin!(unanswered));
         tokio::select! {
             biased;
@@ -284,7 +292,8 @@ impl Core {
             && state.suspicions.suspect(peer, now)
         {
             tracing::debug!(node = %self.local, %peer, waited = ?now - probed_at, "suspected");
-            (state.must_broadcast, state.suspicions_changed_at) = (true, Some(now));
+            state.must_broadcast = true;
+            state.suspicions_changed_at = Some(now);
             self.suspicions_changed.notify_one();
         }
     }
@@ -297,7 +306,9 @@ impl Core {
         };
         let with_table = is_recent(&self.state());
         let Some(ack) = self.send_ping(peer, with_table).await else { return false };
-        if let (Some(theirs), StateSync::IfDifferent) = (ack.state, exchange) {
+        if let Some(theirs) = ack.state
+            && let StateSync::IfDifferent = exchange
+        {
             self.reconcile(peer, theirs);
         }
         let theirs = ack.incarnations.as_deref().map(Suspicions::fingerprint_of);
@@ -317,7 +328,8 @@ impl Core {
         let response = self.transport.request(peer, Class::Heartbeat, frame).await.ok()?;
         let ack: Ack = wire::decode(&response.head).ok()?;
         if let Some(peer) = self.state().peers.get_mut(&peer) {
-            (peer.answered_at, peer.missed_probe) = (Some(Instant::now()), false);
+            peer.answered_at = Some(Instant::now());
+            peer.missed_probe = false;
         }
         if let Some(incarnations) = &ack.incarnations {
             self.merge(incarnations);
@@ -331,7 +343,8 @@ impl Core {
             let (state, now) = (&mut *self.state(), Instant::now());
             let merged = state.suspicions.merge(incarnations, now);
             if merged.changed {
-                (state.suspicions_changed_at, state.news_at) = (Some(now), Some(now));
+                state.suspicions_changed_at = Some(now);
+                state.news_at = Some(now);
                 // Peers ping a node as soon as they suspect it, and get the refutation in the answer. Only the
                 // aggregator cannot wait for gossip to reach those whose ping was lost.
                 state.must_broadcast |= merged.refuted && state.election.is_aggregator();
@@ -368,10 +381,12 @@ impl Core {
             state.election.set_interval(self.config.interval().mul_f64(scale));
             state.suspicions.set_timeout(self.config.effective_timeout().mul_f64(scale));
             state.suspicions.is_awake(now);
+
             for (node, peer) in &mut state.peers {
                 // A node's profile can arrive before the news that it is a member.
                 if !peer.seen && state.profiles.contains_key(node) {
-                    (peer.seen, changed) = (true, true);
+                    peer.seen = true;
+                    changed = true;
                 }
                 let health = state.suspicions.health(*node, now);
                 // The aggregator notices an outage of its own link as the silence of its peers.
@@ -384,6 +399,7 @@ impl Core {
                 changed |= std::mem::replace(&mut peer.health, health) != health;
             }
         }
+
         if changed {
             self.report_suspicion();
             self.changes.notify();

@@ -56,6 +56,7 @@ impl Core {
                 return;
             }
         }
+
         let (core, queued) =
             (self.clone(), self.transfers.enqueue(self.local, announced.id, announced.bytes));
         self.spawn(async move {
@@ -64,6 +65,7 @@ impl Core {
                 let known = || core.state().catalogue.find(announced.id).is_some();
                 core.transfers.is_overdue(digest, timeout, known).await;
             }
+
             // Pins the downloaded bytes, so that they are not discarded before the catalogue refers to them.
             let mut _pinned = None;
             if core.describe(&announced).await && !core.blobs.holds(digest) {
@@ -71,6 +73,7 @@ impl Core {
                 let timeout = stall_timeout(announced.bytes) * (core.state().members.len() as u32).max(1);
                 _pinned = core.timers.transfer(None, timeout, core.pull(&announced)).await.ok();
             }
+
             core.bytes_arrived(digest);
             core.state().fetching.remove(&digest);
             core.changes.notify();
@@ -145,6 +148,7 @@ impl Core {
                 }
             }
         };
+
         let is_replaced = || self.state().catalogue.find(id).is_none().then_some(());
         tokio::select! {
             biased;
@@ -167,10 +171,12 @@ impl Core {
             }
             return;
         }
+
         fetch.ban(peer);
         if error != PullError::Unanswered {
             state.catalogue.not_held_by(announced.digest, peer);
         }
+
         // The peer claimed to hold the checkpoint but does not. Report that only if no newer checkpoint is
         // known, because otherwise the peer may simply have evicted this one.
         let newest =

@@ -55,6 +55,7 @@ impl Recovered {
         // rebuilds (`incarnation`).
         let incarnation = storage.as_ref().map_or(Ok(0), Storage::incarnation)?;
         let Opened { archive, rows } = Archive::open(storage, blobs, local, &cluster).await?;
+
         let mut catalogue = Catalogue::new(config.retained);
         for record in rows.into_values().flatten() {
             let announced = Announcement::from(&record);
@@ -65,6 +66,7 @@ impl Recovered {
             }
             catalogue.arrived(record.digest, local);
         }
+
         let promises = archive.load_state(PROMISES)?.unwrap_or_default();
         let initial = || if joins { Members::unknown() } else { Members::initial(config.nodes.clone()) };
         let members = archive.load_state(members::STATE_KEY)?.unwrap_or_else(initial);
@@ -73,6 +75,7 @@ impl Recovered {
         } else {
             0
         };
+
         archive.save_state(LIFE, &life);
         archive.flush_state().await?;
         Ok(Self { archive, catalogue, promises, members, life })

@@ -34,9 +34,11 @@ impl Core {
         self.archive.room().await;
         // A handover may have written the slot during the wait.
         self.admit(&announced)?;
+
         let carried =
             epoch.node == self.local && self.transfers.spread_instead_of_pulls(checkpoint, self.candidates());
         self.hear(&Rumour { announced, metadata: Some(record.metadata), carried }, None);
+
         let deposed = self.changes.until(|| {
             let state = self.state();
             (state.election.current() != Some(epoch) || state.closed).then_some(state.closed)
@@ -50,6 +52,7 @@ impl Core {
                 StoreError::Unavailable { reason: "the aggregator changed during the write".into() }
             }),
         }?;
+
         if !self.config.linear() {
             self.handover.keep(checkpoint.clone());
         }
@@ -134,6 +137,7 @@ impl Core {
         if id.epoch.node != self.local {
             self.ask_aggregator(&rumour, id.epoch).await?;
         }
+
         loop {
             let receipt = self.receipt(id, digest);
             // Announce the checkpoint to a few random nodes that have not acknowledged it yet. Nodes that
@@ -142,16 +146,19 @@ impl Core {
             if let Some(receipt) = receipt {
                 return Ok(receipt);
             }
+
             // Acknowledgements are counted in the catalogue, so a write that has left it can never succeed.
             if self.state().catalogue.find(id).is_none() {
                 let reason = "a newer checkpoint replaced this one during the write".into();
                 return Err(StoreError::Unavailable { reason });
             }
+
             let progress = self.timers.progress(None);
             let enough = self.changes.until(|| self.receipt(id, digest));
             if let Ok(receipt) = tokio::time::timeout(self.config.interval(), enough).await {
                 return Ok(receipt);
             }
+
             // If the application was to deliver the bytes (`carried`) and that has stalled, tell the peers to
             // fetch them instead. Large checkpoints are exempt, because transferring them twice is expensive.
             rumour.carried &=

@@ -83,6 +83,7 @@ async fn snapshot(node: &Node) -> Option<(Snapshot, Chain)> {
     // and this node's member list may be outdated.
     let peers = node.state().chain.members().len().saturating_sub(1).max(connected.len());
     let needed = peers / 3 + 1;
+
     let name = |peer| async move {
         let answer = ask(node, peer, Frame::new(SNAPSHOT, wire::encode(&false))).await?;
         let named: Option<(u64, Digest)> = wire::decode(&answer.head).ok()?;
@@ -95,6 +96,7 @@ async fn snapshot(node: &Node) -> Option<(Snapshot, Chain)> {
             named.entry(snapshot).or_default().push(peer);
         }
     }
+
     let ((height, digest), replicas) = named.into_iter().rfind(|(_, replicas)| replicas.len() >= needed)?;
     for replica in replicas {
         let Some(answer) = ask(node, replica, Frame::new(SNAPSHOT, wire::encode(&true))).await else {

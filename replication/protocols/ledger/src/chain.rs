@@ -120,6 +120,7 @@ impl Chain {
         if !signer.verifies(*author, &signed_bytes(content, *author), signature) {
             return Err("its author has not signed it");
         }
+
         let leads = self.epoch.is_some_and(|epoch| epoch.node == *author);
         if self.epoch == Some(*epoch) {
             if !leads {
@@ -132,10 +133,12 @@ impl Chain {
         } else if !puts.is_empty() || members.is_some() {
             return Err("the first block of an epoch must not contain checkpoints or membership changes");
         }
+
         let of_epoch = |record: &Record| record.id.epoch == *epoch && record.bytes <= MAX_CHECKPOINT_BYTES;
         if !puts.iter().all(of_epoch) || (puts.len() > 1 && !fits(puts)) {
             return Err("its checkpoints are of another epoch, or too large");
         }
+
         let change_by_one = |members: &BTreeSet<NodeId>| {
             members.symmetric_difference(&self.members).count() == 1
                 && members.len() >= LEAST_MEMBERS

@@ -74,6 +74,7 @@ impl Driver {
                 changed = connected.changed() => if changed.is_err() { return Ok(()) },
             }
         }
+
         self.begin(log).await?;
         loop {
             self.liveness.follow(self.node.current());
@@ -139,7 +140,8 @@ impl Driver {
             match action {
                 Action::Log(entry) => {
                     self.node.journal.log(self.logged, &entry);
-                    (self.logged, self.unflushed) = (self.logged + 1, self.node.journal.is_durable());
+                    self.logged = self.logged + 1;
+                    self.unflushed = self.node.journal.is_durable();
                     self.note_vote(&entry);
                     if let Some(proposal) = proposal(&entry) {
                         actions.extend(self.check(proposal.clone()));
@@ -262,6 +264,7 @@ impl Driver {
         let now = Instant::now();
         let Some(at) = self.timers.iter().position(|(_, due)| *due <= now) else { return Ok(()) };
         let (timeout, _) = self.timers.swap_remove(at);
+
         if timeout == Timeout::propose(Round::ZERO) {
             let mut state = self.node.state();
             let due = state.contact + self.node.suspicion_timeout();
@@ -270,6 +273,7 @@ impl Driver {
                 self.timers.push((timeout, due));
                 return Ok(());
             }
+
             state.follows = false;
             let silence_ns = Some(u64::try_from((now - state.contact).as_nanos()).unwrap_or(u64::MAX));
             let epoch = state.chain.epoch();
@@ -282,6 +286,7 @@ impl Driver {
                 });
             }
         }
+
         self.input(Input::TimeoutElapsed(timeout)).await
     }
 

@@ -108,6 +108,7 @@ impl Node {
         if self.led() != Some(epoch) {
             return Err(StoreError::NotAggregator { current: self.current() });
         }
+
         let peers = self.peers();
         let needed = quorum_of(peers.len() + 1);
         let mut answers: FuturesUnordered<_> =
@@ -121,6 +122,7 @@ impl Node {
             }
         };
         let _ = self.timers.reply(self.suspicion_timeout(), counting).await;
+
         if self.led() != Some(epoch) {
             return Err(StoreError::NotAggregator { current: self.current() });
         }

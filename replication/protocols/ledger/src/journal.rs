@@ -157,9 +157,11 @@ impl Journal {
         discarded.iter().for_each(|height| batch.remove(BLOCKS, key(*height)));
         (0..logged).for_each(|number| batch.remove(LOG, key(number)));
         storage.write(batch);
+
         let mut epoch = Batch::default();
         epoch.put(NODE_STATE, EPOCH_KEY, Storage::encode(&chain.epoch()));
         storage.write_priority(epoch);
+
         // Flush in the background, because disaster recovery finds only blocks that are on disk.
         storage.flush_then(drop);
     }

@@ -96,6 +96,7 @@ impl LedgerProtocol {
         let (local, signer) = (context.local(), context.transport.signer());
         let Opened { journal, chain, history, log } =
             Journal::open(storage, local, config.nodes.clone(), config.retained).await?;
+
         let core = Core::new(local, chain.turns(), signer.clone());
         let (events, queued) = mpsc::channel(MAX_EVENTS);
         let (caught, caught_up) = mpsc::channel(MAX_EVENTS);
@@ -113,6 +114,7 @@ impl LedgerProtocol {
             flushing: AtomicBool::new(false),
         });
         node.resume();
+
         let driver = Driver::new(node.clone(), core, queued, caught_up, Follower::new(liveness, local));
         node.spawn(async move {
             if let Err(error) = supervisor.clone().supervise("Malachite", Box::pin(driver.run(log))).await {
@@ -195,6 +197,7 @@ impl Protocol for LedgerProtocol {
         if self.node.led() != Some(epoch) {
             return Err(StoreError::NotAggregator { current: self.node.current() });
         }
+
         self.node.state().leadership_transfer = Some(successor);
         self.node.changed.notify_one();
         let taken = aggregator.wait_for(|now| *now > Some(epoch));
@@ -207,6 +210,7 @@ impl Protocol for LedgerProtocol {
             Ok(Err(_)) => Err(StoreError::Closed { reason: "a leadership transfer was interrupted".into() }),
             Err(_) => Err(unavailable(&format!("leadership transfer timed out after {timeout:?}"))),
         };
+
         if outcome.is_err() {
             self.node.state().leadership_transfer = None;
             // If the consensus task is stuck on the disk, this node cannot propose a successor. Resign

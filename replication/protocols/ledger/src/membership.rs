@@ -44,7 +44,7 @@ impl Node {
             }
         };
         let members = Members::initial(state.chain.members().clone());
-        step(&members, (from, request), (&alive, caught_up), needed)
+        step(&members, from, request, &alive, caught_up, needed)
     }
 
     /// Performs the next step of the request of node `from` to join or leave.

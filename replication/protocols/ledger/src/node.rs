@@ -132,8 +132,11 @@ impl State {
 
     /// Resets the timers and flags for the next height.
     fn decided(&mut self, now: Instant) {
-        (self.contact, self.decided, self.decision_due) = (now, now, None);
-        (self.follows, self.renew) = (true, false);
+        self.contact = now;
+        self.decided = now;
+        self.decision_due = None;
+        self.follows = true;
+        self.renew = false;
     }
 
     /// Returns the content that this node proposes in its turn, or `None` if there is nothing to propose yet.
@@ -147,11 +150,13 @@ impl State {
         if let Some(to) = self.leadership_transfer {
             return Some(self.chain.continued(self.chain.next_epoch(to)));
         }
+
         let mut content = self.chain.continued(epoch);
         if let Some(members) = self.members.clone() {
             content.members = Some(members);
             return Some(content);
         }
+
         // Drop writes whose callers have stopped waiting.
         self.waiting.retain(|waiting| !waiting.outcome.is_closed());
         for waiting in &mut self.waiting {
@@ -162,6 +167,7 @@ impl State {
             }
             waiting.attempt.is_proposed = true;
         }
+
         let is_due = !content.puts.is_empty() || self.renew || round != Round::ZERO;
         is_due.then_some(content)
     }
@@ -272,21 +278,21 @@ impl Node {
                 let _ = state.waiting.remove(at).map(|waiting| waiting.outcome.send(*admission));
             }
         }
+
         let slots: BTreeSet<_> = content.puts.iter().map(|record| record.id.slot).collect();
         let (discarded, snapshot) = state.history.add(block.clone(), &state.chain);
         self.journal.commit(&state.chain, Some(&block), slots, &discarded, snapshot.as_ref(), logged);
         let admitted = content.puts.iter().zip(&changes.admissions);
         self.settle(&state.chain, admitted.filter(|(_, how)| **how == Admission::New).map(|(put, _)| put));
         // Release the bytes of evicted checkpoints only now, when no stored record refers to them any more.
-        changes
-            .released
-            .into_iter()
-            .for_each(|digest| self.transfers.blobs().release_from_checkpoints(digest));
+        changes.released.into_iter().for_each(|digest| self.transfers.blobs().release_from_checkpoints(digest));
+
         if changes.new_epoch {
             let began_now = live || state.claimed == Some(content.epoch);
             state.leads = began_now && content.epoch.node == self.local();
             self.forget_writes(state);
         }
+
         if members != *state.chain.members() {
             state.members = None;
             let now = state.chain.members();
@@ -297,6 +303,7 @@ impl Node {
                 self.observer.observe(StoreEvent::VotersChanged { lost, joined, voters });
             }
         }
+
         state.decided(Instant::now());
         self.publish(state);
         self.heights.send_replace(state.chain.height());
@@ -330,7 +337,8 @@ impl Node {
     fn forget_writes(&self, state: &mut State) {
         state.waiting.clear();
         state.answered.clear();
-        (state.leadership_transfer, state.members) = (None, None);
+        state.leadership_transfer = None;
+        state.members = None;
     }
 
     /// Fetches the bytes of an acknowledged checkpoint, unless another node sends them to this node first.

@@ -23,16 +23,19 @@ impl Node {
             }
             state.chain.acknowledged().admit(&record).into_result(id)?;
         }
+
         let blobs = self.transfers.blobs();
         blobs.room().await;
         let attempt = checkpoint.blob().attempt(id);
         let flushed = blobs.flush();
+
         let known = Known::of(&record, self.state().chain.acknowledged());
         let peers = self.peers();
         let quorum = quorum_of(peers.len() + 1);
         let enough = |replicas: &BTreeSet<NodeId>| replicas.len() >= quorum;
         let replicas = self.distribution.distribute(checkpoint, known, &peers, enough).await?;
         flushed.await?;
+
         let (outcome, decided) = oneshot::channel();
         self.state().waiting.push_back(Waiting { record, attempt, outcome });
         self.changed.notify_one();
@@ -40,6 +43,7 @@ impl Node {
             |_| StoreError::Unavailable { reason: "this node lost its leadership during the write".into() };
         decided.await.map_err(lost)?.into_result(id)?;
         self.journal.flush().await?;
+
         let of = peers.len() as u32 + 1;
         Ok(Receipt { id, digest, guarantee: Guarantee::Majority { of }, replicas })
     }

@@ -152,6 +152,7 @@ async fn announce(context: Context, epoch: Epoch) {
     let mut known = BTreeSet::new();
     let mut interval = tokio::time::interval(context.heartbeat() * ANNOUNCE_HEARTBEATS);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         let recipients = tokio::select! {
             biased;
@@ -164,6 +165,7 @@ async fn announce(context: Context, epoch: Epoch) {
             }
             _ = interval.tick() => known.clone(),
         };
+
         for peer in &recipients & &context.config.nodes {
             let (transport, timeout) = (context.transport.clone(), context.put_timeout(0));
             context.spawn(async move {

@@ -68,11 +68,13 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
     if !new || !(is_lowest || proposer.config.electorate == Electorate::AllNodes) {
         return;
     }
+
     let mut connected = proposer.transport.connected();
     let count = |peers: &Vec<NodeId>| 1 + peers.iter().filter(|peer| nodes.contains(peer)).count();
     if connected.wait_for(|peers| count(peers) > nodes.len() / 2).await.is_err() {
         return;
     }
+
     match proposer.config.electorate {
         Electorate::AllNodes => {
             if is_lowest || stands_in(&proposer).await {

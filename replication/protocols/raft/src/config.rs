@@ -82,6 +82,7 @@ impl RaftConfig {
             max_in_snapshot_log_to_keep: ENTRIES_KEPT.get(),
             ..Default::default()
         };
+
         config
             .validate()
             .map(Arc::new)

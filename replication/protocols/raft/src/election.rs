@@ -99,6 +99,7 @@ pub(crate) async fn run(
     let mut was_eligible = false;
     let mut had_contact = false;
     let mut attempts: Option<Attempts> = None;
+
     loop {
         let notified_epoch = notices.borrow_and_update().as_ref().map(|notice| notice.epoch);
         let (leads, term, own) = {
@@ -115,6 +116,7 @@ pub(crate) async fn run(
         if leads {
             changed.notify_one();
         }
+
         liveness.follow(aggregator.borrow().filter(|_| eligible));
         attempts = attempts.filter(|attempts| eligible && *aggregator.borrow() <= Some(attempts.epoch));
         // Restart the election timeout when this node becomes a voting follower: it does not run on a leader
@@ -123,6 +125,7 @@ pub(crate) async fn run(
             deadline.reset(Instant::now());
         }
         was_eligible = eligible;
+
         let next_attempt = attempts.as_ref().and_then(Attempts::next);
         tokio::select! {
             biased;

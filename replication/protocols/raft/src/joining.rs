@@ -91,6 +91,7 @@ impl Members {
             // again for another candidate.
             return Step::Refuse(format!("node {node} is already a member but has lost its state"));
         }
+
         if !self.settled() {
             return Step::Wait;
         }
@@ -104,6 +105,7 @@ impl Members {
         if !votes && !caught_up {
             return Step::Wait;
         }
+
         let mut change = vec![ChangeMembers::AddVoterIds([node.0].into())];
         change.extend(gone.map(|gone| ChangeMembers::RemoveVoters([gone.0].into())));
         change.extend(demoted.map(|gone| ChangeMembers::RemoveNodes([gone.0].into())));
@@ -127,6 +129,7 @@ impl Members {
         if spare {
             return Step::Replace;
         }
+
         let left = self.configurations.iter().flatten().filter(|voter| **voter != node.0);
         let needed = left.clone().count() as u32 / 2 + 1;
         // Only live voters count.
@@ -237,7 +240,12 @@ impl Proposer {
             Err(_) if request != Request::MayLeave => return Answer::UnderWay,
             lock => lock,
         };
-        let step = match request {
+        let step = self.next_step(from, request).await;
+        self.perform(step, from, request).await
+    }
+
+    async fn next_step(&self, from: NodeId, request: Request) -> Step {
+        match request {
             Request::Join { .. } | Request::Promote(_) if self.config.electorate != Electorate::AllNodes => {
                 Step::Refuse("nodes cannot ask to vote: this group selects its own voters".into())
             }
@@ -257,7 +265,10 @@ impl Proposer {
                 too_few @ Step::TooFew { .. } => too_few,
                 _ => Step::Wait,
             },
-        };
+        }
+    }
+
+    async fn perform(&self, step: Step, from: NodeId, request: Request) -> Answer {
         let timeout = Duration::from_millis(self.config.min_put_timeout_ms);
         match step {
             Step::Done => {

@@ -83,6 +83,7 @@ use self::config::Electorate;
 use self::config::{ENTRIES_KEPT, RaftConfig};
 use self::group::GroupView;
 use self::lease::Lease;
+pub use self::log::LogSize;
 use self::log::RaftLog;
 use self::machine::{Machine, RaftCore};
 use self::proposer::Proposer;
@@ -141,6 +142,7 @@ impl RaftProtocol {
         let local = context.local();
         let mut config = RaftConfig { electorate, common: Config::clone(&context.config) };
         config.common.nodes.insert(local);
+
         let (missing, missing_records) = mpsc::unbounded_channel();
         let (log, machine) =
             restore::restore(local, &config, storage.clone(), transfers.blobs(), observer.clone(), missing)
@@ -164,6 +166,7 @@ impl RaftProtocol {
             .supervise("openraft", Box::pin(starting))
             .await
             .map_err(|error| ConfigError::Library { library: "openraft", reason: error.to_string() })?;
+
         let proposer = Arc::new(Proposer {
             context: context.clone(),
             raft: raft.clone(),
@@ -191,6 +194,7 @@ impl RaftProtocol {
             elections.await;
             supervisor.fail("openraft has stopped");
         });
+
         context.spawn(send_heartbeats(proposer.clone()));
         context.spawn(compact(raft, log.clone(), proposer.machine.clone()));
         context.spawn(complete(proposer.clone(), missing_records));
@@ -201,6 +205,7 @@ impl RaftProtocol {
         if !context.joins {
             context.spawn(bootstrap::run(proposer.clone()));
         }
+
         let has_joined = AtomicBool::new(!context.joins || proposer.group.votes());
         Ok(Arc::new(Self { proposer, log, returned: Default::default(), inbox, has_joined, contact }))
     }
@@ -215,7 +220,7 @@ impl RaftProtocol {
 
     /// Returns the number of entries in this node's log and the checkpoint bytes that they carry.
     #[must_use]
-    pub fn log_size(&self) -> (usize, usize) {
+    pub fn log_size(&self) -> LogSize {
         self.log.size()
     }
 
@@ -231,6 +236,7 @@ impl RaftProtocol {
         };
         let policy = LinearizerOption::new(Some(max_age), true)
             .with_wait_timeout(self.proposer.timers.reply_timeout(lease));
+
         let confirmed = async {
             // Confirming leadership sends heartbeats, so wait until a majority is connected. Heartbeats from
             // a leader without a majority would keep its followers from electing a new leader.
@@ -366,15 +372,18 @@ impl Protocol for RaftProtocol {
         let to = successor.ok_or_else(|| StoreError::Unavailable {
             reason: "there is no other voter to transfer leadership to".into(),
         })?;
+
         // Check first that the successor responds, because a leadership transfer blocks writes even if it
         // fails.
         if bootstrap::reports(&self.proposer.transport, [to]).await.is_empty() {
             return Err(StoreError::Unavailable { reason: format!("node {to} is not ready to lead") });
         }
+
         // Enforce the transfer's timeout in a background task, because the caller may cancel this call.
         self.proposer.spawn(expire_transfer(self.proposer.clone(), self.log.clone(), current, to));
         let closed = |error: &dyn fmt::Display| StoreError::Closed { reason: error.to_string() };
         self.proposer.raft.trigger().transfer_leader(to.0).await.map_err(|error| closed(&error))?;
+
         let mut aggregator = self.leader();
         let timeout = 2 * self.proposer.election_timeout();
         let taken = aggregator.wait_for(|now| now.is_some() && *now > current);
@@ -451,8 +460,9 @@ async fn compact(raft: RaftCore, log: RaftLog, machine: Machine) {
     let mut compacted_to = None;
     while metrics.changed().await.is_ok() {
         let applied = metrics.borrow_and_update().last_applied;
-        let (entries, bytes) = log.size();
-        if (bytes > MAX_LOG_BYTES.get() || entries > MAX_LOG_ENTRIES.get()) && applied > compacted_to {
+        let size = log.size();
+        let is_too_large = size.inline_bytes > MAX_LOG_BYTES.get() || size.entries > MAX_LOG_ENTRIES.get();
+        if is_too_large && applied > compacted_to {
             if raft.trigger().snapshot().await.is_err() {
                 return;
             }
@@ -510,6 +520,7 @@ async fn complete_one(proposer: &Proposer, record: Record, queued: Queued) {
     let mut aggregator = proposer.aggregator.clone();
     let writer = record.id.epoch;
     let needed = || proposer.machine.read(|acknowledged| acknowledged.refers_to(record.digest));
+
     // Bytes are pushed only to voters, and only if the log does not carry them.
     if proposer.group.votes() && proposer.config.payload == Payload::Digest {
         let overdue = async {
@@ -525,6 +536,7 @@ async fn complete_one(proposer: &Proposer, record: Record, queued: Queued) {
             _ = aggregator.wait_for(|now| *now != Some(writer)) => {}
         }
     }
+
     queued.turn().await;
     while needed() {
         match proposer.bytes(&record).await {

@@ -84,6 +84,15 @@ pub(crate) struct RaftLog {
     disk: Option<(Storage, Blobs)>,
 }
 
+/// The size of a node's log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LogSize {
+    /// The number of entries.
+    pub entries: usize,
+    /// The checkpoint bytes that the entries carry.
+    pub inline_bytes: usize,
+}
+
 impl RaftLog {
     /// Loads the log from disk.
     ///
@@ -98,6 +107,7 @@ impl RaftLog {
                 _ => {}
             }
         }
+
         let mut next = content.purged.map_or(0, |purged| purged.index.saturating_add(1));
         for (key, value) in storage.load(ENTRIES)? {
             let mut entry: Entry = storage.decode(&value)?;
@@ -120,6 +130,7 @@ impl RaftLog {
             content.entries.insert(entry.index(), entry);
             next = next.saturating_add(1);
         }
+
         Ok(Self { content: Arc::new(Mutex::new(content)), disk: Some((storage, blobs)) })
     }
 
@@ -143,9 +154,9 @@ impl RaftLog {
     }
 
     /// Number of entries, and the checkpoint bytes in them.
-    pub(crate) fn size(&self) -> (usize, usize) {
+    pub(crate) fn size(&self) -> LogSize {
         let content = self.content();
-        (content.entries.len(), content.inline_bytes)
+        LogSize { entries: content.entries.len(), inline_bytes: content.inline_bytes }
     }
 
     /// Writes `batch` and then releases the checkpoint bytes of the `removed` entries, so that no entry on
@@ -265,6 +276,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             };
             prepared.push((entry, pinned));
         }
+
         {
             let (mut content, mut batch) = (self.content(), Batch::default());
             let replaced = prepared
@@ -273,6 +285,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
                 .collect();
             self.write(batch, replaced);
         }
+
         match self.storage() {
             // If the disk is full, the entry does not count towards a majority until it is written.
             Some(storage) => {
@@ -375,7 +388,7 @@ mod tests {
         log.truncate_after(Some(entry(1, 1, 1).log_id)).await.unwrap();
         log.append([entry(3, 2, 9)], IOFlushed::noop()).await.unwrap();
         log.purge(entry(1, 1, 1).log_id).await.unwrap();
-        assert_eq!(log.size(), (1, 100));
+        assert_eq!(log.size(), LogSize { entries: 1, inline_bytes: 100 });
         let states = recorder.flushed.lock().unwrap().clone();
         assert!(states.len() > 10, "{}", states.len());
         for content in states {
@@ -398,6 +411,6 @@ mod tests {
         log.purge(entry(1, u64::MAX - 1, 1).log_id).await.unwrap();
         log.append([entry(1, u64::MAX, 2)], IOFlushed::noop()).await.unwrap();
         let content = recorder.flushed.lock().unwrap().last().unwrap().clone();
-        assert_eq!(opened_again(&content).await.size(), (1, 100));
+        assert_eq!(opened_again(&content).await.size(), LogSize { entries: 1, inline_bytes: 100 });
     }
 }

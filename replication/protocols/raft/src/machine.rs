@@ -143,7 +143,9 @@ impl Machine {
 
     /// Index of the last log entry in the newest snapshot.
     pub(super) fn snapshot_index(&self) -> Option<u64> {
-        Some(self.state().snapshot.as_ref()?.0.last_log_id?.index)
+        let state = self.state();
+        let (meta, _) = state.snapshot.as_ref()?;
+        Some(meta.last_log_id?.index)
     }
 
     /// Reads the acknowledged checkpoints.
@@ -189,6 +191,7 @@ impl Machine {
             self.save(state, None);
             return Answer::Fenced;
         }
+
         let id = record.id;
         let (admission, released) = state.acknowledged.insert(record.clone());
         if admission == Admission::New {
@@ -198,6 +201,7 @@ impl Machine {
             let _pinned = parameters.and_then(|blob| self.blobs.insert(&blob));
             self.acknowledge(record);
         }
+
         // Save before releasing the bytes of evicted checkpoints, so that no record on disk refers to missing
         // bytes.
         self.save(state, Some(id.slot));
@@ -299,6 +303,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             for record in image.acknowledged.records().filter(|record| before.find(record.id).is_none()) {
                 self.acknowledge(record.clone());
             }
+
             let slots: BTreeSet<Slot> = before.slots().chain(image.acknowledged.slots()).collect();
             self.save(&state, slots);
             self.settle(&state, image.acknowledged.records().map(|record| record.id));
@@ -307,6 +312,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             }
             state.snapshot = Some((meta.clone(), image));
         }
+
         // Flush before returning, because the reply tells the leader that the snapshot is durable on this
         // node.
         let flushed = self.storage.as_ref().map(|(storage, _)| storage.flush_retrying());

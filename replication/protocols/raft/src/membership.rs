@@ -186,6 +186,7 @@ impl VoterManager {
             // The request to remove the voter is repeated, and may then succeed without a replacement.
             return self.proposer.retiring().retain(|voter, _| Some(*voter) != lost);
         };
+
         let timeout = Duration::from_millis(self.proposer.config.min_put_timeout_ms);
         let adding = self.proposer.raft.add_learner(successor.0, EmptyNode {}, false);
         let added = match tokio::time::timeout(timeout, adding).await {
@@ -200,6 +201,7 @@ impl VoterManager {
         if !self.caught_up(successor, lost, added).await {
             return;
         }
+
         let mut change = vec![ChangeMembers::AddVoterIds([successor.0].into())];
         change.extend(lost.map(|lost| ChangeMembers::RemoveVoters([lost.0].into())));
         self.change(ChangeMembers::Batch(change)).await;
@@ -224,7 +226,8 @@ impl VoterManager {
         while self.must_replace(lost) {
             let progress = self.proposer.timers.progress(Some(successor));
             if progress != seen {
-                (deadline, seen) = (Instant::now() + CATCH_UP_TIMEOUT, progress);
+                deadline = Instant::now() + CATCH_UP_TIMEOUT;
+                seen = progress;
             }
             let reports = reports(&self.proposer.transport, [successor]).await;
             match reports.get(&successor) {

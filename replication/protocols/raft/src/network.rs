@@ -148,7 +148,7 @@ impl Peer {
     /// instead.
     async fn blocks_compaction(&self, index: u64) {
         let Peers { log, machine, heartbeat_interval, .. } = &self.peers;
-        while log.size().1 <= MAX_PINNED_LOG_BYTES.get()
+        while log.size().inline_bytes <= MAX_PINNED_LOG_BYTES.get()
             || machine.snapshot_index() <= Some(index + ENTRIES_KEPT.get())
         {
             tokio::time::sleep(*heartbeat_interval).await;
@@ -280,6 +280,7 @@ pub(super) fn decode_append(frame: Frame) -> Result<Append, Refusal> {
     let mut rpc: Append = wire::decode(&frame.head)?;
     let mut next = rpc.prev_log_id.map_or(0, |prev| prev.index.saturating_add(1));
     let mut body = frame.into_body();
+
     for entry in &mut rpc.entries {
         if entry.log_id.index != next {
             return Err(Refusal(format!("got entry {}, expected {next}", entry.log_id.index)));
@@ -297,6 +298,7 @@ pub(super) fn decode_append(frame: Frame) -> Result<Append, Refusal> {
             }
         }
     }
+
     nothing_left(&body)?;
     Ok(rpc)
 }
@@ -368,6 +370,7 @@ impl Inbox {
             // The message is from a deposed leader. Let it through, because openraft rejects it anyway.
             return Ok(());
         }
+
         let by_rival = |record: &Record| record.id.epoch.counter == term && record.id.epoch.node != leader;
         let has_rival = own != *vote
             && ((own.committed && own.leader_id.term == term)
@@ -376,6 +379,7 @@ impl Inbox {
         if !has_rival && positions.into_iter().all(fits) {
             return Ok(());
         }
+
         let reason = format!("this store has diverged from that of the leader, node {leader}");
         // Logs can diverge only after a store on disk was restored from an old copy.
         if self.storage.is_some() {
@@ -393,11 +397,13 @@ impl Inbox {
         validate::append(&rpc)
             .and_then(|()| self.fits_log(&rpc.vote, entries.chain(rpc.prev_log_id).chain(rpc.leader_commit)))
             .map_err(|refusal| self.refuse(from, refusal.0))?;
+
         // Renew the lease now: the reply waits for the disk, which may take longer than the election timeout.
         let own = self.raft.server_metrics().borrow_watched().vote;
         if rpc.vote.leader_id.term >= own.leader_id.term {
             self.lease.renew(received).await;
         }
+
         if !rpc.entries.is_empty() {
             self.transfers.blobs().room().await;
         }
@@ -411,6 +417,7 @@ impl Inbox {
                     .map_err(|error| Refusal(error.to_string()))?,
             );
         }
+
         let (raft, lease) = (self.raft.clone(), self.lease.clone());
         uncancelled(async move {
             let answer = raft.append_entries(rpc).await.map(AppendResponse::from);
@@ -429,12 +436,14 @@ impl Inbox {
         self.authentic(&rpc.vote, from)?;
         validate::candidacy(&rpc.vote, rpc.last_log_id.as_ref())
             .map_err(|refusal| self.refuse(from, refusal.0))?;
+
         let lease = self.proposer.config.lease().mul_f64(self.proposer.election_scale());
         // Only the first voters to time out become candidates. The others must learn from a false suspicion too.
         if let Some(epoch) = self.aggregator.borrow().filter(|_| self.lease.silence() >= lease) {
             self.timers.suspect(epoch.node, self.lease.silence());
         }
         self.lease.expire_after(lease).await.map_err(|error| Refusal(error.to_string()))?;
+
         let (raft, lease) = (self.raft.clone(), self.lease.clone());
         uncancelled(async move {
             if pre {

@@ -25,6 +25,7 @@ pub(crate) async fn run(proposer: Arc<Proposer>, changed: Arc<Notify>) {
     let mut last = None;
     let mut repeat_at = Instant::now();
     let mut notified = BTreeSet::new();
+
     loop {
         tokio::select! {
             biased;
@@ -35,11 +36,13 @@ pub(crate) async fn run(proposer: Arc<Proposer>, changed: Arc<Notify>) {
             last = None;
             continue;
         };
+
         let now = Instant::now();
         if last.as_ref() != Some(&notice) || now >= repeat_at {
             notified.clear();
             repeat_at = now + again;
         }
+
         let connected = proposer.transport.connected().borrow().clone();
         let outside: BTreeSet<NodeId> =
             connected.into_iter().filter(|peer| !members.contains(peer)).collect();
@@ -54,6 +57,7 @@ pub(crate) async fn run(proposer: Arc<Proposer>, changed: Arc<Notify>) {
                 }
             });
         }
+
         notified = outside;
         last = Some(notice);
     }

@@ -110,6 +110,7 @@ impl Proposer {
             .read(|acknowledged| acknowledged.admit(checkpoint.record()))
             .into_result(checkpoint.id())?;
         self.transfers.blobs().room().await;
+
         let parameters = match self.config.payload {
             Payload::Inline => {
                 checkpoint.record().within(MAX_PARAMETER_BYTES)?;
@@ -117,43 +118,55 @@ impl Proposer {
             }
             Payload::Digest => None,
         };
-        let (mut replicas, mut attempt, mut _voters_stay) = (None, None, None);
-        if parameters.is_none() {
-            attempt = Some(checkpoint.blob().attempt(checkpoint.id()));
-            let flushed = self.transfers.blobs().flush();
-            let mut reached = self.distribute(checkpoint).await?;
-            flushed.await?;
-            loop {
-                let guard = self.voters_stay.read().await;
-                if self.group.is_majority(&reached.iter().copied().collect()) {
-                    (replicas, _voters_stay) = (Some(reached), Some(guard));
-                    break;
-                }
-                drop(guard);
-                reached = self.distribute(checkpoint).await?;
-            }
-        }
+
         let record = checkpoint.record().clone();
-        let (id, digest) = (record.id, record.digest);
         let command = Command { record, inline: parameters.is_some(), parameters };
+        let replicas = if command.inline {
+            let log_id = self.commit(command, None).await?;
+            self.majority_of(log_id).await?
+        } else {
+            self.distribute_and_commit(checkpoint, command).await?
+        };
+
+        let guarantee = Guarantee::Majority { of: self.voters() };
+        Ok(Receipt { id: checkpoint.id(), digest: checkpoint.digest(), guarantee, replicas })
+    }
+
+    /// Commits a `command` without bytes, once a majority of the voters has them. Returns those voters.
+    async fn distribute_and_commit(
+        &self,
+        checkpoint: &Checkpoint<PinnedBlob>,
+        command: Command,
+    ) -> Result<Vec<NodeId>, StoreError> {
+        let attempt = checkpoint.blob().attempt(checkpoint.id());
+        let flushed = self.transfers.blobs().flush();
+        let mut replicas = self.distribute(checkpoint).await?;
+        flushed.await?;
+
+        let _voters_stay = loop {
+            let guard = self.voters_stay.read().await;
+            if self.group.is_majority(&replicas.iter().copied().collect()) {
+                break guard;
+            }
+            drop(guard);
+            replicas = self.distribute(checkpoint).await?;
+        };
+
+        self.commit(command, Some(attempt)).await?;
+        Ok(replicas)
+    }
+
+    /// Proposes `command`, and returns its position in the log if the state machine accepts it.
+    async fn commit(&self, command: Command, attempt: Option<Attempt>) -> Result<LogId, StoreError> {
+        let id = command.record.id;
         let (answer, log_id) = self.propose(command, attempt).await?;
         match answer {
-            Answer::Admitted(admission) => admission.into_result(id)?,
-            Answer::Fenced => {
-                return Err(StoreError::Fenced { epoch: id.epoch, current: *self.aggregator.borrow() });
-            }
-            Answer::Nothing => {
-                return Err(StoreError::Closed {
-                    reason: "the state machine did not process the entry as a write".into(),
-                });
-            }
+            Answer::Admitted(admission) => admission.into_result(id).map(|()| log_id),
+            Answer::Fenced => Err(StoreError::Fenced { epoch: id.epoch, current: *self.aggregator.borrow() }),
+            Answer::Nothing => Err(StoreError::Closed {
+                reason: "the state machine did not process the entry as a write".into(),
+            }),
         }
-        let replicas = match replicas {
-            Some(replicas) => replicas,
-            None => self.majority_of(log_id).await?,
-        };
-        let of = self.voters();
-        Ok(Receipt { id, digest, guarantee: Guarantee::Majority { of }, replicas })
     }
 
     /// Sends the checkpoint's bytes to the voters until a majority has them. Returns the nodes that have

@@ -48,7 +48,9 @@ pub(super) fn read<'a>(
         // survivor's blobs.
         let machine = Machine::new(DEFAULT_RETAINED, Blobs::default(), Arc::new(Silent), missing);
         machine.load(storage, DEFAULT_RETAINED)?;
-        let next = machine.applied().0.map_or(0, |applied| applied.index.saturating_add(1));
+        let (applied, ..) = machine.applied();
+        let next = applied.map_or(0, |applied| applied.index.saturating_add(1));
+
         // The replay applies retention, which may drop the last checkpoints whose bytes this node has.
         let mut fallbacks = found.fallbacks();
         machine.read(|acknowledged| fallbacks.extend(acknowledged.records().cloned()));
@@ -62,6 +64,7 @@ pub(super) fn read<'a>(
                 fallbacks.extend(record);
             }
         }
+
         let (applied, membership, inline) = machine.applied();
         let Some(applied) = applied else { return Ok(None) };
         let term = log.term().max(applied.committed_leader_id().term);

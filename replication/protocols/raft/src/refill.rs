@@ -85,6 +85,7 @@ impl Refill for RaftConfig {
         }
         seed.copy(best.donor, APPLIED);
         seed.keep(CHECKPOINTS, best.donor.records(CHECKPOINTS)?, usize::MAX);
+
         let mut configurations = best.membership.get_joint_config().clone();
         for mut entry in best.unapplied {
             match &mut entry.payload {
@@ -97,6 +98,7 @@ impl Refill for RaftConfig {
             }
             seed.rows.put(ENTRIES, entry.log_id.index.to_be_bytes().to_vec(), wire::encode(&entry));
         }
+
         seed.complete = configurations.iter().all(|voters| {
             intersects_quorums(
                 donors,

@@ -40,6 +40,7 @@ impl Proposer {
             self.group.voters().into_iter().filter(|voter| Some(*voter) != leader).collect();
         voters.splice(0..0, leader);
         voters.retain(|voter| connected.contains(voter));
+
         let mut next = voters.into_iter();
         let mut asked = FuturesUnordered::new();
         let hedge_after = Duration::from_millis(self.config.election_timeout.to_ms);

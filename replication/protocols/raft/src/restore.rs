@@ -23,6 +23,7 @@ pub(super) async fn restore(
 ) -> Result<(RaftLog, Machine), StorageError> {
     let machine = Machine::new(config.retained, blobs.clone(), observer, missing);
     let Some(storage) = storage else { return Ok((RaftLog::default(), machine)) };
+
     // The storage records this description of the group, and refuses to open later under a different one. If
     // the cluster has a name and all nodes vote, omit the node list, so that the storage stays usable when
     // the configured nodes change.
@@ -33,6 +34,7 @@ pub(super) async fn restore(
         format!("the Raft group of nodes {}", nodes.join(", "))
     };
     storage.claim(local, &group).await?;
+
     let log = RaftLog::open(storage.clone(), blobs.clone()).await?;
     let machine = machine.resume(storage, config.retained)?;
     machine.request_missing();

@@ -186,6 +186,7 @@ fn two_aggregators(history: &History) -> Duration {
         .collect();
     changes.extend(history.deaths.iter().map(|(life, at)| (*at, *life, false)));
     changes.sort_by_key(|(at, _, _)| *at);
+
     let (mut acting, mut since, mut total) = (BTreeSet::new(), Duration::ZERO, Duration::ZERO);
     for (at, life, acts) in changes {
         if acting.len() > 1 {

@@ -214,12 +214,14 @@ impl Cluster {
         if self.subject.liveness {
             site.liveness = Some(self.liveness.of(life.node));
         }
+
         let mut backend = self.subject.backend.clone();
         if !self.subject.initial_members().contains(&life.node) {
             site.joins = true;
             backend.nodes.insert(life.node);
         }
         let store = open(backend, site).await.expect("the simulation is set up correctly");
+
         let client = |purpose: u64| Client {
             life,
             store: store.clone(),

@@ -130,6 +130,7 @@ fn node_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
         let Some(node) = bounds.nodes.iter().filter(|node| !down.contains(*node)).copied().choose(rng) else {
             break;
         };
+
         let may_crash = (down.len() as u32) < bounds.losses;
         let crashes = bounds.kinds == Kinds::Crashes || rng.random_bool(0.4);
         if crashes && may_crash {
@@ -156,6 +157,7 @@ fn link_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
         if ends >= bounds.until {
             return track;
         }
+
         let mut nodes = bounds.nodes.clone();
         nodes.shuffle(rng);
         let omits = bounds.kinds == Kinds::Omissions;
@@ -176,6 +178,7 @@ fn link_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
                 (Fault::Impair { loss, duplication, jitter: between(rng, 1, 80) }, Fault::EndImpairment)
             }
         };
+
         track.push((at, fault));
         track.push((ends, end));
         at = ends + between(rng, 100, 3000);
@@ -228,6 +231,7 @@ fn faults_end_and_respect_their_bounds() {
         liveness: restarts,
         until: Duration::from_secs(25),
     };
+
     let mut kinds = BTreeSet::new();
     for seed in 0..200 {
         for restarts in [false, true] {
