@@ -1,3 +1,5 @@
-//! The conformance suite and the fault schedules, in memory and on disk.
+//! The tests that every protocol must pass.
+
+mod defects;
 
 replication::protocol_tests!(chain::Chain);

@@ -17,8 +17,9 @@ use crate::{
     StoreEvent, open,
 };
 
-/// Defines the conformance suite and the fault schedules for the protocol with the [`Options`](crate::Options)
-/// `$options`, on five nodes with and without disks. The calling crate needs `tokio` with its `macros` feature.
+/// Defines the conformance suite, the fault schedules and the tests of wiped disks and changing members for the
+/// protocol with the [`Options`](crate::Options) `$options`, on five nodes with and without disks. The calling crate
+/// needs `tokio` with its `macros` feature.
 #[macro_export]
 macro_rules! protocol_tests {
     ($options:expr) => {
@@ -44,6 +45,14 @@ macro_rules! protocol_tests {
             seed
         )));
         $crate::fault_schedules!(faults_on_disk, |seed| $crate::testkit::faults::on_disk(five_nodes(seed)));
+        $crate::replacement_tests!(replacement, five_nodes(1));
+
+        #[test]
+        fn members_change_under_faults() {
+            use $crate::testkit::faults::{member_schedules, on_disk};
+
+            member_schedules("members_change_under_faults", |seed| on_disk(five_nodes(seed)));
+        }
     };
 }
 

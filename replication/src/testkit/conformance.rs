@@ -62,8 +62,8 @@ pub struct Suite<C> {
 }
 
 thread_local! {
- /// While [`simulate`] runs on this thread, the panic hook notifies this value so that the simulation stops.
- static PANICKED: RefCell<Option<Arc<Notify>>> = const { RefCell::new(None) };
+    /// While [`simulate`] runs on this thread, the panic hook notifies this value so that the simulation stops.
+    static PANICKED: RefCell<Option<Arc<Notify>>> = const { RefCell::new(None) };
 }
 
 /// Runs `work` in virtual time on one thread, so that the same `seed` always gives the same run.
@@ -93,9 +93,9 @@ pub fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> T {
         .build();
     runtime.expect("a runtime").block_on(async {
         tokio::select! {
-        biased;
-        () = panicked.notified() => panic!("a task panicked with seed {seed}"),
-        output = work => output,
+            biased;
+            () = panicked.notified() => panic!("a task panicked with seed {seed}"),
+            output = work => output,
         }
     })
 }
@@ -124,7 +124,7 @@ fn at(epoch: Epoch, round: u64) -> CheckpointId {
     CheckpointId { epoch, round, phase: Phase::AggregateFit, slot: Slot::Global }
 }
 
-fn checkpoint(epoch: Epoch, round: u64) -> Checkpoint {
+pub(super) fn checkpoint(epoch: Epoch, round: u64) -> Checkpoint {
     let metadata = Metadata::from([("round".to_owned(), round.to_string())]);
     Checkpoint::new(at(epoch, round), parameters(round, 5000), metadata)
 }

@@ -7,6 +7,8 @@ pub mod conformance;
 #[cfg(all(feature = "conformance", tokio_unstable))]
 pub mod faults;
 pub mod memory;
+#[cfg(all(feature = "conformance", tokio_unstable))]
+pub mod replacement;
 
 #[cfg(all(feature = "conformance", not(tokio_unstable)))]
 compile_error!(

@@ -9,7 +9,9 @@ use protocols::{Gossip, Ledger, Raft, RaftSubset};
 use replication::testkit::faults::{
     Kinds, gated, in_memory, on_disk, schedules, shows_loss, shows_violation, with_liveness,
 };
-use replication::{ElectionTimeout, NodeId, Payload, Settings, StoreConfig, fault_schedules};
+use replication::{
+    ElectionTimeout, NodeId, Payload, Settings, StoreConfig, fault_schedules, replacement_tests,
+};
 
 const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 400, to_ms: 800 };
 const HEARTBEAT_MS: u64 = 100;
@@ -96,12 +98,22 @@ fault_schedules!(ledger_in_memory, |seed| in_memory(ledger(seed)));
 fault_schedules!(ledger_that_keeps_one, |seed| in_memory(ledger(seed).retaining(1)));
 fault_schedules!(ledger_on_disk, |seed| on_disk(ledger(seed)));
 fault_schedules!(ledger_liveness, |seed| with_liveness(in_memory(ledger(seed))));
+
+simulated_members!(members_of_raft, |seed| in_memory(raft(Raft, Payload::Inline, seed)));
+simulated_members!(members_of_raft_on_disk, |seed| on_disk(raft(Raft, Payload::Digest, seed)));
+simulated_members!(members_of_raft_subset, |seed| on_disk(subset(Payload::Digest, seed)));
 simulated_members!(members_of_ledger, |seed| in_memory(ledger(seed)));
 simulated_members!(members_of_ledger_on_disk, |seed| on_disk(ledger(seed)));
 simulated_members!(members_of_gossip_3, |seed| in_memory(gossip(3, seed)));
 simulated_members!(members_of_gossip_3_on_disk, |seed| on_disk(gossip(3, seed)));
 simulated_members!(members_of_gossip_3_that_keep_one, |seed| in_memory(gossip(3, seed).retaining(1)));
 simulated_members!(members_of_gossip_1, |seed| in_memory(gossip(1, seed)));
+
+replacement_tests!(replacement_in_raft_inline, raft(Raft, Payload::Inline, 1));
+replacement_tests!(replacement_in_raft_digest, raft(Raft, Payload::Digest, 1));
+replacement_tests!(replacement_in_raft_subset, subset(Payload::Digest, 1));
+replacement_tests!(replacement_in_gossip_3, gossip(3, 1));
+replacement_tests!(replacement_in_ledger, ledger(1));
 
 /// Tests that the autopilot is safe, and that it gives every vote back, when partitions and pauses look like deaths.
 macro_rules! simulated_autopilot {

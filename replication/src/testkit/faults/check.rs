@@ -7,6 +7,20 @@ use std::time::Duration;
 use super::history::{History, Life, Read, Write};
 use crate::{CheckpointId, Digest, Epoch, NodeId};
 
+/// Evidence in a history that the store broke a safety property.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Violation(String);
+
+/// Like `assert!`, but returns a [`Violation`], which no panic of the store can be mistaken for.
+macro_rules! ensure {
+    ($holds:expr, $($evidence:tt)+) => {
+        if !$holds {
+            return Err(Violation(format!($($evidence)+)));
+        }
+    };
+}
+
 /// Counts the anomalies in a history. For a backend that does not guarantee their absence, they are reported
 /// instead of failing the test.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -71,19 +85,19 @@ fn lost(history: &History, retained: u64) -> Vec<CheckpointId> {
 }
 
 /// Durability: acknowledged checkpoints are still there, and no node returns an older one as the newest.
-pub(crate) fn acknowledged_survives(history: &History, retained: u64) {
+pub(crate) fn acknowledged_survives(history: &History, retained: u64) -> Result<(), Violation> {
     let lost = lost(history, retained);
-    assert!(lost.is_empty(), "acknowledged, and lost: {lost:?}");
+    ensure!(lost.is_empty(), "acknowledged, and lost: {lost:?}");
     let newest = history.names().into_iter().max_by_key(|id| (id.round, id.phase));
-    let Some(newest) = newest else { return };
+    let Some(newest) = newest else { return Ok(()) };
     for read in latest(history) {
         let found = read.found.as_ref().ok().copied().flatten();
-        let found = found.unwrap_or_else(|| panic!("{newest} was acknowledged, {read:?}"));
-        assert!(
-            (found.id.round, found.id.phase) >= (newest.round, newest.phase),
+        ensure!(
+            found.is_some_and(|found| (found.id.round, found.id.phase) >= (newest.round, newest.phase)),
             "{newest} was acknowledged, {read:?}"
         );
     }
+    Ok(())
 }
 
 fn repeated(history: &History) -> Vec<u64> {
@@ -95,14 +109,15 @@ fn repeated(history: &History) -> Vec<u64> {
 }
 
 /// No round was acknowledged twice with different bytes.
-pub(crate) fn no_round_is_repeated(history: &History) {
+pub(crate) fn no_round_is_repeated(history: &History) -> Result<(), Violation> {
     let repeated = repeated(history);
-    assert!(repeated.is_empty(), "rounds acknowledged with different bytes: {repeated:?}");
+    ensure!(repeated.is_empty(), "rounds acknowledged with different bytes: {repeated:?}");
+    Ok(())
 }
 
 /// Monotonic reads: between two restarts of a node, `latest` never returns an older checkpoint than it did
 /// before.
-pub(crate) fn reads_are_monotonic(history: &History) {
+pub(crate) fn reads_are_monotonic(history: &History) -> Result<(), Violation> {
     // Compare each read only with the reads that ended before it started, because overlapping reads have no
     // defined order.
     let mut reads: BTreeMap<Life, Vec<(&Read, CheckpointId)>> = BTreeMap::new();
@@ -112,67 +127,75 @@ pub(crate) fn reads_are_monotonic(history: &History) {
         let newest = earlier.iter().filter(|(before, _)| before.end <= read.start).map(|(_, id)| *id).max();
         match found {
             Some(found) => {
-                assert!(Some(found.id) >= newest, "after {newest:?}: {read:?}");
+                ensure!(Some(found.id) >= newest, "a read went back from {newest:?}: {read:?}");
                 earlier.push((read, found.id));
             }
-            None => assert!(newest.is_none(), "after {newest:?}: {read:?}"),
+            None => ensure!(newest.is_none(), "a read went back from {newest:?}: {read:?}"),
         }
     }
+    Ok(())
 }
 
 /// Integrity: a read returns the bytes and the digest that were written under the checkpoint's ID. Unless the
 /// store is `linear`, it may instead return a round that an earlier epoch acknowledged and handed over.
-pub(crate) fn nothing_is_corrupt(history: &History, linear: bool) {
+pub(crate) fn nothing_is_corrupt(history: &History, linear: bool) -> Result<(), Violation> {
     let written: BTreeMap<CheckpointId, Digest> =
         history.writes.iter().map(|write| (write.id, write.digest)).collect();
     for read in history.reads.iter().chain(&history.last) {
         let Ok(Some(found)) = &read.found else { continue };
-        assert!(read.named.is_none_or(|named| named == found.id), "{read:?}");
+        ensure!(read.named.is_none_or(|named| named == found.id), "not the requested checkpoint: {read:?}");
         if !found.intact {
             let is_origin = |write: &Write| {
                 write.id.epoch < found.id.epoch
                     && (write.id.round, write.digest) == (found.id.round, found.digest)
             };
-            assert!(
+            ensure!(
                 !linear && history.acknowledged().any(is_origin),
                 "not the bytes of this round: {read:?}"
             );
-            assert!(history.acknowledged().all(|write| write.id != found.id), "also acknowledged: {read:?}");
+            ensure!(history.acknowledged().all(|write| write.id != found.id), "also acknowledged: {read:?}");
             continue;
         }
         // The write may be missing from the history, if its writer crashed before the `put` returned.
-        assert!(written.get(&found.id).is_none_or(|digest| *digest == found.digest), "{read:?}");
+        ensure!(
+            written.get(&found.id).is_none_or(|digest| *digest == found.digest),
+            "not the written digest: {read:?}"
+        );
     }
+    Ok(())
 }
 
 /// The epochs that a node observes only increase.
-pub(crate) fn epochs_grow(history: &History) {
+pub(crate) fn epochs_grow(history: &History) -> Result<(), Violation> {
     let mut known: BTreeMap<Life, Epoch> = BTreeMap::new();
     for learned in &history.learned {
         let Some(epoch) = learned.epoch else { continue };
         let before = known.insert(learned.by, epoch);
-        assert!(before <= Some(epoch), "after {before:?}: {learned:?}");
+        ensure!(before <= Some(epoch), "an epoch went back from {before:?}: {learned:?}");
     }
+    Ok(())
 }
 
 /// No two nodes are aggregators with the same epoch counter (in Raft's terms, there is at most one leader per
 /// term).
-pub(crate) fn one_aggregator_per_counter(history: &History) {
+pub(crate) fn one_aggregator_per_counter(history: &History) -> Result<(), Violation> {
     let mut aggregators: BTreeMap<u64, NodeId> = BTreeMap::new();
     for epoch in history.learned.iter().filter_map(|learned| learned.epoch) {
         let aggregator = *aggregators.entry(epoch.counter).or_insert(epoch.node);
-        assert_eq!(aggregator, epoch.node, "two nodes aggregated in epoch {}", epoch.counter);
+        ensure!(aggregator == epoch.node, "two nodes aggregated in epoch {}", epoch.counter);
     }
+    Ok(())
 }
 
 /// Agreement: at the end every node returns the same newest checkpoint.
-pub(crate) fn all_agree(history: &History) {
+pub(crate) fn all_agree(history: &History) -> Result<(), Violation> {
     let named: BTreeSet<String> = latest(history)
         .map(|read| {
             format!("{:?}", read.found.as_ref().map(|found| found.map(|found| (found.id, found.digest))))
         })
         .collect();
-    assert_eq!(named.len(), 1, "different newest checkpoints: {named:?}");
+    ensure!(named.len() == 1, "different newest checkpoints: {named:?}");
+    Ok(())
 }
 
 /// How long two or more nodes acted as aggregator at the same time.

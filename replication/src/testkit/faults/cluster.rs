@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::disk::Disk;
 use super::history::{Ended, History, Learned, Life, Read, Recorder, Sighting, Write, content};
-use super::schedule::{Bounds, Fault, Kinds, member_track, schedule};
+use super::schedule::{Bounds, Event, Fault, Kinds, events};
 use crate::blobs::storage::Storage;
 use crate::net::liveness::SimulatedLiveness;
 use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
@@ -95,16 +95,9 @@ pub(crate) async fn run(seed: u64, subject: &Subject, kinds: Kinds) -> (History,
         liveness: subject.liveness,
         until: FAULTS_UNTIL,
     };
+
     cluster.tamper(kinds);
-    let mut events: Vec<(Duration, Event)> =
-        schedule(seed, &bounds).into_iter().map(|(at, fault)| (at, Event::Fault(fault))).collect();
-    if kinds == Kinds::Members {
-        let (joins, (at, leaver)) = member_track(seed);
-        events.extend(joins.into_iter().map(|(at, node)| (at, Event::Join(node))));
-        events.push((at, Event::Leave(leaver)));
-        events.sort_by_key(|(at, _)| *at);
-    }
-    for (at, next) in events {
+    for (at, next) in events(seed, &bounds) {
         sleep_until(cluster.begun + at).await;
         match next {
             Event::Fault(fault) => cluster.inject(fault).await,
@@ -112,37 +105,23 @@ pub(crate) async fn run(seed: u64, subject: &Subject, kinds: Kinds) -> (History,
             Event::Leave(node) => cluster.leave(node),
         }
     }
-    cluster.network.set_corruption(0.0);
-    if kinds == Kinds::Byzantine {
-        // Make the Byzantine nodes honest again, so that all nodes can agree on the final state.
-        cluster.set_byzantine(0.0);
-    }
-    if kinds == Kinds::Corruption {
-        let (refused, undetected) = cluster.network.corrupted();
-        assert!(
-            refused > 0 && undetected == 0,
-            "{refused} frames refused, {undetected} accepted with a flipped bit"
-        );
-    }
+    cluster.stop_tampering(kinds);
+
     sleep_until(cluster.begun + JOB_UNTIL).await;
     cluster.stop_left().await;
     cluster.settle().await;
-    if kinds == Kinds::Members {
+    // If the backend chooses its voters, a new node is only a spare.
+    if kinds == Kinds::Members && !subject.backend.settings.description().replaces_voters {
         cluster.await_new_members().await;
     }
     if kinds == Kinds::Shrinking {
         cluster.await_votes(guarantees).await;
     }
+
     cluster.read_final_state().await;
     let history = std::mem::take(&mut *cluster.recorder.history());
     cluster.close().await;
     (history, guarantees)
-}
-
-enum Event {
-    Fault(Fault),
-    Join(NodeId),
-    Leave(NodeId),
 }
 
 struct Member {
@@ -241,6 +220,21 @@ impl Cluster {
             Kinds::Corruption => self.network.set_corruption(CORRUPTION),
             Kinds::Byzantine => self.set_byzantine(FALSIFIED),
             _ => {}
+        }
+    }
+
+    fn stop_tampering(&self, kinds: Kinds) {
+        self.network.set_corruption(0.0);
+        if kinds == Kinds::Byzantine {
+            // Make the Byzantine nodes honest again, so that all nodes can agree on the final state.
+            self.set_byzantine(0.0);
+        }
+        if kinds == Kinds::Corruption {
+            let (refused, undetected) = self.network.corrupted();
+            assert!(
+                refused > 0 && undetected == 0,
+                "{refused} frames refused, {undetected} accepted with a flipped bit"
+            );
         }
     }
 

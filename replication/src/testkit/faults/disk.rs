@@ -11,6 +11,13 @@ use crate::blobs::storage::Device;
 #[derive(Debug, Clone, Default)]
 pub struct Disk([File; 2]);
 
+impl Disk {
+    /// Returns an independent disk with the current content of this one.
+    pub(crate) fn image(&self) -> Self {
+        Self(self.0.each_ref().map(|file| File(Arc::new(Mutex::new(file.content().clone())))))
+    }
+}
+
 impl Device for Disk {
     fn files(self) -> [Box<dyn StorageBackend>; 2] {
         self.0.map(|file| Box::new(file) as _)

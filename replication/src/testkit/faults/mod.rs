@@ -11,8 +11,9 @@ mod history;
 mod schedule;
 
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use self::check::Score;
+use self::check::{Score, Violation};
 pub use self::cluster::Subject;
 pub use self::disk::Disk;
 use self::history::History;
@@ -73,18 +74,19 @@ fn seeds(seeds: Range<u64>) -> Range<u64> {
     }
 }
 
-fn check(history: &History, guarantees: Guarantees, kinds: Kinds, retained: u64) {
-    check::reads_are_monotonic(history);
-    check::nothing_is_corrupt(history, guarantees.linear);
-    check::epochs_grow(history);
-    check::all_agree(history);
+fn check(history: &History, guarantees: Guarantees, kinds: Kinds, retained: u64) -> Result<(), Violation> {
+    check::reads_are_monotonic(history)?;
+    check::nothing_is_corrupt(history, guarantees.linear)?;
+    check::epochs_grow(history)?;
+    check::all_agree(history)?;
     // Even a backend without the `linear` guarantee must keep acknowledged checkpoints if the only faults are
     // crashes, because the schedule crashes no more nodes than the backend tolerates.
     if guarantees.linear || kinds == Kinds::Crashes {
-        check::acknowledged_survives(history, retained);
-        check::no_round_is_repeated(history);
-        check::one_aggregator_per_counter(history);
+        check::acknowledged_survives(history, retained)?;
+        check::no_round_is_repeated(history)?;
+        check::one_aggregator_per_counter(history)?;
     }
+    Ok(())
 }
 
 /// Runs one schedule of faults for each seed in `range`, and panics if the store breaks a guarantee that it claims.
@@ -95,7 +97,10 @@ pub fn schedules(test: &'static str, kinds: Kinds, range: Range<u64>, subject: i
         let _replay = Replay { test, seed };
         let subject = subject(seed);
         let (history, guarantees) = simulate(seed, &subject, kinds);
-        check(&history, guarantees, kinds, subject.retained());
+        if let Err(violation) = check(&history, guarantees, kinds, subject.retained()) {
+            panic!("{violation}");
+        }
+
         tolerated = guarantees.tolerated_losses;
         let score = check::score(&history, subject.retained());
         assert!(score.acknowledged > 0, "nothing was ever acknowledged");
@@ -103,6 +108,7 @@ pub fn schedules(test: &'static str, kinds: Kinds, range: Range<u64>, subject: i
         deaths += history.deaths.len();
         votes_lost += history.votes_lost;
     }
+
     let crashed = deaths > 0 || kinds != Kinds::Crashes || range.clone().count() == 1;
     assert!(crashed || tolerated == 0, "no node crashed in seeds {range:?}");
     let demoted = votes_lost > 0 || kinds != Kinds::Shrinking || range.clone().count() == 1;
@@ -110,12 +116,20 @@ pub fn schedules(test: &'static str, kinds: Kinds, range: Range<u64>, subject: i
     println!("{test}, seeds {range:?}: {total}, {votes_lost} votes lost");
 }
 
+/// Runs [`schedules`] in which nodes join and leave, unless the backend's description says that its members are fixed.
+pub fn member_schedules(test: &'static str, subject: impl Fn(u64) -> Subject) {
+    if subject(0).backend.settings.description().changes_members {
+        schedules(test, Kinds::Members, 0..15, subject);
+    }
+}
+
 /// Checks that a seed always gives the same history.
 pub fn repeats(test: &'static str, subject: impl Fn(u64) -> Subject) {
     for seed in seeds(0..5) {
         let _replay = Replay { test, seed };
-        let (first, second) =
-            (simulate(seed, &subject(seed), Kinds::Any).0, simulate(seed, &subject(seed), Kinds::Any).0);
+        let (first, _) = simulate(seed, &subject(seed), Kinds::Any);
+        let (second, _) = simulate(seed, &subject(seed), Kinds::Any);
+
         for (one, other) in first.writes.iter().zip(&second.writes) {
             assert_eq!(one, other, "the first writes that differ");
         }
@@ -126,37 +140,32 @@ pub fn repeats(test: &'static str, subject: impl Fn(u64) -> Subject) {
     }
 }
 
-/// Environment variable that passes the seed to a child process that runs one schedule.
-const SINGLE_SEED: &str = "SIM_ALONE";
-
-/// Asserts that at least one fault schedule violates a property that the backend does not guarantee. Each
-/// schedule runs in its own process, because a falsified frame may abort the process.
+/// Asserts that the history of at least one fault schedule violates a safety property.
+///
+/// A run that panics proves nothing and is skipped: a falsified frame can trip an assertion or stall the cluster,
+/// but so can any bug.
 pub fn shows_violation(
     test: &'static str,
     kinds: Kinds,
     range: Range<u64>,
     subject: impl Fn(u64) -> Subject,
 ) {
-    if let Ok(seed) = std::env::var(SINGLE_SEED) {
-        let seed = seed.parse().expect("a seed is a number");
-        let (history, guarantees) = simulate(seed, &subject(seed), kinds);
-        return check(&history, guarantees, kinds, DEFAULT_RETAINED as u64);
-    }
-    for seed in seeds(range.clone()) {
-        let mut alone = std::process::Command::new(std::env::current_exe().expect("the test binary runs"));
-        let ended = alone
-            .args(["--exact", test])
-            .env(SINGLE_SEED, seed.to_string())
-            .output()
-            .expect("the test binary runs");
-        if !ended.status.success() {
-            println!("{test}: seed {seed} shows a violation");
+    let range = seeds(range);
+    let mut panicked = 0;
+    for seed in range.clone() {
+        let subject = subject(seed);
+        let run = catch_unwind(AssertUnwindSafe(|| simulate(seed, &subject, kinds)));
+        let Ok((history, guarantees)) = run else {
+            panicked += 1;
+            continue;
+        };
+
+        if let Err(violation) = check(&history, guarantees, kinds, subject.retained()) {
+            println!("{test}: seed {seed} shows a violation: {violation}");
             return;
         }
-        let output = String::from_utf8_lossy(&ended.stdout);
-        assert!(output.contains("1 passed"), "{test} was not run: {output}");
     }
-    panic!("{test}: no violation in seeds {range:?}; the guarantees may be too weak");
+    panic!("{test}: no violation in seeds {range:?}, of which {panicked} panicked");
 }
 
 /// Shows that acknowledged checkpoints are lost or written again in at least one schedule.

@@ -94,7 +94,7 @@ fn between(rng: &mut ChaCha8Rng, from_ms: u64, to_ms: u64) -> Duration {
 
 /// Returns the faults for `seed`, sorted by time. At the end of the schedule, all nodes that can restart are
 /// up, and all links are repaired.
-pub(crate) fn schedule(seed: u64, bounds: &Bounds) -> Vec<(Duration, Fault)> {
+fn schedule(seed: u64, bounds: &Bounds) -> Vec<(Duration, Fault)> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut schedule = node_track(&mut rng, bounds);
     match bounds.kinds {
@@ -109,13 +109,32 @@ pub(crate) fn schedule(seed: u64, bounds: &Bounds) -> Vec<(Duration, Fault)> {
     schedule
 }
 
-/// Returns the membership changes for `seed`: the times at which nodes 6 and 7 join, and the time and ID of
-/// the initial member that leaves. They are chosen independently of the faults.
-pub(crate) fn member_track(seed: u64) -> (Vec<(Duration, NodeId)>, (Duration, NodeId)) {
+/// A fault, or a change of members.
+pub(crate) enum Event {
+    Fault(Fault),
+    Join(NodeId),
+    Leave(NodeId),
+}
+
+/// Returns the faults and the changes of members for `seed`, sorted by time.
+pub(crate) fn events(seed: u64, bounds: &Bounds) -> Vec<(Duration, Event)> {
+    let faults = schedule(seed, bounds);
+    let mut events: Vec<_> = faults.into_iter().map(|(at, fault)| (at, Event::Fault(fault))).collect();
+    if bounds.kinds == Kinds::Members {
+        events.extend(member_track(seed));
+        events.sort_by_key(|(at, _)| *at);
+    }
+    events
+}
+
+/// Returns when nodes 6 and 7 join and an initial member leaves, independently of the faults.
+fn member_track(seed: u64) -> [(Duration, Event); 3] {
     let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x6d65_6d62_6572_7321);
-    let joins = [6, 7].map(|node| (FIRST_FAULT + between(&mut rng, 0, 12_000), NodeId(node)));
-    let leaves = (FIRST_FAULT + between(&mut rng, 0, 16_000), NodeId(rng.random_range(1..=5)));
-    (joins.into(), leaves)
+    [
+        (FIRST_FAULT + between(&mut rng, 0, 12_000), Event::Join(NodeId(6))),
+        (FIRST_FAULT + between(&mut rng, 0, 12_000), Event::Join(NodeId(7))),
+        (FIRST_FAULT + between(&mut rng, 0, 16_000), Event::Leave(NodeId(rng.random_range(1..=5)))),
+    ]
 }
 
 fn node_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
