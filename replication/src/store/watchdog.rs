@@ -43,8 +43,10 @@ struct Watchdog {
     /// How long the disk may complete nothing before it counts as unresponsive.
     timeout: Duration,
     condition: Condition,
-    /// The device's count of completed writes, and when it last changed.
-    device: (Option<u64>, Instant),
+    /// The device's count of completed writes.
+    device_writes: Option<u64>,
+    /// When that count last changed.
+    device_wrote_at: Instant,
     /// Whether the last check found the disk working on a write that takes long.
     is_slow: bool,
     /// The last time that the disk was found unusable.
@@ -63,11 +65,11 @@ enum Leadership {
 
 impl Watchdog {
     fn new(timeout: Duration, now: Instant) -> Self {
-        let (condition, device) = (Condition::Healthy, (None, now));
         Self {
             timeout,
-            condition,
-            device,
+            condition: Condition::Healthy,
+            device_writes: None,
+            device_wrote_at: now,
             is_slow: false,
             unusable_at: now,
             leadership: Leadership::Untouched,
@@ -78,9 +80,10 @@ impl Watchdog {
     /// whether the condition has changed.
     fn check(&mut self, backlog: Backlog, now: Instant) -> bool {
         let Backlog { refusal, since, bytes, device_writes } = backlog;
-        let has_moved = self.device.0.zip(device_writes).is_some_and(|(before, after)| before != after);
-        if self.device.0 != device_writes {
-            self.device = (device_writes, now);
+        let has_moved = self.device_writes.zip(device_writes).is_some_and(|(before, after)| before != after);
+        if self.device_writes != device_writes {
+            self.device_writes = device_writes;
+            self.device_wrote_at = now;
         }
 
         let waited = since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
@@ -88,7 +91,7 @@ impl Watchdog {
         // A sync shows no progress until it returns. The device's counter tells a slow disk from a hung one.
         // Without that counter, assume that the disk is working for as long as its backlog could take.
         let (is_working, allowance) = match device_writes {
-            Some(_) if now - self.device.1 >= self.timeout => (false, Duration::ZERO),
+            Some(_) if now - self.device_wrote_at >= self.timeout => (false, Duration::ZERO),
             Some(_) => (has_moved, writing + self.timeout * BUSY_TIMEOUTS),
             None => (waited < writing, writing),
         };

@@ -290,8 +290,8 @@ async fn forged_votes_are_refused_and_garbage_is_harmless() {
     let [byzantine, victim] = others[..] else { panic!("three nodes") };
     let transport = &cluster.members[&byzantine].transport;
     // Forge a vote request for term 99 in the name of the other follower. The encoded fields are the vote
-    // (term, candidate, committed flag), the last log ID (none) and the leadership transfer flag.
-    let head = postcard::to_stdvec(&((99_u64, Some(victim.0), false), None::<u8>, true)).unwrap();
+    // (term, candidate, committed flag), the last log ID (none) and the leader that transfers (none).
+    let head = postcard::to_stdvec(&((99_u64, Some(victim.0), false), None::<u8>, None::<u8>)).unwrap();
     let refusal = transport.request(epoch.node, Class::Election, Frame::new(VOTE, head)).await;
     assert!(
         matches!(&refusal, Err(TransportError::Refused { reason, .. }) if reason.contains("sent a message that claims to be from node")),

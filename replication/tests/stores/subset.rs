@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use protocols::RaftSubset;
-use protocols::raft::RaftProtocol;
+use protocols::raft::{LogSize, RaftProtocol};
 use replication::Store;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::{Class, Frame, Transport, TransportError};
@@ -182,7 +182,7 @@ async fn the_most_suitable_nodes_vote_and_the_others_only_read() {
                     cluster.store(node).blobs().total_bytes(),
                     cluster.store(node).protocol::<RaftProtocol>().unwrap().log_size()
                 ),
-                (0, (0, 0))
+                (0, LogSize::default())
             );
         }
         let guarantees = cluster.store(1).guarantees();

@@ -24,7 +24,7 @@ enum Defect {
 impl Options for Defect {
     const DESCRIPTION: Description = Description { changes_members: true, ..Chain::DESCRIPTION };
 
-    fn defaults(_: &Shared, _: &Conditions) -> Self {
+    fn defaults(_: &CommonOptions, _: &Conditions) -> Self {
         Self::IgnoresNewMembers
     }
 

@@ -232,8 +232,8 @@ impl Core {
         } else {
             Quorum::Replicas(config.options.replicas as usize)
         };
-        let cluster = (members.len(), quorum);
-        let election = Election::new(local, cluster, config.interval(), promises, Instant::now());
+        let election =
+            Election::new(local, members.len(), quorum, config.interval(), promises, Instant::now());
 
         let mut state = State {
             election,

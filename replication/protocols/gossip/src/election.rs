@@ -127,7 +127,8 @@ impl Election {
     /// that the node saved before a restart.
     pub(super) fn new(
         local: NodeId,
-        (nodes, quorum): (usize, Quorum),
+        nodes: usize,
+        quorum: Quorum,
         interval: Duration,
         promises: Promises,
         now: Instant,
@@ -485,9 +486,8 @@ mod tests {
     #[test]
     fn a_candidate_that_lacks_the_newest_checkpoint_lets_the_next_ones_go_first() {
         let (now, live, profiles) = (Instant::now(), nodes(&[1, 2, 3]), scores(&[(1, 3), (2, 2), (3, 1)]));
-        let [mut first, mut third] = [1, 3].map(|node| {
-            Election::new(NodeId(node), (5, Quorum::Majority), INTERVAL, Promises::default(), now)
-        });
+        let [mut first, mut third] = [1, 3]
+            .map(|node| Election::new(NodeId(node), 5, Quorum::Majority, INTERVAL, Promises::default(), now));
         first.set_behind(true);
         let turns = [&mut first, &mut third].map(|node| node.decide(&live, &profiles, now, &mut rng()));
         assert!(matches!(turns, [Decision::WaitUntil(first), Decision::WaitUntil(third)] if third < first));
@@ -498,7 +498,7 @@ mod tests {
     #[test]
     fn a_withdrawn_resignation_is_not_revived_by_stale_gossip() {
         let [mut aggregator, mut peer] = [1, 2].map(|node| {
-            Election::new(NodeId(node), (3, Quorum::Majority), INTERVAL, Promises::default(), Instant::now())
+            Election::new(NodeId(node), 3, Quorum::Majority, INTERVAL, Promises::default(), Instant::now())
         });
         aggregator.follow(epoch(1, 1));
         peer.follow(epoch(1, 1));
@@ -519,10 +519,10 @@ mod tests {
     fn the_fittest_node_starts_an_election_once_a_majority_is_known() {
         let now = Instant::now();
         let profiles = scores(&[(1, 500), (2, 400), (3, 300)]);
-        let mut first = Election::new(NodeId(1), (5, Quorum::Majority), INTERVAL, Promises::default(), now);
+        let mut first = Election::new(NodeId(1), 5, Quorum::Majority, INTERVAL, Promises::default(), now);
         assert_ne!(first.decide(&nodes(&[1, 2]), &profiles, now, &mut rng()), Decision::StartElection);
         assert_eq!(first.decide(&nodes(&[1, 2, 3]), &profiles, now, &mut rng()), Decision::StartElection);
-        let mut second = Election::new(NodeId(2), (5, Quorum::Majority), INTERVAL, Promises::default(), now);
+        let mut second = Election::new(NodeId(2), 5, Quorum::Majority, INTERVAL, Promises::default(), now);
         let Decision::WaitUntil(turn) = second.decide(&nodes(&[1, 2, 3]), &profiles, now, &mut rng()) else {
             panic!("must wait for the fitter node")
         };
@@ -532,8 +532,7 @@ mod tests {
     #[test]
     fn a_live_aggregator_is_replaced_only_at_its_request() {
         let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
-        let mut election =
-            Election::new(NodeId(2), (3, Quorum::Majority), INTERVAL, Promises::default(), now);
+        let mut election = Election::new(NodeId(2), 3, Quorum::Majority, INTERVAL, Promises::default(), now);
         election.follow(epoch(1, 1));
         assert_eq!(election.decide(&all, &scores(&[]), now, &mut rng()), Decision::Idle);
         assert!(!election.promise(epoch(2, 3), None, &all, now));
@@ -557,7 +556,7 @@ mod tests {
     fn a_transfer_target_retries_its_election_for_a_while() {
         let (begin, all) = (Instant::now(), nodes(&[1, 2, 3]));
         let mut election =
-            Election::new(NodeId(2), (3, Quorum::Majority), INTERVAL, Promises::default(), begin);
+            Election::new(NodeId(2), 3, Quorum::Majority, INTERVAL, Promises::default(), begin);
         election.follow(epoch(1, 1));
         assert!(election.accept_transfer(epoch(1, 1), begin));
         let end = begin + INTERVAL * TRANSFER_INTERVALS;
@@ -588,8 +587,7 @@ mod tests {
         let now = Instant::now();
         let profiles = scores(&[(1, 500), (2, 400), (3, 300)]);
         let (known, unknown) = (nodes(&[1, 2, 3]), nodes(&[1, 2, 3, 4]));
-        let mut election =
-            Election::new(NodeId(1), (5, Quorum::Majority), INTERVAL, Promises::default(), now);
+        let mut election = Election::new(NodeId(1), 5, Quorum::Majority, INTERVAL, Promises::default(), now);
         assert!(election.promise(epoch(1, 2), None, &known, now));
         // Node 4 connects and its score is still unknown. That must not cut the back-off short.
         let soon = now + INTERVAL;
@@ -620,7 +618,7 @@ mod tests {
     fn promises_survive_a_restart() {
         let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
         let promises = Promises { promised: epoch(4, 3), counter: 6 };
-        let mut election = Election::new(NodeId(1), (3, Quorum::Majority), INTERVAL, promises, now);
+        let mut election = Election::new(NodeId(1), 3, Quorum::Majority, INTERVAL, promises, now);
         assert!(!election.promise(epoch(4, 2), None, &all, now));
         assert!(election.promise(epoch(5, 2), None, &all, now));
         assert_eq!(election.start(now).0, epoch(7, 1), "no epoch is used twice");
@@ -629,8 +627,7 @@ mod tests {
     #[test]
     fn a_later_epoch_is_followed_and_an_earlier_one_is_not() {
         let now = Instant::now();
-        let mut election =
-            Election::new(NodeId(1), (3, Quorum::Majority), INTERVAL, Promises::default(), now);
+        let mut election = Election::new(NodeId(1), 3, Quorum::Majority, INTERVAL, Promises::default(), now);
         assert_eq!(election.follow(epoch(1, 1)), Followed::New { previous: None });
         assert_eq!(election.follow(epoch(2, 3)), Followed::New { previous: Some(epoch(1, 1)) });
         assert_eq!(election.follow(epoch(1, 2)), Followed::NotNewer);
@@ -642,7 +639,7 @@ mod tests {
     fn in_linear_mode_a_promise_to_a_losing_candidate_fences_nothing() {
         let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
         for (quorum, fence) in [(Quorum::Majority, None), (Quorum::Replicas(1), Some(epoch(1, 3)))] {
-            let mut election = Election::new(NodeId(1), (3, quorum), INTERVAL, Promises::default(), now);
+            let mut election = Election::new(NodeId(1), 3, quorum, INTERVAL, Promises::default(), now);
             assert!(election.promise(epoch(1, 3), None, &all, now));
             assert_eq!(election.fences(epoch(1, 2)), fence);
             election.follow(epoch(1, 2));
@@ -656,7 +653,7 @@ mod tests {
     #[test]
     fn a_candidate_needs_a_quorum_and_a_majority_of_those_that_answered() {
         let election =
-            |quorum| Election::new(NodeId(1), (5, quorum), INTERVAL, Promises::default(), Instant::now());
+            |quorum| Election::new(NodeId(1), 5, quorum, INTERVAL, Promises::default(), Instant::now());
         assert!(election(Quorum::Majority).wins(2, 2) && !election(Quorum::Majority).wins(1, 1));
         let weak = election(Quorum::Replicas(2));
         assert!(!weak.wins(0, 0) && weak.wins(1, 1) && !weak.wins(1, 3) && weak.wins(2, 3));
@@ -666,8 +663,7 @@ mod tests {
     #[test]
     fn an_aggregator_whose_successor_does_not_appear_starts_an_election() {
         let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
-        let mut election =
-            Election::new(NodeId(1), (3, Quorum::Majority), INTERVAL, Promises::default(), now);
+        let mut election = Election::new(NodeId(1), 3, Quorum::Majority, INTERVAL, Promises::default(), now);
         election.follow(epoch(1, 1));
         assert!(election.promise(epoch(2, 3), Some(epoch(1, 1)), &all, now));
         let Decision::WaitUntil(turn) = election.decide(&all, &scores(&[]), now, &mut rng()) else {
@@ -683,7 +679,8 @@ mod tests {
         let [first, own] = [1, 2].map(|number| Epoch { counter: number, node: NodeId(number) });
         let mut election = Election::new(
             NodeId(2),
-            (3, Quorum::Majority),
+            3,
+            Quorum::Majority,
             INTERVAL,
             Promises { promised: own, counter: 2 },
             now,

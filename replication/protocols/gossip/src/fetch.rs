@@ -98,8 +98,16 @@ impl Fetch {
 pub(super) struct Uploads {
     /// Uploads in progress, and when the last chunk of each was requested.
     running: BTreeMap<(NodeId, Digest), Instant>,
-    /// Bytes served per digest, and the time of the last request; oldest digest first.
-    served: Vec<(Digest, u64, Instant)>,
+    /// Oldest digest first.
+    served: Vec<Served>,
+}
+
+/// How much of one checkpoint this node has uploaded to all peers together.
+#[derive(Debug)]
+struct Served {
+    digest: Digest,
+    bytes: u64,
+    requested_at: Instant,
 }
 
 impl Uploads {
@@ -114,20 +122,20 @@ impl Uploads {
         now: Instant,
     ) -> bool {
         self.running.retain(|_, last| now < *last + UPLOAD_LEASE);
-        let digest = upload.1;
+        let (_, digest) = upload;
         if !self.running.contains_key(&upload) {
-            let at = self.served.iter().position(|(of, ..)| *of == digest);
-            let served = at.map_or(0, |at| self.served[at].1) + left;
+            let at = self.served.iter().position(|served| served.digest == digest);
+            let served = at.map_or(0, |at| self.served[at].bytes) + left;
             let over = served.saturating_mul(10) > total.saturating_mul(MAX_SERVED_TENTHS);
             // If this node recently uploaded the checkpoint to another peer, count that peer as an
             // alternative source, even though it has not announced the checkpoint yet.
-            let spare = spare || at.is_some_and(|at| now < self.served[at].2 + UPLOAD_LEASE);
+            let spare = spare || at.is_some_and(|at| now < self.served[at].requested_at + UPLOAD_LEASE);
             if self.running.len() >= MAX_UPLOADS || (over && spare && !insist) {
                 return false;
             }
             match at {
-                Some(at) => self.served[at].1 = served,
-                None => self.served.push((digest, served, now)),
+                Some(at) => self.served[at].bytes = served,
+                None => self.served.push(Served { digest, bytes: served, requested_at: now }),
             }
             if self.served.len() > DIGESTS_REMEMBERED.get() {
                 self.served.remove(0);
@@ -135,8 +143,8 @@ impl Uploads {
         }
 
         self.running.insert(upload, now);
-        if let Some((_, _, last)) = self.served.iter_mut().find(|(of, ..)| *of == digest) {
-            *last = now;
+        if let Some(served) = self.served.iter_mut().find(|served| served.digest == digest) {
+            served.requested_at = now;
         }
         true
     }
