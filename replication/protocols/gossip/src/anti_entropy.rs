@@ -94,8 +94,8 @@ impl Core {
         let core = self.clone();
         self.spawn(async move {
             let summary = Frame::new(tag::SUMMARY, wire::encode(&core.state().summary(compared.is_some())));
-            let request = core.transport.request(peer, Class::Digest, summary);
-            let response = core.timers.reply(MESSAGE_TIMEOUT, request).await;
+            let request = core.context.transport.request(peer, Class::Digest, summary);
+            let response = core.context.timers.reply(MESSAGE_TIMEOUT, request).await;
             core.state().exchanging.remove(&peer);
 
             let Ok(Ok(response)) = response else { return };

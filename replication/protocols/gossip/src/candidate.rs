@@ -162,12 +162,13 @@ async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<N
     let mut answers: FuturesUnordered<_> = peers
         .iter()
         .map(|peer| {
-            let response = core.transport.request(*peer, Class::Election, frame.clone());
+            let response = core.context.transport.request(*peer, Class::Election, frame.clone());
             async move { (*peer, response.await) }
         })
         .collect();
 
-    let until = Instant::now() + core.timers.reply_timeout(core.config.interval() * 2 + PROMISE_GRACE);
+    let until =
+        Instant::now() + core.context.timers.reply_timeout(core.config.interval() * 2 + PROMISE_GRACE);
     let (mut granted, mut answered) = (0, 0);
     while let Ok(Some((peer, answer))) = tokio::time::timeout_at(until, answers.next()).await {
         let Some(promised) = answer.ok().and_then(|answer| wire::decode(&answer.head).ok()) else { continue };
@@ -228,6 +229,6 @@ async fn inherit(core: &Arc<Core>, newest: Announcement, replica: NodeId) -> boo
         catalogue.forget_after(&newest);
     }
     core.learn(newest, None, Some(replica));
-    let fetched = core.timers.transfer(None, stall_timeout(newest.bytes), core.bytes(&newest)).await;
+    let fetched = core.context.timers.transfer(None, stall_timeout(newest.bytes), core.bytes(&newest)).await;
     matches!(fetched, Ok(Some(_)))
 }

@@ -2,7 +2,6 @@
 
 use std::cmp::Ordering;
 use std::fmt;
-use std::ops::Deref;
 use std::time::Duration;
 
 use replication::store::config::Config;
@@ -16,14 +15,6 @@ use super::detector::Detector;
 pub(crate) struct GossipConfig {
     pub(crate) options: Gossip,
     pub(crate) common: Config,
-}
-
-impl Deref for GossipConfig {
-    type Target = Config;
-
-    fn deref(&self) -> &Config {
-        &self.common
-    }
 }
 
 /// Returns how many replicas a write needs in a cluster that now has `members` nodes.
@@ -45,24 +36,24 @@ impl GossipConfig {
     /// The mean time from a crash until the node is declared dead, in milliseconds.
     #[must_use]
     pub(super) fn effective_timeout_ms(&self) -> u64 {
-        u64::from(self.options.suspicion.0).saturating_mul(self.heartbeat_ms) / 1000
+        u64::from(self.options.suspicion.0).saturating_mul(self.common.heartbeat_ms) / 1000
     }
 
     /// Returns whether a write needs a majority of the nodes. If so, any two write or
     /// election quorums have a node in common.
     #[must_use]
     pub(super) fn linear(&self) -> bool {
-        self.options.replicas as usize > self.nodes.len() / 2
+        self.options.replicas as usize > self.common.nodes.len() / 2
     }
 
     /// Returns the [replicas that a write needs](replicas_among) among `members` nodes.
     #[must_use]
     pub(super) fn replicas_among(&self, members: usize) -> u32 {
-        replicas_among(self.options.replicas, self.nodes.len(), members)
+        replicas_among(self.options.replicas, self.common.nodes.len(), members)
     }
 
     pub(super) fn interval(&self) -> Duration {
-        Duration::from_millis(self.heartbeat_ms)
+        Duration::from_millis(self.common.heartbeat_ms)
     }
 
     pub(super) fn effective_timeout(&self) -> Duration {
@@ -73,8 +64,8 @@ impl GossipConfig {
 impl fmt::Display for GossipConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Gossip { replicas, detector, .. } = self.options;
-        let interval_ms = self.heartbeat_ms;
-        let (of, after_ms) = (self.nodes.len(), self.effective_timeout_ms());
+        let interval_ms = self.common.heartbeat_ms;
+        let (of, after_ms) = (self.common.nodes.len(), self.effective_timeout_ms());
         write!(
             f,
             "gossip ({replicas} of {of} replicas, every {interval_ms} ms, suspected after about {after_ms} ms{})",

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -129,7 +128,7 @@ pub(super) struct State {
 pub(super) struct Core {
     pub(super) config: GossipConfig,
     pub(super) local: NodeId,
-    context: Context,
+    pub(super) context: Context,
     pub(super) archive: Archive,
     pub(super) blobs: Blobs,
     /// Stays empty if writes need a majority, because every aggregator then inherits all acknowledged writes.
@@ -212,14 +211,6 @@ impl State {
 
     pub(super) fn connected(&self) -> BTreeSet<NodeId> {
         self.peers.iter().filter(|(_, peer)| peer.connected).map(|(node, _)| *node).collect()
-    }
-}
-
-impl Deref for Core {
-    type Target = Context;
-
-    fn deref(&self) -> &Context {
-        &self.context
     }
 }
 
@@ -337,7 +328,7 @@ impl Core {
         if !self.may_notify() {
             return;
         }
-        let transport = self.transport.clone();
+        let transport = self.context.transport.clone();
         self.spawn(async move {
             let _ = tokio::time::timeout(MESSAGE_TIMEOUT, transport.request(peer, class, frame)).await;
         });
@@ -411,7 +402,7 @@ impl Core {
 
         for announced in held {
             let Announcement { id, digest, bytes, .. } = announced;
-            self.observer.observe(StoreEvent::Applied { id, digest, bytes });
+            self.context.observer.observe(StoreEvent::Applied { id, digest, bytes });
             self.acknowledge(&announced);
         }
         self.changes.notify();
@@ -448,7 +439,7 @@ impl Core {
             if core.state().election.fences(id.epoch).is_none() {
                 let members = core.state().members.place();
                 let have = Frame::new(tag::HAVE, wire::encode(&Have { id, digest, members }));
-                let request = core.transport.request(writer, Class::Digest, have);
+                let request = core.context.transport.request(writer, Class::Digest, have);
                 let _ = tokio::time::timeout(MESSAGE_TIMEOUT, request).await;
             }
         });
@@ -487,7 +478,7 @@ impl Core {
         for peer in peers {
             let (core, frame, epoch) = (self.clone(), frame.clone(), rumour.announced.id.epoch);
             self.spawn(async move {
-                let request = core.transport.request(peer, Class::Digest, frame);
+                let request = core.context.transport.request(peer, Class::Digest, frame);
                 if let Ok(Ok(response)) = tokio::time::timeout(MESSAGE_TIMEOUT, request).await {
                     core.on_rumour_response(peer, epoch, &response);
                 }
@@ -500,7 +491,7 @@ impl Core {
         if let Some(peer) = self.state().peers.get_mut(&from)
             && std::mem::replace(&mut peer.pulled, pulled) != pulled
         {
-            self.timers.record_remote_progress();
+            self.context.timers.record_remote_progress();
         }
         if let Some(fenced_by) = fenced_by.filter(|by| *by > epoch) {
             self.state().election.fenced_by(fenced_by);
@@ -535,7 +526,7 @@ impl Core {
             let mine = previous.filter(|previous| previous.node == self.local && epoch.node != self.local);
             let yields =
                 mine.filter(|mine| state.transferring_leadership != Some(*mine) && !self.config.linear());
-            publish_epoch(&self.aggregator, &*self.observer, Some(epoch), |_| !state.closed);
+            publish_epoch(&self.aggregator, &*self.context.observer, Some(epoch), |_| !state.closed);
             yields
         };
 
@@ -573,7 +564,7 @@ impl Core {
             state.rivals.insert((stays, yields))
         };
         if new {
-            self.observer.observe(StoreEvent::RivalAggregators { stays, yields });
+            self.context.observer.observe(StoreEvent::RivalAggregators { stays, yields });
         }
     }
 
@@ -599,7 +590,7 @@ impl Core {
         };
         if suspected.is_some() {
             let connection_closed = self.state().crashed().is_some();
-            self.observer.observe(StoreEvent::Suspected {
+            self.context.observer.observe(StoreEvent::Suspected {
                 epoch: suspected,
                 silence_ns: None,
                 connection_closed,

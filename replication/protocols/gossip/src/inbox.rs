@@ -38,11 +38,14 @@ impl Inbox {
             tag::YIELD => self.on_yield(from, wire::decode(&request.head)?),
             tag::MEMBERS => {
                 let update: MembersUpdate = wire::decode(&request.head)?;
-                self.core.authenticate(from, update.epoch)?;
+                self.core.context.authenticate(from, update.epoch)?;
                 self.core.on_members_update(update).await
             }
             wire::HANDOVER if !self.core.config.linear() => {
-                self.core.handover.answer(from, request, &self.core.transfers, &Writer(&self.core)).await
+                self.core
+                    .handover
+                    .answer(from, request, &self.core.context.transfers, &Writer(&self.core))
+                    .await
             }
             tag => Err(Refusal(format!("unknown message {tag}"))),
         }
@@ -52,7 +55,7 @@ impl Inbox {
         let announced = rumour.announced;
         let fenced_by = self.core.state().election.fences(announced.id.epoch);
         let is_fetching = !self.core.state().fetching.is_empty();
-        let pulled = if is_fetching { self.core.transport.progress(None) as u8 } else { 0 };
+        let pulled = if is_fetching { self.core.context.transport.progress(None) as u8 } else { 0 };
         let respond = |fenced_by| Ok(Frame::new(0, wire::encode(&RumourResponse { fenced_by, pulled })));
         if fenced_by.is_some() {
             return respond(fenced_by);
@@ -101,7 +104,7 @@ impl Inbox {
         from: NodeId,
         PromiseRequest { epoch, transfer, members }: PromiseRequest,
     ) -> Result<Frame, Refusal> {
-        self.core.authenticate(from, epoch)?;
+        self.core.context.authenticate(from, epoch)?;
         self.core.install(&members);
         let answer = {
             let mut state = self.core.state();
@@ -128,7 +131,7 @@ impl Inbox {
     }
 
     fn on_claim(&self, from: NodeId, epoch: Epoch) -> Result<Frame, Refusal> {
-        self.core.authenticate(from, epoch)?;
+        self.core.context.authenticate(from, epoch)?;
         self.core.follow(epoch);
         // If the sender claims an outdated epoch and this node is the aggregator, tell it the current epoch.
         self.core
@@ -141,11 +144,11 @@ impl Inbox {
         from: NodeId,
         LeadershipTransfer { epoch, members }: LeadershipTransfer,
     ) -> Result<Frame, Refusal> {
-        self.core.authenticate(from, epoch)?;
+        self.core.context.authenticate(from, epoch)?;
         // Follow the sender's epoch first, in case the message that announces the epoch has not arrived yet.
         self.core.follow(epoch);
         self.core.install(&members);
-        if self.core.is_leaving() {
+        if self.core.context.is_leaving() {
             return Err(Refusal("this node is leaving the cluster".into()));
         }
         let accepted = self.core.state().election.accept_transfer(epoch, tokio::time::Instant::now());
@@ -158,7 +161,7 @@ impl Inbox {
     }
 
     fn on_yield(&self, from: NodeId, rivals: Yield) -> Result<Frame, Refusal> {
-        self.core.authenticate(from, rivals.yields)?;
+        self.core.context.authenticate(from, rivals.yields)?;
         self.core.report_rivals(rivals);
         Ok(Frame::default())
     }

@@ -109,8 +109,8 @@ impl GossipProtocol {
                 core.handover
                     .run(
                         core.aggregator.subscribe(),
-                        &*core.transport,
-                        &core.transfers,
+                        &*core.context.transport,
+                        &core.context.transfers,
                         &writer::Writer(&core),
                     )
                     .await;
@@ -159,7 +159,7 @@ impl GossipProtocol {
     }
 
     fn read_deadline(&self) -> Instant {
-        Instant::now() + Duration::from_millis(self.core.config.min_put_timeout_ms)
+        Instant::now() + Duration::from_millis(self.core.config.common.min_put_timeout_ms)
     }
 
     /// Pauses before a read is retried, because a replica may reconnect or become known meanwhile. Returns an
@@ -206,7 +206,7 @@ impl GossipProtocol {
     async fn await_successor(&self, epoch: Epoch, successors: &[NodeId]) -> Result<Epoch, StoreError> {
         let unavailable = |reason: String| StoreError::Unavailable { reason };
         let mut aggregator = self.leader();
-        let timeout = self.core.timers.reply_timeout(self.core.config.effective_timeout()) * 2
+        let timeout = self.core.context.timers.reply_timeout(self.core.config.effective_timeout()) * 2
             + LEADERSHIP_TRANSFER_GRACE;
         let next = tokio::select! {
             biased;
@@ -240,7 +240,7 @@ impl GossipProtocol {
 
     async fn ask_one_to_lead(&self, to: NodeId, order: &Frame) -> TransportError {
         loop {
-            let request = self.core.transport.request(to, Class::Election, order.clone());
+            let request = self.core.context.transport.request(to, Class::Election, order.clone());
             let error = match tokio::time::timeout(MESSAGE_TIMEOUT, request).await {
                 Ok(Ok(_)) => return std::future::pending().await,
                 Ok(Err(error)) => Some(error),
@@ -348,7 +348,7 @@ impl Protocol for GossipProtocol {
     async fn join_request(&self) -> Option<Request> {
         let state = self.core.state();
         let holds = state.catalogue.held_global().map(|entry| entry.announced.id);
-        Request::to_join(state.members.nodes(), self.core.local, self.core.replaces, holds)
+        Request::to_join(state.members.nodes(), self.core.local, self.core.context.replaces, holds)
     }
 
     fn guarantees(&self) -> Guarantees {

@@ -169,8 +169,8 @@ impl Core {
         let mut asked: FuturesUnordered<_> = peers
             .into_iter()
             .map(|peer| {
-                let request = self.transport.request(peer, Class::Election, frame.clone());
-                async move { (peer, self.timers.reply(response_timeout, request).await) }
+                let request = self.context.transport.request(peer, Class::Election, frame.clone());
+                async move { (peer, self.context.timers.reply(response_timeout, request).await) }
             })
             .collect();
 
@@ -203,7 +203,7 @@ impl Core {
             return Commit::Done;
         }
 
-        let deadline = Instant::now() + Duration::from_millis(self.config.min_put_timeout_ms);
+        let deadline = Instant::now() + Duration::from_millis(self.config.common.min_put_timeout_ms);
         let mut wanted: Option<BTreeSet<Announcement>> = None;
         while Instant::now() < deadline {
             let peers = {
@@ -306,7 +306,7 @@ impl Core {
             let (lost, joined) = (before.nodes() - next.nodes(), next.nodes() - before.nodes());
             let voters = next.nodes().iter().copied().collect();
             let (lost, joined) = (lost.first().copied(), joined.first().copied());
-            self.observer.observe(StoreEvent::VotersChanged { lost, joined, voters });
+            self.context.observer.observe(StoreEvent::VotersChanged { lost, joined, voters });
         }
         committed
     }

@@ -81,7 +81,7 @@ pub(super) async fn run(core: Arc<Core>) {
 
 /// Tracks which peers are connected, and greets those that connect. Runs until the store closes.
 pub(super) async fn watch_connections(core: Arc<Core>) {
-    let mut connected = core.transport.connected();
+    let mut connected = core.context.transport.connected();
     connected.mark_changed();
     while connected.changed().await.is_ok() {
         let now: BTreeSet<NodeId> = connected.borrow_and_update().iter().copied().collect();
@@ -218,11 +218,11 @@ impl Core {
             (reached >= state.election.quorum()).then_some(())
         };
         let limit = self.state().suspicions.timeout();
-        self.timers.reply(limit, self.answers.until(answered)).await.is_ok()
+        self.context.timers.reply(limit, self.answers.until(answered)).await.is_ok()
     }
 
     async fn run_probe(self: Arc<Self>, peer: NodeId, exchange: StateSync) {
-        let (began, round_trip) = (Instant::now(), self.timers.round_trip(peer));
+        let (began, round_trip) = (Instant::now(), self.context.timers.round_trip(peer));
         let (step, limit, was_suspected) = {
             let suspicions = &self.state().suspicions;
             let step = suspicions.probe_timeout(peer, round_trip);
@@ -275,7 +275,7 @@ impl Core {
     /// Returns once one of `helpers` has reached `target`.
     async fn probe_through(&self, helpers: Vec<NodeId>, target: NodeId) {
         let frame = Frame::new(tag::PING_FOR, wire::encode(&target));
-        let request = |helper| self.transport.request(helper, Class::Heartbeat, frame.clone());
+        let request = |helper| self.context.transport.request(helper, Class::Heartbeat, frame.clone());
         let mut requests: FuturesUnordered<_> = helpers.into_iter().map(request).collect();
         while let Some(response) = requests.next().await {
             if response.is_ok_and(|response| wire::decode(&response.head).unwrap_or(false)) {
@@ -325,7 +325,7 @@ impl Core {
             Ping { state: state.fingerprint(), suspicions: state.suspicions.fingerprint(), incarnations }
         };
         let frame = Frame::new(tag::PING, wire::encode(&ping));
-        let response = self.transport.request(peer, Class::Heartbeat, frame).await.ok()?;
+        let response = self.context.transport.request(peer, Class::Heartbeat, frame).await.ok()?;
         let ack: Ack = wire::decode(&response.head).ok()?;
         if let Some(peer) = self.state().peers.get_mut(&peer) {
             peer.answered_at = Some(Instant::now());
@@ -374,7 +374,7 @@ impl Core {
     /// Updates each peer's health from the failure detector, and wakes the waiting tasks if any has changed.
     fn update_health(&self) {
         let leader = self.aggregator.borrow().map(|epoch| epoch.node);
-        let scale = self.timers.election_scale(self.config.effective_timeout(), leader);
+        let scale = self.context.timers.election_scale(self.config.effective_timeout(), leader);
         let mut changed = false;
         {
             let (state, now) = (&mut *self.state(), Instant::now());
@@ -394,7 +394,7 @@ impl Core {
                     && peer.health == Health::Alive
                     && health != Health::Alive
                 {
-                    self.timers.suspect(*node, state.suspicions.timeout());
+                    self.context.timers.suspect(*node, state.suspicions.timeout());
                 }
                 changed |= std::mem::replace(&mut peer.health, health) != health;
             }

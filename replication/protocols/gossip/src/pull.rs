@@ -58,12 +58,12 @@ impl Core {
         }
 
         let (core, queued) =
-            (self.clone(), self.transfers.enqueue(self.local, announced.id, announced.bytes));
+            (self.clone(), self.context.transfers.enqueue(self.local, announced.id, announced.bytes));
         self.spawn(async move {
             if carried {
                 let timeout = provision_timeout(announced.bytes, core.state().members.len());
                 let known = || core.state().catalogue.find(announced.id).is_some();
-                core.transfers.is_overdue(digest, timeout, known).await;
+                core.context.transfers.is_overdue(digest, timeout, known).await;
             }
 
             // Pins the downloaded bytes, so that they are not discarded before the catalogue refers to them.
@@ -71,7 +71,7 @@ impl Core {
             if core.describe(&announced).await && !core.blobs.holds(digest) {
                 queued.turn().await;
                 let timeout = stall_timeout(announced.bytes) * (core.state().members.len() as u32).max(1);
-                _pinned = core.timers.transfer(None, timeout, core.pull(&announced)).await.ok();
+                _pinned = core.context.timers.transfer(None, timeout, core.pull(&announced)).await.ok();
             }
 
             core.bytes_arrived(digest);
@@ -110,9 +110,10 @@ impl Core {
             let Some(peer) = left.choose(&mut self.state().rng).copied() else { return false };
             left.retain(|other| *other != peer);
             let request = Frame::new(tag::DESCRIBE, wire::encode(&announced.id));
-            let request = self.transport.request(peer, Class::Digest, request);
-            let answer =
-                self.unless_suspected(peer, self.timers.transfer(Some(peer), MESSAGE_TIMEOUT, request)).await;
+            let request = self.context.transport.request(peer, Class::Digest, request);
+            let answer = self
+                .unless_suspected(peer, self.context.timers.transfer(Some(peer), MESSAGE_TIMEOUT, request))
+                .await;
             let Some(Ok(Ok(response))) = answer else { continue };
             match wire::decode::<Option<Metadata>>(&response.head) {
                 Ok(Some(metadata)) => _ = self.state().catalogue.describe(announced.id, metadata),
@@ -137,7 +138,10 @@ impl Core {
                     Step::WaitUntil(until) => tokio::time::sleep_until(until).await,
                     Step::Ask { peer, insist } => {
                         let pulled = self
-                            .unless_suspected(peer, self.transfers.pull(peer, (id, digest, bytes), insist))
+                            .unless_suspected(
+                                peer,
+                                self.context.transfers.pull(peer, (id, digest, bytes), insist),
+                            )
                             .await;
                         match pulled.unwrap_or(Err(PullError::Unanswered)) {
                             Ok(blob) => return Some(blob),
@@ -183,7 +187,7 @@ impl Core {
             state.catalogue.newest_first(announced.id.slot).next().map(|newest| newest.announced.order());
         drop(state);
         if error == PullError::NotHere && newest <= Some(announced.order()) {
-            self.observer.observe(StoreEvent::FalseClaim { from: peer, digest: announced.digest });
+            self.context.observer.observe(StoreEvent::FalseClaim { from: peer, digest: announced.digest });
         }
     }
 
@@ -210,7 +214,7 @@ impl Core {
                 state.uploads.finished(upload);
             }
         }
-        self.transfers.on_pull(from, pull).await
+        self.context.transfers.on_pull(from, pull).await
     }
 
     /// Answers a peer's request for the metadata of a checkpoint, with `None` if the metadata is unknown.

@@ -46,7 +46,7 @@ impl Recovered {
         storage: Option<Storage>,
         blobs: &Blobs,
     ) -> Result<Self, StorageError> {
-        let nodes: Vec<String> = config.nodes.iter().map(NodeId::to_string).collect();
+        let nodes: Vec<String> = config.common.nodes.iter().map(NodeId::to_string).collect();
         // This label is compared with the one on disk, so its wording must not change.
         let cluster =
             format!("gossip among nodes {} with {} holders", nodes.join(", "), config.options.replicas);
@@ -56,7 +56,7 @@ impl Recovered {
         let incarnation = storage.as_ref().map_or(Ok(0), Storage::incarnation)?;
         let Opened { archive, rows } = Archive::open(storage, blobs, local, &cluster).await?;
 
-        let mut catalogue = Catalogue::new(config.retained);
+        let mut catalogue = Catalogue::new(config.common.retained);
         for record in rows.into_values().flatten() {
             let announced = Announcement::from(&record);
             catalogue.learn(announced, None);
@@ -68,7 +68,8 @@ impl Recovered {
         }
 
         let promises = archive.load_state(PROMISES)?.unwrap_or_default();
-        let initial = || if joins { Members::unknown() } else { Members::initial(config.nodes.clone()) };
+        let initial =
+            || if joins { Members::unknown() } else { Members::initial(config.common.nodes.clone()) };
         let members = archive.load_state(members::STATE_KEY)?.unwrap_or_else(initial);
         let life = if archive.is_durable() {
             archive.load_state::<u64>(LIFE)?.unwrap_or(u64::from(incarnation) << 32) + 1

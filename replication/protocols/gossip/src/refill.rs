@@ -37,9 +37,9 @@ impl Refill for GossipConfig {
 
         let mut records = all_records(donors, CHECKPOINTS)?;
         records.retain(|record| !lacking.contains(&record.digest));
-        seed.keep(CHECKPOINTS, records, self.retained);
+        seed.keep(CHECKPOINTS, records, self.common.retained);
 
-        let members = seed.keep_members(donors, &self.nodes)?;
+        let members = seed.keep_members(donors, &self.common.nodes)?;
         let quorum = majority_of(members.len()).min(self.replicas_among(members.len()) as usize);
         // Normally every quorum must include a donor, so that no acknowledged write is missed. If writes need
         // less than a majority, it is enough that the leader is a donor, because the job resumes from the

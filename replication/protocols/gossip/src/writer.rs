@@ -35,8 +35,8 @@ impl Core {
         // A handover may have written the slot during the wait.
         self.admit(&announced)?;
 
-        let carried =
-            epoch.node == self.local && self.transfers.spread_instead_of_pulls(checkpoint, self.candidates());
+        let carried = epoch.node == self.local
+            && self.context.transfers.spread_instead_of_pulls(checkpoint, self.candidates());
         self.hear(&Rumour { announced, metadata: Some(record.metadata), carried }, None);
 
         let deposed = self.changes.until(|| {
@@ -153,7 +153,7 @@ impl Core {
                 return Err(StoreError::Unavailable { reason });
             }
 
-            let progress = self.timers.progress(None);
+            let progress = self.context.timers.progress(None);
             let enough = self.changes.until(|| self.receipt(id, digest));
             if let Ok(receipt) = tokio::time::timeout(self.config.interval(), enough).await {
                 return Ok(receipt);
@@ -162,7 +162,7 @@ impl Core {
             // If the application was to deliver the bytes (`carried`) and that has stalled, tell the peers to
             // fetch them instead. Large checkpoints are exempt, because transferring them twice is expensive.
             rumour.carried &=
-                announced.bytes > MAX_CHUNK_BYTES as u64 || self.timers.progress(None) != progress;
+                announced.bytes > MAX_CHUNK_BYTES as u64 || self.context.timers.progress(None) != progress;
         }
     }
 
@@ -171,7 +171,7 @@ impl Core {
     async fn ask_aggregator(&self, rumour: &Rumour, epoch: Epoch) -> Result<(), StoreError> {
         let frame = Frame::new(tag::RUMOUR, wire::encode(rumour));
         let response = loop {
-            match self.transport.request(epoch.node, Class::Digest, frame.clone()).await {
+            match self.context.transport.request(epoch.node, Class::Digest, frame.clone()).await {
                 Ok(response) => break wire::decode::<RumourResponse>(&response.head),
                 Err(error) if Self::not_delivered(&error) => tokio::time::sleep(self.config.interval()).await,
                 Err(error) => return Err(StoreError::Unavailable { reason: error.to_string() }),

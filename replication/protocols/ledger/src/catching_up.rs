@@ -29,7 +29,7 @@ pub(super) async fn run(node: Arc<Node>, caught: mpsc::Sender<Caught>) {
         }
         // Wait one heartbeat interval before fetching, because this node is usually about to decide the block
         // itself.
-        tokio::time::sleep(node.heartbeat()).await;
+        tokio::time::sleep(node.context.heartbeat()).await;
         let (height, from) = *tip.borrow_and_update();
         if height > node.state().chain.height() && !fetch(&node, from, &caught).await {
             // The peer is Byzantine or unreachable. Forget its height and wait for reports from others.
@@ -71,13 +71,13 @@ async fn fetch(node: &Node, from: NodeId, caught: &mpsc::Sender<Caught>) -> bool
 }
 
 async fn ask(node: &Node, peer: NodeId, frame: Frame) -> Option<Frame> {
-    let request = node.transport.request(peer, Class::Log, frame);
-    node.timers.transfer(Some(peer), node.put_timeout(0), request).await.ok()?.ok()
+    let request = node.context.transport.request(peer, Class::Log, frame);
+    node.context.timers.transfer(Some(peer), node.context.put_timeout(0), request).await.ok()?.ok()
 }
 
 /// Downloads the newest snapshot that more than a third of the members report.
 async fn snapshot(node: &Node) -> Option<(Snapshot, Chain)> {
-    let connected = node.transport.connected().borrow().clone();
+    let connected = node.context.transport.connected().borrow().clone();
     // Require reports from more than a third of the known members or of the connected peers, whichever number
     // is larger. Neither count is safe alone: in a partition the few connected peers may all be Byzantine,
     // and this node's member list may be outdated.

@@ -62,7 +62,7 @@ impl Driver {
     /// the block that this node was voting on.
     pub(super) async fn run(mut self, log: Vec<Entry>) -> Result<(), StorageError> {
         self.logged = log.len() as u64;
-        let mut connected = self.node.transport.connected();
+        let mut connected = self.node.context.transport.connected();
         // Wait for a quorum, or this member would suspect peers that have not started yet.
         while !self.node.has_quorum(&connected.borrow_and_update().clone()) {
             tokio::select! {
@@ -168,7 +168,7 @@ impl Driver {
                 }
                 Action::Accuse(node) => {
                     let reason = "it signed two messages that contradict each other".into();
-                    self.node.observer.observe(StoreEvent::Refused { from: node, reason });
+                    self.node.context.observer.observe(StoreEvent::Refused { from: node, reason });
                 }
                 Action::Decided(block) => {
                     self.node.append(block, live, std::mem::take(&mut self.logged));
@@ -192,7 +192,7 @@ impl Driver {
         let due = match entry {
             Entry::Message(Message::Proposal(proposal, _)) => {
                 let bytes = proposal.value.block().content.puts.iter().map(|record| record.bytes).sum();
-                now + timeout + provision_timeout(bytes, self.node.config.nodes.len())
+                now + timeout + provision_timeout(bytes, self.node.context.config.nodes.len())
             }
             Entry::Message(Message::Vote(..)) => now + timeout,
             _ => return,
@@ -204,7 +204,7 @@ impl Driver {
     /// Validates a proposed block. If the bytes of its checkpoints are missing or must be flushed first, a
     /// background task waits for them and reports the result later.
     fn check(&mut self, proposal: Proposal) -> Vec<Action> {
-        let local = self.node.local();
+        let local = self.node.context.local();
         let height = self.core.height();
         if proposal.node.0 == local || proposal.height.0 != height {
             return Vec::new();
@@ -212,7 +212,7 @@ impl Driver {
         let verdict = self.node.state().chain.check(proposal.value.block(), self.node.signer.as_ref());
         if let Err(reason) = verdict {
             let reason = format!("it proposed a block that is not valid: {reason}");
-            self.node.observer.observe(StoreEvent::Refused { from: proposal.node.0, reason });
+            self.node.context.observer.observe(StoreEvent::Refused { from: proposal.node.0, reason });
             return self.core.step(checked(proposal, false));
         }
 
@@ -220,18 +220,22 @@ impl Driver {
         if here && !self.node.journal.is_durable() {
             return self.core.step(checked(proposal, true));
         }
-        self.node.spawn(self.node.clone().obtain(proposal, height));
+        self.node.context.spawn(self.node.clone().obtain(proposal, height));
         Vec::new()
     }
 
     /// Proposes a block, if it is this node's turn and there is something to propose.
     fn propose(&mut self) -> Vec<Action> {
         let Some(round) = self.turn else { return Vec::new() };
-        let local = self.node.local();
+        let local = self.node.context.local();
         let content = {
             let mut state = self.node.state();
             // A leaving node skips its turn, so that it does not become the aggregator.
-            if self.node.is_leaving() && !state.leads { None } else { state.next_content(local, round) }
+            if self.node.context.is_leaving() && !state.leads {
+                None
+            } else {
+                state.next_content(local, round)
+            }
         };
         let Some(content) = content else { return Vec::new() };
         self.turn = None;
@@ -252,7 +256,7 @@ impl Driver {
             }
             TimeoutKind::Propose => node.round_timeout() * round,
             TimeoutKind::Prevote | TimeoutKind::Precommit => {
-                liveness::stagger(node.transport.as_ref()) * (round + 1)
+                liveness::stagger(node.context.transport.as_ref()) * (round + 1)
             }
             TimeoutKind::Rebroadcast => node.round_timeout(),
             TimeoutKind::FinalizeHeight(_) => Duration::ZERO,
@@ -277,9 +281,11 @@ impl Driver {
             state.follows = false;
             let silence_ns = Some(u64::try_from((now - state.contact).as_nanos()).unwrap_or(u64::MAX));
             let epoch = state.chain.epoch();
-            if let Some(suspect) = epoch.filter(|_| state.chain.members().contains(&self.node.local())) {
-                self.node.timers.suspect(suspect.node, now - state.contact);
-                self.node.observer.observe(StoreEvent::Suspected {
+            if let Some(suspect) =
+                epoch.filter(|_| state.chain.members().contains(&self.node.context.local()))
+            {
+                self.node.context.timers.suspect(suspect.node, now - state.contact);
+                self.node.context.observer.observe(StoreEvent::Suspected {
                     epoch,
                     silence_ns,
                     connection_closed: false,
@@ -300,7 +306,7 @@ impl Driver {
             state.follows = false;
             u64::try_from(state.contact.elapsed().as_nanos()).ok()
         };
-        self.node.observer.observe(StoreEvent::Suspected {
+        self.node.context.observer.observe(StoreEvent::Suspected {
             epoch: Some(epoch),
             silence_ns,
             connection_closed: true,

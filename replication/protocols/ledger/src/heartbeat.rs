@@ -34,15 +34,15 @@ pub(super) struct HeartbeatAnswer {
 
 /// Sends heartbeats to all connected nodes, including joining ones, while this node leads.
 pub(super) async fn run(node: Arc<Node>) {
-    let mut interval = tokio::time::interval(node.heartbeat());
+    let mut interval = tokio::time::interval(node.context.heartbeat());
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
         let Some(epoch) = node.led() else { continue };
-        for peer in node.transport.connected().borrow().iter().copied() {
+        for peer in node.context.transport.connected().borrow().iter().copied() {
             let node = node.clone();
             let asking = node.clone();
-            node.spawn(async move {
+            node.context.spawn(async move {
                 asking.ask(peer, epoch).await;
             });
         }
@@ -60,8 +60,8 @@ impl Node {
     pub(super) async fn ask(&self, peer: NodeId, epoch: Epoch) -> Option<HeartbeatAnswer> {
         let height = self.state().chain.height();
         let frame = Frame::new(HEARTBEAT, wire::encode(&Heartbeat { epoch, height }));
-        let request = self.transport.request(peer, Class::Heartbeat, frame);
-        let answer = self.timers.reply(self.suspicion_timeout(), request).await.ok()?.ok()?;
+        let request = self.context.transport.request(peer, Class::Heartbeat, frame);
+        let answer = self.context.timers.reply(self.suspicion_timeout(), request).await.ok()?.ok()?;
         let answer: HeartbeatAnswer = wire::decode(&answer.head).ok()?;
         let HeartbeatAnswer { height, follows } = answer;
         self.hear_of(peer, height);
@@ -85,14 +85,14 @@ impl Node {
             if follows || height >= self.state().chain.height() || self.led() != Some(epoch) {
                 return follows;
             }
-            tokio::time::sleep(self.heartbeat() / 10).await;
+            tokio::time::sleep(self.context.heartbeat() / 10).await;
         }
     }
 
     /// Chooses the target of a leadership transfer among the connected members: `to` if it is given,
     /// otherwise the member that answered a heartbeat most recently.
     pub(super) fn successor(&self, to: Option<NodeId>) -> Option<NodeId> {
-        let (mut peers, connected) = (self.peers(), self.transport.connected().borrow().clone());
+        let (mut peers, connected) = (self.peers(), self.context.transport.connected().borrow().clone());
         let state = self.state();
         peers.retain(|node| connected.contains(node) && to.is_none_or(|to| to == *node));
         peers.into_iter().max_by_key(|node| state.answered.get(node))
@@ -121,7 +121,7 @@ impl Node {
                 following += usize::from(follows);
             }
         };
-        let _ = self.timers.reply(self.suspicion_timeout(), counting).await;
+        let _ = self.context.timers.reply(self.suspicion_timeout(), counting).await;
 
         if self.led() != Some(epoch) {
             return Err(StoreError::NotAggregator { current: self.current() });

@@ -85,7 +85,7 @@ struct LedgerProtocol {
 
 impl fmt::Display for LedgerProtocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ledger ({} nodes)", self.node.config.nodes.len())
+        write!(f, "ledger ({} nodes)", self.node.context.config.nodes.len())
     }
 }
 
@@ -116,13 +116,13 @@ impl LedgerProtocol {
         node.resume();
 
         let driver = Driver::new(node.clone(), core, queued, caught_up, Follower::new(liveness, local));
-        node.spawn(async move {
+        node.context.spawn(async move {
             if let Err(error) = supervisor.clone().supervise("Malachite", Box::pin(driver.run(log))).await {
                 supervisor.fail(&error.to_string());
             }
         });
-        node.spawn(heartbeat::run(node.clone()));
-        node.spawn(catching_up::run(node.clone(), caught));
+        node.context.spawn(heartbeat::run(node.clone()));
+        node.context.spawn(catching_up::run(node.clone(), caught));
         Ok(Arc::new(Self { node }))
     }
 
@@ -143,13 +143,13 @@ impl Protocol for LedgerProtocol {
 
     /// Reads a checkpoint from the local chain, waiting for its bytes if they have not arrived yet.
     async fn read(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
-        let deadline = Instant::now() + self.node.put_timeout(0);
+        let deadline = Instant::now() + self.node.context.put_timeout(0);
         loop {
             let Some(record) = self.find(query) else { return Ok(None) };
             match self.node.bytes(&record).await {
                 Err(StoreError::Missing { .. }) if Instant::now() < deadline => {
-                    let arrival = self.node.transfers.blobs().arrival(record.digest);
-                    let _ = tokio::time::timeout(self.node.heartbeat(), arrival).await;
+                    let arrival = self.node.context.blobs().arrival(record.digest);
+                    let _ = tokio::time::timeout(self.node.context.heartbeat(), arrival).await;
                 }
                 blob => return Ok(Some(Checkpoint::of_record(record, blob?))),
             }
@@ -162,9 +162,10 @@ impl Protocol for LedgerProtocol {
 
     fn status(&self) -> Status {
         let candidates: Vec<NodeId> = self.node.peers().into_iter().collect();
-        let held = self.node.blobs().newest_complete(Slot::Global).as_ref().map(HeldCheckpoint::from);
+        let held = self.node.context.blobs().newest_complete(Slot::Global).as_ref().map(HeldCheckpoint::from);
         let state = self.node.state();
-        let watched = state.chain.epoch().map(|epoch| epoch.node).filter(|node| *node != self.node.local());
+        let watched =
+            state.chain.epoch().map(|epoch| epoch.node).filter(|node| *node != self.node.context.local());
         let suspicion =
             watched.map(|node| Suspicion::of(node, state.contact.elapsed(), self.node.suspicion_timeout()));
         let suspicions = suspicion.into_iter().collect();
@@ -203,8 +204,9 @@ impl Protocol for LedgerProtocol {
         let taken = aggregator.wait_for(|now| *now > Some(epoch));
         let timeout = 2 * self
             .node
+            .context
             .timers
-            .reply_timeout(Duration::from_millis(self.node.config.election_timeout.to_ms));
+            .reply_timeout(Duration::from_millis(self.node.context.config.election_timeout.to_ms));
         let outcome = match tokio::time::timeout(timeout, taken).await {
             Ok(Ok(next)) => next.ok_or_else(|| unavailable("no other node became the leader")),
             Ok(Err(_)) => Err(StoreError::Closed { reason: "a leadership transfer was interrupted".into() }),
@@ -229,7 +231,7 @@ impl Protocol for LedgerProtocol {
     async fn join_request(&self) -> Option<Request> {
         let chain = &self.node.state().chain;
         let holds = chain.acknowledged().latest().map(|record| record.id);
-        Request::to_join(chain.members(), self.node.local(), self.node.replaces, holds)
+        Request::to_join(chain.members(), self.node.context.local(), self.node.context.replaces, holds)
     }
 
     fn guarantees(&self) -> Guarantees {

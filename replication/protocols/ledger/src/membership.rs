@@ -26,7 +26,7 @@ impl Node {
             self.peers().into_iter().map(|peer| async move { self.ask(peer, epoch).await.map(|_| peer) });
         let answers: FuturesUnordered<_> = answers.collect();
         let alive: BTreeSet<NodeId> = answers.filter_map(std::future::ready).collect().await;
-        alive.into_iter().chain([self.local()]).collect()
+        alive.into_iter().chain([self.context.local()]).collect()
     }
 
     async fn next_step(&self, epoch: Epoch, from: NodeId, request: Request) -> Step {
@@ -59,7 +59,7 @@ impl Node {
                 self.changed.notify_one();
                 let done = || self.state().chain.members() == &members || self.led() != Some(epoch);
                 let changed = heights.wait_for(|_| done());
-                let timeout = self.put_timeout(0);
+                let timeout = self.context.put_timeout(0);
                 let _ = tokio::time::timeout(timeout, changed).await;
                 let mut state = self.state();
                 state.members = None;

@@ -1,7 +1,6 @@
 //! The state that a member's tasks share, and its updates for decided blocks, epochs and pending writes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Deref;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -173,14 +172,6 @@ impl State {
     }
 }
 
-impl Deref for Node {
-    type Target = Context;
-
-    fn deref(&self) -> &Context {
-        &self.context
-    }
-}
-
 impl Node {
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -192,21 +183,23 @@ impl Node {
 
     /// Returns the election timeout: how long the aggregator may be silent before it is suspected.
     pub(super) fn suspicion_timeout(&self) -> Duration {
-        let configured = Duration::from_millis(self.config.election_timeout.from_ms);
-        configured.mul_f64(self.timers.election_scale(configured, self.current().map(|epoch| epoch.node)))
+        let configured = Duration::from_millis(self.context.config.election_timeout.from_ms);
+        configured
+            .mul_f64(self.context.timers.election_scale(configured, self.current().map(|epoch| epoch.node)))
     }
 
     /// Returns how long a round of consensus waits once a quorum has given up on the aggregator. Learned outages do
     /// not lengthen this time. It grows with every failed round anyway, and the two factors would multiply.
     pub(super) fn round_timeout(&self) -> Duration {
-        let configured = Duration::from_millis(self.config.election_timeout.from_ms);
-        configured.mul_f64(self.timers.round_trip_scale(configured, self.current().map(|epoch| epoch.node)))
+        let configured = Duration::from_millis(self.context.config.election_timeout.from_ms);
+        configured
+            .mul_f64(self.context.timers.round_trip_scale(configured, self.current().map(|epoch| epoch.node)))
     }
 
     /// Other members, in ascending order.
     pub(super) fn peers(&self) -> BTreeSet<NodeId> {
         let mut peers = self.state().chain.members().clone();
-        peers.remove(&self.local());
+        peers.remove(&self.context.local());
         peers
     }
 
@@ -215,7 +208,7 @@ impl Node {
         let state = self.state();
         let members = state.chain.members();
         let there = connected.iter().filter(|node| members.contains(node)).count();
-        there + usize::from(members.contains(&self.local())) >= quorum_of(members.len())
+        there + usize::from(members.contains(&self.context.local())) >= quorum_of(members.len())
     }
 
     /// Records that `node` has reported a chain of `height` blocks.
@@ -233,8 +226,8 @@ impl Node {
     /// are announced in order.
     pub(super) fn publish(&self, state: &State) {
         // Publish no epoch if the chain names this node as aggregator but it has since restarted or resigned.
-        let epoch = state.chain.epoch().filter(|epoch| epoch.node != self.local() || state.leads);
-        publish_epoch(&self.aggregator, &*self.observer, epoch, |_| true);
+        let epoch = state.chain.epoch().filter(|epoch| epoch.node != self.context.local() || state.leads);
+        publish_epoch(&self.aggregator, &*self.context.observer, epoch, |_| true);
     }
 
     /// Tells the chunk store about the checkpoints that were loaded from disk, and fetches their missing
@@ -247,17 +240,17 @@ impl Node {
 
     /// Keeps the bytes of an acknowledged checkpoint, and fetches them if they are missing.
     fn apply(self: &Arc<Self>, record: &Record) {
-        self.transfers.blobs().apply(record);
-        if !self.transfers.blobs().holds(record.digest) {
-            self.spawn(self.complete(record.clone()));
+        self.context.blobs().apply(record);
+        if !self.context.blobs().holds(record.digest) {
+            self.context.spawn(self.complete(record.clone()));
         }
     }
 
     /// Ends the promises for the saved checkpoints `applied`, and for the writes of the epochs that `chain`
     /// has left behind.
     fn settle<'a>(&self, chain: &Chain, applied: impl Iterator<Item = &'a Record>) {
-        applied.for_each(|record| self.transfers.blobs().settle(record.id));
-        self.transfers.blobs().settle_epochs_before(chain.epoch().unwrap_or_default().counter);
+        applied.for_each(|record| self.context.blobs().settle(record.id));
+        self.context.blobs().settle_epochs_before(chain.epoch().unwrap_or_default().counter);
     }
 
     /// Appends a decided block and removes the `logged` entries from the write-ahead log. `live` is false if
@@ -271,7 +264,7 @@ impl Node {
             if *admission == Admission::New {
                 let Record { id, digest, bytes, .. } = *record;
                 self.apply(record);
-                self.observer.observe(StoreEvent::Applied { id, digest, bytes });
+                self.context.observer.observe(StoreEvent::Applied { id, digest, bytes });
             }
             while let Some(at) = state.waiting.iter().position(|waiting| waiting.record == *record) {
                 // Sending fails if the writer has stopped waiting, which is harmless.
@@ -285,11 +278,11 @@ impl Node {
         let admitted = content.puts.iter().zip(&changes.admissions);
         self.settle(&state.chain, admitted.filter(|(_, how)| **how == Admission::New).map(|(put, _)| put));
         // Release the bytes of evicted checkpoints only now, when no stored record refers to them any more.
-        changes.released.into_iter().for_each(|digest| self.transfers.blobs().release_from_checkpoints(digest));
+        changes.released.into_iter().for_each(|digest| self.context.blobs().release_from_checkpoints(digest));
 
         if changes.new_epoch {
             let began_now = live || state.claimed == Some(content.epoch);
-            state.leads = began_now && content.epoch.node == self.local();
+            state.leads = began_now && content.epoch.node == self.context.local();
             self.forget_writes(state);
         }
 
@@ -300,7 +293,7 @@ impl Node {
             tracing::info!(epoch = %content.epoch, members = ?voters, "members changed");
             if state.leads {
                 let (lost, joined) = ((&members - now).first().copied(), (now - &members).first().copied());
-                self.observer.observe(StoreEvent::VotersChanged { lost, joined, voters });
+                self.context.observer.observe(StoreEvent::VotersChanged { lost, joined, voters });
             }
         }
 
@@ -312,7 +305,7 @@ impl Node {
     /// Replaces the state with a newer snapshot from other members.
     pub(super) fn install(self: &Arc<Self>, snapshot: Snapshot, chain: Chain, logged: u64) {
         let state = &mut *self.state();
-        let (before, blobs) = (state.chain.acknowledged().clone(), self.transfers.blobs());
+        let (before, blobs) = (state.chain.acknowledged().clone(), self.context.blobs());
         state.chain = chain;
         let now = state.chain.acknowledged();
         now.records().filter(|record| before.find(record.id).is_none()).for_each(|record| self.apply(record));
@@ -324,7 +317,7 @@ impl Node {
             blobs.release_from_checkpoints(record.digest);
         }
         let latest = now.latest().map(|record| record.id);
-        self.observer.observe(StoreEvent::SnapshotInstalled { latest });
+        self.context.observer.observe(StoreEvent::SnapshotInstalled { latest });
         state.leads = false;
         self.forget_writes(state);
         state.decided(Instant::now());
@@ -343,25 +336,30 @@ impl Node {
 
     /// Fetches the bytes of an acknowledged checkpoint, unless another node sends them to this node first.
     fn complete(self: &Arc<Self>, record: Record) -> impl Future<Output = ()> + use<> {
-        let (node, queued) = (self.clone(), self.transfers.enqueue(self.local(), record.id, record.bytes));
+        let (node, queued) =
+            (self.clone(), self.context.transfers.enqueue(self.context.local(), record.id, record.bytes));
         async move {
             let needed = || node.state().chain.acknowledged().refers_to(record.digest);
             queued.turn().await;
-            while node.transfers.is_overdue(record.digest, node.heartbeat() * 10, needed).await
+            while node
+                .context
+                .transfers
+                .is_overdue(record.digest, node.context.heartbeat() * 10, needed)
+                .await
                 && node.bytes(&record).await.is_err()
             {}
         }
     }
 
     pub(super) async fn bytes(&self, record: &Record) -> Result<PinnedBlob, StoreError> {
-        self.transfers.bytes_of(record, self.peers(), self.current(), self.config.seed).await
+        self.context.transfers.bytes_of(record, self.peers(), self.current(), self.context.config.seed).await
     }
 
     /// Promises to keep the checkpoint bytes of a proposed block until the block is decided. Returns whether
     /// this node has all of those bytes.
     pub(super) fn promise(&self, content: &Content) -> bool {
         let promise =
-            |record: &Record| self.transfers.blobs().get(record.digest).map(|blob| blob.promise(record.id));
+            |record: &Record| self.context.blobs().get(record.digest).map(|blob| blob.promise(record.id));
         // Count instead of stopping at the first missing blob, so that every blob on this node is kept.
         content.puts.iter().filter_map(promise).count() == content.puts.len()
     }
@@ -369,22 +367,22 @@ impl Node {
     /// Obtains the checkpoint bytes of a proposed block and flushes them to disk. Then tells the consensus
     /// task that it may vote for the block.
     pub(super) async fn obtain(self: Arc<Self>, proposal: Proposal, height: u64) {
-        let missing = |record: &&Record| !self.transfers.blobs().holds(record.digest);
+        let missing = |record: &&Record| !self.context.blobs().holds(record.digest);
         let content = &proposal.value.block().content;
         for record in content.puts.iter().filter(missing) {
             // The writer pushes the bytes to every member, so wait for that before pulling them.
-            let mut wait = provision_timeout(record.bytes, self.config.nodes.len());
+            let mut wait = provision_timeout(record.bytes, self.context.config.nodes.len());
             let undecided = || self.state().chain.height() < height;
-            while self.transfers.is_overdue(record.digest, wait, undecided).await
+            while self.context.transfers.is_overdue(record.digest, wait, undecided).await
                 && self.bytes(record).await.is_err()
             {
-                wait = self.heartbeat();
+                wait = self.context.heartbeat();
             }
             if !undecided() {
                 return;
             }
         }
-        if self.promise(content) && self.transfers.blobs().flush().await.is_ok() {
+        if self.promise(content) && self.context.blobs().flush().await.is_ok() {
             // Fails only when the store is closing.
             let _ = self.events.send(Event::Checked(proposal)).await;
         }
@@ -398,16 +396,16 @@ impl Node {
         let until = Instant::now() + 2 * self.suspicion_timeout();
         for peer in self.peers() {
             let (node, frame) = (self.clone(), frame.clone());
-            self.spawn(async move {
+            self.context.spawn(async move {
                 while Instant::now() < until {
-                    let request = node.transport.request(peer, class, frame.clone());
+                    let request = node.context.transport.request(peer, class, frame.clone());
                     let Ok(answer) = tokio::time::timeout_at(until, request).await else { return };
                     match answer {
                         Ok(answer) => {
                             return wire::decode(&answer.head).map_or((), |tip| node.hear_of(peer, tip));
                         }
                         Err(TransportError::Refused { .. }) => return,
-                        Err(_) => tokio::time::sleep(node.heartbeat()).await,
+                        Err(_) => tokio::time::sleep(node.context.heartbeat()).await,
                     }
                 }
             });

@@ -24,7 +24,7 @@ impl Node {
             state.chain.acknowledged().admit(&record).into_result(id)?;
         }
 
-        let blobs = self.transfers.blobs();
+        let blobs = self.context.blobs();
         blobs.room().await;
         let attempt = checkpoint.blob().attempt(id);
         let flushed = blobs.flush();

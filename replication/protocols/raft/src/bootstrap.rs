@@ -61,15 +61,15 @@ pub(crate) async fn reports(
 
 /// Bootstraps the group if this node is responsible for it.
 pub(crate) async fn run(proposer: Arc<Proposer>) {
-    let nodes = &proposer.config.nodes;
+    let nodes = &proposer.config.common.nodes;
     // A node with a log on disk already belongs to a group.
     let new = matches!(proposer.raft.is_initialized().await, Ok(false));
-    let is_lowest = nodes.first() == Some(&proposer.transport.local());
+    let is_lowest = nodes.first() == Some(&proposer.context.local());
     if !new || !(is_lowest || proposer.config.electorate == Electorate::AllNodes) {
         return;
     }
 
-    let mut connected = proposer.transport.connected();
+    let mut connected = proposer.context.transport.connected();
     let count = |peers: &Vec<NodeId>| 1 + peers.iter().filter(|peer| nodes.contains(peer)).count();
     if connected.wait_for(|peers| count(peers) > nodes.len() / 2).await.is_err() {
         return;
@@ -98,14 +98,15 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
 /// extra period for each reachable node with a lower id, so that those nodes can try first. It does not wait
 /// for them forever, because they may be unable to reach a majority.
 async fn stands_in(proposer: &Proposer) -> bool {
-    let (local, nodes) = (proposer.transport.local(), &proposer.config.nodes);
+    let (local, nodes) = (proposer.context.local(), &proposer.config.common.nodes);
     let mut turns = 0;
     loop {
-        tokio::time::sleep(proposer.timers.reply_timeout(WAIT_FOR_ALL)).await;
+        tokio::time::sleep(proposer.context.timers.reply_timeout(WAIT_FOR_ALL)).await;
         if proposer.applied().is_some() {
             return false;
         }
-        let reports = reports(&proposer.transport, nodes.iter().copied().filter(|node| *node != local)).await;
+        let reports =
+            reports(&proposer.context.transport, nodes.iter().copied().filter(|node| *node != local)).await;
         if reports.values().any(|report| report.in_group) {
             return false;
         }
@@ -129,16 +130,16 @@ async fn initialize(raft: &RaftCore, voters: &BTreeSet<NodeId>) {
 async fn choose(proposer: &Proposer, voters: usize) -> Option<Vec<NodeId>> {
     loop {
         let began = Instant::now();
-        let connected = proposer.transport.connected().borrow().clone();
-        let peers = connected.into_iter().filter(|peer| proposer.config.nodes.contains(peer));
-        let mut reports = reports(&proposer.transport, peers).await;
-        reports.insert(proposer.transport.local(), proposer.report().await);
+        let connected = proposer.context.transport.connected().borrow().clone();
+        let peers = connected.into_iter().filter(|peer| proposer.config.common.nodes.contains(peer));
+        let mut reports = reports(&proposer.context.transport, peers).await;
+        reports.insert(proposer.context.local(), proposer.report().await);
         if reports.values().any(|report| report.in_group) {
             return None;
         }
         // Choose only once a majority has reported: if a group already existed, one of those nodes would know
         // of it.
-        if reports.len() >= voters && reports.len() > proposer.config.nodes.len() / 2 {
+        if reports.len() >= voters && reports.len() > proposer.config.common.nodes.len() / 2 {
             let scores = reports.iter().map(|(node, report)| (*node, report.resources.score()));
             let mut chosen = ranked(scores);
             chosen.truncate(voters);
@@ -154,12 +155,12 @@ async fn initialize_remotely(proposer: &Proposer, chosen: &[NodeId]) {
     let voters: BTreeSet<NodeId> = chosen.iter().copied().collect();
     loop {
         for first in chosen {
-            if *first == proposer.transport.local() {
+            if *first == proposer.context.local() {
                 return initialize(&proposer.raft, &voters).await;
             }
             let request = Frame::new(tag::BOOTSTRAP, wire::encode(&voters));
-            let asked = proposer.transport.request(*first, Class::Election, request);
-            match proposer.timers.reply(REPORT_TIMEOUT, asked).await {
+            let asked = proposer.context.transport.request(*first, Class::Election, request);
+            match proposer.context.timers.reply(REPORT_TIMEOUT, asked).await {
                 Ok(Ok(_)) => return,
                 Ok(Err(TransportError::Refused { reason, .. })) => {
                     return tracing::info!(%first, reason, "the node refuses to initialize the group");
@@ -170,7 +171,7 @@ async fn initialize_remotely(proposer: &Proposer, chosen: &[NodeId]) {
                 Err(_) => tracing::debug!(%first, "no answer: asking the next node to initialize the group"),
             }
         }
-        tokio::time::sleep(proposer.heartbeat()).await;
+        tokio::time::sleep(proposer.context.heartbeat()).await;
     }
 }
 
@@ -180,11 +181,11 @@ impl Proposer {
             self.group.notified_epoch().is_some() || self.raft.is_initialized().await.unwrap_or(true);
         // Read `applied` before `complete`, so that `complete` covers at least the entries up to `applied`.
         let applied = self.applied();
-        let blobs = self.transfers.blobs();
+        let blobs = self.context.blobs();
         let complete =
             self.machine.read(|acknowledged| acknowledged.records().all(|record| blobs.holds(record.digest)));
-        let leaving = self.is_leaving();
-        Report { resources: self.resources, in_group, applied, complete, leaving }
+        let leaving = self.context.is_leaving();
+        Report { resources: self.context.resources, in_group, applied, complete, leaving }
     }
 
     /// Initializes the group of `voters` on behalf of the coordinator `from`.
@@ -196,12 +197,12 @@ impl Proposer {
         let Electorate::MostSuitable { voters: expected } = self.config.electorate else {
             return Err(Refusal("all nodes vote in this cluster".into()));
         };
-        if self.config.nodes.first() != Some(&from) {
+        if self.config.common.nodes.first() != Some(&from) {
             return Err(Refusal(format!("node {from} may not bootstrap the group")));
         }
         let valid = voters.len() == expected as usize
-            && voters.is_subset(&self.config.nodes)
-            && voters.contains(&self.transport.local());
+            && voters.is_subset(&self.config.common.nodes)
+            && voters.contains(&self.context.local());
         if !valid {
             return Err(Refusal("the voters do not match the configuration".into()));
         }

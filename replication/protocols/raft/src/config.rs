@@ -1,6 +1,5 @@
 //! Configuration of the Raft backend: validation and translation to openraft.
 
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,14 +21,6 @@ pub(crate) struct RaftConfig {
     pub(crate) common: Config,
 }
 
-impl Deref for RaftConfig {
-    type Target = Config;
-
-    fn deref(&self) -> &Config {
-        &self.common
-    }
-}
-
 /// Which nodes vote and store checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Electorate {
@@ -46,7 +37,7 @@ impl RaftConfig {
     /// Returns the number of voters after the bootstrap.
     pub(super) fn initial_voters(&self) -> u32 {
         match self.electorate {
-            Electorate::AllNodes => self.nodes.len() as u32,
+            Electorate::AllNodes => self.common.nodes.len() as u32,
             Electorate::MostSuitable { voters } => voters,
         }
     }
@@ -54,11 +45,11 @@ impl RaftConfig {
     /// Returns how long a follower rejects candidates after the last contact with its leader. This must be
     /// shorter than the minimum election timeout, or the first node to time out would get no votes.
     pub(super) fn lease(&self) -> Duration {
-        Duration::from_millis(self.election_timeout.from_ms * 3 / 4)
+        Duration::from_millis(self.common.election_timeout.from_ms * 3 / 4)
     }
 
     pub(super) fn openraft(&self, durable: bool) -> Result<Arc<openraft::Config>, ConfigError> {
-        let lease_ms = OPENRAFT_LEASE_MS.max(self.election_timeout.to_ms);
+        let lease_ms = OPENRAFT_LEASE_MS.max(self.common.election_timeout.to_ms);
         let config = openraft::Config {
             cluster_name: "checkpoints".into(),
             // `send_heartbeats` triggers the heartbeats, and `network` enforces the deadlines of all requests.
@@ -77,7 +68,7 @@ impl RaftConfig {
             // rebuilds it from its peers. Only stores on disk are rebuilt.
             allow_log_reversion: Some(durable),
             // An unreachable node is retried at every heartbeat.
-            backoff: Some(format!("{0}ms {0}ms {0}ms", self.heartbeat_ms)),
+            backoff: Some(format!("{0}ms {0}ms {0}ms", self.common.heartbeat_ms)),
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: ENTRIES_KEPT.get(),
             ..Default::default()

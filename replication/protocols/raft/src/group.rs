@@ -130,7 +130,7 @@ impl GroupView {
     pub(crate) fn is_learner(&self) -> bool {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        metrics.membership_config.membership().learner_ids().any(|learner| learner == metrics.id)
+        metrics.membership_config.membership().non_write_voter_ids().any(|learner| learner == metrics.id)
     }
 
     /// Returns whether `replicas` include a majority of the voters (of both sets in a joint configuration).

@@ -158,7 +158,7 @@ impl Proposer {
         let membership = stored.membership();
         Members {
             configurations: membership.get_joint_config().clone(),
-            learners: membership.learner_ids().collect(),
+            learners: membership.non_write_voter_ids().collect(),
             since: stored.log_id().as_ref().map(|since| since.index),
             committed: metrics.membership_config == metrics.committed_membership_config,
         }
@@ -167,26 +167,26 @@ impl Proposer {
     /// Whether `node` is connected. This does not prove that it is alive, because a crashed node stays
     /// connected until the connection's idle timeout.
     fn is_connected(&self, node: NodeId) -> bool {
-        node == self.transport.local() || self.transport.connected().borrow().contains(&node)
+        node == self.context.local() || self.context.transport.connected().borrow().contains(&node)
     }
 
     /// Returns the next step for a leaving `node`.
     async fn leaving(&self, node: NodeId) -> Step {
-        let connected = self.transport.connected().borrow().clone();
+        let connected = self.context.transport.connected().borrow().clone();
         // Being connected does not prove that a peer is alive, so ask every peer for its status and count
         // those that answer.
-        let reports = reports(&self.transport, connected).await;
+        let reports = reports(&self.context.transport, connected).await;
         let members = self.members();
         let chosen = self.config.electorate != Electorate::AllNodes;
         let spare =
             reports.iter().any(|(other, report)| self.is_spare(*other, report) && !members.votes(*other));
-        let living = reports.into_keys().chain([self.transport.local()]).collect();
+        let living = reports.into_keys().chain([self.context.local()]).collect();
         members.leaving(node, &living, chosen && spare)
     }
 
     /// Returns whether `node`, which has sent `report`, may be chosen as a voter.
     pub(super) fn is_spare(&self, node: NodeId, report: &Report) -> bool {
-        !report.leaving && !self.was_removed(node)
+        !report.leaving && !self.context.was_removed(node)
     }
 
     /// Returns the next step for a dead voter.
@@ -198,9 +198,10 @@ impl Proposer {
         if self.retiring().contains_key(&node) {
             return Step::Wait;
         }
-        let min_voters = self.config.autopilot.map_or(1, |autopilot| autopilot.min_voters);
+        let min_voters = self.config.common.autopilot.map_or(1, |autopilot| autopilot.min_voters);
         let left = self.group.size().saturating_sub(1);
-        let has_outsider = self.transport.connected().borrow().iter().any(|peer| !members.votes(*peer));
+        let has_outsider =
+            self.context.transport.connected().borrow().iter().any(|peer| !members.votes(*peer));
         if left < min_voters && !has_outsider {
             return Step::Wait;
         }
@@ -213,21 +214,25 @@ impl Proposer {
     /// Returns this node's request to join, or `None` once it votes and the node that it replaces does not.
     pub(super) async fn join_request(&self) -> Option<Request> {
         let members = self.members();
-        let is_replaced = self.replaces.is_none_or(|gone| gone == self.local() || !members.votes(gone));
-        if members.settled() && members.votes(self.local()) && is_replaced {
+        let is_replaced =
+            self.context.replaces.is_none_or(|gone| gone == self.context.local() || !members.votes(gone));
+        if members.settled() && members.votes(self.context.local()) && is_replaced {
             return None;
         }
         let report = self.report().await;
         let progress = Progress { applied: report.applied, complete: report.complete, holds: None };
-        Some(Request::Join { replaces: self.replaces, progress })
+        Some(Request::Join { replaces: self.context.replaces, progress })
     }
 
     /// Tells a node that has left who leads and votes, because it may never see its removal in its own log.
     async fn notify_leaver(&self, node: NodeId, notice: &Notice) {
-        if reports(&self.transport, [node]).await.get(&node).is_some_and(|report| report.leaving) {
-            let request =
-                self.transport.request(node, Class::Election, Frame::new(tag::NOTICE, wire::encode(notice)));
-            if !matches!(self.timers.reply(self.config.lease(), request).await, Ok(Ok(_))) {
+        if reports(&self.context.transport, [node]).await.get(&node).is_some_and(|report| report.leaving) {
+            let request = self.context.transport.request(
+                node,
+                Class::Election,
+                Frame::new(tag::NOTICE, wire::encode(notice)),
+            );
+            if !matches!(self.context.timers.reply(self.config.lease(), request).await, Ok(Ok(_))) {
                 tracing::debug!(%node, "a notice was not answered");
             }
         }
@@ -269,7 +274,7 @@ impl Proposer {
     }
 
     async fn perform(&self, step: Step, from: NodeId, request: Request) -> Answer {
-        let timeout = Duration::from_millis(self.config.min_put_timeout_ms);
+        let timeout = Duration::from_millis(self.config.common.min_put_timeout_ms);
         match step {
             Step::Done => {
                 let Some((notice, _)) = self.group.notice() else { return Answer::UnderWay };
@@ -309,14 +314,14 @@ impl Proposer {
         let last = self.raft.data_metrics().borrow_watched().last_log.map(|last| last.index);
         let holds_everything = async |voter: NodeId| {
             for _ in 0..CATCH_UP_HEARTBEATS {
-                let report = if voter == self.transport.local() {
+                let report = if voter == self.context.local() {
                     Some(self.report().await)
                 } else {
-                    reports(&self.transport, [voter]).await.remove(&voter)
+                    reports(&self.context.transport, [voter]).await.remove(&voter)
                 };
                 match report {
                     Some(report) if report.complete && report.applied >= last => return Some(()),
-                    Some(_) => tokio::time::sleep(self.heartbeat()).await,
+                    Some(_) => tokio::time::sleep(self.context.heartbeat()).await,
                     None => break,
                 }
             }
@@ -330,14 +335,15 @@ impl Proposer {
 
     /// Returns what becomes of a demoted voter. Outside a group of the most suitable nodes, it is a spare.
     pub(super) fn demoted(&self) -> Removed {
-        let returns = self.config.electorate == Electorate::AllNodes && self.config.autopilot.is_some();
+        let returns =
+            self.config.electorate == Electorate::AllNodes && self.config.common.autopilot.is_some();
         if returns { Removed::KeptAsLearners } else { Removed::Dropped }
     }
 
     /// Changes the membership. Removes a voter only if a majority of the remaining voters has all checkpoint
     /// bytes. A failure is only logged, because the change is tried again later.
     pub(super) async fn change(&self, change: ChangeMembers<u64, EmptyNode>, removed: Removed) {
-        let timeout = Duration::from_millis(self.config.min_put_timeout_ms);
+        let timeout = Duration::from_millis(self.config.common.min_put_timeout_ms);
         let voters: BTreeSet<u64> = self.group.voters().iter().map(|voter| voter.0).collect();
         let next = voters_after(voters.clone(), &change);
         let mut _writes_wait = None;

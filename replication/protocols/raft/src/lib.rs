@@ -123,7 +123,7 @@ impl fmt::Debug for RaftProtocol {
 
 impl fmt::Display for RaftProtocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (nodes, payload) = (&self.proposer.config.nodes, self.proposer.config.payload);
+        let (nodes, payload) = (&self.proposer.config.common.nodes, self.proposer.config.common.payload);
         match self.proposer.config.electorate {
             Electorate::AllNodes => write!(f, "raft ({} voters, {payload})", self.proposer.voters()),
             Electorate::MostSuitable { voters } => {
@@ -154,7 +154,7 @@ impl RaftProtocol {
             aggregator: aggregator.clone(),
             transport: transport.clone(),
             timers: timers.clone(),
-            heartbeat_interval: Duration::from_millis(config.heartbeat_ms),
+            heartbeat_interval: Duration::from_millis(config.common.heartbeat_ms),
             reply_timeout: config.lease(),
             log: log.clone(),
             machine: machine.clone(),
@@ -183,7 +183,7 @@ impl RaftProtocol {
         let contact = lease.contact();
         let inbox = network::Inbox { proposer: proposer.clone(), lease: lease.clone() };
 
-        let deadline = election::Deadline::new(config.election_timeout, context.rng(), Instant::now());
+        let deadline = election::Deadline::new(config.common.election_timeout, context.rng(), Instant::now());
         let group = proposer.group.clone();
         let changed = Arc::new(Notify::new());
         let voter =
@@ -211,7 +211,7 @@ impl RaftProtocol {
     }
 
     fn local(&self) -> NodeId {
-        self.proposer.transport.local()
+        self.proposer.context.local()
     }
 
     fn current(&self) -> Option<Epoch> {
@@ -227,7 +227,7 @@ impl RaftProtocol {
     /// Confirms that this node is still the leader, and waits until it has applied every write that was
     /// acknowledged before the call. Returns the leader's term.
     async fn caught_up(&self, by: Confirmation) -> Result<u64, StoreError> {
-        let timeout = Duration::from_millis(self.proposer.config.min_put_timeout_ms);
+        let timeout = Duration::from_millis(self.proposer.config.common.min_put_timeout_ms);
         let unavailable = |reason: String| StoreError::Unavailable { reason };
         let lease = self.proposer.config.lease();
         let max_age = match by {
@@ -235,13 +235,13 @@ impl RaftProtocol {
             Confirmation::Lease => lease,
         };
         let policy = LinearizerOption::new(Some(max_age), true)
-            .with_wait_timeout(self.proposer.timers.reply_timeout(lease));
+            .with_wait_timeout(self.proposer.context.timers.reply_timeout(lease));
 
         let confirmed = async {
             // Confirming leadership sends heartbeats, so wait until a majority is connected. Heartbeats from
             // a leader without a majority would keep its followers from electing a new leader.
             while self.proposer.has_lost_quorum() {
-                tokio::time::sleep(self.proposer.heartbeat()).await;
+                tokio::time::sleep(self.proposer.context.heartbeat()).await;
             }
             self.proposer.raft.ensure_linearizable(policy).await
         };
@@ -260,8 +260,8 @@ impl RaftProtocol {
     /// Reads a checkpoint locally if this node stores checkpoints and is recent enough, otherwise from a
     /// voter. Retries a failed remote read until the timeout.
     async fn read_anywhere(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
-        let deadline = Instant::now() + Duration::from_millis(self.proposer.config.min_put_timeout_ms);
-        let pause = self.proposer.heartbeat();
+        let deadline = Instant::now() + Duration::from_millis(self.proposer.config.common.min_put_timeout_ms);
+        let pause = self.proposer.context.heartbeat();
         loop {
             let newest = match query {
                 Query::Newest(slot) => self.newest_returned(slot),
@@ -287,13 +287,13 @@ impl RaftProtocol {
 
     async fn with_bytes(&self, record: Option<Record>) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let Some(record) = record else { return Ok(None) };
-        let deadline = Instant::now() + Duration::from_millis(self.proposer.config.min_put_timeout_ms);
-        let pause = self.proposer.heartbeat();
+        let deadline = Instant::now() + Duration::from_millis(self.proposer.config.common.min_put_timeout_ms);
+        let pause = self.proposer.context.heartbeat();
         let parameters = loop {
             match self.proposer.bytes(&record).await {
                 // Retry until the deadline, because a replica that has the bytes may reconnect.
                 Err(StoreError::Missing { .. }) if Instant::now() < deadline => {
-                    let arrival = self.proposer.transfers.blobs().arrival(record.digest);
+                    let arrival = self.proposer.context.blobs().arrival(record.digest);
                     let _ = tokio::time::timeout(pause, arrival).await;
                 }
                 bytes => break bytes?,
@@ -336,7 +336,7 @@ impl Protocol for RaftProtocol {
         candidates.retain(|node| *node != local);
         // The actual election timeout is random, so report its upper bound.
         let (silence, timeout) = (self.contact.borrow().elapsed(), self.proposer.election_timeout());
-        let held = self.proposer.blobs().newest_complete(Slot::Global).filter(|_| holds_state);
+        let held = self.proposer.context.blobs().newest_complete(Slot::Global).filter(|_| holds_state);
         Status {
             held: held.as_ref().map(HeldCheckpoint::from),
             knows_all_records: holds_state,
@@ -375,12 +375,12 @@ impl Protocol for RaftProtocol {
 
         // Check first that the successor responds, because a leadership transfer blocks writes even if it
         // fails.
-        if bootstrap::reports(&self.proposer.transport, [to]).await.is_empty() {
+        if bootstrap::reports(&self.proposer.context.transport, [to]).await.is_empty() {
             return Err(StoreError::Unavailable { reason: format!("node {to} is not ready to lead") });
         }
 
         // Enforce the transfer's timeout in a background task, because the caller may cancel this call.
-        self.proposer.spawn(expire_transfer(self.proposer.clone(), self.log.clone(), current, to));
+        self.proposer.context.spawn(expire_transfer(self.proposer.clone(), self.log.clone(), current, to));
         let closed = |error: &dyn fmt::Display| StoreError::Closed { reason: error.to_string() };
         self.proposer.raft.trigger().transfer_leader(to.0).await.map_err(|error| closed(&error))?;
 
@@ -416,10 +416,10 @@ impl Protocol for RaftProtocol {
     }
 
     fn guarantees(&self) -> Guarantees {
-        let reuses_chunks = self.proposer.config.payload == Payload::Digest;
+        let reuses_chunks = self.proposer.config.common.payload == Payload::Digest;
         Guarantees {
             reuses_chunks,
-            ..Guarantees::of_majority(self.proposer.voters(), self.proposer.storage.is_some())
+            ..Guarantees::of_majority(self.proposer.voters(), self.proposer.context.storage.is_some())
         }
     }
 
@@ -480,7 +480,7 @@ async fn complete(proposer: Arc<Proposer>, mut missing: mpsc::UnboundedReceiver<
             biased;
             record = missing.recv() => match record {
                 Some(record) => {
-                    let queued = proposer.transfers.enqueue(proposer.transport.local(), record.id, record.bytes);
+                    let queued = proposer.context.transfers.enqueue(proposer.context.local(), record.id, record.bytes);
                     fetching.push(complete_one(&proposer, record, queued));
                 }
                 None => return,
@@ -493,13 +493,14 @@ async fn complete(proposer: Arc<Proposer>, mut missing: mpsc::UnboundedReceiver<
 /// Sends heartbeats while this node leads. Unlike openraft's own timer, it stops as soon as the leader
 /// [loses its quorum](Proposer::has_lost_quorum).
 async fn send_heartbeats(proposer: Arc<Proposer>) {
-    let mut ticks = tokio::time::interval(proposer.heartbeat());
+    let mut ticks = tokio::time::interval(proposer.context.heartbeat());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut aggregator = proposer.aggregator.clone();
 
     loop {
         let ticked = ticks.tick().await;
-        let leads = aggregator.borrow_and_update().is_some_and(|epoch| epoch.node == proposer.local());
+        let leads =
+            aggregator.borrow_and_update().is_some_and(|epoch| epoch.node == proposer.context.local());
         if !leads {
             // Skip the ticks until the leader changes.
             if aggregator.changed().await.is_err() {
@@ -522,16 +523,16 @@ async fn complete_one(proposer: &Proposer, record: Record, queued: Queued) {
     let needed = || proposer.machine.read(|acknowledged| acknowledged.refers_to(record.digest));
 
     // Bytes are pushed only to voters, and only if the log does not carry them.
-    if proposer.group.votes() && proposer.config.payload == Payload::Digest {
+    if proposer.group.votes() && proposer.config.common.payload == Payload::Digest {
         let overdue = async {
             // Give the leader time to notice a failed push before this node fetches the bytes itself.
             tokio::time::sleep(stall_timeout(0)).await;
             let idle = provision_timeout(record.bytes, 1);
-            proposer.transfers.is_overdue(record.digest, idle, needed).await
+            proposer.context.transfers.is_overdue(record.digest, idle, needed).await
         };
         tokio::select! {
             biased;
-            _ = proposer.transfers.blobs().arrival(record.digest) => return,
+            _ = proposer.context.blobs().arrival(record.digest) => return,
             _ = overdue => {}
             _ = aggregator.wait_for(|now| *now != Some(writer)) => {}
         }
@@ -543,8 +544,8 @@ async fn complete_one(proposer: &Proposer, record: Record, queued: Queued) {
             Ok(_) => return,
             Err(error) => tracing::debug!(%error, id = %record.id, "no replica serves the bytes yet"),
         }
-        let pause = Duration::from_millis(proposer.config.heartbeat_ms * 10);
-        if tokio::time::timeout(pause, proposer.transfers.blobs().arrival(record.digest)).await.is_ok() {
+        let pause = Duration::from_millis(proposer.config.common.heartbeat_ms * 10);
+        if tokio::time::timeout(pause, proposer.context.blobs().arrival(record.digest)).await.is_ok() {
             return;
         }
     }

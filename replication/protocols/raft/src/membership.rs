@@ -86,7 +86,7 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
     let mut manager = VoterManager { proposer, known_voters: BTreeSet::new(), failed: BTreeSet::new() };
     let mut metrics = manager.proposer.raft.server_metrics();
     loop {
-        tokio::time::sleep(Duration::from_millis(manager.proposer.config.heartbeat_ms)).await;
+        tokio::time::sleep(Duration::from_millis(manager.proposer.config.common.heartbeat_ms)).await;
         let committed = *metrics.borrow_watched().committed_membership_config.log_id();
         manager.tick().await;
 
@@ -145,7 +145,7 @@ impl VoterManager {
                 .iter()
                 .map(|voters| voters.iter().copied().map(NodeId).collect())
                 .collect(),
-            learners: membership.learner_ids().map(NodeId).collect(),
+            learners: membership.non_write_voter_ids().map(NodeId).collect(),
             retiring: retiring.keys().copied().collect(),
             committed: server.membership_config == server.committed_membership_config,
         })
@@ -169,7 +169,7 @@ impl VoterManager {
         let report = !initial || self.proposer.config.electorate != Electorate::AllNodes;
         if report && metrics.current_leader == Some(metrics.id) {
             let voters = voters.into_iter().collect();
-            self.proposer.observer.observe(StoreEvent::VotersChanged { lost, joined, voters });
+            self.proposer.context.observer.observe(StoreEvent::VotersChanged { lost, joined, voters });
         }
     }
 
@@ -187,7 +187,7 @@ impl VoterManager {
             return self.proposer.retiring().retain(|voter, _| Some(*voter) != lost);
         };
 
-        let timeout = Duration::from_millis(self.proposer.config.min_put_timeout_ms);
+        let timeout = Duration::from_millis(self.proposer.config.common.min_put_timeout_ms);
         let adding = self.proposer.raft.add_learner(successor.0, EmptyNode {}, false);
         let added = match tokio::time::timeout(timeout, adding).await {
             Ok(Ok(added)) => added.log_id.index,
@@ -208,12 +208,13 @@ impl VoterManager {
     }
 
     async fn successor(&mut self, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let connected = self.proposer.transport.connected().borrow().clone();
+        let connected = self.proposer.context.transport.connected().borrow().clone();
         let outside: BTreeSet<NodeId> = connected.into_iter().filter(|peer| !voters.contains(peer)).collect();
         if outside.is_subset(&self.failed) {
             self.failed.clear();
         }
-        let reports = reports(&self.proposer.transport, outside.difference(&self.failed).copied()).await;
+        let reports =
+            reports(&self.proposer.context.transport, outside.difference(&self.failed).copied()).await;
         let candidates = reports.iter().filter(|(node, report)| self.proposer.is_spare(**node, report));
         ranked(candidates.map(|(node, report)| (*node, report.resources.score()))).first().copied()
     }
@@ -224,12 +225,12 @@ impl VoterManager {
     async fn caught_up(&mut self, successor: NodeId, lost: Option<NodeId>, added: u64) -> bool {
         let (mut deadline, mut seen) = (Instant::now() + CATCH_UP_TIMEOUT, 0);
         while self.must_replace(lost) {
-            let progress = self.proposer.timers.progress(Some(successor));
+            let progress = self.proposer.context.timers.progress(Some(successor));
             if progress != seen {
                 deadline = Instant::now() + CATCH_UP_TIMEOUT;
                 seen = progress;
             }
-            let reports = reports(&self.proposer.transport, [successor]).await;
+            let reports = reports(&self.proposer.context.transport, [successor]).await;
             match reports.get(&successor) {
                 Some(report) if report.complete && report.applied >= Some(added) => {
                     self.failed.clear();
@@ -241,7 +242,7 @@ impl VoterManager {
                     return false;
                 }
             }
-            tokio::time::sleep(self.proposer.heartbeat()).await;
+            tokio::time::sleep(self.proposer.context.heartbeat()).await;
         }
         false
     }

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 use std::future::Future;
-use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -336,14 +335,6 @@ pub(crate) struct Inbox {
     pub(crate) lease: Arc<Lease>,
 }
 
-impl Deref for Inbox {
-    type Target = Proposer;
-
-    fn deref(&self) -> &Proposer {
-        &self.proposer
-    }
-}
-
 impl Inbox {
     /// Checks that the sender does not impersonate another node. The leader or candidate named in `vote` must
     /// be `from`, the node in the sender's certificate. Also checks that the term is in range.
@@ -356,15 +347,15 @@ impl Inbox {
         } else {
             return Ok(());
         };
-        Err(self.refuse(from, reason))
+        Err(self.proposer.context.refuse(from, reason))
     }
 
     /// Checks that the log `positions` in a leader's message agree with the entries that this node has
     /// applied. Raft normally guarantees this. It can fail if a node was restored from a backup, thereby
     /// forgot entries or votes, and then helped to elect this leader.
     fn fits_log(&self, vote: &Vote, positions: impl IntoIterator<Item = LogId>) -> Result<(), Refusal> {
-        let applied = self.raft.data_metrics().borrow_watched().last_applied;
-        let own = self.raft.server_metrics().borrow_watched().vote;
+        let applied = self.proposer.raft.data_metrics().borrow_watched().last_applied;
+        let own = self.proposer.raft.server_metrics().borrow_watched().vote;
         let (term, leader) = (vote.leader_id.term, NodeId(vote.leader_id.voted_for));
         if term < own.leader_id.term.max(applied.map_or(0, |applied| applied.committed_leader_id().term)) {
             // The message is from a deposed leader. Let it through, because openraft rejects it anyway.
@@ -382,8 +373,8 @@ impl Inbox {
 
         let reason = format!("this store has diverged from that of the leader, node {leader}");
         // Logs can diverge only after a store on disk was restored from an old copy.
-        if self.storage.is_some() {
-            self.supervisor.fail(&format!("{reason}, probably because a store was restored from a backup. It may hold checkpoints that the \
+        if self.proposer.context.storage.is_some() {
+            self.proposer.context.supervisor.fail(&format!("{reason}, probably because a store was restored from a backup. It may hold checkpoints that the \
                  others lack: save them (`checkpoint-store backup DIR --store FOLDER`), then move the store away and restart the node"));
         }
         Err(Refusal(reason))
@@ -391,34 +382,34 @@ impl Inbox {
 
     async fn append(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         let received = Instant::now();
-        let rpc = decode_append(request).map_err(|refusal| self.refuse(from, refusal.0))?;
+        let rpc = decode_append(request).map_err(|refusal| self.proposer.context.refuse(from, refusal.0))?;
         self.authentic(&rpc.vote, from)?;
         let entries = rpc.entries.iter().map(|entry| entry.log_id);
         validate::append(&rpc)
             .and_then(|()| self.fits_log(&rpc.vote, entries.chain(rpc.prev_log_id).chain(rpc.leader_commit)))
-            .map_err(|refusal| self.refuse(from, refusal.0))?;
+            .map_err(|refusal| self.proposer.context.refuse(from, refusal.0))?;
 
         // Renew the lease now: the reply waits for the disk, which may take longer than the election timeout.
-        let own = self.raft.server_metrics().borrow_watched().vote;
+        let own = self.proposer.raft.server_metrics().borrow_watched().vote;
         if rpc.vote.leader_id.term >= own.leader_id.term {
             self.lease.renew(received).await;
         }
 
         if !rpc.entries.is_empty() {
-            self.transfers.blobs().room().await;
+            self.proposer.context.blobs().room().await;
         }
         // Store the chunks of large checkpoints before passing the entries on, so that openraft's main task
         // does not have to wait for these writes.
         let mut pinned = Vec::new();
         for blob in rpc.entries.iter().filter_map(inline).filter(|blob| blob.manifest().is_some()) {
             pinned.push(
-                Box::pin(self.transfers.blobs().import(blob))
+                Box::pin(self.proposer.context.blobs().import(blob))
                     .await
                     .map_err(|error| Refusal(error.to_string()))?,
             );
         }
 
-        let (raft, lease) = (self.raft.clone(), self.lease.clone());
+        let (raft, lease) = (self.proposer.raft.clone(), self.lease.clone());
         uncancelled(async move {
             let answer = raft.append_entries(rpc).await.map(AppendResponse::from);
             drop(pinned);
@@ -435,16 +426,16 @@ impl Inbox {
         let rpc: VoteRequest<TypeConfig> = wire::decode(&request.head)?;
         self.authentic(&rpc.vote, from)?;
         validate::candidacy(&rpc.vote, rpc.last_log_id.as_ref())
-            .map_err(|refusal| self.refuse(from, refusal.0))?;
+            .map_err(|refusal| self.proposer.context.refuse(from, refusal.0))?;
 
         let lease = self.proposer.config.lease().mul_f64(self.proposer.election_scale());
         // Only the first voters to time out become candidates. The others must learn from a false suspicion too.
-        if let Some(epoch) = self.aggregator.borrow().filter(|_| self.lease.silence() >= lease) {
-            self.timers.suspect(epoch.node, self.lease.silence());
+        if let Some(epoch) = self.proposer.aggregator.borrow().filter(|_| self.lease.silence() >= lease) {
+            self.proposer.context.timers.suspect(epoch.node, self.lease.silence());
         }
         self.lease.expire_after(lease).await.map_err(|error| Refusal(error.to_string()))?;
 
-        let (raft, lease) = (self.raft.clone(), self.lease.clone());
+        let (raft, lease) = (self.proposer.raft.clone(), self.lease.clone());
         uncancelled(async move {
             if pre {
                 return respond(raft.pre_vote(rpc).await);
@@ -459,12 +450,13 @@ impl Inbox {
     }
 
     async fn snapshot(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        let (vote, snapshot) = decode_snapshot(request).map_err(|refusal| self.refuse(from, refusal.0))?;
+        let (vote, snapshot) =
+            decode_snapshot(request).map_err(|refusal| self.proposer.context.refuse(from, refusal.0))?;
         self.authentic(&vote, from)?;
         validate::snapshot(&vote, &snapshot.meta)
             .and_then(|()| self.fits_log(&vote, snapshot.meta.last_log_id))
-            .map_err(|refusal| self.refuse(from, refusal.0))?;
-        let (raft, lease) = (self.raft.clone(), self.lease.clone());
+            .map_err(|refusal| self.proposer.context.refuse(from, refusal.0))?;
+        let (raft, lease) = (self.proposer.raft.clone(), self.lease.clone());
         uncancelled(async move {
             let answer = raft.install_full_snapshot(vote, snapshot).await;
             if matches!(&answer, Ok(answer) if answer.vote == vote) {
@@ -478,12 +470,14 @@ impl Inbox {
     async fn transfer(&self, from: NodeId, request: &Frame) -> Result<Frame, Refusal> {
         let rpc: TransferLeaderRequest<TypeConfig> = wire::decode(&request.head)?;
         self.authentic(rpc.from_leader(), from)?;
-        respond(self.raft.handle_transfer_leader(rpc).await)
+        respond(self.proposer.raft.handle_transfer_leader(rpc).await)
     }
 
     fn notice(&self, from: NodeId, request: &Frame) -> Result<Frame, Refusal> {
         let notice: Notice = wire::decode(&request.head)?;
-        let reason = if self.proposer.config.electorate == Electorate::AllNodes && !self.is_leaving() {
+        let reason = if self.proposer.config.electorate == Electorate::AllNodes
+            && !self.proposer.context.is_leaving()
+        {
             "notices are sent only to nodes outside the group".into()
         } else if notice.epoch.node != from {
             format!("node {from} sent a message that claims to be from node {}", notice.epoch.node)
@@ -493,7 +487,7 @@ impl Inbox {
             self.proposer.group.update(notice);
             return Ok(Frame::default());
         };
-        Err(self.refuse(from, reason))
+        Err(self.proposer.context.refuse(from, reason))
     }
 
     async fn bootstrap(&self, from: NodeId, request: &Frame) -> Result<Frame, Refusal> {

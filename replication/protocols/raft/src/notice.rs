@@ -20,8 +20,8 @@ const REPEATED_AFTER_HEARTBEATS: u64 = 10;
 /// group. It is sent when its content changes, when a node connects, and periodically. `changed` signals that
 /// the Raft state has changed.
 pub(crate) async fn run(proposer: Arc<Proposer>, changed: Arc<Notify>) {
-    let heartbeat = proposer.heartbeat();
-    let again = Duration::from_millis(proposer.config.heartbeat_ms * REPEATED_AFTER_HEARTBEATS);
+    let heartbeat = proposer.context.heartbeat();
+    let again = Duration::from_millis(proposer.config.common.heartbeat_ms * REPEATED_AFTER_HEARTBEATS);
     let mut last = None;
     let mut repeat_at = Instant::now();
     let mut notified = BTreeSet::new();
@@ -43,14 +43,14 @@ pub(crate) async fn run(proposer: Arc<Proposer>, changed: Arc<Notify>) {
             repeat_at = now + again;
         }
 
-        let connected = proposer.transport.connected().borrow().clone();
+        let connected = proposer.context.transport.connected().borrow().clone();
         let outside: BTreeSet<NodeId> =
             connected.into_iter().filter(|peer| !members.contains(peer)).collect();
         let frame = Frame::new(tag::NOTICE, wire::encode(&notice));
         for peer in outside.difference(&notified).copied() {
             let (transport, timers, frame) =
-                (proposer.transport.clone(), proposer.timers.clone(), frame.clone());
-            proposer.spawn(async move {
+                (proposer.context.transport.clone(), proposer.context.timers.clone(), frame.clone());
+            proposer.context.spawn(async move {
                 let request = transport.request(peer, Class::Heartbeat, frame);
                 if !matches!(timers.reply(again, request).await, Ok(Ok(_))) {
                     tracing::debug!(%peer, "a notice was not answered");

@@ -2,7 +2,6 @@
 //! not carry the checkpoint's bytes (payload mode `digest`), they are first sent to a majority of the voters.
 
 use std::collections::BTreeMap;
-use std::ops::Deref;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -52,23 +51,15 @@ pub(crate) struct Proposer {
     pub(super) voters_stay: tokio::sync::RwLock<()>,
 }
 
-impl Deref for Proposer {
-    type Target = Context;
-
-    fn deref(&self) -> &Context {
-        &self.context
-    }
-}
-
 impl Proposer {
     /// Returns whether this node leads but is not connected to a majority of the voters. It must then send no
     /// heartbeats (check-quorum), or the followers that it still reaches would never elect a successor.
     pub(super) fn has_lost_quorum(&self) -> bool {
-        let local = self.transport.local();
+        let local = self.context.local();
         if self.aggregator.borrow().is_none_or(|epoch| epoch.node != local) {
             return false;
         }
-        let reached = self.transport.connected().borrow().iter().copied().chain([local]).collect();
+        let reached = self.context.transport.connected().borrow().iter().copied().chain([local]).collect();
         !self.group.is_majority(&reached)
     }
 
@@ -97,21 +88,23 @@ impl Proposer {
     /// The factor by which measured round trips lengthen the election timeout.
     pub(super) fn election_scale(&self) -> f64 {
         let leader = self.aggregator.borrow().map(|epoch| epoch.node);
-        self.timers.election_scale(Duration::from_millis(self.config.election_timeout.from_ms), leader)
+        self.context
+            .timers
+            .election_scale(Duration::from_millis(self.config.common.election_timeout.from_ms), leader)
     }
 
     /// Returns the upper bound of the election timeout, scaled for the currently measured round-trip times.
     pub(super) fn election_timeout(&self) -> Duration {
-        Duration::from_millis(self.config.election_timeout.to_ms).mul_f64(self.election_scale())
+        Duration::from_millis(self.config.common.election_timeout.to_ms).mul_f64(self.election_scale())
     }
 
     pub(super) async fn put(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
         self.machine
             .read(|acknowledged| acknowledged.admit(checkpoint.record()))
             .into_result(checkpoint.id())?;
-        self.transfers.blobs().room().await;
+        self.context.blobs().room().await;
 
-        let parameters = match self.config.payload {
+        let parameters = match self.config.common.payload {
             Payload::Inline => {
                 checkpoint.record().within(MAX_PARAMETER_BYTES)?;
                 Some(checkpoint.blob().load().await?).filter(fits_inline)
@@ -139,7 +132,7 @@ impl Proposer {
         command: Command,
     ) -> Result<Vec<NodeId>, StoreError> {
         let attempt = checkpoint.blob().attempt(checkpoint.id());
-        let flushed = self.transfers.blobs().flush();
+        let flushed = self.context.blobs().flush();
         let mut replicas = self.distribute(checkpoint).await?;
         flushed.await?;
 
@@ -210,7 +203,8 @@ impl Proposer {
                     if refused.reason != ForwardReason::NotLeader =>
                 {
                     attempt.iter_mut().for_each(|attempt| attempt.is_proposed = false);
-                    tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms.div_ceil(4))).await;
+                    tokio::time::sleep(Duration::from_millis(self.config.common.heartbeat_ms.div_ceil(4)))
+                        .await;
                 }
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
                     return Err(StoreError::NotAggregator { current: *self.aggregator.borrow() });
@@ -227,7 +221,7 @@ impl Proposer {
     /// and returns those voters. The followers can commit an entry before the leader has flushed it. The
     /// caller must stop waiting when this node loses leadership.
     async fn majority_of(&self, log_id: LogId) -> Result<Vec<NodeId>, StoreError> {
-        let (mut metrics, local) = (self.raft.data_metrics(), self.transport.local());
+        let (mut metrics, local) = (self.raft.data_metrics(), self.context.local());
         loop {
             let voters = self.group.voters();
             let replicas: Vec<NodeId> = (metrics.borrow_watched().replication.iter().flatten())
@@ -244,7 +238,7 @@ impl Proposer {
 
     pub(super) async fn bytes(&self, record: &Record) -> Result<PinnedBlob, StoreError> {
         let current = *self.aggregator.borrow();
-        self.transfers.bytes_of(record, self.group.voters(), current, self.config.seed).await
+        self.context.transfers.bytes_of(record, self.group.voters(), current, self.config.common.seed).await
     }
 
     /// Index of the last applied log entry.
@@ -257,13 +251,14 @@ impl Proposer {
     pub(super) fn most_caught_up(&self) -> Option<NodeId> {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
-        let local = self.transport.local();
+        let local = self.context.local();
         let voters = self.group.voters();
         let successor = |node: NodeId| node != local && voters.contains(&node);
         let peers = metrics.replication.iter().flatten().filter(|(node, _)| successor(NodeId(**node)));
         let acknowledged = |node: &u64| *metrics.heartbeat.as_ref()?.get(node)?;
         let is_alive = |node| {
-            acknowledged(node).is_some_and(|at| at.elapsed() < self.timers.reply_timeout(self.config.lease()))
+            acknowledged(node)
+                .is_some_and(|at| at.elapsed() < self.context.timers.reply_timeout(self.config.lease()))
         };
         let best = peers.max_by_key(|(node, matched)| {
             (is_alive(node), matched.map(|matched| matched.index), acknowledged(node))

@@ -75,7 +75,7 @@ impl Refill for RaftConfig {
             // No donor has a log, so the voters are unknown. Assume that any configured node could be a voter
             // when checking that every majority includes a donor.
             seed.complete =
-                intersects_quorums(donors, &self.nodes, majority_of(self.initial_voters() as usize));
+                intersects_quorums(donors, &self.common.nodes, majority_of(self.initial_voters() as usize));
             return Ok(seed);
         };
 

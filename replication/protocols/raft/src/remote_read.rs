@@ -34,7 +34,7 @@ impl Proposer {
         query: Query,
         newest: Option<CheckpointId>,
     ) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
-        let connected = self.transport.connected().borrow().clone();
+        let connected = self.context.transport.connected().borrow().clone();
         let leader = self.aggregator.borrow().map(|epoch| epoch.node);
         let mut voters: Vec<NodeId> =
             self.group.voters().into_iter().filter(|voter| Some(*voter) != leader).collect();
@@ -43,14 +43,14 @@ impl Proposer {
 
         let mut next = voters.into_iter();
         let mut asked = FuturesUnordered::new();
-        let hedge_after = Duration::from_millis(self.config.election_timeout.to_ms);
+        let hedge_after = Duration::from_millis(self.config.common.election_timeout.to_ms);
         loop {
-            let more = next.next().inspect(|voter| asked.push(self.read_from(*voter, query)));
+            let more = next.next().inspect(|voter| asked.push(self.context.read_from(*voter, query)));
             if more.is_none() && asked.is_empty() {
                 return Err(StoreError::Unavailable { reason: "no voter answers the read".into() });
             }
             let answer = match more {
-                Some(_) => self.timers.transfer(more, hedge_after, asked.next()).await.ok().flatten(),
+                Some(_) => self.context.timers.transfer(more, hedge_after, asked.next()).await.ok().flatten(),
                 None => asked.next().await,
             };
             if let Some(Ok(found)) = answer

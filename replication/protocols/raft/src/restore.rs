@@ -21,7 +21,7 @@ pub(super) async fn restore(
     observer: Arc<dyn Observer>,
     missing: mpsc::UnboundedSender<Record>,
 ) -> Result<(RaftLog, Machine), StorageError> {
-    let machine = Machine::new(config.retained, blobs.clone(), observer, missing);
+    let machine = Machine::new(config.common.retained, blobs.clone(), observer, missing);
     let Some(storage) = storage else { return Ok((RaftLog::default(), machine)) };
 
     // The storage records this description of the group, and refuses to open later under a different one. If
@@ -30,13 +30,13 @@ pub(super) async fn restore(
     let group = if config.electorate == Electorate::AllNodes && storage.has_cluster_name()? {
         "a Raft group of all nodes".into()
     } else {
-        let nodes: Vec<String> = config.nodes.iter().map(NodeId::to_string).collect();
+        let nodes: Vec<String> = config.common.nodes.iter().map(NodeId::to_string).collect();
         format!("the Raft group of nodes {}", nodes.join(", "))
     };
     storage.claim(local, &group).await?;
 
     let log = RaftLog::open(storage.clone(), blobs.clone()).await?;
-    let machine = machine.resume(storage, config.retained)?;
+    let machine = machine.resume(storage, config.common.retained)?;
     machine.request_missing();
     Ok((log, machine))
 }
