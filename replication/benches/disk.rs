@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use common::{ELECTION_TIMEOUT, HEARTBEAT_MS, PUT_TIMEOUT_MS};
+use common::{HEARTBEAT_MS, PUT_TIMEOUT_MS};
 use criterion::Criterion;
 use protocols::Gossip;
 use protocols::gossip::{Detector, Thousandths};

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use replication::net::transport::Class;
-use replication::testkit::conformance::{parameters, simulate};
+use replication::testkit::conformance::simulate;
 use replication::{CheckpointStoreExt as _, Digest, Epoch, NodeId};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{BOUND, Cluster, RETRY_PAUSE, job, value};
+use crate::cluster::{BOUND, Cluster, job, value};
 
 const SIGNATURE_BYTES: u64 = 64;
 
