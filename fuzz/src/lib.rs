@@ -6,7 +6,7 @@
 //!   lines     messages between controller, nodes and hosts; HTTP requests
 //!   stores    node storage, datasets and tensor files
 //!   texts     user input: inventories, experiments, options
-//!   packets   captured packets, etcd responses, node status
+//!   packets   captured packets
 //!   results   results folders
 //! ```
 //!
@@ -28,7 +28,7 @@ mod texts;
 pub type Target = fn(&[u8]) -> bool;
 
 /// All targets by name. The name is also that of the target's folder in `corpus/`.
-pub const TARGETS: [(&str, Target); 21] = [
+pub const TARGETS: [(&str, Target); 19] = [
     ("frame", planes::frame),
     ("replication_plane", planes::replication),
     ("learning_plane", planes::learning),
@@ -48,8 +48,6 @@ pub const TARGETS: [(&str, Target); 21] = [
     ("link", texts::link),
     ("words", texts::words),
     ("packet", packets::packet),
-    ("etcd", packets::etcd),
-    ("node_status", packets::node_status),
 ];
 
 /// Runs a target by its name.

@@ -1,13 +1,7 @@
-//! Targets for captured packets, etcd responses and node statuses.
+//! The target for captured packets.
 
-use std::time::Instant;
-
-use harness::watch::table::{Row, render};
-use harness::watch::targets::Target;
 use runtime::capture::tally::{OTHER_PORT, Packet, Tally};
 use runtime::capture::{Direction, head};
-use runtime::kv::etcd::message::{status_of, value_of, version_of};
-use runtime::metrics::status::NodeStatus;
 
 /// Ports that are counted separately.
 const PORTS: [u16; 2] = [5000, 8080];
@@ -42,27 +36,4 @@ pub(crate) fn packet(mut bytes: &[u8]) -> bool {
     let apart: Vec<_> = all.into_iter().filter(|count| count.port != OTHER_PORT).collect();
     assert_eq!(apart, some);
     with_ports > 0
-}
-
-/// Fuzzes the parsers of etcd's responses. The input is parsed both as the response to a read and as a
-/// member's status.
-pub(crate) fn etcd(bytes: &[u8]) -> bool {
-    let _ = (status_of(bytes), version_of(bytes));
-    value_of(bytes).is_some_and(|value| {
-        assert!(value.len() <= bytes.len());
-        true
-    })
-}
-
-/// Fuzzes the JSON status that `harness watch` fetches from a node. An accepted status must survive
-/// serializing and parsing again, and must render without a panic.
-pub(crate) fn node_status(bytes: &[u8]) -> bool {
-    let Ok(status) = serde_json::from_slice::<NodeStatus>(bytes) else { return false };
-    let again = serde_json::to_vec(&status).expect("a status is JSON");
-    assert_eq!(serde_json::from_slice::<NodeStatus>(&again).expect("it was written"), status);
-    let mut row = Row::of(Target { at: ([127, 0, 0, 1], 9464).into(), node: None, joins_later: false });
-    row.take(Ok((NodeStatus::default(), Instant::now())));
-    row.take(Ok((status, Instant::now())));
-    assert!(!render(&[row], Some(80)).is_empty());
-    true
 }

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use harness::experiment::manifest::Manifest;
 use harness::experiment::tables::{TRIALS, Tables};
-use harness::watch::targets::Targets;
 use report::{Report, load};
 use runner::disk::{CLUSTER_FILE, Label};
 use runner::resume::Earlier;
@@ -140,7 +139,6 @@ pub(crate) fn manifest(bytes: &[u8]) -> bool {
         b'c' => ClusterAddress::read(&dir.join(file)).map(|cluster| {
             assert!(!cluster.ids().is_empty());
         }),
-        b'w' => Targets::of_run(&dir).map(drop),
         _ => return false,
     };
     match outcome {

@@ -12,7 +12,6 @@ use report::{Document, cell};
 use schema::fault::replay::Replay;
 use schema::fault::{Change, Fault};
 use schema::link::{self, Link};
-use schema::plan::MetricsAt;
 use schema::shell;
 use schema::units::{Bare, exact_ms, nanoseconds, parse_duration};
 
@@ -92,7 +91,6 @@ pub(crate) fn words(bytes: &[u8]) -> bool {
         b'w' => same::<DurationRange>(text),
         b's' => same::<Size>(text),
         b't' => gossip_flag("suspicion", text),
-        b'm' => same::<MetricsAt>(text),
         b'd' => parse_duration(text, Bare::Seconds).is_ok_and(|duration| {
             let written = exact_ms(nanoseconds(duration));
             assert_eq!(parse_duration(&written, Bare::Seconds), Ok(duration), "{written}");

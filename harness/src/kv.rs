@@ -4,12 +4,11 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use comfy_table::{Table, presets};
 use replication::NodeId;
 use tokio::time::{sleep, timeout};
 use workloads::keyvalue::Client;
 use workloads::keyvalue::message::{Change, Request, Response, Status, TooLarge, check_key};
-
-use crate::status::{NodeState, StatusView};
 
 /// Default number of log lines to show.
 pub const LOG_LINES: u32 = 20;
@@ -233,21 +232,45 @@ async fn leader(client: &Client, nodes: &[NodeId]) -> NodeId {
     nodes.first().copied().unwrap_or_default()
 }
 
+/// Returns a summary line, a table with one row per node, and a line for each node that did not answer.
 async fn status(client: &Client, nodes: &[NodeId]) -> String {
-    let mut view =
-        StatusView::new(&["index", "batches", "entries", "members", "reads, writes, appends in 10 s"]);
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_header(STATUS_COLUMNS);
+    let mut unreachable = String::new();
+    let mut newest_epoch = None;
     for &node in nodes {
         match client.status(node).await {
-            Ok(Status { epoch, leads, index, batches, entries, members, reads, writes, appends, .. }) => {
-                let members: Vec<String> = members.iter().map(ToString::to_string).collect();
-                let mut cells: Vec<String> = [index, batches, entries].map(|count| count.to_string()).into();
-                cells.extend([members.join(","), format!("{reads}, {writes}, {appends}")]);
-                view.add(NodeState { node, leads, epoch, cells });
+            Ok(status) => {
+                newest_epoch = newest_epoch.max(status.epoch);
+                table.add_row(status_row(node, &status));
             }
-            Err(error) => view.add_unreachable(node, error),
+            Err(error) => unreachable += &format!(" {:<4}  no answer   {error}\n", node.0),
         }
     }
-    view.render()
+
+    let aggregator = match newest_epoch {
+        Some(epoch) => format!("node {} aggregates in epoch {}", epoch.node, epoch.counter),
+        None => "no known aggregator".into(),
+    };
+    let answering = table.row_count();
+    format!("{answering} of {} nodes answer; {aggregator}\n{}\n{unreachable}", nodes.len(), table.trim_fmt())
+}
+
+const STATUS_COLUMNS: [&str; 8] =
+    ["node", "role", "epoch", "index", "batches", "entries", "members", "reads, writes, appends in 10 s"];
+
+fn status_row(node: NodeId, status: &Status) -> [String; STATUS_COLUMNS.len()] {
+    let members: Vec<String> = status.members.iter().map(ToString::to_string).collect();
+    [
+        node.to_string(),
+        if status.leads { "aggregator" } else { "follower" }.into(),
+        status.epoch.map_or_else(|| "-".into(), |epoch| epoch.counter.to_string()),
+        status.index.to_string(),
+        status.batches.to_string(),
+        status.entries.to_string(),
+        members.join(","),
+        format!("{}, {}, {}", status.reads, status.writes, status.appends),
+    ]
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   harness      cli: options to a plan    cmd: one file per subcommand    experiment: many runs from a file
-//!                map: stores side by side    watch    preflight
+//!                map: stores side by side    preflight
 //!   report       recorded files to pages, figures and comparisons
 //!   runner       the controller, and the placement of nodes
 //!   runtime      nodes, packet capture, load generators, the simulator
@@ -20,8 +20,6 @@ pub mod kv;
 pub mod map;
 pub mod preflight;
 mod signals;
-mod status;
-pub mod watch;
 
 use std::process::ExitCode;
 

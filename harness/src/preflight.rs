@@ -12,7 +12,6 @@ use runner::disk;
 use runner::place::netns::{Namespace, network};
 use runner::workload::kv::run as service;
 use runtime::capture::CaptureError;
-use runtime::metrics::in_use;
 use rustix::fs::{Access, access};
 use schema::exit::Usage;
 use schema::plan::workload::flower::{Flower, FlowerApp};
@@ -43,7 +42,7 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
         if let Some(path) = &job.initial {
             tensors::read_model(path).map_err(|error| {
                 let remedy =
-                    "name a file that `harness export` wrote, or one with a state dict of the same model";
+                    "name the model.safetensors of a run, or a file with a state dict of the same model";
                 Usage::option("--initial", path.display(), error, remedy)
             })?;
         }
@@ -178,7 +177,6 @@ fn check_out(out: &Path) -> Result<(), Usage> {
 /// Checks that the run's ports are free, by binding all of them at the same time and then releasing them.
 fn check_ports(plan: &Plan) -> Result<(), Usage> {
     let mut bound = Vec::new();
-    check_metrics(plan)?;
     for member in &plan.members {
         for (option, port) in plan.udp_ports() {
             match UdpSocket::bind((member.ip, port)) {
@@ -186,20 +184,11 @@ fn check_ports(plan: &Plan) -> Result<(), Usage> {
                 Err(error) => return Err(port_error(option, port, ("UDP", member.ip), &error)),
             }
         }
-        for TcpPort { port, option, .. } in plan.tcp_ports() {
+        for TcpPort { port, option } in plan.tcp_ports() {
             if let Err(error) = TcpListener::bind((member.ip, port)) {
                 return Err(port_error(option, port, ("TCP", member.ip), &error));
             }
         }
-    }
-    Ok(())
-}
-
-/// Checks that the nodes' metrics ports are free, by binding all of them and then releasing them.
-fn check_metrics(plan: &Plan) -> Result<(), Usage> {
-    let mut bound = Vec::new();
-    for at in plan.metrics.map(|at| at.all(plan)).into_iter().flatten().map(|(_, at)| at) {
-        bound.push(TcpListener::bind(at).map_err(|error| in_use(at, &error))?);
     }
     Ok(())
 }

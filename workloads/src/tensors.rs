@@ -1,4 +1,4 @@
-//! Reads and writes model parameters as `.safetensors` and NumPy `.npz` files, for exchange with other tools.
+//! Writes model parameters as `.safetensors`, and reads them from such files or from NumPy `.npz` files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -11,15 +11,12 @@ pub use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 use safetensors::{SafeTensors, serialize};
 use tempfile::NamedTempFile;
-use zip::write::SimpleFileOptions;
-use zip::{CompressionMethod, ZipArchive, ZipWriter};
+use zip::ZipArchive;
 
 use crate::federated::model::{self, TENSORS};
 
 /// The magic bytes at the start of an `.npy` file. The format version follows.
 const NPY_MAGIC: &[u8] = b"\x93NUMPY";
-/// The array data of an `.npy` file starts at a multiple of this many bytes.
-const NPY_ALIGNMENT: usize = 64;
 
 /// The NumPy name of each element type, little-endian.
 const TYPES: [(Dtype, &str); 13] = [
@@ -137,22 +134,18 @@ fn tensors_of(file: &SafeTensors<'_>) -> Vec<Tensor> {
     tensors
 }
 
-/// Writes `tensors` to a new file at `path`, in the format given by its extension.
+/// Writes `tensors` to a new `.safetensors` file at `path`.
 ///
 /// # Errors
-/// Fails if the extension is unknown, the format cannot represent a tensor, or the file cannot be created. An
-/// existing file is never overwritten.
+/// Fails if a tensor's bytes do not match its shape, or the file cannot be created. An existing file is never
+/// overwritten.
 pub fn write(path: &Path, tensors: &[Tensor]) -> Result<(), TensorError> {
-    let bytes = match Format::of(path)? {
-        Format::Npz => npz(tensors)?,
-        Format::Safetensors => {
-            let views = tensors.iter().map(|tensor| {
-                let view = TensorView::new(tensor.dtype, tensor.shape.clone(), &tensor.bytes);
-                view.map(|view| (tensor.name.as_str(), view)).map_err(TensorError::safetensors)
-            });
-            serialize(views.collect::<Result<Vec<_>, _>>()?, None).map_err(TensorError::safetensors)?
-        }
-    };
+    let views = tensors.iter().map(|tensor| {
+        let view = TensorView::new(tensor.dtype, tensor.shape.clone(), &tensor.bytes);
+        view.map(|view| (tensor.name.as_str(), view)).map_err(TensorError::safetensors)
+    });
+    let bytes = serialize(views.collect::<Result<Vec<_>, _>>()?, None).map_err(TensorError::safetensors)?;
+
     // Write to a temporary file first, so that `path` never holds a partial file.
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut file = NamedTempFile::new_in(folder)?;
@@ -160,32 +153,6 @@ pub fn write(path: &Path, tensors: &[Tensor]) -> Result<(), TensorError> {
     file.as_file().set_permissions(Permissions::from_mode(0o644))?;
     file.persist_noclobber(path).map_err(|error| error.error)?;
     Ok(())
-}
-
-fn npz(tensors: &[Tensor]) -> Result<Vec<u8>, TensorError> {
-    let mut archive = ZipWriter::new(Cursor::new(Vec::new()));
-    for tensor in tensors {
-        let kind = TYPES.iter().find(|(dtype, _)| *dtype == tensor.dtype);
-        let (_, kind) = kind.ok_or_else(|| {
-            let problem = format!("has type {:?}, which NumPy lacks; use .safetensors", tensor.dtype);
-            TensorError::Unsupported { name: tensor.name.clone(), problem }
-        })?;
-        let lengths: String = tensor.shape.iter().map(|length| format!("{length}, ")).collect();
-        let mut header = format!("{{'descr': '{kind}', 'fortran_order': False, 'shape': ({lengths}), }}");
-        let before = NPY_MAGIC.len() + 4;
-        let end = (before + header.len() + 1).next_multiple_of(NPY_ALIGNMENT);
-        header = format!("{header:<width$}\n", width = end - before - 1);
-        let options = SimpleFileOptions::default()
-            .compression_method(CompressionMethod::Stored)
-            .large_file(tensor.bytes.len() >= u32::MAX as usize);
-        archive.start_file(format!("{}.npy", tensor.name), options).map_err(TensorError::npz)?;
-        archive.write_all(NPY_MAGIC)?;
-        archive.write_all(&[1, 0])?;
-        archive.write_all(&u16::try_from(header.len()).map_err(TensorError::npz)?.to_le_bytes())?;
-        archive.write_all(header.as_bytes())?;
-        archive.write_all(&tensor.bytes)?;
-    }
-    Ok(archive.finish().map_err(TensorError::npz)?.into_inner())
 }
 
 /// Reads all arrays from an `.npz` or `.safetensors` file.
@@ -265,8 +232,7 @@ fn npy(name: String, content: &[u8]) -> Result<Tensor, TensorError> {
     Ok(Tensor { name, dtype, shape, bytes: bytes.into() })
 }
 
-/// Reads the parameters of the built-in model from a file of named arrays, as written by `harness export` or
-/// PyTorch.
+/// Reads the parameters of the built-in model from a file of named arrays, as written by a run or by PyTorch.
 ///
 /// # Errors
 /// Fails like [`read`], or if an array is missing, has the wrong shape or type, or contains a non-finite
@@ -302,28 +268,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters_round_trip_in_both_formats() {
+    fn parameters_round_trip() {
         let folder = tempfile::tempdir().unwrap();
         let parameters = model::initial(7);
         let tensors = of_checkpoint(&model::encode(parameters.clone()).unwrap());
         assert_eq!((tensors.len(), tensors[0].name.as_str()), (10, "conv1.weight"));
-        for name in ["model.npz", "model.safetensors"] {
-            let path = folder.path().join(name);
-            write(&path, &tensors).unwrap();
-            assert_eq!(read_model(&path).unwrap(), parameters, "{name}");
-            let error = write(&path, &tensors).unwrap_err().to_string();
-            assert!(error.contains("exists"), "{error}");
-        }
+        let path = folder.path().join("model.safetensors");
+        write(&path, &tensors).unwrap();
+        assert_eq!(read_model(&path).unwrap(), parameters);
+        let error = write(&path, &tensors).unwrap_err().to_string();
+        assert!(error.contains("exists"), "{error}");
     }
 
     #[test]
     fn files_that_do_not_hold_the_model_are_rejected() {
         let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("other.npz");
+        let path = folder.path().join("other.safetensors");
         write(&path, &of_checkpoint(&[1, 2, 3])).unwrap();
         assert_eq!(read(&path).unwrap()[0].shape, [3]);
         let error = read_model(&path).unwrap_err().to_string();
         assert_eq!(error, "the model needs an array conv1.weight of shape [6, 3, 5, 5]");
+        let path = path.with_extension("npz");
         fs::write(&path, "no archive").unwrap();
         assert!(matches!(read(&path), Err(TensorError::Invalid { format: ".npz", .. })));
         assert!(matches!(read(Path::new("model.pt")), Err(TensorError::UnknownFormat)));
@@ -336,7 +301,13 @@ mod tests {
         let mut content = b"\x93NUMPY\x01\x00\x76\x00".to_vec();
         content.extend_from_slice(header.as_bytes());
         content.extend_from_slice(&1.5f64.to_le_bytes());
-        let tensor = npy("a".into(), &content).unwrap();
+        let mut archive = zip::ZipWriter::new(Cursor::new(Vec::new()));
+        archive.start_file("a.npy", zip::write::SimpleFileOptions::default()).unwrap();
+        archive.write_all(&content).unwrap();
+
+        let tensor = decode(Format::Npz, archive.finish().unwrap().into_inner()).unwrap().remove(0);
+        assert_eq!(tensor.name, "a");
+        assert_eq!(tensor.bytes, 1.5f64.to_le_bytes());
         assert_eq!((tensor.dtype, tensor.shape), (Dtype::F64, vec![1]));
         content.pop();
         assert!(npy("a".into(), &content).is_err());

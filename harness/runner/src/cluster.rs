@@ -37,9 +37,6 @@ pub struct NodeView {
     /// A description of the node's last event.
     pub last: String,
     pub status: Option<Status>,
-    /// Memory and CPU usage as read from `/proc`. Used for members of an external system such as etcd,
-    /// because they report no status.
-    pub seen: Option<Usage>,
     /// The id of the newest status request that the node has answered.
     pub answered: u64,
     pub as_of: AsOf,
@@ -65,7 +62,6 @@ impl NodeView {
             state: ProcessState::Starting,
             last: "started".into(),
             status: None,
-            seen: None,
             answered: 0,
             as_of: AsOf::default(),
             failure: None,
@@ -83,7 +79,7 @@ impl NodeView {
     /// Returns the last known resource usage.
     #[must_use]
     pub fn usage(&self) -> Option<Usage> {
-        self.status.as_ref().map(|status| status.usage).or(self.seen)
+        self.status.as_ref().map(|status| status.usage)
     }
 
     /// Returns the node's state in a few words.
@@ -395,13 +391,6 @@ impl Cluster {
         }
     }
 
-    /// Records the memory and CPU usage of a node that cannot report them itself, such as an etcd member.
-    pub fn record_usage(&mut self, node: NodeId, usage: Usage) {
-        if let Some(view) = self.nodes.get_mut(&node) {
-            view.seen = Some(usage);
-        }
-    }
-
     /// Returns whether `node` has answered the status request with id `request` or a later request. Also
     /// returns true if the node is no longer running.
     #[must_use]
@@ -463,9 +452,6 @@ impl Cluster {
                     if view.state == ProcessState::Starting {
                         view.state = ProcessState::Ready;
                     }
-                }
-                NodeEvent::Node(Lifecycle::Answering { .. }) if view.state == ProcessState::Starting => {
-                    view.state = ProcessState::Ready;
                 }
                 _ => {}
             }
@@ -624,7 +610,6 @@ fn describe_lifecycle(event: &Lifecycle) -> String {
         Lifecycle::Listening { .. } => "opened its ports".into(),
         Lifecycle::Resources { .. } => "reported its resources".into(),
         Lifecycle::JobBegun { .. } => "started its part of the job".into(),
-        Lifecycle::Answering { .. } => "started answering requests".into(),
         Lifecycle::Connected { peers } => format!("connected to {peers} peers"),
         Lifecycle::Written { round, failure: None } => format!("wrote the checkpoint of round {round}"),
         Lifecycle::Written { round, failure: Some(reason) } => {

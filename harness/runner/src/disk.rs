@@ -196,7 +196,7 @@ pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<F
         return Ok(None);
     }
     let dir = dir.clone().unwrap_or_else(|| results.join(STORE));
-    if trial.plan.external_name().is_some() {
+    if trial.plan.system().is_some() {
         // An external system such as etcd creates its own files, so create only an empty folder for each
         // member.
         judge(&dir, &trial.plan, false)?;
@@ -266,7 +266,7 @@ fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>,
         |problem: String, remedy: &str| Err(Usage::option("--store", dir.display(), problem, remedy));
     let nodes = plan.initial_members();
     let stores = DiskStore { dir: dir.into(), cluster: String::new() };
-    if let Some(name) = plan.external_name() {
+    if let Some(name) = plan.system().map(|system| system.name()) {
         if !nodes.iter().any(|node| stores.folder(*node).exists()) {
             return Ok(None);
         }
@@ -310,7 +310,6 @@ mod tests {
     use replication::NodeId;
     use schema::example::plan;
     use schema::plan::WorkloadPlan;
-    use schema::plan::kv::{KvPlan, Peer};
 
     use super::*;
 
@@ -395,8 +394,9 @@ mod tests {
     #[test]
     fn an_external_system_starts_without_data() {
         let dir = tempfile::tempdir().unwrap();
-        let kv = KvPlan { peer: Some(Peer::Etcd), ..schema::example::service() };
-        let mut trial = schema::example::trial(Plan { workload: WorkloadPlan::Service(kv), ..plan(3) });
+        let mut trial = schema::example::trial(plan(3));
+        let system = external::System::built_in("etcd").unwrap();
+        trial.plan.backend.options = external::External { system, host: None }.into();
         trial.durability = Durability::Disk { dir: None };
         assert!(open_stores(&mut trial, dir.path()).unwrap().is_none(), "it makes its files itself");
         let disk = trial.plan.disk.clone().unwrap();

@@ -10,7 +10,6 @@ use std::time::Duration;
 use runtime::clock::{self, ClockSample, Offset, offset};
 use runtime::control::codec::LineReader;
 use schema::inventory::Host;
-use schema::plan::kv::Peer;
 use schema::units::{show_bytes, show_ns};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -68,8 +67,6 @@ pub struct Requirements {
     pub cut: Option<ShardPlan>,
     /// Whether the run trains with libtorch, so that the host's binary must include it.
     pub torch: bool,
-    /// The external system, such as etcd, that runs instead of the harness's own nodes, if any.
-    pub peer: Option<Peer>,
 }
 
 /// Probes all `hosts` and returns the results in the same order.
@@ -86,7 +83,6 @@ pub async fn check_all(
             tcp_ports: wanted.tcp_ports.clone(),
             data: wanted.data.clone(),
             piece: wanted.cut.filter(|cut| place <= cut.nodes).map(|cut| ShardId { place, cut }),
-            peer: wanted.peer,
         };
         tasks.push((host, tokio::spawn(doctor(host.clone(), reach.clone(), needs))));
     }
@@ -252,9 +248,6 @@ fn hindrances(host: &Host, info: &HostInfo, wanted: &Requirements) -> Vec<(Strin
             "build with --features torch (scripts/cross-build aarch64-torch), or use --engine builtin";
         found.push(("its binary lacks the torch engine".into(), remedy.into()));
     }
-    if let Some(peer) = wanted.peer.filter(|_| !info.has_peer) {
-        found.push((format!("no program {} is on its PATH", peer.name()), peer.remedy().into()));
-    }
     for (what, available, least) in [
         ("memory", info.board.memory_available_bytes, MIN_MEMORY_BYTES),
         ("space in /var/tmp", info.board.disk_available_bytes, MIN_DISK_BYTES),
@@ -318,7 +311,6 @@ mod tests {
             interface: Some("wlan0".into()),
             interfaces: vec!["lo".into(), "wlan0".into()],
             has_torch: true,
-            has_peer: true,
             ..HostInfo::default()
         };
         let exact = Offset { offset_ns: 0, uncertainty_ns: 1_000_000 };
@@ -330,7 +322,7 @@ mod tests {
         let host = example::host(text);
         let mut checked = checked();
         change(&mut checked);
-        let wanted = Requirements { torch: true, peer: Some(Peer::Etcd), ..Requirements::default() };
+        let wanted = Requirements { torch: true, ..Requirements::default() };
         let findings = judge(&host, &checked, &wanted).into_iter();
         findings.map(|finding| (finding.fatal, finding.diagnosis.problem)).collect()
     }
@@ -378,7 +370,6 @@ mod tests {
             warning("its governor is ondemand")
         );
         assert_eq!(one(|it| it.info.has_torch = false), fatal("its binary lacks the torch engine"));
-        assert_eq!(one(|it| it.info.has_peer = false), fatal("no program etcd is on its PATH"));
         assert_eq!(
             one(|it| it.info.offloads = vec!["tso".into(), "gro".into()]),
             warning("tso, gro of wlan0 is on: captures will see merged packets")

@@ -8,7 +8,6 @@ use std::{fs, io};
 use replication::Digest;
 use runtime::board::Board;
 use runtime::{capture, control, offload};
-use schema::plan::kv::Peer;
 use serde::{Deserialize, Serialize};
 use workloads::federated::shard::ShardId;
 
@@ -31,9 +30,6 @@ pub struct Needs {
     /// The shard of the dataset that the node needs.
     #[serde(default)]
     pub piece: Option<ShardId>,
-    /// The external system, such as etcd, that runs in place of the node. Its program must be installed.
-    #[serde(default)]
-    pub peer: Option<Peer>,
 }
 
 /// What a host reports about itself.
@@ -64,9 +60,6 @@ pub struct HostInfo {
     pub program_digest: Option<Digest>,
     #[serde(default)]
     pub has_torch: bool,
-    /// Whether the requested external system is installed.
-    #[serde(default)]
-    pub has_peer: bool,
     #[serde(default)]
     pub data_refused: Option<String>,
     /// The Linux capabilities that the program lacks for capturing packets. `None` if it has them all.
@@ -119,7 +112,6 @@ impl HostInfo {
             program_bytes: fs::metadata(PROGRAM).map_or(0, |file| file.len()),
             program_digest: fs::read(PROGRAM).ok().map(|bytes| Digest::of(&bytes)),
             has_torch: cfg!(feature = "torch"),
-            has_peer: needs.peer.is_some_and(Peer::is_installed),
             offloads,
             data_refused: needs
                 .data
@@ -149,7 +141,6 @@ mod tests {
             tcp_ports: vec![tcp_port],
             data: None,
             piece: None,
-            peer: None,
         };
         let info = HostInfo::of(&needs);
         assert_eq!(info.interface.as_deref(), Some("lo"));

@@ -45,14 +45,12 @@ async fn hosts(trial: &Trial, progress: &Progress) -> anyhow::Result<Hosts> {
     let plan = &trial.plan;
     let hosts = &inventory.hosts[..plan.members.len().min(inventory.hosts.len())];
     let reads = plan.job().filter(|job| job.data.is_some() && job.engine != EngineKind::None);
-    let listening = plan.tcp_ports().into_iter().map(|tcp| tcp.port);
     let wanted = Requirements {
         ports: plan.udp_ports().into_iter().map(|(_, port)| port).collect(),
-        tcp_ports: listening.chain(plan.metrics.map(|at| at.port)).collect(),
+        tcp_ports: plan.tcp_ports().into_iter().map(|tcp| tcp.port).collect(),
         data: reads.and_then(|job| job.data.clone()),
         cut: reads.map(|job| ShardPlan::of(job, plan.devices().len())),
         torch: plan.job().is_some_and(|job| job.engine == EngineKind::Torch),
-        peer: plan.peer(),
     };
     let reach = Reach::of(inventory);
     let checked = doctor::check_all(hosts, &reach, &wanted).await;

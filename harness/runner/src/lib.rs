@@ -1,7 +1,7 @@
 //! Runs a plan: starts its nodes, monitors them, injects faults and records the results.
 //!
 //! ```text
-//!   workload                     what runs on the store: federated, kv (also leaderboard, etcd), elections
+//!   workload                     what runs on the store: federated, kv (also leaderboard), elections
 //!   run, launch                  the controller and the `Workload` trait; setting up a trial
 //!   place, reach, doctor         where nodes run: processes, network namespaces, remote hosts, a simulation
 //!   record, progress             the results folder; terminal output
@@ -12,7 +12,6 @@
 //! affects measurements belongs in [`runtime`].
 
 pub mod capability;
-pub mod capture_table;
 pub mod cluster;
 pub mod data;
 pub mod disk;

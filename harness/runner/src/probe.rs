@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn questions_are_answered_in_order_until_the_stream_ends() {
         let address = Ipv4Addr::LOCALHOST;
-        let needs = Needs { address, ports: vec![], tcp_ports: vec![], data: None, piece: None, peer: None };
+        let needs = Needs { address, ports: vec![], tcp_ports: vec![], data: None, piece: None };
         let ask = |question: &Question| serde_json::to_string(question).unwrap() + "\n";
         let text = ask(&Question::Clocks) + &ask(&Question::HostInfo(needs)) + &ask(&Question::Clocks);
         let mut answers = Vec::new();

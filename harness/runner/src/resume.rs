@@ -47,7 +47,7 @@ impl Earlier {
         if trial.plan.is_idle() {
             return Err(refuse("election runs cannot be resumed".into(), "start a new run"));
         }
-        if let Some(name) = trial.plan.external_name() {
+        if let Some(name) = trial.plan.system().map(|system| system.name()) {
             return Err(refuse(format!("runs of {name} cannot be resumed"), "start a new run"));
         }
         if trial.plan.placement == PlacementKind::Simulated {

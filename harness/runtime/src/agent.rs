@@ -38,7 +38,6 @@ use crate::capture::{Capture, Settings, interfaces};
 use crate::clock;
 use crate::control::codec::{LineReader, LineWriter, MAX_LINE_BYTES};
 use crate::control::{Captured, FromNode, Lifecycle, NodeEvent, Signal, Start, ToNode};
-use crate::meter::usage_of;
 
 /// The agent assumes that the controller is gone after this long without a message. A running controller
 /// sends a clock probe every 2 s.
@@ -264,14 +263,12 @@ impl Supervisor {
             Signal::Stop => rustix::process::Signal::STOP,
             Signal::Continue => rustix::process::Signal::CONT,
         };
-        // Read the resource usage and the time before sending the signal. A killed process has no usage to
-        // read, and the timestamp must precede the signal's effects.
-        let usage = child.id().and_then(usage_of);
+        // Read the time first, because it must precede the signal's effects.
         let at_ns = clock::monotonic_ns();
         if kill_process_group(pid, number).is_err() {
             return;
         }
-        let signalled = FromNode::Signalled { signal, at_ns, usage };
+        let signalled = FromNode::Signalled { signal, at_ns };
         match signal {
             // The kill is reported to the controller later, after all of the node's output. If SIGKILL is
             // sent more than once, only the first is reported.

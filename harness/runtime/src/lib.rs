@@ -3,10 +3,10 @@
 //!
 //! ```text
 //!   workload          what a node does in each workload
-//!   node, metrics     code shared by all nodes; their metrics
+//!   node              code shared by all nodes
 //!   control, agent    JSON lines between controller and node; their relay on a remote host
 //!   capture           packet counts by port
-//!   kv                the clients of a key-value store, a leaderboard or etcd
+//!   kv                the clients of a key-value store or a leaderboard
 //!   simulation        all nodes in this process, in virtual time
 //! ```
 //!
@@ -19,11 +19,9 @@ pub mod capture;
 pub mod clock;
 pub mod control;
 pub mod flower_memory;
-pub mod http_client;
 pub mod identity;
 pub mod kv;
 pub mod meter;
-pub mod metrics;
 pub mod namespace;
 pub mod node;
 pub mod offload;

@@ -67,7 +67,6 @@ pub fn plan(nodes: u64) -> Plan {
         topology: None,
         capture: CaptureMode::Auto,
         disk: None,
-        metrics: None,
     }
 }
 
@@ -88,7 +87,7 @@ pub fn service() -> KvPlan {
         exactly_once: true,
         seed: 7,
     };
-    KvPlan { load, peer: None, board: None, staleness_ns: 0 }
+    KvPlan { load, board: None, staleness_ns: 0 }
 }
 
 /// Returns a trial of `plan` without faults.

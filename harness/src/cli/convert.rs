@@ -86,7 +86,6 @@ impl RunArgs {
                 topology: self.topology.as_deref().map(Topology::load).transpose()?,
                 capture: self.capture,
                 disk: None,
-                metrics: self.metrics,
             },
             durability,
             faults: self.fault.clone(),
@@ -249,8 +248,7 @@ impl RunArgs {
 
     /// Returns `--durability`. The default is memory, unless the backend or a fault needs a disk.
     fn effective_durability(&self) -> DurabilityArg {
-        let disk = self.workload.kv.peer.is_some()
-            || self.store.backend.description().medium == StorageMedium::Disk
+        let disk = self.store.backend.description().medium == StorageMedium::Disk
             || self.fault.iter().any(|fault| fault.kind.wipes());
         self.durability.unwrap_or(if disk { DurabilityArg::Disk } else { DurabilityArg::Memory })
     }

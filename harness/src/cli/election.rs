@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, FromArgMatches as _};
 use schema::exit::Usage;
 use schema::plan::elections::{ElectionFault, Elections, Logs};
-use schema::plan::{CaptureMode, Durability, MetricsAt, PlacementKind, Trial, WorkloadPlan};
+use schema::plan::{CaptureMode, Durability, PlacementKind, Trial, WorkloadPlan};
 
 use super::values::Size;
 use super::{BackendArgs, HostArgs, RunArgs};
@@ -63,10 +63,6 @@ pub struct ElectionArgs {
     #[arg(long, value_name = "PORT", default_value_t = 5000, help_heading = "Placement")]
     pub replication_port: u16,
 
-    /// Serve Prometheus metrics at /metrics on every node, for example on port 9464. See `harness run --help`
-    /// for the form IP:PORT.
-    #[arg(long, value_name = "PORT|IP:PORT", help_heading = "Output")]
-    pub metrics: Option<MetricsAt>,
     /// Where to write results. Each run creates a subfolder that is named after its start time and host.
     #[arg(long, value_name = "DIR", default_value = "results/election", help_heading = "Output")]
     pub out: PathBuf,
@@ -113,7 +109,6 @@ impl ElectionArgs {
             link: self.link.clone(),
             capture: self.capture,
             replication_port: self.replication_port,
-            metrics: self.metrics,
             out: self.out.clone(),
             json: self.json,
             quiet: self.quiet,
@@ -145,7 +140,7 @@ mod tests {
         for words in [
             "--backend raft --nodes 7 --trials 9 --election-timeout 150-300ms --heartbeat 30ms --logs unequal",
             "--backend gossip --election-timeout 150-300 --heartbeat 30 --fault stop --network 127.3.2.0 --fast-failover",
-            "--backend raft-subset --link lan --placement netns --replication-port 6000 --fault partition --metrics 9464",
+            "--backend raft-subset --link lan --placement netns --replication-port 6000 --fault partition",
             "--backend ledger --placement simulated --fault partition",
             "--placement ssh --hosts a=10.0.0.1,b=10.0.0.2,c=10.0.0.3 --fault stop",
         ] {

@@ -13,7 +13,6 @@ mod resume;
 mod run;
 mod short_help;
 mod values;
-mod watch;
 mod workload;
 
 use std::path::PathBuf;
@@ -31,7 +30,6 @@ pub use hosts::HostArgs;
 pub use map::MapArgs;
 pub use run::RunArgs;
 pub use values::{DurationRange, Part, PolicyArg, Size, Span};
-pub use watch::WatchArgs;
 pub use workload::{DeliveryArg, FlowerArgs, ServiceArgs, WorkloadArg, WorkloadArgs};
 use workloads::federated::{EngineKind, Partition};
 
@@ -116,12 +114,6 @@ pub enum Command {
     #[command(after_help = short_help::ELECTION.footer())]
     #[command(after_long_help = short_help::ELECTION.examples())]
     Election(Box<ElectionArgs>),
-    /// Export the latest checkpoint as .npz or .safetensors.
-    ///
-    /// Reads the model from the results folder of a run, from a node's store on disk, or from a running
-    /// `checkpoint-store` daemon. Load the exported file with PyTorch or NumPy, or continue training from it with
-    /// `harness run --initial FILE`.
-    Export(ExportArgs),
     /// Start a node on this host and relay messages between it and the controller over ssh.
     #[command(hide = true)]
     Agent,
@@ -138,13 +130,6 @@ pub enum Command {
     /// Answer queries about this host over stdin and stdout. Started by `doctor`.
     #[command(hide = true)]
     Probe,
-    /// Count an interface's packets by port, direction and second.
-    ///
-    /// Runs until Ctrl-C and needs root or CAP_NET_RAW. Counts UDP and TCP over IPv4 and IPv6, including
-    /// fragments. Bytes are counted at the IP level, including headers. On a loopback interface each packet
-    /// is counted once, when it is sent. Counts are exact only with offloads disabled (ethtool -K NAME tso
-    /// off gso off gro off); otherwise a warning is printed.
-    Capture(CaptureArgs),
     /// Generate a report with figures and tables from recorded results.
     ///
     /// Writes a self-contained HTML page (index.html), each figure as SVG, and a Markdown version
@@ -187,13 +172,6 @@ pub enum Command {
         #[command(subcommand)]
         command: LeaderboardCommand,
     },
-    /// Show the live status of the nodes in a running cluster.
-    ///
-    /// Shows each node's role, epoch, round, checkpoint age, bytes sent per second and latencies, and how
-    /// strongly the node suspects that a peer has failed. The run must have been started with --metrics. On a
-    /// terminal the view refreshes until Ctrl-C; otherwise it is printed once. Unreachable nodes are listed
-    /// with the error. Exits with code 1 if no node responds.
-    Watch(WatchArgs),
     /// Print a completion script for a shell.
     ///
     /// For example:
@@ -245,20 +223,6 @@ pub enum LeaderboardCommand {
     #[command(after_help = short_help::LEADERBOARD.footer())]
     #[command(after_long_help = short_help::LEADERBOARD.examples())]
     Serve(Box<RunArgs>),
-}
-
-/// Options of `harness export`.
-#[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub struct ExportArgs {
-    /// Source of the checkpoint: a results folder, a folder of stores, a store (node-N.redb), or the URL of a
-    /// `checkpoint-store` daemon, such as http://127.0.0.1:9465.
-    #[arg(value_name = "DIR|FILE|URL")]
-    pub from: String,
-    /// Output file, ending in .npz or .safetensors.
-    pub file: PathBuf,
-    /// Name of the job to export, if the source holds several jobs.
-    #[arg(long, value_name = "NAME")]
-    pub job: Option<String>,
 }
 
 /// Options of `harness doctor`.
@@ -411,27 +375,6 @@ pub enum DurabilityArg {
     Memory,
     /// Write to disk before acknowledging, so that a node can restart.
     Disk,
-}
-
-/// Options of `harness capture`.
-#[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub struct CaptureArgs {
-    /// Network interface to capture on.
-    #[arg(long, value_name = "NAME")]
-    pub interface: String,
-    /// Count packets to or from this port, 1 to 65535. Repeatable, up to 64 times.
-    #[arg(long = "port", value_name = "PORT", required = true)]
-    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
-    pub ports: Vec<u16>,
-    /// Stop after this time (seconds unless a unit is given) [default: run until Ctrl-C].
-    #[arg(long, value_name = "DURATION", value_parser = values::seconds)]
-    pub duration: Option<Span>,
-    /// Write one row per second, port and direction to this new file.
-    #[arg(long, value_name = "FILE")]
-    pub csv: Option<PathBuf>,
-    /// Print only the final totals, without the live table.
-    #[arg(long)]
-    pub quiet: bool,
 }
 
 #[cfg(test)]

@@ -60,10 +60,10 @@ impl RunArgs {
             }
             trial.plan.members = Plan::members_in(network, trial.plan.members.len() as u64);
         }
-        if let (Some(file), true) =
-            (&self.workload.kv.cluster_file, trial.plan.service().is_none() || trial.plan.peer().is_some())
+        if let Some(file) = &self.workload.kv.cluster_file
+            && trial.plan.service().is_none()
         {
-            let problem = "only applies to the key-value workload without --peer";
+            let problem = "only applies to the key-value workload";
             return Err(Usage::option("--cluster", file.display(), problem, "leave it out"));
         }
         if let Some(dir) = &self.store_dir {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use schema::fault::{Change, Fault};
-use schema::plan::{CaptureMode, MetricsAt, PlacementKind};
+use schema::plan::{CaptureMode, PlacementKind};
 use workloads::federated::{EngineKind, FitTime, Partition, Profile, Training};
 
 use super::backend::BackendArgs;
@@ -211,12 +211,6 @@ pub struct RunArgs {
     /// checkpoint.
     #[arg(long, value_name = "join@WHEN|leave@WHO,WHEN", help_heading = "Membership")]
     pub member: Vec<Change>,
-
-    /// Serve Prometheus metrics at /metrics on every node. With PORT (for example 9464), each node listens on
-    /// its own address. With IP:PORT (--placement process only), node i listens on that IP at PORT + i - 1.
-    /// Off by default.
-    #[arg(long, value_name = "PORT|IP:PORT", help_heading = "Output")]
-    pub metrics: Option<MetricsAt>,
 
     /// Resume a stopped or killed run from its last acknowledged checkpoint. The run must have used
     /// --durability disk. The original run's options are reused; you can add only --out, --json, --quiet,

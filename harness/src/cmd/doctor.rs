@@ -23,7 +23,6 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
         data: args.data.clone(),
         cut: None,
         torch: args.engine == EngineKind::Torch,
-        peer: None,
     };
     let asking = Progress::new(0, false);
     let count = hosts.len();

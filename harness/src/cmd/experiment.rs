@@ -13,7 +13,6 @@ use runner::record::make_folder;
 use runtime::clock;
 use schema::exit::{Exit, Usage, print_error, print_warning};
 use schema::files::{self, write_whole};
-use schema::plan::kv::Peer;
 use schema::shell::program;
 use schema::units::show_ns;
 use schema::{link, shell};
@@ -99,16 +98,6 @@ impl ExperimentShowArgs {
         }
         if let Some(repetitions) = self.repetitions {
             definition.repetitions = repetitions;
-        }
-        // Skip the trials of other systems, such as etcd, that are not installed on this machine. With remote
-        // hosts nothing is skipped here, because each host's own installation is checked before each trial.
-        let elsewhere = ["hosts", "inventory"].iter().any(|option| definition.mentions(option));
-        for peer in Peer::value_variants().iter().filter(|peer| !(elsewhere || peer.is_installed())) {
-            if definition.leave_out("peer", peer.name()) {
-                let note =
-                    format!("{} is not on the PATH: its trials are skipped; {}", peer.name(), peer.remedy());
-                print_error(&anyhow::anyhow!(note));
-            }
         }
         if !definition.mentions("placement") {
             let workload = definition.fixed.get("workload").map(ToString::to_string).unwrap_or_default();

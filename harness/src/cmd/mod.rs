@@ -2,7 +2,6 @@
 
 mod advise;
 mod agent;
-mod capture;
 mod check;
 mod compare;
 mod compress;
@@ -11,7 +10,6 @@ mod describe;
 mod doctor;
 mod election;
 mod experiment;
-mod export;
 mod kv;
 mod leaderboard;
 mod map;
@@ -19,7 +17,6 @@ mod node;
 mod report;
 mod run;
 mod terminal;
-mod watch;
 
 use clap::CommandFactory as _;
 use runner::probe;
@@ -39,7 +36,6 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Map(args) => map::run(&args),
         Command::Check { system } => check::run(&system),
         Command::Election(args) => election::run(&args),
-        Command::Export(args) => export::run(&args),
         Command::Node => node::run(),
         Command::Agent => agent::run(),
         Command::Doctor(args) => doctor::run(&args),
@@ -47,11 +43,9 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<Exit> {
             probe::serve(std::io::stdin().lock(), std::io::stdout().lock())?;
             Ok(Exit::Success)
         }
-        Command::Capture(args) => capture::run(&args),
         Command::Report(args) => report::run(&args),
         Command::Compare(args) => compare::run(&args),
         Command::Kv(args) => kv::run(&args),
-        Command::Watch(args) => watch::run(&args),
         Command::Leaderboard { command: LeaderboardCommand::Serve(args) } => leaderboard::serve(*args),
         Command::Describe(args) => describe::run(&args),
         Command::Compress(args) => compress::run(&args),

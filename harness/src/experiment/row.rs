@@ -32,9 +32,7 @@ pub(crate) fn factors(trial: &Trial) -> Vec<(&'static str, &'static str)> {
 #[must_use]
 pub(crate) fn columns(trial: &Trial, varied: &[&str]) -> Vec<String> {
     let factors = factors(trial);
-    // `--peer` needs no column of its own: the name of the other system, such as etcd, goes in the backend
-    // column.
-    let shown = |option: &str| option == "peer" || factors.iter().any(|(_, shown)| *shown == option);
+    let shown = |option: &str| factors.iter().any(|(_, shown)| *shown == option);
     let own = factors.iter().map(|(column, _)| (*column).to_owned());
     let further = varied.iter().filter(|option| !shown(option)).map(|option| column_of(option));
     let figures = flat(full_summary(&trial.plan.workload).json()).into_keys();
@@ -94,8 +92,7 @@ pub(crate) fn values(
     let factors = plan.workload.settings().factors(trial);
     row.extend(factors.into_iter().map(|factor| (factor.column.to_owned(), factor.value)));
     let faults: Vec<String> = trial.faults.iter().map(ToString::to_string).collect();
-    let payload =
-        plan.external_name().map_or_else(|| plan.backend.common.payload.to_string(), |_| String::new());
+    let payload = plan.system().map_or_else(|| plan.backend.common.payload.to_string(), |_| String::new());
     row.extend(
         [
             ("trial", scheduled.trial.to_string()),
@@ -163,10 +160,10 @@ mod tests {
 
     #[test]
     fn a_key_value_experiment_has_columns_of_its_own() {
-        let columns = columns_of(&["--workload=kv"], &["keys", "peer", "rate", "value-size"]);
+        let columns = columns_of(&["--workload=kv"], &["keys", "rate", "value-size"]);
         let what = "trial,backend,payload,nodes,link,fault,durability,clients,entries,value_bytes,read_ratio,rate,keys";
         assert!(columns.starts_with(&format!("{what},{}", END.join(","))), "{columns}");
-        for name in ["writes_per_s", "write_latency_p99_ns", "checks_linear", "server"] {
+        for name in ["writes_per_s", "write_latency_p99_ns", "checks_linear"] {
             assert!(columns.contains(&format!(",{name},")), "{name} in {columns}");
         }
     }

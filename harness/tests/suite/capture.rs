@@ -1,12 +1,11 @@
 //! Tests packet captures by sending known traffic over a virtual Ethernet link between two network
 //! namespaces. The expected counts and sizes are computed by hand. Needs root.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd as _;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -322,7 +321,7 @@ fn tcp_on_a_port_is_counted_too() {
 #[test]
 #[ignore = "needs root and iproute2"]
 fn with_offloads_left_on_a_count_is_marked_inexact() {
-    let (network, members) = pair();
+    let (network, _) = pair();
     let exact = || {
         inside(&network, 1, || {
             let mut sniffer = Sniffer::open(&everything()).map_err(io::Error::other)?;
@@ -332,32 +331,6 @@ fn with_offloads_left_on_a_count_is_marked_inexact() {
     assert!(exact());
     inside(&network, 1, || offload::switch(NODE_INTERFACE, true));
     assert!(!exact());
-    // The rows that `harness capture` writes must be marked as inexact, too.
-    let dir = tempfile::tempdir().unwrap();
-    let receiver = inside(&network, 2, || UdpSocket::bind((members[1].ip, 8080)));
-    let sender = inside(&network, 1, || UdpSocket::bind((members[0].ip, 40_000)));
-    let mut command = Command::new(env!("CARGO_BIN_EXE_harness"));
-    command.args(["capture", "--interface", NODE_INTERFACE, "--port", "8080", "--csv", "x.csv", "--quiet"]);
-    command.current_dir(dir.path()).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let child = inside(&network, 1, || command.spawn());
-    let csv = dir.path().join("x.csv");
-    await_some("the capture", || csv.exists().then_some(()));
-    sender.send_to(&[7; 72], (members[1].ip, 8080)).unwrap();
-    receive(&receiver, &mut [0; 72]);
-    await_some("a row", || {
-        fs::read_to_string(&csv).unwrap().contains("8080,egress,1,100,0,false").then_some(())
-    });
-    interrupt(child.id());
-    let output = child.wait_with_output().unwrap();
-    assert_eq!(output.status.code(), Some(0));
-    let printed = String::from_utf8(output.stderr).unwrap();
-    assert!(printed.contains("ethtool -K eth0 tso off gso off gro off"), "{printed}");
-}
-
-/// Sends SIGINT.
-fn interrupt(pid: u32) {
-    let pid = rustix::process::Pid::from_raw(pid as i32).unwrap();
-    rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
 }
 
 extern "C" fn nothing(_signal: libc::c_int) {}
@@ -448,31 +421,30 @@ fn offloads_are_off_on_node_interfaces() {
 }
 
 #[test]
-#[ignore = "needs root and iproute2"]
-fn harness_capture_counts_each_packet_of_loopback_once() {
+#[ignore = "needs root"]
+fn each_packet_of_loopback_is_counted_once() {
     need_root();
-    let dir = tempfile::tempdir().unwrap();
     let receiver = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let port = receiver.local_addr().unwrap().port().to_string();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_harness"));
-    command.args(["capture", "--interface", "lo", "--port", &port, "--csv", "x.csv", "--quiet"]);
-    command.current_dir(dir.path()).stdin(Stdio::null()).stdout(Stdio::piped());
-    let child = command.spawn().unwrap();
-    // The CSV file shows how far the command has got: the file exists once the capture is running, and has a
-    // header once the signal handler is installed.
-    let csv = dir.path().join("x.csv");
+    let address = receiver.local_addr().unwrap();
+    let settings = Settings { others: false, ..Settings::everything("lo", &[address.port()]) };
+    let (reports, intervals) = mpsc::channel();
+    let capture = Capture::start(&settings, move |interval| drop(reports.send(interval))).unwrap();
+
     let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
-    await_some("the capture", || csv.exists().then_some(()));
     for _ in 0..10 {
-        sender.send_to(&[7; 72], receiver.local_addr().unwrap()).unwrap();
+        sender.send_to(&[7; 72], address).unwrap();
+        receive(&receiver, &mut [0; 72]);
     }
-    await_some("a row", || fs::read_to_string(&csv).unwrap().contains("egress").then_some(()));
-    interrupt(child.id());
-    let output = child.wait_with_output().unwrap();
-    assert_eq!(output.status.code(), Some(0));
-    let mut rows = csv::Reader::from_path(&csv).unwrap();
-    let rows: Vec<BTreeMap<String, String>> = rows.deserialize().map(|row| row.unwrap()).collect();
-    let sum = |name: &str| rows.iter().map(|row| row[name].parse::<u64>().unwrap()).sum::<u64>();
-    assert_eq!((sum("packets"), sum("bytes")), (10, 1000), "{rows:?}");
-    assert!(String::from_utf8(output.stdout).unwrap().contains("1000"));
+    capture.finish();
+
+    let counts: Vec<Count> = intervals.iter().flat_map(|interval| interval.counts).collect();
+    assert_eq!(sum(&counts, Direction::Egress, |_| true), (10, 1000));
+    assert_eq!(sum(&counts, Direction::Ingress, |_| true), (0, 0));
+}
+
+#[test]
+fn an_unknown_interface_is_refused_with_the_known_ones() {
+    let error = Sniffer::open(&Settings::everything("nothere0", &[8080])).unwrap_err().to_string();
+    let known = error.strip_prefix("there is no interface nothere0; available interfaces: ");
+    assert!(known.is_some_and(|known| known.contains("lo")), "{error}");
 }

@@ -300,8 +300,7 @@ fn help_names_every_option_with_its_default() {
     );
     assert!(!top.out.contains("  node "), "the node command is internal: {}", top.out);
     for words in [
-        &["capture", "--help"][..],
-        &["data", "--help"],
+        &["data", "--help"][..],
         &["data", "fetch", "--help"],
         &["data", "status", "--help"],
         &["completions", "--help"],
@@ -367,24 +366,6 @@ fn a_node_without_a_controller_sends_hello_and_exits() {
     let printed = harness(dir.path(), &["node"]);
     assert_eq!(printed.code, 0, "{}", printed.err);
     assert!(printed.out.starts_with("{\"type\":\"hello\",\"version\":3,"), "{}", printed.out);
-}
-
-#[test]
-fn an_impossible_capture_is_refused() {
-    let capture = |options: &[&'static str]| refused(&[&["capture"], options].concat());
-    let error = capture(&["--interface", "nothere0", "--port", "8080"]);
-    assert!(
-        error.starts_with(
-            "error: --interface nothere0: there is no interface nothere0; available interfaces: "
-        ),
-        "{error}"
-    );
-    assert!(error.contains("lo") && error.lines().count() == 1, "{error}");
-    for port in ["0", "65536", "http"] {
-        let error = capture(&["--interface", "lo", "--port", port]);
-        assert!(error.contains(&format!("'{port}' for '--port <PORT>'")), "{error}");
-    }
-    assert!(capture(&["--interface", "lo"]).contains("--port <PORT>"));
 }
 
 #[test]

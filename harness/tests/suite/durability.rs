@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use rustix::process::Signal;
+use schema::results::MODEL;
 use serde_json::Value;
 
 use crate::federated::{Run, Running, events_in, newest_results, run, small, start, start_in};
@@ -294,53 +295,26 @@ fn a_new_cluster_resumes_from_one_survivor() {
     assert_eq!(resumed.summary()["checkpoint"]["holders"].as_array().unwrap().len(), 5);
 }
 
-/// Runs `harness export` on `from` and returns its exit code and output.
-fn export(from: &Path, file: &Path) -> (i32, String) {
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_harness"));
-    let output = command.arg("export").args([from, file]).output().unwrap();
-    let text = [output.stdout, output.stderr].concat();
-    (output.status.code().unwrap(), String::from_utf8_lossy(&text).into_owned())
+/// Returns the parameters that a run of one round has written to its results folder.
+fn model_of(run: &Run) -> Vec<f32> {
+    run.assert_completed(1);
+    workloads::tensors::read_model(&run.results().join(MODEL)).unwrap()
 }
 
 #[test]
-fn an_exported_model_initializes_another_job() {
-    let folder = tempfile::tempdir().unwrap();
-    let (npz, safetensors) = (folder.path().join("model.npz"), folder.path().join("model.safetensors"));
+fn the_model_of_a_run_initializes_another_job() {
     let trained = run(&on_disk(&["--rounds", "1"]));
-    trained.assert_completed(1);
-    let results = newest_results(trained.dir.path()).unwrap();
-    let (code, text) = export(&results, &npz);
-    assert!(code == 0 && text.starts_with("round 1 ") && text.contains("10 arrays, 248.0 kB"), "{text}");
-    let (code, text) = export(&results, &npz);
-    assert!(code == 2 && text.contains("exists"), "{text}");
+    let before = model_of(&trained);
+    let file = trained.results().join(MODEL);
 
-    // Continue from the exported file, with a learning rate that is too small to change the model.
-    let initial = ["--initial", npz.to_str().unwrap()];
-    let same = run(&on_disk(&[&initial[..], &["--rounds", "1", "--lr", "1e-30"]].concat()));
-    same.assert_completed(1);
-    assert_eq!(export(&newest_results(same.dir.path()).unwrap(), &safetensors).0, 0);
-    let [before, after] = [npz, safetensors].map(|file| workloads::tensors::read_model(&file).unwrap());
-    let distance = before.iter().zip(&after).map(|(one, other)| (one - other).abs()).fold(0.0, f32::max);
-    assert!(distance < 1e-6, "{distance}");
-
-    // With `--profile prototype` each array is a separate checkpoint, so the export has to reassemble the
-    // model.
-    let in_parts = run(&on_disk(&["--rounds", "1", "--profile", "prototype"]));
-    in_parts.assert_completed(1);
-    let npz = folder.path().join("parts.npz");
-    let (code, text) = export(&newest_results(in_parts.dir.path()).unwrap(), &npz);
-    assert!(code == 0 && text.contains("10 arrays, 248.0 kB"), "{text}");
-    assert_eq!(workloads::tensors::read_model(&npz).unwrap().len(), 62_006);
-
-    // A run with in-memory stores saves its model in its results folder.
-    let in_memory = run(&["--nodes", "3", "--rounds", "1"]);
-    in_memory.assert_completed(1);
-    let results = newest_results(in_memory.dir.path()).unwrap();
-    let copy = folder.path().join("copy.npz");
-    assert_eq!(export(&results, &copy).0, 0);
-    let [learned, copy] =
-        [results.join("model.safetensors"), copy].map(|file| workloads::tensors::read_model(&file).unwrap());
-    assert_eq!((learned.len(), &learned), (62_006, &copy));
+    // With `prototype`, each array is a separate checkpoint, so the run has to reassemble the model.
+    for profile in ["once", "prototype"] {
+        // The learning rate is too small to change the model.
+        let job = ["--nodes", "3", "--rounds", "1", "--lr", "1e-30", "--profile", profile];
+        let after = model_of(&run(&small(&[&job[..], &["--initial", file.to_str().unwrap()]].concat())));
+        let distance = before.iter().zip(&after).map(|(one, other)| (one - other).abs()).fold(0.0, f32::max);
+        assert!(distance < 1e-6, "{profile}: {distance}");
+    }
 
     let refused = run(&["--initial", "Cargo.toml"]);
     assert!(
@@ -348,6 +322,4 @@ fn an_exported_model_initializes_another_job() {
         "{}",
         refused.text()
     );
-    let (code, text) = export(&results.join("nodes"), Path::new("x.npz"));
-    assert!(code == 2 && text.contains("there is neither a store"), "{text}");
 }

@@ -61,43 +61,6 @@ fn a_cluster_under_faults_stays_linearizable() {
     assert_eq!(run.events("fault_injected").len(), 3);
 }
 
-/// The controller must be able to inject faults into etcd too, wherever its members run.
-#[test]
-#[ignore = "needs root, iproute2 and etcd"]
-fn etcd_under_faults_stays_linearizable_and_its_elections_are_seen() {
-    crate::require("etcd");
-    let common = "--workload kv --peer etcd --nodes 3 --clients 4 --entries 20 --rate 200 --duration 10";
-    let loopback = format!("--network {}", network());
-    let of_processes = ["restart@aggregator,time:500ms", "stop@aggregator,time:5s,for:3s"];
-    let of_links = ["partition@aggregator,time:500ms,for:2s", "omit-send@aggregator,time:7s,for:2s"];
-    let cases = [
-        (loopback.as_str(), of_processes),
-        ("--placement netns --network 10.77.4.0", of_processes),
-        ("--placement netns --network 10.77.5.0", of_links),
-    ];
-    side_by_side(cases, |(placement, faults)| {
-        let mut words: Vec<&str> = common.split(' ').chain(placement.split(' ')).collect();
-        words.extend(faults.iter().flat_map(|fault| ["--fault", *fault]));
-        let run = start_in(tempfile::tempdir().unwrap(), &words).wait();
-        let summary = completed(&run);
-        assert_eq!(
-            (&summary["faults_injected"], &summary["nodes_alive"]),
-            (&2.into(), &3.into()),
-            "{summary}"
-        );
-        let used = ["cpu_ns", "rss_peak_bytes"].map(|name| summary[name].as_u64().unwrap());
-        assert!(used[0] > 0 && used[1] > 1_000_000, "{summary}");
-        let failovers = run.rows("failovers.csv");
-        for fault in faults {
-            let (kind, _) = fault.split_once('@').unwrap();
-            let of_fault = |row: &BTreeMap<String, String>| {
-                row["fault"].starts_with(kind) && row["hit_aggregator"] == "true"
-            };
-            assert!(failovers.iter().any(of_fault), "{placement}: {failovers:?}");
-        }
-    });
-}
-
 /// Runs `harness kv` on the cluster in `file`.
 fn kv(file: &Path, words: &[&str], typed: &str) -> (i32, String) {
     let mut child = Command::new(env!("CARGO_BIN_EXE_harness"))
@@ -284,10 +247,9 @@ fn nodes_are_added_and_removed_while_a_cluster_serves() {
     assert_eq!(running.wait().code(), 143);
 }
 
-/// An experiment that compares two of this project's stores with etcd. The etcd trials are skipped if etcd is
-/// not installed.
-const PEERS: &str = r#"
-    name = "peers"
+/// An experiment that compares two stores.
+const STORES: &str = r#"
+    name = "stores"
     repetitions = 2
     [fixed]
     workload = "kv"
@@ -301,38 +263,30 @@ const PEERS: &str = r#"
     durability = "disk"
     [[cases.store]]
     backend = "gossip"
-    [[cases.store]]
-    peer = "etcd"
 "#;
 
-/// Runs `harness experiment` on the experiment [`PEERS`] in `dir`, with `path` as PATH, and returns its
-/// output.
-fn experiment(dir: &Path, command: &str, path: &str) -> String {
+/// Runs the experiment [`STORES`] in `dir`.
+fn experiment(dir: &Path) {
     let output = Command::new(env!("CARGO_BIN_EXE_harness"))
-        .args(["experiment", command, "peers.toml"])
+        .args(["experiment", "run", "stores.toml"])
         .current_dir(dir)
-        .env("PATH", path)
         .stdin(Stdio::null())
         .output()
         .unwrap();
     let text = [output.stderr, output.stdout].map(|bytes| String::from_utf8(bytes).unwrap()).concat();
     assert!(output.status.success(), "{text}");
-    text
 }
 
 #[test]
-#[ignore = "needs etcd"]
-fn an_experiment_compares_stores_with_etcd_where_it_is_installed() {
-    crate::require("etcd");
+fn an_experiment_compares_stores_under_load() {
     let dir = tempfile::tempdir().unwrap();
-    let path = std::env::var("PATH").unwrap();
-    std::fs::write(dir.path().join("peers.toml"), PEERS.replace("NETWORK", &network())).unwrap();
-    let text = experiment(dir.path(), "run", &path);
-    let folder = std::fs::read_dir(dir.path().join("results/peers")).unwrap().next().unwrap().unwrap().path();
+    std::fs::write(dir.path().join("stores.toml"), STORES.replace("NETWORK", &network())).unwrap();
+    experiment(dir.path());
+    let folder =
+        std::fs::read_dir(dir.path().join("results/stores")).unwrap().next().unwrap().unwrap().path();
     let rows = crate::rows(&folder.join("trials.csv"));
     let of = |backend: &str| rows.iter().filter(|row| row["backend"] == backend).collect::<Vec<_>>();
     assert_eq!((of("raft").len(), of("gossip").len()), (2, 2), "{rows:?}");
-    assert_eq!(of("etcd").len(), 2, "{text}");
     for row in &rows {
         let figures = ["outcome", "valid", "nodes", "clients", "entries", "value_bytes", "checks_failure"];
         assert_eq!(
@@ -342,12 +296,6 @@ fn an_experiment_compares_stores_with_etcd_where_it_is_installed() {
         );
         assert!(row["writes_per_s"].parse::<u64>().unwrap() > 0 && !row["write_latency_p99_ns"].is_empty());
     }
-    let server = |row: &&BTreeMap<String, String>| row["server"].starts_with("etcd 3.");
-    assert!(of("etcd").iter().all(server), "{rows:?}");
-
-    let text = experiment(dir.path(), "show", "/nowhere");
-    assert!(text.contains("etcd is not on the PATH: its trials are skipped; install it"), "{text}");
-    assert!(text.contains("# 2 cells, 4 trials"), "{text}");
 }
 
 /// The key-value and leaderboard workloads support the same placements, packet captures and faults as

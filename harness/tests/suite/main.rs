@@ -23,7 +23,6 @@ mod leaderboard;
 mod levels;
 mod map;
 mod members;
-mod metrics;
 mod netns;
 mod networks;
 mod packets;

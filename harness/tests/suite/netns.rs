@@ -268,7 +268,5 @@ fn without_root_the_placement_is_refused_and_says_why() {
     assert!(refused.starts_with(expected), "{refused}");
     let refused = printed(&["run", "--capture", "required", "--network", "127.99.98.0", "--out", out]);
     assert!(refused.starts_with("error: --capture required: a raw socket needs CAP_NET_RAW"), "{refused}");
-    let refused = printed(&["capture", "--interface", "lo", "--port", "8080"]);
-    assert!(refused.starts_with("error: --interface lo: a raw socket needs CAP_NET_RAW"), "{refused}");
     assert!(refused.contains("sudo setcap cap_net_raw,cap_net_admin=ep /"), "{refused}");
 }

@@ -320,7 +320,6 @@ fn what_cannot_be_simulated_is_refused_and_nothing_is_written() {
             "--fault wipe@all,round:1,after:1000ms: this backend has no replicas",
         ),
         ("--capture required", "--capture required: a simulation has no packets"),
-        ("--metrics 9464", "--metrics 9464: a simulation cannot serve metrics"),
         ("--workload kv", "--placement simulated: the workload kv cannot be simulated; use --placement"),
         ("--nodes 2001", "--nodes 2001: too many for a simulation; use at most 2000"),
     ] {

@@ -88,12 +88,21 @@ pub(super) struct Index {
     parts: Vec<CheckpointId>,
 }
 
-/// Reassembles the global parameters from an `index` written by profile `prototype`, calling `part` to read
-/// each tensor. Returns `None` if the index is invalid, a part is missing or the digest does not match.
-pub fn assembled(index: &[u8], part: impl Fn(CheckpointId) -> Option<Bytes>) -> Option<Bytes> {
-    let index: Index = head::decode(index).ok()?;
-    let parts: Option<Vec<Bytes>> = index.parts.into_iter().map(part).collect();
-    Blob::verified(index.digest, parts?.concat().into()).map(|blob| blob.bytes().clone())
+/// Reads the tensors that an `index` of profile `prototype` lists, and joins them into the global parameters.
+///
+/// # Errors
+/// [`StoreError::Missing`] if the index is invalid, a tensor is missing or the digest does not match. Otherwise the
+/// error of a failed read.
+pub async fn assemble(store: &dyn CheckpointStore, index: &[u8]) -> Result<Blob, StoreError> {
+    let missing = || StoreError::Missing { digest: Digest::of(index) };
+    let Index { digest, parts } = head::decode(index).map_err(|_| missing())?;
+
+    let mut parameters = Vec::new();
+    for part in parts {
+        let tensor = store.get(part).await?.ok_or_else(missing)?;
+        parameters.extend_from_slice(tensor.parameters());
+    }
+    Blob::verified(digest, parameters.into()).ok_or_else(missing)
 }
 
 /// Global parameters read from a store.
@@ -115,13 +124,6 @@ pub(crate) async fn restore(
     if profile != Profile::Prototype {
         return Ok(Some(Restored { held, parameters: latest.into_blob() }));
     }
-    let missing = StoreError::Missing { digest: latest.digest() };
-    let index: Index = head::decode(latest.parameters()).map_err(|_| missing.clone())?;
-    let mut parameters = Vec::new();
-    for part in index.parts {
-        let tensor = store.get(part).await?.ok_or_else(|| missing.clone())?;
-        parameters.extend_from_slice(tensor.parameters());
-    }
-    let parameters = Blob::verified(index.digest, parameters.into()).ok_or(missing)?;
+    let parameters = assemble(store, latest.parameters()).await?;
     Ok(Some(Restored { held, parameters }))
 }

@@ -43,7 +43,7 @@ mod trainer;
 mod worker;
 
 pub use average::{Accumulator, Average, AverageError};
-pub use checkpoint::assembled;
+pub use checkpoint::assemble;
 pub use cifar::{DatasetStatus, FileStatus, Location, SHARD_FILE, status};
 pub use config::{Config, EngineKind, Partition, Policy, Profile, Training};
 pub use data::{ARCHIVE_BYTES, ARCHIVE_MD5, ARCHIVE_SHA256, ARCHIVE_URL, DataError, Examples, PIXELS, Split};

@@ -14,7 +14,6 @@ use tokio::time::{Instant, sleep};
 
 use super::journal::SnapshotPolicy;
 use super::message::{Change, Command, Effect, Freshness, Response};
-use super::meter::OperationKind;
 use super::replica::{SinceSnapshot, may_diverge};
 use super::shared::{Leadership, PAUSE, Read, Shared, Write, look_up, unavailable};
 use crate::lock;
@@ -98,14 +97,10 @@ impl Shared {
 
     /// Writes a batch and applies it; returns the result of each command, and the index of the first.
     async fn append(&self, epoch: Epoch, commands: Vec<Command>) -> Result<(Vec<Effect>, u64), Failed> {
-        let begun = Instant::now();
         let (batch, number) = lock(&self.replica).next(commands);
         let checkpoint = batch.to_checkpoint(epoch, number);
         let (id, bytes) = (checkpoint.id(), checkpoint.parameters().len() as u64);
-        let written = put(&self.store, checkpoint).await;
-        let replicas = written.as_ref().map_or(0, |receipt| receipt.replicas.len());
-        self.measured(OperationKind::Put { replicas }, begun, written.is_ok());
-        written?;
+        put(&self.store, checkpoint).await?;
         lock(&self.rates).note(Instant::now(), |bucket| bucket.appends += 1);
         let mut replica = lock(&self.replica);
         let first = replica.machine().index() + 1;

@@ -34,7 +34,7 @@
 //! # Modules
 //! | Role | Modules |
 //! |---|---|
-//! | Server | [`server`], [`replica`], [`journal`], [`machine`], [`idempotency`], [`meter`] |
+//! | Server | [`server`], [`replica`], [`journal`], [`machine`], [`idempotency`] |
 //! | Client | [`client`], [`cache`] |
 //! | Wire protocol | [`message`] |
 //! | Benchmark | [`load`], [`history`], [`check`] |
@@ -49,7 +49,6 @@ mod leadership;
 pub mod load;
 pub mod machine;
 pub mod message;
-pub mod meter;
 mod rates;
 pub mod replica;
 pub mod server;

@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep};
 
 use super::machine::Machine;
 use super::message::{Command, Freshness, Request, Response, Status, check_key, decode, encode};
-use super::meter::{Meter, OperationKind};
 use super::rates::{Bucket, Rates};
 use super::replica::{Replica, ReplicaError};
 pub use super::shared::Admission;
@@ -40,20 +39,6 @@ const MISSING_BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct Server(Arc<Shared>);
 
-/// Optional parts of a server.
-#[derive(Default)]
-pub struct ServerOptions {
-    /// Receives [`Request::AddNode`] requests. If `None`, they are refused.
-    pub admissions: Option<mpsc::Sender<Admission>>,
-    pub meter: Option<Arc<dyn Meter>>,
-}
-
-impl std::fmt::Debug for ServerOptions {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ServerOptions").finish_non_exhaustive()
-    }
-}
-
 impl std::fmt::Debug for Server {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Server").field("node", &self.0.node).finish_non_exhaustive()
@@ -65,19 +50,23 @@ impl Server {
     /// clients can read.
     #[must_use]
     pub fn new(node: NodeId, store: AnyStore, configuration: String) -> Self {
-        Self::with(node, store, configuration, ServerOptions::default())
+        Self::with_admissions(node, store, configuration, None)
     }
 
-    /// Like [`Server::new`], with the optional parts in `extras`.
+    /// Like [`Server::new`], but sends [`Request::AddNode`] requests to `admissions`. If that is `None`, they are
+    /// refused.
     #[must_use]
-    pub fn with(node: NodeId, store: AnyStore, configuration: String, extras: ServerOptions) -> Self {
-        let ServerOptions { admissions, meter } = extras;
+    pub fn with_admissions(
+        node: NodeId,
+        store: AnyStore,
+        configuration: String,
+        admissions: Option<mpsc::Sender<Admission>>,
+    ) -> Self {
         Self(Arc::new(Shared {
             node,
             store,
             configuration,
             admissions,
-            meter,
             replica: Mutex::default(),
             leadership: Mutex::default(),
             rates: Mutex::new(Rates::new(Instant::now())),
@@ -120,11 +109,6 @@ impl Server {
     /// Handles a request as if a client had sent it.
     pub async fn answer(&self, request: Request) -> Response {
         self.0.answer(request).await
-    }
-
-    /// Reports an operation that started at `begun` to the meter, if there is one.
-    pub(crate) fn measured(&self, operation: OperationKind, begun: Instant, done: bool) {
-        self.0.measured(operation, begun, done);
     }
 
     /// Calls `read` with this node's state machine, which may be stale. Writes are blocked meanwhile.
@@ -187,17 +171,14 @@ impl Shared {
         if let Err(error) = command.within_limits() {
             return Response::Invalid { reason: error.to_string() };
         }
-        let begun = Instant::now();
         let (reply, answer) = oneshot::channel();
         let queue = lock(&self.leadership).as_ref().map(|leadership| leadership.writes.clone());
         let response = self.ask(queue, Write { command, reply }, answer).await;
-        self.answered(OperationKind::Write, begun, &response);
         lock(&self.rates).note(Instant::now(), |bucket| bucket.writes += 1);
         response
     }
 
     async fn read(&self, query: Query, freshness: Freshness) -> Response {
-        let begun = Instant::now();
         let response = if freshness == Freshness::Local {
             look_up(lock(&self.replica).machine(), &query)
         } else {
@@ -205,16 +186,8 @@ impl Shared {
             let queue = lock(&self.leadership).as_ref().map(|leadership| leadership.reads.clone());
             self.ask(queue, Read { query, freshness, reply }, answer).await
         };
-        self.answered(OperationKind::Read, begun, &response);
         lock(&self.rates).note(Instant::now(), |bucket| bucket.reads += 1);
         response
-    }
-
-    /// Reports an operation to the meter. Redirected operations are skipped, since the leader reports them.
-    fn answered(&self, operation: OperationKind, begun: Instant, response: &Response) {
-        if !matches!(response, Response::Redirect { .. }) {
-            self.measured(operation, begun, !matches!(response, Response::Unavailable { .. }));
-        }
     }
 
     /// Queues `item` for the leader and waits for the response.

@@ -1,15 +1,13 @@
 //! The state of a server, which its request handlers and its leader share.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use replication::{AnyStore, NodeId, Outcome, StoreError};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::Instant;
 
 use super::machine::Machine;
 use super::message::{Command, Freshness, PAGE_BYTES, Response};
-use super::meter::{Meter, OperationKind};
 use super::rates::Rates;
 use super::replica::Replica;
 
@@ -26,19 +24,10 @@ pub(super) struct Shared {
     pub(super) configuration: String,
     /// Receives [`Request::AddNode`](super::message::Request::AddNode) requests.
     pub(super) admissions: Option<mpsc::Sender<Admission>>,
-    pub(super) meter: Option<Arc<dyn Meter>>,
     pub(super) replica: Mutex<Replica>,
     pub(super) leadership: Mutex<Option<Leadership>>,
     pub(super) rates: Mutex<Rates>,
     pub(super) left: watch::Sender<bool>,
-}
-
-impl Shared {
-    pub(super) fn measured(&self, operation: OperationKind, begun: Instant, done: bool) {
-        if let Some(meter) = &self.meter {
-            meter.measured(operation, begun.elapsed(), done);
-        }
-    }
 }
 
 /// The queues of the leader during one epoch.

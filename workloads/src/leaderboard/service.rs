@@ -14,7 +14,6 @@ use super::board::{self, Invalid, MAX_PLAYERS, RankingEntry};
 use crate::keyvalue::Server;
 use crate::keyvalue::client::round;
 use crate::keyvalue::message::{Effect, Refused, Request, Response, Status, decode, encode};
-use crate::keyvalue::meter::OperationKind;
 
 /// Timeout of a vote, after which the voter is asked to retry.
 pub const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -98,16 +97,6 @@ impl VoteService {
     /// vote within [`VOTE_TIMEOUT`].
     pub async fn vote(&self, player: &str, key: Option<String>) -> Result<Counted, VoteError> {
         let begun = Instant::now();
-        let outcome = self.cast(player, key, begun).await;
-        // Record the latency only of votes that were counted, or that failed because of overload or a missing
-        // leader. Invalid votes say nothing about the service's performance.
-        if let Ok(_) | Err(VoteError::Busy | VoteError::NoLeader { .. }) = &outcome {
-            self.server.measured(OperationKind::Vote, begun, outcome.is_ok());
-        }
-        outcome
-    }
-
-    async fn cast(&self, player: &str, key: Option<String>, begun: Instant) -> Result<Counted, VoteError> {
         let key = key.unwrap_or_else(|| self.key());
         let request = Request::Write(board::vote(player, &key)?);
         if self.server.read_replica(|machine| board::is_full_for(machine, player)) {

@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn the_last_line_of_a_killed_node_is_recognised() {
-        let killed = FromNode::Signalled { signal: Signal::Kill, at_ns: 5, usage: None };
+        let killed = FromNode::Signalled { signal: Signal::Kill, at_ns: 5 };
         let line = serde_json::to_string(&killed).unwrap();
         assert!(line.starts_with(r#"{"type":"signalled","signal":"kill""#), "{line}");
     }

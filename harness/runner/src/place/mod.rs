@@ -21,7 +21,6 @@ use replication::NodeId;
 use runtime::board::Board;
 use runtime::control::Captured;
 pub use runtime::control::controller_end::Pipes;
-use runtime::meter::Usage;
 use schema::plan::DiskStore;
 use serde::{Deserialize, Serialize};
 
@@ -109,12 +108,6 @@ pub trait Placement: fmt::Debug {
 
     /// Returns how `node` exited, if it has. Does not wait.
     fn ended(&mut self, node: NodeId) -> Option<String>;
-
-    /// Returns the memory and CPU usage of `node`, as read from `/proc`. Returns `None` if the node is gone
-    /// or runs on a remote host. A remote host instead reports the usage whenever it signals the node.
-    fn usage(&self, _node: NodeId) -> Option<Usage> {
-        None
-    }
 
     /// Kills every node that is left, and waits until they are gone.
     fn kill_all(&mut self);

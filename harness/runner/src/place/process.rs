@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use replication::NodeId;
-use runtime::meter::{self, Usage};
 use runtime::namespace::Namespace;
 use runtime::process::dependent_command;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -129,10 +128,6 @@ impl Placement for Processes {
             Ok(status) => status.map(describe),
             Err(error) => Some(format!("exit status unknown: {error}")),
         }
-    }
-
-    fn usage(&self, node: NodeId) -> Option<Usage> {
-        meter::usage_of(self.children.get(&node)?.id()?)
     }
 
     fn kill_all(&mut self) {

@@ -37,8 +37,7 @@ pub struct RunSummary {
     /// `federated`, `kv` or `leaderboard`.
     #[serde(default)]
     pub workload: String,
-    /// The name of the backend, or of the external system, such as etcd, that ran instead of the harness's
-    /// own nodes.
+    /// The name of the backend, or of the external system, such as etcd, that stored the checkpoints.
     pub backend: String,
     /// How checkpoint bytes were replicated. `None` if they were not.
     pub payload: Option<Payload>,

@@ -36,8 +36,6 @@ impl Controller {
         // running.
         let surveyed = match ending {
             Ending::Stopped(_) => Ok(()),
-            // Members of an external system such as etcd cannot be asked for a status.
-            _ if self.trial.plan.peer().is_some() => Ok(()),
             // Ask for the statuses even if the run has completed. If a node then fails to shut down cleanly,
             // this answer serves as its final status.
             _ => self.survey().await,
@@ -119,7 +117,7 @@ impl Controller {
             workload: plan.workload.settings().name().into(),
             backend: plan.server(),
             payload: Some(plan.backend.common.payload)
-                .filter(|_| plan.external_name().is_none() && plan.backend.description().elects),
+                .filter(|_| plan.system().is_none() && plan.backend.description().elects),
             seed: plan.seed(),
             nodes: cluster.size() as u64,
             nodes_alive: cluster.membership().alive.len() as u64,
@@ -233,17 +231,7 @@ impl Controller {
     async fn finish(&mut self) -> anyhow::Result<()> {
         self.ending = true;
         self.cancel_restarts();
-        // Members of an external system such as etcd accept no commands and send no final status. So read
-        // their resource usage now, and then kill them.
-        let others = self.trial.plan.peer().is_some();
-        if others {
-            self.ask_all();
-        }
         for node in self.cluster.alive() {
-            if others {
-                self.placement.kill(node)?;
-                continue;
-            }
             // Keep the node's stream open, because a node takes a closed stream to mean that the controller
             // is gone. Close the stream only if the node is not reading commands.
             if !self.links.send(node, ToNode::Finish) {

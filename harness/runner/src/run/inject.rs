@@ -182,7 +182,7 @@ impl Controller {
     /// external system cannot do that, so their links are cut in the virtual network instead.
     fn impair(&self) -> anyhow::Result<()> {
         let plan = &self.trial.plan;
-        if plan.external_name().is_some() && !plan.placement.is_remote() {
+        if plan.system().is_some() && !plan.placement.is_remote() {
             // Dead nodes too, because the network outlives them. For an external system, the plan allows only faults
             // that drop all traffic on a link.
             return plan.nodes().into_iter().try_for_each(|node| {

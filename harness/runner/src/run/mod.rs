@@ -298,9 +298,6 @@ impl Controller {
         }
         let recorder = Recorder::create_in(&dir, &manifest)?;
         progress.note(&format!("results go to {}", dir.display()));
-        if let Some(at) = trial.plan.metrics {
-            progress.note(&at.announcement(&trial.plan));
-        }
         if let Some(folder) = &folder {
             progress.note(&format!("stores are in {}", folder.disk().dir.display()));
         }
@@ -439,14 +436,9 @@ impl Controller {
                 interval.until_ns = self.on_controller_clock(node, interval.until_ns);
                 self.captured(node, &captured)?;
             }
-            Incoming::Message(FromNode::Signalled { signal, at_ns, usage }) => {
+            Incoming::Message(FromNode::Signalled { signal, at_ns }) => {
                 let at_ns = self.on_controller_clock(node, at_ns);
                 tracing::debug!("node {node} was sent {signal:?}");
-                // Record the memory and CPU usage only for members of an external system such as etcd. The
-                // harness's own nodes report theirs in their status.
-                if let Some(usage) = usage.filter(|_| self.trial.plan.peer().is_some()) {
-                    self.cluster.record_usage(node, usage);
-                }
                 if signal != Signal::Continue {
                     self.failovers.reached(at_ns, node);
                 }
@@ -529,13 +521,7 @@ impl Controller {
     /// Records an event of `node`, updates the controller's view of the cluster, and injects any faults that
     /// the event triggers. `at_ns` is the event's time on the controller's clock, and `node_ns` its time on
     /// the reporting node's clock.
-    pub(crate) fn event(
-        &mut self,
-        node: NodeId,
-        at_ns: u64,
-        node_ns: u64,
-        event: &NodeEvent,
-    ) -> anyhow::Result<()> {
+    fn event(&mut self, node: NodeId, at_ns: u64, node_ns: u64, event: &NodeEvent) -> anyhow::Result<()> {
         self.recorder.node_event(node, at_ns, node_ns, event)?;
         let aggregator = self.cluster.aggregator;
         self.cluster.observe(node, event);
@@ -644,17 +630,12 @@ impl Controller {
         self.links.send(node, order)
     }
 
-    /// Requests every node's status. Members of an external system such as etcd cannot answer, so their
-    /// resource usage is read from `/proc` instead.
+    /// Requests every node's status.
     pub(crate) fn ask_all(&mut self) {
         self.asked = Instant::now();
         self.requests += 1;
         for node in self.cluster.running().into_iter().filter(|node| !self.timeline.is_stopped(*node)) {
-            if self.trial.plan.peer().is_none() {
-                self.links.send(node, ToNode::Status { request_id: self.requests });
-            } else if let Some(usage) = self.placement.usage(node) {
-                self.cluster.record_usage(node, usage);
-            }
+            self.links.send(node, ToNode::Status { request_id: self.requests });
         }
     }
 

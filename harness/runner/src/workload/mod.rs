@@ -4,7 +4,7 @@
 //! ```text
 //!   federated   rounds of federated learning
 //!   flower      a Flower app
-//!   kv          clients of a key-value store, a leaderboard, or an external system
+//!   kv          clients of a key-value store or a leaderboard
 //!   elections   an idle cluster whose aggregator is repeatedly killed or stopped
 //! ```
 

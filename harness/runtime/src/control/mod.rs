@@ -188,9 +188,6 @@ pub enum FromNode {
         signal: Signal,
         /// When the signal was sent, on the remote host's CLOCK_MONOTONIC.
         at_ns: u64,
-        /// The resource usage of the node's process just before the signal, as measured by the agent.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        usage: Option<meter::Usage>,
     },
     /// Hardware status of a remote host. Sent when the node starts, periodically, and after it exits.
     Board {
@@ -329,12 +326,6 @@ pub enum Lifecycle {
     JobBegun {
         /// The node's counters at the moment when it began to work on the job.
         counted: Box<Counted>,
-    },
-    /// A member of an external system such as etcd has answered a status poll for the first time since it
-    /// started. Such members send no events, so the controller generates this event for them.
-    Answering {
-        /// The version of the external program.
-        version: String,
     },
     /// Reports how many peers the node is connected to on the replication plane. Sent only in the election
     /// benchmark, where nodes run a store but no job.

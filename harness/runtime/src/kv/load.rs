@@ -1,6 +1,6 @@
 //! Runs the clients of a service on a dedicated thread, in the controller or in `harness kv load`. The
 //! clients go through four stages: connect, write the initial entries (fill), run the measured load, and
-//! verify. This module also implements these stages for any key-value store.
+//! verify. This module also implements these stages for the key-value store.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use workloads::keyvalue::Client;
 use workloads::keyvalue::client::Settings;
 use workloads::keyvalue::history::Log;
-use workloads::keyvalue::load::{Clock, KeyValueStore, Load, Runner, runners};
+use workloads::keyvalue::load::{Clock, Load, Runner, runners};
 use workloads::keyvalue::message::{Freshness, Request, Response};
 
 use super::cluster::ClusterAddress;
@@ -141,7 +141,7 @@ impl Clients {
         Ok(Self { orders, thread })
     }
 
-    /// Starts clients for the harness's own nodes at `address`, and records their operations in `log`. They
+    /// Starts clients for the nodes at `address`, and records their operations in `log`. They
     /// run in the network namespace `network`, if one is given.
     ///
     /// # Errors
@@ -152,7 +152,7 @@ impl Clients {
         log: Log,
         network: Option<OwnedFd>,
     ) -> anyhow::Result<Self> {
-        Self::start(StoreClients::new(load, Cluster::new(address), log), network)
+        Self::start(StoreClients::new(load, address, log), network)
     }
 }
 
@@ -185,46 +185,33 @@ async fn drive(
     Ok(())
 }
 
-/// A key-value store under test, which provides the clients' connections.
-pub trait Target: Send + 'static {
-    /// A client with its own connection.
-    type Client: KeyValueStore + Send + 'static;
-
-    /// Returns the connected clients for `load`.
-    fn connect(&mut self, load: Load) -> impl Future<Output = anyhow::Result<Vec<Self::Client>>> + Send;
-
-    /// Waits until all `nodes` have the same entries. Returns the nodes that still differ at the timeout.
-    fn converged(&mut self, nodes: &[NodeId]) -> impl Future<Output = anyhow::Result<Vec<NodeId>>> + Send;
-
-    fn close(&mut self) -> impl Future<Output = ()> + Send;
-}
-
 /// Clients of a key-value store. They log each operation as soon as it finishes.
 #[derive(Debug)]
-pub struct StoreClients<T: Target> {
+struct StoreClients {
     load: Load,
-    target: T,
+    address: ClusterAddress,
+    transports: Vec<Arc<QuicTransport>>,
     log: Log,
-    runners: Vec<Runner<T::Client>>,
+    runners: Vec<Runner<Client>>,
 }
 
-impl<T: Target> StoreClients<T> {
+impl StoreClients {
     /// Creates the clients of `load` without connecting them.
-    pub fn new(load: Load, target: T, log: Log) -> Self {
-        Self { load, target, log, runners: Vec::new() }
+    fn new(load: Load, address: ClusterAddress, log: Log) -> Self {
+        Self { load, address, transports: Vec::new(), log, runners: Vec::new() }
     }
 
     /// Runs `work` for all clients concurrently.
-    async fn all<F: Future<Output = Runner<T::Client>> + Send + 'static>(
+    async fn all<F: Future<Output = Runner<Client>> + Send + 'static>(
         &mut self,
-        work: impl Fn(Runner<T::Client>) -> F,
+        work: impl Fn(Runner<Client>) -> F,
     ) -> anyhow::Result<()> {
         let mut tasks = JoinSet::new();
         for (number, client) in self.runners.drain(..).enumerate() {
             let work = work(client);
             tasks.spawn(async move { (number, work.await) });
         }
-        let mut done: BTreeMap<usize, Runner<T::Client>> = BTreeMap::new();
+        let mut done: BTreeMap<usize, Runner<Client>> = BTreeMap::new();
         while let Some(ended) = tasks.join_next().await {
             let (number, client) = ended.context("a client failed")?;
             done.insert(number, client);
@@ -234,14 +221,20 @@ impl<T: Target> StoreClients<T> {
     }
 }
 
-impl<T: Target> Stages for StoreClients<T> {
+impl Stages for StoreClients {
     /// One thread is enough, because clients mostly wait. On a shared machine, more threads would take CPU
     /// time from the nodes.
     const THREADS: usize = 1;
 
     async fn connect(&mut self) -> anyhow::Result<()> {
+        self.transports = self.address.connect_many(self.load.clients as usize)?;
+        let mut clients = Vec::new();
+        for (number, transport) in self.transports.iter().enumerate() {
+            transport.any_ready().await;
+            clients.push(Client::new(transport.clone(), self.address.ids(), number, self.load.settings()));
+        }
+
         let clock: Clock = Arc::new(clock::monotonic_ns);
-        let clients = self.target.connect(self.load).await?;
         self.runners = runners(self.load, clients, &clock, &self.log);
         Ok(())
     }
@@ -264,50 +257,13 @@ impl<T: Target> Stages for StoreClients<T> {
     }
 
     async fn verify(&mut self, nodes: &[NodeId]) -> anyhow::Result<Verified> {
-        let differing = self.target.converged(nodes).await?;
+        let differing = converged(&self.address, nodes).await?;
         self.all(|mut client| async move {
             client.verify().await;
             client
         })
         .await?;
         Ok(Verified { differing, tally: None })
-    }
-
-    async fn close(&mut self) {
-        self.target.close().await;
-    }
-}
-
-/// A cluster of the harness's own nodes (not etcd) as the target of a load, with the connections to it.
-#[derive(Debug)]
-pub struct Cluster {
-    address: ClusterAddress,
-    transports: Vec<Arc<QuicTransport>>,
-}
-
-impl Cluster {
-    #[must_use]
-    pub fn new(address: ClusterAddress) -> Self {
-        Self { address, transports: Vec::new() }
-    }
-}
-
-impl Target for Cluster {
-    type Client = Client;
-
-    async fn connect(&mut self, load: Load) -> anyhow::Result<Vec<Client>> {
-        self.transports = self.address.connect_many(load.clients as usize)?;
-        for transport in &self.transports {
-            transport.any_ready().await;
-        }
-        let client = |(number, transport): (usize, &Arc<QuicTransport>)| {
-            Client::new(transport.clone(), self.address.ids(), number, load.settings())
-        };
-        Ok(self.transports.iter().enumerate().map(client).collect())
-    }
-
-    async fn converged(&mut self, nodes: &[NodeId]) -> anyhow::Result<Vec<NodeId>> {
-        converged(&self.address, nodes).await
     }
 
     async fn close(&mut self) {

@@ -3,14 +3,13 @@
 //! ```text
 //!   load, thread  the clients and their stages
 //!   voters        the clients of a leaderboard
-//!   etcd          runs etcd under the same load
 //!   history       saves the clients' operations
 //!   cluster       the file that lets external clients connect
 //! ```
 
 pub mod cluster;
-pub mod etcd;
 pub mod history;
+mod http_client;
 pub mod load;
 pub mod thread;
 pub mod voters;

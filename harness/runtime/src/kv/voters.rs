@@ -22,8 +22,8 @@ use workloads::leaderboard::RankingEntry;
 use workloads::leaderboard::check::{RankingMismatch, VotesCast, check};
 use workloads::leaderboard::rest::IDEMPOTENCY_KEY;
 
+use super::http_client::{Answer, ask, get};
 use crate::clock;
-use crate::http_client::{Answer, ask, get};
 use crate::kv::load::{Begin, Clients, Stages, Tally, Verified};
 
 /// Prefix of the nodes' names in the load balancer's configuration.

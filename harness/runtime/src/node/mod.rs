@@ -1,5 +1,5 @@
 //! Wraps a [`replication::Node`] so that the controller can drive it. Builds the node's configuration from
-//! the plan, executes the controller's commands, and reports the node's status and metrics.
+//! the plan, executes the controller's commands, and reports the node's status.
 //!
 //! Commands arrive on a channel and events leave through an [`Outbox`], so this module handles no streams.
 
@@ -21,9 +21,8 @@ use replication::store::suitability::Resources;
 use replication::support::work::{self, WorkTime};
 use replication::{CheckpointStoreExt as _, NodeConfig, Observer, StoreConfig, StoreError, StoreEvent};
 use schema::plan::{CaptureMode, PlacementKind, Plan, WorkloadPlan};
-use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use workloads::federated::Profile;
+use workloads::federated::{self, Profile};
 use workloads::tensors;
 
 use self::links::Links;
@@ -34,7 +33,6 @@ use crate::control::node_end::{Command, Outbox};
 use crate::control::{Captured, Counted, Entry, Lifecycle, NodeEvent, Start, Status, UNASKED};
 use crate::flower_memory::FlowerMemory;
 use crate::meter;
-use crate::metrics::{self, Observed};
 use crate::resources;
 
 /// How long a node waits for its store to connect to the other nodes before it starts the job anyway.
@@ -78,8 +76,6 @@ pub(crate) struct Node {
     /// The time that this process had spent on hashing, encoding and decoding before the store was opened. It
     /// is subtracted from later readings, so that startup work is not reported.
     work_before: WorkTime,
-    /// The latencies and event counts that `/metrics` serves. `None` if metrics are disabled.
-    pub(crate) observed: Option<Arc<Observed>>,
     /// The peak memory of a Flower app's processes on this node.
     pub(crate) flower_memory: Arc<Mutex<FlowerMemory>>,
     /// The external system that stores the checkpoints, if any.
@@ -128,12 +124,11 @@ fn store_of(start: &Start, local: Option<&LocalSystem>) -> StoreConfig {
     store
 }
 
-/// Forwards store events to the controller and to the metrics.
+/// Forwards store events to the controller.
 struct Changes {
     outbox: Outbox,
     /// Suppresses `Applied` events, which the key-value workload would emit for each of its many batches.
     without_batches: bool,
-    observed: Option<Arc<Observed>>,
 }
 
 impl Observer for Changes {
@@ -141,9 +136,6 @@ impl Observer for Changes {
         // A job's lease and log have named slots too, and their records are neither checkpoints nor progress.
         if matches!(event, StoreEvent::Applied { id, .. } if matches!(id.slot, replication::Slot::Named(_))) {
             return;
-        }
-        if let Some(observed) = &self.observed {
-            observed.observe(event.clone());
         }
         if !(self.without_batches && matches!(event, StoreEvent::Applied { .. })) {
             self.outbox.observe(event);
@@ -191,7 +183,6 @@ impl Node {
             work::start();
         }
         let work_before = work::spent();
-        let observed: Option<Arc<Observed>> = plan.metrics.map(|_| Arc::default());
         let (network, links) = links::network(start)?;
         let system = LocalSystem::start(start).await?;
         let config = NodeConfig {
@@ -211,11 +202,7 @@ impl Node {
             },
             resources,
             carries_checkpoints: matches!(plan.workload, WorkloadPlan::Federated(_)),
-            observer: Arc::new(Changes {
-                outbox: outbox.clone(),
-                without_batches: plan.service().is_some(),
-                observed: observed.clone(),
-            }),
+            observer: Arc::new(Changes { outbox: outbox.clone(), without_batches: plan.service().is_some() }),
             // In a simulation `rand::random` is seeded, so the nonce is reproducible.
             nonce: Some(rand::random()),
         };
@@ -252,7 +239,6 @@ impl Node {
             model: start.model.clone(),
             score,
             work_before,
-            observed,
             flower_memory: Arc::default(),
             system,
         }))
@@ -297,7 +283,7 @@ impl Node {
             }
         };
         drop((leaving, job));
-        self.close(outbox).await;
+        self.close(plan, outbox).await;
         outcome
     }
 
@@ -326,29 +312,6 @@ impl Node {
             ended = job => ended,
             never = report_transfers => never,
         }
-    }
-
-    /// Serves this node's metrics, if the plan enables them, until the result is dropped. `round` supplies
-    /// the value of the `round` metric for workloads that have no training rounds.
-    pub(crate) fn show_metrics(
-        &self,
-        start: &Start,
-        runtime: &Handle,
-        round: impl Fn() -> u64 + Send + Sync + 'static,
-    ) -> anyhow::Result<Option<metrics::Serving>> {
-        let (Some(at), Some(observed)) = (start.plan.metrics, &self.observed) else { return Ok(None) };
-        let at =
-            at.of(&start.plan, self.id()).with_context(|| format!("the plan has no node {}", self.id()))?;
-        let node = self.clone();
-        let source = Arc::new(move || metrics::Snapshot {
-            status: node.status(UNASKED),
-            round: round(),
-            suspicions: node.store.status().suspicions,
-            connected: [&node.planes.learning, &node.planes.replication]
-                .map(|plane| plane.connected().borrow().len()),
-        });
-        let shown = metrics::shown(&start.plan, self.id(), source, observed.clone());
-        metrics::serve(at, shown, runtime).map(Some)
     }
 
     /// Waits briefly until this node is connected to the other nodes. Otherwise the job could begin first,
@@ -406,7 +369,7 @@ impl Node {
     }
 
     /// Writes the newest model parameters to the new file `file`, if this node is the aggregator.
-    async fn write_model(&self, file: &Path) -> anyhow::Result<()> {
+    async fn write_model(&self, plan: &Plan, file: &Path) -> anyhow::Result<()> {
         let leader = self.store.aggregator().borrow().map(|epoch| epoch.node);
         if leader != Some(self.id()) {
             return Ok(());
@@ -420,7 +383,11 @@ impl Node {
             .await?
             .context("the newest checkpoint is gone")?;
         let model = newest.blob().range_of(common::flower::MODEL_FILE).unwrap_or(0..newest.blob().size());
-        let bytes = newest.blob().load().await?.bytes().slice(model.start as usize..model.end as usize);
+        let mut bytes = newest.blob().load().await?.bytes().slice(model.start as usize..model.end as usize);
+        if plan.job().is_some_and(|job| job.profile == Profile::Prototype) {
+            bytes = federated::assemble(&*self.store, &bytes).await?.bytes().clone();
+        }
+
         tensors::write(file, &tensors::of_checkpoint(&bytes))?;
         Ok(())
     }
@@ -428,11 +395,11 @@ impl Node {
     /// Closes the node, and sends its status both before and after. The first status reports the newest
     /// checkpoint early, because closing may be slow. The second includes the traffic of closing, so that its
     /// counts can be compared with those of the packet capture and the interface.
-    pub(crate) async fn close(self, outbox: &Outbox) {
+    pub(crate) async fn close(self, plan: &Plan, outbox: &Outbox) {
         let before = self.status(UNASKED);
         outbox.status(before.clone());
         if let Some(file) = &self.model
-            && let Err(error) = self.write_model(file).await
+            && let Err(error) = self.write_model(plan, file).await
         {
             tracing::warn!("cannot write {}: {error:#}", file.display());
         }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use replication::net::transport::Transport;
 use replication::{AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Metadata, Phase, Slot};
-use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -29,7 +28,6 @@ pub(crate) async fn run(
     mut commands: mpsc::Receiver<Command>,
 ) -> anyhow::Result<()> {
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
-    let _metrics = node.show_metrics(&start, &Handle::current(), || 0)?;
     let (writes, rounds) = mpsc::channel(WAITING_WRITES);
     let put = |round| {
         if writes.try_send(round).is_err() {

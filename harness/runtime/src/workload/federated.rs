@@ -4,7 +4,6 @@ use std::sync::{Arc, Once};
 
 use anyhow::Context as _;
 use replication::NodeId;
-use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use workloads::federated::{
     self, Config, EngineKind, Event, Learner, LocalLearner, Participant, SizedLearner, model,
@@ -27,7 +26,6 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let job = start.plan.job().context("the plan is for another workload")?;
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
-    let _metrics = node.show_metrics(&start, &Handle::current(), || 0)?;
     node.await_peers(&start).await;
     let participant = participant(&node, &start, job, &outbox).await?;
     let job = async { federated::run(participant).await.map_err(anyhow::Error::from) };
@@ -100,9 +98,6 @@ fn events(node: Node, outbox: Outbox) -> federated::Events {
             }
             Event::RoundFinished { .. } => outbox.status(node.status(UNASKED)),
             _ => {}
-        }
-        if let Some(observed) = &node.observed {
-            observed.federated(&event);
         }
         outbox.federated(event);
     })

@@ -8,12 +8,10 @@ use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use replication::NodeId;
 use schema::plan::Plan;
-use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use workloads::keyvalue::Server;
 use workloads::keyvalue::message::Response;
-use workloads::keyvalue::meter::Meter;
-use workloads::keyvalue::server::{Admission, ServerOptions};
+use workloads::keyvalue::server::Admission;
 
 use super::leaderboard;
 use crate::control::node_end::{Command, Outbox};
@@ -37,12 +35,10 @@ pub(crate) async fn run(
     commands: mpsc::Receiver<Command>,
 ) -> anyhow::Result<()> {
     let (ended, outcome) = oneshot::channel();
-    // Serve the metrics on the caller's runtime, so that they take no time from the server's thread.
-    let others = Handle::current();
     let serving = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let outcome = runtime.context("cannot start the server's runtime").and_then(|runtime| {
-            let outcome = runtime.block_on(serve(start, outbox, commands, &others));
+            let outcome = runtime.block_on(serve(start, outbox, commands));
             // Do not wait for background tasks, which may be blocked in a disk read.
             runtime.shutdown_background();
             outcome
@@ -53,22 +49,13 @@ pub(crate) async fn run(
     outcome.await.context("the server failed")?
 }
 
-async fn serve(
-    start: Start,
-    outbox: Outbox,
-    mut commands: mpsc::Receiver<Command>,
-    others: &Handle,
-) -> anyhow::Result<()> {
+async fn serve(start: Start, outbox: Outbox, mut commands: mpsc::Receiver<Command>) -> anyhow::Result<()> {
     let plan = &start.plan;
     let service = plan.service().context("the plan is for another workload")?;
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
     let (admissions, mut asked) = mpsc::channel(WAITING_ADMISSIONS);
     let configuration = serde_json::to_string(&service.load)?;
-    let meter = node.observed.clone().map(|observed| observed as Arc<dyn Meter>);
-    let extras = ServerOptions { admissions: Some(admissions), meter };
-    let server = Server::with(start.node, node.store.clone(), configuration, extras);
-    let counted = server.clone();
-    let _metrics = node.show_metrics(&start, others, move || counted.status().batches)?;
+    let server = Server::with_admissions(start.node, node.store.clone(), configuration, Some(admissions));
     node.begins_job(&outbox);
     node.planes.learning.serve(Arc::new(server.clone()));
     let mut peers: BTreeSet<NodeId> = start.peers.iter().copied().collect();
@@ -118,7 +105,7 @@ async fn serve(
             }
         }
     };
-    node.close(&outbox).await;
+    node.close(plan, &outbox).await;
     outcome
 }
 

@@ -50,9 +50,6 @@ pub fn serve_over(
 /// # Errors
 /// If the node fails. The message is shown to the user and contains no secrets.
 async fn run_node(start: Start, outbox: Outbox, commands: mpsc::Receiver<Command>) -> anyhow::Result<()> {
-    if start.plan.peer().is_some() {
-        return crate::kv::etcd::exec_etcd(&start, &outbox).await;
-    }
     let capture = node::capture(&start, &outbox)?;
     let outcome = match start.plan.workload {
         WorkloadPlan::Federated(_) => federated::run(start, outbox, commands).await,

@@ -5,7 +5,6 @@
 
 mod estimate;
 mod file;
-pub mod metrics_at;
 pub mod options;
 mod system;
 mod trial;
@@ -17,12 +16,11 @@ use std::path::PathBuf;
 
 use clap::ValueEnum;
 use external::{External, System};
-pub use metrics_at::MetricsAt;
 use replication::store::settings::{Description, Membership, QuorumRule, Shortfall, StorageMedium};
 use replication::{Exchange, NodeId, Settings};
 use serde::{Deserialize, Serialize};
 pub use validate::validate_nodes;
-use workload::kv::{KvPlan, Peer};
+use workload::kv::KvPlan;
 pub use workload::{WorkloadPlan, WorkloadSettings, elections, kv};
 use workloads::federated::{Config, Profile};
 
@@ -127,8 +125,6 @@ pub struct TcpPort {
     pub port: u16,
     /// The option that sets the port.
     pub option: &'static str,
-    /// What the port is used for, for error messages.
-    pub purpose: &'static str,
 }
 
 /// Whether stored data survives a restart of the node.
@@ -172,9 +168,6 @@ pub struct Plan {
     /// Location of the on-disk stores; `None` keeps them in memory.
     #[serde(default)]
     pub disk: Option<DiskStore>,
-    /// Where nodes serve their metrics; `None` disables metrics.
-    #[serde(default)]
-    pub metrics: Option<MetricsAt>,
 }
 
 /// The controller's description of a run: everything needed to repeat it.
@@ -272,39 +265,26 @@ impl Plan {
         }
     }
 
-    /// Returns the external system, such as etcd, that runs instead of the harness's own nodes, if any.
-    #[must_use]
-    pub fn peer(&self) -> Option<Peer> {
-        self.service()?.peer
-    }
-
     /// Returns the external system in which the nodes store their checkpoints, if any.
     #[must_use]
     pub fn system(&self) -> Option<&System> {
         self.backend.options.downcast().map(|External { system, .. }| system)
     }
 
-    /// Returns the name of the external system that replaces the nodes or their store, if any.
-    #[must_use]
-    pub fn external_name(&self) -> Option<&str> {
-        self.peer().map(Peer::name).or(self.system().map(System::name))
-    }
-
     /// Returns the name of the backend, or of the external system that replaces it.
     #[must_use]
     pub fn server(&self) -> String {
-        self.external_name().unwrap_or(self.backend.name()).to_owned()
+        self.system().map_or(self.backend.name(), System::name).to_owned()
     }
 
-    /// Returns the backend's effective settings as one line, or the name of the external system.
+    /// Returns the backend's effective settings as one line.
     #[must_use]
     pub fn describe_server(&self) -> String {
-        match (self.peer(), self.system()) {
-            (Some(peer), _) => peer.name().to_owned(),
-            (None, Some(system)) => {
+        match self.system() {
+            Some(system) => {
                 format!("backend {}: {}", system.name(), self.backend.rules().describe(&self.backend.common))
             }
-            (None, None) => self.backend.describe(),
+            None => self.backend.describe(),
         }
     }
 
@@ -382,30 +362,23 @@ impl Plan {
         self.nodes().split_off(self.members.len().saturating_sub(self.spares as usize))
     }
 
-    /// Returns the UDP ports of every node, each with the option that sets it. An external system has none.
+    /// Returns the UDP ports of every node, each with the option that sets it.
     #[must_use]
     pub fn udp_ports(&self) -> Vec<(&'static str, u16)> {
-        if self.peer().is_some() {
-            return Vec::new();
-        }
         vec![("--learning-port", self.learning_port), ("--replication-port", self.replication_port)]
     }
 
-    /// Returns the TCP ports that nodes listen on, except for the metrics port.
+    /// Returns the TCP ports that nodes listen on.
     #[must_use]
     pub fn tcp_ports(&self) -> Vec<TcpPort> {
-        let (learning, replication) =
-            ((self.learning_port, "--learning-port"), (self.replication_port, "--replication-port"));
-        let board = self.service().is_some_and(|kv| kv.board.is_some());
-        let peer = self.peer().is_some();
-        let listening = [
-            (board, learning, "the leaderboard"),
-            (peer, learning, "client connections"),
-            (peer, replication, "connections between members"),
-            (self.backend.common.fast_failover, replication, "liveness connections"),
-        ];
-        let used = listening.into_iter().filter(|(is_used, ..)| *is_used);
-        used.map(|(_, (port, option), purpose)| TcpPort { port, option, purpose }).collect()
+        let mut ports = Vec::new();
+        if self.service().is_some_and(|kv| kv.board.is_some()) {
+            ports.push(TcpPort { port: self.learning_port, option: "--learning-port" });
+        }
+        if self.backend.shared.fast_failover {
+            ports.push(TcpPort { port: self.replication_port, option: "--replication-port" });
+        }
+        ports
     }
 
     /// Returns the strategy for sending a blob to several nodes. If all nodes share one medium, such as a

@@ -56,7 +56,6 @@ impl Trial {
                 options.add("member", change);
             }
         }
-        options.maybe("metrics", plan.metrics);
         options.add("placement", word(plan.placement));
         match (&self.inventory, plan.members.first()) {
             (Some(inventory), _) => {

@@ -107,9 +107,6 @@ impl Trial {
         if plan.capture == CaptureMode::Required {
             return refuse("--capture", &"required", "a simulation has no packets", "leave it out");
         }
-        if let Some(at) = plan.metrics {
-            return refuse("--metrics", &at, "a simulation cannot serve metrics", "leave it out");
-        }
         if plan.link.reorder > 0.0 {
             let problem = "a simulation reorders messages only through jitter";
             return refuse("--link", &"with reorder", problem, "use jitter_ms instead");

@@ -42,10 +42,7 @@ impl Plan {
             PlacementKind::Simulated => (|_| true, "", ""),
         };
         match self.members.iter().find(|member| !fits(&member.ip)) {
-            None => {
-                self.metrics.map_or(Ok(()), |at| at.validate(self))?;
-                self.validate_link()
-            }
+            None => self.validate_link(),
             Some(member) if self.placement.is_remote() => {
                 Err(Usage(format!("{}: {problem}; {remedy}", member.ip)))
             }
@@ -71,8 +68,6 @@ impl Plan {
                 "the radios of a mesh have one constant rate",
                 "use a --link without traces, shared_air and slow_nodes",
             )
-        } else if self.peer().is_some() {
-            refuse("the nodes of another system cannot delay their packets", "leave it out")
         } else {
             return Ok(());
         })

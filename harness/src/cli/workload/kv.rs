@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use replication::store::settings::Description;
 use runtime::kv::voters::DEFAULT_RATE;
 use schema::exit::Usage;
-use schema::plan::kv::{Balancer, BoardPlan, KvPlan, Peer};
+use schema::plan::kv::{Balancer, BoardPlan, KvPlan};
 use schema::units::nanoseconds;
 use workloads::keyvalue::Freshness;
 use workloads::keyvalue::load::{Keys, Load};
@@ -30,13 +30,6 @@ pub enum DeliveryArg {
 /// workload can be detected.
 #[derive(Debug, Clone, Default, PartialEq, Args)]
 pub struct ServiceArgs {
-    /// Run the load against another system (etcd) instead of this project's store, for comparison.
-    ///
-    /// etcd must be on each host's PATH. It runs without TLS and keeps its data on disk, in the --store
-    /// folder. Options such as --backend have no effect. --fault supports kill, restart and stop, and with
-    /// --placement netns also partition, omit-send and omit-receive.
-    #[arg(long, value_enum, value_name = "NAME", help_heading = "Backend for comparison")]
-    pub peer: Option<Peer>,
     /// Number of clients that generate load, 0 to 1024 [default: 64; 1 for the leaderboard].
     ///
     /// Each key-value client has its own connection, whereas a leaderboard client opens a connection per
@@ -92,27 +85,10 @@ pub struct ServiceArgs {
 }
 
 /// Key-value options that do not apply to the leaderboard.
-const NOT_OF_A_LEADERBOARD: [&str; 9] =
-    ["peer", "value-size", "read-ratio", "delete-ratio", "keys", "reads", "delivery", "staleness", "cluster"];
+const NOT_OF_A_LEADERBOARD: [&str; 8] =
+    ["value-size", "read-ratio", "delete-ratio", "keys", "reads", "delivery", "staleness", "cluster"];
 
 impl ServiceArgs {
-    /// Converts the options to the plan of a key-value or leaderboard workload.
-    ///
-    /// # Errors
-    /// Fails if `--cluster` is combined with `--peer`.
-    pub(super) fn to_plan(
-        &self,
-        workload: WorkloadArg,
-        backend: &Description,
-        seed: u64,
-    ) -> Result<KvPlan, Usage> {
-        if let (Some(peer), Some(file)) = (self.peer, &self.cluster_file) {
-            let problem = format!("{} does not use a cluster file", peer.name());
-            return Err(Usage::option("--cluster", file.display(), problem, "leave it out"));
-        }
-        Ok(self.effective(workload == WorkloadArg::Leaderboard, backend, seed))
-    }
-
     /// Rejects options that do not apply to `workload`.
     ///
     /// # Errors
@@ -135,7 +111,9 @@ impl ServiceArgs {
         Err(Usage::option(&format!("--{option}"), value, problem, remedy))
     }
 
-    fn effective(&self, is_leaderboard: bool, backend: &Description, seed: u64) -> KvPlan {
+    /// Converts the options to the plan of a key-value or leaderboard workload.
+    pub(super) fn to_plan(&self, workload: WorkloadArg, backend: &Description, seed: u64) -> KvPlan {
+        let is_leaderboard = workload == WorkloadArg::Leaderboard;
         let ns = |span: Option<Span>, default| {
             nanoseconds(span.map_or(Duration::from_secs(default), |span| span.0))
         };
@@ -156,11 +134,11 @@ impl ServiceArgs {
             exactly_once: self.delivery != Some(DeliveryArg::AtLeastOnce),
             seed,
         };
-        KvPlan { load, peer: self.peer, board, staleness_ns: ns(self.staleness, 2) }
+        KvPlan { load, board, staleness_ns: ns(self.staleness, 2) }
     }
 
     fn effective_reads(&self, backend: &Description) -> Freshness {
-        let linear = backend.has_log || self.peer.is_some();
+        let linear = backend.has_log;
         self.reads.unwrap_or(if linear { Freshness::Index } else { Freshness::Local })
     }
 
@@ -171,7 +149,6 @@ impl ServiceArgs {
         }
         let file = self.cluster_file.as_ref().map(|file| file.display().to_string());
         [
-            self.peer.map(|peer| ("peer", word(peer))),
             text("clients", self.clients.as_ref()),
             text("entries", self.entries.as_ref()),
             text("value-size", self.value_size.as_ref()),
@@ -224,43 +201,12 @@ mod tests {
                 "--fault restart@random,every:5000ms,after:1000ms: a node without a disk",
             ),
             ("--fault kill@majority,time:1s", "--fault kill@majority,time:1000ms: no majority is left"),
-            (
-                "--peer etcd --fault partition@random,time:1s",
-                "--fault partition@random,time:1000ms: this fault is not supported with etcd",
-            ),
-            (
-                "--peer etcd --backend gossip --fault kill@majority,time:1s",
-                "--fault kill@majority,time:1000ms: no majority is left",
-            ),
-            ("--peer etcd --reads lease", "--peer etcd: it is measured only with linearizable reads"),
-            ("--peer etcd --clients 0", "--peer etcd: it needs the built-in clients"),
-            ("--peer etcd --cluster file", "--cluster file: etcd does not use a cluster file"),
             ("--fault kill@aggregator,round:1", "--fault kill@aggregator,round:1: "),
             ("--balancer none", "--balancer none: only applies to the leaderboard"),
         ] {
             let message = refused(&format!("--workload kv {words}"));
             assert!(message.starts_with(start), "{words}: {message}");
         }
-    }
-
-    #[test]
-    fn etcd_supports_process_faults_everywhere_and_link_faults_in_namespaces() {
-        let of_processes =
-            "--fault restart@aggregator,time:1s --fault stop@all,time:3s,for:1s --fault kill@node:2,time:5s";
-        let of_links = "--placement netns --fault partition@minority,time:1s,for:1s --fault omit-send@random,time:3s \
-            --fault omit-receive@aggregator,time:5s";
-        let hosts = "--placement ssh --hosts a=10.0.0.1,b=10.0.0.2,c=10.0.0.3";
-        let on_hosts = format!("{hosts} {of_processes}");
-        for faults in [of_processes, of_links, on_hosts.as_str()] {
-            let words = format!("--workload kv --peer etcd --nodes 3 {faults}");
-            let trial = parse(&words.split_whitespace().collect::<Vec<_>>()).to_trial(4).unwrap();
-            assert_eq!(repeated(&trial), trial);
-        }
-        let message = refused("--workload kv --peer etcd --placement netns --fault loss:20@random,time:1s");
-        assert!(message.contains("this fault is not supported with etcd"), "{message}");
-        let faults = "--nodes 3 --fault partition@random,time:1s";
-        let message = refused(&format!("--workload kv --peer etcd {hosts} {faults}"));
-        assert!(message.contains("or partition with --placement netns"), "{message}");
     }
 
     #[test]

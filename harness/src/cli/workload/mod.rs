@@ -65,7 +65,7 @@ impl RunArgs {
             WorkloadArg::Flower => WorkloadPlan::Flower(self.flower(seed)?),
             WorkloadArg::Federated => WorkloadPlan::Federated(self.job(seed)),
             WorkloadArg::Kv | WorkloadArg::Leaderboard => {
-                WorkloadPlan::Service(kv.to_plan(*kind, backend, seed)?)
+                WorkloadPlan::Service(kv.to_plan(*kind, backend, seed))
             }
         })
     }

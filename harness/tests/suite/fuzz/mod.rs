@@ -81,5 +81,5 @@ macro_rules! targets {
 
 targets! {
     frame replication_plane learning_plane keyvalue storage cifar tensors layout rest control flower manifest results tables
-    cluster_file experiment link words packet etcd node_status
+    cluster_file experiment link words packet
 }

@@ -19,7 +19,6 @@ use network::{NODE_INTERFACE, Network};
 use replication::NodeId;
 use runtime::capture::{Capture, Settings};
 use runtime::control::Captured;
-use runtime::meter::Usage;
 pub use runtime::namespace::Namespace;
 use schema::plan::CaptureMode;
 use schema::plan::Plan;
@@ -113,10 +112,6 @@ impl Placement for Namespaces {
 
     fn ended(&mut self, node: NodeId) -> Option<String> {
         self.processes.ended(node)
-    }
-
-    fn usage(&self, node: NodeId) -> Option<Usage> {
-        self.processes.usage(node)
     }
 
     fn kill_all(&mut self) {

@@ -59,14 +59,13 @@ impl Observations {
     }
 
     /// Checks and summarizes the history. `run` is the workload-independent summary.
-    pub(super) fn summary(&mut self, kv: &KvPlan, server: String, run: RunSummary) -> Summary {
+    pub(super) fn summary(&mut self, kv: &KvPlan, run: RunSummary) -> Summary {
         self.unsaved = self.save().err();
         self.figures = Figures::of(&self.history.operations, self.begin_ns.unwrap_or(0));
         let (figures, load) = (&self.figures, &kv.load);
         let tally = self.verified.as_ref().and_then(|verified| verified.tally.clone()).unwrap_or_default();
         let mut summary = Summary {
             run,
-            server,
             clients: load.clients.into(),
             entries: load.entries.into(),
             value_bytes: load.value_bytes.into(),

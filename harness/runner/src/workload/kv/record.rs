@@ -123,8 +123,6 @@ pub struct Summary {
     pub run: RunSummary,
     /// Whether the results are usable, that is, every check passed.
     pub valid: bool,
-    /// Name and version of the server program; empty if no server ever responded.
-    pub server: String,
     pub clients: u64,
     pub entries: u64,
     pub value_bytes: u64,

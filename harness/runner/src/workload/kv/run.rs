@@ -1,8 +1,7 @@
-//! The controller side of the workloads that serve clients: a key-value store or a leaderboard on the
-//! harness's own nodes, or an external system such as etcd. The clients write the initial entries, run a load
-//! while faults are injected, and then verify the results.
+//! The controller side of the workloads that serve clients: a key-value store or a leaderboard. The clients
+//! write the initial entries, run a load while faults are injected, and then verify the results.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,9 +9,7 @@ use std::time::Duration;
 use replication::NodeId;
 use runtime::control::{Lifecycle, NodeEvent};
 use runtime::kv::cluster::{AddressFile, ClusterAddress};
-use runtime::kv::etcd::{self, Observation};
 use runtime::kv::load::{ClientCommand, ClientEvent, Clients};
-use runtime::kv::thread::ClientThread;
 use runtime::kv::voters;
 use schema::exit::Usage;
 use schema::plan::Plan;
@@ -52,15 +49,10 @@ pub(crate) async fn run(
 /// A service and its clients.
 pub(crate) struct Service {
     kv: KvPlan,
-    /// Names and versions of the server programs. Members of an external system report theirs in their first
-    /// response.
-    servers: BTreeSet<String>,
-    /// The addresses and credentials with which clients reach the harness's own nodes.
+    /// The addresses and credentials with which clients reach the nodes.
     address: ClusterAddress,
     /// The cluster file for external clients; removed at the end.
     file: Option<AddressFile>,
-    /// Polls the members of an external system, which send no events.
-    others: Option<ClientThread<Observation>>,
     observations: Observations,
     saves: Interval,
 }
@@ -76,13 +68,10 @@ impl Service {
         let address = ClusterAddress::new(plan, run.identity(replication::net::transport::identity::CLIENT)?);
         let mut saves = interval(SAVE_EVERY);
         saves.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let ours = kv.peer.is_none().then(|| format!("harness {}", env!("CARGO_PKG_VERSION")));
         Ok(Self {
             kv,
-            servers: ours.into_iter().collect(),
             file: cluster.map(|file| AddressFile::write(&file, &address)).transpose()?,
             address,
-            others: None,
             observations: Observations::empty(&run.recorder)?,
             saves,
         })
@@ -94,14 +83,6 @@ impl Service {
             biased;
             _ = self.saves.tick() => {
                 self.observations.save()?;
-                return Ok(None);
-            }
-            Some(Observation { node, at_ns, event }) = next_of(&mut self.others) => {
-                if let NodeEvent::Node(Lifecycle::Answering { version }) = &event {
-                    self.servers.insert(format!("{} {version}", run.trial.plan.server()));
-                }
-                // The time is already on the controller's clock, so it needs no correction.
-                run.event(node, at_ns, at_ns, &event)?;
                 return Ok(None);
             }
             heard = run.step() => heard?,
@@ -125,16 +106,6 @@ impl Service {
     fn members_change(&mut self, run: &Controller) -> anyhow::Result<()> {
         self.address.set_nodes(&run.trial.plan, &run.peers());
         self.file.as_ref().map_or(Ok(()), |file| file.replace(&self.address))
-    }
-
-    /// Starts polling the members of the external system, if there is one.
-    fn watch_others(&mut self, run: &Controller) -> anyhow::Result<()> {
-        if self.kv.peer.is_some() {
-            let members: Vec<(NodeId, SocketAddr)> = addresses(run).into_iter().collect();
-            let (faults, network) = (!run.trial.faults.is_empty(), run.placement.clients_network()?);
-            self.others = Some(etcd::start_polling(members, faults, network)?);
-        }
-        Ok(())
     }
 
     /// Runs `work` while handling node events, faults and stop requests.
@@ -168,9 +139,6 @@ impl Service {
         let network = run.placement.clients_network()?;
         if self.kv.board.is_some() {
             return voters::start(load, targets, nodes, log, network);
-        }
-        if self.kv.peer.is_some() {
-            return etcd::start_clients(load, nodes.into_iter().collect(), log, network);
         }
         Clients::of_nodes(load, self.address.clone(), log, network)
     }
@@ -268,7 +236,6 @@ impl Workload for Service {
 
     async fn follow(&mut self, run: &mut Controller) -> anyhow::Result<Ending> {
         run.start_nodes()?;
-        self.watch_others(run)?;
         while run.start_ns.is_none() {
             if let Some(ending) = self.step(run).await? {
                 return Ok(ending);
@@ -302,8 +269,7 @@ impl Workload for Service {
             Ending::Failed(reason) => reason.clone(),
             Ending::Stopped(stop) => format!("ended by {stop}"),
         };
-        let servers = self.servers.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-        let mut summary = self.observations.summary(&self.kv, servers, run.summary(ending, message));
+        let mut summary = self.observations.summary(&self.kv, run.summary(ending, message));
         let unexpected = run.cluster.unexpectedly_gone();
         if let (Ending::Completed, Some((node, view))) = (ending, unexpected.first()) {
             let how = view.failure.clone().unwrap_or_else(|| view.state());
@@ -324,25 +290,12 @@ fn addresses(run: &Controller) -> BTreeMap<NodeId, SocketAddr> {
     run.peers().into_iter().filter_map(address).collect()
 }
 
-/// Returns the next event from polling the members of an external system, or `None` if there is no such
-/// polling.
-async fn next_of(others: &mut Option<ClientThread<Observation>>) -> Option<Observation> {
-    others.as_mut()?.news.recv().await
-}
-
 /// Checks that this machine has the programs and addresses that the service of `plan` needs.
 ///
 /// # Errors
 /// If a program is missing or an address is unavailable.
 pub fn check(plan: &Plan) -> Result<(), Usage> {
     let Some(kv) = plan.service() else { return Ok(()) };
-    // Look for the external system's program here only if it runs on this machine. `doctor` checks remote
-    // hosts.
-    let here = kv.peer.filter(|_| !plan.placement.is_remote());
-    if let Some(peer) = here.filter(|peer| !peer.is_installed()) {
-        let problem = format!("no program {} is on the PATH", peer.name());
-        return Err(Usage::option("--peer", peer.name(), problem, peer.remedy()));
-    }
     super::leaderboard::check(plan, kv)
 }
 

@@ -18,7 +18,6 @@ use replication::NodeId;
 use replication::net::transport::{Frame, Handler, Refusal};
 use schema::plan::WorkloadPlan;
 use schema::plan::workload::flower::Flower;
-use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use workloads::federated::Event;
@@ -105,7 +104,6 @@ pub(crate) async fn run(
     let app = app_in(home.path(), flower, is_stock)?;
     let loaded = if is_stock { None } else { Some(app.clone().load().await?) };
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
-    let _metrics = node.show_metrics(&start, &Handle::current(), || 0)?;
     node.await_peers(&start).await;
     let reporter =
         Arc::new(Reporter::new(node.clone(), outbox.clone(), flower.job.rounds, plan.members.len()));

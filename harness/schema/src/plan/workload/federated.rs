@@ -71,7 +71,7 @@ impl WorkloadSettings for Config {
     }
 
     fn learns_model(&self, _trial: &Trial) -> bool {
-        self.engine != EngineKind::None && self.profile != Profile::Prototype
+        self.engine != EngineKind::None
     }
 
     fn factors(&self, trial: &Trial) -> Vec<Factor> {

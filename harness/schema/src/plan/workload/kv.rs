@@ -1,16 +1,15 @@
 //! Settings of a key-value run.
 
 use clap::ValueEnum;
-use replication::store::settings::{Membership, Quorum, QuorumRule, majority_of};
+use replication::store::settings::Membership;
 use serde::{Deserialize, Serialize};
-use workloads::keyvalue::Freshness;
 use workloads::keyvalue::idempotency::MAX_IDEMPOTENCY_KEYS;
 use workloads::keyvalue::load::Load;
 use workloads::keyvalue::message::MAX_MESSAGE_BYTES;
 
 use super::{Factor, LearningPlane, WorkloadSettings};
 use crate::exit::Usage;
-use crate::fault::{Fault, Kind, When};
+use crate::fault::{Kind, When};
 use crate::plan::options::{Options, word};
 use crate::plan::{Durability, PlacementKind, Trial, estimate};
 use crate::units::exact_ms;
@@ -20,40 +19,6 @@ use crate::units::exact_ms;
 const CONNECT_NS: u64 = 1_000_000_000;
 /// Estimated time per key to write the key once before the load and read it back after the load.
 const ENTRY_NS: u64 = 200_000;
-
-/// An external system that runs instead of the harness's own nodes, for comparison.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
-#[serde(rename_all = "snake_case")]
-pub enum Peer {
-    /// etcd, from the PATH of each host, without TLS.
-    Etcd,
-}
-
-impl Peer {
-    /// Returns the system's name, which is also the name of its executable.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Etcd => "etcd",
-        }
-    }
-
-    /// Returns installation advice for error messages.
-    #[must_use]
-    pub const fn remedy(self) -> &'static str {
-        match self {
-            Self::Etcd => "install it (Debian: apt-get install etcd-server), or leave --peer out",
-        }
-    }
-
-    /// Returns whether the executable is on the PATH.
-    #[must_use]
-    pub fn is_installed(self) -> bool {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        std::env::split_paths(&path)
-            .any(|folder| rustix::fs::access(folder.join(self.name()), rustix::fs::Access::EXEC_OK).is_ok())
-    }
-}
 
 /// The load balancer in front of a leaderboard's nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
@@ -75,9 +40,6 @@ pub struct BoardPlan {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct KvPlan {
     pub load: Load,
-    /// The external system, such as etcd, that runs instead of the harness's own nodes, if any.
-    #[serde(default)]
-    pub peer: Option<Peer>,
     /// Set if nodes serve a leaderboard over HTTP.
     #[serde(default)]
     pub board: Option<BoardPlan>,
@@ -133,14 +95,6 @@ impl KvPlan {
         if self.board.is_some() {
             self.validate_votes()?;
         }
-        let Some(peer) = self.peer else { return Ok(()) };
-        let refuse = |problem: &str| Err(Usage::option("--peer", peer.name(), problem, "leave it out"));
-        if self.load.clients == 0 {
-            return refuse("it needs the built-in clients, but --clients is 0");
-        }
-        if self.load.freshness != Freshness::Index {
-            return refuse("it is measured only with linearizable reads (--reads index)");
-        }
         Ok(())
     }
 }
@@ -166,29 +120,6 @@ impl WorkloadSettings for KvPlan {
         if let Some(change) = trial.changes.first() {
             let problem = "not supported by this workload, which has no rounds";
             return Err(Usage::option("--member", change, problem, "leave it out"));
-        }
-        if let (Some(peer), Durability::Memory) = (self.peer, &trial.durability) {
-            let problem = format!("{} keeps its log on disk", peer.name());
-            return Err(Usage::option(
-                "--durability",
-                "memory",
-                problem,
-                "use --durability disk, or leave --peer out",
-            ));
-        }
-        let is_possible = |fault: &&Fault| match fault.kind {
-            Kind::Kill | Kind::Restart { .. } | Kind::Stop => true,
-            Kind::Partition | Kind::OmitSend | Kind::OmitReceive => {
-                trial.plan.placement == PlacementKind::Netns
-            }
-            _ => false,
-        };
-        if let (Some(peer), Some(fault)) = (self.peer, trial.faults.iter().find(|fault| !is_possible(fault)))
-        {
-            let problem = format!("this fault is not supported with {}", peer.name());
-            let remedy =
-                "use kill, restart or stop, or partition with --placement netns, or leave --peer out";
-            return Err(Usage::option("--fault", fault, problem, remedy));
         }
         for fault in &trial.faults {
             let (When::Time(begins_ns) | When::Every(begins_ns) | When::Poisson(begins_ns)) = fault.when
@@ -234,7 +165,7 @@ impl WorkloadSettings for KvPlan {
     }
 
     fn add_options(&self, options: &mut Options) {
-        let Self { load, peer, board, staleness_ns } = self;
+        let Self { load, board, staleness_ns } = self;
         options.add("workload", self.name());
         options.add("clients", load.clients);
         options.add("entries", load.entries);
@@ -251,7 +182,6 @@ impl WorkloadSettings for KvPlan {
         options.add("reads", word(load.freshness));
         options.add("delivery", if load.exactly_once { "exactly-once" } else { "at-least-once" });
         options.add("staleness", exact_ms(*staleness_ns));
-        options.maybe("peer", peer.map(word));
     }
 
     fn estimate_ns(&self, trial: &Trial, _cores: usize) -> u64 {
@@ -276,16 +206,7 @@ fn check_survivors(trial: &Trial) -> Result<(), Usage> {
             alive: alive.clone(),
             voters: Vec::new(),
         };
-        let quorum = match trial.plan.peer() {
-            // All members of etcd vote.
-            Some(Peer::Etcd) => Quorum {
-                of: &members,
-                what: "nodes",
-                needed: majority_of(members.len()),
-                why: QuorumRule::Majority,
-            },
-            None => trial.plan.backend.rules().quorum(&membership),
-        };
+        let quorum = trial.plan.backend.rules().quorum(&membership);
         if let Some(shortfall) = quorum.shortfall(&membership) {
             let remedy = "kill fewer nodes, or use restart, or more --nodes";
             return Err(Usage::option("--fault", fault, shortfall, remedy));

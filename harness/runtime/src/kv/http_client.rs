@@ -9,27 +9,26 @@ use http::{HeaderMap, Request, StatusCode};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1::handshake;
 use hyper_util::rt::TokioIo;
-use replication::MAX_PARAMETER_BYTES;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// Maximum size of a response body.
-const MAX_ANSWER_BYTES: usize = MAX_PARAMETER_BYTES as usize;
+const MAX_ANSWER_BYTES: usize = 16 * 1024 * 1024;
 
 /// An HTTP response with its complete body.
 #[derive(Debug, Clone)]
-pub struct Answer {
-    pub status: StatusCode,
-    pub headers: HeaderMap,
-    pub body: Bytes,
+pub(super) struct Answer {
+    pub(super) status: StatusCode,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Bytes,
 }
 
 /// Builds a GET request for `path`.
 ///
 /// # Errors
 /// If the path is invalid.
-pub fn get(to: SocketAddr, path: &str) -> anyhow::Result<Request<Full<Bytes>>> {
+pub(super) fn get(to: SocketAddr, path: &str) -> anyhow::Result<Request<Full<Bytes>>> {
     Ok(Request::get(path).header(http::header::HOST, to.to_string()).body(Full::default())?)
 }
 
@@ -37,7 +36,11 @@ pub fn get(to: SocketAddr, path: &str) -> anyhow::Result<Request<Full<Bytes>>> {
 ///
 /// # Errors
 /// If the connection fails, the request times out or the response cannot be read.
-pub async fn ask(to: SocketAddr, request: Request<Full<Bytes>>, within: Duration) -> anyhow::Result<Answer> {
+pub(super) async fn ask(
+    to: SocketAddr,
+    request: Request<Full<Bytes>>,
+    within: Duration,
+) -> anyhow::Result<Answer> {
     let answered = timeout(within, async {
         let stream = TcpStream::connect(to).await.context("cannot connect")?;
         let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
