@@ -19,11 +19,8 @@ pub enum StoreEvent {
         /// The last epoch that this node knew.
         epoch: Option<Epoch>,
         /// Time since the last contact in nanoseconds, or `None` if the backend does not report it.
-        #[serde(default)]
         silence_ns: Option<u64>,
         /// Whether a closed liveness connection caused the suspicion.
-        #[serde(default)]
-        #[serde(rename = "lifeline")]
         connection_closed: bool,
     },
     /// This node learned of a new aggregator (itself included), or that there is none.

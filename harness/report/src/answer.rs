@@ -273,7 +273,7 @@ fn survived_losses(trial: &Trial) -> Option<u64> {
         // Byzantine fault tolerance needs 3f + 1 nodes instead of 2f + 1.
         return Some(others / if is_byzantine_tolerant(trial.cell.get("backend")) { 3 } else { 2 });
     }
-    let replicas: u64 = promise.strip_suffix("_holders")?.parse().ok()?;
+    let replicas: u64 = promise.strip_suffix("_replicas")?.parse().ok()?;
     Some(replicas.checked_sub(1)?.min(nodes_of(trial)?.saturating_sub(replicas)))
 }
 

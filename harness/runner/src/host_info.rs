@@ -22,13 +22,10 @@ pub struct Needs {
     /// UDP ports that the node binds.
     pub ports: Vec<u16>,
     /// TCP ports that the node listens on.
-    #[serde(default)]
     pub tcp_ports: Vec<u16>,
     /// Path of the dataset, if the node needs one.
-    #[serde(default)]
     pub data: Option<PathBuf>,
     /// The shard of the dataset that the node needs.
-    #[serde(default)]
     pub piece: Option<ShardId>,
 }
 
@@ -47,20 +44,14 @@ pub struct HostInfo {
     /// UDP ports that cannot be bound, each with the OS error.
     pub refused_ports: Vec<(u16, String)>,
     /// TCP ports that cannot be bound, each with the OS error.
-    #[serde(default)]
     pub refused_tcp_ports: Vec<(u16, String)>,
     /// The offloads that are enabled on the interface with the node's address. With offloads on, a capture
     /// sees merged packets instead of the packets on the wire.
-    #[serde(default)]
     pub offloads: Vec<String>,
-    #[serde(default)]
     pub program_bytes: u64,
     /// BLAKE3 digest of the binary, which identifies the build.
-    #[serde(default)]
     pub program_digest: Option<Digest>,
-    #[serde(default)]
     pub has_torch: bool,
-    #[serde(default)]
     pub data_refused: Option<String>,
     /// The Linux capabilities that the program lacks for capturing packets. `None` if it has them all.
     pub missing_capabilities: Option<String>,

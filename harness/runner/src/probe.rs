@@ -17,7 +17,6 @@ pub enum Question {
     Clocks,
     /// Asks whether the host meets these requirements. The serialized name is still `facts`, so that an
     /// outdated binary understands the question and can report its version.
-    #[serde(rename = "facts")]
     HostInfo(Needs),
 }
 
@@ -30,7 +29,6 @@ pub enum Answer {
         /// Time since 1970 in UTC.
         utc_ns: u64,
     },
-    #[serde(rename = "facts")]
     HostInfo(Box<HostInfo>),
 }
 

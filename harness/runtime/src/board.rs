@@ -24,10 +24,8 @@ pub struct Board {
     pub temperature_millicelsius: Option<i64>,
     /// Raspberry Pi firmware flags for current throttling and throttling since boot. 0 means none.
     pub throttled_bits: Option<u64>,
-    #[serde(default)]
     pub wifi: Option<Wifi>,
     /// Whether the machine has no battery or is plugged in.
-    #[serde(default)]
     pub mains_power: bool,
     /// Memory that is free or can be freed, in bytes.
     pub memory_available_bytes: u64,

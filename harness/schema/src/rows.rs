@@ -1,8 +1,7 @@
 //! Rows of the CSV files in a results folder. Writers and readers share one type per row. Its fields are the
 //! columns, and the tables in docs/RESULTS.md are generated from their documentation.
 //!
-//! Integers are not rounded, and units are part of the names. Files of older versions lack the columns that
-//! were added later.
+//! Integers are not rounded, and units are part of the names.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -37,11 +36,11 @@ pub trait Row: Serialize + DeserializeOwned {
 #[macro_export]
 macro_rules! row {
     ($(#[doc = $about:literal])+ pub struct $name:ident {
-        $($(#[doc = $meaning:literal])+ $(#[serde($($serde:tt)*)])? pub $column:ident: $type:ty,)+
+        $($(#[doc = $meaning:literal])+ pub $column:ident: $type:ty,)+
     }) => {
         $(#[doc = $about])+
         #[derive(Debug, Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
-        pub struct $name { $($(#[doc = $meaning])+ $(#[serde($($serde)*)])? pub $column: $type,)+ }
+        pub struct $name { $($(#[doc = $meaning])+ pub $column: $type,)+ }
 
         impl $crate::rows::Row for $name {
             const COLUMNS: &'static [$crate::rows::Column] = &[
@@ -98,11 +97,6 @@ pub enum Source {
     /// The transport's datagram counters, plus 28 bytes of headers per datagram.
     #[default]
     Transport,
-}
-
-/// Treats captures as exact in results of older versions, which have no `exact` column.
-const fn exact_by_default() -> bool {
-    true
 }
 
 /// How recent a node's last status report is, relative to the end of the run.
@@ -199,12 +193,12 @@ pub struct Checkpoint {
     /// Duration of `put`.
     pub put_ns: Option<u64>,
     /// Where the checkpoint was stored when `put` returned: `local_memory` or `local_disk` (on the writer
-    /// only), `majority_of_N` (on a majority of N nodes) or `N_holders` (on N nodes, without consensus).
+    /// only), `majority_of_N` (on a majority of N nodes) or `N_replicas` (on N nodes, without consensus).
     pub guarantee: Option<String>,
     /// Number of replicas known at that time; other nodes may also have the bytes.
-    pub holders: Option<usize>,
+    pub replicas: Option<usize>,
     /// The ids of these replicas, separated by spaces.
-    pub holder_nodes: String,
+    pub replica_nodes: String,
     /// Why the write was not acknowledged.
     pub reason: Option<String>,
 }
@@ -247,8 +241,8 @@ pub struct RareEvent {
     /// `voters_changed` (at bootstrap, and when a node gains or loses its vote), `rival_aggregators` (two acted at the
     /// same time), `corrupt_blob` (a peer served bytes that do not match their digest), `false_claim` (a peer
     /// does not serve a blob that it claims to have), `admission` (a starting node waits for its peers, or
-    /// rebuilds its store from them), `disk` (the node's disk is full, unresponsive, or `well` again),
-    /// `handing_over` (an aggregator starts a leadership transfer because of `--policy`), `hand_over_failed`
+    /// rebuilds its store from them), `disk` (the node's disk is full, unresponsive, or `healthy` again),
+    /// `transferring_leadership` (an aggregator starts a leadership transfer because of `--policy`), `leadership_transfer_failed`
     /// (the transfer failed, and the aggregator continues).
     pub event: String,
     /// Details of the event, mostly as `name=value` pairs separated by spaces. `voters_changed` has `lost`,
@@ -267,14 +261,12 @@ pub struct Node {
     pub node: u64,
     /// Incarnation of the node: 1 at its first start, plus 1 for each restart. Each incarnation has its own
     /// row, with the counters of that process. The last row describes the end of the run.
-    #[serde(default)]
-    pub life: u32,
+    pub incarnation: u32,
     /// How the process exited: `exit code 0` for a clean exit, `killed (SIGKILL)`, ...
     pub state: String,
     /// How current the next three columns are. `end`: the node reported them after the run finished.
     /// `earlier`: the node was still a member at the end but sent no final report, so it may also have had a
     /// newer checkpoint. `gone`: the node died or left the cluster before the end.
-    #[serde(default)]
     pub latest_as_of: Option<AsOf>,
     /// Round of the newest acknowledged global checkpoint whose bytes the node had.
     pub latest_round: Option<u64>,
@@ -289,7 +281,6 @@ pub struct Node {
     /// CPU time of all threads.
     pub cpu_ns: Option<u64>,
     /// CPU time since the node started its part of the job (span `job` of traffic.csv).
-    #[serde(default)]
     pub job_cpu_ns: Option<u64>,
     /// Wall time spent hashing checkpoints and updates with BLAKE3. On shared cores it includes waiting for a
     /// core.
@@ -351,7 +342,7 @@ pub struct Traffic {
     /// The type of traffic. For frames: `election`, `heartbeat`, `log` (entries and snapshots), `digest`
     /// (checkpoint ids and acknowledgements), `blob` (checkpoint bytes outside the log), `learning_control`
     /// (instructions and results) or `learning_bulk` (model parameters); a response counts in the class of
-    /// its request. For datagrams: the connection, `control` or `bulk`. For streams: `lifeline`.
+    /// its request. For datagrams: the connection, `control` or `bulk`. For streams: `liveness`.
     pub class: String,
     /// Number of frames or datagrams sent. For streams: liveness connections established, in either
     /// direction.
@@ -421,10 +412,8 @@ pub struct Failover {
     pub resumed_ns: Option<u64>,
     /// Error bound of the times above: 0 if nodes share the controller's clock, otherwise the largest clock
     /// uncertainty of a survivor plus that of an affected node (see BOARDS.md, clocks).
-    #[serde(default)]
     pub uncertainty_ns: u64,
     /// Whether the error bound exceeds 5 % of `agreed_ns` (or of `elected_ns`, if that is empty).
-    #[serde(default)]
     pub uncertain: bool,
 }
 }
@@ -509,7 +498,7 @@ pub struct CaptureTotal {
     pub interface_bytes: Option<u64>,
     /// UDP payload that the transport sent or received on the learning plane, plus 28 bytes of headers per
     /// datagram. Packets outside of an established connection (abandoned handshakes, resets) are counted when
-    /// sent, but not when received. Older results do not count them at all.
+    /// sent, but not when received.
     pub transport_learning_bytes: Option<u64>,
     /// The same for the replication plane. Liveness connections count with their TCP payload, without headers
     /// and acknowledgements.
@@ -519,7 +508,6 @@ pub struct CaptureTotal {
     /// Whether the capture finished cleanly.
     pub complete: bool,
     /// As in `capture.csv`, for the whole capture; false if nothing was captured.
-    #[serde(default = "exact_by_default")]
     pub exact: bool,
 }
 }
@@ -546,7 +534,6 @@ pub struct Election {
     /// Whether all survivors had the aggregator's last entry.
     pub equal_logs: bool,
     /// `kill`, `stop` or `partition`.
-    #[serde(default)]
     pub fault: String,
     /// The aggregator that the fault affected.
     pub killed_node: u64,
@@ -572,14 +559,12 @@ pub struct Election {
     /// Increase of the epoch counter; more than 1 means that an election failed.
     pub terms: u64,
     /// How often survivors suspected an aggregator between the fault and their agreement on a new one.
-    #[serde(default)]
     pub suspicions: u64,
     /// Number of suspicions before the fault, while the aggregator was healthy.
     pub false_suspicions: u64,
     /// Time from the survivors' agreement on a new aggregator until full recovery: the affected node is back,
     /// all nodes are connected, and a write has been replicated.
-    #[serde(default)]
-    pub whole_ns: u64,
+    pub recovered_ns: u64,
 }
 }
 

@@ -152,7 +152,7 @@ mod tests {
             "failovers_count",
             "failovers_median_ns_agreed",
             "traffic_valid",
-            "checkpoint_holders",
+            "checkpoint_replicas",
         ] {
             assert!(columns.contains(&format!(",{name},")), "{name} in {columns}");
         }

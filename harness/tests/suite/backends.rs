@@ -31,7 +31,7 @@ fn assert_survived(run: &Run, replicas: usize) -> Value {
     let summary = run.summary();
     assert_eq!((&summary["faults_injected"], &summary["nodes_alive"]), (&2.into(), &8.into()), "{summary}");
     assert!(summary["epochs"].as_u64() >= Some(3), "{summary}");
-    assert!(summary["checkpoint"]["holders"].as_array().unwrap().len() >= replicas, "{summary}");
+    assert!(summary["checkpoint"]["replicas"].as_array().unwrap().len() >= replicas, "{summary}");
     run.assert_nothing_trained_twice();
     run.assert_restored_the_newest();
     summary

@@ -14,11 +14,11 @@ fn on_disk<'a>(options: &[&'a str]) -> Vec<&'a str> {
     small(&[&DISK[..], options].concat())
 }
 
-/// Returns the node ID and the `life` column of each row of nodes.csv. That column numbers the starts of a
+/// Returns the node ID and the `incarnation` column of each row of nodes.csv. That column numbers the starts of a
 /// node, so it increases with each restart.
-fn lives(run: &Run) -> Vec<(u64, u64)> {
+fn incarnations(run: &Run) -> Vec<(u64, u64)> {
     let rows = run.rows("nodes.csv");
-    rows.iter().map(|row| (row["node"].parse().unwrap(), row["life"].parse().unwrap())).collect()
+    rows.iter().map(|row| (row["node"].parse().unwrap(), row["incarnation"].parse().unwrap())).collect()
 }
 
 fn assert_resumed(run: &Run, rounds: u64) -> Value {
@@ -27,7 +27,7 @@ fn assert_resumed(run: &Run, rounds: u64) -> Value {
     run.assert_restored_the_newest();
     let summary = run.summary();
     assert_eq!((&summary["nodes_alive"], &summary["unexpected_deaths"]), (&5.into(), &0.into()), "{summary}");
-    assert_eq!(summary["checkpoint"]["holders"].as_array().unwrap().len(), 5, "{summary}");
+    assert_eq!(summary["checkpoint"]["replicas"].as_array().unwrap().len(), 5, "{summary}");
     summary
 }
 
@@ -38,12 +38,15 @@ fn an_aggregator_that_is_restarted_comes_back_as_the_same_node() {
         let run = run(&on_disk(&["--rounds", "40", "--payload", payload, "--fault", fault]));
         let summary = assert_resumed(&run, 40);
         assert_eq!(
-            (&summary["faults_injected"], &summary["take_overs"]),
+            (&summary["faults_injected"], &summary["crash_failovers"]),
             (&1.into(), &1.into()),
             "{summary}"
         );
-        let again: Vec<u64> =
-            lives(&run).into_iter().filter(|(_, life)| *life == 2).map(|(node, _)| node).collect();
+        let again: Vec<u64> = incarnations(&run)
+            .into_iter()
+            .filter(|(_, incarnation)| *incarnation == 2)
+            .map(|(node, _)| node)
+            .collect();
         let killed = run.events("fault_injected")[0]["target"].as_u64().unwrap();
         assert_eq!(again, [killed]);
     }
@@ -55,7 +58,7 @@ fn all_nodes_are_restarted_in_the_middle_of_the_job_and_nothing_acknowledged_is_
         let faults = ["--fault", "restart@all,round:4,after:500ms", "--fault", "restart@all,round:7"];
         let run = run(&on_disk(&[&["--rounds", "9", "--payload", payload], &faults[..]].concat()));
         assert_resumed(&run, 9);
-        assert_eq!(lives(&run).iter().filter(|(_, life)| *life == 3).count(), 5);
+        assert_eq!(incarnations(&run).iter().filter(|(_, incarnation)| *incarnation == 3).count(), 5);
     }
 }
 
@@ -66,7 +69,7 @@ fn a_wiped_follower_is_refilled_under_the_same_id() {
     let run = run(&options.split(' ').collect::<Vec<_>>());
     assert_resumed(&run, 15);
     let wiped = run.events("fault_injected")[0]["target"].as_u64().unwrap();
-    assert!(lives(&run).contains(&(wiped, 2)), "{}", run.text());
+    assert!(incarnations(&run).contains(&(wiped, 2)), "{}", run.text());
 }
 
 #[test]
@@ -292,7 +295,7 @@ fn a_new_cluster_resumes_from_one_survivor() {
     );
     assert!(restored["from"]["round"].as_u64() <= Some(before), "{restored} {before}");
     assert_eq!(resumed.summary()["checkpoint"]["round"], 30);
-    assert_eq!(resumed.summary()["checkpoint"]["holders"].as_array().unwrap().len(), 5);
+    assert_eq!(resumed.summary()["checkpoint"]["replicas"].as_array().unwrap().len(), 5);
 }
 
 /// Returns the parameters that a run of one round has written to its results folder.

@@ -16,7 +16,7 @@ fn broken(fault: &str, options: &[&str]) -> Run {
         ["faults_injected", "nodes_alive", "unexpected_deaths"].map(|name| summary[name].as_u64().unwrap());
     assert_eq!(counts, [1, 5, 0], "{summary}");
     // The affected node has the final checkpoint, too.
-    assert_eq!(summary["checkpoint"]["holders"].as_array().unwrap().len(), 5, "{summary}");
+    assert_eq!(summary["checkpoint"]["replicas"].as_array().unwrap().len(), 5, "{summary}");
     run.assert_nothing_trained_twice();
     run.assert_restored_the_newest();
     assert_eq!(run.events("fault_repaired").len(), run.events("fault_injected").len());

@@ -214,7 +214,7 @@ fn ten_nodes_end_with_the_same_checkpoint() {
         let run = run(&small(&["--nodes", "10", "--rounds", "3", "--payload", payload]));
         run.assert_completed(3);
         let summary = run.summary();
-        assert_eq!(summary["checkpoint"]["holders"].as_array().unwrap().len(), 10);
+        assert_eq!(summary["checkpoint"]["replicas"].as_array().unwrap().len(), 10);
         assert_eq!((&summary["epochs"], &summary["unexpected_deaths"]), (&1.into(), &0.into()));
         let digests: BTreeSet<String> =
             run.rows("nodes.csv").iter().map(|row| row["latest_digest"].clone()).collect();

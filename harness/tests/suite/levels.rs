@@ -28,7 +28,7 @@ fn at_level_0_the_job_outlives_a_worker_but_not_its_aggregator() {
     assert_eq!((&summary["level"], &summary["backend"]), (&0.into(), &"none".into()), "{summary}");
     assert!(summary["checkpoint"]["round"].as_u64() >= Some(3), "{summary}");
     // No node has a checkpoint, because the only copy was on the aggregator that was killed.
-    assert_eq!(summary["checkpoint"]["holders"].as_array().unwrap().len(), 0, "{summary}");
+    assert_eq!(summary["checkpoint"]["replicas"].as_array().unwrap().len(), 0, "{summary}");
     assert_eq!(run.rows("checkpoints.csv")[0]["guarantee"], "local_memory");
 }
 
@@ -42,7 +42,7 @@ fn at_level_1_the_same_aggregator_resumes_from_its_disk() {
     run.assert_restored_the_newest();
     let summary = run.summary();
     assert_eq!((&summary["level"], &summary["epochs"]), (&1.into(), &3.into()), "{summary}");
-    assert_eq!(summary["checkpoint"]["holders"], serde_json::json!([1]), "{summary}");
+    assert_eq!(summary["checkpoint"]["replicas"], serde_json::json!([1]), "{summary}");
     assert!(run.events("serving").iter().all(|event| event["epoch"]["node"] == 1));
     assert_eq!(run.rows("checkpoints.csv")[0]["guarantee"], "local_disk");
 }
@@ -68,7 +68,7 @@ fn at_level_2_a_new_aggregator_starts_the_job_again() {
         let run = small_run(&[&["--backend", backend, "--stateless", "--rounds", "20"], &fault[..]].concat());
         run.assert_completed(20);
         let summary = run.summary();
-        assert_eq!((&summary["level"], &summary["take_overs"]), (&2.into(), &1.into()), "{summary}");
+        assert_eq!((&summary["level"], &summary["crash_failovers"]), (&2.into(), &1.into()), "{summary}");
         assert!(summary["checkpoint"].is_null() && run.rows("checkpoints.csv").is_empty(), "{summary}");
         let mut before = started_rounds(&run);
         let again = before.split_off(before.iter().rposition(|round| *round == 1).unwrap());

@@ -62,7 +62,7 @@ fn five_nodes_become_seven_and_then_four_within_ten_rounds() {
         let workers: Vec<u64> = rounds.iter().filter_map(|row| row["fit_workers"].parse().ok()).collect();
         assert_eq!(workers.iter().max(), Some(&6), "{workers:?}");
         assert_eq!(workers.last(), Some(&3), "{workers:?}");
-        let replicas = summary["checkpoint"]["holders"].as_array().unwrap();
+        let replicas = summary["checkpoint"]["replicas"].as_array().unwrap();
         assert!(replicas.iter().all(|node| !left.contains(&node.as_u64().unwrap())), "{summary}");
         assert_eq!(summary["faults_injected"], 0, "{summary}");
     });
@@ -77,7 +77,7 @@ fn a_node_without_a_disk_rejoins_under_a_new_id() {
         let run = run(&[&job[..], &ROUNDS, &faults].concat());
         assert_once(&run, 10);
         let summary = run.summary();
-        let counts = ["nodes", "nodes_alive", "nodes_replaced", "unexpected_deaths", "take_overs"];
+        let counts = ["nodes", "nodes_alive", "nodes_replaced", "unexpected_deaths", "crash_failovers"];
         assert_eq!(counts.map(|name| summary[name].as_u64().unwrap()), [7, 5, 2, 0, 1], "{summary}");
         let mut worked: BTreeSet<u64> =
             run.events("fit_finished").iter().map(|event| event["node"].as_u64().unwrap()).collect();
@@ -89,7 +89,7 @@ fn a_node_without_a_disk_rejoins_under_a_new_id() {
             return;
         }
         let dead = targets(&run, "fault_injected");
-        let replicas: BTreeSet<u64> = summary["checkpoint"]["holders"]
+        let replicas: BTreeSet<u64> = summary["checkpoint"]["replicas"]
             .as_array()
             .unwrap()
             .iter()

@@ -73,7 +73,7 @@ fn leadership_reaches_a_well_connected_node_that_is_two_hops_away() {
             for round in [1, 2] {
                 let summary = finished(&format!("{job} --fault cut:{links},round:{round}"));
                 assert!(figure(&summary, "/job_ns") <= undisturbed_ns + 10 * SECOND_NS, "{links}: {summary}");
-                assert_eq!(summary["hand_overs"], 2, "{links}: {summary}");
+                assert_eq!(summary["leadership_transfers"], 2, "{links}: {summary}");
             }
         }
     });

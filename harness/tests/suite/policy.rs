@@ -19,15 +19,19 @@ fn every_node_has_its_turn_and_nothing_is_lost_or_trained_twice() {
     let run = running.wait();
     assert_eq!(run.code(), 130, "{}", run.text());
     let summary = run.summary();
-    assert!(summary["hand_overs"].as_u64() >= Some(4), "{summary}");
-    assert_eq!((&summary["take_overs"], &summary["unexpected_deaths"]), (&0.into(), &0.into()), "{summary}");
+    assert!(summary["leadership_transfers"].as_u64() >= Some(4), "{summary}");
+    assert_eq!(
+        (&summary["crash_failovers"], &summary["unexpected_deaths"]),
+        (&0.into(), &0.into()),
+        "{summary}"
+    );
     run.assert_nothing_trained_twice();
     run.assert_restored_the_newest();
     let in_turn: Vec<u64> =
-        run.events("handing_over").iter().map(|event| event["to"].as_u64().unwrap()).collect();
+        run.events("transferring_leadership").iter().map(|event| event["to"].as_u64().unwrap()).collect();
     assert!(in_turn.windows(2).all(|pair| pair[1] == pair[0] % 5 + 1), "{in_turn:?}");
     let rows = run.rows("events.csv");
-    assert_eq!(rows.iter().filter(|row| row["event"] == "handing_over").count(), in_turn.len());
+    assert_eq!(rows.iter().filter(|row| row["event"] == "transferring_leadership").count(), in_turn.len());
     println!("{}", figures(&summary));
 }
 
@@ -40,12 +44,13 @@ fn a_failover_is_counted_separately_from_leadership_transfers() {
     run.assert_nothing_trained_twice();
     run.assert_restored_the_newest();
     let summary = run.summary();
-    assert_eq!(summary["take_overs"], 1, "{summary}");
+    assert_eq!(summary["crash_failovers"], 1, "{summary}");
     // A leadership transfer needs no election timeout, so it must take less time than the earliest timeout. A
     // failover after a crash must take longer. The earliest timeout is 900 ms after the crash, because the 1
     // s timer starts at the last heartbeat, up to 100 ms earlier.
     let earliest_timeout = 1_000_000_000 - 100_000_000;
-    let (planned, crash) = (summary["hand_over_ns_median"].as_u64(), summary["take_over_ns_median"].as_u64());
+    let (planned, crash) =
+        (summary["leadership_transfer_ns_median"].as_u64(), summary["crash_failover_ns_median"].as_u64());
     assert!(planned.is_some() && planned < Some(earliest_timeout), "{summary}");
     assert!(crash > Some(earliest_timeout), "{summary}");
     println!("{}", figures(&summary));
@@ -56,7 +61,7 @@ fn with_raft_subset_only_voters_take_turns() {
     let subset = ["--backend", "raft-subset", "--voters", "3", "--nodes", "5"];
     let mut running = start(&small(&[&subset[..], &["--rounds", "100000", "--policy", "rotate:1"]].concat()));
     running.await_events("a second turn", |events| {
-        events.iter().filter(|event| event["event"] == "handing_over").count() >= 4
+        events.iter().filter(|event| event["event"] == "transferring_leadership").count() >= 4
     });
     running.signal(Signal::INT);
     let run = running.wait();
@@ -89,7 +94,7 @@ fn leadership_is_transferred_once_to_the_most_suitable_node() {
     let served: Vec<u64> =
         run.events("serving").iter().map(|event| event["epoch"]["node"].as_u64().unwrap()).collect();
     assert_eq!(served.last(), Some(&3), "{served:?}");
-    assert!(run.events("handing_over").len() <= 1, "{served:?}");
+    assert!(run.events("transferring_leadership").len() <= 1, "{served:?}");
 }
 
 #[test]
@@ -104,22 +109,27 @@ fn the_latency_policy_moves_the_aggregator_once_when_its_link_becomes_slow() {
         finished.filter(|event| event["node"] == *node).count()
     };
     running.await_events("many rounds of another aggregator", |events| {
-        let moved = events.iter().find(|event| event["event"] == "handing_over");
+        let moved = events.iter().find(|event| event["event"] == "transferring_leadership");
         moved.is_some_and(|moved| rounds_of(events, &moved["to"]) >= 6)
     });
     running.signal(Signal::INT);
     let run = running.wait();
-    let (slowed, moved) = (run.events("fault_injected"), run.events("handing_over"));
+    let (slowed, moved) = (run.events("fault_injected"), run.events("transferring_leadership"));
     assert_eq!(moved.len(), 1, "{moved:?}");
     assert_eq!(moved[0]["epoch"]["node"], slowed[0]["target"]);
     assert!(moved[0]["at_ns"].as_u64() > slowed[0]["at_ns"].as_u64());
     let summary = run.summary();
-    assert_eq!((&summary["epochs"], &summary["hand_overs"]), (&2.into(), &1.into()), "{summary}");
+    assert_eq!((&summary["epochs"], &summary["leadership_transfers"]), (&2.into(), &1.into()), "{summary}");
     run.assert_nothing_trained_twice();
     run.assert_restored_the_newest();
 }
 
 fn figures(summary: &Value) -> String {
-    let names = ["hand_overs", "hand_over_ns_median", "take_overs", "take_over_ns_median"];
+    let names = [
+        "leadership_transfers",
+        "leadership_transfer_ns_median",
+        "crash_failovers",
+        "crash_failover_ns_median",
+    ];
     names.map(|name| format!("{name} {}", summary[name])).join(", ")
 }

@@ -63,11 +63,7 @@ pub enum Guarantee {
     /// On a majority of `of` nodes.
     Majority { of: u32 },
     /// On `replicas` nodes, without consensus.
-    #[serde(rename = "holders")]
-    Replicas {
-        #[serde(rename = "holders")]
-        replicas: u32,
-    },
+    Replicas { replicas: u32 },
 }
 
 /// The acknowledgement returned by a successful [`put`](CheckpointStoreExt::put).
@@ -80,7 +76,6 @@ pub struct Receipt {
     /// Where the checkpoint was stored when `put` returned.
     pub guarantee: Guarantee,
     /// Nodes known to hold the bytes when `put` returned, in ascending order. There may be more.
-    #[serde(rename = "holders")]
     pub replicas: Vec<NodeId>,
 }
 

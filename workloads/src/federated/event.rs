@@ -89,7 +89,6 @@ pub enum Event {
         /// The guarantee that held when `put` returned.
         guarantee: Guarantee,
         /// Nodes known to hold the parameters at that time.
-        #[serde(rename = "holders")]
         replicas: Vec<NodeId>,
     },
     /// A checkpoint was not acknowledged.
@@ -126,14 +125,12 @@ pub enum Event {
     },
     /// This aggregator transfers its leadership, because the policy requires it or because it reaches too few
     /// workers.
-    #[serde(rename = "handing_over")]
     TransferringLeadership {
         /// The epoch that the transfer will end.
         epoch: Epoch,
         to: NodeId,
     },
     /// The leadership transfer failed, and this aggregator continues.
-    #[serde(rename = "hand_over_failed")]
     LeadershipTransferFailed { epoch: Epoch, to: NodeId, reason: String },
     /// This node is no longer the aggregator, because another epoch is current.
     Deposed {

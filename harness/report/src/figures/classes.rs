@@ -17,7 +17,7 @@ use crate::study::{Experiment, Trial};
 /// Replication classes come first.
 const CLASSES: [(&str, &str, &str); 8] = [
     ("election", "election", "f-step1"),
-    ("lifeline", "liveness", "f-step6"),
+    ("liveness", "liveness", "f-step6"),
     ("heartbeat", "heartbeat", "f-step2"),
     ("log", "log", "f-step3"),
     ("digest", "digest", "f-step4"),

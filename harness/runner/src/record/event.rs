@@ -12,7 +12,7 @@ pub enum ControllerEvent {
     NodeStarted {
         target: NodeId,
         /// Incarnation number, starting at 1.
-        life: u32,
+        incarnation: u32,
     },
     /// Every node has its data and can be given work.
     AllReady {

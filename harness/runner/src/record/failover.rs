@@ -20,7 +20,6 @@ pub struct FailoverSummary {
     /// Number of failovers that followed a fault on the aggregator.
     pub count: u64,
     /// Number of failovers whose timing error may exceed [`UNCERTAIN_SHARE_PERCENT`] of their duration.
-    #[serde(default)]
     pub uncertain: u64,
     /// For each stage of a failover, the lower median of the time from the fault to that stage, in ns.
     /// Failovers that never reached a stage are left out of its median.

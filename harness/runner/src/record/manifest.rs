@@ -121,7 +121,6 @@ impl Versions {
 /// Contents of manifest.json.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Manifest {
-    #[serde(default)]
     pub kind: Kind,
     /// Version of the results folder's layout; see [`LAYOUT`].
     pub layout: u32,
@@ -135,10 +134,8 @@ pub struct Manifest {
     /// A command that repeats this run, with every option and the seed spelled out.
     pub repeat: String,
     /// The results folder of the run that this one resumes.
-    #[serde(default)]
     pub resumed_from: Option<PathBuf>,
     /// The last round that earlier runs finished, or 0.
-    #[serde(default)]
     pub rounds_before: u64,
     /// The seed from which all random choices of the run are derived.
     pub seed: u64,
@@ -154,7 +151,6 @@ pub struct Manifest {
     pub clocks: Vec<ClockOffset>,
     pub program: Program,
     /// The remote hosts that nodes ran on.
-    #[serde(default)]
     pub hosts: Vec<HostRecord>,
     pub machine: Machine,
     /// The full description of the run, which is sufficient to repeat or resume it.

@@ -405,7 +405,9 @@ mod tests {
         recorder.node_event(NodeId(2), 77, 77, &finished(1)).unwrap();
         recorder.node_event(NodeId(2), 78, 78, &put()).unwrap();
         recorder.controller_event(&ControllerEvent::AllReady { start_ns: 5 }).unwrap();
-        recorder.controller_event(&ControllerEvent::NodeStarted { target: NodeId(9), life: 1 }).unwrap();
+        recorder
+            .controller_event(&ControllerEvent::NodeStarted { target: NodeId(9), incarnation: 1 })
+            .unwrap();
         let rounds = read(&recorder, "rounds.csv");
         let row = rounds.lines().nth(1).unwrap();
         assert!(row.starts_with("1,4,2,2,77,5000000000,4000000000,9,9000,2.25,9,1800,NaN,,"), "{row}");
@@ -466,7 +468,7 @@ mod tests {
              {at_ns},9,2,rival_aggregators,stays=3@2 yields=3@1\n\
              {at_ns},9,2,corrupt_blob,from=5 digest={hex}\n\
              {at_ns},9,2,false_claim,from=6 digest={hex}\n\
-             {at_ns},9,2,handing_over,epoch=3@2 to=4\n"
+             {at_ns},9,2,transferring_leadership,epoch=3@2 to=4\n"
         );
         assert_eq!(text, expected);
     }

@@ -75,8 +75,8 @@ pub(super) fn checkpoint_of(node: NodeId, at_ns: u64, event: &Event) -> Option<C
         bytes: None,
         put_ns: None,
         guarantee: None,
-        holders: None,
-        holder_nodes: String::new(),
+        replicas: None,
+        replica_nodes: String::new(),
         reason: None,
     };
     Some(match event {
@@ -86,8 +86,8 @@ pub(super) fn checkpoint_of(node: NodeId, at_ns: u64, event: &Event) -> Option<C
             bytes: Some(*bytes),
             put_ns: Some(*put_ns),
             guarantee: Some(guarantee_word(*guarantee)),
-            holders: Some(replicas.len()),
-            holder_nodes: replicas.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" "),
+            replicas: Some(replicas.len()),
+            replica_nodes: replicas.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" "),
             ..row
         },
         Event::CheckpointFailed { reason, may_have_happened, .. } => Checkpoint {
@@ -104,7 +104,7 @@ fn guarantee_word(guarantee: Guarantee) -> String {
         Guarantee::LocalMemory => "local_memory".into(),
         Guarantee::LocalDisk => "local_disk".into(),
         Guarantee::Majority { of } => format!("majority_of_{of}"),
-        Guarantee::Replicas { replicas } => format!("{replicas}_holders"),
+        Guarantee::Replicas { replicas } => format!("{replicas}_replicas"),
     }
 }
 
@@ -132,9 +132,11 @@ pub(super) fn rare_event_of(
 
 fn job_event(event: &Event) -> Option<(&'static str, String)> {
     Some(match event {
-        Event::TransferringLeadership { epoch, to } => ("handing_over", format!("epoch={epoch} to={to}")),
+        Event::TransferringLeadership { epoch, to } => {
+            ("transferring_leadership", format!("epoch={epoch} to={to}"))
+        }
         Event::LeadershipTransferFailed { epoch, to, reason } => {
-            ("hand_over_failed", format!("epoch={epoch} to={to} reason={reason}"))
+            ("leadership_transfer_failed", format!("epoch={epoch} to={to} reason={reason}"))
         }
         _ => return None,
     })
@@ -156,7 +158,7 @@ fn store_event(event: &StoreEvent) -> Option<(&'static str, String)> {
             ("corrupt_blob", format!("from={from} digest={}", digest.to_hex()))
         }
         StoreEvent::Admission { state } => ("admission", state.to_string()),
-        StoreEvent::Disk { trouble } => ("disk", trouble.clone().unwrap_or_else(|| "well".into())),
+        StoreEvent::Disk { trouble } => ("disk", trouble.clone().unwrap_or_else(|| "healthy".into())),
         StoreEvent::FalseClaim { from, digest } => {
             ("false_claim", format!("from={from} digest={}", digest.to_hex()))
         }
@@ -169,7 +171,7 @@ fn store_event(event: &StoreEvent) -> Option<(&'static str, String)> {
 #[must_use]
 pub fn node_of(
     node: NodeId,
-    life: u32,
+    incarnation: u32,
     state: &str,
     latest_as_of: AsOf,
     status: Option<&Status>,
@@ -178,7 +180,7 @@ pub fn node_of(
     let (offer, score) = resources.unzip();
     let row = Node {
         node: node.0,
-        life,
+        incarnation,
         state: state.into(),
         latest_as_of: Some(latest_as_of),
         cpu_mb_per_s: offer.map(|offer| offer.cpu_mb_per_s),

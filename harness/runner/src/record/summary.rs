@@ -22,7 +22,6 @@ pub struct FinalCheckpoint {
     /// The checkpoint's digest, as 64 hexadecimal digits.
     pub digest: String,
     /// Live nodes that reported a replica, in ascending order.
-    #[serde(rename = "holders")]
     pub replicas: Vec<u64>,
 }
 
@@ -35,7 +34,6 @@ pub struct RunSummary {
     pub exit_code: u8,
     pub results: PathBuf,
     /// `federated`, `kv` or `leaderboard`.
-    #[serde(default)]
     pub workload: String,
     /// The name of the backend, or of the external system, such as etcd, that stored the checkpoints.
     pub backend: String,
@@ -62,7 +60,6 @@ pub struct RunSummary {
     pub unexpected_deaths: u64,
     /// Events that nodes dropped because the controller did not read them in time. If nonzero, tables lack
     /// rows.
-    #[serde(default)]
     pub events_lost: u64,
     pub voters_replaced: u64,
     /// How often a node suspected the aggregator of having failed although no fault had affected that node or
@@ -85,7 +82,6 @@ pub struct RunSummary {
     /// Bytes sent, and how reliable the counts are.
     pub traffic: TrafficSummary,
     /// Number of nodes whose host throttled its CPU during the run. Their timings are unreliable.
-    #[serde(default)]
     pub throttled_nodes: u64,
     /// Time from the start of the run to its end.
     pub elapsed_ns: u64,
@@ -151,7 +147,6 @@ pub struct Summary {
     /// Rounds that were asked for.
     pub rounds: u64,
     /// The last round that earlier runs finished, or 0 if this run was not resumed.
-    #[serde(default)]
     pub rounds_before: u64,
     /// Rounds that were finished in this run, each counted once.
     pub rounds_finished: u64,
@@ -168,17 +163,13 @@ pub struct Summary {
     /// Median time of a round.
     pub round_ns_median: Option<u64>,
     /// Number of leadership transfers after which another node began to serve as aggregator.
-    #[serde(rename = "hand_overs")]
     pub leadership_transfers: u64,
     /// Median time from the start of a leadership transfer until the next aggregator accepted its first
     /// worker.
-    #[serde(rename = "hand_over_ns_median")]
     pub leadership_transfer_ns_median: Option<u64>,
     /// Number of times that a fault killed the aggregator and another aggregator then took over.
-    #[serde(rename = "take_overs")]
     pub crash_failovers: u64,
     /// Median time from the kill of an aggregator until the next aggregator accepted its first worker.
-    #[serde(rename = "take_over_ns_median")]
     pub crash_failover_ns_median: Option<u64>,
     /// UDP payload bytes that all nodes sent on the learning plane during the job, as counted by their
     /// transports.
@@ -190,7 +181,6 @@ pub struct Summary {
     /// value of 2 means that the model was sent once to and once from each worker.
     pub learning_ws_per_round: Option<f64>,
     /// The most bytes that any node sent per finished round, on both planes and with IP and UDP headers.
-    #[serde(default)]
     pub busiest_node_bytes_per_round: Option<u64>,
     /// Replication traffic per acknowledged global checkpoint, as a multiple of the model size.
     pub replication_s_per_checkpoint: Option<f64>,
@@ -202,23 +192,19 @@ pub struct Summary {
     pub decode_ns_per_checkpoint: Option<u64>,
     pub synthetic_data: bool,
     /// Time from the moment when all nodes were ready to the end of the last round.
-    #[serde(default)]
     pub job_ns: Option<u64>,
     /// The part of `job_ns` for work that was done twice, because a fault of the aggregator interrupted a round.
-    #[serde(default)]
     pub repeated_ns: u64,
     /// Number of acknowledged global checkpoints that were lost: the job went on from an older state, or from
     /// the other side of a partition.
-    #[serde(default)]
     pub checkpoints_lost: u64,
     /// The traffic of the job, split into idle traffic, traffic per checkpoint and traffic per fault.
-    #[serde(default)]
     pub cost: Cost,
     /// The step that took the quorum, if the job did not complete and the cluster ended without one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub quorum_loss: Option<QuorumLoss>,
     /// The peak memory of a Flower app's processes, over all nodes. `None` for other workloads.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub flower: Option<FlowerMemory>,
 }
 

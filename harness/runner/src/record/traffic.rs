@@ -45,7 +45,7 @@ fn liveness_row(node: NodeId, span: &'static str, count: LivenessCount) -> Optio
         plane: "replication".into(),
         span: span.into(),
         unit: "stream".into(),
-        class: "lifeline".into(),
+        class: "liveness".into(),
         sent: count.connections,
         sent_bytes: count.sent_bytes,
         received: count.connections,
@@ -161,7 +161,7 @@ mod tests {
         let liveness = LivenessCount { connections: 2, sent_bytes: 5000, received_bytes: 4000 };
         let last = Status { liveness, ..Status::default() };
         let rows = traffic_of(NodeId(3), Some(&Counted::default()), Some(&last));
-        let connections: Vec<_> = rows.iter().filter(|row| row.class == "lifeline").collect();
+        let connections: Vec<_> = rows.iter().filter(|row| row.class == "liveness").collect();
         assert_eq!(connections.len(), 1, "none in the span without any");
         let row = connections[0];
         assert_eq!((&*row.span, &*row.unit, row.sent, row.sent_bytes), ("job", "stream", 2, 5000));

@@ -387,7 +387,7 @@ impl Controller {
     /// Starts a node, for the first time or again.
     fn launch(&mut self, node: NodeId, incarnation: u32) -> anyhow::Result<()> {
         let pipes = self.placement.start(node, &self.recorder.node_log(node))?;
-        self.recorder.controller_event(&ControllerEvent::NodeStarted { target: node, life: incarnation })?;
+        self.recorder.controller_event(&ControllerEvent::NodeStarted { target: node, incarnation })?;
         self.links.add(node, pipes);
         Ok(())
     }

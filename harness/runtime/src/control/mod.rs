@@ -94,10 +94,8 @@ pub struct Impair {
     /// Delay added to all outgoing traffic.
     pub delay_ns: u64,
     /// Fraction of outgoing messages in which a bit is flipped, from 0 to 1.
-    #[serde(default)]
     pub corrupt: f64,
     /// Fraction of replication messages that the node falsifies to act as a Byzantine node, from 0 to 1.
-    #[serde(default)]
     pub byzantine: f64,
 }
 
@@ -120,10 +118,9 @@ pub struct Start {
     /// The current members, including this node.
     pub peers: Vec<NodeId>,
     pub entry: Entry,
-    #[serde(default)]
     pub bootstrap: Bootstrap,
     /// The file to which the node writes the trained model if it is the aggregator at the end of the run.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub model: Option<PathBuf>,
 }
 
@@ -131,7 +128,6 @@ pub struct Start {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Entry {
-    #[serde(rename = "founds")]
     Bootstraps,
     Joins,
     /// Joins as the replacement of a node that lost its state.
@@ -216,12 +212,9 @@ pub struct Status {
     /// The current epoch and its aggregator, as far as this node knows.
     pub epoch: Option<Epoch>,
     pub usage: meter::Usage,
-    #[serde(default)]
     pub flower_memory: FlowerMemory,
     pub learning: Traffic,
     pub replication: Traffic,
-    #[serde(default)]
-    #[serde(rename = "lifeline")]
     pub liveness: LivenessCount,
 }
 
@@ -230,8 +223,6 @@ pub struct Status {
 pub struct Counted {
     pub learning: Traffic,
     pub replication: Traffic,
-    #[serde(default)]
-    #[serde(rename = "lifeline")]
     pub liveness: LivenessCount,
     pub cpu_ns: u64,
 }

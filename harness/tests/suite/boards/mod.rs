@@ -81,8 +81,9 @@ fn hosts_that_are_lost_are_survived_and_one_comes_back_with_what_it_stored() {
         "{printed}"
     );
     let nodes = rows(&results.join("nodes.csv"));
-    let state = |node: &str, life: &str| {
-        nodes.iter().find(|row| row["node"] == node && row["life"] == life).unwrap()["state"].clone()
+    let state = |node: &str, incarnation: &str| {
+        nodes.iter().find(|row| row["node"] == node && row["incarnation"] == incarnation).unwrap()["state"]
+            .clone()
     };
     assert_eq!(state("3", "1"), "killed (SIGKILL)");
     assert_eq!(state("3", "2"), "exit code 0");

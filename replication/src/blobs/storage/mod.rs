@@ -317,12 +317,8 @@ impl Storage {
         if found == node && found_cluster == cluster {
             return Ok(());
         }
-        // On disk, the description of a gossip cluster says "holders", an older term for "replicas". Use the
-        // current term in the error message, so that it matches the name of the option.
-        let [found_cluster, cluster] =
-            [&found_cluster, cluster].map(|label| label.replace(" holders", " replicas"));
         let file = self.writer().file().to_owned();
-        Err(StorageError::OtherOwner { file, found, found_cluster, node, cluster })
+        Err(StorageError::OtherOwner { file, found, found_cluster, node, cluster: cluster.into() })
     }
 
     /// Reads every row of `table` that is on disk, ordered by key.

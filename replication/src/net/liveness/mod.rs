@@ -60,7 +60,6 @@ pub fn stagger(transport: &dyn Transport) -> Duration {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LivenessCount {
     /// Number of connections established, both incoming and outgoing.
-    #[serde(rename = "lifelines")]
     pub connections: u64,
     pub sent_bytes: u64,
     pub received_bytes: u64,

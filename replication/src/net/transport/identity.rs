@@ -362,7 +362,7 @@ impl Identity {
 
 /// Returns the application protocol (ALPN) of a liveness connection.
 fn liveness_protocol() -> Vec<u8> {
-    format!("checkpoint-replication/{}/lifeline", frame::VERSION).into_bytes()
+    format!("checkpoint-replication/{}/liveness", frame::VERSION).into_bytes()
 }
 
 /// Returns the cryptography provider for all connections. It is passed to rustls explicitly, because a

@@ -258,7 +258,6 @@ pub struct Traffic {
     pub bulk: DatagramCount,
     /// Datagrams sent outside established connections: connection attempts, responses to unknown senders, and
     /// the final packets of closed connections. Received datagrams of this kind are not counted.
-    #[serde(default)]
     pub unconnected: DatagramCount,
 }
 

@@ -134,7 +134,7 @@ impl Repeated {
         for trial in 1..=self.elections.trials {
             let (row, next) = self.trial(run, trial, epoch).await?;
             write_row(&mut self.table, &row)?;
-            let (agreed, whole) = (show_ns(row.agreed_ns), show_ns(row.whole_ns));
+            let (agreed, whole) = (show_ns(row.agreed_ns), show_ns(row.recovered_ns));
             run.progress.note(&format!(
                 "trial {trial}/{}: node {} replaced node {} in {agreed} (fully recovered after {whole})",
                 self.elections.trials, row.new_node, row.killed_node
@@ -223,7 +223,7 @@ impl Repeated {
             terms: election.epoch.counter - epoch.counter,
             suspicions: election.suspicions,
             false_suspicions,
-            whole_ns: nanoseconds(agreed.elapsed()),
+            recovered_ns: nanoseconds(agreed.elapsed()),
         };
         Ok((row, next))
     }
