@@ -9,7 +9,7 @@ use http_body_util::BodyExt as _;
 use replication::NodeId;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::testkit::memory::MemoryCluster;
-use runner::probe::{Answer, Question};
+use runner::host::probe::{Answer, Question};
 use runtime::control::codec::{LineError, LineReader, LineWriter, MAX_LINE_BYTES};
 use runtime::control::{FromNode, ToNode};
 use serde::Serialize;

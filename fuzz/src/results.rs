@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use harness::experiment::manifest::Manifest;
 use harness::experiment::tables::{TRIALS, Tables};
 use report::{Report, load};
-use runner::disk::{CLUSTER_FILE, Label};
-use runner::resume::Earlier;
+use runner::store::disk::{CLUSTER_FILE, Label};
+use runner::store::resume::Earlier;
 use runtime::kv::cluster::ClusterAddress;
 
 use super::{scratch, selected};

@@ -6,10 +6,10 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use runner::capability::{self, NET_ADMIN, NET_RAW, SYS_ADMIN, capture_remedy};
 use runner::data;
-use runner::disk;
+use runner::host::capability::{self, NET_ADMIN, NET_RAW, SYS_ADMIN, capture_remedy};
 use runner::place::netns::{Namespace, network};
+use runner::store::disk;
 use runner::workload::kv::run as service;
 use runtime::capture::CaptureError;
 use rustix::fs::{Access, access};

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use comfy_table::{Table, presets};
 use indicatif::{ProgressBar, ProgressStyle};
+use runner::data::shards;
 use runner::data::{self, Download};
-use runner::shards;
 use schema::exit::Exit;
 use schema::inventory;
 use schema::shell::program;

@@ -1,9 +1,9 @@
 //! `harness doctor`: finds problems that would keep hosts from running nodes, and suggests fixes.
 
 use comfy_table::{Table, presets};
-use runner::doctor::{self, Checked, Finding, Requirements};
+use runner::host::doctor::{self, Checked, Finding, Requirements};
+use runner::host::reach::Reach;
 use runner::progress::Progress;
-use runner::reach::Reach;
 use schema::exit::Exit;
 use schema::units::show_ns;
 use workloads::federated::EngineKind;

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use clap::ValueEnum as _;
 use comfy_table::{Table, presets};
 use report::{Report, load};
-use runner::machine::{Machine, Program};
+use runner::host::machine::{Machine, Program};
 use runner::place::netns::Namespace;
 use runner::record::make_folder;
 use runtime::clock;

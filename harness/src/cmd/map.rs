@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use comfy_table::{Table, presets};
 use report::map::{Map, Purpose, SAMPLES, Sample, Sweep, rank};
-use runner::machine::{Machine, Program};
+use runner::host::machine::{Machine, Program};
 use runner::record::make_folder;
 use runtime::clock;
 use schema::exit::{Exit, Usage};

@@ -19,7 +19,7 @@ mod run;
 mod terminal;
 
 use clap::CommandFactory as _;
-use runner::probe;
+use runner::host::probe;
 use schema::exit::Exit;
 
 use crate::cli::{Cli, Command, LeaderboardCommand};

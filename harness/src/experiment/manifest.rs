@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use runner::machine::{Machine, Program};
+use runner::host::machine::{Machine, Program};
 use runner::record::{Outcome, Versions};
 use runtime::clock;
 use schema::exit::Usage;

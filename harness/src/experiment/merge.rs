@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use runner::machine::Program;
+use runner::host::machine::Program;
 use schema::exit::Usage;
 
 use super::manifest::{Manifest, Source};

@@ -23,7 +23,7 @@ use tokio::time::{Instant, interval_at, timeout, timeout_at};
 
 use super::process::{Processes, child_command, describe};
 use super::{HostRecord, Pipes, Placement, PowerCut};
-use crate::reach::{Reach, SSH_FAILED};
+use crate::host::reach::{Reach, SSH_FAILED};
 
 /// Number of signals (kill, stop, continue) that can wait to be sent to one host.
 const WAITING_SIGNALS: usize = 16;

@@ -24,7 +24,7 @@ pub use runtime::control::controller_end::Pipes;
 use schema::plan::DiskStore;
 use serde::{Deserialize, Serialize};
 
-use crate::host_info::HostInfo;
+use crate::host::info::HostInfo;
 
 /// The state of a node's host before and after the run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

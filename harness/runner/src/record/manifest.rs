@@ -10,7 +10,7 @@ use schema::plan::Trial;
 use schema::results::LAYOUT;
 use serde::{Deserialize, Serialize};
 
-use crate::machine::{Machine, Program};
+use crate::host::machine::{Machine, Program};
 use crate::place::HostRecord;
 
 /// How a run ended.

@@ -49,7 +49,7 @@ impl Controller {
         let finished = self.finish().await;
         self.placement.end_all().await;
         self.placement.end_captures();
-        summary.as_mut().disk_bytes = crate::disk::occupied_bytes(&self.trial.plan);
+        summary.as_mut().disk_bytes = crate::store::disk::occupied_bytes(&self.trial.plan);
         self.remove_system_data();
         let captured = self.take_captures();
         self.progress.clear();

@@ -7,7 +7,7 @@ use runtime::control::{Entry, ToNode};
 use tokio::time::Instant;
 
 use super::Controller;
-use crate::disk::Folder;
+use crate::store::disk::Folder;
 
 impl Controller {
     /// Starts `node` and adds it to the running cluster.

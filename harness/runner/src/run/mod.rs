@@ -12,9 +12,9 @@
 //! they run.
 
 mod clocks;
-
 mod conclude;
 mod inject;
+pub(crate) mod launch;
 mod leaderless;
 mod members;
 mod quorum;
@@ -55,13 +55,13 @@ use self::timeline::Timeline;
 pub(crate) use self::timeouts::Awake;
 pub use self::timeouts::Timeouts;
 use crate::cluster::{Cluster, list};
-use crate::disk::{self, Folder};
-use crate::machine::Machine;
+use crate::host::machine::Machine;
 use crate::place::Placement;
 use crate::progress::Progress;
 use crate::record::{
     AnySummary, CaptureBook, ControllerEvent, Failovers, Manifest, Outcome, Recorder, RunSummary, make_folder,
 };
+use crate::store::disk::{self, Folder};
 
 /// How often the controller checks its timeouts.
 const TICK: Duration = Duration::from_millis(100);

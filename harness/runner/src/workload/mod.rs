@@ -22,11 +22,11 @@ use schema::plan::PlacementKind;
 use schema::plan::WorkloadPlan;
 use tokio::sync::mpsc;
 
-use crate::launch::prepare;
 use crate::place::process::Processes;
 use crate::place::simulated::Tasks;
 use crate::progress::Progress;
 use crate::record::{AnySummary, Summary};
+use crate::run::launch::prepare;
 use crate::run::{Controller, Setup, Stop};
 
 /// Runs a trial and writes its results. For a key-value store, writes the connection details for external

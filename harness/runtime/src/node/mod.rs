@@ -8,7 +8,6 @@ pub mod simulated;
 mod system;
 
 use std::net::SocketAddrV4;
-use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -67,7 +66,7 @@ pub(crate) fn capture(start: &Start, outbox: &Outbox) -> anyhow::Result<Option<C
 /// it.
 #[derive(Clone)]
 pub(crate) struct Node {
-    inner: replication::Node,
+    pub(crate) inner: replication::Node,
     pub(crate) links: Links,
     /// Where to write the trained model if this node is the final aggregator.
     model: Option<PathBuf>,
@@ -80,14 +79,6 @@ pub(crate) struct Node {
     pub(crate) flower_memory: Arc<Mutex<FlowerMemory>>,
     /// The external system that stores the checkpoints, if any.
     system: Option<LocalSystem>,
-}
-
-impl Deref for Node {
-    type Target = replication::Node;
-
-    fn deref(&self) -> &Self::Target {
-        &self.inner
-    }
 }
 
 /// Returns this node's resources: measured values, unless the plan overrides them.
@@ -273,9 +264,9 @@ impl Node {
                     Some(Command::Put { round }) => put(round),
                     Some(Command::Status { request_id }) => outbox.status(self.status(request_id)),
                     Some(Command::Impair(impair)) => self.links.impair(plan, &impair),
-                    Some(Command::Peers { nodes, .. }) => self.planes.set_peers(&nodes)?,
+                    Some(Command::Peers { nodes, .. }) => self.inner.planes.set_peers(&nodes)?,
                     Some(Command::Leave) => {
-                        let store = self.store.clone();
+                        let store = self.inner.store.clone();
                         leaving = Box::pin(async move { store.leave().await });
                     }
                     Some(Command::Finish) | None => break Ok(()),
@@ -298,9 +289,10 @@ impl Node {
             let mut seen = 0;
             loop {
                 tokio::time::sleep(TRANSFER_REPORT_INTERVAL).await;
-                let external = self.system.as_ref().map_or(0, |_| self.progress());
-                let progress =
-                    self.planes.learning.progress(None) + self.planes.replication.progress(None) + external;
+                let external = self.system.as_ref().map_or(0, |_| self.inner.progress());
+                let progress = self.inner.planes.learning.progress(None)
+                    + self.inner.planes.replication.progress(None)
+                    + external;
                 if std::mem::replace(&mut seen, progress) != progress {
                     outbox.event(NodeEvent::Node(Lifecycle::Transferring));
                 }
@@ -308,7 +300,7 @@ impl Node {
         };
         tokio::select! {
             biased;
-            reason = self.failure() => Err(anyhow::Error::msg(reason)),
+            reason = self.inner.failure() => Err(anyhow::Error::msg(reason)),
             ended = job => ended,
             never = report_transfers => never,
         }
@@ -319,7 +311,7 @@ impl Node {
     /// be up to seven times the replication traffic of a short run.
     pub(crate) async fn await_peers(&self, start: &Start) {
         if Simulation::current().is_none() {
-            let mut connected = self.planes.replication.connected();
+            let mut connected = self.inner.planes.replication.connected();
             let are_all = |connected: &Vec<_>| {
                 start.peers.iter().all(|peer| *peer == start.node || connected.contains(peer))
             };
@@ -337,9 +329,9 @@ impl Node {
     /// Returns the newest checkpoint that this node stores. The checkpoints of the built-in workloads are
     /// tried first, and then those of users' named jobs, such as a Flower app.
     pub(crate) fn held(&self) -> Option<replication::HeldCheckpoint> {
-        let held = self.store.held();
+        let held = self.inner.store.held();
         #[cfg(feature = "flower")]
-        let held = held.or_else(|| checkpoint_store::jobs::held(&*self.store));
+        let held = held.or_else(|| checkpoint_store::jobs::held(&*self.inner.store));
         held
     }
 
@@ -347,12 +339,12 @@ impl Node {
         let mut status = Status {
             request_id,
             latest: self.held(),
-            epoch: *self.store.aggregator().borrow(),
+            epoch: *self.inner.store.aggregator().borrow(),
             usage: meter::usage(self.work_before),
             flower_memory: *self.flower_memory.lock().unwrap_or_else(PoisonError::into_inner),
-            learning: self.planes.learning.traffic(),
-            replication: self.planes.replication.traffic(),
-            liveness: self.planes.liveness_count(),
+            learning: self.inner.planes.learning.traffic(),
+            replication: self.inner.planes.replication.traffic(),
+            liveness: self.inner.planes.liveness_count(),
         };
         if let Some(system) = &self.system {
             system.add_usage(&mut status);
@@ -364,20 +356,21 @@ impl Node {
     /// Returns the node's disk error if there is one, otherwise the job's result `ended`. A disk failure also
     /// makes the job fail, but the job's error would not name the cause.
     pub(crate) async fn prefer_disk_error(&self, ended: anyhow::Result<()>) -> anyhow::Result<()> {
-        self.check_disk().await?;
+        self.inner.check_disk().await?;
         ended
     }
 
     /// Writes the newest model parameters to the new file `file`, if this node is the aggregator.
     async fn write_model(&self, plan: &Plan, file: &Path) -> anyhow::Result<()> {
-        let leader = self.store.aggregator().borrow().map(|epoch| epoch.node);
-        if leader != Some(self.id()) {
+        let leader = self.inner.store.aggregator().borrow().map(|epoch| epoch.node);
+        if leader != Some(self.inner.id()) {
             return Ok(());
         }
         // Read the checkpoint by its id. Unlike asking for the latest checkpoint, this needs no majority, and
         // the other nodes may have exited by now.
         let Some(held) = self.held() else { return Ok(()) };
         let newest = self
+            .inner
             .store
             .open(replication::Query::Named(held.id))
             .await?
@@ -385,7 +378,7 @@ impl Node {
         let model = newest.blob().range_of(common::flower::MODEL_FILE).unwrap_or(0..newest.blob().size());
         let mut bytes = newest.blob().load().await?.bytes().slice(model.start as usize..model.end as usize);
         if plan.job().is_some_and(|job| job.profile == Profile::Prototype) {
-            bytes = federated::assemble(&*self.store, &bytes).await?.bytes().clone();
+            bytes = federated::assemble(&*self.inner.store, &bytes).await?.bytes().clone();
         }
 
         tensors::write(file, &tensors::of_checkpoint(&bytes))?;

@@ -34,7 +34,8 @@ pub(crate) async fn run(
             tracing::warn!(round, "dropped a write request");
         }
     };
-    let keeping = keep(node.store.clone(), node.planes.replication.clone(), outbox.clone(), rounds);
+    let keeping =
+        keep(node.inner.store.clone(), node.inner.planes.replication.clone(), outbox.clone(), rounds);
     node.work(&start.plan, &outbox, commands, put, keeping).await
 }
 

@@ -65,8 +65,8 @@ async fn participant(
     outbox.federated(ready);
     Ok(Participant {
         config: job.clone(),
-        store: node.store.clone(),
-        learning: node.planes.learning.clone(),
+        store: node.inner.store.clone(),
+        learning: node.inner.planes.learning.clone(),
         exchange: start.plan.exchange(),
         learner,
         score: node.score,

@@ -55,9 +55,10 @@ async fn serve(start: Start, outbox: Outbox, mut commands: mpsc::Receiver<Comman
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
     let (admissions, mut asked) = mpsc::channel(WAITING_ADMISSIONS);
     let configuration = serde_json::to_string(&service.load)?;
-    let server = Server::with_admissions(start.node, node.store.clone(), configuration, Some(admissions));
+    let server =
+        Server::with_admissions(start.node, node.inner.store.clone(), configuration, Some(admissions));
     node.begins_job(&outbox);
-    node.planes.learning.serve(Arc::new(server.clone()));
+    node.inner.planes.learning.serve(Arc::new(server.clone()));
     let mut peers: BTreeSet<NodeId> = start.peers.iter().copied().collect();
     let mut waiting: VecDeque<Admission> = VecDeque::new();
     // The web service stops when this function returns.
@@ -65,7 +66,7 @@ async fn serve(start: Start, outbox: Outbox, mut commands: mpsc::Receiver<Comman
         (Some(_), Some(at)) => {
             // A fresh nonce keeps a restarted node from generating the same idempotency keys again.
             let nonce = random_nonce();
-            Some(leaderboard::serve(server.clone(), node.planes.learning.clone(), at, nonce).await?)
+            Some(leaderboard::serve(server.clone(), node.inner.planes.learning.clone(), at, nonce).await?)
         }
         _ => None,
     };
@@ -87,7 +88,7 @@ async fn serve(start: Start, outbox: Outbox, mut commands: mpsc::Receiver<Comman
                     Some(Command::Status { request_id }) => outbox.status(node.status(request_id)),
                     Some(Command::Impair(impair)) => node.links.impair(plan, &impair),
                     Some(Command::Peers { nodes, asked_by }) => {
-                        node.planes.set_peers(&nodes)?;
+                        node.inner.planes.set_peers(&nodes)?;
                         let added = nodes.iter().copied().find(|node| !peers.contains(node));
                         peers = nodes.into_iter().collect();
                         // The controller replies to a forwarded add-node request with the new member list.

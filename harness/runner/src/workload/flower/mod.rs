@@ -10,10 +10,10 @@ use schema::plan::workload::flower::Flower;
 use tokio::sync::mpsc;
 
 use super::federated::Federated;
-use crate::launch::prepare;
 use crate::place::process::Processes;
 use crate::progress::Progress;
 use crate::record::Summary;
+use crate::run::launch::prepare;
 use crate::run::{self, Setup, Stop};
 
 /// If `harness` is started under this name, it acts as the daemon.

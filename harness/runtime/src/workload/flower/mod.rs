@@ -108,7 +108,7 @@ pub(crate) async fn run(
     let reporter =
         Arc::new(Reporter::new(node.clone(), outbox.clone(), flower.job.rounds, plan.members.len()));
     let (observer, mut tasks) = (reporter.clone(), JoinSet::new());
-    let jobs = jobs_on(&node, &plan.backend, Arc::new(move |used| observer.used(used)))?;
+    let jobs = jobs_on(&node.inner, &plan.backend, Arc::new(move |used| observer.used(used)))?;
     tasks.spawn(flower_memory::sample(node.flower_memory.clone()));
     let leases = jobs.clone();
     tasks.spawn(async move { match leases.maintain_leases().await {} });
@@ -141,10 +141,10 @@ pub(crate) async fn run(
             flower::Event::GaveUp => giving_up.notify_one(),
         });
         let (runtime, running) = loaded.start(jobs.clone(), watched, log, observer);
-        node.planes.learning.serve(Arc::new(Peer { jobs, runtime: runtime.clone() }));
+        node.inner.planes.learning.serve(Arc::new(Peer { jobs, runtime: runtime.clone() }));
         let report = async {
             gave_up.notified().await;
-            let epoch = node.store.aggregator().borrow().unwrap_or_default();
+            let epoch = node.inner.store.aggregator().borrow().unwrap_or_default();
             let reason =
                 format!("the ServerApp failed permanently: {}", runtime.failure().unwrap_or_default());
             outbox.federated(Event::JobFailed { epoch, reason });

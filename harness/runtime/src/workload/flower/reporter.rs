@@ -56,7 +56,7 @@ impl Reporter {
     }
 
     fn epoch(&self) -> Epoch {
-        self.node.store.aggregator().borrow().unwrap_or_default()
+        self.node.inner.store.aggregator().borrow().unwrap_or_default()
     }
 
     /// Records that the local ServerApp sent a message to `worker`. `trains` is set for a training message.
@@ -104,7 +104,7 @@ impl Reporter {
         let fit_workers = if seen == 0 { self.worker_count } else { seen };
         match used {
             Use::Resumed { from, .. } => {
-                let Some(epoch) = *self.node.store.aggregator().borrow() else { return };
+                let Some(epoch) = *self.node.inner.store.aggregator().borrow() else { return };
                 let (from, digest) = (from.map(|(id, _)| id), from.map(|(_, digest)| digest));
                 let digest = digest.unwrap_or_else(|| Digest::of(&[]));
                 self.outbox.federated(Event::Restored { epoch, from, digest });

@@ -7,14 +7,14 @@ use tokio::sync::mpsc;
 use workloads::federated::EngineKind;
 use workloads::federated::shard::ShardPlan;
 
-use crate::capability::CAPTURE_SETCAP;
-use crate::doctor::{self, Checked, Finding, Requirements};
+use crate::host::capability::CAPTURE_SETCAP;
+use crate::host::doctor::{self, Checked, Finding, Requirements};
+use crate::host::reach::{Problem, Reach};
 use crate::place::hosts::Hosts;
 use crate::place::netns::Namespaces;
 use crate::place::process::Processes;
 use crate::place::{HostRecord, Placement};
 use crate::progress::Progress;
-use crate::reach::{Problem, Reach};
 use crate::run::{Controller, Setup, Stop};
 
 /// Prepares the controller of a trial without starting its nodes. They will run as `processes` on this

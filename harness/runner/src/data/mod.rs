@@ -1,6 +1,8 @@
 //! Downloads, checks and unpacks CIFAR-10 for `harness data`. Only `workloads::federated` knows the batch
 //! file format; [`status`], [`check`] and [`synthesize`] wrap its functions.
 
+pub mod shards;
+
 use std::fs::{self, File};
 use std::io::{self, Read, Seek as _, Write as _};
 use std::net::IpAddr;

@@ -12,7 +12,7 @@ use schema::exit::Usage;
 use schema::plan::DiskStore;
 
 use crate::cluster::list;
-use crate::disk::{self, CLUSTER_FILE, Label};
+use crate::store::disk::{self, CLUSTER_FILE, Label};
 
 /// A recovery whose source is chosen. The old stores stay locked, and nothing is written until
 /// [`carry_out`](Self::carry_out).

@@ -15,10 +15,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use workloads::federated::shard::{ShardId, ShardPlan};
 
-use crate::capability::CAPTURE_SETCAP;
-use crate::host_info::{HostInfo, Needs};
-use crate::probe::{Answer, Question};
-use crate::reach::{Problem, Reach};
+use crate::host::capability::CAPTURE_SETCAP;
+use crate::host::info::{HostInfo, Needs};
+use crate::host::probe::{Answer, Question};
+use crate::host::reach::{Problem, Reach};
 
 /// Timeout for all checks of one host.
 const TIMEOUT: Duration = Duration::from_secs(40);

@@ -6,7 +6,7 @@ use std::io::{BufRead, Write};
 use runtime::clock;
 use serde::{Deserialize, Serialize};
 
-use crate::host_info::{HostInfo, Needs};
+use crate::host::info::{HostInfo, Needs};
 
 const MAX_LINE_BYTES: u64 = 64 * 1024;
 

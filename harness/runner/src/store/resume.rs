@@ -7,8 +7,8 @@ use schema::exit::Usage;
 use schema::files;
 use schema::plan::{Durability, PlacementKind, Trial};
 
-use crate::disk::{self, STORE};
 use crate::record::{Manifest, Outcome, Versions};
+use crate::store::disk::{self, STORE};
 
 /// A run that can be resumed.
 #[derive(Debug)]
@@ -97,8 +97,8 @@ mod tests {
     use schema::plan::{DiskStore, Plan};
 
     use super::*;
-    use crate::disk::Folder;
     use crate::record::Timers;
+    use crate::store::disk::Folder;
 
     /// Returns the manifest of a killed run whose stores are in `disk`.
     fn manifest(disk: DiskStore) -> Vec<u8> {

@@ -11,9 +11,9 @@ use runtime::{capture, control, offload};
 use serde::{Deserialize, Serialize};
 use workloads::federated::shard::ShardId;
 
-use crate::capability::{self, NET_RAW};
 use crate::data;
-use crate::machine::Machine;
+use crate::host::capability::{self, NET_RAW};
+use crate::host::machine::Machine;
 
 /// A node's requirements on its host.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -1,0 +1,8 @@
+//! The machines that nodes run on: how to reach them, what they offer, and whether they are ready for a run.
+
+pub mod capability;
+pub mod doctor;
+pub mod info;
+pub mod machine;
+pub mod probe;
+pub mod reach;
