@@ -100,8 +100,8 @@ pub struct RunArgs {
     /// built-in synthetic dataset].
     #[arg(long, value_name = "DIR|ARCHIVE", help_heading = "Data")]
     pub data: Option<PathBuf>,
-    /// Initial parameters: an .npz or .safetensors file with the model's arrays, such as one from `harness
-    /// export`. With remote hosts, a path on each host [default: random].
+    /// Initial parameters: an .npz or .safetensors file with the model's arrays, such as the
+    /// model.safetensors of a run. With remote hosts, a path on each host [default: random].
     #[arg(long, value_name = "FILE", help_heading = "Data")]
     pub initial: Option<PathBuf>,
     /// Number of training examples per worker.

@@ -95,13 +95,7 @@ impl Survivor {
     /// Returns the newest checkpoint of [`Slot::Global`] whose bytes are available.
     #[must_use]
     pub fn newest(&self) -> Option<HeldCheckpoint> {
-        self.newest_of(Slot::Global)
-    }
-
-    /// Returns the newest checkpoint of `slot` whose bytes are available.
-    #[must_use]
-    pub fn newest_of(&self, slot: Slot) -> Option<HeldCheckpoint> {
-        self.checkpoints.slots.get(&slot)?.back().map(HeldCheckpoint::from)
+        self.checkpoints.slots.get(&Slot::Global)?.back().map(HeldCheckpoint::from)
     }
 
     /// Returns the blob with this digest, if the survivor has it.

@@ -373,9 +373,7 @@ fn of_files_of_parameters() {
         bytes,
     };
     let arrays = [array("weight", &[2, 3], vec![1; 24]), array("bias", &[], vec![2; 4])];
-    for name in ["two.npz", "two.safetensors"] {
-        let file = folder.path().join(name);
-        tensors::write(&file, &arrays).unwrap();
-        write("tensors", name, &std::fs::read(&file).unwrap());
-    }
+    let file = folder.path().join("two.safetensors");
+    tensors::write(&file, &arrays).unwrap();
+    write("tensors", "two.safetensors", &std::fs::read(&file).unwrap());
 }
