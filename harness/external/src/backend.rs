@@ -139,8 +139,15 @@ impl Node {
     async fn start(options: External, context: Context) -> Result<Arc<dyn Protocol>, ConfigError> {
         let reason = "the adapter was not started".into();
         let host = options.host.clone().ok_or(ConfigError::Library { library: "external", reason })?;
-        let (retained, (leader, term)) = (Retained::open(&context, "external").await?.0, Default::default());
-        let node = Arc::new(Self { options, host, context, leader, term, retained: retained.into() });
+        let (retained, _) = Retained::open(&context, "external").await?;
+        let node = Arc::new(Self {
+            options,
+            host,
+            context,
+            leader: watch::Sender::default(),
+            term: Mutex::default(),
+            retained: retained.into(),
+        });
         let running = node.clone();
         node.context.spawn(async move {
             tokio::select! {
@@ -166,7 +173,8 @@ impl Node {
                         self.lead(epoch, asked_at).await;
                     }
                     Some(epoch) if epoch.node != local && Some(epoch) >= newest => {
-                        (newest, confirmed_at) = (Some(epoch), Instant::now());
+                        newest = Some(epoch);
+                        confirmed_at = Instant::now();
                         self.context.publish_leader(&self.leader, epoch);
                     }
                     _ => {}
@@ -182,8 +190,8 @@ impl Node {
 
     /// Leads `epoch` until its lease, which was requested at `asked_at`, is lost or may have expired.
     async fn lead(&self, epoch: Epoch, mut asked_at: Instant) {
-        let (loaded, writing) = Default::default();
-        *locked(&self.term) = Some(Arc::new(Term { epoch, loaded, writing }));
+        *locked(&self.term) =
+            Some(Arc::new(Term { epoch, loaded: OnceCell::new(), writing: Arc::default() }));
         self.context.publish_leader(&self.leader, epoch);
         // Without failover nobody else can get the lease, so it cannot expire.
         let lease = if self.options.declared().failover { self.host.lease() } else { NEVER };
@@ -280,7 +288,8 @@ impl Protocol for Node {
         if locked(&self.retained).begin(checkpoint.record())? {
             let record = serde_json::to_string(checkpoint.record()).expect("a record is plain data");
             let bytes = checkpoint.blob().load().await?.bytes().clone();
-            let (host, (respond, response)) = (self.host.clone(), oneshot::channel());
+            let host = self.host.clone();
+            let (respond, response) = oneshot::channel();
             self.context.spawn(async move {
                 let _ = respond.send(host.put(id.epoch.counter, &record, bytes).await);
                 drop(writing);

@@ -38,6 +38,7 @@ pub async fn run(system: &System, dir: &Path, mut report: impl FnMut(&str, &Verd
     let Declared { tolerates, failover, fencing, durable, .. } = system.manifest.guarantees;
     let mut cluster = Cluster::new(system, dir);
     let mut holds = true;
+
     macro_rules! check {
         ($($property:literal if $is_promised:expr => $method:ident,)*) => {$(
             if holds {
@@ -50,6 +51,7 @@ pub async fn run(system: &System, dir: &Path, mut report: impl FnMut(&str, &Verd
             }
         )*};
     }
+
     check! {
         "three nodes start and connect" if true => starts,
         "a new store has no checkpoint" if true => is_empty,
@@ -60,6 +62,7 @@ pub async fn run(system: &System, dir: &Path, mut report: impl FnMut(&str, &Verd
         "a checkpoint survives the loss of the node that wrote it" if tolerates.of(NODES.len()) > 0 => survives_a_loss,
         "a checkpoint survives a restart of all nodes" if durable => survives_a_restart,
     }
+
     for node in NODES {
         cluster.kill(node).await;
     }
@@ -132,9 +135,18 @@ impl<'a> Cluster<'a> {
         let [.., high, low] = std::process::id().to_be_bytes();
         let peer =
             |node: NodeId| Peer { node, address: Ipv4Addr::new(127, high | 0x80, low, 10 + node.0 as u8) };
-        let (dir, (secret, hosts, puts, acknowledged)) = (dir.into(), Default::default());
-        let (peers, holder) = (NODES.map(peer).into(), (NODES[0], 0));
-        Self { system, dir, peers, secret, hosts, holder, previous: holder, puts, acknowledged }
+        let holder = (NODES[0], 0);
+        Self {
+            system,
+            dir: dir.into(),
+            peers: NODES.map(peer).into(),
+            secret: String::new(),
+            hosts: BTreeMap::new(),
+            holder,
+            previous: holder,
+            puts: 0,
+            acknowledged: None,
+        }
     }
 
     async fn start(&mut self, nodes: &[NodeId]) -> Checked {
@@ -231,7 +243,8 @@ impl<'a> Cluster<'a> {
 
     async fn lease_is_exclusive(&mut self) -> Checked {
         self.acquire(NODES[0]).await?;
-        let ((holder, token), ends_at) = (self.holder, Instant::now() + 2 * LEASE);
+        let (holder, token) = self.holder;
+        let ends_at = Instant::now() + 2 * LEASE;
         let rivals = async {
             while Instant::now() < ends_at {
                 for node in &NODES[1..] {
@@ -273,7 +286,8 @@ impl<'a> Cluster<'a> {
 
     /// The successor has not written yet, so a system that compares tokens only among puts fails.
     async fn outdated_puts_are_refused(&mut self) -> Checked {
-        let ((node, token), (record, bytes)) = (self.previous, checkpoint(0, 1000));
+        let (node, token) = self.previous;
+        let (record, bytes) = checkpoint(0, 1000);
         let attempt = async || self.hosts[&node].put(token, &record, bytes.clone()).await.map(Some);
         let stored = until("the refusal of a put", attempt).await?;
         ensure(!stored, || {

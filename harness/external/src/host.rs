@@ -146,8 +146,15 @@ impl Host {
         }
 
         let (requests, queued) = mpsc::channel(MAX_QUEUED_REQUESTS);
-        let (system, (next_id, shared, tasks)) = (system.clone(), Default::default());
-        let host = Self { system, setup, requests, next_id, shared, tasks };
+        let host = Self {
+            system: system.clone(),
+            setup,
+            requests,
+            next_id: AtomicU64::new(0),
+            shared: Arc::default(),
+            tasks: Mutex::default(),
+        };
+
         let Setup { node, nodes, dir, shared_dir, secret, lease, .. } = &host.setup;
         let (data, manifest) = (dir.join("data"), &host.system.manifest);
         // Files of a put that a crash interrupted may be left.
@@ -217,10 +224,13 @@ impl Host {
         mut request: Value,
         timeout: Duration,
     ) -> Result<T, HostError> {
-        let (id, (respond, response)) = (self.next_id.fetch_add(1, Ordering::Relaxed), oneshot::channel());
-        (request["id"], request["op"]) = (id.into(), op.into());
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (respond, response) = oneshot::channel();
+        request["id"] = id.into();
+        request["op"] = op.into();
         request["timeout_ms"] = (timeout.as_millis() as u64).into();
         locked(&self.shared.pending).insert(id, respond);
+
         let exchange = async {
             self.requests.send(format!("{request}\n")).await.ok()?;
             response.await.ok()
@@ -240,6 +250,7 @@ impl Host {
                 return Err(self.fail(late));
             }
         };
+
         if let Some(error) = response.get("error").filter(|error| !error.is_null()) {
             let error = error.as_str().map_or_else(|| error.to_string(), str::to_owned);
             return Err(HostError::Unavailable(self.describe(format!("`{op}` failed: {error}"))));

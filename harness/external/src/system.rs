@@ -202,8 +202,8 @@ impl System {
         if let Some(dir) = &self.dir {
             return path::absolute(dir);
         }
-        let (dir, (_, adapter)) =
-            (scratch.join(self.name()), files_of(self.name()).ok_or(io::ErrorKind::NotFound)?);
+        let dir = scratch.join(self.name());
+        let (_, adapter) = files_of(self.name()).ok_or(io::ErrorKind::NotFound)?;
         fs::create_dir_all(&dir)?;
         fs::write(scratch.join("protocol.py"), SHARED_MODULE)?;
         fs::write(dir.join("adapter.py"), adapter)?;

@@ -45,9 +45,9 @@ pub const SILENCE: Duration = Duration::from_secs(20);
 /// Time the node gets to shut down cleanly after the controller is gone.
 const GRACE: Duration = Duration::from_secs(4);
 /// How long the agent waits for its last messages to be written to the controller before it exits.
-const FLUSH: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the agent reads the host's hardware status, such as temperature and throttling.
-const LOOK: Duration = Duration::from_secs(5);
+const BOARD_INTERVAL: Duration = Duration::from_secs(5);
 /// Capacity of the queue to the controller, in lines. While it is full, the agent stops reading the node's
 /// output, which blocks the node.
 const WAITING_LINES: usize = 1024;
@@ -66,7 +66,7 @@ pub fn run(program: &Path, stdin: Stdin) -> LocalBoxFuture<'_, anyhow::Result<u8
 }
 
 async fn supervise(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
-    let told_to_end = told_to_end()?;
+    let termination_signals = termination_signals()?;
     let (mut child, node_in, node_out) = start(program)?;
     let (lines, waiting) = mpsc::channel(WAITING_LINES);
     let (ended, all_written) = oneshot::channel();
@@ -82,14 +82,16 @@ async fn supervise(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
         watch: Watch::new(),
         killed: None,
         heard: Instant::now(),
-        told_to_end,
+        termination_signals,
     };
+
     let mut reader = LineReader::secret(BufReader::new(stdin));
     let status = supervisor.follow(&mut child, &mut reader).await;
     // Forward the node's remaining output. If the node was killed in the middle of a line, that line is
     // dropped.
-    let _ = tokio::time::timeout(FLUSH, relay).await;
+    let _ = tokio::time::timeout(FLUSH_TIMEOUT, relay).await;
     supervisor.send_final_reports().await;
+
     let mut store = supervisor.store.take();
     if supervisor.killed.is_some() && store.is_some() {
         // A killed node may be restarted, under a new agent, and then needs its store. The agent that created
@@ -100,26 +102,27 @@ async fn supervise(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
             None => while supervisor.order(&mut reader).await.is_some() {},
         }
     }
+
     let Supervisor { lines, .. } = supervisor;
     drop(lines);
-    let _ = tokio::time::timeout(FLUSH, all_written).await;
+    let _ = tokio::time::timeout(FLUSH_TIMEOUT, all_written).await;
     writer.abort();
     drop(store);
     Ok(code_of(status))
 }
 
 /// Turns SIGTERM, SIGHUP and SIGINT into messages, so that they no longer terminate this process.
-fn told_to_end() -> anyhow::Result<mpsc::Receiver<()>> {
-    let (told, told_to_end) = mpsc::channel(1);
+fn termination_signals() -> anyhow::Result<mpsc::Receiver<()>> {
+    let (sender, termination_signals) = mpsc::channel(1);
     for kind in [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()] {
-        let (mut signals, told) = (signal(kind).context("cannot watch for signals")?, told.clone());
+        let (mut signals, sender) = (signal(kind).context("cannot watch for signals")?, sender.clone());
         tokio::spawn(async move {
             while signals.recv().await.is_some() {
-                let _ = told.try_send(());
+                let _ = sender.try_send(());
             }
         });
     }
-    Ok(told_to_end)
+    Ok(termination_signals)
 }
 
 /// Starts the node as a child process. The kernel kills the child when the calling thread exits.
@@ -162,7 +165,7 @@ struct Supervisor {
     /// When the last message from the controller arrived.
     heard: Instant,
     /// Receives a message when this process should exit, for example at host shutdown.
-    told_to_end: mpsc::Receiver<()>,
+    termination_signals: mpsc::Receiver<()>,
 }
 
 impl Supervisor {
@@ -172,9 +175,9 @@ impl Supervisor {
         child: &mut Child,
         reader: &mut LineReader<BufReader<Stdin>>,
     ) -> Option<ExitStatus> {
-        let mut look = tokio::time::interval(LOOK);
+        let mut board_ticks = tokio::time::interval(BOARD_INTERVAL);
         // The hardware status is read in a separate task, because the programs that report it can hang.
-        let mut looking: Option<JoinHandle<Board>> = None;
+        let mut board_task: Option<JoinHandle<Board>> = None;
         let mut killed_at = None;
         loop {
             tokio::select! {
@@ -193,13 +196,13 @@ impl Supervisor {
                         killed_at = Some(Instant::now() + GRACE);
                     }
                 },
-                board = looked(&mut looking), if looking.is_some() => {
-                    looking = None;
+                board = board_from(&mut board_task), if board_task.is_some() => {
+                    board_task = None;
                     if let Some(board) = board {
                         self.send_board(board);
                     }
                 }
-                _ = look.tick(), if looking.is_none() => looking = Some(tokio::task::spawn_blocking(Board::this)),
+                _ = board_ticks.tick(), if board_task.is_none() => board_task = Some(tokio::task::spawn_blocking(Board::this)),
             }
         }
     }
@@ -210,7 +213,7 @@ impl Supervisor {
         loop {
             let heard = tokio::select! {
                 biased;
-                Some(()) = self.told_to_end.recv() => {
+                Some(()) = self.termination_signals.recv() => {
                     tracing::warn!("received a termination signal before the end of the run");
                     return None;
                 }
@@ -312,16 +315,16 @@ impl Supervisor {
     async fn send_final_reports(&mut self) {
         if let Some(capture) = self.capture.take() {
             let finish = tokio::task::spawn_blocking(move || capture.finish());
-            let _ = tokio::time::timeout(FLUSH, finish).await;
+            let _ = tokio::time::timeout(FLUSH_TIMEOUT, finish).await;
         }
         let board = tokio::task::spawn_blocking(Board::this);
-        if let Ok(Ok(board)) = tokio::time::timeout(FLUSH, board).await {
+        if let Ok(Ok(board)) = tokio::time::timeout(FLUSH_TIMEOUT, board).await {
             self.send_board(board);
         }
         if let Some(killed) = &self.killed {
-            // The controller learns of the node's exit from this line, so wait for room in the queue. `say`
+            // The controller learns of the node's exit from this line, so wait for room in the queue. `send`
             // would drop the line if the queue were full.
-            let _ = tokio::time::timeout(FLUSH, self.lines.send(line_of(killed))).await;
+            let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.lines.send(line_of(killed))).await;
         }
     }
 
@@ -340,8 +343,8 @@ fn line_of(message: &FromNode) -> Vec<u8> {
 }
 
 /// Waits for the task that reads the hardware status. Call this only while such a task exists.
-async fn looked(looking: &mut Option<JoinHandle<Board>>) -> Option<Board> {
-    looking.as_mut()?.await.ok()
+async fn board_from(board_task: &mut Option<JoinHandle<Board>>) -> Option<Board> {
+    board_task.as_mut()?.await.ok()
 }
 
 async fn until(moment: Option<Instant>) {

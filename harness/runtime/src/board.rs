@@ -47,10 +47,10 @@ pub struct Wifi {
 pub const STORES: &str = "/var/tmp";
 
 /// Timeout and polling interval for the programs that report hardware status.
-const SAYS_WITHIN: Duration = Duration::from_secs(2);
-const SAYS_INTERVAL: Duration = Duration::from_millis(5);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(2);
+const PROGRAM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of bytes read from the output of a program that reports hardware status.
-const MOST_SAID_BYTES: u64 = 64 * 1024;
+const MAX_OUTPUT_BYTES: u64 = 64 * 1024;
 
 /// The bits of `throttled_bits` that describe the current state: under-voltage, capped frequency, throttling
 /// and temperature limit.
@@ -106,13 +106,13 @@ fn output_of(programs: &[&str], arguments: &[&str]) -> Option<String> {
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()
     };
     let mut child = programs.iter().find_map(start)?;
-    let deadline = Instant::now() + SAYS_WITHIN;
+    let deadline = Instant::now() + PROGRAM_TIMEOUT;
     // Wait for the exit first and read the output afterwards. This cannot deadlock, because the output fits
     // into the pipe's buffer.
     let status = loop {
         match child.try_wait() {
             Ok(Some(status)) => break status,
-            Ok(None) if Instant::now() < deadline => thread::sleep(SAYS_INTERVAL),
+            Ok(None) if Instant::now() < deadline => thread::sleep(PROGRAM_POLL_INTERVAL),
             _ => {
                 let _ = child.kill();
                 let _ = child.wait();
@@ -121,7 +121,7 @@ fn output_of(programs: &[&str], arguments: &[&str]) -> Option<String> {
         }
     };
     let mut words = String::new();
-    child.stdout.take()?.take(MOST_SAID_BYTES).read_to_string(&mut words).ok()?;
+    child.stdout.take()?.take(MAX_OUTPUT_BYTES).read_to_string(&mut words).ok()?;
     status.success().then(|| words.trim().to_owned())
 }
 
@@ -215,7 +215,7 @@ mod tests {
         assert_eq!(output_of(&["false"], &[]), None);
         let begun = Instant::now();
         assert_eq!(output_of(&["sleep"], &["1000"]), None);
-        assert!(begun.elapsed() >= SAYS_WITHIN);
+        assert!(begun.elapsed() >= PROGRAM_TIMEOUT);
     }
 
     #[test]

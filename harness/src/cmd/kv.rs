@@ -174,7 +174,7 @@ async fn load(session: &mut Session<'_>, clients: Option<u32>) -> anyhow::Result
     let mut clients = Clients::of_nodes(load, session.cluster.clone(), log.clone(), None)?;
     let (mut begin_ns, mut missed) = (0, 0);
     loop {
-        let next = match clients.thread.news.recv().await.context("the clients exited unexpectedly")? {
+        let next = match clients.thread.events.recv().await.context("the clients exited unexpectedly")? {
             ClientEvent::Connected => ClientCommand::Fill,
             ClientEvent::Filled => ClientCommand::Load,
             ClientEvent::Ended { not_begun } => {
@@ -209,7 +209,7 @@ async fn load(session: &mut Session<'_>, clients: Option<u32>) -> anyhow::Result
                 return Ok(Exit::Success);
             }
         };
-        let _ = clients.orders.send(next);
+        let _ = clients.commands.send(next);
     }
 }
 

@@ -182,6 +182,7 @@ fn stream(
     if total.is_some_and(too_large) {
         bail!("{} is larger than the limit of {} bytes", download.url, download.max_bytes);
     }
+
     let mut body = response.body_mut().as_reader();
     let (mut hash, mut done, mut chunk) = (Sha256::new(), 0, vec![0; CHUNK_BYTES]);
     loop {
@@ -197,6 +198,7 @@ fn stream(
         hash.update(&chunk[..read]);
         file.write_all(&chunk[..read]).context("cannot save the download")?;
     }
+
     if let Some(total) = total.filter(|total| *total != done) {
         bail!("{} ended after {done} of {total} bytes; try again", download.url);
     }

@@ -44,9 +44,11 @@ pub fn write(from: &Path, cut: &ShardPlan, hosts: &[Host], dir: &Path) -> anyhow
     if let Some(piece) = source.shard().map_err(|error| refuse(&error))? {
         return Err(refuse(&format!("it has the images of {piece} only; name the whole of CIFAR-10")).into());
     }
+
     let labels = [Split::Train, Split::Test].map(|split| source.labels(split));
     let [train, test] = labels;
     let (train, test) = (train.map_err(|error| refuse(&error))?, test.map_err(|error| refuse(&error))?);
+
     let nodes = usize::try_from(cut.nodes)?;
     let assign = |partition, pool, per_node| shard::assign(partition, pool, nodes, per_node, cut.seed);
     // Assign the samples to the nodes in the same way as a node does when it reads its shard.
@@ -54,6 +56,7 @@ pub fn write(from: &Path, cut: &ShardPlan, hosts: &[Host], dir: &Path) -> anyhow
     let own_test = assign(Partition::Iid, Pool::Len(Split::Test.examples()), cut.test_examples_per_node);
     let (own_train, own_test) =
         (own_train.map_err(|error| refuse(&error))?, own_test.map_err(|error| refuse(&error))?);
+
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let mut files = Vec::new();
     for (number, (own_train, own_test)) in (1..).zip(own_train.iter().zip(&own_test)) {

@@ -151,6 +151,7 @@ async fn doctor(host: Host, reach: Reach, needs: Needs) -> Result<Checked, Probl
     command.kill_on_drop(true);
     let spawned = command.spawn();
     let mut child = spawned.map_err(|error| reach.missing(program, &error))?;
+
     match tokio::time::timeout(TIMEOUT, ask(&mut child, needs)).await {
         Ok(Some(checked)) => {
             // Wait for `harness probe` to exit, which it does when its stdin closes. Killing the local
@@ -165,6 +166,7 @@ async fn doctor(host: Host, reach: Reach, needs: Needs) -> Result<Checked, Probl
             let _ = child.start_kill();
         }
     }
+
     let exit = async {
         let mut error_output = String::new();
         if let Some(stderr) = child.stderr.take() {
@@ -208,18 +210,19 @@ async fn question(
 
 fn judge(host: &Host, checked: &Checked, wanted: &Requirements) -> Vec<Finding> {
     let finding = |fatal| move |(problem, remedy)| Finding { fatal, diagnosis: Problem { problem, remedy } };
-    let fatal = hindrances(host, &checked.info, wanted).into_iter().map(finding(true));
-    fatal.chain(doubts(host, checked).into_iter().map(finding(false))).collect()
+    let fatal = fatal_problems(host, &checked.info, wanted).into_iter().map(finding(true));
+    fatal.chain(warnings(host, checked).into_iter().map(finding(false))).collect()
 }
 
 /// Returns the problems that prevent a node from running on the host, with their remedies.
-fn hindrances(host: &Host, info: &HostInfo, wanted: &Requirements) -> Vec<(String, String)> {
+fn fatal_problems(host: &Host, info: &HostInfo, wanted: &Requirements) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let ours = (env!("CARGO_PKG_VERSION"), runtime::control::VERSION);
     if (info.version.as_str(), info.protocol) != ours {
         let theirs = format!("its program is version {} (protocol {})", info.version, info.protocol);
         found.push((theirs, format!("copy version {} (protocol {}) there", ours.0, ours.1)));
     }
+
     let interfaces = info.interfaces.join(", ");
     match (&info.interface, &host.interface) {
         (None, _) => found.push((
@@ -232,6 +235,7 @@ fn hindrances(host: &Host, info: &HostInfo, wanted: &Requirements) -> Vec<(Strin
         )),
         _ => {}
     }
+
     for (protocol, letter, refused) in
         [("UDP", 'u', &info.refused_ports), ("TCP", 't', &info.refused_tcp_ports)]
     {
@@ -240,6 +244,7 @@ fn hindrances(host: &Host, info: &HostInfo, wanted: &Requirements) -> Vec<(Strin
             found.push((problem, format!("find the process that uses it: ss -{letter}lpn sport = :{port}")));
         }
     }
+
     if let Some(refused) = &info.data_refused {
         found.push((refused.clone(), "copy the data to the host, or omit --data".into()));
     }
@@ -248,6 +253,7 @@ fn hindrances(host: &Host, info: &HostInfo, wanted: &Requirements) -> Vec<(Strin
             "build with --features torch (scripts/cross-build aarch64-torch), or use --engine builtin";
         found.push(("its binary lacks the torch engine".into(), remedy.into()));
     }
+
     for (what, available, least) in [
         ("memory", info.board.memory_available_bytes, MIN_MEMORY_BYTES),
         ("space in /var/tmp", info.board.disk_available_bytes, MIN_DISK_BYTES),
@@ -261,24 +267,28 @@ fn hindrances(host: &Host, info: &HostInfo, wanted: &Requirements) -> Vec<(Strin
 }
 
 /// Returns the problems that may distort measurements on the host, with their remedies.
-fn doubts(host: &Host, checked: &Checked) -> Vec<(String, String)> {
+fn warnings(host: &Host, checked: &Checked) -> Vec<(String, String)> {
     let Checked { info, utc, .. } = checked;
     let mut found = Vec::new();
     if let Some(missing) = &info.missing_capabilities {
         let problem = format!("it cannot capture packets: {missing} is missing");
         found.push((problem, format!("{CAPTURE_SETCAP} {}", host.program)));
     }
-    if let (Some(interface), false) = (&info.interface, info.offloads.is_empty()) {
+    if let Some(interface) = &info.interface
+        && !info.offloads.is_empty()
+    {
         let on = &info.offloads;
         let off: Vec<_> = on.iter().map(|name| format!("{name} off")).collect();
         let problem = format!("{} of {interface} is on: captures will see merged packets", on.join(", "));
         found.push((problem, format!("sudo ethtool -K {interface} {}", off.join(" "))));
     }
+
     let away_ns = utc.offset_ns.unsigned_abs();
     if away_ns > MAX_UTC_OFFSET_NS + utc.uncertainty_ns {
         let side = if utc.offset_ns > 0 { "ahead" } else { "behind" };
         found.push((format!("its clock is {} {side}", show_ns(away_ns)), "run chrony on it".into()));
     }
+
     if info.board.is_throttled() {
         found.push(("it is throttled now".into(), "improve its power supply or cooling".into()));
     }

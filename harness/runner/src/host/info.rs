@@ -86,13 +86,16 @@ impl HostInfo {
             interface.ips.iter().any(|network| network.ip() == IpAddr::from(needs.address))
         };
         let own = interfaces.iter().find(has);
+
         // Ignore the offloads of loopback. A capture there sees merged packets whether they are on or off.
         let on_wire = own.filter(|interface| !interface.is_loopback());
         let offloads = on_wire.map(|interface| offloads(&interface.name)).unwrap_or_default();
         let interface = own.map(|interface| interface.name.clone());
+
         // Test the ports only if the host has the node's address. Otherwise every bind would fail, all for
         // the same reason.
         let address = interface.is_some().then_some(needs.address);
+
         Self {
             version: env!("CARGO_PKG_VERSION").into(),
             protocol: control::VERSION,

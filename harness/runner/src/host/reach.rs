@@ -111,12 +111,14 @@ fn ssh(host: &Host, config: Option<&Path>, options: &[&str], words: &[&str]) -> 
     {
         arguments.extend(["-o".into(), option]);
     }
+
     if let Some(user) = &host.user {
         arguments.extend(["-l".into(), user.clone()]);
     }
     if let Some(port) = host.port {
         arguments.extend(["-p".into(), port.to_string()]);
     }
+
     let remote: Vec<String> =
         std::iter::once(host.program.as_str()).chain(words.iter().copied()).map(Into::into).collect();
     arguments.extend(["--".into(), host.destination.clone(), format!("exec {}", shell::line(&remote))]);
@@ -139,6 +141,7 @@ fn ssh_diagnosis(host: &Host, code: Option<i32>, error_output: &str) -> Problem 
             .push(host.user.as_ref().map_or_else(String::new, |user| format!("{user}@")) + &host.destination);
         words.join(" ")
     };
+
     let means = |problem: &str, remedy: String| Problem { problem: format!("{problem} ({last})"), remedy };
     let program = &host.program;
     match code {

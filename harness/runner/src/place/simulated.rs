@@ -49,6 +49,7 @@ impl Placement for Tasks {
         let (stdin, orders) = duplex(PIPE_BYTES);
         let (node_output, relayed) = duplex(PIPE_BYTES);
         let (mut relay_output, stdout) = duplex(PIPE_BYTES);
+
         let (kill, killed) = oneshot::channel();
         let ended = Rc::new(RefCell::new(None));
         let (how, simulation, log) = (ended.clone(), self.simulation.clone(), log.to_owned());
@@ -81,6 +82,7 @@ impl Placement for Tasks {
             }
             *how.borrow_mut() = Some(format!("exit code {code}"));
         });
+
         self.handles.insert(node, NodeHandle { kill: Some(kill), ended });
         Ok(Pipes { stdin: Box::new(stdin), stdout: Box::new(stdout) })
     }
@@ -167,10 +169,13 @@ mod tests {
     fn a_panic_in_a_library_ends_one_node_and_the_run_has_an_outcome() {
         let out = tempfile::tempdir().unwrap();
         let mut trial = example::trial(example::plan(5));
-        (trial.out, trial.plan.placement) = (out.path().into(), PlacementKind::Simulated);
+        trial.out = out.path().into();
+        trial.plan.placement = PlacementKind::Simulated;
         let job = example::job(&mut trial.plan);
-        (job.engine, job.fit_time, job.rounds, job.min_fit_clients) =
-            (EngineKind::None, "1s".parse().unwrap(), 5, 1);
+        job.engine = EngineKind::None;
+        job.fit_time = "1s".parse().unwrap();
+        job.rounds = 5;
+        job.min_fit_clients = 1;
         let (_stop, stops) = tokio::sync::mpsc::channel(1);
         let running = async {
             let saboteur = Saboteur(Instant::now() + Duration::from_secs(2), AtomicBool::new(false));

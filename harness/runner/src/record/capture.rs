@@ -106,12 +106,14 @@ impl CaptureBook {
         if status.is_none() && !self.0.contains_key(&node) {
             return Vec::new();
         }
+
         let nothing = Traffic::default();
         let (learning, replication) =
             status.map_or((&nothing, &nothing), |status| (&status.learning, &status.replication));
         // Liveness connections use TCP, so the transport's UDP counters miss them. Add their payload bytes to
         // the replication plane; their headers are not counted.
         let liveness = status.map(|status| status.liveness).unwrap_or_default();
+
         let rows = [Direction::Egress, Direction::Ingress].map(|direction| {
             let [learning, mut replication] =
                 [learning, replication].map(|traffic| at_ip_level(traffic, direction));
@@ -137,6 +139,7 @@ impl CaptureBook {
                 },
             }
         });
+
         // On loopback only outgoing packets are captured.
         let loopback = self.0.get(&node).is_some_and(|captures| captures.source == Source::Loopback);
         rows.into_iter().filter(|row| !loopback || row.direction == Direction::Egress).collect()
@@ -157,6 +160,7 @@ impl Captures {
         let replicates = |port| replication.map_or(port != learning, |replication| port == replication);
         let (of_learning, of_replication) = (sum(&|port| port == learning), sum(&replicates));
         let of_others = sum(&|port| port != learning && !replicates(port));
+
         let own_interface = self.source == Source::Capture;
         let counters = match direction {
             Direction::Egress => {
@@ -166,6 +170,7 @@ impl Captures {
                 Volume { packets: self.counters.received_packets, bytes: self.counters.received_bytes }
             }
         };
+
         CaptureTotal {
             source: self.source,
             interface: self.interface.clone(),
@@ -239,6 +244,7 @@ impl TrafficSummary {
         let captured = source == Source::Capture;
         // Skip incomplete captures, which cover a different period than their interface's counters.
         let differences = rows.iter().filter(|row| row.complete).filter_map(difference);
+
         let mut summary = Self {
             source,
             learning_bytes: sum(|row| row.learning_bytes),
@@ -258,6 +264,7 @@ impl TrafficSummary {
             exact: captured && rows.iter().all(|row| row.exact),
             valid: true,
         };
+
         let planes = summary.learning_bytes + summary.replication_bytes;
         summary.transport_difference =
             (captured && planes > 0).then(|| planes.abs_diff(summary.transport_bytes) as f64 / planes as f64);

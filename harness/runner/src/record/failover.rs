@@ -251,12 +251,14 @@ impl Failovers {
         {
             return None;
         }
+
         let earlier = || self.injections.iter().filter(|injection| injection.at_ns <= elected_ns);
         let on_predecessor = before(elected_ns).and_then(|(_, previous)| {
             let active_ns = predecessor?.last_put?;
             earlier().rfind(|fault| fault.at_ns >= active_ns && fault.nodes.contains(&previous.node))
         });
         let injection = on_predecessor.or_else(|| earlier().next_back())?;
+
         let leadership = self.leaderships.get(&epoch)?;
         let since = |at_ns: u64| at_ns.saturating_sub(injection.at_ns);
         let survived = |node: &NodeId| injection.survivors.contains(node);
@@ -266,6 +268,7 @@ impl Failovers {
             .take_while(|(at_ns, _)| *at_ns <= elected_ns)
             .find(|(_, node)| survived(node));
         let from = before(injection.at_ns).map(|(_, epoch)| *epoch);
+
         let worst = |nodes: &[NodeId]| {
             nodes.iter().filter_map(|node| uncertainties_ns.get(node)).max().copied().unwrap_or(0)
         };
@@ -274,6 +277,7 @@ impl Failovers {
         let uncertainty_ns = worst(&injection.survivors) + worst(&injection.nodes) + injection.uncertainty_ns;
         let agreed_ns = self.agreed(injection, leadership).map(since);
         let whole_ns = agreed_ns.unwrap_or(since(elected_ns));
+
         Some(Failover {
             fault: injection.fault.clone(),
             fault_nodes: injection.nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" "),

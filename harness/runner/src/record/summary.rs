@@ -91,7 +91,8 @@ pub struct RunSummary {
 
 impl RunSummary {
     pub fn mark_failed(&mut self, message: String) {
-        (self.outcome, self.message) = (Outcome::Failed, message);
+        self.outcome = Outcome::Failed;
+        self.message = message;
         self.exit_code = self.outcome.exit().code();
     }
 

@@ -97,7 +97,7 @@ impl Sent {
     /// Returns the bytes that a node sent between the start of its part of the job and its last status.
     #[must_use]
     pub fn during_job(begin: Option<&Counted>, last: Option<&Status>) -> Self {
-        let (Some(begin), Some(last)) = (begin, last) else { return Self::default() };
+        let Some((begin, last)) = begin.zip(last) else { return Self::default() };
         let job = Counted::of(last).since(begin);
         Self {
             learning_bytes: job.learning.control.sent_bytes + job.learning.bulk.sent_bytes,

@@ -152,12 +152,14 @@ impl Controller {
             }
             Some(Next::Over { starts }) => starts,
         };
+
         let Some(Offset { offset_ns, uncertainty_ns }) = self.clocks.offset(node, node_ns) else {
             return Ok(());
         };
         if !self.placement.shares_clock() {
             self.recorder.clock(rows::Clock { node: node.0, at_ns: now_ns, offset_ns, uncertainty_ns })?;
         }
+
         if starts {
             self.order_start(node)?;
         }

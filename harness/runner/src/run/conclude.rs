@@ -32,6 +32,7 @@ impl Controller {
         self.cluster.over(self.requests + 1);
         // Wait for pending power cuts and end the active faults. Do the second step even if the first fails.
         let (cut, repaired) = (self.end_power_cuts().await, self.repair());
+
         // Query the survivors while they can still answer. Defer errors, so that they cannot leave nodes
         // running.
         let surveyed = match ending {
@@ -40,10 +41,12 @@ impl Controller {
             // this answer serves as its final status.
             _ => self.survey().await,
         };
+
         let mut summary = workload.summary(&self, &ending);
         if let Err(error) = cut.and(repaired) {
             summary.as_mut().record_missed_fault(&error);
         }
+
         let outcome = summary.as_mut().outcome;
         let noted = self.recorder.controller_event(&ControllerEvent::Ending { outcome });
         let finished = self.finish().await;
@@ -52,7 +55,25 @@ impl Controller {
         summary.as_mut().disk_bytes = crate::store::disk::occupied_bytes(&self.trial.plan);
         self.remove_system_data();
         let captured = self.take_captures();
+
         self.progress.clear();
+        self.report_remaining_faults();
+
+        let tables = self.write_tables(summary.as_mut());
+        let written = workload.finish(&self, &mut summary).and(tables);
+        let written = written.and_then(|()| self.write_summary(&mut summary));
+        let summarised = summary.as_mut();
+        if let Err(error) = surveyed.and(noted).and(finished).and(captured).and(written) {
+            summarised.mark_incomplete(&error);
+        }
+
+        self.manifest.ended(summarised.outcome, summarised.message.clone(), summarised.exit_code);
+        self.recorder.manifest(&self.manifest)?;
+        Ok(summary)
+    }
+
+    /// Tells the user which faults and joins were not due before the run ended.
+    fn report_remaining_faults(&self) {
         match &self.timeline.remaining()[..] {
             // With four or more faults and joins left, report only their number. A run that replays an
             // availability trace can end with very many left.
@@ -65,23 +86,15 @@ impl Controller {
                 }
             }
         }
-        let tables = self.write_tables(summary.as_mut());
-        let written = workload.finish(&self, &mut summary).and(tables);
-        let written = written.and_then(|()| self.write_summary(&mut summary));
-        let summarised = summary.as_mut();
-        if let Err(error) = surveyed.and(noted).and(finished).and(captured).and(written) {
-            summarised.mark_incomplete(&error);
-        }
-        self.manifest.ended(summarised.outcome, summarised.message.clone(), summarised.exit_code);
-        self.recorder.manifest(&self.manifest)?;
-        Ok(summary)
     }
 
     /// Deletes the data of an external system, unless the user has named its folder. No run can resume from it, and
     /// its configuration files may contain the run's secret.
     fn remove_system_data(&self) {
         let Trial { plan, durability, .. } = &self.trial;
-        if let (Some(_), Some(disk), Durability::Disk { dir: None }) = (plan.system(), &plan.disk, durability)
+        if let Some(disk) = &plan.disk
+            && plan.system().is_some()
+            && *durability == (Durability::Disk { dir: None })
             && !plan.placement.is_remote()
             && let Err(error) = fs::remove_dir_all(&disk.dir)
         {
@@ -147,35 +160,23 @@ impl Controller {
     /// Writes the tables common to all runs, and adds the figures derived from them to `summary`.
     fn write_tables(&mut self, summary: &mut RunSummary) -> anyhow::Result<()> {
         let incarnations = self.cluster.incarnations();
-        let row = |(node, view): &(NodeId, &NodeView)| {
-            let (status, offer, usage) = (view.status.as_ref(), view.resources, view.usage());
-            let job_cpu_ns = view
-                .begin
-                .as_ref()
-                .zip(status)
-                .map(|(begin, last)| last.usage.cpu_ns.saturating_sub(begin.cpu_ns));
-            rows::Node {
-                rss_bytes: usage.map(|usage| usage.rss_bytes),
-                rss_peak_bytes: usage.map(|usage| usage.rss_peak_bytes),
-                cpu_ns: usage.map(|usage| usage.cpu_ns),
-                job_cpu_ns,
-                ..node_of(*node, view.count, &view.state(), view.as_of, status, offer)
-            }
-        };
-        let nodes: Vec<rows::Node> = incarnations.iter().map(row).collect();
+        let nodes: Vec<rows::Node> = incarnations.iter().map(|(node, view)| node_row(*node, view)).collect();
         let traffic: Vec<rows::Traffic> = incarnations
             .iter()
             .flat_map(|(node, view)| traffic_of(*node, view.begin.as_ref(), view.status.as_ref()))
             .collect();
+
         let usages: Vec<Usage> = incarnations.iter().filter_map(|(_, view)| view.usage()).collect();
         let failovers = self.failovers.rows(&self.clocks.uncertainties_ns());
         let totals = self.traffic_totals();
+
         summary.rss_peak_bytes = usages.iter().map(|usage| usage.rss_peak_bytes.max(usage.rss_bytes)).max();
         summary.cpu_ns = (!usages.is_empty()).then(|| usages.iter().map(|usage| usage.cpu_ns).sum());
         summary.failovers = FailoverSummary::of(&failovers);
         summary.traffic = TrafficSummary::of(&totals);
         summary.throttled_nodes = self.manifest.hosts.iter().filter(|host| host.throttled).count() as u64;
         self.warn_if_unreliable(summary);
+
         self.recorder.capture_totals(&totals)?;
         self.recorder.finish(&Last { nodes: &nodes, traffic: &traffic, failovers: &failovers })
     }
@@ -238,6 +239,7 @@ impl Controller {
                 self.links.close(node);
             }
         }
+
         let deadline = Instant::now() + self.timeouts.finish;
         while !self.cluster.alive().is_empty() {
             tokio::select! {
@@ -251,9 +253,26 @@ impl Controller {
                 },
             }
         }
+
         for node in self.cluster.alive() {
             self.cluster.gone(node, "did not finish in time: killed".into(), true);
         }
         Ok(())
+    }
+}
+
+/// Returns the row of nodes.csv for one incarnation of `node`.
+fn node_row(node: NodeId, view: &NodeView) -> rows::Node {
+    let usage = view.usage();
+    rows::Node {
+        rss_bytes: usage.map(|usage| usage.rss_bytes),
+        rss_peak_bytes: usage.map(|usage| usage.rss_peak_bytes),
+        cpu_ns: usage.map(|usage| usage.cpu_ns),
+        job_cpu_ns: view
+            .begin
+            .as_ref()
+            .zip(usage)
+            .map(|(begin, last)| last.cpu_ns.saturating_sub(begin.cpu_ns)),
+        ..node_of(node, view.count, &view.state(), view.as_of, view.status.as_ref(), view.resources)
     }
 }

@@ -66,60 +66,13 @@ impl Controller {
         let at_ns = clock::monotonic_ns();
         self.faults_injected += 1;
         for node in nodes {
-            match fault.kind {
-                Kind::Kill | Kind::Restart { .. } | Kind::Wipe { .. } => {
-                    self.affected.insert(*node);
-                    self.placement.kill(*node)?;
-                    if fault.kind.wipes() {
-                        self.to_wipe.insert(*node);
-                    }
-                    if let Some(after_ns) = fault.kind.restart_after_ns() {
-                        self.schedule_restart(*node, Duration::from_nanos(after_ns));
-                    }
-                    if let Some(epoch) = self.cluster.aggregator.filter(|epoch| epoch.node == *node) {
-                        self.leaderless.crashed(at_ns, epoch);
-                    }
-                }
-                Kind::PowerOff => {
-                    self.affected.insert(*node);
-                    let (target, cut) = (*node, self.placement.power_off(*node)?);
-                    self.power_cuts.spawn(async move {
-                        let done = cut.await;
-                        Cut { node: target, took_ns: clock::monotonic_ns().saturating_sub(at_ns), done }
-                    });
-                    if let Some(epoch) = self.cluster.aggregator.filter(|epoch| epoch.node == *node) {
-                        self.leaderless.crashed(at_ns, epoch);
-                    }
-                }
-                Kind::Stop => self.placement.stop(*node)?,
-                Kind::Partition
-                | Kind::Cut(_)
-                | Kind::Loss { .. }
-                | Kind::OmitSend
-                | Kind::OmitReceive
-                | Kind::Corrupt { .. }
-                | Kind::Byzantine { .. }
-                | Kind::Delay { .. } => {}
-            }
+            self.inject_into_process(fault.kind, *node, at_ns)?;
         }
         if fault.kind.affects_links() {
             self.impair()?;
         }
-        let done = match fault.kind {
-            Kind::Kill | Kind::Restart { .. } => "killed",
-            Kind::Wipe { .. } => "killed, to restart with an empty store",
-            Kind::PowerOff => "powering off",
-            Kind::Stop => "stopped",
-            Kind::Partition => "partitioned",
-            Kind::Cut(_) => "affected by link failures",
-            Kind::Loss { .. } => "affected by packet loss",
-            Kind::OmitSend => "dropping outgoing messages",
-            Kind::OmitReceive => "dropping incoming messages",
-            Kind::Corrupt { .. } => "sending corrupted frames",
-            Kind::Byzantine { .. } => "now Byzantine",
-            Kind::Delay { .. } => "affected by added latency",
-        };
-        self.progress.detail(&format!("fault {fault}: {} {done}", list(nodes)));
+        self.progress.detail(&format!("fault {fault}: {} {}", list(nodes), effect_of(fault.kind)));
+
         let mut survivors = self.timeline.healthy_nodes();
         // Remove the affected nodes explicitly. The timeline does not know about faults that a workload
         // injects itself, and would list those nodes as healthy.
@@ -131,6 +84,46 @@ impl Controller {
             let event = ControllerEvent::FaultInjected { fault: fault.to_string(), target: *node };
             self.recorder.controller_event_at(at_ns, &event)
         })
+    }
+
+    /// Kills, stops or powers off `node`. Does nothing for a fault of its links.
+    fn inject_into_process(&mut self, kind: Kind, node: NodeId, at_ns: u64) -> anyhow::Result<()> {
+        match kind {
+            Kind::Kill | Kind::Restart { .. } | Kind::Wipe { .. } => {
+                self.affected.insert(node);
+                self.placement.kill(node)?;
+                if kind.wipes() {
+                    self.to_wipe.insert(node);
+                }
+                if let Some(after_ns) = kind.restart_after_ns() {
+                    self.schedule_restart(node, Duration::from_nanos(after_ns));
+                }
+                if let Some(epoch) = self.cluster.aggregator.filter(|epoch| epoch.node == node) {
+                    self.leaderless.crashed(at_ns, epoch);
+                }
+            }
+            Kind::PowerOff => {
+                self.affected.insert(node);
+                let cut = self.placement.power_off(node)?;
+                self.power_cuts.spawn(async move {
+                    let done = cut.await;
+                    Cut { node, took_ns: clock::monotonic_ns().saturating_sub(at_ns), done }
+                });
+                if let Some(epoch) = self.cluster.aggregator.filter(|epoch| epoch.node == node) {
+                    self.leaderless.crashed(at_ns, epoch);
+                }
+            }
+            Kind::Stop => self.placement.stop(node)?,
+            Kind::Partition
+            | Kind::Cut(_)
+            | Kind::Loss { .. }
+            | Kind::OmitSend
+            | Kind::OmitReceive
+            | Kind::Corrupt { .. }
+            | Kind::Byzantine { .. }
+            | Kind::Delay { .. } => {}
+        }
+        Ok(())
     }
 
     /// Records that the command to cut a host's power has finished. The power went off at some time while the
@@ -209,5 +202,23 @@ pub(super) async fn until(at_ns: Option<u64>) {
             let left = Duration::from_nanos(at_ns.saturating_sub(clock::monotonic_ns()));
             tokio::time::sleep_until(Instant::now() + left).await;
         }
+    }
+}
+
+/// Describes what a fault does to a node, for the progress display.
+fn effect_of(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Kill | Kind::Restart { .. } => "killed",
+        Kind::Wipe { .. } => "killed, to restart with an empty store",
+        Kind::PowerOff => "powering off",
+        Kind::Stop => "stopped",
+        Kind::Partition => "partitioned",
+        Kind::Cut(_) => "affected by link failures",
+        Kind::Loss { .. } => "affected by packet loss",
+        Kind::OmitSend => "dropping outgoing messages",
+        Kind::OmitReceive => "dropping incoming messages",
+        Kind::Corrupt { .. } => "sending corrupted frames",
+        Kind::Byzantine { .. } => "now Byzantine",
+        Kind::Delay { .. } => "affected by added latency",
     }
 }

@@ -52,6 +52,7 @@ async fn hosts(trial: &Trial, progress: &Progress) -> anyhow::Result<Hosts> {
         cut: reads.map(|job| ShardPlan::of(job, plan.devices().len())),
         torch: plan.job().is_some_and(|job| job.engine == EngineKind::Torch),
     };
+
     let reach = Reach::of(inventory);
     let checked = doctor::check_all(hosts, &reach, &wanted).await;
     let mut refusals = Vec::new();
@@ -61,10 +62,13 @@ async fn hosts(trial: &Trial, progress: &Progress) -> anyhow::Result<Hosts> {
             if fatal { refusals.push(line) } else { progress.warn(&line) }
         }
     }
+
     let (mut records, members) = (Vec::new(), plan.members.iter());
     for ((member, host), checked) in members.zip(hosts).zip(checked) {
         let Ok(Checked { info, .. }) = checked else { continue };
-        if let (Some(missing), CaptureMode::Required) = (&info.missing_capabilities, plan.capture) {
+        if let Some(missing) = &info.missing_capabilities
+            && plan.capture == CaptureMode::Required
+        {
             let remedy = format!("{CAPTURE_SETCAP} {}", host.program);
             refusals.push(format!("host {}: it cannot capture, {missing} is missing; {remedy}", host.name));
         }
@@ -72,6 +76,7 @@ async fn hosts(trial: &Trial, progress: &Progress) -> anyhow::Result<Hosts> {
         let record = HostRecord { node: member.node, name, address, before: info, ..HostRecord::default() };
         records.push(record);
     }
+
     if !refusals.is_empty() {
         return Err(Usage(format!("nothing was started:\n  {}", refusals.join("\n  "))).into());
     }

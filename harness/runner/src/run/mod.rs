@@ -285,13 +285,16 @@ impl Controller {
         all_nodes.extend(trial.plan.workload.settings().learning_plane().clients.then_some(CLIENT));
         all_nodes.extend(runtime::identity::trainers_of(&trial.plan));
         let identities = issue(&all_nodes).context("cannot create the nodes' credentials")?;
+
         // Save the trained model only if the run is not part of an experiment, because an experiment may have
         // thousands of runs.
         let is_alone = dir.is_none();
         let (dir, folder) = open_folders(&mut trial, dir)?;
         let model = (is_alone && learns_here(&trial)).then(|| path::absolute(dir.join(MODEL)));
+
         let mut manifest = Manifest::starting(&trial, timeouts.timers(&trial.plan), command);
-        (manifest.resumed_from, manifest.rounds_before) = (resumed_from, rounds_before);
+        manifest.resumed_from = resumed_from;
+        manifest.rounds_before = rounds_before;
         manifest.hosts = placement.hosts();
         if let Some(folder) = &folder {
             manifest.trial.plan.disk = Some(folder.relative_to(&dir));
@@ -301,10 +304,12 @@ impl Controller {
         if let Some(folder) = &folder {
             progress.note(&format!("stores are in {}", folder.disk().dir.display()));
         }
+
         let mut cluster = Cluster::new(&trial.plan.initial_members());
         cluster.rounds_before = rounds_before;
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         let plan = &trial.plan;
         let (initial_members, newcomers) = (plan.initial_members(), plan.newcomers());
         Ok(Self {
@@ -481,20 +486,18 @@ impl Controller {
     /// Sends the start command to a node that has sent `Hello`, followed by any network faults that are
     /// already active.
     fn order_start(&mut self, node: NodeId) -> anyhow::Result<()> {
-        let identity = self.identity(node)?;
-        let (plan, peers, entry) = (self.trial.plan.clone(), self.peers(), self.entry(node));
-        let model = self.model.clone();
         let start = Start {
             version: VERSION,
             node,
-            plan,
-            identity,
-            peers,
-            entry,
+            plan: self.trial.plan.clone(),
+            identity: self.identity(node)?,
+            peers: self.peers(),
+            entry: self.entry(node),
             bootstrap: Default::default(),
-            model,
+            model: self.model.clone(),
         };
         self.links.send(node, ToNode::Start(Box::new(start)));
+
         let impair = self.timeline.impairment(node);
         // The simulated network remembers the faults of a node's last incarnation, which may have ended since.
         if impair != Impair::default() || self.has_injected() {

@@ -287,7 +287,8 @@ async fn ran(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> 
     let dir = tempfile::tempdir().unwrap();
     let mut plan = schema::example::plan(fakes.size as u64);
     let job = schema::example::job(&mut plan);
-    (job.rounds, job.min_fit_clients) = (rounds, fakes.min_fit_clients);
+    job.rounds = rounds;
+    job.min_fit_clients = fakes.min_fit_clients;
     let job = job.clone();
     let faults = faults.iter().map(|text| text.parse().unwrap()).collect();
     // With misbehaving nodes the test always waits for a timeout, so keep it short. Otherwise allow enough

@@ -288,7 +288,8 @@ impl Timeline {
                 }
                 let lane = &mut self.lanes[lane];
                 lane.waiting.pop();
-                (lane.voters_changed, lane.drawn_ns) = (false, None);
+                lane.voters_changed = false;
+                lane.drawn_ns = None;
                 actions.push(self.begin(planned, now_ns));
             }
         }

@@ -65,7 +65,8 @@ impl Timeouts {
         let (deadline, parameter_bytes) = plan.job().map_or((Duration::ZERO, 0), |job| {
             (Duration::from_millis(job.round_deadline_ms), job.parameter_bytes)
         });
-        let detection = Duration::from_nanos(plan.backend.detection_ns().1);
+        let (_, longest_detection_ns) = plan.backend.detection_ns();
+        let detection = Duration::from_nanos(longest_detection_ns);
         let nodes = plan.members.len() as u32;
         let spread_ms = parameter_bytes * u64::from(nodes) / SLOWEST_BYTES_PER_MS;
         Self {

@@ -294,7 +294,9 @@ fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>,
         let remedy = format!("use --nodes {}, or name another folder", label.nodes);
         return refuse(format!("it holds the stores of {} nodes, not of {count}", label.nodes), &remedy);
     }
-    if let (Some(node), true) = (missing.first(), label.stores_made) {
+    if let Some(node) = missing.first()
+        && label.stores_made
+    {
         let problem = format!(
             "the store of node {node} is missing: a node that lost its votes must not rejoin with the same id"
         );

@@ -94,6 +94,7 @@ pub fn program(settings: &Settings, loopback: bool) -> Vec<Instruction> {
     if settings.others && settings.only_from.is_none() && !loopback {
         return vec![returning(HEAD_BYTES)];
     }
+
     let mut draft = Vec::new();
     if loopback {
         draft.push(Draft::Plain(LOAD_WORD, PACKET_TYPE_AT));
@@ -105,6 +106,7 @@ pub fn program(settings: &Settings, loopback: bool) -> Vec<Instruction> {
         draft.push(Draft::Plain(LOAD_WORD, SOURCE_AT));
         draft.push(Draft::Jump(JUMP_IF_EQUAL, u32::from(sender), To::Next, To::Reject));
     }
+
     draft.push(Draft::Plain(LOAD_HALF, ETHERTYPE_AT));
     draft.push(Draft::Jump(JUMP_IF_EQUAL, IPV4, To::Next, To::Label(Label::Ipv6)));
     // Only the first fragment of a datagram contains the ports. Accept all later fragments; `Tally` assigns
@@ -115,6 +117,7 @@ pub fn program(settings: &Settings, loopback: bool) -> Vec<Instruction> {
     draft.push(Draft::Plain(LOAD_BYTE, PROTOCOL_AT));
     draft.push(Draft::Jump(JUMP_IF_EQUAL, TCP, To::Label(Label::Ports), To::Next));
     draft.push(Draft::Jump(JUMP_IF_EQUAL, UDP, To::Label(Label::Ports), To::Reject));
+
     draft.push(Draft::Here(Label::Ipv6));
     draft.push(Draft::Jump(JUMP_IF_EQUAL, IPV6, To::Next, To::Reject));
     draft.push(Draft::Plain(LOAD_BYTE, IPV6_NEXT_AT));
@@ -124,6 +127,7 @@ pub fn program(settings: &Settings, loopback: bool) -> Vec<Instruction> {
     draft.push(Draft::Plain(INDEX, IPV6_HEADER_BYTES));
     draft.push(Draft::Jump(JUMP_IF_EQUAL, TCP, To::Label(Label::Ports), To::Next));
     draft.push(Draft::Jump(JUMP_IF_EQUAL, UDP, To::Next, To::Reject));
+
     draft.push(Draft::Here(Label::Ports));
     for at in [SOURCE_PORT_AT, DESTINATION_PORT_AT] {
         draft.push(Draft::Plain(LOAD_HALF_INDEXED, at));
@@ -146,6 +150,7 @@ fn resolve(draft: &[Draft]) -> Vec<Instruction> {
         let steps = draft.iter().position(|step| matches!(step, Draft::Here(name) if *name == label));
         instructions(&draft[..steps.unwrap_or(draft.len())])
     };
+
     let mut program = Vec::with_capacity(length + 2);
     for step in draft {
         let skip = |to| match to {

@@ -84,6 +84,7 @@ impl Ring {
         if status.load(Ordering::Acquire) & libc::TP_STATUS_USER == 0 {
             return false;
         }
+
         // SAFETY: the kernel has written a header at the start of the slot, and does not touch the slot until
         // this function hands it back.
         let header = unsafe { slot.cast::<libc::tpacket2_hdr>().read() };
@@ -94,6 +95,7 @@ impl Ring {
         let length = (header.tp_snaplen as usize).min(SLOT_BYTES - from);
         // SAFETY: the two lines above limit the offset and the length to the bounds of the slot.
         let head = unsafe { std::slice::from_raw_parts(slot.add(from).as_ptr(), length) };
+
         let leaves = address.sll_pkttype == libc::PACKET_OUTGOING;
         count(Packet {
             direction: if leaves { Direction::Egress } else { Direction::Ingress },
@@ -101,6 +103,7 @@ impl Ring {
             head,
             length_bytes: header.tp_len.into(),
         });
+
         status.store(libc::TP_STATUS_KERNEL, Ordering::Release);
         self.at = (self.at + 1) % self.slot_count;
         true

@@ -55,33 +55,10 @@ impl Default for Links {
 
 impl Links {
     pub fn add(&mut self, node: NodeId, pipes: Pipes) {
-        let (orders, mut waiting) = mpsc::channel(WAITING_ORDERS);
+        let (orders, waiting) = mpsc::channel(WAITING_ORDERS);
         self.orders.insert(node, orders);
-        let report = self.report.clone();
-        tokio::spawn(async move {
-            let mut reader = LineReader::new(BufReader::new(pipes.stdout));
-            loop {
-                let incoming = match reader.next().await {
-                    Ok(Some(message)) => Incoming::Message(message),
-                    Ok(None) => Incoming::Gone,
-                    Err(error) if error.is_skippable() => Incoming::Unreadable(error.to_string()),
-                    Err(_) => Incoming::Gone,
-                };
-                let gone = matches!(incoming, Incoming::Gone);
-                if report.send((node, incoming)).await.is_err() || gone {
-                    return;
-                }
-            }
-        });
-        tokio::spawn(async move {
-            let mut writer = LineWriter::new(pipes.stdin);
-            while let Some(order) = waiting.recv().await {
-                // Just stop if the connection is broken, because the reader task above reports that.
-                if writer.send(&order).await.is_err_and(|error| !error.is_skippable()) {
-                    return;
-                }
-            }
-        });
+        tokio::spawn(read_messages(node, pipes.stdout, self.report.clone()));
+        tokio::spawn(write_commands(pipes.stdin, waiting));
     }
 
     /// Queues a command. Returns false if the node is gone or not reading.
@@ -97,5 +74,36 @@ impl Links {
     /// Returns the next message from any node. Cancel safe.
     pub async fn next(&mut self) -> Option<(NodeId, Incoming)> {
         self.incoming.recv().await
+    }
+}
+
+/// Passes the messages of `node` to `report` until its stream ends.
+async fn read_messages(
+    node: NodeId,
+    stdout: Box<dyn AsyncRead + Send + Unpin>,
+    report: mpsc::Sender<(NodeId, Incoming)>,
+) {
+    let mut reader = LineReader::new(BufReader::new(stdout));
+    loop {
+        let incoming = match reader.next().await {
+            Ok(Some(message)) => Incoming::Message(message),
+            Ok(None) => Incoming::Gone,
+            Err(error) if error.is_skippable() => Incoming::Unreadable(error.to_string()),
+            Err(_) => Incoming::Gone,
+        };
+        let gone = matches!(incoming, Incoming::Gone);
+        if report.send((node, incoming)).await.is_err() || gone {
+            return;
+        }
+    }
+}
+
+async fn write_commands(stdin: Box<dyn AsyncWrite + Send + Unpin>, mut waiting: mpsc::Receiver<ToNode>) {
+    let mut writer = LineWriter::new(stdin);
+    while let Some(order) = waiting.recv().await {
+        // Just stop if the connection is broken, because `read_messages` reports that.
+        if writer.send(&order).await.is_err_and(|error| !error.is_skippable()) {
+            return;
+        }
     }
 }

@@ -119,8 +119,8 @@ pub trait Stages: Send + 'static {
 /// A handle to clients that run on their own thread.
 #[derive(Debug)]
 pub struct Clients {
-    /// Sends orders, which are executed one at a time.
-    pub orders: mpsc::UnboundedSender<ClientCommand>,
+    /// Sends commands, which are executed one at a time.
+    pub commands: mpsc::UnboundedSender<ClientCommand>,
     /// Receives progress reports.
     pub thread: ClientThread<ClientEvent>,
 }
@@ -132,13 +132,13 @@ impl Clients {
     /// # Errors
     /// If the thread cannot be started.
     pub(super) fn start<S: Stages>(stages: S, network: Option<OwnedFd>) -> anyhow::Result<Self> {
-        let (orders, taken) = mpsc::unbounded_channel();
-        let thread = ClientThread::start(S::THREADS, network, move |tell| async move {
-            if let Err(error) = drive(stages, taken, &tell).await {
-                let _ = tell.send(ClientEvent::Failed { reason: format!("{error:#}") });
+        let (commands, taken) = mpsc::unbounded_channel();
+        let thread = ClientThread::start(S::THREADS, network, move |sender| async move {
+            if let Err(error) = drive(stages, taken, &sender).await {
+                let _ = sender.send(ClientEvent::Failed { reason: format!("{error:#}") });
             }
         })?;
-        Ok(Self { orders, thread })
+        Ok(Self { commands, thread })
     }
 
     /// Starts clients for the nodes at `address`, and records their operations in `log`. They
@@ -158,28 +158,28 @@ impl Clients {
 
 async fn drive(
     mut stages: impl Stages,
-    mut orders: mpsc::UnboundedReceiver<ClientCommand>,
-    news: &mpsc::UnboundedSender<ClientEvent>,
+    mut commands: mpsc::UnboundedReceiver<ClientCommand>,
+    events: &mpsc::UnboundedSender<ClientEvent>,
 ) -> anyhow::Result<()> {
     let connected = timeout(CONNECT_TIMEOUT, stages.connect()).await;
     connected.context("not every client reached a node in time")??;
-    let _ = news.send(ClientEvent::Connected);
-    while let Some(order) = orders.recv().await {
-        let done = match order {
+    let _ = events.send(ClientEvent::Connected);
+    while let Some(command) = commands.recv().await {
+        let done = match command {
             ClientCommand::Fill => {
                 stages.fill().await?;
                 ClientEvent::Filled
             }
             ClientCommand::Load => {
                 let at_ns = clock::monotonic_ns() + LEAD.as_nanos() as u64;
-                let _ = news.send(ClientEvent::Begins { at_ns });
+                let _ = events.send(ClientEvent::Begins { at_ns });
                 ClientEvent::Ended {
                     not_begun: stages.load(Begin { at: Instant::now() + LEAD, at_ns }).await?,
                 }
             }
             ClientCommand::Verify(nodes) => ClientEvent::Verified(stages.verify(&nodes).await?),
         };
-        let _ = news.send(done);
+        let _ = events.send(done);
     }
     stages.close().await;
     Ok(())

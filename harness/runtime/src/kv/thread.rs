@@ -11,7 +11,7 @@ use crate::namespace::enter;
 /// A handle to a running client thread.
 #[derive(Debug)]
 pub struct ClientThread<N> {
-    pub news: mpsc::UnboundedReceiver<N>,
+    pub events: mpsc::UnboundedReceiver<N>,
     stop: oneshot::Sender<()>,
     ended: oneshot::Receiver<()>,
 }
@@ -27,10 +27,11 @@ impl<N: Send + 'static> ClientThread<N> {
         work: impl FnOnce(mpsc::UnboundedSender<N>) -> W + Send + 'static,
     ) -> anyhow::Result<Self> {
         let failed = "cannot start the clients";
-        let (tell, news) = mpsc::unbounded_channel();
+        let (sender, events) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel();
         let (running, ended) = oneshot::channel::<()>();
         let (begins, begun) = std::sync::mpsc::channel();
+
         let run = move || {
             let runtime = match runtime(threads, network.as_ref()) {
                 Ok(runtime) => runtime,
@@ -39,7 +40,7 @@ impl<N: Send + 'static> ClientThread<N> {
             let _ = begins.send(Ok(()));
             runtime.block_on(async {
                 tokio::select! {
-                    () = work(tell) => {}
+                    () = work(sender) => {}
                     Ok(()) = stopped => {}
                 }
             });
@@ -47,9 +48,10 @@ impl<N: Send + 'static> ClientThread<N> {
             // written to the log.
             drop((runtime, running));
         };
+
         std::thread::Builder::new().name("clients".into()).spawn(run).context(failed)?;
         begun.recv().context(failed)?.context(failed)?;
-        Ok(Self { news, stop, ended })
+        Ok(Self { events, stop, ended })
     }
 
     /// Stops the clients immediately and waits until their operations are logged.

@@ -169,6 +169,7 @@ impl Ballot {
                 done.push(Vote { operation, repeated: false, altered: false });
             }
         }
+
         while let Some(ended) = under_way.join_next().await {
             done.push(ended.context("a voter failed")?);
         }
@@ -203,7 +204,8 @@ impl Ballot {
             && nth.is_multiple_of(REPEAT_EVERY)
             && let Attempt::Counted { votes: again, .. } = self.attempt(&vote.operation, within).await
         {
-            (vote.repeated, vote.altered) = (true, again != votes);
+            vote.repeated = true;
+            vote.altered = again != votes;
         }
         vote
     }
@@ -224,7 +226,8 @@ impl Ballot {
             let left = until.saturating_duration_since(Instant::now());
             match self.attempt(operation, left).await {
                 Attempt::Counted { votes, node } => {
-                    (operation.ended, operation.node) = (Ended::Ok, node);
+                    operation.ended = Ended::Ok;
+                    operation.node = node;
                     break Some(votes);
                 }
                 Attempt::Refused(reason) => {
@@ -333,10 +336,12 @@ async fn judge_boards(ballot: &Ballot, votes: &[Vote], nodes: BTreeMap<NodeId, S
             }
         }
     }
+
     let altered = votes.iter().filter(|vote| vote.altered).count();
     if altered > 0 {
         tally.failure = Some(format!("{altered} repeated votes returned a different count"));
     }
+
     let until = Instant::now() + CONVERGE_TIMEOUT;
     for (node, at) in nodes {
         if let Err(problem) = agrees(at, &cast, until).await {

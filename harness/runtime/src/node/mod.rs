@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use external::External;
-use replication::node::{Disk, Planes};
+use replication::node::{Disk, Network, Planes};
 use replication::store::suitability::Resources;
 use replication::support::work::{self, WorkTime};
 use replication::{CheckpointStoreExt as _, NodeConfig, Observer, StoreConfig, StoreError, StoreEvent};
@@ -43,6 +43,7 @@ const LOOPBACK_INTERFACE: &str = "lo";
 /// How often a node reports [`Lifecycle::Transferring`] during a long transfer. This is shorter than the
 /// controller's timeouts, so the controller does not mistake the transfer for a stall.
 const TRANSFER_REPORT_INTERVAL: Duration = Duration::from_secs(20);
+
 /// Starts capturing this node's packets, if the plan asks for it.
 pub(crate) fn capture(start: &Start, outbox: &Outbox) -> anyhow::Result<Option<Capture>> {
     let plan = &start.plan;
@@ -115,6 +116,38 @@ fn store_of(start: &Start, local: Option<&LocalSystem>) -> StoreConfig {
     store
 }
 
+/// Builds the configuration of the node that `start` describes.
+fn node_config(
+    start: &Start,
+    network: Network,
+    resources: Resources,
+    system: Option<&LocalSystem>,
+    outbox: &Outbox,
+) -> NodeConfig {
+    let plan = &start.plan;
+    NodeConfig {
+        store: store_of(start, system),
+        network,
+        // An external system writes to the disk itself. A second copy would slow it down.
+        disk: plan.disk.as_ref().filter(|_| system.is_none()).map(|disk| match Simulation::current() {
+            Some(simulation) => Disk::Simulated(simulation.disk(start.node)),
+            None => Disk::File(disk.file(start.node)),
+        }),
+        cluster: plan.disk.as_ref().map(|disk| disk.cluster.clone()).unwrap_or_default(),
+        bootstrap: start.bootstrap,
+        joins: start.entry != Entry::Bootstraps,
+        replaces: match start.entry {
+            Entry::Bootstraps | Entry::Joins => None,
+            Entry::Replaces { node, .. } => Some(node),
+        },
+        resources,
+        carries_checkpoints: matches!(plan.workload, WorkloadPlan::Federated(_)),
+        observer: Arc::new(Changes { outbox: outbox.clone(), without_batches: plan.service().is_some() }),
+        // In a simulation `rand::random` is seeded, so the nonce is reproducible.
+        nonce: Some(rand::random()),
+    }
+}
+
 /// Forwards store events to the controller.
 struct Changes {
     outbox: Outbox,
@@ -138,7 +171,8 @@ impl Observer for Changes {
 /// store. Returns when the controller tells the node to finish, or disconnects.
 async fn serve_without_store(
     plan: &Plan,
-    (planes, links): (&Planes, &Links),
+    planes: &Planes,
+    links: &Links,
     outbox: &Outbox,
     commands: &mut mpsc::Receiver<Command>,
 ) -> anyhow::Result<()> {
@@ -166,7 +200,6 @@ impl Node {
         commands: &mut mpsc::Receiver<Command>,
     ) -> anyhow::Result<Option<Self>> {
         let plan = &start.plan;
-        let simulation = Simulation::current();
         let resources = resources_of(start).await?;
         // Measuring the CPU speed hashes data. Take the baseline now, so that this hashing does not count as
         // work of the store.
@@ -174,30 +207,12 @@ impl Node {
             work::start();
         }
         let work_before = work::spent();
+
         let (network, links) = links::network(start)?;
         let system = LocalSystem::start(start).await?;
-        let config = NodeConfig {
-            store: store_of(start, system.as_ref()),
-            network,
-            // An external system writes to the disk itself. A second copy would slow it down.
-            disk: plan.disk.as_ref().filter(|_| system.is_none()).map(|disk| match &simulation {
-                Some(simulation) => Disk::Simulated(simulation.disk(start.node)),
-                None => Disk::File(disk.file(start.node)),
-            }),
-            cluster: plan.disk.as_ref().map(|disk| disk.cluster.clone()).unwrap_or_default(),
-            bootstrap: start.bootstrap,
-            joins: start.entry != Entry::Bootstraps,
-            replaces: match start.entry {
-                Entry::Bootstraps | Entry::Joins => None,
-                Entry::Replaces { node, .. } => Some(node),
-            },
-            resources,
-            carries_checkpoints: matches!(plan.workload, WorkloadPlan::Federated(_)),
-            observer: Arc::new(Changes { outbox: outbox.clone(), without_batches: plan.service().is_some() }),
-            // In a simulation `rand::random` is seeded, so the nonce is reproducible.
-            nonce: Some(rand::random()),
-        };
+        let config = node_config(start, network, resources, system.as_ref(), outbox);
         let starting = replication::Node::bind(config).await?;
+
         let address = |at: Option<SocketAddrV4>| at.map(|at| at.to_string()).unwrap_or_default();
         outbox.event(NodeEvent::Node(Lifecycle::Listening {
             learning: address(plan.learning_address(start.node)),
@@ -206,22 +221,23 @@ impl Node {
         let score = resources.score();
         outbox.event(NodeEvent::Node(Lifecycle::Resources { resources, score }));
 
-        let (planes, mut obeyed) = (starting.planes.clone(), Ok(()));
+        let (planes, mut served) = (starting.planes.clone(), Ok(()));
         if let Some(LocalSystem { host, .. }) = &system {
             tokio::select! {
                 biased;
                 connected = host.connect() => connected?,
-                obeyed = serve_without_store(plan, (&planes, &links), outbox, commands) => {
+                served = serve_without_store(plan, &planes, &links, outbox, commands) => {
                     host.kill().await;
-                    return obeyed.map(|()| None);
+                    return served.map(|()| None);
                 }
             }
         }
         let finish = Box::pin(async {
-            obeyed = serve_without_store(plan, (&planes, &links), outbox, commands).await;
+            served = serve_without_store(plan, &planes, &links, outbox, commands).await;
         });
-        let Some(inner) = starting.open_unless(finish).await? else { return obeyed.map(|()| None) };
-        if let Some(simulation) = simulation {
+
+        let Some(inner) = starting.open_unless(finish).await? else { return served.map(|()| None) };
+        if let Some(simulation) = Simulation::current() {
             simulation.keeps(start.node, inner.store.clone());
         }
         Ok(Some(Self {

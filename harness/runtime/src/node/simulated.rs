@@ -73,11 +73,13 @@ impl Simulation {
             ChannelNetwork::with_limits(seed, spec, initial_members, of_learning.idle_timeout, most);
         let replication =
             learning.beside(seed ^ REPLICATION_SEED, of_replication.idle_timeout, MAX_PARAMETER_BYTES);
+
         let routes = Arc::new(plan.links()?);
         for (network, timeouts) in [(&learning, of_learning), (&replication, of_replication)] {
             network.imitate_quic(timeouts);
             network.set_routes(routes.clone());
         }
+
         let simulation = Self {
             learning,
             replication,

@@ -98,7 +98,10 @@ impl Volume {
 /// Finds a counter in a `/proc` file that has, for each `group`, a line of names and then a line of values.
 fn counter(text: &str, group: &str, name: &str) -> Option<u64> {
     let mut lines = text.lines().filter_map(|line| line.strip_prefix(group)).map(str::split_whitespace);
-    lines.next()?.zip(lines.next()?).find(|(known, _)| *known == name)?.1.parse().ok()
+    let names = lines.next()?;
+    let values = lines.next()?;
+    let (_, value) = names.zip(values).find(|(known, _)| *known == name)?;
+    value.parse().ok()
 }
 
 #[cfg(test)]

@@ -53,12 +53,14 @@ async fn serve(start: Start, outbox: Outbox, mut commands: mpsc::Receiver<Comman
     let plan = &start.plan;
     let service = plan.service().context("the plan is for another workload")?;
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
+
     let (admissions, mut asked) = mpsc::channel(WAITING_ADMISSIONS);
     let configuration = serde_json::to_string(&service.load)?;
     let server =
         Server::with_admissions(start.node, node.inner.store.clone(), configuration, Some(admissions));
     node.begins_job(&outbox);
     node.inner.planes.learning.serve(Arc::new(server.clone()));
+
     let mut peers: BTreeSet<NodeId> = start.peers.iter().copied().collect();
     let mut waiting: VecDeque<Admission> = VecDeque::new();
     // The web service stops when this function returns.
@@ -70,6 +72,7 @@ async fn serve(start: Start, outbox: Outbox, mut commands: mpsc::Receiver<Comman
         }
         _ => None,
     };
+
     let outcome = {
         let mut serving = pin!(node.supervise(&outbox, server.run().map(Ok)));
         loop {
@@ -106,6 +109,7 @@ async fn serve(start: Start, outbox: Outbox, mut commands: mpsc::Receiver<Comman
             }
         }
     };
+
     node.close(plan, &outbox).await;
     outcome
 }

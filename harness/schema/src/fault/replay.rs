@@ -206,11 +206,9 @@ fn parse_spot(text: &str) -> Result<Vec<Event>, String> {
     let (mut events, mut is_present) = (Vec::<Event>::new(), BTreeMap::new());
     for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
         let fields: Vec<&str> = line.split(',').map(str::trim).collect();
-        let (Some(Ok(at_ms)), [_, step @ ("add" | "remove"), machine]) =
-            (fields.first().map(|time| time.parse::<u64>()), &fields[..])
-        else {
-            return Err(format!("line {number}: expected MILLISECONDS,add|remove,NAME"));
-        };
+        let malformed = || format!("line {number}: expected MILLISECONDS,add|remove,NAME");
+        let [time, step @ ("add" | "remove"), machine] = &fields[..] else { return Err(malformed()) };
+        let at_ms: u64 = time.parse().map_err(|_| malformed())?;
         if machine.is_empty() {
             return Err(format!("line {number}: the machine has no name"));
         }

@@ -38,6 +38,7 @@ pub(super) fn list(path: &Path, is_yaml: bool) -> Result<Option<Listing>, Invent
     if let Some(listing) = known.get(path) {
         return Ok(Some(listing.clone()));
     }
+
     // Pass `--inventory=PATH` as a single argument, so that the path cannot be mistaken for an option.
     let mut inventory = OsString::from("--inventory=");
     inventory.push(path);
@@ -48,6 +49,7 @@ pub(super) fn list(path: &Path, is_yaml: bool) -> Result<Option<Listing>, Invent
         Err(cause) => return Err(error(format!("{PROGRAM} cannot be started ({cause})"))),
         Ok(output) => output,
     };
+
     let stderr = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() {
         return Err(error(format!("{PROGRAM} rejected it: {}", complaint(&stderr, is_yaml))));
@@ -55,6 +57,7 @@ pub(super) fn list(path: &Path, is_yaml: bool) -> Result<Option<Listing>, Invent
     for warning in warnings(&stderr) {
         print_warning(&format!("{PROGRAM} of {}: {warning}", path.display()));
     }
+
     let listing = parse(&output.stdout)?;
     known.insert(path.to_owned(), listing.clone());
     Ok(Some(listing))
@@ -80,7 +83,8 @@ fn warnings(stderr: &str) -> Vec<String> {
 /// out), then INI, and prints a warning for each failure.
 fn complaint(stderr: &str, is_yaml: bool) -> String {
     let mut failures = warnings(stderr).into_iter().filter_map(|warning| {
-        let (_, why) = warning.split_once("Failed to parse ")?.1.split_once(" plugin: ")?;
+        let (_, failure) = warning.split_once("Failed to parse ")?;
+        let (_, why) = failure.split_once(" plugin: ")?;
         // Newer versions of Ansible repeat the message, so keep only the first copy.
         Some(why.split(" Failed to parse ").next().unwrap_or(why).to_owned())
     });
@@ -88,7 +92,10 @@ fn complaint(stderr: &str, is_yaml: bool) -> String {
     failure.unwrap_or_else(|| {
         let words: Vec<&str> = stderr.split_whitespace().collect();
         let line = words.join(" ");
-        ERRORS.iter().find_map(|error| Some(line.split_once(error)?.1.to_owned())).unwrap_or(line)
+        ERRORS
+            .iter()
+            .find_map(|error| line.split_once(error).map(|(_, message)| message.to_owned()))
+            .unwrap_or(line)
     })
 }
 

@@ -64,51 +64,40 @@ impl Host {
         if let Some(key) = unknown {
             return Err(problem(format!("unknown variable {key}; use one of {}", KEYS.join(", "))));
         }
-        // Looks up a setting that has several synonymous Ansible variables. The first of `keys` that is set
-        // wins.
-        let given = |keys: &[&str]| -> Result<Option<(String, String)>, InventoryError> {
-            let found = keys
-                .iter()
-                .find_map(|key| Some((*key, variables.get(*key).filter(|value| !value.is_null())?)));
-            let Some((key, value)) = found else { return Ok(None) };
-            match value {
-                Value::String(text) if text.contains("{{") => Err(problem(format!(
-                    "{key} {text:?} is a template, which is not supported; write the literal value"
-                ))),
-                Value::String(text) => Ok(Some((key.into(), text.clone()))),
-                // Spell booleans as Python does.
-                Value::Bool(value) => Ok(Some((key.into(), if *value { "True" } else { "False" }.into()))),
-                Value::Number(number) => Ok(Some((key.into(), number.to_string()))),
-                _ => Err(problem(format!("{key} is not a string"))),
-            }
-        };
+        let given = |keys: &[&str]| look_up(variables, keys).map_err(problem);
         let text = |key: &str| Ok(given(&[key])?.map(|(_, text)| text));
+
         let itself = ("its name".to_owned(), name.to_owned());
         let reached = given(&["ansible_ssh_host", "ansible_host"])?.unwrap_or_else(|| itself.clone());
         if let Some((key, value)) = [&itself, &reached].into_iter().find(|(_, value)| !is_host_name(value)) {
             return Err(problem(format!("{key} {value:?} is not a valid host name or address")));
         }
-        let destination = reached.1;
+        let (_, destination) = reached;
+
         let user = given(&["ansible_ssh_user", "ansible_user"])?;
         if let Some((key, user)) = user.as_ref().filter(|(_, user)| !is_user_name(user)) {
             return Err(problem(format!("{key} {user:?} is not a valid user name")));
         }
+
         let address = match given(&["harness_address"])? {
             None => destination.parse().ok(),
             given => parsed(name, given, "an IPv4 address")?,
         };
         let address =
             address.ok_or_else(|| problem("no node address; set harness_address=A.B.C.D".to_owned()))?;
+
         let program = text("harness_program")?.unwrap_or_else(|| DEFAULT_PROGRAM.into());
         if program.is_empty() || program.contains('\0') {
             return Err(problem("harness_program is not a valid path".into()));
         }
+
         let unclosed = || problem("harness_power_off has an unclosed quote".into());
         let power_off =
             text("harness_power_off")?.map(|line| shlex::split(&line).ok_or_else(unclosed)).transpose()?;
         if power_off.as_ref().is_some_and(Vec::is_empty) {
             return Err(problem("harness_power_off is empty; write a command".into()));
         }
+
         Ok(Self {
             name: name.into(),
             connection: text("ansible_connection")?.filter(|kind| !OVER_SSH.contains(&kind.as_str())),
@@ -130,6 +119,27 @@ impl Host {
             destination,
         })
     }
+}
+
+/// Returns the name and the value of the first of the synonymous Ansible variables `keys` that is set.
+fn look_up(variables: &Variables, keys: &[&str]) -> Result<Option<(String, String)>, String> {
+    let found =
+        keys.iter().find_map(|key| Some((*key, variables.get(*key).filter(|value| !value.is_null())?)));
+    let Some((key, value)) = found else { return Ok(None) };
+
+    let text = match value {
+        Value::String(text) if text.contains("{{") => {
+            return Err(format!(
+                "{key} {text:?} is a template, which is not supported; write the literal value"
+            ));
+        }
+        Value::String(text) => text.clone(),
+        // Spell booleans as Python does.
+        Value::Bool(value) => if *value { "True" } else { "False" }.into(),
+        Value::Number(number) => number.to_string(),
+        _ => return Err(format!("{key} is not a string")),
+    };
+    Ok(Some((key.into(), text)))
 }
 
 /// A boolean in Ansible's notation.

@@ -121,7 +121,9 @@ impl Inventory {
     /// If the source is unreadable or invalid, or if a host does not use ssh and there is no launcher.
     pub fn list(&mut self) -> Result<(), Usage> {
         let hosts = self.source.hosts()?;
-        if let (None, Some(host)) = (&self.launcher, hosts.iter().find(|host| host.connection.is_some())) {
+        if self.launcher.is_none()
+            && let Some(host) = hosts.iter().find(|host| host.connection.is_some())
+        {
             let (option, listed) = self.source.option();
             let connection = host.connection.as_deref().unwrap_or_default();
             let problem = format!(

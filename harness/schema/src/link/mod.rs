@@ -220,6 +220,7 @@ impl Link {
                 return Some(format!("{name} must be above 0.001 and at most {MAX_MBIT_PER_S}"));
             }
         }
+
         if (self.slow_nodes > 0) != self.slow_rate_mbit_per_s.is_some() {
             return Some("slow_nodes and slow_rate_mbit_per_s must be set together".into());
         }
@@ -232,6 +233,7 @@ impl Link {
         if self.shared_air && self.rate_mbit_per_s.is_none() {
             return Some("shared_air without a rate_mbit_per_s has no effect".into());
         }
+
         let spans = [
             ("queue_ms", f64::from(self.queue_ms), MAX_QUEUE_MS),
             ("delay_ms", self.delay_ms, MAX_ROUND_TRIP_MS / 2.0),
@@ -244,6 +246,7 @@ impl Link {
         if self.queue_ms == 0 {
             return Some("queue_ms 0 would drop everything".into());
         }
+
         let shares = [("loss", self.loss), ("reorder", self.reorder)];
         if let Some((name, value)) = shares.into_iter().find(|(_, value)| !(0.0..1.0).contains(value)) {
             return Some(format!("{name} {value} is outside of [0, 1)"));
@@ -316,6 +319,7 @@ pub fn load(name: &str) -> Result<Link, Usage> {
     if let Some((name, text)) = BUILT_IN.iter().find(|(built_in, _)| *built_in == name) {
         return parse(name, text);
     }
+
     let names = BUILT_IN.map(|(name, _)| name).join(", ");
     let refuse = |problem: String| {
         Usage::option(

@@ -281,6 +281,7 @@ fn parse_mesh(text: &str) -> Result<Topology, String> {
             return Err(refuse(raw, &format!("node {name} is listed twice")));
         }
     }
+
     let (mut links, mut dangling) = (Vec::new(), Vec::new());
     for raw in file.links {
         let refuse = |problem: &str| refuse(raw, problem);
@@ -305,6 +306,7 @@ fn parse_mesh(text: &str) -> Result<Topology, String> {
             (quality > 0.0 && ends[0] != ends[1]).then_some(RadioLink { ends: ends.into(), quality }),
         );
     }
+
     let mut left_out = Vec::new();
     if let Some((raw, name)) = dangling.first() {
         let first = refuse(raw, &format!("node {name} is not in the list of nodes"));
@@ -314,6 +316,7 @@ fn parse_mesh(text: &str) -> Result<Topology, String> {
         left_out
             .push(format!("links skipped because they name unlisted nodes: {} ({first})", dangling.len()));
     }
+
     let names: BTreeMap<usize, String> = indexes.into_iter().map(|(name, index)| (index, name)).collect();
     let mut names: Vec<String> = names.into_values().collect();
     // Maps of real networks have islands, and skipping links creates more.
@@ -378,7 +381,8 @@ fn shortest_paths(neighbours: &[Vec<Hop>], to: usize) -> Vec<Option<Hop>> {
         for &Hop { next, quality } in &neighbours[node] {
             let cost = costs[node] + 1.0 / quality;
             if cost < costs[next] {
-                (costs[next], hops[next]) = (cost, Some(Hop { next: node, quality }));
+                costs[next] = cost;
+                hops[next] = Some(Hop { next: node, quality });
                 open.insert((cost.to_bits(), next));
             }
         }
@@ -416,7 +420,8 @@ impl MeshRoutes {
             route.relays.extend((at != from).then_some(id(at)));
             route.loss += (1.0 - route.loss) * loss;
             route.delay += HOP_DELAY;
-            (at, received) = (next, attempts);
+            at = next;
+            received = attempts;
         }
         route.bottlenecks.push(radio(to, received));
         route

@@ -110,7 +110,8 @@ fn ends(confidence: f64) -> (usize, usize) {
 fn redrawn_median(values: &[u64], rng: &mut ChaCha8Rng) -> u64 {
     let mut drawn: Vec<u64> = (0..values.len()).map(|_| values[rng.random_range(0..values.len())]).collect();
     let middle = (drawn.len() - 1) / 2;
-    *drawn.select_nth_unstable(middle).1
+    let (_, median, _) = drawn.select_nth_unstable(middle);
+    *median
 }
 
 #[cfg(test)]

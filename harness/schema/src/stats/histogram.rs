@@ -103,7 +103,8 @@ pub fn write(
     log: &str,
     tags: &str,
     samples_ns: &[(&str, Vec<u64>)],
-    (started, lasted): (SystemTime, Duration),
+    started: SystemTime,
+    lasted: Duration,
 ) -> anyhow::Result<()> {
     let mut histograms = Vec::new();
     for (name, samples) in samples_ns {

@@ -66,6 +66,7 @@ impl Network {
         let new = || Namespace::new().context("cannot create a network namespace");
         let switch = new()?;
         execute(&switch, &switch_steps(link))?;
+
         let outside = members.first().filter(|_| clients).map(|member| {
             let [a, b, c, _] = member.ip.octets();
             Member { node: NodeId(0), ip: Ipv4Addr::new(a, b, c, CLIENTS_HOST) }
@@ -83,6 +84,7 @@ impl Network {
             }
             anyhow::Ok(inside)
         };
+
         let mut nodes = BTreeMap::new();
         for (place, member) in members.iter().enumerate() {
             nodes.insert(member.node, join(member, &link.at(place, members.len()))?);

@@ -163,32 +163,17 @@ impl Repeated {
         };
         let survivors = run.trial.plan.nodes().into_iter().filter(|node| *node != killed).collect();
         self.pause(run, phase).await?;
+
         // Take the timestamp first, so that no effect of the fault precedes it.
         let injection = Injection { at_ns: clock::monotonic_ns(), epoch, survivors };
-        match self.elections.fault {
-            ElectionFault::Kill => run.kill_until_restarted(killed)?,
-            ElectionFault::Stop => run.inject(against(killed, Kind::Stop), &[killed])?,
-            ElectionFault::Partition => {
-                run.inject(against(killed, Kind::Partition), &[killed])?;
-                cut_off(run, killed);
-            }
-        }
+        self.inject_fault(run, killed)?;
         let election = self.await_election(run, &injection).await?;
         let false_suspicions = self.cluster.suspicions_before(injection.at_ns);
+
         let agreed = Instant::now();
-        match self.elections.fault {
-            ElectionFault::Kill => {
-                self.cluster.begin(killed);
-                run.start_again(killed);
-            }
-            ElectionFault::Stop => {
-                run.send(killed, ToNode::Impair(Impair::default()));
-                run.end_fault(against(killed, Kind::Stop), &[killed])?;
-            }
-            // Ending the fault also restores the links that `cut_off` has cut.
-            ElectionFault::Partition => run.end_fault(against(killed, Kind::Partition), &[killed])?,
-        }
+        self.repair_fault(run, killed)?;
         let next = self.become_whole(run, Some(killed)).await?;
+
         // Use the time at which the fault really took effect. If the node is remote, its host has reported
         // that time by now.
         let injected_at_ns = run.failovers.injected_ns(killed).unwrap_or(injection.at_ns);
@@ -200,6 +185,7 @@ impl Repeated {
         let eligible = floor::eligible(&plan, &nodes, ahead);
         let told_at_once = plan.common.fast_failover && self.elections.fault == ElectionFault::Kill;
         let bound = Bound { eligible, told_at_once };
+
         let row = rows::Election {
             backend: plan.name().into(),
             nodes: nodes.len() as u64,
@@ -226,6 +212,34 @@ impl Repeated {
             recovered_ns: nanoseconds(agreed.elapsed()),
         };
         Ok((row, next))
+    }
+
+    fn inject_fault(&self, run: &mut Controller, node: NodeId) -> anyhow::Result<()> {
+        match self.elections.fault {
+            ElectionFault::Kill => run.kill_until_restarted(node)?,
+            ElectionFault::Stop => run.inject(against(node, Kind::Stop), &[node])?,
+            ElectionFault::Partition => {
+                run.inject(against(node, Kind::Partition), &[node])?;
+                cut_off(run, node);
+            }
+        }
+        Ok(())
+    }
+
+    fn repair_fault(&mut self, run: &mut Controller, node: NodeId) -> anyhow::Result<()> {
+        match self.elections.fault {
+            ElectionFault::Kill => {
+                self.cluster.begin(node);
+                run.start_again(node);
+            }
+            ElectionFault::Stop => {
+                run.send(node, ToNode::Impair(Impair::default()));
+                run.end_fault(against(node, Kind::Stop), &[node])?;
+            }
+            // Ending the fault also restores the links that `cut_off` has cut.
+            ElectionFault::Partition => run.end_fault(against(node, Kind::Partition), &[node])?,
+        }
+        Ok(())
     }
 
     /// Returns the delay until the next fault: a few heartbeats plus a uniformly random part of a heartbeat
@@ -409,6 +423,6 @@ impl Workload for Repeated {
         ];
         let lasted = Duration::from_nanos(summary.run.elapsed_ns);
         let tags = "the stage, as a column of elections.csv";
-        histogram::write(run.recorder.dir(), "elections", tags, &stages, (SystemTime::now() - lasted, lasted))
+        histogram::write(run.recorder.dir(), "elections", tags, &stages, SystemTime::now() - lasted, lasted)
     }
 }

@@ -108,7 +108,8 @@ impl Workload for Federated {
                 Step::Nothing => {}
             }
             if run.start_ns.is_some() && !was_ready {
-                (self.last_progress, self.started) = (self.now(), Some(Instant::now()));
+                self.last_progress = self.now();
+                self.started = Some(Instant::now());
             }
             if self.before_fault.is_none() && run.has_injected() {
                 self.before_fault = Some(self.whole_rounds().unwrap_or_else(|| totals(run)));
@@ -210,7 +211,9 @@ impl Federated {
     /// spreading each checkpoint during the next round, so round 1 carries less than one checkpoint's
     /// traffic.
     fn whole_rounds(&self) -> Option<Totals> {
-        self.round_starts.last_key_value()?.1.since(*self.round_starts.first_key_value()?.1)
+        let (_, first) = self.round_starts.first_key_value()?;
+        let (_, last) = self.round_starts.last_key_value()?;
+        last.since(*first)
     }
 
     fn now(&mut self) -> Duration {
@@ -221,7 +224,9 @@ impl Federated {
     /// Records an event. Returns the run's outcome if the event ends the run, and `None` otherwise.
     fn observe(&mut self, run: &mut Controller, event: &NodeEvent) -> anyhow::Result<Option<Ending>> {
         if is_progress(event) {
-            (self.last_progress, self.last_step, self.attempts) = (self.now(), self.now(), 0);
+            self.last_progress = self.now();
+            self.last_step = self.now();
+            self.attempts = 0;
         }
         match event {
             NodeEvent::Federated(Event::RoundStarted { round, workers, .. }) => {
@@ -250,7 +255,8 @@ impl Federated {
                 return Ok(Some(Ending::Failed(reason.clone())));
             }
             NodeEvent::Federated(Event::Completed { .. }) if self.completed.is_none() => {
-                (self.completed, self.ended) = (Some(self.now()), Some(Instant::now()));
+                self.completed = Some(self.now());
+                self.ended = Some(Instant::now());
                 // Restart the killed nodes now, so that the traffic of their recovery is included in the
                 // run's cost.
                 run.expedite_restarts();
@@ -279,7 +285,8 @@ impl Federated {
                 // Only a higher round resets the failover count, because each new aggregator reports the
                 // round that it resumed from as finished again.
                 if *round > self.newest_round {
-                    (self.newest_round, self.aggregators) = (*round, 0);
+                    self.newest_round = *round;
+                    self.aggregators = 0;
                 }
                 run.ask_all();
             }

@@ -144,7 +144,15 @@ impl Observations {
         let samples: Vec<_> = samples.into_iter().filter(|(_, samples)| !samples.is_empty()).collect();
         let Some(begin_ns) = self.begin_ns.filter(|_| !samples.is_empty()) else { return Ok(()) };
         let since = Duration::from_nanos(clock::monotonic_ns().saturating_sub(begin_ns));
-        let span = (SystemTime::now() - since, Duration::from_nanos(self.figures.load_ns));
-        histogram::write(recorder.dir(), "latency", "the operations, as in summary.json", &samples, span)
+        let started = SystemTime::now() - since;
+        let lasted = Duration::from_nanos(self.figures.load_ns);
+        histogram::write(
+            recorder.dir(),
+            "latency",
+            "the operations, as in summary.json",
+            &samples,
+            started,
+            lasted,
+        )
     }
 }

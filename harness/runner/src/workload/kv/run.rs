@@ -151,11 +151,11 @@ impl Service {
         clients: &mut Clients,
     ) -> anyhow::Result<Ending> {
         loop {
-            let news = match self.step_during(run, balancer, clients.thread.news.recv()).await? {
-                Ok(news) => news,
+            let event = match self.step_during(run, balancer, clients.thread.events.recv()).await? {
+                Ok(events) => events,
                 Err(ending) => return Ok(ending),
             };
-            let order = match news {
+            let command = match event {
                 Some(ClientEvent::Connected) => ClientCommand::Fill,
                 Some(ClientEvent::Filled) => {
                     if self.kv.board.is_none() {
@@ -183,7 +183,7 @@ impl Service {
                 None => return Ok(Ending::Failed("the clients stopped unexpectedly".into())),
             };
             // Ignore a send error. If the clients have stopped, the next iteration reports that.
-            let _ = clients.orders.send(order);
+            let _ = clients.commands.send(command);
         }
     }
 
@@ -271,7 +271,9 @@ impl Workload for Service {
         };
         let mut summary = self.observations.summary(&self.kv, run.summary(ending, message));
         let unexpected = run.cluster.unexpectedly_gone();
-        if let (Ending::Completed, Some((node, view))) = (ending, unexpected.first()) {
+        if *ending == Ending::Completed
+            && let Some((node, view)) = unexpected.first()
+        {
             let how = view.failure.clone().unwrap_or_else(|| view.state());
             summary.mark_failed(format!("node {node} exited: {how}"));
         }

@@ -103,8 +103,10 @@ pub(crate) async fn run(
         (tempfile::tempdir().context("cannot create a temporary folder")?, Flower::is_stock(plan));
     let app = app_in(home.path(), flower, is_stock)?;
     let loaded = if is_stock { None } else { Some(app.clone().load().await?) };
+
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
     node.await_peers(&start).await;
+
     let reporter =
         Arc::new(Reporter::new(node.clone(), outbox.clone(), flower.job.rounds, plan.members.len()));
     let (observer, mut tasks) = (reporter.clone(), JoinSet::new());
@@ -112,12 +114,14 @@ pub(crate) async fn run(
     tasks.spawn(flower_memory::sample(node.flower_memory.clone()));
     let leases = jobs.clone();
     tasks.spawn(async move { match leases.maintain_leases().await {} });
+
     outbox.federated(Event::Ready {
         train_examples: 0,
         test_examples: 0,
         synthetic: false,
         engine: "flower".into(),
     });
+
     let job = async {
         let Some(loaded) = loaded else {
             let (http, readiness) =

@@ -45,28 +45,6 @@ pub(super) async fn run(
     // The SuperLink listens on the learning plane's port, so that packet captures count Flower's traffic as
     // learning traffic.
     let superlink = SocketAddr::from((server.ip, plan.learning_port));
-    // Put the folder of the Python interpreter first on the PATH, because Flower looks up its own executables
-    // there.
-    let folder = app.environment.python.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let others = std::env::var_os("PATH").unwrap_or_default();
-    let path: OsString = std::env::join_paths(
-        folder.map(Path::to_path_buf).into_iter().chain(std::env::split_paths(&others)),
-    )?;
-    let flower = |script: &str| {
-        let mut command = dependent_command(&app.environment.python, None);
-        command
-            .args(["-c", script])
-            .env("PATH", &path)
-            .env("FLWR_HOME", &app.environment.state_dir)
-            .env("CHECKPOINT_STORE_URL", format!("http://{http}"))
-            .env("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION", "1")
-            .env("FLWR_DISABLE_UPDATE_CHECK", "1")
-            .env("FLWR_TELEMETRY_ENABLED", "0")
-            .stdin(Stdio::null())
-            // Redirect the output to stderr, because a node's stdout is reserved for the control protocol.
-            .stdout(std::io::stderr());
-        command
-    };
     let listening = async || {
         while TcpStream::connect(superlink).await.is_err() {
             sleep(CONNECT_INTERVAL).await;
@@ -74,7 +52,8 @@ pub(super) async fn run(
     };
     let supernode = async {
         let place = plan.members.iter().position(|member| member.node == node).unwrap_or(0);
-        let mut command = flower("from flwr.supernode.cli import flower_supernode; flower_supernode()");
+        let mut command =
+            flower_command(app, http, "from flwr.supernode.cli import flower_supernode; flower_supernode()")?;
         command.args(["--insecure", "--superlink", &superlink.to_string()]);
         command.args(["--host", &http.ip().to_string(), "--port", &SUPERNODE_PORT.to_string()]);
         command.args([
@@ -88,13 +67,16 @@ pub(super) async fn run(
     if server.node != node {
         return supernode.await;
     }
-    let mut serve =
-        flower("from flwr.superlink.cli.flower_superlink import flower_superlink; flower_superlink()");
+    let mut serve = flower_command(
+        app,
+        http,
+        "from flwr.superlink.cli.flower_superlink import flower_superlink; flower_superlink()",
+    )?;
     serve.args(["--insecure", "--host", &server.ip.to_string(), "--port", &superlink.port().to_string()]);
     let submit = async {
         let config = format!("[superlink.here]\naddress = \"{superlink}\"\ninsecure = true\n");
         std::fs::write(app.environment.state_dir.join("config.toml"), config)?;
-        let mut command = flower("from flwr.cli.app import app; app()");
+        let mut command = flower_command(app, http, "from flwr.cli.app import app; app()")?;
         command.arg("run").arg(&app.dir).arg("here");
         // Require all nodes. FedAvg decides how many nodes to sample before it waits for them to connect, so
         // the first round would otherwise train on only two.
@@ -105,6 +87,31 @@ pub(super) async fn run(
         Ok(())
     };
     tokio::try_join!(keep("the SuperLink", serve), submit, supernode).map(drop)
+}
+
+/// Returns a command that runs the Python `script` in the environment of `app`. `http` is the address of the job service.
+fn flower_command(app: &App, http: SocketAddr, script: &str) -> anyhow::Result<Command> {
+    // Put the folder of the Python interpreter first on the PATH, because Flower looks up its own executables
+    // there.
+    let folder = app.environment.python.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let others = std::env::var_os("PATH").unwrap_or_default();
+    let path: OsString = std::env::join_paths(
+        folder.map(Path::to_path_buf).into_iter().chain(std::env::split_paths(&others)),
+    )?;
+
+    let mut command = dependent_command(&app.environment.python, None);
+    command
+        .args(["-c", script])
+        .env("PATH", &path)
+        .env("FLWR_HOME", &app.environment.state_dir)
+        .env("CHECKPOINT_STORE_URL", format!("http://{http}"))
+        .env("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION", "1")
+        .env("FLWR_DISABLE_UPDATE_CHECK", "1")
+        .env("FLWR_TELEMETRY_ENABLED", "0")
+        .stdin(Stdio::null())
+        // Redirect the output to stderr, because a node's stdout is reserved for the control protocol.
+        .stdout(std::io::stderr());
+    Ok(command)
 }
 
 async fn keep(name: &str, mut command: Command) -> anyhow::Result<()> {

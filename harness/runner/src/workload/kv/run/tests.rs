@@ -34,8 +34,10 @@ struct Idle {
 
 impl Placement for Idle {
     fn start(&mut self, node: NodeId, _log: &Path) -> anyhow::Result<Pipes> {
-        let ((near, far), (process, pipe)) = (duplex(PIPE_BYTES), duplex(PIPE_BYTES));
-        let ((stdout, stdin), (node_output, relayed)) = (split(near), split(far));
+        let (near, far) = duplex(PIPE_BYTES);
+        let (process, pipe) = duplex(PIPE_BYTES);
+        let (stdout, stdin) = split(near);
+        let (node_output, relayed) = split(far);
         let (says, hears) = split(pipe);
         tokio::spawn(carry(node_output, hears, Duration::ZERO));
         tokio::spawn(carry(says, relayed, LATE));
