@@ -11,9 +11,7 @@ use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::testkit::memory::MemoryCluster;
 use runner::host::probe::{Answer, Question};
 use runtime::control::codec::{LineError, LineReader, LineWriter, MAX_LINE_BYTES};
-use runtime::control::{FromNode, ToNode};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use runtime::control::{FromNode, Message, ToNode};
 use serde_json::Value;
 use tower::ServiceExt as _;
 use workloads::keyvalue::Server;
@@ -35,7 +33,7 @@ pub(crate) fn control(bytes: &[u8]) -> bool {
 }
 
 /// Reads the stream to its end. Returns whether it had at least one line and all lines were valid messages.
-async fn messages<T: Serialize + DeserializeOwned + PartialEq + Debug + Sync>(bytes: &[u8]) -> bool {
+async fn messages<T: Message + PartialEq + Debug + Sync>(bytes: &[u8]) -> bool {
     let (mut open, mut secret) = (LineReader::new(bytes), LineReader::secret(bytes));
     let (mut lines, mut good) = (0, 0);
     loop {

@@ -14,7 +14,7 @@ use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_mai
 use runtime::capture::ring::Ring;
 use runtime::capture::sniff::{BUFFER_BYTES, Sniffer};
 use runtime::capture::{CaptureError, Settings, filter};
-use schema::stats::histogram;
+use runtime::histogram;
 
 /// Number of packets that are sent before the ring buffer is read. The buffer holds 32,768, so none is
 /// dropped.

@@ -11,7 +11,7 @@ use std::hint::black_box;
 
 use counted::count;
 use runtime::capture::Tally;
-use schema::stats::histogram;
+use runtime::histogram;
 
 fn capture() -> (Tally, Vec<Vec<u8>>) {
     (inputs::tally(), inputs::packets(10_000))

@@ -37,7 +37,7 @@ use crate::board::{Board, Watch};
 use crate::capture::{Capture, Settings, interfaces};
 use crate::clock;
 use crate::control::codec::{LineReader, LineWriter, MAX_LINE_BYTES};
-use crate::control::{Captured, FromNode, Lifecycle, NodeEvent, Signal, Start, ToNode};
+use crate::control::{Captured, FromNode, Lifecycle, Message as _, NodeEvent, Signal, Start, ToNode};
 
 /// The agent assumes that the controller is gone after this long without a message. A running controller
 /// sends a clock probe every 2 s.
@@ -337,7 +337,7 @@ impl Supervisor {
 }
 
 fn line_of(message: &FromNode) -> Vec<u8> {
-    let mut line = serde_json::to_vec(message).unwrap_or_default();
+    let mut line = message.to_json().unwrap_or_default();
     line.push(b'\n');
     line
 }

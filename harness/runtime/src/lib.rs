@@ -7,10 +7,12 @@
 //!   control, agent    JSON lines between controller and node; their relay on a remote host
 //!   capture           packet counts by port
 //!   kv                the clients of a key-value store or a leaderboard
+//!   link              the route between each pair of nodes
+//!   histogram         HDR histograms of latencies
 //!   simulation        all nodes in this process, in virtual time
 //! ```
 //!
-//! Release builds optimise this crate, but not `runner`, which calls it. Generic and `async` functions are
+//! Release builds optimise this crate, but not `runner` or `schema`. Generic and `async` functions are
 //! compiled in the crate that uses them, so the entry points here are not generic and return boxed futures.
 
 pub mod agent;
@@ -19,8 +21,9 @@ pub mod capture;
 pub mod clock;
 pub mod control;
 pub mod flower_memory;
-pub mod identity;
+pub mod histogram;
 pub mod kv;
+mod link;
 pub mod meter;
 pub mod namespace;
 pub mod node;

@@ -2,18 +2,22 @@
 //!
 //! ```text
 //!   plan, fault, link, inventory   the description of a run
+//!   control, identity              the controller's commands to a node, and the node's credentials
 //!   rows, results                  the tables and summaries of a results folder
-//!   stats                          medians, confidence intervals and histograms
+//!   stats                          medians and confidence intervals
 //!   units, shell, files, exit      parsing and formatting, file access, usage errors and exit codes
 //! ```
 //!
-//! This crate does not start nodes or execute runs.
+//! This crate does not start nodes or execute runs. Release builds do not optimise it, so code whose speed
+//! affects measurements belongs in `runtime`.
 
+pub mod control;
 #[cfg(any(test, feature = "example"))]
 pub mod example;
 pub mod exit;
 pub mod fault;
 pub mod files;
+pub mod identity;
 pub mod inventory;
 pub mod link;
 pub mod plan;

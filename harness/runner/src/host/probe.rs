@@ -4,6 +4,7 @@
 use std::io::{BufRead, Write};
 
 use runtime::clock;
+use schema::control::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::host::info::{HostInfo, Needs};
@@ -30,6 +31,26 @@ pub enum Answer {
         utc_ns: u64,
     },
     HostInfo(Box<HostInfo>),
+}
+
+impl Message for Question {
+    fn to_json(&self) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(self)
+    }
+
+    fn from_json(json: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(json)
+    }
+}
+
+impl Message for Answer {
+    fn to_json(&self) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(self)
+    }
+
+    fn from_json(json: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(json)
+    }
 }
 
 /// Answers until the stream ends.

@@ -40,7 +40,7 @@ use runtime::control::controller_end::{Incoming, Links};
 use runtime::control::{
     Captured, Entry, FromNode, Impair, Lifecycle, NodeEvent, Signal, Start, ToNode, VERSION,
 };
-use runtime::identity::{self, Identity, Issue};
+use schema::identity::{self, Identity, Issue};
 use schema::plan::{PlacementKind, Trial};
 use schema::results::{MODEL, QuorumLoss};
 use schema::units::{nanoseconds, show_ns};
@@ -283,7 +283,7 @@ impl Controller {
         let Setup { mut trial, dir, resumed_from, rounds_before, command, issue, timeouts } = setup;
         let mut all_nodes = trial.plan.nodes();
         all_nodes.extend(trial.plan.workload.settings().learning_plane().clients.then_some(CLIENT));
-        all_nodes.extend(runtime::identity::trainers_of(&trial.plan));
+        all_nodes.extend(schema::identity::trainers_of(&trial.plan));
         let identities = issue(&all_nodes).context("cannot create the nodes' credentials")?;
 
         // Save the trained model only if the run is not part of an experiment, because an experiment may have

@@ -308,7 +308,7 @@ async fn ran(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> 
             out: dir.path().into(),
         },
         command: "harness run".into(),
-        issue: runtime::identity::issue,
+        issue: schema::identity::issue,
         timeouts: Timeouts { start: within, stall: within, settle: within, survey: within, finish: within },
     };
     let (sender, stops) = mpsc::channel(1);

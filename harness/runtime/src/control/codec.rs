@@ -1,8 +1,7 @@
 //! Reads and writes the lines of the control protocol. Malformed lines, over-long lines and lines of another
 //! version produce errors, and reading can continue after them.
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use schema::control::Message;
 use serde_json::error::Category;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
@@ -70,7 +69,7 @@ impl<R: AsyncBufRead + Unpin> LineReader<R> {
     ///
     /// # Errors
     /// If a line is not a valid message or the stream fails.
-    pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, LineError> {
+    pub async fn next<T: Message>(&mut self) -> Result<Option<T>, LineError> {
         loop {
             let available = self.stream.fill_buf().await?;
             if available.is_empty() {
@@ -108,8 +107,8 @@ impl<R: AsyncBufRead + Unpin> LineReader<R> {
         Err(LineError::Garbage { reason: "the stream ended mid-line".into(), excerpt: self.excerpt(&line) })
     }
 
-    fn decode<T: DeserializeOwned>(&self, line: &[u8]) -> Result<T, LineError> {
-        serde_json::from_slice(line).map_err(|error| {
+    fn decode<T: Message>(&self, line: &[u8]) -> Result<T, LineError> {
+        T::from_json(line).map_err(|error| {
             let reason = match error.classify() {
                 _ if !self.secret => error.to_string(),
                 Category::Io => "I/O error".into(),
@@ -149,8 +148,8 @@ impl<W: AsyncWrite + Unpin> LineWriter<W> {
     ///
     /// # Errors
     /// [`LineError::MessageTooLong`], or a broken stream.
-    pub async fn send<T: Serialize + Sync>(&mut self, message: &T) -> Result<(), LineError> {
-        let mut line = serde_json::to_vec(message).map_err(std::io::Error::other)?;
+    pub async fn send<T: Message + Sync>(&mut self, message: &T) -> Result<(), LineError> {
+        let mut line = message.to_json().map_err(std::io::Error::other)?;
         line.push(b'\n');
         if line.len() > MAX_LINE_BYTES {
             return Err(LineError::MessageTooLong { bytes: line.len() });
@@ -164,17 +163,17 @@ impl<W: AsyncWrite + Unpin> LineWriter<W> {
 #[cfg(test)]
 mod tests {
     use replication::{Epoch, NodeId, StoreEvent};
+    use schema::identity::Identity;
     use workloads::federated::Event;
 
     use super::super::{Entry, FromNode, Lifecycle, NodeEvent, Start, Status, ToNode, VERSION};
     use super::*;
-    use crate::identity::Identity;
 
     fn reader(bytes: &[u8]) -> LineReader<&[u8]> {
         LineReader::new(bytes)
     }
 
-    async fn there_and_back<T: Serialize + DeserializeOwned + Sync>(messages: &[T]) -> Vec<T> {
+    async fn there_and_back<T: Message + Sync>(messages: &[T]) -> Vec<T> {
         let mut bytes = Vec::new();
         let mut writer = LineWriter::new(&mut bytes);
         for message in messages {

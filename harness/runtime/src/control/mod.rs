@@ -8,21 +8,18 @@ pub mod codec;
 pub mod controller_end;
 pub mod node_end;
 
-use std::path::PathBuf;
-
 pub use replication::HeldCheckpoint;
 use replication::net::liveness::LivenessCount;
 use replication::net::transport::{DatagramCount, FrameCount, Traffic};
 use replication::store::suitability::Resources;
-use replication::{Bootstrap, Epoch, NodeId, StoreEvent};
-use schema::plan::Plan;
+use replication::{Epoch, StoreEvent};
+pub use schema::control::{Entry, Impair, LinkLoss, Message, Signal, Start, ToNode};
 use serde::{Deserialize, Serialize};
 use workloads::federated;
 
 use crate::board::Board;
 use crate::capture::Interval;
 use crate::flower_memory::FlowerMemory;
-use crate::identity::Identity;
 use crate::meter;
 
 /// Version of the control protocol. The controller and the nodes normally run the same binary, so the
@@ -31,125 +28,6 @@ pub const VERSION: u32 = 3;
 
 /// The request id in a status that a node sends without being asked.
 pub const UNASKED: u64 = 0;
-
-/// A message from the controller to a node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "type", rename_all = "snake_case")]
-pub enum ToNode {
-    Start(Box<Start>),
-    /// Requests a status.
-    Status {
-        /// Echoed in the response.
-        request_id: u64,
-    },
-    ClockProbe {
-        /// Echoed in the response.
-        request_id: u64,
-    },
-    /// Tells the node which network faults to apply to its outgoing traffic from now on. Replaces the
-    /// previous faults.
-    Impair(Impair),
-    /// Sets the current members, including this node. Replaces the previous list.
-    Peers {
-        /// The ids of the members, in ascending order.
-        nodes: Vec<NodeId>,
-        /// Set if a client asked a node to add a member and this message is the answer. It holds the id of
-        /// the node that forwarded the client's request to the controller.
-        asked_by: Option<NodeId>,
-    },
-    /// Asks the aggregator to write a checkpoint of a few bytes. The election benchmark uses this to add
-    /// entries to the log.
-    Put {
-        /// The checkpoint's round. Must exceed all rounds written before.
-        round: u64,
-    },
-    /// Asks the agent, which supervises the node on a remote host, to send a signal to the node's process.
-    Signal {
-        signal: Signal,
-    },
-    /// Asks the node to leave the cluster and exit.
-    Leave,
-    /// Asks the node to shut down cleanly.
-    Finish,
-}
-
-/// A signal that `harness agent` sends to the node that it supervises on a remote host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Signal {
-    /// SIGKILL.
-    Kill,
-    /// SIGSTOP.
-    Stop,
-    /// SIGCONT.
-    Continue,
-}
-
-/// Faults that a node applies to its own outgoing traffic, both training traffic (the learning plane) and
-/// store traffic (the replication plane).
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Impair {
-    /// Loss rate per destination. Unlisted destinations have no loss.
-    pub losses: Vec<LinkLoss>,
-    /// Delay added to all outgoing traffic.
-    pub delay_ns: u64,
-    /// Fraction of outgoing messages in which a bit is flipped, from 0 to 1.
-    pub corrupt: f64,
-    /// Fraction of replication messages that the node falsifies to act as a Byzantine node, from 0 to 1.
-    pub byzantine: f64,
-}
-
-/// Datagram loss on the link to a node.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct LinkLoss {
-    pub to: NodeId,
-    /// Fraction of datagrams lost, from 0 to 1.
-    pub share: f64,
-}
-
-/// Everything a node needs to start.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Start {
-    /// [`VERSION`] of the controller.
-    pub version: u32,
-    pub node: NodeId,
-    pub plan: Plan,
-    pub identity: Identity,
-    /// The current members, including this node.
-    pub peers: Vec<NodeId>,
-    pub entry: Entry,
-    pub bootstrap: Bootstrap,
-    /// The file to which the node writes the trained model if it is the aggregator at the end of the run.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub model: Option<PathBuf>,
-}
-
-/// How a node enters the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Entry {
-    Bootstraps,
-    Joins,
-    /// Joins as the replacement of a node that lost its state.
-    Replaces {
-        node: NodeId,
-        /// The node whose share of the training data the replacement takes over. After several replacements
-        /// in a row, this is the first node of that chain.
-        device: NodeId,
-    },
-}
-
-impl Entry {
-    /// Returns the node whose share of the training data `node` uses: `node` itself, unless it replaces
-    /// another node.
-    #[must_use]
-    pub fn device(self, node: NodeId) -> NodeId {
-        match self {
-            Self::Bootstraps | Self::Joins => node,
-            Self::Replaces { device, .. } => device,
-        }
-    }
-}
 
 /// A message from a node to the controller.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -191,6 +69,18 @@ pub enum FromNode {
         /// Whether the host's CPU has been throttled since the node was started.
         throttled: bool,
     },
+}
+
+// This belongs in an optimised crate: events cost the measured nodes processor time, and a simulation exchanges a
+// status with every node every few virtual seconds.
+impl Message for FromNode {
+    fn to_json(&self) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(self)
+    }
+
+    fn from_json(json: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(json)
+    }
 }
 
 /// One interval of a node's packet capture.

@@ -291,12 +291,12 @@ async fn write<W: AsyncWrite + Unpin>(
 #[cfg(test)]
 mod tests {
     use replication::Epoch;
+    use schema::identity::Identity;
     use tokio::io::{BufReader, DuplexStream, ReadHalf, WriteHalf};
     use tokio::task::JoinHandle;
 
     use super::*;
     use crate::control::Entry;
-    use crate::identity::Identity;
 
     type Near = (LineReader<BufReader<ReadHalf<DuplexStream>>>, LineWriter<WriteHalf<DuplexStream>>);
 

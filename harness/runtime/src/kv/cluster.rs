@@ -17,12 +17,11 @@ use replication::net::transport::identity::Plane;
 use replication::net::transport::quic::{QuicConfig, QuicTransport};
 use schema::exit::Usage;
 use schema::files;
+use schema::identity::Identity;
 use schema::plan::Plan;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use workloads::keyvalue::message::MAX_MESSAGE_BYTES;
-
-use crate::identity::Identity;
 
 /// Version of the file format.
 const LAYOUT: u32 = 1;

@@ -8,11 +8,12 @@ use replication::NodeId;
 use replication::net::transport::route::LinkModel as _;
 use replication::node::{Addresses, Faults, Network, QuicNetwork};
 use replication::store::byzantine::falsify;
+use schema::identity::trainers_of;
 use schema::plan::Plan;
 
 use super::simulated::Simulation;
 use crate::control::{Impair, LinkLoss, Start};
-use crate::identity::trainers_of;
+use crate::link::Routes;
 
 /// A handle for injecting network faults into a node's outgoing traffic, on real sockets or in a simulation.
 #[derive(Debug, Clone)]
@@ -29,9 +30,9 @@ pub(super) fn network(start: &Start) -> anyhow::Result<(Network, Links)> {
     let plan = &start.plan;
     let faults = Faults { link: plan.link.impairment().unwrap_or_default(), ..Faults::default() };
     if plan.topology.is_some() {
-        let links = plan.links()?;
+        let routes = Routes::of(plan)?;
         let delays = plan.nodes().into_iter().filter(|peer| *peer != start.node).flat_map(|peer| {
-            let delay = links.link(start.node, peer).delay;
+            let delay = routes.link(start.node, peer).delay;
             addresses(plan, peer).map(move |address| (address, delay))
         });
         faults.injected.set_distances(delays.collect());

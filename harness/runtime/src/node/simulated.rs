@@ -20,6 +20,7 @@ use schema::plan::Plan;
 use workloads::federated::{PooledModels, SizedLearner};
 
 use crate::control::{Impair, Start};
+use crate::link::Routes;
 
 /// Minimum one-way delay of a simulated link. It is typical of a LAN, and tokio's timers cannot resolve
 /// shorter delays.
@@ -74,7 +75,7 @@ impl Simulation {
         let replication =
             learning.beside(seed ^ REPLICATION_SEED, of_replication.idle_timeout, MAX_PARAMETER_BYTES);
 
-        let routes = Arc::new(plan.links()?);
+        let routes = Arc::new(Routes::of(plan)?);
         for (network, timeouts) in [(&learning, of_learning), (&replication, of_replication)] {
             network.imitate_quic(timeouts);
             network.set_routes(routes.clone());

@@ -1,4 +1,4 @@
-//! Network conditions between nodes, from a named profile or a file. [`Links`] combines them with a
+//! Network conditions between nodes, from a named profile or a file. The runtime combines them with a
 //! [`Topology`] into the link model of a run.
 //!
 //! ```toml
@@ -22,17 +22,19 @@
 //! `netem = true`, the kernel applies these four settings instead, to every packet and without a seed. That
 //! needs `--placement netns` and a kernel with netem.
 
-mod model;
 mod topology;
+mod trace;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use replication::net::transport::quic::impair::Impairment;
+use replication::net::transport::route::Trace;
 use serde::{Deserialize, Serialize};
 
-pub use self::model::{Links, parse_trace};
-pub use self::topology::{RadioLink, Shape, Topology, parse as parse_topology};
+pub use self::topology::{Hop, RadioLink, Shape, Topology, neighbours, parse as parse_topology};
+pub use self::trace::parse_trace;
 use crate::exit::Usage;
 use crate::files;
 
@@ -140,6 +142,15 @@ impl Link {
     #[must_use]
     pub fn has_trace(&self) -> bool {
         self.uplink_trace.is_some() || self.downlink_trace.is_some()
+    }
+
+    /// Reads the bandwidth traces of the uplink and the downlink, in this order.
+    ///
+    /// # Errors
+    /// If a trace is unreadable or invalid.
+    pub fn traces(&self) -> Result<[Option<Arc<Trace>>; 2], Usage> {
+        let load = |name: &Option<String>| name.as_deref().map(trace::load_trace).transpose();
+        Ok([load(&self.uplink_trace)?, load(&self.downlink_trace)?])
     }
 
     #[must_use]
@@ -333,7 +344,7 @@ pub fn load(name: &str) -> Result<Link, Usage> {
     if is_profile(name) {
         let mut link = parse(name, &read_input(path).map_err(refuse)?)?;
         let traces = [&mut link.uplink_trace, &mut link.downlink_trace].into_iter().flatten();
-        for trace in traces.filter(|trace| !model::is_built_in_trace(trace)) {
+        for trace in traces.filter(|trace| !trace::is_built_in_trace(trace)) {
             *trace = path.with_file_name("").join(&*trace).display().to_string();
         }
         Ok(link)

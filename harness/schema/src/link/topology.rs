@@ -6,10 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
-use replication::NodeId;
-use replication::net::transport::route::{Bottleneck, Capacity, Queue, Route};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -19,10 +16,6 @@ use crate::exit::Usage;
 /// Maximum number of nodes in a topology. The number is limited because routes are computed for all pairs of
 /// nodes.
 const MAX_NODES: usize = 1000;
-/// How often a radio sends a frame before it gives up: the short retry limit of IEEE 802.11.
-const MAX_ATTEMPTS: i32 = 7;
-/// The delay assumed for each hop of a mesh, because mesh files specify no delays.
-const HOP_DELAY: Duration = Duration::from_millis(1);
 
 /// The built-in example topologies, which are synthetic, as (name, contents).
 const BUILT_IN: [(&str, &str); 3] = [
@@ -117,10 +110,11 @@ impl Topology {
                 if !links.iter().all(is_valid) {
                     return Err("it has an invalid link".into());
                 }
-                let unreached =
-                    shortest_paths(&neighbours(nodes, links), 0).iter().skip(1).position(Option::is_none);
+                let part = largest_part(&neighbours(nodes, links));
+                let unreached = (0..nodes).find(|node| part.binary_search(node).is_err());
                 unreached.map_or(Ok(()), |at| {
-                    let (first, other) = (&self.names[0], &self.names[at + 1]);
+                    let first = &self.names[part[0]];
+                    let other = &self.names[at];
                     Err(format!(
                         "node {other} has no path to node {first}; use one connected part of the mesh"
                     ))
@@ -355,77 +349,22 @@ fn largest_part(neighbours: &[Vec<Hop>]) -> Vec<usize> {
 
 /// A neighbour, and the quality of the link to it.
 #[derive(Debug, Clone, Copy)]
-struct Hop {
-    next: usize,
-    quality: f64,
+pub struct Hop {
+    /// The neighbour, as an index into [`Topology::names`].
+    pub next: usize,
+    /// As [`RadioLink::quality`].
+    pub quality: f64,
 }
 
-fn neighbours(nodes: usize, links: &[RadioLink]) -> Vec<Vec<Hop>> {
+/// Returns the neighbours of each of the `nodes` nodes of a mesh.
+#[must_use]
+pub fn neighbours(nodes: usize, links: &[RadioLink]) -> Vec<Vec<Hop>> {
     let mut neighbours = vec![Vec::new(); nodes];
     for &RadioLink { ends: (a, b), quality } in links {
         neighbours[a].push(Hop { next: b, quality });
         neighbours[b].push(Hop { next: a, quality });
     }
     neighbours
-}
-
-/// Returns each node's first hop towards `to`, on the path with the fewest expected transmissions (ETX; De
-/// Couto and others, 2003).
-fn shortest_paths(neighbours: &[Vec<Hop>], to: usize) -> Vec<Option<Hop>> {
-    let (mut costs, mut hops) = (vec![f64::INFINITY; neighbours.len()], vec![None; neighbours.len()]);
-    costs[to] = 0.0;
-    // Dijkstra's priority queue. Costs are stored as their bit patterns, because `f64` is not `Ord` and
-    // non-negative floats sort in the same order as their bits.
-    let mut open = BTreeSet::from([(0, to)]);
-    while let Some((_, node)) = open.pop_first() {
-        for &Hop { next, quality } in &neighbours[node] {
-            let cost = costs[node] + 1.0 / quality;
-            if cost < costs[next] {
-                costs[next] = cost;
-                hops[next] = Some(Hop { next: node, quality });
-                open.insert((cost.to_bits(), next));
-            }
-        }
-    }
-    hops
-}
-
-/// The routing tables of a mesh.
-#[derive(Debug)]
-pub(super) struct MeshRoutes {
-    /// The next hop of each route, indexed first by the destination and then by the current node.
-    next_hops: Vec<Vec<Option<Hop>>>,
-    radio: Capacity,
-}
-
-impl MeshRoutes {
-    pub(super) fn new(nodes: usize, links: &[RadioLink], radio: Capacity) -> Self {
-        let neighbours = neighbours(nodes, links);
-        Self { next_hops: (0..nodes).map(|to| shortest_paths(&neighbours, to)).collect(), radio }
-    }
-
-    /// Returns the route from node index `from` to node index `to`. Every transmission attempt on a hop,
-    /// including retries, uses the capacity of both the sending and the receiving radio.
-    pub(super) fn route(&self, from: usize, to: usize) -> Route {
-        let id = |index: usize| NodeId(index as u64 + 1);
-        let radio = |index, transmissions| Bottleneck {
-            transmissions,
-            ..Bottleneck::new(Queue::Radio(id(index)), self.radio.clone())
-        };
-        let (mut route, mut at, mut received) = (Route::default(), from, 0.0);
-        while let Some(Hop { next, quality }) = self.next_hops[to][at] {
-            let loss = (1.0 - quality).powi(MAX_ATTEMPTS);
-            let attempts = (1.0 - loss) / quality;
-            route.bottlenecks.push(radio(at, received + attempts));
-            route.relays.extend((at != from).then_some(id(at)));
-            route.loss += (1.0 - route.loss) * loss;
-            route.delay += HOP_DELAY;
-            at = next;
-            received = attempts;
-        }
-        route.bottlenecks.push(radio(to, received));
-        route
-    }
 }
 
 #[cfg(test)]
@@ -435,27 +374,6 @@ mod tests {
     fn topology(text: &str) -> Result<Topology, String> {
         let topology = parse(text)?;
         topology.check().map(|()| topology)
-    }
-
-    #[test]
-    fn a_mesh_is_routed_around_a_poor_link_and_the_relay_works_twice() {
-        let mesh = topology(
-            r#"{"links": [{"source": 7, "target": "b"}, {"source": "b", "target": 3, "source_tq": 1, "target_tq": 1},
-            {"source": 7, "target": 3, "source_tq": 0.5, "target_tq": 0.5, "type": "wifi"}]}"#,
-        );
-        let Topology { names, shape: Shape::Mesh(links), .. } = mesh.unwrap() else { panic!("not a mesh") };
-        assert_eq!(names, ["7", "b", "3"]);
-        let rate = Capacity::Rate { bytes_per_s: 1 };
-        let route = MeshRoutes::new(3, &links, rate.clone()).route(0, 2);
-        let load: Vec<_> = route.bottlenecks.iter().map(|it| (it.queue, it.transmissions)).collect();
-        let radio = |node| Queue::Radio(NodeId(node));
-        assert_eq!(load, [(radio(1), 1.0), (radio(2), 2.0), (radio(3), 1.0)]);
-        assert_eq!((route.relays, route.delay, route.loss), (vec![NodeId(2)], HOP_DELAY * 2, 0.0));
-
-        let direct = MeshRoutes::new(3, &links[2..], rate).route(0, 2);
-        assert!(
-            (direct.loss - 0.1335).abs() < 1e-3 && (direct.bottlenecks[0].transmissions - 3.466).abs() < 1e-3
-        );
     }
 
     #[test]

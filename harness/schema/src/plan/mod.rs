@@ -27,7 +27,7 @@ use workloads::federated::{Config, Profile};
 use crate::exit::Usage;
 use crate::fault::{Change, Fault, Kind};
 use crate::inventory::Inventory;
-use crate::link::{Link, Links, Topology};
+use crate::link::{Link, Topology};
 use crate::resources::Override;
 
 /// Number of training samples in CIFAR-10 and in the synthetic dataset.
@@ -234,14 +234,6 @@ impl Plan {
     #[must_use]
     pub fn seed(&self) -> u64 {
         self.workload.settings().seed()
-    }
-
-    /// Builds the link model of this plan.
-    ///
-    /// # Errors
-    /// Returns an error if a trace cannot be read.
-    pub fn links(&self) -> Result<Links, Usage> {
-        Links::new(&self.link, self.topology.as_ref(), self.members.len(), self.seed())
     }
 
     /// Returns whether nodes run only their stores, without a job, as in the election benchmark.

@@ -90,7 +90,7 @@ impl Plan {
                     format!("use `{} simulate`", program()),
                 ));
             }
-            self.links()?;
+            self.link.traces()?;
         }
         if self.placement != PlacementKind::Netns && self.link.netem {
             let problem = "netem needs network namespaces";

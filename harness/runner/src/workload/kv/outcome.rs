@@ -5,11 +5,11 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use runtime::clock;
+use runtime::histogram;
 use runtime::kv::history::History;
 use runtime::kv::load::Verified;
 use schema::plan::kv::KvPlan;
 use schema::rows::Row as _;
-use schema::stats::histogram;
 use workloads::keyvalue::Freshness;
 use workloads::keyvalue::history::{Ended, Kind, Operation, Stage};
 

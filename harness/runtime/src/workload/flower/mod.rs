@@ -130,8 +130,12 @@ pub(crate) async fn run(
             tasks.spawn(Endpoint::Tcp(http).bind().await?.serve(http::jobs(readiness)));
             return stock::run(plan, start.node, &app, &flower.app.run_config, http).await;
         };
-        let nodes =
-            plan.members.iter().map(|member| member.node).chain(crate::identity::trainers_of(plan)).collect();
+        let nodes = plan
+            .members
+            .iter()
+            .map(|member| member.node)
+            .chain(schema::identity::trainers_of(plan))
+            .collect();
         if flower.trainers > 0 {
             // No training message will mark the start of this node's work.
             reporter.begin();

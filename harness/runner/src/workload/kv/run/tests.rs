@@ -110,7 +110,7 @@ fn serving(dir: &Path, nodes: Idle, faults: &[&str], time: Duration) -> (Control
             out: dir.into(),
         },
         command: "harness run".into(),
-        issue: runtime::identity::issue,
+        issue: schema::identity::issue,
         timeouts: Timeouts {
             start: timeout,
             stall: timeout,

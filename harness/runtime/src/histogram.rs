@@ -9,8 +9,7 @@ use anyhow::Context as _;
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
-
-use crate::files::write_whole;
+use schema::files::write_whole;
 
 /// Precision of the histograms. Three digits keep the relative error of a value below 0.1 %.
 const SIGNIFICANT_DIGITS: u8 = 3;

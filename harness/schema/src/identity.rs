@@ -6,8 +6,9 @@ use std::fmt;
 use common::flower::TRAINER_BASE;
 use replication::NodeId;
 use replication::net::transport::identity as transport;
-use schema::plan::{Plan, WorkloadPlan};
 use serde::{Deserialize, Serialize};
+
+use crate::plan::{Plan, WorkloadPlan};
 
 /// Returns the node ids of the plan's training-only machines, which have credentials but are no members.
 pub fn trainers_of(plan: &Plan) -> impl Iterator<Item = NodeId> + use<> {

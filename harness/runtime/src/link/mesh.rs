@@ -1,0 +1,101 @@
+//! Routing in a multi-hop radio mesh.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use replication::NodeId;
+use replication::net::transport::route::{Bottleneck, Capacity, Queue, Route};
+use schema::link::{Hop, RadioLink, neighbours};
+
+/// How often a radio sends a frame before it gives up: the short retry limit of IEEE 802.11.
+const MAX_ATTEMPTS: i32 = 7;
+
+/// The delay assumed for each hop of a mesh, because mesh files specify no delays.
+const HOP_DELAY: Duration = Duration::from_millis(1);
+
+/// Returns each node's first hop towards `to`, on the path with the fewest expected transmissions (ETX; De
+/// Couto and others, 2003).
+fn shortest_paths(neighbours: &[Vec<Hop>], to: usize) -> Vec<Option<Hop>> {
+    let (mut costs, mut hops) = (vec![f64::INFINITY; neighbours.len()], vec![None; neighbours.len()]);
+    costs[to] = 0.0;
+    // Dijkstra's priority queue. Costs are stored as their bit patterns, because `f64` is not `Ord` and
+    // non-negative floats sort in the same order as their bits.
+    let mut open = BTreeSet::from([(0, to)]);
+    while let Some((_, node)) = open.pop_first() {
+        for &Hop { next, quality } in &neighbours[node] {
+            let cost = costs[node] + 1.0 / quality;
+            if cost < costs[next] {
+                costs[next] = cost;
+                hops[next] = Some(Hop { next: node, quality });
+                open.insert((cost.to_bits(), next));
+            }
+        }
+    }
+    hops
+}
+
+/// The routing tables of a mesh.
+#[derive(Debug)]
+pub(super) struct MeshRoutes {
+    /// The next hop of each route, indexed first by the destination and then by the current node.
+    next_hops: Vec<Vec<Option<Hop>>>,
+    radio: Capacity,
+}
+
+impl MeshRoutes {
+    pub(super) fn new(nodes: usize, links: &[RadioLink], radio: Capacity) -> Self {
+        let neighbours = neighbours(nodes, links);
+        Self { next_hops: (0..nodes).map(|to| shortest_paths(&neighbours, to)).collect(), radio }
+    }
+
+    /// Returns the route from node index `from` to node index `to`. Every transmission attempt on a hop,
+    /// including retries, uses the capacity of both the sending and the receiving radio.
+    pub(super) fn route(&self, from: usize, to: usize) -> Route {
+        let id = |index: usize| NodeId(index as u64 + 1);
+        let radio = |index, transmissions| Bottleneck {
+            transmissions,
+            ..Bottleneck::new(Queue::Radio(id(index)), self.radio.clone())
+        };
+        let (mut route, mut at, mut received) = (Route::default(), from, 0.0);
+        while let Some(Hop { next, quality }) = self.next_hops[to][at] {
+            let loss = (1.0 - quality).powi(MAX_ATTEMPTS);
+            let attempts = (1.0 - loss) / quality;
+            route.bottlenecks.push(radio(at, received + attempts));
+            route.relays.extend((at != from).then_some(id(at)));
+            route.loss += (1.0 - route.loss) * loss;
+            route.delay += HOP_DELAY;
+            at = next;
+            received = attempts;
+        }
+        route.bottlenecks.push(radio(to, received));
+        route
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use schema::link::{Shape, Topology, parse_topology};
+
+    use super::*;
+
+    #[test]
+    fn a_mesh_is_routed_around_a_poor_link_and_the_relay_works_twice() {
+        let mesh = parse_topology(
+            r#"{"links": [{"source": 7, "target": "b"}, {"source": "b", "target": 3, "source_tq": 1, "target_tq": 1},
+            {"source": 7, "target": 3, "source_tq": 0.5, "target_tq": 0.5, "type": "wifi"}]}"#,
+        );
+        let Topology { names, shape: Shape::Mesh(links), .. } = mesh.unwrap() else { panic!("not a mesh") };
+        assert_eq!(names, ["7", "b", "3"]);
+        let rate = Capacity::Rate { bytes_per_s: 1 };
+        let route = MeshRoutes::new(3, &links, rate.clone()).route(0, 2);
+        let load: Vec<_> = route.bottlenecks.iter().map(|it| (it.queue, it.transmissions)).collect();
+        let radio = |node| Queue::Radio(NodeId(node));
+        assert_eq!(load, [(radio(1), 1.0), (radio(2), 2.0), (radio(3), 1.0)]);
+        assert_eq!((route.relays, route.delay, route.loss), (vec![NodeId(2)], HOP_DELAY * 2, 0.0));
+
+        let direct = MeshRoutes::new(3, &links[2..], rate).route(0, 2);
+        assert!(
+            (direct.loss - 0.1335).abs() < 1e-3 && (direct.bottlenecks[0].transmissions - 3.466).abs() < 1e-3
+        );
+    }
+}
