@@ -195,6 +195,7 @@ impl Node {
         self.context.publish_leader(&self.leader, epoch);
         // Without failover nobody else can get the lease, so it cannot expire.
         let lease = if self.options.declared().failover { self.host.lease() } else { NEVER };
+
         let mut expires_at = asked_at + lease;
         loop {
             sleep_until(asked_at + self.context.heartbeat()).await;
@@ -281,6 +282,7 @@ impl Protocol for Node {
         if id.slot != Slot::Global {
             return Err(StoreError::unavailable("an external system stores only the global model"));
         }
+
         let ended = || StoreError::unavailable(format!("the lease of epoch {} has ended", id.epoch));
         let term = self.term().filter(|term| term.epoch == id.epoch).ok_or_else(ended)?;
         self.load(&term).await?;

@@ -74,6 +74,7 @@ async fn supervise(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
     let (orders, to_node) = mpsc::channel(WAITING_ORDERS);
     tokio::spawn(pass_orders(to_node, node_in));
     let relay = tokio::spawn(relay(node_out, lines.clone()));
+
     let mut supervisor = Supervisor {
         orders: Some(orders),
         lines,
@@ -132,6 +133,7 @@ fn start(program: &Path) -> anyhow::Result<(Child, ChildStdin, ChildStdout)> {
     // A fault then strikes the node's own children too, such as the servers of an external system.
     command.process_group(0);
     let parent = getpid();
+
     // SAFETY: between fork and exec only async-signal-safe calls are allowed. prctl and getppid are plain
     // system calls, and making an error from a number does not allocate.
     unsafe {
@@ -140,6 +142,7 @@ fn start(program: &Path) -> anyhow::Result<(Child, ChildStdin, ChildStdout)> {
             if getppid() == Some(parent) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
         });
     }
+
     let mut child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
     let pipes = child.stdin.take().zip(child.stdout.take());
     let (stdin, stdout) = pipes.context("the node has no pipes")?;
@@ -176,6 +179,7 @@ impl Supervisor {
         reader: &mut LineReader<BufReader<Stdin>>,
     ) -> Option<ExitStatus> {
         let mut board_ticks = tokio::time::interval(BOARD_INTERVAL);
+
         // The hardware status is read in a separate task, because the programs that report it can hang.
         let mut board_task: Option<JoinHandle<Board>> = None;
         let mut killed_at = None;
@@ -266,11 +270,13 @@ impl Supervisor {
             Signal::Stop => rustix::process::Signal::STOP,
             Signal::Continue => rustix::process::Signal::CONT,
         };
+
         // Read the time first, because it must precede the signal's effects.
         let at_ns = clock::monotonic_ns();
         if kill_process_group(pid, number).is_err() {
             return;
         }
+
         let signalled = FromNode::Signalled { signal, at_ns };
         match signal {
             // The kill is reported to the controller later, after all of the node's output. If SIGKILL is
@@ -290,6 +296,7 @@ impl Supervisor {
             disk.dir.as_mut_os_string().push(format!("-{}", start.node));
             self.store = Some(StoreFolder::make(disk)?);
         }
+
         let plan = &start.plan;
         if plan.capture == CaptureMode::Off {
             return Ok(());
@@ -364,6 +371,7 @@ fn capture(own: Ipv4Addr, ports: &[u16], lines: mpsc::Sender<Vec<u8>>) -> anyhow
     let interface = interfaces.iter().find(has);
     let interface = interface.with_context(|| format!("no interface has the address {own}"))?;
     let (name, loopback) = (interface.name.clone(), interface.is_loopback());
+
     let mut settings = Settings::everything(&name, ports);
     if loopback {
         settings = Settings { others: false, only_from: Some(own), ..settings };

@@ -105,6 +105,7 @@ fn output_of(programs: &[&str], arguments: &[&str]) -> Option<String> {
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()
     };
+
     let mut child = programs.iter().find_map(start)?;
     let deadline = Instant::now() + PROGRAM_TIMEOUT;
     // Wait for the exit first and read the output afterwards. This cannot deadlock, because the output fits

@@ -122,6 +122,7 @@ fn interval_log(
     lasted: Duration,
 ) -> anyhow::Result<Vec<u8>> {
     let (mut log, mut serializer) = (Vec::new(), V2DeflateSerializer::new());
+
     let mut writer = IntervalLogWriterBuilder::new()
         .add_comment(&format!("durations in ns; a tag names {tags}"))
         .with_start_time(started)

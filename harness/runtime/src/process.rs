@@ -17,6 +17,7 @@ pub fn dependent_command(program: &Path, namespace: Option<OwnedFd>) -> Command 
     // down.
     command.process_group(0);
     let controller = getpid();
+
     // SAFETY: between fork and exec only async-signal-safe calls are allowed. prctl, setns and getppid are
     // plain system calls, and making an error from a number does not allocate.
     unsafe {

@@ -41,6 +41,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
     };
     let number: f64 = digits.trim().parse().map_err(|_| problem())?;
     let bytes = number * unit;
+
     // The value must be an integer that a float represents exactly.
     if !(bytes >= 0.0 && bytes <= 2f64.powi(53) && bytes.fract() == 0.0) {
         return Err(problem());

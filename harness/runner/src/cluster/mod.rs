@@ -342,6 +342,7 @@ impl Cluster {
         if !self.completed {
             return alive;
         }
+
         // A job without checkpoints leaves nothing to wait for.
         let Some(completed) = self.last else { return Vec::new() };
         let holds = |node: &NodeId| self.latest_of(*node).is_some_and(|held| is_same(held, completed));
@@ -460,6 +461,7 @@ impl Cluster {
                 _ => {}
             }
         }
+
         match event {
             NodeEvent::Federated(event) => self.observe_job(event),
             NodeEvent::Store(event) => self.observe_store(event),

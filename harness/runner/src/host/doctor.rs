@@ -86,6 +86,7 @@ pub async fn check_all(
         };
         tasks.push((host, tokio::spawn(doctor(host.clone(), reach.clone(), needs))));
     }
+
     let mut checked = Vec::new();
     for (host, task) in tasks {
         let lost = |_| Err(reach.diagnosis(host, None, "the check was aborted"));
@@ -105,6 +106,7 @@ pub fn findings(
         Ok(checked) => judge(host, checked, wanted),
         Err(diagnosis) => vec![Finding { fatal: true, diagnosis: diagnosis.clone() }],
     };
+
     let mut all: Vec<Vec<Finding>> = hosts.iter().zip(checked).map(of).collect();
     let info: Vec<(&Host, Option<&HostInfo>)> = hosts
         .iter()

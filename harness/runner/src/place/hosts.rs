@@ -112,6 +112,7 @@ impl Placement for Hosts {
         let words = self.reach.session(host, &["agent"]);
         let (program, arguments) = words.split_first().context("the launcher is empty")?;
         let child = child_command(Path::new(program), arguments, log, None)?.spawn();
+
         let mut command = child.with_context(|| format!("cannot start {program} for {}", host.name))?;
         let pipes = command.stdin.take().zip(command.stdout.take());
         let (stdin, stdout) = pipes.with_context(|| format!("{program} has no pipes"))?;

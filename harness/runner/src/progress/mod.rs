@@ -108,6 +108,7 @@ impl Progress {
         if matches!(event, NodeEvent::Federated(Event::RoundFinished { .. })) {
             self.lacks_quorum.store(false, Ordering::Relaxed);
         }
+
         match event {
             // No worker trained: a failover happened after the round's updates were averaged, so the new
             // aggregator only evaluated the result.
@@ -173,6 +174,7 @@ impl Progress {
             |put| format!("{} in {}", show_bytes(put.bytes), show_ns(put.put_ns)),
         );
         bar.set_position(cluster.rounds_before + cluster.own_rounds().len() as u64);
+
         // The status is split over two lines, so that nothing is cut off at 80 columns.
         bar.set_message(format!(
             "loss {}, accuracy {}, checkpoint {checkpoint}",

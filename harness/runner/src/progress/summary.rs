@@ -97,6 +97,7 @@ fn summary_text(summary: &Summary) -> String {
     ] {
         text += &line(name, value);
     }
+
     text.extend(summary.quorum_loss.as_ref().map(|loss| line("quorum lost", loss)));
     text += &flower_lines(summary);
     text += &failover_lines(summary);
@@ -151,6 +152,7 @@ fn failover_lines(summary: &Summary) -> String {
             text += &line(name, changes);
         }
     }
+
     let failovers = &summary.run.failovers;
     if failovers.count > 0 {
         let reached = STAGES.iter().filter_map(|stage| Some((stage, failovers.median_ns.get(*stage)?)));

@@ -202,6 +202,7 @@ impl Failovers {
             let epoch = Epoch { counter: row.from_epoch_counter?, node: NodeId(row.from_epoch_node?) };
             Some((epoch, row.injected_at_ns))
         });
+
         // Several elections can follow one fault, but its round is lost only once.
         let deposed: BTreeMap<Epoch, u64> = deposed.collect();
         let lost_ns = |(epoch, fault_ns): (Epoch, u64)| {

@@ -113,6 +113,7 @@ impl Recorder {
         let table = |name: &str| -> anyhow::Result<csv::Writer<File>> {
             Ok(csv::WriterBuilder::new().has_headers(false).from_writer(open(name)?))
         };
+
         let mut recorder = Self {
             manifest: ManifestFile::create(dir, manifest)?,
             rounds: table("rounds.csv")?,
@@ -124,6 +125,7 @@ impl Recorder {
             started_ns: manifest.started_ns,
             dir: dir.to_owned(),
         };
+
         // Write the headers explicitly, so that tables without rows have them too.
         write_row(&mut recorder.rounds, Round::header())?;
         write_row(&mut recorder.checkpoints, Checkpoint::header())?;
@@ -167,6 +169,7 @@ impl Recorder {
         if let Some(row) = rows::rare_event_of(node, at_ns, self.started_ns, event) {
             write_row(&mut self.store_events, row)?;
         }
+
         let NodeEvent::Federated(event) = event else { return Ok(()) };
         if let Some(row) = rows::round_of(node, at_ns, event) {
             write_row(&mut self.rounds, row)?;

@@ -26,6 +26,7 @@ pub(super) fn round_of(node: NodeId, at_ns: u64, event: &Event) -> Option<Round>
     else {
         return None;
     };
+
     // If a failover happens after a round's results were averaged, the new aggregator only evaluates that
     // round and has no training figures for it.
     let seen = fit_workers > 0;

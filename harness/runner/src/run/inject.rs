@@ -184,6 +184,7 @@ impl Controller {
                 self.placement.cut(node, &lost)
             });
         }
+
         // A node that is down gets its faults when it restarts.
         for node in self.cluster.alive().into_iter().filter(|node| !self.affected.contains(node)) {
             if !self.links.send(node, ToNode::Impair(self.timeline.impairment(node))) {

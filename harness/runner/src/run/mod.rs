@@ -535,6 +535,7 @@ impl Controller {
             NodeEvent::Node(Lifecycle::LeaveFailed { reason }) => self.stays(node, reason),
             _ => {}
         }
+
         self.note_if_ready()?;
         self.progress.event(node, event, &self.cluster, aggregator);
         // No faults are injected after the job is over.
@@ -592,6 +593,7 @@ impl Controller {
                 self.cluster.failure_of(node).map(|reason| format!(" ({reason})")).unwrap_or_default();
             self.progress.warn(&format!("node {node} exited unexpectedly: {how}{reason}"));
         }
+
         self.recorder.controller_event(&ControllerEvent::NodeGone { target: node, how, expected })?;
         if self.cluster.has_departed(node) && !self.ending {
             self.send_members(None);

@@ -281,6 +281,7 @@ impl Timeline {
         if self.job_is_over {
             return actions;
         }
+
         for lane in 0..self.lanes.len() {
             while let Some(planned) = self.lanes[lane].waiting.last().copied() {
                 if !self.is_due(lane, planned, now_ns) {
@@ -476,6 +477,7 @@ impl Timeline {
         if let Some(drawn_ns) = self.lanes[lane].drawn_ns {
             return drawn_ns <= now_ns && self.has_target(planned);
         }
+
         let Some(in_progress) = &self.in_progress else { return false };
         let Some(started_ns) = in_progress.started_ns else { return false };
         match (planned.when(), self.round_ns) {
@@ -510,6 +512,7 @@ impl Timeline {
         let aggregator =
             self.in_progress.as_ref().map(|in_progress| in_progress.epoch.node).or_else(|| self.leader());
         let worker = self.in_progress.as_ref().and_then(|in_progress| in_progress.training.first().copied());
+
         let mut nodes: Vec<NodeId> = match who {
             Who::Aggregator => aggregator.into_iter().collect(),
             // Prefer the first worker that began to train. If the fault is due before any worker has begun,

@@ -195,6 +195,7 @@ pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<F
         trial.plan.disk = Some(DiskStore { dir, cluster });
         return Ok(None);
     }
+
     let dir = dir.clone().unwrap_or_else(|| results.join(STORE));
     if trial.plan.system().is_some() {
         // An external system such as etcd creates its own files, so create only an empty folder for each
@@ -273,6 +274,7 @@ fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>,
         let problem = format!("it holds existing {name} data, which the members would reuse");
         return refuse(problem, "name a new folder, or omit the option");
     }
+
     let missing: Vec<_> = nodes.iter().filter(|node| !stores.file(**node).exists()).collect();
     let Some(label) = Label::read(dir)? else {
         return if missing.len() == nodes.len() {
@@ -285,6 +287,7 @@ fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>,
         let problem = "existing stores cannot be reused once nodes join or leave";
         return refuse(problem.into(), OTHER_FOLDER);
     }
+
     let (backend, count) = (plan.backend.name(), nodes.len() as u64);
     if label.backend != backend {
         let remedy = format!("use --backend {}, or name another folder", label.backend);

@@ -40,6 +40,7 @@ impl Earlier {
         if manifest.outcome == Outcome::Completed {
             return Err(refuse("the run is complete".into(), "start a new run"));
         }
+
         let mut trial = manifest.trial;
         if trial.plan.placement.is_remote() {
             return Err(refuse("hosts keep no files after a run".into(), "start a new run"));
@@ -57,11 +58,13 @@ impl Earlier {
             let problem = "nodes joined or left during the run, so its membership is unknown".into();
             return Err(refuse(problem, "start a new run"));
         }
+
         let Some(disk) = trial.plan.disk.take() else {
             let problem = "the run kept its checkpoints in memory only".into();
             return Err(refuse(problem, "start a new run, with --durability disk"));
         };
         let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.into());
+
         // Prefer the stores inside this results folder over those at the recorded path, because the folder
         // may have been copied or moved.
         let named = dir.join(&disk.dir);

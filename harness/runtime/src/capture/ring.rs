@@ -145,6 +145,7 @@ impl Ring {
             sll_halen: 0,
             sll_addr: [0; 8],
         };
+
         // SAFETY: the address outlives the call, and its size is given.
         let outcome = unsafe {
             libc::bind(

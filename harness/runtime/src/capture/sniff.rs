@@ -89,6 +89,7 @@ impl Sniffer {
         let base = InterfaceCounts::of(&name).map_err(failed)?;
         let tally = Tally::new(&settings.ports, settings.others);
         let mtu_bytes = offload::mtu_bytes(&name).map_err(failed)?;
+
         // Loopback carries packets of any size whatever its settings are, so treat it as if its offloads were
         // on.
         let offloads_off = !interface.is_loopback() && are_off(&name);

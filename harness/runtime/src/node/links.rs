@@ -37,6 +37,7 @@ pub(super) fn network(start: &Start) -> anyhow::Result<(Network, Links)> {
         });
         faults.injected.set_distances(delays.collect());
     }
+
     let network = QuicNetwork {
         identity: start.identity.decode()?,
         hosts: plan

@@ -108,6 +108,7 @@ fn store_of(start: &Start, local: Option<&LocalSystem>) -> StoreConfig {
         store.settings.options = External { system: system.clone(), host: Some(local.host.clone()) }.into();
         return store.retaining(1);
     }
+
     // Choose how many checkpoints to retain from the model's size. `--profile prototype` keeps the default,
     // because there a checkpoint is not one whole model: it is an index of separately stored parts.
     if let Some(job) = plan.job().filter(|job| job.profile != Profile::Prototype) {
@@ -262,6 +263,7 @@ impl Node {
         job: impl Future<Output = anyhow::Result<()>> + Send,
     ) -> anyhow::Result<()> {
         let mut job = Box::pin(self.supervise(outbox, Box::pin(job)));
+
         // Pending until a `Leave` command arrives.
         let mut leaving: Pin<Box<dyn Future<Output = Result<(), StoreError>> + Send>> =
             Box::pin(std::future::pending());
@@ -382,6 +384,7 @@ impl Node {
         if leader != Some(self.inner.id()) {
             return Ok(());
         }
+
         // Read the checkpoint by its id. Unlike asking for the latest checkpoint, this needs no majority, and
         // the other nodes may have exited by now.
         let Some(held) = self.held() else { return Ok(()) };

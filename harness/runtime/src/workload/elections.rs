@@ -49,6 +49,7 @@ async fn keep(
 ) -> anyhow::Result<()> {
     let mut connected = transport.connected();
     connected.mark_changed();
+
     let mut writes = JoinSet::new();
     loop {
         tokio::select! {

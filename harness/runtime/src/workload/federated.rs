@@ -49,6 +49,7 @@ async fn learner_of(
         };
         return Ok((Arc::new(learner), ready));
     }
+
     let learner = LocalLearner::open(job, node, devices).await?;
     let (train_examples, test_examples) = learner.examples();
     let (synthetic, engine) = (learner.is_synthetic(), learner.engine().to_owned());

@@ -272,6 +272,7 @@ impl FromStr for Kind {
             }
             return Ok(Self::Delay { by_ns: nanoseconds(by) });
         }
+
         for kind in ["loss", "corrupt", "byzantine"] {
             if let Some(percent) = text.strip_prefix(kind).and_then(|rest| rest.strip_prefix(':')) {
                 let Ok(percent @ 1..=99) = percent.parse() else {
@@ -284,6 +285,7 @@ impl FromStr for Kind {
                 });
             }
         }
+
         match text {
             "kill" => Ok(Self::Kill),
             "restart" => Ok(Self::Restart { after_ns: DEFAULT_AFTER_NS }),
@@ -341,6 +343,7 @@ impl FromStr for When {
                 (_, mean_ns) => Ok(Self::Poisson(mean_ns)),
             };
         }
+
         let after = |name: &str| text.strip_prefix(name).map(str::parse::<u64>);
         match (text, after("round:"), after("random:")) {
             ("voters-changed", _, _) => Ok(Self::VotersChanged),
@@ -368,6 +371,7 @@ impl FromStr for Fault {
             }
             (None, false) => return Err(form.into()),
         };
+
         let mut fault = Self { kind, who, when: when.parse()?, lasts_ns: None };
         for part in parts {
             if let Some(after) = part.strip_prefix("after:") {

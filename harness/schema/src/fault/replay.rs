@@ -84,6 +84,7 @@ impl Replay {
         let Start { machines, at_s: start_s, later } = start?;
         let wanted = nodes.unwrap_or(machines.len() as u64);
         let skipped_ms = ((start_s - events[0].at_s) * 1e3).round() as u64;
+
         let mut replayer = Replayer {
             replay: Self {
                 nodes: wanted,
@@ -258,6 +259,7 @@ fn parse_outages(text: &str) -> Result<Vec<Event>, String> {
             )
         })?);
     }
+
     // If an outage starts and ends at the same time, sort its start before its end.
     events.sort_by(|a, b| {
         a.at_s.total_cmp(&b.at_s).then((a.step == Step::Recovers).cmp(&(b.step == Step::Recovers)))

@@ -224,12 +224,14 @@ pub fn load(path: &Path, group: Option<&str>) -> Result<Vec<Host>, Usage> {
         "start from a copy of scripts/pi/inventory.example.ini"
     };
     let invalid = |error: InventoryError| Usage::option("--inventory", path.display(), error, remedy);
+
     // Check the path first, because Ansible would accept a folder, and gives no clear error for a missing
     // file.
     let metadata = fs::metadata(path).map_err(|cause| invalid(error(format!("cannot be read ({cause})"))))?;
     if !metadata.is_file() {
         return Err(invalid(error("not a file")));
     }
+
     let listing = ansible::list(path, is_yaml(path)).map_err(invalid)?.ok_or_else(|| {
         let remedy = "install Ansible (apt-get install ansible-core), or list the hosts with --hosts";
         Usage::option("--inventory", path.display(), "ansible-inventory was not found", remedy)

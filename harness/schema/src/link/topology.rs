@@ -95,6 +95,7 @@ impl Topology {
         if !(2..=MAX_NODES).contains(&nodes) {
             return Err(format!("it needs 2 to {MAX_NODES} nodes, but has {nodes}"));
         }
+
         match &self.shape {
             Shape::RoundTripsUs(rows) => {
                 let is_valid = |row: &Vec<u64>| {
@@ -143,6 +144,7 @@ pub fn parse(text: &str) -> Result<Topology, String> {
     if text.trim_start().strip_prefix('[').is_some_and(|list| list.trim_start().starts_with('{')) {
         return Err("line 1: a mesh is a JSON object, not a list; write {\"links\": [...]}".into());
     }
+
     let (mut rows, mut names) = (Vec::<(String, Row)>::new(), BTreeSet::new());
     for (number, line) in numbered_lines(text) {
         match (line.strip_prefix('[').and_then(|line| line.strip_suffix(']')), rows.last_mut()) {
@@ -192,6 +194,7 @@ fn read_folder(folder: &Path) -> Result<Topology, String> {
     if files.is_empty() {
         return Err("the folder has no NAME.dat files".into());
     }
+
     let mut rows = Vec::new();
     for file in files.into_iter().take(MAX_NODES + 1) {
         let name = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();

@@ -129,6 +129,7 @@ impl Repeated {
             self.cluster.begin(node);
         }
         run.start_nodes()?;
+
         let mut epoch = self.become_whole(run, None).await?;
         run.progress.note(&format!("all nodes are connected; the first aggregator is node {}", epoch.node));
         for trial in 1..=self.elections.trials {

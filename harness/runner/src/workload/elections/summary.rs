@@ -96,6 +96,7 @@ impl Summary {
         // Take the number of false suspicions from the election rows. They are more accurate than the general
         // summary, because they account for the faults that this workload injects.
         run.false_suspicions = rows.iter().map(|row| row.false_suspicions).sum();
+
         // Shares are undefined without any election.
         let limits = LIMITS_MS.iter().filter(|_| !rows.is_empty());
         let shares = limits.map(|below_ms| {
@@ -144,11 +145,13 @@ impl Summary {
         {
             let _ = writeln!(text, "median agreed / median floor: {ratio:.3} (95 %: {lo:.3} to {hi:.3})");
         }
+
         let below =
             self.shares.iter().map(|share| format!("{} ms {:.1} %", share.below_ms, share.share * 100.0));
         if !self.shares.is_empty() {
             let _ = writeln!(text, "agreed within: {}", below.collect::<Vec<_>>().join(", "));
         }
+
         let _ = writeln!(
             text,
             "elections with more than one term: {}; false suspicions: {}",

@@ -146,6 +146,7 @@ impl Cluster {
         if survivors.iter().any(|view| view.epoch != Some(epoch)) {
             return None;
         }
+
         let learned = self.learned.get(&epoch)?;
         let agreed = injection.survivors.iter().filter_map(|node| learned.get(node)).max()?;
         let after: Vec<&Suspicion> = self

@@ -228,6 +228,7 @@ impl Federated {
             self.last_step = self.now();
             self.attempts = 0;
         }
+
         match event {
             NodeEvent::Federated(Event::RoundStarted { round, workers, .. }) => {
                 self.attempts += 1;
@@ -341,6 +342,7 @@ impl Federated {
             };
             return format!(": the quorum was lost {loss}{refills}");
         }
+
         let Config { fit_time, seed, round_deadline_ms, min_fit_clients, aggregator_trains, .. } = &self.job;
         let (round, aggregator) = (run.cluster.round, run.cluster.aggregator.map(|epoch| epoch.node));
         let mut workers = run.cluster.running();

@@ -24,6 +24,7 @@ pub(super) fn start(run: &Controller, flower: &Flower, scratch: &Path) -> anyhow
     for member in &plan.members {
         directory.hosts.push((member.node, member.ip.to_string().parse().map_err(anyhow::Error::msg)?));
     }
+
     let start = |number| {
         let name = format!("trainer-{number}");
         let home = scratch.join(&name);

@@ -64,6 +64,7 @@ impl Observations {
         self.figures = Figures::of(&self.history.operations, self.begin_ns.unwrap_or(0));
         let (figures, load) = (&self.figures, &kv.load);
         let tally = self.verified.as_ref().and_then(|verified| verified.tally.clone()).unwrap_or_default();
+
         let mut summary = Summary {
             run,
             clients: load.clients.into(),

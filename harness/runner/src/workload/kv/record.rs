@@ -250,6 +250,7 @@ fn client_rows(load: &[&Operation]) -> Vec<Client> {
     for operation in load {
         clients.entry(operation.client).or_default().push(operation);
     }
+
     let row = |(client, operations): (u32, Vec<&Operation>)| {
         let ended = |ended| operations.iter().filter(|operation| operation.ended == ended).count() as u64;
         let done = operations.iter().filter(|operation| operation.ended == Ended::Ok);
@@ -336,6 +337,7 @@ impl Summary {
             text +=
                 &line("votes", format!("{again} deliberate duplicates, {settled} confirmed after the load"));
         }
+
         text += &line("aggregators", self.run.epochs);
         text += &line("faults", self.run.faults_injected);
         if self.run.traffic.replication_bytes > 0 {
@@ -366,12 +368,14 @@ impl Summary {
         );
         let (mean, spread) = (show_known_ns(self.client_mean_ns), show_known_ns(self.client_sd_ns));
         let rate = |rate: Option<u64>| rate.map_or_else(|| "-".into(), |rate| rate.to_string());
+
         let mut text =
             line("entries, weight", format!("{}, {}", self.entries, show_bytes(self.weight_bytes)));
         text += &line("operations", counted);
         if let Some(missed) = missed_rate(self.operations, self.not_begun) {
             text += &line("rate", missed);
         }
+
         text += &line("requests per second", rate(self.requests_per_s));
         text += &line("writes per second", rate(self.writes_per_s));
         text += &line("requests", self.latency);

@@ -200,6 +200,7 @@ impl Service {
                 return Ok(Some(Ending::Failed("a restarted node was not ready in time".into())));
             }
         }
+
         let recovered = Instant::now() + if run.has_injected() { RECOVERY } else { Duration::ZERO };
         while Instant::now() < recovered {
             tokio::select! {
@@ -244,6 +245,7 @@ impl Workload for Service {
                 return Ok(Ending::Failed(failure));
             }
         }
+
         let nodes = addresses(run);
         let mut balancer = LoadBalancer::start(run, &self.kv, &nodes)?;
         for target in &balancer.targets {
@@ -252,6 +254,7 @@ impl Workload for Service {
         if self.kv.load.clients == 0 {
             return self.serve(run, &mut balancer).await;
         }
+
         let mut clients = self.clients(run, nodes, balancer.targets.clone())?;
         let ended = self.drive_clients(run, &mut balancer, &mut clients).await;
         if !matches!(ended, Ok(Ending::Completed)) {

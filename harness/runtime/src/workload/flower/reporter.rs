@@ -99,6 +99,7 @@ impl Reporter {
             (seen.used.replace(Instant::now()), seen.workers.len())
         };
         self.begin();
+
         // Unmodified Flower sends its messages directly, so this node sees no workers. In that case assume
         // that all workers trained, because unmodified Flower is configured to use every node.
         let fit_workers = if seen == 0 { self.worker_count } else { seen };

@@ -42,6 +42,7 @@ pub(super) async fn run(
     http: SocketAddr,
 ) -> anyhow::Result<()> {
     let server = plan.members.iter().min_by_key(|member| member.node).context("no members")?;
+
     // The SuperLink listens on the learning plane's port, so that packet captures count Flower's traffic as
     // learning traffic.
     let superlink = SocketAddr::from((server.ip, plan.learning_port));
@@ -67,6 +68,7 @@ pub(super) async fn run(
     if server.node != node {
         return supernode.await;
     }
+
     let mut serve = flower_command(
         app,
         http,
