@@ -132,6 +132,30 @@ fn the_idle_traffic_of_a_gossip_node_barely_grows_with_the_cluster() {
 }
 
 #[test]
+fn the_cost_of_a_gossip_checkpoint_is_linear_in_the_number_of_nodes() {
+    // The model is tiny, so the cost is that of the protocol's own messages.
+    let job = "--backend gossip --rounds 4 --fit-time 5s --parameter-bytes 1000";
+    let [small, large] = [10, 40]
+        .map(|nodes| figure(&finished(&format!("{job} --nodes {nodes}")), "/cost/bytes_per_checkpoint"));
+
+    // Linear growth gives a factor of 4, and quadratic growth one of 16.
+    assert!(large < 6 * small, "{small} and {large} B");
+}
+
+/// One link of the chain loses most frames, so answers over it are often late. A detector that does not learn this
+/// keeps raising suspicions, and broadcasts each of them.
+#[test]
+fn a_bad_link_costs_gossip_less_traffic_than_raft() {
+    let job = "--topology chain --rounds 1 --fit-time 20s --parameter-bytes 1000";
+    let [raft, gossip] = ["raft", "gossip"].map(|backend| {
+        let runs = (1..=3).map(|seed| finished(&format!("{job} --backend {backend} --seed {seed}")));
+        runs.map(|summary| figure(&summary, "/cost/replication_bytes")).sum::<u64>()
+    });
+
+    assert!(gossip < raft, "{gossip} B with gossip, {raft} B with Raft");
+}
+
+#[test]
 fn a_mesh_sets_the_number_of_nodes_and_counts_every_hop() {
     let dir = tempfile::tempdir().unwrap();
     let [direct, chain] = [|_| 1, |target| target - 1].map(|source: fn(u64) -> u64| {
