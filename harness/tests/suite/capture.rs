@@ -1,7 +1,7 @@
 //! Tests packet captures by sending known traffic over a virtual Ethernet link between two network
 //! namespaces. The expected counts and sizes are computed by hand. Needs root.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd as _;

@@ -1,6 +1,5 @@
 //! Tests the key-value workload: checked loads, faults, and administration by external clients.
 
-use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -9,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::federated::{Run, Running, start, start_in};
-use crate::{network, side_by_side};
+use crate::network;
 
 /// Runs a small load with `options`.
 fn load(options: &[&str]) -> Run {

@@ -100,10 +100,6 @@ impl Process {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         Self(command.spawn().unwrap())
     }
-
-    pub(crate) fn child(&mut self) -> &mut Child {
-        &mut self.0
-    }
 }
 
 impl Drop for Process {

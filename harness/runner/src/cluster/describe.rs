@@ -4,6 +4,8 @@ use replication::StoreEvent;
 use runtime::control::{Lifecycle, NodeEvent};
 use workloads::federated::Event;
 
+use super::list;
+
 /// Describes an event in plain words, for error messages. Truncates long descriptions.
 pub(super) fn describe_event(event: &NodeEvent) -> String {
     const LONGEST: usize = 160;

@@ -314,7 +314,6 @@ mod tests {
     use protocols::RaftSubset;
     use replication::NodeId;
     use schema::example::plan;
-    use schema::plan::WorkloadPlan;
 
     use super::*;
 

@@ -24,7 +24,6 @@ use workload::kv::KvPlan;
 pub use workload::{WorkloadPlan, WorkloadSettings, elections, kv};
 use workloads::federated::{Config, Profile};
 
-use crate::exit::Usage;
 use crate::fault::{Change, Fault, Kind};
 use crate::inventory::Inventory;
 use crate::link::{Link, Topology};
@@ -367,7 +366,7 @@ impl Plan {
         if self.service().is_some_and(|kv| kv.board.is_some()) {
             ports.push(TcpPort { port: self.learning_port, option: "--learning-port" });
         }
-        if self.backend.shared.fast_failover {
+        if self.backend.common.fast_failover {
             ports.push(TcpPort { port: self.replication_port, option: "--replication-port" });
         }
         ports
