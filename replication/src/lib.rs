@@ -128,7 +128,6 @@ pub use node::{Node, NodeConfig, NodeError};
 pub use store::backend::{AnyOptions, Backend, Options, Settings, StoreConfig, backends, described};
 pub use store::config::{Autopilot, Compression, ConfigError, ElectionTimeout, Exchange, Payload, Site};
 pub use store::survivor::Survivor;
-pub use store::suspicion::Suspicion;
 pub use store::{
     AnyStore, CheckpointStore, CheckpointStoreExt, Confirmation, Context, Guarantee, Guarantees,
     MemberChange, Protocol, Receipt, Status, Store, open,

@@ -18,7 +18,6 @@ use crate::checkpoint::{
     NodeId, Record, Slot, max_parameter_bytes,
 };
 use crate::error::StoreError;
-use crate::store::suspicion::Suspicion;
 
 impl Record {
     /// Checks that the checkpoint is at most `limit` bytes long, and its metadata at most
@@ -139,9 +138,6 @@ pub struct Status {
     pub candidates: Vec<NodeId>,
     /// The nodes that receive the bytes of this node's writes.
     pub receivers: Vec<NodeId>,
-    /// For every node that this node monitors, how close the failure detector is to suspecting it, ordered by
-    /// node id. Meant for dashboards and alerts.
-    pub suspicions: Vec<Suspicion>,
     /// The nodes that count towards a quorum, dead ones included, in ascending order. Empty if the protocol has no
     /// voters.
     pub voters: Vec<NodeId>,

@@ -30,7 +30,6 @@ pub mod settings;
 mod shell;
 pub mod suitability;
 pub mod survivor;
-pub mod suspicion;
 mod watchdog;
 
 pub use self::contract::{

@@ -72,7 +72,7 @@ impl Cluster {
         })
     }
 
-    /// Waits until the aggregator sees exactly these members, and no node monitors a non-member.
+    /// Waits until the aggregator sees exactly these members.
     async fn members(&self, members: impl IntoIterator<Item = u64>) {
         let members: Vec<u64> = members.into_iter().collect();
         let among = || {
@@ -83,9 +83,6 @@ impl Cluster {
             known.iter().map(|node| node.0).eq(members.iter().copied())
         };
         until(&format!("members {members:?}"), among).await;
-        let watched = || self.stores.values().flat_map(|store| store.status().suspicions);
-        until("nodes that have left are not suspected", || watched().all(|of| members.contains(&of.node.0)))
-            .await;
     }
 
     /// Writes the next round on the aggregator.

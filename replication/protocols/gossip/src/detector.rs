@@ -319,12 +319,6 @@ impl Suspicions {
         let suspected = self.entries.iter().filter(|(_, entry)| entry.is_suspected());
         suspected.flat_map(|(node, entry)| self.deadlines(*node, entry)).filter(|at| *at > now).min()
     }
-
-    /// How long `node` has been suspected, and how long it has to refute; `None` if it is not suspected.
-    pub(super) fn progress(&self, node: NodeId, now: Instant) -> Option<(Duration, Duration)> {
-        let entry = self.entries.get(&node).filter(|entry| entry.is_suspected())?;
-        Some((now.duration_since(entry.since), self.time_to_refute(node, entry)))
-    }
 }
 
 #[cfg(test)]
@@ -377,9 +371,9 @@ mod tests {
             own.suspect(PEER, start);
             own.merge(&[(PEER, 2)], later);
             own.suspect(PEER, later);
-            assert_eq!(own.progress(PEER, later), Some((ms(0), ms(expected_ms))));
+            assert_eq!(own.time_to_refute(PEER, &own.entries[&PEER]), ms(expected_ms));
             own.forget_mistakes(PEER);
-            assert_eq!(own.progress(PEER, later), Some((ms(0), ms(725))));
+            assert_eq!(own.time_to_refute(PEER, &own.entries[&PEER]), ms(725));
         }
     }
 

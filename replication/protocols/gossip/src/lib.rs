@@ -51,7 +51,6 @@ use replication::net::wire;
 use replication::store::config::Config;
 use replication::store::config::ConfigError;
 use replication::store::members::{Answer, Request};
-use replication::store::suspicion::Suspicion;
 use replication::store::{Context, Protocol, Status};
 use replication::store::{Guarantee, Guarantees, Receipt};
 use tokio::sync::watch;
@@ -258,22 +257,6 @@ impl GossipProtocol {
             tokio::time::sleep(self.core.config.interval() / 2).await;
         }
     }
-
-    fn suspicions(&self) -> Vec<Suspicion> {
-        let state = self.core.state();
-        let live = state.live(self.core.local);
-        let of = |(node, peer): (&NodeId, &core::Peer)| {
-            // Skip nodes that have left or were never seen, because their silence is not a failure.
-            if !state.members.contains(*node) || !peer.seen {
-                return None;
-            }
-            let (suspected_for, timeout) =
-                state.suspicions.progress(*node, Instant::now()).unwrap_or_default();
-            let suspicion = Suspicion::of(*node, suspected_for, timeout);
-            Some(if live.contains(node) { suspicion } else { suspicion.suspected() })
-        };
-        state.peers.iter().filter_map(of).collect()
-    }
 }
 
 #[async_trait]
@@ -316,7 +299,6 @@ impl Protocol for GossipProtocol {
             // The failure detector only tells who is alive now.
             last_contact: candidates.iter().map(|node| (*node, now)).collect(),
             candidates,
-            suspicions: self.suspicions(),
         }
     }
 

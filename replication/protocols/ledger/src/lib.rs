@@ -62,7 +62,6 @@ use replication::net::transport::Frame;
 use replication::net::transport::Refusal;
 use replication::store::config::ConfigError;
 use replication::store::members::{Answer, Request};
-use replication::store::suspicion::Suspicion;
 use replication::store::{Confirmation, Guarantees, Receipt};
 use replication::store::{Context, Protocol, Status};
 use tokio::sync::{Notify, mpsc, watch};
@@ -164,15 +163,10 @@ impl Protocol for LedgerProtocol {
         let candidates: Vec<NodeId> = self.node.peers().into_iter().collect();
         let held = self.node.context.blobs().newest_complete(Slot::Global).as_ref().map(HeldCheckpoint::from);
         let state = self.node.state();
-        let watched =
-            state.chain.epoch().map(|epoch| epoch.node).filter(|node| *node != self.node.context.local());
-        let suspicion =
-            watched.map(|node| Suspicion::of(node, state.contact.elapsed(), self.node.suspicion_timeout()));
-        let suspicions = suspicion.into_iter().collect();
         let (voters, last_contact) =
             (state.chain.members().iter().copied().collect(), state.answered.clone());
         let receivers = candidates.clone();
-        Status { held, knows_all_records: true, receivers, candidates, suspicions, voters, last_contact }
+        Status { held, knows_all_records: true, receivers, candidates, voters, last_contact }
     }
 
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {

@@ -72,7 +72,6 @@ use replication::store::config::Config;
 use replication::store::config::ConfigError;
 use replication::store::config::Payload;
 use replication::store::members::{Answer, Request};
-use replication::store::suspicion::Suspicion;
 use replication::store::{Confirmation, Guarantees, Receipt};
 use replication::store::{Context, Protocol, Status};
 use replication::support::limit::Limit;
@@ -108,8 +107,6 @@ pub struct RaftProtocol {
     inbox: network::Inbox,
     /// Whether this node has been a voter. From then on it asks for a vote only if it was demoted, not removed.
     has_joined: AtomicBool,
-    /// Time of the last contact with the leader.
-    contact: watch::Receiver<Instant>,
 }
 
 impl fmt::Debug for RaftProtocol {
@@ -180,7 +177,6 @@ impl RaftProtocol {
             voters_stay: tokio::sync::RwLock::default(),
         });
         let lease = Arc::new(Lease::new(raft.clone()));
-        let contact = lease.contact();
         let inbox = network::Inbox { proposer: proposer.clone(), lease: lease.clone() };
 
         let deadline = election::Deadline::new(config.common.election_timeout, context.rng(), Instant::now());
@@ -207,7 +203,7 @@ impl RaftProtocol {
         }
 
         let has_joined = AtomicBool::new(!context.joins || proposer.group.votes());
-        Ok(Arc::new(Self { proposer, log, returned: Default::default(), inbox, has_joined, contact }))
+        Ok(Arc::new(Self { proposer, log, returned: Default::default(), inbox, has_joined }))
     }
 
     fn local(&self) -> NodeId {
@@ -332,10 +328,7 @@ impl Protocol for RaftProtocol {
         let (local, holds_state) = (self.local(), self.holds_state());
         let voters: Vec<NodeId> = self.proposer.group.voters().into_iter().collect();
         let mut candidates = voters.clone();
-        let watched = self.current().filter(|epoch| epoch.node != local && candidates.contains(&local));
         candidates.retain(|node| *node != local);
-        // The actual election timeout is random, so report its upper bound.
-        let (silence, timeout) = (self.contact.borrow().elapsed(), self.proposer.election_timeout());
         let held = self.proposer.context.blobs().newest_complete(Slot::Global).filter(|_| holds_state);
         Status {
             held: held.as_ref().map(HeldCheckpoint::from),
@@ -344,10 +337,6 @@ impl Protocol for RaftProtocol {
             voters,
             last_contact: self.proposer.last_contact(),
             candidates,
-            suspicions: watched
-                .map(|epoch| Suspicion::of(epoch.node, silence, timeout))
-                .into_iter()
-                .collect(),
         }
     }
 
