@@ -124,10 +124,10 @@ impl Request {
         members: &BTreeSet<NodeId>,
         local: NodeId,
         replaces: Option<NodeId>,
-        holds: Option<CheckpointId>,
+        progress: Progress,
     ) -> Option<Self> {
         let is_outside = !members.contains(&local) || replaces.is_some_and(|gone| members.contains(&gone));
-        is_outside.then_some(Self::Join { replaces, progress: Progress { holds, ..Progress::default() } })
+        is_outside.then_some(Self::Join { replaces, progress })
     }
 }
 

@@ -50,7 +50,7 @@ use replication::net::transport::{Class, Frame, TransportError};
 use replication::net::wire;
 use replication::store::config::Config;
 use replication::store::config::ConfigError;
-use replication::store::members::{Answer, Request};
+use replication::store::members::{Answer, Progress, Request};
 use replication::store::{Context, Protocol, Status};
 use replication::store::{Guarantee, Guarantees, Receipt};
 use tokio::sync::watch;
@@ -330,7 +330,8 @@ impl Protocol for GossipProtocol {
     async fn join_request(&self) -> Option<Request> {
         let state = self.core.state();
         let holds = state.catalogue.held_global().map(|entry| entry.announced.id);
-        Request::to_join(state.members.nodes(), self.core.local, self.core.context.replaces, holds)
+        let progress = Progress { holds, ..Progress::default() };
+        Request::to_join(state.members.nodes(), self.core.local, self.core.context.replaces, progress)
     }
 
     fn guarantees(&self) -> Guarantees {

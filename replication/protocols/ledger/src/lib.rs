@@ -61,7 +61,7 @@ use replication::net::liveness::Follower;
 use replication::net::transport::Frame;
 use replication::net::transport::Refusal;
 use replication::store::config::ConfigError;
-use replication::store::members::{Answer, Request};
+use replication::store::members::{Answer, Progress, Request};
 use replication::store::{Confirmation, Guarantees, Receipt};
 use replication::store::{Context, Protocol, Status};
 use tokio::sync::{Notify, mpsc, watch};
@@ -224,8 +224,10 @@ impl Protocol for LedgerProtocol {
 
     async fn join_request(&self) -> Option<Request> {
         let chain = &self.node.state().chain;
-        let holds = chain.acknowledged().latest().map(|record| record.id);
-        Request::to_join(chain.members(), self.node.context.local(), self.node.context.replaces, holds)
+        let context = &self.node.context;
+        let complete = chain.acknowledged().records().all(|record| context.blobs().holds(record.digest));
+        let progress = Progress { applied: Some(chain.height()), complete, holds: None };
+        Request::to_join(chain.members(), context.local(), context.replaces, progress)
     }
 
     fn guarantees(&self) -> Guarantees {

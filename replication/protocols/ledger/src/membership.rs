@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use replication::checkpoint::{Epoch, NodeId, Slot};
+use replication::checkpoint::{Epoch, NodeId};
 use replication::store::members::{Answer, Members, Request, Step, step};
 
 use super::chain::{LEAST_MEMBERS, quorum_of};
@@ -32,15 +32,14 @@ impl Node {
     async fn next_step(&self, epoch: Epoch, from: NodeId, request: Request) -> Step {
         let mut alive = self.alive(epoch).await;
         alive.insert(from);
-        let state = self.state();
+        let mut state = self.state();
         let caught_up = match request {
             Request::Leave | Request::MayLeave | Request::Demote => true,
-            // A joining node counts as caught up if its newest checkpoint is still retained here, or if there
-            // is none yet.
+            // A new member needs the bytes as well as the blocks, because the old members may leave next.
             Request::Join { progress, .. } | Request::Promote(progress) => {
-                let newest = state.chain.acknowledged().newest(Slot::Global);
-                newest.is_none()
-                    || progress.holds.is_some_and(|holds| state.chain.acknowledged().find(holds).is_some())
+                let height = state.chain.height();
+                let target = *state.catch_up_heights.entry(from).or_insert(height);
+                progress.complete && progress.applied >= Some(target)
             }
         };
         let members = Members::initial(state.chain.members().clone());

@@ -79,6 +79,9 @@ pub(super) struct State {
     pub(super) members: Option<BTreeSet<NodeId>>,
     /// When each peer last answered a heartbeat.
     pub(super) answered: BTreeMap<NodeId, Instant>,
+    /// On the aggregator, the height of the chain when each joining node first asked. The node must reach this
+    /// height, not the current one, which may keep moving away.
+    pub(super) catch_up_heights: BTreeMap<NodeId, u64>,
 }
 
 /// The state and handles shared by a member's tasks.
@@ -118,6 +121,7 @@ impl State {
             leadership_transfer: None,
             members: None,
             answered: BTreeMap::new(),
+            catch_up_heights: BTreeMap::new(),
         }
     }
 
@@ -288,6 +292,7 @@ impl Node {
 
         if members != *state.chain.members() {
             state.members = None;
+            state.catch_up_heights.clear();
             let now = state.chain.members();
             let voters: Vec<NodeId> = now.iter().copied().collect();
             tracing::info!(epoch = %content.epoch, members = ?voters, "members changed");
@@ -330,6 +335,7 @@ impl Node {
     fn forget_writes(&self, state: &mut State) {
         state.waiting.clear();
         state.answered.clear();
+        state.catch_up_heights.clear();
         state.leadership_transfer = None;
         state.members = None;
     }
@@ -341,6 +347,12 @@ impl Node {
         async move {
             let needed = || node.state().chain.acknowledged().refers_to(record.digest);
             queued.turn().await;
+
+            // Writers send the bytes only to members, so a joining node has nothing to wait for.
+            let is_member = node.state().chain.members().contains(&node.context.local());
+            if !is_member && needed() && node.bytes(&record).await.is_ok() {
+                return;
+            }
             while node
                 .context
                 .transfers
