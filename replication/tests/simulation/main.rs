@@ -156,7 +156,7 @@ macro_rules! simulated_failures {
             #[test]
             fn is_not_safe_from_a_byzantine_node() {
                 let test = concat!(stringify!($name), "::is_not_safe_from_a_byzantine_node");
-                shows_violation(test, Kinds::Byzantine, 0..40, $backend);
+                shows_violation(test, Kinds::ByzantineLeader, 0..40, $backend);
             }
         }
     };
@@ -180,6 +180,13 @@ fn a_ledger_keeps_its_guarantees_under_omissions() {
 fn a_ledger_is_safe_from_a_byzantine_node() {
     let test = "a_ledger_is_safe_from_a_byzantine_node";
     schedules(test, Kinds::Byzantine, gated(200), |seed| in_memory(ledger(seed)));
+}
+
+/// The fault under which the other backends serve checkpoints that were never written.
+#[test]
+fn a_ledger_is_safe_from_a_byzantine_leader() {
+    let test = "a_ledger_is_safe_from_a_byzantine_leader";
+    schedules(test, Kinds::ByzantineLeader, 0..5, |seed| in_memory(ledger(seed)));
 }
 
 /// Two members of seven sign conflicting votes, propose a different block to each node and serve wrong bytes,

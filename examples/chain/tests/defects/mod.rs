@@ -94,8 +94,8 @@ fn ignoring_new_members_is_caught_under_faults() {
 }
 
 #[test]
-#[should_panic = "no violation in seeds 0..3, of which 3 panicked"]
+#[should_panic = "no violation in seeds 0..3"]
 fn a_panic_is_not_a_byzantine_violation() {
     let test = "a_panic_is_not_a_byzantine_violation";
-    shows_violation(test, Kinds::Byzantine, 0..3, |seed| in_memory(five_nodes(Defect::Panics, seed)));
+    shows_violation(test, Kinds::ByzantineLeader, 0..3, |seed| in_memory(five_nodes(Defect::Panics, seed)));
 }

@@ -19,6 +19,7 @@ use crate::blobs::storage::Storage;
 use crate::net::liveness::SimulatedLiveness;
 use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
 use crate::store::byzantine::falsify;
+use crate::testkit::conformance::until;
 use crate::{
     AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Guarantee, Guarantees, Metadata,
     NodeId, Observer, Outcome, Phase, Site, Slot, StoreConfig, StoreEvent, open,
@@ -76,8 +77,13 @@ impl Subject {
 }
 
 /// Runs `subject` under the schedule of `seed`. Returns the history, and the guarantees of the backend.
-pub(crate) async fn run(seed: u64, subject: &Subject, kinds: Kinds) -> (History, Guarantees) {
-    let mut cluster = Cluster::start(seed, subject.clone()).await;
+pub(crate) async fn run(
+    seed: u64,
+    subject: &Subject,
+    kinds: Kinds,
+    recorder: Recorder,
+) -> (History, Guarantees) {
+    let mut cluster = Cluster::start(seed, subject.clone(), recorder).await;
     let guarantees = cluster.members[&NodeId(1)].store.guarantees();
     let bounds = Bounds {
         nodes: subject.initial_members(),
@@ -96,7 +102,7 @@ pub(crate) async fn run(seed: u64, subject: &Subject, kinds: Kinds) -> (History,
         until: FAULTS_UNTIL,
     };
 
-    cluster.tamper(kinds);
+    cluster.tamper(kinds).await;
     for (at, next) in events(seed, &bounds) {
         sleep_until(cluster.begun + at).await;
         match next {
@@ -161,7 +167,7 @@ impl Observer for AggregatorLog {
 }
 
 impl Cluster {
-    async fn start(seed: u64, subject: Subject) -> Self {
+    async fn start(seed: u64, subject: Subject, recorder: Recorder) -> Self {
         let initial_members = subject.initial_members();
         let mut cluster = Self {
             seed,
@@ -170,7 +176,7 @@ impl Cluster {
             network: ChannelNetwork::new(seed, HEALTHY, initial_members.clone()),
             liveness: SimulatedLiveness::default(),
             begun: Instant::now(),
-            recorder: Recorder::new(),
+            recorder,
             running: Arc::new(AtomicBool::new(true)),
             members: BTreeMap::new(),
             leaving: JoinSet::new(),
@@ -215,19 +221,24 @@ impl Cluster {
     }
 
     /// Injects the faults that last for the whole run.
-    fn tamper(&self, kinds: Kinds) {
+    async fn tamper(&self, kinds: Kinds) {
         match kinds {
             Kinds::Corruption => self.network.set_corruption(CORRUPTION),
-            Kinds::Byzantine => self.set_byzantine(FALSIFIED),
+            Kinds::Byzantine => self.set_byzantine(self.subject.byzantine_nodes(), FALSIFIED),
+            Kinds::ByzantineLeader => {
+                let leader = || self.members[&NodeId(1)].store.aggregator().borrow().map(|epoch| epoch.node);
+                until("the first leader", || leader().is_some()).await;
+                self.set_byzantine(leader().as_slice(), FALSIFIED);
+            }
             _ => {}
         }
     }
 
     fn stop_tampering(&self, kinds: Kinds) {
         self.network.set_corruption(0.0);
-        if kinds == Kinds::Byzantine {
+        if matches!(kinds, Kinds::Byzantine | Kinds::ByzantineLeader) {
             // Make the Byzantine nodes honest again, so that all nodes can agree on the final state.
-            self.set_byzantine(0.0);
+            self.set_byzantine(&self.subject.initial_members(), 0.0);
         }
         if kinds == Kinds::Corruption {
             let (refused, undetected) = self.network.corrupted();
@@ -238,8 +249,8 @@ impl Cluster {
         }
     }
 
-    fn set_byzantine(&self, share: f64) {
-        for node in self.subject.byzantine_nodes() {
+    fn set_byzantine(&self, nodes: &[NodeId], share: f64) {
+        for node in nodes {
             self.network.set_byzantine(*node, share, falsify);
         }
     }

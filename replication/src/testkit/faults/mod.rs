@@ -10,13 +10,14 @@ mod disk;
 mod history;
 mod schedule;
 
+use std::cell::OnceCell;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use self::check::{Score, Violation};
 pub use self::cluster::Subject;
 pub use self::disk::Disk;
-use self::history::History;
+use self::history::{History, Recorder};
 pub use self::schedule::Kinds;
 use super::conformance;
 use crate::{DEFAULT_RETAINED, Guarantees, StoreConfig};
@@ -53,7 +54,18 @@ impl Drop for Replay {
 
 /// Runs one simulation, which is a function of `seed`.
 fn simulate(seed: u64, subject: &Subject, kinds: Kinds) -> (History, Guarantees) {
-    conformance::simulate(seed, cluster::run(seed, subject, kinds))
+    conformance::simulate(seed, async { cluster::run(seed, subject, kinds, Recorder::new()).await })
+}
+
+/// Like [`simulate`], but if the run panics, returns the history up to that point.
+fn simulate_until_panic(seed: u64, subject: &Subject, kinds: Kinds) -> History {
+    // The recorder must be created inside the simulation, whose clock it reads.
+    let recorder = OnceCell::new();
+    let run = async { cluster::run(seed, subject, kinds, recorder.get_or_init(Recorder::new).clone()).await };
+    match catch_unwind(AssertUnwindSafe(|| conformance::simulate(seed, run))) {
+        Ok((history, _)) => history,
+        Err(_) => std::mem::take(&mut *recorder.get().expect("the run has begun").history()),
+    }
 }
 
 /// Returns the seeds of the fault schedules to run for a backend: the first tenth of `schedules` by default,
@@ -140,10 +152,10 @@ pub fn repeats(test: &'static str, subject: impl Fn(u64) -> Subject) {
     }
 }
 
-/// Asserts that the history of at least one fault schedule violates a safety property.
+/// Asserts that in at least one fault schedule a node serves a checkpoint that was never written.
 ///
-/// A run that panics proves nothing and is skipped: a falsified frame can trip an assertion or stall the cluster,
-/// but so can any bug.
+/// Only a recorded read counts. A falsified frame can also trip an assertion or stall the cluster, but so can any
+/// bug, so a panic only ends its run.
 pub fn shows_violation(
     test: &'static str,
     kinds: Kinds,
@@ -151,21 +163,14 @@ pub fn shows_violation(
     subject: impl Fn(u64) -> Subject,
 ) {
     let range = seeds(range);
-    let mut panicked = 0;
     for seed in range.clone() {
-        let subject = subject(seed);
-        let run = catch_unwind(AssertUnwindSafe(|| simulate(seed, &subject, kinds)));
-        let Ok((history, guarantees)) = run else {
-            panicked += 1;
-            continue;
-        };
-
-        if let Err(violation) = check(&history, guarantees, kinds, subject.retained()) {
+        let history = simulate_until_panic(seed, &subject(seed), kinds);
+        if let Err(violation) = check::nothing_is_corrupt(&history, false) {
             println!("{test}: seed {seed} shows a violation: {violation}");
             return;
         }
     }
-    panic!("{test}: no violation in seeds {range:?}, of which {panicked} panicked");
+    panic!("{test}: no violation in seeds {range:?}");
 }
 
 /// Shows that acknowledged checkpoints are lost or written again in at least one schedule.

@@ -66,6 +66,8 @@ pub enum Kinds {
     Omissions,
     /// The standard mix, with Byzantine nodes.
     Byzantine,
+    /// The standard mix, in which the first leader becomes Byzantine.
+    ByzantineLeader,
     /// The standard mix, in which a partition cuts off one more node every few seconds. To the rest, the fleet
     /// seems to shrink, while the nodes that were cut off may come to be a majority.
     Shrinking,
