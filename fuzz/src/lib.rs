@@ -35,7 +35,6 @@ pub const TARGETS: [(&str, Target); 19] = [
     ("keyvalue", planes::keyvalue),
     ("storage", stores::storage),
     ("cifar", stores::cifar),
-    ("tensors", stores::tensors),
     ("layout", replication::fuzz::layout),
     ("rest", lines::rest),
     ("control", lines::control),

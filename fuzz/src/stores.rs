@@ -12,7 +12,6 @@ use redb::backends::InMemoryBackend;
 use replication::blobs::storage::Batch;
 use replication::{Digest, NodeId, Storage, Survivor};
 use workloads::federated::{self, SHARD_FILE, Source, Split};
-use workloads::tensors;
 
 use super::{block_on, scratch, selected};
 
@@ -179,12 +178,4 @@ fn archive(bytes: &[u8]) -> bool {
     }
     assert_eq!(fs::read_dir(&folder).expect("a folder").count(), 2, "nothing is unpacked elsewhere");
     taken
-}
-
-/// Fuzzes the readers of parameter files and checkpoints. No decoded tensor may be larger than the input.
-pub(crate) fn tensors(bytes: &[u8]) -> bool {
-    for tensor in tensors::of_checkpoint(bytes) {
-        assert!(tensor.bytes.len() <= bytes.len());
-    }
-    tensors::read_any(bytes).is_some()
 }

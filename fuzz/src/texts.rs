@@ -4,10 +4,13 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::sync::OnceLock;
 
-use harness::cli::{DurationRange, PolicyArg, RunOption, Size, run_options};
+use harness::cli::{RunOption, Size, run_options};
 use harness::experiment::cells;
 use harness::experiment::definition::Definition;
 use harness::kv::Action;
+use replication::store::settings::Conditions;
+use replication::support::options::OptionValues;
+use replication::{Backend, Settings};
 use report::{Document, cell};
 use schema::fault::replay::Replay;
 use schema::fault::{Change, Fault};
@@ -87,10 +90,10 @@ pub(crate) fn words(bytes: &[u8]) -> bool {
         b'f' => same::<Fault>(text),
         b'c' => same::<Change>(text),
         b'p' => same::<workloads::federated::Partition>(text),
-        b'o' => same::<PolicyArg>(text),
-        b'w' => same::<DurationRange>(text),
+        b'o' => same::<workloads::federated::Policy>(text),
+        b'w' => store_option("election-timeout", text),
         b's' => same::<Size>(text),
-        b't' => gossip_flag("suspicion", text),
+        b't' => store_option("heartbeat", text),
         b'd' => parse_duration(text, Bare::Seconds).is_ok_and(|duration| {
             let written = exact_ms(nanoseconds(duration));
             assert_eq!(parse_duration(&written, Bare::Seconds), Ok(duration), "{written}");
@@ -134,11 +137,18 @@ fn document(text: &str) -> bool {
     true
 }
 
-/// Checks that an accepted value of a backend's flag is written back as the same options.
-fn gossip_flag(flag: &'static str, text: &str) -> bool {
-    let defaults = replication::Settings::named("gossip", 5).expect("gossip is linked").options;
-    let Ok(options) = defaults.with_flag(flag, text) else { return false };
-    let again = options.flags().try_fold(defaults, |options, (flag, value)| options.with_flag(flag, &value));
-    assert_eq!(again, Ok(options), "{text}");
+/// Checks that settings with an accepted value of the option `name` are printed as options that reproduce them.
+fn store_option(name: &str, text: &str) -> bool {
+    let gossip = Backend::named("gossip").expect("gossip is linked");
+    let conditions = Conditions { nodes: 5, ..Conditions::default() };
+    let mut given = OptionValues::default();
+    given.push(name, text);
+    let Ok(settings) = Settings::from_options(gossip, &conditions, &given) else { return false };
+
+    let mut printed = OptionValues::default();
+    for (name, value) in settings.to_options() {
+        printed.push(name, value.as_deref().unwrap_or("true"));
+    }
+    assert_eq!(Settings::from_options(gossip, &conditions, &printed), Ok(settings), "{text}");
     true
 }

@@ -23,6 +23,7 @@ mod signals;
 
 use std::process::ExitCode;
 
+#[cfg(feature = "flower")]
 use clap::Parser as _;
 pub use common::use_allocator;
 // Registers the backends.
@@ -44,7 +45,7 @@ pub fn main() -> ExitCode {
         return checkpoint_store::cli::Cli::parse().run();
     }
     schema::shell::adopt_program_name();
-    let cli = cli::Cli::parse();
+    let cli = cli::Cli::from_environment();
     if matches!(cli.command, cli::Command::Node) {
         configure_allocator_for_node();
     }

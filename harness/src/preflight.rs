@@ -18,7 +18,6 @@ use schema::plan::workload::flower::{Flower, FlowerApp};
 use schema::plan::{CaptureMode, Durability, PlacementKind, Plan, TcpPort, Trial, WorkloadPlan};
 use workloads::federated::EngineKind;
 use workloads::federated::shard::{ShardId, ShardPlan};
-use workloads::tensors;
 
 /// Checks that this machine can run `trial`.
 ///
@@ -38,13 +37,6 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
             let cut = ShardPlan::of(job, devices);
             let pieces: Vec<_> = (1..=devices as u64).map(|place| ShardId { place, cut }).collect();
             data::check(path, &pieces)?;
-        }
-        if let Some(path) = &job.initial {
-            tensors::read_model(path).map_err(|error| {
-                let remedy =
-                    "name the model.safetensors of a run, or a file with a state dict of the same model";
-                Usage::option("--initial", path.display(), error, remedy)
-            })?;
         }
     }
     if let (true, WorkloadPlan::Flower(Flower { app, .. })) = (here, &trial.plan.workload) {

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use common::{HEARTBEAT_MS, PUT_TIMEOUT_MS};
 use criterion::Criterion;
 use protocols::Gossip;
-use protocols::gossip::{Detector, Thousandths};
+use protocols::gossip::Thousandths;
 use replication::net::transport::Transport as _;
 use replication::net::transport::identity::{Authority, Plane};
 use replication::net::transport::quic::{QuicConfig, QuicTransport};
@@ -41,13 +41,8 @@ fn raft(payload: Payload) -> StoreConfig {
 }
 
 fn backends() -> [(&'static str, StoreConfig); 3] {
-    let settings = Settings::new(Gossip {
-        replicas: 2,
-        fan_out: 2,
-        suspicion: Thousandths(15_000),
-        detector: Detector::Swim,
-    })
-    .with_heartbeat_ms(HEARTBEAT_MS);
+    let settings = Settings::new(Gossip { replicas: 2, fan_out: 2, suspicion: Thousandths(15_000) })
+        .with_heartbeat_ms(HEARTBEAT_MS);
     let gossip =
         StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed: 1, ..StoreConfig::new(settings, nodes()) };
     [("raft_inline", raft(Payload::Inline)), ("raft_digest", raft(Payload::Digest)), ("gossip", gossip)]

@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use protocols::gossip::{Detector, Thousandths};
+use protocols::gossip::Thousandths;
 use protocols::{Gossip, Ledger, Raft, RaftSubset};
 use replication::net::transport::identity::{Authority, Plane};
 use replication::net::transport::quic::{QuicConfig, QuicTransport};
@@ -54,13 +54,8 @@ fn raft(options: impl Into<replication::AnyOptions>, payload: Payload) -> StoreC
 
 /// Returns a gossip configuration that stores each checkpoint on six of the ten nodes.
 fn gossip() -> StoreConfig {
-    let settings = Settings::new(Gossip {
-        replicas: 6,
-        fan_out: 2,
-        suspicion: Thousandths(6000),
-        detector: Detector::Swim,
-    })
-    .with_heartbeat_ms(GOSSIP_INTERVAL_MS);
+    let settings = Settings::new(Gossip { replicas: 6, fan_out: 2, suspicion: Thousandths(6000) })
+        .with_heartbeat_ms(GOSSIP_INTERVAL_MS);
     StoreConfig { min_put_timeout_ms: 10_000, seed: 1, ..StoreConfig::new(settings, nodes()) }
 }
 

@@ -7,7 +7,7 @@
 //! | [`keyvalue`] | A key-value store, load generator and linearizability checker | Many small batches |
 //! | [`leaderboard`] | An HTTP voting service on the key-value store | One command per vote |
 //!
-//! In addition, [`tensors`] converts model parameters to and from `.safetensors` and `.npz` files.
+//! In addition, [`tensors`] writes model parameters as `.safetensors` files.
 //!
 //! Each workload is written against the [`replication::CheckpointStore`] trait. The store elects a leader,
 //! called the *aggregator*, and replicates its checkpoints. After a failover, the new aggregator resumes from

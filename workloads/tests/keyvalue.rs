@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use protocols::gossip::{Detector, Thousandths};
+use protocols::gossip::Thousandths;
 use protocols::{Gossip, Raft};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use workloads::keyvalue::check::{Verdict, linearizable, staleness};
 use workloads::keyvalue::client::Settings;
 use workloads::keyvalue::history::{Ended, Kind, Log, Operation, Stage};
-use workloads::keyvalue::load::{Clock, Keys, Load, Runner, runners};
+use workloads::keyvalue::load::{Clock, Load, Runner, runners};
 use workloads::keyvalue::message::{Request, Response};
 use workloads::keyvalue::{Client, ClientError, Delivery, Freshness, MAX_VALUE_BYTES, Server};
 
@@ -60,13 +60,9 @@ fn raft(seed: u64) -> StoreConfig {
 }
 
 fn gossip(seed: u64) -> StoreConfig {
-    let settings = replication::Settings::new(Gossip {
-        replicas: 3,
-        fan_out: 2,
-        suspicion: Thousandths(6000),
-        detector: Detector::Swim,
-    })
-    .with_heartbeat_ms(100);
+    let settings =
+        replication::Settings::new(Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(6000) })
+            .with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
@@ -147,12 +143,10 @@ fn load(seed: u64, freshness: Freshness) -> Load {
         value_bytes: 32,
         read_ratio: 0.5,
         delete_ratio: 0.1,
-        keys: Keys::Uniform,
         rate: Some(100.0),
         duration_ns: 20_000_000_000,
         operation_timeout_ns: 3_000_000_000,
         freshness,
-        exactly_once: true,
         seed,
     }
 }

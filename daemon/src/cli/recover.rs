@@ -5,7 +5,7 @@ use std::cell::Cell;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use futures_util::FutureExt as _;
-use replication::node::recover::{StoreFile, recover};
+use replication::node::recover::{StoreFile, preview, recover};
 use replication::{Bootstrap, NodeId, StorageError, Survivor};
 use tokio::time::sleep;
 
@@ -44,7 +44,7 @@ impl RecoverArgs {
         }
 
         let store = StoreFile { path, node, cluster: file.id.clone() };
-        let survivor = match recover(&store, &[]).await {
+        let survivor = match preview(&store).await {
             Err(StorageError::InUse { .. }) => {
                 bail!(BadInput("this host's daemon is running; stop it first".into()))
             }
@@ -79,7 +79,7 @@ async fn can_keep_hosts(file: &ClusterFile, node: NodeId, survivor: &Survivor) -
     let mut voters: Vec<_> =
         file.roster.hosts.iter().filter(|host| !host.joining).map(|host| host.node).collect();
     let mut remedy = "start this host again";
-    if let Some(log) = survivor.log().filter(|_| file.store.voter_grace_s.is_some()) {
+    if let Some(log) = survivor.log().filter(|_| file.store.settings().common.autopilot.is_some()) {
         // Demoted hosts cannot elect a leader, however many of them run.
         voters = log.voters;
         peers.retain(|peer| voters.contains(&peer.node));
@@ -122,7 +122,7 @@ async fn continue_alone(Daemon { mut file, file_path, .. }: Daemon, store: Store
     let context = || format!("cannot write {}", file_path.display());
     // Check that the cluster file is writable before changing the store.
     file.write(&file_path, true).with_context(context)?;
-    recover(&store, std::slice::from_ref(&store)).await?;
+    recover(&store).await?;
     file.roster = file.roster.recovered(store.node);
     file.write(&file_path, true).with_context(context)?;
     print_line(

@@ -8,7 +8,7 @@ use replication::net::transport::identity::{self, Authority, Identity, IdentityE
 use replication::{Digest, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::{Address, Host, Ports, Roster, StoreOptions, Trainers};
+use super::{Address, Host, Ports, Roster, StoreOptions, Trainers, options};
 use crate::BadInput;
 
 /// The name of the certificate authority. All clusters use the same name and differ only in their secrets.
@@ -101,7 +101,7 @@ struct Written {
     replication_port: Option<u16>,
     learning_port: Option<u16>,
     #[serde(default)]
-    store: StoreOptions,
+    store: toml::Table,
     #[serde(default)]
     host: Vec<Host>,
 }
@@ -145,7 +145,7 @@ impl ClusterFile {
         };
         let roster = Roster { recoveries, version, ports, hosts, removed, trainers };
         roster.check()?;
-        store.check()?;
+        let store = StoreOptions::try_from(store)?;
         let secrets = Secrets { own: secret, accepted: written.accepted_secret };
         Ok(Self { id, secrets, roster, store })
     }
@@ -175,8 +175,7 @@ impl ClusterFile {
              version = {version}\nrecoveries = {recoveries}\nremoved = {:?}\n{trainers}\n\
              # UDP ports of hosts whose address has none. A host with port P uses P and P + 1.\n\
              replication_port = {}\nlearning_port = {}\n\n\
-             # The same on every host: election_timeout_ms, heartbeat_ms, compression, fast_failover,\n\
-             # voter_grace_s, min_voters.\n\
+             # The same on every host: {}.\n\
              [store]\n{}",
             toml::Value::from(id.as_str()),
             String::from(secrets.own),
@@ -184,6 +183,7 @@ impl ClusterFile {
             removed.iter().map(|node| node.0).collect::<Vec<_>>(),
             ports.replication,
             ports.learning,
+            options::KEYS.join(", "),
             toml::to_string(store).unwrap_or_default(),
         );
         for Host { node, address, joining, replaces } in hosts {
@@ -250,13 +250,9 @@ mod tests {
             ("abababab", "abababxx", "line 4: the secret must have 64 hexadecimal digits"),
             ("abababab", "ababab\"ab", "line 4"),
             ("learning_port", "learning_prot", "unknown field"),
-            ("[500, 900]", "[900, 500]", "election_timeout_ms = [900, 500]: the first value"),
-            (
-                "heartbeat_ms = 50",
-                "heartbeat_ms = 250",
-                "heartbeat_ms = 250: it must be above 0 and below half",
-            ),
-            ("heartbeat_ms = 50", "backend = 'gossip'", "unknown field `backend`"),
+            ("[500, 900]", "[900, 500]", "election_timeout_ms = [900, 500]: the low end"),
+            ("heartbeat_ms = 50", "heartbeat_ms = 250", "heartbeat_ms = 250: not below half"),
+            ("heartbeat_ms = 50", "secret = 'abab'", "unknown key \"secret\""),
         ] {
             let message = ClusterFile::parse(&file.text().replacen(was, is, 1)).unwrap_err();
             assert!(message.contains(problem) && !message.contains("abab"), "{message}");

@@ -1,110 +1,124 @@
 //! The options of the store that all hosts must share: the table `[store]` of the cluster file.
+//!
+//! The store declares and validates its options. This module only translates their spelling.
 
 use std::fmt;
 
-use replication::store::settings::{CommonOptions, Conditions};
-use replication::{Autopilot, Compression, Exchange, Options as _, Payload, Settings};
+use replication::store::settings::{Conditions, InvalidSetting, exact_ms};
+use replication::support::options::OptionValues;
+use replication::{Backend, Settings};
 use serde::{Deserialize, Serialize};
+use toml::{Table, Value};
 
-const NS_PER_MS: u64 = 1_000_000;
-const DEFAULT_ELECTION_TIMEOUT_MS: [u32; 2] = [1000, 2000];
-/// The fewest voters that tolerate a failure.
-const DEFAULT_MIN_VOTERS: u32 = 3;
+/// The keys of the table. Each is the name of a store option with underscores, followed by the unit of its
+/// numbers, if they have one.
+pub(super) const KEYS: [&str; 6] =
+    ["election_timeout_ms", "heartbeat_ms", "compression", "fast_failover", "voter_grace_s", "min_voters"];
 
-/// The `[store]` table of the cluster file.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// The options whose default differs from the library's.
+const DEFAULTS: [(&str, &str); 4] =
+    [("payload", "digest"), ("exchange", "swarm"), ("compression", "auto"), ("voter-grace", "never")];
+
+/// A valid `[store]` table. It is serialized as the user wrote it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "Table", into = "Table")]
 pub struct StoreOptions {
-    /// The minimum and maximum election timeout. By default the range is 1 to 2 s, and grows with the
-    /// measured round-trip times and after false suspicions.
-    pub election_timeout_ms: Option<[u32; 2]>,
-    /// The interval between the leader's heartbeats; by default a tenth of the minimum election timeout.
-    pub heartbeat_ms: Option<u32>,
-    /// Whether a changed chunk is sent as a compressed difference from its previous version. The default,
-    /// `auto`, does so on slow links only.
-    pub compression: Option<Compression>,
-    /// Whether hosts keep a TCP connection to the leader, to detect a leader crash before the election
-    /// timeout.
-    pub fast_failover: Option<bool>,
-    /// How long a host may be unreachable before it loses its vote, in seconds. By default it never does.
-    pub voter_grace_s: Option<u32>,
-    /// The number of voters below which dead hosts keep their vote; 3 by default.
-    pub min_voters: Option<u32>,
+    table: Table,
+    settings: Settings,
 }
 
 impl StoreOptions {
-    fn election_timeout_ms(&self) -> [u32; 2] {
-        self.election_timeout_ms.unwrap_or(DEFAULT_ELECTION_TIMEOUT_MS)
-    }
-
-    fn heartbeat_ms(&self) -> u32 {
-        self.heartbeat_ms.unwrap_or_else(|| {
-            let timeout_ns = u64::from(self.election_timeout_ms()[0]) * NS_PER_MS;
-            (CommonOptions::default_heartbeat_ns(
-                &raft::Raft::DESCRIPTION,
-                &Conditions::default(),
-                timeout_ns,
-            ) / NS_PER_MS) as u32
-        })
-    }
-
-    /// Returns a message that names the first invalid option and says how to fix it.
-    pub(super) fn check(&self) -> Result<(), String> {
-        let ([low, high], heartbeat) = (self.election_timeout_ms(), self.heartbeat_ms());
-        if low == 0 || low >= high {
-            Err(format!(
-                "election_timeout_ms = [{low}, {high}]: the first value must be above 0 and below the second; use \
-                 for example [1000, 2000]"
-            ))
-        } else if heartbeat == 0 || heartbeat.saturating_mul(2) >= low {
-            Err(format!(
-                "heartbeat_ms = {heartbeat}: it must be above 0 and below half of the shortest election timeout \
-                 ({low} ms), or one late heartbeat would start an election; change it or election_timeout_ms"
-            ))
-        } else if let Some(grace) = self.voter_grace_s.filter(|grace| grace.saturating_mul(1000) < high) {
-            Err(format!(
-                "voter_grace_s = {grace}: it must cover the longest election timeout ({high} ms); use for example 60"
-            ))
-        } else if self.min_voters == Some(0) {
-            Err("min_voters = 0: no host would vote; use for example 3".into())
-        } else if self.min_voters.is_some() && self.voter_grace_s.is_none() {
-            Err("min_voters has no effect without voter_grace_s; set both or neither".into())
-        } else {
-            Ok(())
-        }
-    }
-
     /// Returns the settings of the daemon's Raft store.
     pub(crate) fn settings(&self) -> Settings {
-        let ns = |ms: u32| u64::from(ms) * NS_PER_MS;
-        let [election_timeout_lo_ns, election_timeout_hi_ns] = self.election_timeout_ms().map(ns);
-        let common = CommonOptions {
-            payload: Payload::Digest,
-            exchange: Exchange::Swarm,
-            compression: self.compression.unwrap_or(Compression::Auto),
-            election_timeout_lo_ns,
-            election_timeout_hi_ns,
-            heartbeat_ns: ns(self.heartbeat_ms()),
-            fast_failover: self.fast_failover.unwrap_or(false),
-            adaptive: self.election_timeout_ms.is_none(),
-            autopilot: self.voter_grace_s.map(|grace| Autopilot {
-                voter_grace_ns: ns(grace) * 1000,
-                min_voters: self.min_voters.unwrap_or(DEFAULT_MIN_VOTERS),
-            }),
-        };
-        Settings { options: raft::Raft.into(), common }
+        self.settings.clone()
     }
+}
+
+impl Default for StoreOptions {
+    fn default() -> Self {
+        Self::try_from(Table::new()).expect("the defaults are valid")
+    }
+}
+
+impl From<StoreOptions> for Table {
+    fn from(options: StoreOptions) -> Self {
+        options.table
+    }
+}
+
+impl TryFrom<Table> for StoreOptions {
+    type Error = String;
+
+    fn try_from(table: Table) -> Result<Self, String> {
+        let mut given = OptionValues::default();
+        for (key, value) in &table {
+            if !KEYS.contains(&key.as_str()) {
+                // Do not show the value: it could be a misplaced secret.
+                return Err(format!("[store] has the unknown key {key:?}; use {}", KEYS.join(", ")));
+            }
+            let (option, unit) = option_and_unit(key);
+            let text =
+                option_text(key, value, unit).map_err(|form| format!("{key} = {value}: write {form}"))?;
+            given.push(&option, &text);
+        }
+        for (option, value) in DEFAULTS {
+            given.set_default(option, value);
+        }
+
+        let settings = Settings::from_options(&Backend::of::<raft::Raft>(), &Conditions::default(), &given)
+            .map_err(|invalid| explain(&invalid, &table))?;
+        Ok(Self { table, settings })
+    }
+}
+
+/// Splits a key such as `voter_grace_s` into the option `voter-grace` and the unit `s`.
+fn option_and_unit(key: &str) -> (String, &str) {
+    match key.rsplit_once('_') {
+        Some((name, unit @ ("ms" | "s"))) => (name.replace('_', "-"), unit),
+        _ => (key.replace('_', "-"), ""),
+    }
+}
+
+/// Returns `value` as the store's parser expects it, or else the TOML type that `key` needs.
+fn option_text(key: &str, value: &Value, unit: &str) -> Result<String, &'static str> {
+    let duration = |value: &Value| Some(format!("{}{unit}", u64::try_from(value.as_integer()?).ok()?));
+    let range = || match value.as_array()?.as_slice() {
+        [low, high] => Some(format!("{}-{}", duration(low)?, duration(high)?)),
+        _ => None,
+    };
+
+    if key == "election_timeout_ms" {
+        range().ok_or("two positive whole numbers, such as [1000, 2000]")
+    } else if unit.is_empty() {
+        Ok(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
+    } else {
+        duration(value).ok_or("a positive whole number")
+    }
+}
+
+/// Words an error of the store in terms of the key that caused it.
+fn explain(invalid: &InvalidSetting, table: &Table) -> String {
+    let InvalidSetting { option, problem, remedy, .. } = invalid;
+    for (key, value) in table {
+        let (name, _) = option_and_unit(key);
+        if name == *option {
+            return format!("{key} = {value}: {problem}; {remedy}");
+        }
+    }
+    format!("[store]: the default {option} does not fit: {problem}; {remedy}")
 }
 
 impl fmt::Display for StoreOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [low, high] = self.election_timeout_ms();
-        write!(f, "election timeout {low}-{high} ms, heartbeat {} ms", self.heartbeat_ms())?;
-        let Some(grace) = self.voter_grace_s else { return Ok(()) };
-        write!(
-            f,
-            ", voter grace {grace} s, at least {} voters",
-            self.min_voters.unwrap_or(DEFAULT_MIN_VOTERS)
-        )
+        let common = &self.settings.common;
+        write!(f, "{}, compression {}", common.timers(), common.compression)?;
+        if common.fast_failover {
+            f.write_str(", fast failover")?;
+        }
+        if let Some(autopilot) = common.autopilot {
+            let grace = exact_ms(autopilot.voter_grace_ns);
+            write!(f, ", voter grace {grace}, at least {} voters", autopilot.min_voters)?;
+        }
+        Ok(())
     }
 }

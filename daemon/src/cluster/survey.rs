@@ -140,7 +140,7 @@ impl Cluster {
     }
 
     fn options(&self) -> StoreOptions {
-        self.file.borrow().store
+        self.file.borrow().store.clone()
     }
 
     fn cluster_id(&self) -> Option<ClusterId> {

@@ -97,3 +97,35 @@ fn a_fenced_host_gives_up_its_checkpoints_and_rejoins() {
     hosts.start(2, "--node 4");
     check(&hosts, 2);
 }
+
+#[test]
+fn a_bad_store_option_is_named_by_file_and_key_and_nothing_is_written() {
+    let hosts = Hosts::three("");
+    let valid = hosts.read(1, "cluster.toml");
+    let serve = format!("timeout 30 {SERVE} --node 1");
+
+    for (line, problem) in [
+        ("election_timeout_ms = [5, 9]", "out of range; use 10ms to 1h"),
+        ("election_timeout_ms = [1000, 4000000]", "out of range"),
+        ("election_timeout_ms = [1000, 9000000000]", "longer than a day"),
+        ("election_timeout_ms = [900, 500]", "the low end must be"),
+        ("election_timeout_ms = 1000", "write two positive whole numbers"),
+        ("heartbeat_ms = 0", "below 1ms"),
+        ("heartbeat_ms = -1", "write a positive whole number"),
+        ("heartbeat_ms = 500", "not below half of the shortest election timeout"),
+        ("compression = \"zip\"", "unknown variant `zip`"),
+        ("fast_failover = 1", "provided string was not `true` or `false`"),
+        ("voter_grace_s = 0", "one late heartbeat"),
+        ("min_voters = 3", "no voter would lose its vote"),
+        ("min_voters = 0\nvoter_grace_s = 60", "no node would vote"),
+    ] {
+        let text = valid.replace("[store]\n", &format!("[store]\n{line}\n"));
+        std::fs::write(hosts.dir(1).join("cluster.toml"), &text).unwrap();
+
+        let blamed = line.lines().next().unwrap();
+        let output = hosts.exits(1, &serve, 2, &format!("cluster.toml: {blamed}: {problem}"));
+        assert!(!output.contains("--"), "the daemon has no flag for it: {output}");
+        assert_eq!(hosts.ok(1, "ls -A").trim(), "cluster.toml");
+        assert_eq!(hosts.read(1, "cluster.toml"), text);
+    }
+}

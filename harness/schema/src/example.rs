@@ -6,7 +6,7 @@ use replication::store::settings::CommonOptions;
 use replication::{Exchange, Payload, Settings};
 use workloads::federated::{Config, EngineKind, Partition, Policy, Profile, Training};
 use workloads::keyvalue::Freshness;
-use workloads::keyvalue::load::{Keys, Load};
+use workloads::keyvalue::load::Load;
 
 use crate::inventory::Host;
 use crate::link::Link;
@@ -23,14 +23,12 @@ pub fn plan(nodes: u64) -> Plan {
         test_examples_per_node: 20,
         partition: Partition::Iid,
         data: None,
-        initial: None,
         seed: 7,
         profile: Profile::Once,
         min_fit_clients: 1,
         fraction_train: 1.0,
         round_deadline_ms: 120_000,
         aggregator_trains: false,
-        resend: false,
         reuse: true,
         stateless: false,
         policy: Policy::First,
@@ -79,12 +77,10 @@ pub fn service() -> KvPlan {
         value_bytes: 16,
         read_ratio: 0.5,
         delete_ratio: 0.0,
-        keys: Keys::Uniform,
         rate: None,
         duration_ns: 1,
         operation_timeout_ns: 1,
         freshness: Freshness::Index,
-        exactly_once: true,
         seed: 7,
     };
     KvPlan { load, board: None, staleness_ns: 0 }

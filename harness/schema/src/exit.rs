@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::process::ExitCode;
 
+use replication::support::options::InvalidSetting;
+
 /// The exit status of the program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
@@ -58,6 +60,12 @@ impl Usage {
     ) -> Self {
         let given = format!("{option} {value}");
         Self(format!("{}: {problem}; {remedy}", given.trim_end()))
+    }
+}
+
+impl From<InvalidSetting> for Usage {
+    fn from(invalid: InvalidSetting) -> Self {
+        Self(invalid.to_string())
     }
 }
 

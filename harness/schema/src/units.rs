@@ -1,25 +1,10 @@
-//! Parses and formats quantities such as `90s`, `1000-2000ms` and `248.0 kB`. Values are rounded only here,
+//! Parses and formats quantities such as `90s` and `248.0 kB`. Values are rounded only here,
 //! for display.
 
 use std::time::Duration;
 
 pub use replication::store::settings::exact_ms;
-pub use replication::support::duration::{Bare, MAX_DURATION, parse_duration};
-
-/// Parses a range such as `1000-2000ms` or `1s-2s`. A lower bound without a unit uses the unit of the upper
-/// bound.
-///
-/// # Errors
-/// If the text is not a range. The error shows the valid form.
-pub fn parse_duration_range(text: &str) -> Result<(Duration, Duration), String> {
-    let problem = || "not a range; write LO-HI with a unit, for example 1000-2000ms".to_string();
-    let (low, high) = text.split_once('-').ok_or_else(problem)?;
-    let unit: String = high.chars().skip_while(|c| !c.is_ascii_alphabetic()).collect();
-    let low_has_unit = low.ends_with(|c: char| c.is_ascii_alphabetic());
-    let low = if low_has_unit { low.to_owned() } else { format!("{low}{unit}") };
-    let parse = |text: &str| parse_duration(text, Bare::Milliseconds).map_err(|_| problem());
-    Ok((parse(&low)?, parse(high)?))
-}
+pub use replication::support::duration::{Bare, MAX_DURATION, NS_PER_MS, parse_duration, parse_ns};
 
 /// Parses `248024`, `64kB`, `45MB` (powers of 1000), `64KiB`, `4MiB` or `1GiB` (powers of 1024).
 ///
@@ -116,18 +101,6 @@ mod tests {
         }
         for text in ["", "s", "-1s", "25h", "nan", "inf", "1 2", "é", "1e99s", "1441m"] {
             assert!(parse_duration(text, Bare::Seconds).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_range_uses_the_unit_of_its_upper_bound() {
-        let ms = Duration::from_millis;
-        assert_eq!(parse_duration_range("1000-2000ms"), Ok((ms(1000), ms(2000))));
-        assert_eq!(parse_duration_range("150-300"), Ok((ms(150), ms(300))));
-        assert_eq!(parse_duration_range("1-2s"), Ok((ms(1000), ms(2000))));
-        assert_eq!(parse_duration_range("500ms-2s"), Ok((ms(500), ms(2000))));
-        for text in ["", "1000", "-", "a-b", "1000-", "-2000ms", "1-2-3"] {
-            assert!(parse_duration_range(text).is_err(), "{text}");
         }
     }
 

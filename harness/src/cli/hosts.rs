@@ -16,21 +16,30 @@ pub struct HostArgs {
     /// Use only the hosts in this inventory group [default: all].
     #[arg(long, value_name = "NAME", requires = "inventory", conflicts_with = "hosts")]
     pub group: Option<String>,
-    /// Names of the remote hosts, separated by commas or white space, instead of --inventory. Write
-    /// NAME=A.B.C.D if a node should use a different IP address than the one that NAME resolves to.
+    /// The remote hosts, instead of --inventory. An address overrides the one that NAME resolves to.
     #[arg(long, value_name = "NAME[=A.B.C.D],...", conflicts_with = "inventory")]
     pub hosts: Option<String>,
     /// Path of the harness binary on the remote hosts that --hosts lists.
     #[arg(long, value_name = "PATH", requires = "hosts", conflicts_with = "inventory", default_value = DEFAULT_PROGRAM)]
     pub host_program: String,
-    /// ssh configuration file for connecting to the remote hosts [default: ssh's default].
+    /// ssh configuration file for the remote hosts.
     #[arg(long, value_name = "FILE", conflicts_with = "launcher")]
     pub ssh_config: Option<PathBuf>,
-    /// Command that starts a program on a remote host, used instead of ssh, for example 'srun --overlap -N1
-    /// -n1 -w {host}'. {host} is replaced by the host's name. The command must forward the program's standard
-    /// streams, and is not run through a shell.
+    /// Command that starts a program on a host and forwards its standard streams, such as 'srun --overlap -N1 -n1
+    /// -w {host}'.
     #[arg(long, value_name = "COMMAND")]
     pub launcher: Option<Launcher>,
+}
+
+/// The ports of every node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
+pub struct PortArgs {
+    /// UDP port for the workload's traffic.
+    #[arg(long, value_name = "PORT", default_value_t = 8080)]
+    pub learning_port: u16,
+    /// UDP port for elections and checkpoints.
+    #[arg(long, value_name = "PORT", default_value_t = 5000)]
+    pub replication_port: u16,
 }
 
 impl HostArgs {
@@ -42,8 +51,12 @@ impl HostArgs {
 
     /// Reads the hosts from `source` and adds the connection options.
     pub(super) fn read(&self, source: Source) -> Result<Inventory, Usage> {
-        let (ssh_config, launcher) = (self.ssh_config.clone(), self.launcher.clone());
-        let mut inventory = Inventory { source, ssh_config, launcher, hosts: Vec::new() };
+        let mut inventory = Inventory {
+            source,
+            ssh_config: self.ssh_config.clone(),
+            launcher: self.launcher.clone(),
+            hosts: Vec::new(),
+        };
         inventory.list()?;
         Ok(inventory)
     }

@@ -3,35 +3,41 @@
 
 mod advise;
 mod backend;
+mod cluster;
 mod convert;
+mod declared;
 mod election;
 mod experiment;
+mod help;
 mod hosts;
 mod map;
 pub mod options;
 mod resume;
 mod run;
-mod short_help;
+#[cfg(test)]
+mod tests;
 mod values;
 mod workload;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 pub use advise::AdviseArgs;
-pub use backend::{BackendArg, BackendArgs, Own, PayloadArg, own_backends};
-use clap::{Args, Parser, Subcommand, ValueEnum};
+pub use backend::own_backends;
+use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
+pub(crate) use cluster::ClusterArgs;
 pub use election::ElectionArgs;
 pub use experiment::{
     Arity, ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs, RunOption,
     run_options,
 };
-pub use hosts::HostArgs;
+pub use hosts::{HostArgs, PortArgs};
 pub use map::MapArgs;
+use replication::support::options::parse_word;
 pub use run::RunArgs;
-pub use values::{DurationRange, Part, PolicyArg, Size, Span};
-pub use workload::{DeliveryArg, FlowerArgs, ServiceArgs, WorkloadArg, WorkloadArgs};
-use workloads::federated::{EngineKind, Partition};
+pub use values::{Part, Size};
+use workloads::federated::{Config, EngineKind, Partition};
 
 use crate::kv::Action;
 
@@ -52,13 +58,20 @@ pub struct Cli {
     pub command: Command,
 }
 
+impl Cli {
+    /// Parses the arguments of this process. Exits if they are invalid or ask for help.
+    pub(crate) fn from_environment() -> Self {
+        let words: Vec<String> =
+            std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+        let matches = help::arrange(Self::command(), &words).get_matches();
+        Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+    }
+}
+
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run a federated job on a replicated checkpoint store.
-    #[command(mut_args(|argument| short_help::RUN.apply(argument)))]
-    #[command(after_help = short_help::RUN.footer())]
-    #[command(after_long_help = short_help::RUN.examples())]
     Run(Box<RunArgs>),
     /// Run a federated job on a simulated network (up to 2000 nodes).
     ///
@@ -69,13 +82,9 @@ pub enum Command {
     /// --parameter-bytes. Computation takes no virtual time, so measured times reflect only the network and
     /// timeouts.
     ///
-    /// To simulate an experiment, pass --set placement=simulated --set engine=none to `harness experiment
+    /// To simulate an experiment, pass --set placement=simulated to `harness experiment
     /// run`.
-    #[command(mut_arg("placement", |argument| argument.default_value("simulated").hide(true)))]
-    #[command(mut_arg("engine", |argument| argument.default_value("none").hide(true)))]
-    #[command(mut_args(|argument| short_help::SIMULATE.apply(argument)))]
-    #[command(after_help = short_help::SIMULATE.footer())]
-    #[command(after_long_help = short_help::SIMULATE.examples())]
+    #[command(mut_arg("placement", |argument| argument.default_value("simulated")))]
     Simulate(Box<RunArgs>),
     /// Run a built-in or custom experiment with many trials.
     Experiment {
@@ -110,9 +119,6 @@ pub enum Command {
     /// The nodes only elect an aggregator and do not train. Each trial makes the aggregator fail and measures
     /// the time until the other nodes agree on a new one. A killed node is then restarted, and the next trial
     /// starts once all nodes are back. Writes one row of results per trial; Ctrl-C keeps the results so far.
-    #[command(mut_args(|argument| short_help::ELECTION.apply(argument)))]
-    #[command(after_help = short_help::ELECTION.footer())]
-    #[command(after_long_help = short_help::ELECTION.examples())]
     Election(Box<ElectionArgs>),
     /// Start a node on this host and relay messages between it and the controller over ssh.
     #[command(hide = true)]
@@ -192,7 +198,7 @@ pub struct KvArgs {
     pub cluster: PathBuf,
     /// Timeout for each command (seconds unless a unit is given).
     #[arg(long, value_name = "DURATION", value_parser = values::seconds, default_value = "10s", global = true)]
-    pub timeout: Span,
+    pub timeout: Duration,
     /// The command to run.
     #[command(subcommand)]
     pub command: Option<KvCommand>,
@@ -219,9 +225,10 @@ pub enum LeaderboardCommand {
     ///
     /// By default, runs 3 nodes on this machine for one day. Takes the options of `harness run`. Without
     /// --balancer, uses HAProxy if it is installed. Open one of the printed addresses in a browser.
-    #[command(mut_args(|argument| short_help::LEADERBOARD.apply(argument)))]
-    #[command(after_help = short_help::LEADERBOARD.footer())]
-    #[command(after_long_help = short_help::LEADERBOARD.examples())]
+    #[command(mut_arg("workload", |argument| argument.default_value("leaderboard")))]
+    #[command(mut_arg("clients", |argument| argument.default_value("0")))]
+    #[command(mut_arg("duration", |argument| argument.default_value("24h")))]
+    #[command(mut_arg("nodes", |argument| argument.help("Number of nodes [default: 3; on remote hosts, one per host]")))]
     Serve(Box<RunArgs>),
 }
 
@@ -235,15 +242,12 @@ pub struct DoctorArgs {
     /// shards`, a wrong shard is detected only when a run starts.
     #[arg(long, value_name = "DIR|ARCHIVE")]
     pub data: Option<PathBuf>,
-    /// Check that the hosts support this training engine.
-    #[arg(long, value_name = "NAME", default_value = "builtin")]
+    /// Check that the hosts support this training engine: builtin, torch or none.
+    #[arg(long, value_name = "NAME", value_parser = parse_word::<EngineKind>, default_value = "builtin")]
     pub engine: EngineKind,
-    /// UDP port for training traffic (instructions, parameters and results) on every node.
-    #[arg(long, value_name = "PORT", default_value_t = 8080)]
-    pub learning_port: u16,
-    /// UDP port for replication traffic (elections and checkpoints) on every node.
-    #[arg(long, value_name = "PORT", default_value_t = 5000)]
-    pub replication_port: u16,
+    /// The ports that must be free.
+    #[command(flatten)]
+    pub ports: PortArgs,
 }
 
 /// Options of `harness report`.
@@ -336,13 +340,13 @@ pub enum DataCommand {
         seed: u64,
         /// How examples are split among nodes: iid (uniformly at random), or dirichlet:ALPHA for uneven class
         /// shares.
-        #[arg(long, value_name = "iid|dirichlet:ALPHA", default_value = "iid")]
+        #[arg(long, value_name = "iid|dirichlet:ALPHA", default_value_t = Config::default().partition)]
         partition: Partition,
         /// Number of training examples per worker.
-        #[arg(long, value_name = "N", default_value_t = 1000)]
+        #[arg(long, value_name = "N", default_value_t = Config::default().examples_per_node)]
         examples_per_node: u32,
         /// Number of test examples per worker.
-        #[arg(long, value_name = "N", default_value_t = 200)]
+        #[arg(long, value_name = "N", default_value_t = Config::default().test_examples_per_node)]
         test_examples_per_node: u32,
     },
     /// Write the built-in synthetic dataset in CIFAR-10's binary format (185 MB).
@@ -366,35 +370,4 @@ pub enum DataCommand {
         #[arg(long)]
         quiet: bool,
     },
-}
-
-/// Whether a node's store survives a restart.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum DurabilityArg {
-    /// Keep the store in memory; it is lost when the node exits.
-    Memory,
-    /// Write to disk before acknowledging, so that a node can restart.
-    Disk,
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::CommandFactory as _;
-
-    use super::*;
-
-    #[test]
-    fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn every_option_is_documented() {
-        for command in Cli::command().get_subcommands().filter(|command| !command.is_hide_set()) {
-            assert!(command.get_about().is_some(), "{}", command.get_name());
-            for argument in command.get_arguments() {
-                assert!(argument.get_help().is_some(), "{} {}", command.get_name(), argument.get_id());
-            }
-        }
-    }
 }

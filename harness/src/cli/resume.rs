@@ -4,15 +4,29 @@ use clap::{ArgAction, CommandFactory as _};
 use schema::exit::Usage;
 use schema::plan::{Durability, Plan, Trial};
 
-use super::convert::check_network;
 use super::{Cli, RunArgs};
 
-/// Options that the user may change when resuming a run with `--resume`. `--fault` is allowed because a
-/// resumed run does not repeat the original run's faults.
-const BESIDE_RESUME: &[&str] =
-    &["resume", "accept-loss", "from", "dry-run", "fault", "store", "cluster", "out", "json", "quiet"];
-/// Options that may override the plan loaded with `--plan`.
-const BESIDE_PLAN: &[&str] = &["plan", "seed", "network", "store", "cluster", "out", "json", "quiet"];
+/// Where a trial was loaded from.
+struct Source {
+    name: &'static str,
+    /// The options that may differ from the loaded ones.
+    may_change: &'static [&'static str],
+    /// What to do about another option that differs.
+    remedy: &'static str,
+}
+
+/// `--fault` may change because a resumed run does not repeat the original run's faults.
+const RESUME: Source = Source {
+    name: "the resumed run",
+    may_change: &["resume", "fault", "store", "cluster", "out", "json", "quiet"],
+    remedy: "leave it out, or start a new run",
+};
+
+const PLAN: Source = Source {
+    name: "the plan",
+    may_change: &["plan", "seed", "network", "store", "cluster", "out", "json", "quiet"],
+    remedy: "leave it out, or edit a copy of the plan",
+};
 
 impl RunArgs {
     /// Applies the command line to `trial`, which was loaded by `--resume` or `--plan`. Only a few options,
@@ -22,80 +36,84 @@ impl RunArgs {
     /// # Errors
     /// Fails if an option that must not change differs from the file, or if the resulting trial is invalid.
     pub fn amend(&self, mut trial: Trial, words: &[String]) -> Result<Trial, Usage> {
-        let resumes = self.resume.is_some();
-        let free = if resumes { BESIDE_RESUME } else { BESIDE_PLAN };
-        let described = trial.options();
-        for (name, value) in given(words) {
-            let had = described.iter().find(|(option, _)| *option == name).map(|(_, had)| had.as_deref());
-            if free.contains(&name.as_str())
-                || had == Some(value.as_deref())
-                || had.is_some_and(|had| in_full(&name, value.as_deref()).as_deref() == had)
-            {
-                continue;
-            }
-            let whose = if resumes { "the resumed run" } else { "the plan" };
-            let problem = format!("{whose} has {}", had.flatten().unwrap_or("another value"));
-            let remedy = if resumes {
-                "leave it out, or start a new run"
-            } else {
-                "leave it out, or edit a copy of the plan"
-            };
-            return Err(Usage::option(&format!("--{name}"), value.unwrap_or_default(), problem, remedy));
+        let given = given(words);
+        self.check_unchanged(&trial, &given)?;
+
+        if given.iter().any(|(name, _)| name == "out") {
+            trial.out.clone_from(&self.cluster.out);
         }
-        let out = given(words).iter().any(|(name, _)| name == "out");
-        if out {
-            trial.out.clone_from(&self.out);
-        }
-        if resumes {
+        if self.resume.is_some() {
             trial.faults.clone_from(&self.fault);
         }
-        if let Some(seed) = self.seed {
+        if let Some(seed) = self.cluster.seed {
             trial.plan.workload.set_seed(seed);
         }
-        if let (Some(network), false) = (self.network, resumes) {
-            check_network(network)?;
-            if trial.plan.placement.is_remote() {
-                let problem = "remote hosts use their own addresses";
-                return Err(Usage::option("--network", network, problem, "leave it out"));
-            }
+        if let Some(network) = self.cluster.network {
+            self.cluster.check_network(trial.plan.placement)?;
             trial.plan.members = Plan::members_in(network, trial.plan.members.len() as u64);
         }
-        if let Some(file) = &self.workload.kv.cluster_file
-            && trial.plan.service().is_none()
-        {
-            let problem = "only applies to the key-value workload";
-            return Err(Usage::option("--cluster", file.display(), problem, "leave it out"));
-        }
-        if let Some(dir) = &self.store_dir {
+        if let Some(dir) = &self.cluster.store_dir {
             let Durability::Disk { dir: stores } = &mut trial.durability else {
                 let problem = "nothing is stored on disk";
                 return Err(Usage::option("--store", dir.display(), problem, "leave it out"));
             };
             *stores = Some(dir.clone());
         }
+
+        if let Some(file) = self.workload.cluster_file()
+            && trial.plan.service().is_none()
+        {
+            let problem = "only applies to the key-value workload";
+            return Err(Usage::option("--cluster", file.display(), problem, "leave it out"));
+        }
         trial.validate()?;
         Ok(trial)
+    }
+
+    /// Checks that each of the `given` options either may change, or has the same value in `trial`.
+    fn check_unchanged(&self, trial: &Trial, given: &[(String, Option<String>)]) -> Result<(), Usage> {
+        let source = if self.resume.is_some() { &RESUME } else { &PLAN };
+        let loaded = trial.options();
+
+        for (name, value) in given.iter().filter(|(name, _)| !source.may_change.contains(&name.as_str())) {
+            let value = value.as_deref();
+            let old = loaded.iter().find(|(option, _)| option == name).map(|(_, old)| old.as_deref());
+            if old.is_some_and(|old| old == value || old == normalise(name, value).as_deref()) {
+                continue;
+            }
+            let problem = format!("{} has {}", source.name, old.flatten().unwrap_or("another value"));
+            return Err(Usage::option(
+                &format!("--{name}"),
+                value.unwrap_or_default(),
+                problem,
+                source.remedy,
+            ));
+        }
+        Ok(())
     }
 }
 
 /// Normalises an option's value to the form that [`Trial::options`] uses, so that equal values such as
 /// `0.09s` and `90ms` compare as equal. Returns `None` if the option is not valid without other options.
-fn in_full(name: &str, value: Option<&str>) -> Option<String> {
+fn normalise(name: &str, value: Option<&str>) -> Option<String> {
     let words: Vec<String> = [format!("--{name}")].into_iter().chain(value.map(str::to_owned)).collect();
     let here = std::env::current_dir().unwrap_or_default();
     let trial = RunArgs::from_arguments(&words, &here).ok()?.to_trial(0).ok()?;
-    trial.options().into_iter().find(|(option, _)| *option == name)?.1
+    trial.options().into_iter().find(|(option, _)| *option == name).and_then(|(_, value)| value)
 }
 
 /// Returns the options given explicitly on the command line, with their values (`None` for flags).
 fn given(words: &[String]) -> Vec<(String, Option<String>)> {
     let mut command = Cli::command();
     let Ok(matches) = command.try_get_matches_from_mut(words) else { return Vec::new() };
-    let (mut command, mut matches) = (&command, &matches);
+    let mut command = &command;
+    let mut matches = &matches;
     while let Some((name, inner)) = matches.subcommand() {
         let Some(subcommand) = command.find_subcommand(name) else { break };
-        (command, matches) = (subcommand, inner);
+        command = subcommand;
+        matches = inner;
     }
+
     let on_the_line = |argument: &&clap::Arg| {
         matches.value_source(argument.get_id().as_str()) == Some(clap::parser::ValueSource::CommandLine)
     };
@@ -113,11 +131,11 @@ fn given(words: &[String]) -> Vec<(String, Option<String>)> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::convert::tests::parse;
+    use super::super::tests::parse;
     use super::*;
 
     fn amended(source: &str, beside: &str) -> Result<Trial, String> {
-        let first = "--nodes 4 --rounds 9 --durability disk --heartbeat 90 --resend --fault kill@worker,round:2 --out a";
+        let first = "--nodes 4 --rounds 9 --durability disk --heartbeat 90 --stateless --fault kill@worker,round:2 --out a";
         let first = parse(&first.split(' ').collect::<Vec<_>>()).to_trial(7).unwrap();
         let line = format!("{source} old {beside}");
         let options: Vec<&str> = line.split_whitespace().collect();
@@ -129,7 +147,11 @@ mod tests {
     fn only_allowed_options_override_the_loaded_run() {
         let trial = amended("--resume", "").unwrap();
         assert_eq!(
-            (trial.plan.initial_members, trial.plan.job().unwrap().rounds, trial.plan.job().unwrap().resend),
+            (
+                trial.plan.initial_members,
+                trial.plan.job().unwrap().rounds,
+                trial.plan.job().unwrap().stateless
+            ),
             (4, 9, true)
         );
         assert_eq!((trial.faults.len(), trial.out.to_str()), (0, Some("a")));

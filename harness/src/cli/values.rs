@@ -1,31 +1,15 @@
-//! Types for command-line values such as durations, sizes and ranges. Each type prints in a form that its own
-//! parser accepts.
+//! Types for command-line values. Each type prints in a form that its own parser accepts.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use schema::plan::options;
-use schema::units::{Bare, exact_ms, nanoseconds, parse_bytes, parse_duration, parse_duration_range};
+use schema::units::{Bare, parse_bytes, parse_duration};
 use serde::{Deserialize, Serialize};
-use workloads::federated::Policy;
 
-/// A duration, displayed in milliseconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Span(pub Duration);
-
-impl fmt::Display for Span {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&exact_ms(nanoseconds(self.0)))
-    }
-}
-
-pub(super) fn seconds(text: &str) -> Result<Span, String> {
-    parse_duration(text, Bare::Seconds).map(Span)
-}
-
-pub(super) fn milliseconds(text: &str) -> Result<Span, String> {
-    parse_duration(text, Bare::Milliseconds).map(Span)
+/// Parses a duration, in seconds unless it has a unit.
+pub(super) fn seconds(text: &str) -> Result<Duration, String> {
+    parse_duration(text, Bare::Seconds)
 }
 
 /// A size in bytes, displayed without a unit.
@@ -43,81 +27,6 @@ impl FromStr for Size {
 impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)
-    }
-}
-
-/// A range of durations, such as an election timeout.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DurationRange {
-    pub low: Duration,
-    pub high: Duration,
-}
-
-impl FromStr for DurationRange {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        parse_duration_range(text).map(|(low, high)| Self { low, high })
-    }
-}
-
-impl fmt::Display for DurationRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", exact_ms(nanoseconds(self.low)), exact_ms(nanoseconds(self.high)))
-    }
-}
-
-/// The value of `--voter-grace`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Grace {
-    After(Duration),
-    Never,
-}
-
-impl FromStr for Grace {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        if text == "never" { Ok(Self::Never) } else { parse_duration(text, Bare::Seconds).map(Self::After) }
-    }
-}
-
-impl fmt::Display for Grace {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::After(grace) => f.write_str(&exact_ms(nanoseconds(*grace))),
-            Self::Never => f.write_str("never"),
-        }
-    }
-}
-
-/// How the aggregator is chosen while there is no failure.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PolicyArg(pub Policy);
-
-impl FromStr for PolicyArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let policy = match (text, text.strip_prefix("rotate:")) {
-            ("first", _) => Policy::First,
-            ("latency", _) => Policy::Latency,
-            ("suitability", _) => Policy::Suitability,
-            (_, Some(every)) => {
-                let every = parse_duration(every, Bare::Seconds)?;
-                Policy::Rotate { every_ms: u64::try_from(every.as_millis()).unwrap_or(u64::MAX) }
-            }
-            _ => {
-                return Err("use first, latency, suitability or rotate:SECONDS, for example rotate:10".into());
-            }
-        };
-        Ok(Self(policy))
-    }
-}
-
-impl fmt::Display for PolicyArg {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&options::policy(self.0))
     }
 }
 

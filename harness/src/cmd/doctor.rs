@@ -17,7 +17,7 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
     let inventory = args.hosts.listed()?;
     let hosts = &inventory.hosts;
     let wanted = Requirements {
-        ports: vec![args.learning_port, args.replication_port],
+        ports: vec![args.ports.learning_port, args.ports.replication_port],
         // The TCP ports that a run needs depend on its options, so they are checked when the run starts.
         tcp_ports: Vec::new(),
         data: args.data.clone(),

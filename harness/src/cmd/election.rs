@@ -2,9 +2,9 @@
 
 use schema::exit::Exit;
 
-use super::run::{Shown, random_seed, start};
+use super::run::{random_seed, start};
 use crate::cli::ElectionArgs;
 
 pub(super) fn run(args: &ElectionArgs) -> anyhow::Result<Exit> {
-    start(args.to_trial(random_seed())?, None, None, Shown { json: args.json, quiet: args.quiet })
+    start(args.to_trial(random_seed())?, None, None, &args.cluster)
 }

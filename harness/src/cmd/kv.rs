@@ -62,7 +62,7 @@ impl<'a> Session<'a> {
         let transport = cluster.reach().await?;
         let settings = Settings {
             attempt_timeout: Duration::from_secs(2),
-            timeout: args.timeout.0,
+            timeout: args.timeout,
             freshness: Freshness::Index,
             delivery: Delivery::ExactlyOnce,
         };

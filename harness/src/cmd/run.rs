@@ -3,21 +3,19 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
 
-use replication::NodeId;
 use runner::progress::Progress;
 use runner::record::Outcome;
 use runner::run::Setup;
-use runner::store::recovery::Recovery;
 use runner::store::resume::Earlier;
 use runner::workload;
 use runtime::simulation;
 use schema::exit::{Exit, print_error, print_warnings};
-use schema::plan::{Durability, PlacementKind, Trial};
+use schema::plan::{PlacementKind, Trial};
 use schema::shell;
 use workloads::federated::EngineKind;
 
 use super::print;
-use crate::cli::RunArgs;
+use crate::cli::{ClusterArgs, RunArgs};
 use crate::preflight;
 use crate::signals::{block_on, stop_signals};
 
@@ -26,39 +24,20 @@ pub(super) const DEBUG_BUILD: &str =
 
 pub(super) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
     let words: Vec<String> = std::env::args().collect();
-    let (trial, earlier) = match (&args.resume, &args.plan) {
-        (Some(dir), _) => {
-            let earlier = Earlier::read(dir, args.store_dir.as_deref())?;
-            let mut trial = args.amend(earlier.trial.clone(), &words)?;
-            if args.accept_loss
-                && let Durability::Disk { dir: Some(stores) } = &mut trial.durability
-            {
-                let recovery = block_on(Recovery::prepare(stores, args.from.map(NodeId)))?;
-                if args.dry_run {
-                    print(format!("{}nothing was changed\n", recovery.report).as_bytes())?;
-                    return Ok(Exit::Success);
-                }
-                eprint!("{}", recovery.report);
-                *stores = block_on(recovery.carry_out())?;
-            }
-            (trial, Some(earlier))
-        }
-        (None, Some(file)) => (args.amend(Trial::read(file)?, &words)?, None),
-        (None, None) => {
-            let here = std::env::current_dir().unwrap_or_default();
-            let args = args.clone().relative_to(&here).with_hosts()?;
-            print_warnings(&args.warnings);
-            (args.to_trial(random_seed())?, None)
-        }
-    };
-    start(trial, earlier, args.workload.kv.cluster_file.clone(), Shown { json: args.json, quiet: args.quiet })
-}
+    let store_dir = args.cluster.store_dir.as_deref();
+    let earlier = args.resume.as_deref().map(|dir| Earlier::read(dir, store_dir)).transpose()?;
 
-pub(super) struct Shown {
-    /// Whether the summary is JSON.
-    pub(super) json: bool,
-    /// Whether progress is hidden.
-    pub(super) quiet: bool,
+    let trial = if let Some(earlier) = &earlier {
+        args.amend(earlier.trial.clone(), &words)?
+    } else if let Some(file) = &args.plan {
+        args.amend(Trial::read(file)?, &words)?
+    } else {
+        let here = std::env::current_dir().unwrap_or_default();
+        let args = args.clone().relative_to(&here).with_hosts()?;
+        print_warnings(&args.warnings);
+        args.to_trial(random_seed())?
+    };
+    start(trial, earlier, args.workload.cluster_file().map(PathBuf::from), &args.cluster)
 }
 
 /// Checks this machine, runs `trial` and prints the summary. `earlier` is the run being resumed, if any.
@@ -67,11 +46,11 @@ pub(super) fn start(
     trial: Trial,
     earlier: Option<Earlier>,
     cluster: Option<PathBuf>,
-    shown: Shown,
+    args: &ClusterArgs,
 ) -> anyhow::Result<Exit> {
     preflight::check(&trial)?;
     let rounds = trial.plan.job().map_or(0, |job| job.rounds);
-    let progress = Progress::new(rounds, shown.quiet);
+    let progress = Progress::new(rounds, args.quiet);
     announce(&trial, &progress);
     let setup = Setup {
         rounds_before: earlier.as_ref().map_or(0, |earlier| earlier.rounds),
@@ -88,7 +67,7 @@ pub(super) fn start(
         // A simulation cannot receive signals, so it gets its own thread while this one watches for them.
         tokio::task::spawn_blocking(move || simulation::block_on(seed, run())).await?
     })?;
-    print(&if shown.json { summary.json()? } else { summary.text().into_bytes() })?;
+    print(&if args.json { summary.json()? } else { summary.text().into_bytes() })?;
     let run = summary.run();
     if run.outcome != Outcome::Completed {
         let mut message = run.message.clone();

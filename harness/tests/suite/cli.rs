@@ -76,10 +76,7 @@ fn usage_errors_name_option_value_and_remedy() {
             "error: --election-timeout 2000ms-1000ms: the low end must be greater than 0 and below",
         ),
         ("--election-timeout 0-1000ms", "error: --election-timeout 0ms-1000ms: the low end"),
-        (
-            "--heartbeat 500ms",
-            "error: --heartbeat 500ms: not below half of the low end of --election-timeout",
-        ),
+        ("--heartbeat 500ms", "error: --heartbeat 500ms: not below half of the shortest election timeout"),
         ("--heartbeat 0", "error: --heartbeat 0ms: below 1ms"),
         ("--network 127.0.0.5", "error: --network 127.0.0.5: not the first address of a /24"),
         ("--network 10.0.0.0", "error: --network 10.0.0.11: not a loopback network"),
@@ -113,7 +110,6 @@ fn usage_errors_name_option_value_and_remedy() {
             "--voters 3",
             "error: --voters 3: not supported by --backend raft; leave it out, or use --backend raft-subset",
         ),
-        ("--backend gossip --suspicion soon", "error: --suspicion soon: not a number; use for example 6"),
         ("--backend gossip --replicas 1.5", "error: --replicas 1.5: not a whole number; use for example 6"),
         ("--backend raft-subset --voters 0", "error: --voters 0: no node would vote; use 1 to 10"),
         ("--backend raft-subset --voters 11", "error: --voters 11: there are only 10 nodes; use 1 to 10"),
@@ -276,18 +272,18 @@ fn help_names_every_option_with_its_default() {
         "[default: 10; on",
         "[default: 120s, or",
         "[default: 1000-2000ms, longer above 100 nodes and with a slow --link]",
-        "[default: a tenth of the minimum election timeout, a quarter with gossip, at most 2s; longer with a slow --link]",
+        "[default: a tenth of the shortest election timeout, a quarter with gossip, at most 2s; longer with a slow --link]",
         "[default: 127.0.0.0,",
         "[default: results/run]",
         "half of the sampled workers, rounded up",
         "--partition <iid|dirichlet:ALPHA>",
         "--aggregator-trains",
-        "[default: digest; with the workloads",
+        "[default: digest; inline for",
         "majority]",
         "Backend raft-subset:",
         "Backend gossip:",
         "Replication:",
-        "Training:",
+        "Workload federated:",
         "Output:",
     ] {
         assert!(text.contains(expected), "{expected} in {}", help.out);
@@ -310,6 +306,52 @@ fn help_names_every_option_with_its_default() {
         assert!(printed.out.contains("Usage: harness"), "{}", printed.out);
     }
     assert!(harness(dir.path(), &["--version"]).out.starts_with("harness "));
+}
+
+/// Returns the output of `words --help`, for a terminal of the given width or for a pipe.
+fn long_help(words: &str, columns: Option<&str>) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_harness"));
+    command.args(words.split(' ')).arg("--help").stdin(Stdio::null());
+    command.env_remove("COLUMNS").envs(columns.map(|columns| ("COLUMNS", columns)));
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn long_help_shows_one_workload_in_at_most_350_lines() {
+    let markers = ["--lr <", "--fit-time <", "--app <", "--read-ratio <", "--balancer <", "--trials <"];
+    for (words, own) in [
+        ("run", &["--lr <", "--fit-time <"][..]),
+        ("simulate", &["--fit-time <"]),
+        ("run --workload flower", &["--app <"]),
+        ("run --workload=kv", &["--read-ratio <"]),
+        ("run --workload leaderboard", &["--balancer <"]),
+        ("leaderboard serve", &["--balancer <"]),
+        ("election", &["--trials <"]),
+    ] {
+        for columns in [Some("80"), None] {
+            let help = long_help(words, columns);
+            assert!(help.lines().count() <= 350, "{words}: {} lines", help.lines().count());
+            let shown: Vec<&str> = markers.into_iter().filter(|marker| help.contains(marker)).collect();
+            assert_eq!(shown, own, "{words}");
+        }
+    }
+    assert!(long_help("run --workload leaderboard", None).contains("Number of players [default: 20]"));
+}
+
+#[test]
+fn an_option_of_another_workload_is_refused() {
+    for (workload, option, owners) in [
+        ("federated", "--clients", "kv or leaderboard"),
+        ("kv", "--rounds", "federated or flower"),
+        ("flower", "--lr", "federated"),
+        ("leaderboard", "--cluster", "kv"),
+    ] {
+        let error = refused_in_a_line(&["run", "--workload", workload, option, "3"]);
+        let problem = format!("not an option of the workload {workload}");
+        assert_eq!(error, format!("error: {option}: {problem}; leave it out, or use --workload {owners}\n"));
+    }
 }
 
 #[test]

@@ -241,88 +241,14 @@ fn an_impossible_resume_is_refused() {
 }
 
 #[test]
-fn a_new_cluster_resumes_from_one_survivor() {
-    // The model is large enough to be stored in the chunk file, which this test damages.
-    let options = ["--rounds", "30", "--engine", "none", "--parameter-bytes", "600kB", "--fit-time", "500ms"];
-    let mut running = start(&[&DISK[..], &options].concat());
-    await_rounds(&mut running, 3);
-    let refused = run(&["--resume", running.results().to_str().unwrap(), "--accept-loss"]);
-    assert!(refused.code() == 2 && refused.text().contains("in use by another run"), "{}", refused.text());
-    running.signal(Signal::INT);
-    let stopped = running.wait();
-    let old = newest_results(stopped.dir.path()).unwrap();
-    let before = acknowledged(&old);
-
-    // Delete the stores of three of the five nodes, so that no majority is left.
-    for node in [1, 2, 4] {
-        std::fs::remove_file(old.join(format!("store/node-{node}.redb"))).unwrap();
-    }
-    // Damage a fourth store. Its log is intact, so only a verification of its chunks shows that.
-    let chunks = old.join("store/node-3.chunks");
-    let inverted: Vec<u8> = std::fs::read(&chunks).unwrap().iter().map(|byte| !byte).collect();
-    std::fs::write(&chunks, inverted).unwrap();
-    let resume = ["--resume", old.to_str().unwrap()];
-    let refused = start_in(tempfile::tempdir().unwrap(), &resume).wait();
-    assert!(refused.code() == 2 && refused.text().contains("with --accept-loss"), "{}", refused.text());
-
-    let preview = |from: &str| {
-        let words = [&resume[..], &["--accept-loss", "--dry-run", "--from", from]].concat();
-        start_in(tempfile::tempdir().unwrap(), &words).wait()
+fn a_run_writes_the_model_that_it_has_trained() {
+    let model = |options: &[&str]| {
+        let finished = run(&small(&[&["--nodes", "3", "--rounds", "1"], options].concat()));
+        finished.assert_completed(1);
+        std::fs::read(finished.results().join(MODEL)).unwrap()
     };
-    let entries = || std::fs::read_dir(&old).unwrap().count();
-    let (entries_before, shown, refused) = (entries(), preview("5"), preview("1"));
-    assert!(shown.code() == 0 && shown.text().contains("the source is node 5"), "{}", shown.text());
-    assert!(
-        refused.code() == 2 && refused.text().contains("--from 1: it has no usable"),
-        "{}",
-        refused.text()
-    );
-    assert_eq!(entries(), entries_before, "a dry run creates no stores");
-
-    let resumed = start_in(stopped.dir, &[&resume[..], &["--accept-loss"]].concat()).wait();
-    let told = resumed.text();
-    for expected in ["node 1: missing", "node 5: has checkpoint", "never reached that node are lost"] {
-        assert!(told.contains(expected), "{told}");
-    }
-    assert!(!told.contains("node 3: has checkpoint"), "{told}");
-    assert_eq!(resumed.code(), 0, "{}", resumed.text());
-    let restored = &resumed.events("restored")[0];
-    let digest = restored["digest"].as_str().unwrap();
-    assert!(
-        told.contains(&format!("digest {}", &digest[..16])),
-        "{told}
-{restored}"
-    );
-    assert!(restored["from"]["round"].as_u64() <= Some(before), "{restored} {before}");
-    assert_eq!(resumed.summary()["checkpoint"]["round"], 30);
-    assert_eq!(resumed.summary()["checkpoint"]["replicas"].as_array().unwrap().len(), 5);
-}
-
-/// Returns the parameters that a run of one round has written to its results folder.
-fn model_of(run: &Run) -> Vec<f32> {
-    run.assert_completed(1);
-    workloads::tensors::read_model(&run.results().join(MODEL)).unwrap()
-}
-
-#[test]
-fn the_model_of_a_run_initializes_another_job() {
-    let trained = run(&on_disk(&["--rounds", "1"]));
-    let before = model_of(&trained);
-    let file = trained.results().join(MODEL);
-
+    let trained = model(&[]);
+    assert!(trained != model(&["--lr", "0.01"]), "the file does not depend on the training");
     // With `prototype`, each array is a separate checkpoint, so the run has to reassemble the model.
-    for profile in ["once", "prototype"] {
-        // The learning rate is too small to change the model.
-        let job = ["--nodes", "3", "--rounds", "1", "--lr", "1e-30", "--profile", profile];
-        let after = model_of(&run(&small(&[&job[..], &["--initial", file.to_str().unwrap()]].concat())));
-        let distance = before.iter().zip(&after).map(|(one, other)| (one - other).abs()).fold(0.0, f32::max);
-        assert!(distance < 1e-6, "{profile}: {distance}");
-    }
-
-    let refused = run(&["--initial", "Cargo.toml"]);
-    assert!(
-        refused.code() == 2 && refused.text().contains("Cargo.toml: the file name must end in"),
-        "{}",
-        refused.text()
-    );
+    assert!(trained == model(&["--profile", "prototype"]), "the reassembled model differs");
 }

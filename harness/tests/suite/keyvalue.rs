@@ -44,8 +44,7 @@ fn every_backend_serves_a_load_and_passes_its_check() {
 
 #[test]
 fn an_open_loop_offers_the_requested_rate() {
-    let run =
-        load(&["--rate", "100", "--keys", "zipf:0.99", "--reads", "lease", "--delivery", "at-least-once"]);
+    let run = load(&["--rate", "100", "--reads", "lease"]);
     let summary = completed(&run);
     assert_eq!(summary["operations"], 100, "{summary}");
 }

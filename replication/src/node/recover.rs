@@ -28,49 +28,43 @@ pub struct StoreFile {
     pub cluster: String,
 }
 
-/// Builds a new cluster from the store `source` of a stopped node, and returns the state that it starts with.
-/// Every chunk is verified first, which blocks. Returns `None` if `source` never belonged to a cluster.
-///
-/// `targets` are the stores of the new cluster:
-/// - If there are none, nothing is written.
-/// - If `source` is the only one, it becomes a cluster of one node in place. Nodes of the old cluster are shut
-///   out if they contact it later. This needs a Raft log.
-/// - Otherwise they must not exist yet, and each gets a copy of the state. `source` is not changed.
+/// Returns the state with which [`recover`] would continue, or `None` if `store` never belonged to a cluster.
+/// Nothing is written. Every chunk is verified, which blocks.
 ///
 /// # Errors
-/// [`StorageError`]: a store is in use, belongs to another node, is invalid, or cannot be written.
-pub async fn recover(source: &StoreFile, targets: &[StoreFile]) -> Result<Option<Survivor>, StorageError> {
-    let in_place = targets == std::slice::from_ref(source);
-    let storage = if in_place { Storage::open(&source.path)? } else { Storage::inspect(&source.path)? };
-    storage.identify(source.node, &source.cluster).await?;
+/// [`StorageError`]: the store is in use, belongs to another node, or is invalid.
+pub async fn preview(store: &StoreFile) -> Result<Option<Survivor>, StorageError> {
+    let storage = Storage::inspect(&store.path)?;
+    storage.identify(store.node, &store.cluster).await?;
+    let survivor = Survivor::read_verified(&storage).await?;
+    storage.close().await;
+    Ok(survivor)
+}
+
+/// Turns the `store` of a stopped node into a cluster of that node alone, unless it never belonged to a cluster.
+/// Nodes of the old cluster are shut out if they contact it later. Every chunk is verified first, which blocks.
+///
+/// # Errors
+/// As [`preview`], or the store has no Raft log or cannot be written.
+pub async fn recover(store: &StoreFile) -> Result<(), StorageError> {
+    let storage = Storage::open(&store.path)?;
+    storage.identify(store.node, &store.cluster).await?;
     let blobs = Blobs::open(storage.clone()).inspect(Blobs::verify)?;
     let survivor = Survivor::of(&storage, blobs.clone()).await?;
 
-    match &survivor {
-        None => {}
-        Some(survivor) if in_place => {
-            let rows = survivor.state.alone(&storage, &survivor.checkpoints.slots, source.node)?;
-            let rows = rows.ok_or_else(|| storage.damaged("it has no Raft log".into()))?;
-            // Mark the blobs as referenced. Otherwise they would be garbage-collected once `survivor` is dropped.
-            survivor
-                .records()
-                .into_iter()
-                .for_each(|record| blobs.retain_for_checkpoint(record.id, record.digest));
-            storage.write(admission::next_generation(&storage, rows)?);
-            storage.flush().await?;
+    if let Some(survivor) = &survivor {
+        let rows = survivor.state.alone(&storage, &survivor.checkpoints.slots, store.node)?;
+        let rows = rows.ok_or_else(|| storage.damaged("it has no Raft log".into()))?;
+        // Mark the blobs as referenced. Otherwise they would be garbage-collected once `survivor` is dropped.
+        for record in survivor.records() {
+            blobs.retain_for_checkpoint(record.id, record.digest);
         }
-        Some(survivor) => {
-            for StoreFile { path, node, cluster } in targets {
-                let target = Storage::open(path)?;
-                target.identify(*node, cluster).await?;
-                survivor.seed(&target, *node).await?;
-                target.close().await;
-            }
-        }
+        storage.write(admission::next_generation(&storage, rows)?);
+        storage.flush().await?;
     }
 
     storage.close().await;
-    Ok(survivor)
+    Ok(())
 }
 
 impl Survivor {

@@ -17,18 +17,19 @@ use super::config::{Autopilot, Compression, Config, ElectionTimeout, InvalidSett
 use super::protocol::{Context, Protocol};
 use super::refill::Refill;
 use super::settings::{
-    CommonOptions, Conditions, Description, Membership, NS_PER_MS, PUT_TIMEOUT_MS, Rules, Shortfall, exact_ms,
+    CommonOptions, Conditions, Description, Membership, PUT_TIMEOUT_MS, Rules, Shortfall, exact_ms,
 };
 use super::survivor::ReadLog;
 use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
 use crate::net::transport::Frame;
 use crate::net::transport::signer::Signer;
+use crate::support::duration::NS_PER_MS;
 
 /// Falsifies one of a protocol's own messages for Byzantine faults, or returns `None` for any other frame.
 pub type Contradict = fn(&Frame, &dyn Signer, &mut ChaCha8Rng) -> Option<Frame>;
 
-/// The options of one backend: a struct that flags, experiments and manifests all deserialize into. Each field
-/// needs an entry in [`Description::flags`]. Add the type to the registry with [`register!`](crate::register).
+/// The options of one backend: a struct that flags, experiments and manifests all deserialize into. A field
+/// that users may set needs an entry in [`Description::flags`]. Add the type to the registry with [`register!`](crate::register).
 pub trait Options: Rules + Serialize + DeserializeOwned + Any + Send + Sync {
     /// The backend's name and static properties.
     const DESCRIPTION: Description;
@@ -93,7 +94,7 @@ impl AnyOptions {
     }
 
     /// Returns each flag's name and its value as written on the command line.
-    pub fn flags(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
+    pub(super) fn flags(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
         let fields = self.fields();
         self.0.description().flags.iter().map(move |flag| match &fields[&field_name(flag.name)] {
             Value::String(text) => (flag.name, text.clone()),
@@ -121,19 +122,12 @@ impl AnyOptions {
                 remedy,
             ));
         };
-        let current = field.as_f64().map_or_else(|| field.to_string(), |number| number.to_string());
-        let (expected, literal) = match (&*field, serde_json::from_str::<Value>(value)) {
-            (Value::String(_), _) => ("", Some(value.into())),
-            (Value::Number(number), parsed) if number.is_f64() => {
-                ("a number", parsed.ok().filter(Value::is_number))
-            }
-            (Value::Number(_), parsed) => ("a whole number", parsed.ok().filter(Value::is_i64)),
-            (_, parsed) => ("", Some(parsed.unwrap_or_else(|_| value.into()))),
-        };
+
+        let example = field.as_f64().map_or_else(|| field.to_string(), |number| number.to_string());
         let invalid =
-            |problem: String| InvalidSetting::new(flag, value, problem, format!("use for example {current}"));
-        *field = literal.ok_or_else(|| invalid(format!("not {expected}")))?;
-        Self::parse(name, fields).map_err(|error| invalid(error.to_string()))
+            |problem: &str| InvalidSetting::new(flag, value, problem, format!("use for example {example}"));
+        *field = parse_like(field, value).map_err(invalid)?;
+        Self::parse(name, fields).map_err(|error| invalid(&error.to_string()))
     }
 
     fn fields(&self) -> Map<String, Value> {
@@ -157,6 +151,17 @@ impl AnyOptions {
 
     pub(super) fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>> {
         self.0.start(context)
+    }
+}
+
+/// Parses `text` as a value of the same JSON type as `current`.
+fn parse_like(current: &Value, text: &str) -> Result<Value, &'static str> {
+    let parsed = serde_json::from_str::<Value>(text).ok();
+    match current {
+        Value::String(_) => Ok(text.into()),
+        Value::Number(number) if number.is_f64() => parsed.filter(Value::is_number).ok_or("not a number"),
+        Value::Number(_) => parsed.filter(Value::is_i64).ok_or("not a whole number"),
+        _ => Ok(parsed.unwrap_or_else(|| text.into())),
     }
 }
 

@@ -18,6 +18,7 @@ use crate::net::liveness::Liveness;
 use crate::net::timers::Timers;
 use crate::net::transport::Transport;
 use crate::store::suitability::Resources;
+pub use crate::support::options::InvalidSetting;
 use crate::support::supervisor::Supervisor;
 
 /// The node-local environment of a store: its transport, storage, observer and role at startup.
@@ -194,50 +195,6 @@ pub struct Autopilot {
     pub voter_grace_ns: u64,
     /// The number of voters below which the cluster does not shrink. At least 1.
     pub min_voters: u32,
-}
-
-/// An invalid setting. Displayed as `--option value: problem; remedy`.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("--{option} {value}: {problem}; {remedy}")]
-pub struct InvalidSetting {
-    /// The option's long name, without the leading dashes.
-    pub option: &'static str,
-    /// The rejected value.
-    pub value: String,
-    /// Why the value is invalid.
-    pub problem: String,
-    /// How to fix it.
-    pub remedy: String,
-}
-
-impl InvalidSetting {
-    /// Creates the error from its fields.
-    pub fn new(
-        option: &'static str,
-        value: impl ToString,
-        problem: impl ToString,
-        remedy: impl ToString,
-    ) -> Self {
-        Self { option, value: value.to_string(), problem: problem.to_string(), remedy: remedy.to_string() }
-    }
-
-    /// Checks that `count`, the value of `option` in a cluster of `nodes` nodes, is between 1 and `most`.
-    ///
-    /// # Errors
-    /// The count is out of range. `if_zero` says why it must not be 0.
-    pub fn check_count(
-        option: &'static str,
-        count: u32,
-        most: u64,
-        nodes: u64,
-        if_zero: &str,
-    ) -> Result<(), Self> {
-        if (1..=most).contains(&u64::from(count)) {
-            return Ok(());
-        }
-        let problem = if count == 0 { if_zero.into() } else { format!("there are only {nodes} nodes") };
-        Err(Self::new(option, count, problem, format_args!("use 1 to {most}")))
-    }
 }
 
 /// An error that prevents a store from opening: an invalid configuration, unusable storage, or a backend that

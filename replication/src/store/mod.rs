@@ -6,6 +6,7 @@
 //!   autopilot   when a dead voter loses its vote
 //!   protocol    `Protocol` and its `Context`
 //!   backend     the registry of protocols, and their `Options`
+//!   options     the options that all backends share, as users write them
 //!   settings    what follows from the options: quorums, timeouts and validation
 //! ```
 //!
@@ -21,6 +22,7 @@ mod forward;
 pub mod handover;
 pub mod majority;
 pub mod members;
+pub mod options;
 mod probe;
 mod protocol;
 pub mod records;

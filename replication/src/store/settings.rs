@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use crate::checkpoint::NodeId;
 pub use crate::store::config::InvalidSetting;
 use crate::store::config::{Autopilot, Compression, ElectionTimeout, Exchange, Payload};
+use crate::support::duration::NS_PER_MS;
 pub use crate::support::duration::exact_ms;
 
 /// Default time for which a `put` may make no progress before it fails with an unknown outcome, in
 /// milliseconds.
 pub const PUT_TIMEOUT_MS: u64 = 10_000;
-pub(crate) const NS_PER_MS: u64 = 1_000_000;
 /// Timers have a resolution of one millisecond, so a shorter election timeout would be too imprecise.
 const MIN_ELECTION_TIMEOUT_NS: u64 = 10 * NS_PER_MS;
 const MAX_TIMER_NS: u64 = 3_600_000 * NS_PER_MS;
@@ -148,10 +148,8 @@ pub struct CommonOptions {
     /// Whether checkpoint bytes are replicated in the log or separately.
     pub payload: Payload,
     /// How bytes that are not part of the log are distributed to several nodes.
-    #[serde(default)]
     pub exchange: Exchange,
     /// When large checkpoints are sent as compressed deltas.
-    #[serde(default)]
     pub compression: Compression,
     /// Configured lower bound of the election timeout, in nanoseconds. For the effective value, see
     /// [`Rules::detection_ns`].
@@ -162,15 +160,12 @@ pub struct CommonOptions {
     pub heartbeat_ns: u64,
     /// Whether nodes keep a [liveness connection](crate::net::liveness) to the aggregator, to detect a crash
     /// before the election timeout expires.
-    #[serde(default)]
     pub fast_failover: bool,
     /// Whether the election timeout grows with measured round trips and false suspicions; see
     /// [`Site::adaptive`](crate::Site::adaptive).
-    #[serde(default)]
     pub adaptive: bool,
     /// When dead voters lose their vote. `None` if they keep it. Has no effect unless
     /// [`Settings::supports_autopilot`](crate::Settings::supports_autopilot).
-    #[serde(default)]
     pub autopilot: Option<Autopilot>,
 }
 
@@ -245,63 +240,57 @@ impl CommonOptions {
     /// It is a fixed share of the timeout, for most backends a tenth, as in etcd. A slow link lengthens it, but never
     /// to half of the timeout.
     #[must_use]
-    pub fn default_heartbeat_ns(backend: &Description, conditions: &Conditions, timeout_ns: u64) -> u64 {
+    pub(super) fn default_heartbeat_ns(
+        backend: &Description,
+        conditions: &Conditions,
+        timeout_ns: u64,
+    ) -> u64 {
         let share_ms = (timeout_ns / NS_PER_MS).saturating_mul(backend.heartbeat_ns / NS_PER_MS) / 1000;
         let answered_ns = conditions.answered_ns().min((timeout_ns / 2).saturating_sub(NS_PER_MS));
         (share_ms.clamp(1, MAX_DERIVED_HEARTBEAT_MS) * NS_PER_MS).max(answered_ns)
     }
 
-    /// Checks that the election timeout and the heartbeat interval are compatible.
+    /// Checks the election timeout and the heartbeat interval. The messages name no other option, because a
+    /// configuration file spells options differently from a command line.
     pub(crate) fn check_timers(&self, rules: &dyn Rules) -> Result<(), InvalidSetting> {
-        let Self {
-            election_timeout_lo_ns: low, election_timeout_hi_ns: high, heartbeat_ns: heartbeat, ..
-        } = *self;
-        let election_timeout = format!("{}-{}", exact_ms(low), exact_ms(high));
-        if low == 0 || low >= high {
+        let low_ns = self.election_timeout_lo_ns;
+        let high_ns = self.election_timeout_hi_ns;
+        let bad_timeout = |problem: &str, remedy: &str| {
+            Err(InvalidSetting::new("election-timeout", self.election_timeout_text(), problem, remedy))
+        };
+        if low_ns == 0 || low_ns >= high_ns {
             let problem = "the low end must be greater than 0 and below the high end";
-            return Err(InvalidSetting::new(
-                "election-timeout",
-                election_timeout,
-                problem,
-                "use for example 1000-2000ms",
-            ));
+            return bad_timeout(problem, "use for example 1000 to 2000ms");
         }
-        if high > MAX_TIMER_NS || (low < MIN_ELECTION_TIMEOUT_NS && rules.uses_election_timeout()) {
-            return Err(InvalidSetting::new(
-                "election-timeout",
-                election_timeout,
-                "out of range",
-                "use 10ms to 1h",
-            ));
+        if high_ns > MAX_TIMER_NS || (low_ns < MIN_ELECTION_TIMEOUT_NS && rules.uses_election_timeout()) {
+            return bad_timeout("out of range", "use 10ms to 1h");
         }
-        if heartbeat > MAX_TIMER_NS {
-            return Err(InvalidSetting::new(
-                "heartbeat",
-                exact_ms(heartbeat),
-                "above 1h",
-                "use for example 100ms",
-            ));
+
+        let bad_heartbeat = |problem: &str, remedy: &str| {
+            Err(InvalidSetting::new("heartbeat", exact_ms(self.heartbeat_ns), problem, remedy))
+        };
+        if self.heartbeat_ns > MAX_TIMER_NS {
+            return bad_heartbeat("above 1h", "use for example 100ms");
         }
-        if heartbeat < NS_PER_MS {
-            return Err(InvalidSetting::new(
-                "heartbeat",
-                exact_ms(heartbeat),
-                "below 1ms",
-                "use for example 100ms",
-            ));
+        if self.heartbeat_ns < NS_PER_MS {
+            return bad_heartbeat("below 1ms", "use for example 100ms");
         }
-        // Skip this check for a backend that counts missed heartbeats instead of using the election timeout.
-        // Such a backend validates its own limit.
-        if rules.uses_election_timeout() && heartbeat >= low / 2 {
-            let problem = format!(
-                "not below half of the low end of --election-timeout {election_timeout}: one late heartbeat would start an election"
-            );
-            let remedy = format!("use less than {} or a longer --election-timeout", exact_ms(low / 2));
-            return Err(InvalidSetting::new("heartbeat", exact_ms(heartbeat), problem, remedy));
+        // A backend that counts missed heartbeats instead validates its own limit.
+        if rules.uses_election_timeout() && self.heartbeat_ns >= low_ns / 2 {
+            let problem = "not below half of the shortest election timeout, so one late heartbeat would \
+                           start an election";
+            let remedy = format!("use less than {}, or a longer election timeout", exact_ms(low_ns / 2));
+            return bad_heartbeat(problem, &remedy);
         }
         Ok(())
     }
 
+    /// Formats the election timeout as on a command line.
+    pub(super) fn election_timeout_text(&self) -> String {
+        format!("{}-{}", exact_ms(self.election_timeout_lo_ns), exact_ms(self.election_timeout_hi_ns))
+    }
+
+    /// Returns the configured election timeout, in whole milliseconds.
     pub fn election_timeout(&self) -> ElectionTimeout {
         ElectionTimeout {
             from_ms: self.election_timeout_lo_ns / NS_PER_MS,
@@ -309,14 +298,18 @@ impl CommonOptions {
         }
     }
 
+    /// Returns the heartbeat interval, in whole milliseconds.
     pub fn heartbeat_ms(&self) -> u64 {
         self.heartbeat_ns / NS_PER_MS
     }
 
     /// Formats the election timeout and the heartbeat interval for display.
     pub fn timers(&self) -> String {
-        let (low, high) = (exact_ms(self.election_timeout_lo_ns), exact_ms(self.election_timeout_hi_ns));
-        format!("election timeout {low}-{high}, heartbeat {}", exact_ms(self.heartbeat_ns))
+        format!(
+            "election timeout {}, heartbeat {}",
+            self.election_timeout_text(),
+            exact_ms(self.heartbeat_ns)
+        )
     }
 }
 

@@ -1,5 +1,6 @@
 //! Durations as users write them. Also a serde format: `#[serde(with = "replication::support::duration")]`.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::de::Error as _;
@@ -22,6 +23,9 @@ impl Bare {
         }
     }
 }
+
+/// Nanoseconds per millisecond.
+pub const NS_PER_MS: u64 = 1_000_000;
 
 /// Longest accepted duration: one day. Anything longer is most likely a typo.
 pub const MAX_DURATION: Duration = Duration::from_secs(24 * 3600);
@@ -60,6 +64,27 @@ pub fn parse_duration(text: &str, bare: Bare) -> Result<Duration, String> {
     Ok(Duration::from_nanos((seconds * 1e9).round() as u64))
 }
 
+/// Like [`parse_duration`], but returns nanoseconds.
+///
+/// # Errors
+/// Those of [`parse_duration`].
+pub fn parse_ns(text: &str, bare: Bare) -> Result<u64, String> {
+    parse_duration(text, bare).map(|duration| duration.as_nanos() as u64)
+}
+
+/// Parses a range such as `1000-2000ms` or `1s-2s` into nanoseconds. A lower bound without a unit has that of the
+/// upper bound, whose own default is milliseconds.
+pub(crate) fn parse_range_ns(text: &str) -> Result<Range<u64>, String> {
+    let (low, high) =
+        text.split_once('-').ok_or("not a range; write LO-HI with a unit, for example 1000-2000ms")?;
+    let is_letter = |c: char| c.is_ascii_alphabetic();
+    let unit = if low.ends_with(is_letter) { "" } else { high.trim_start_matches(|c| !is_letter(c)) };
+
+    let low_ns = parse_ns(&format!("{low}{unit}"), Bare::Milliseconds)?;
+    let high_ns = parse_ns(high, Bare::Milliseconds)?;
+    Ok(low_ns..high_ns)
+}
+
 /// Formats `ns` as milliseconds without rounding: `100ms`, `1.5ms`.
 #[must_use]
 pub fn exact_ms(ns: u64) -> String {
@@ -84,4 +109,24 @@ pub fn serialize<S: Serializer>(duration: &Duration, serializer: S) -> Result<S:
 /// The value is not a duration.
 pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     parse_duration(&String::deserialize(deserializer)?, Bare::Seconds).map_err(D::Error::custom)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_uses_the_unit_of_its_upper_bound() {
+        for (text, low_ms, high_ms) in [
+            ("1000-2000ms", 1000, 2000),
+            ("150-300", 150, 300),
+            ("1-2s", 1000, 2000),
+            ("500ms-2s", 500, 2000),
+        ] {
+            assert_eq!(parse_range_ns(text), Ok(low_ms * NS_PER_MS..high_ms * NS_PER_MS));
+        }
+        for text in ["", "1000", "-", "a-b", "1000-", "-2000ms", "1-2-3"] {
+            assert!(parse_range_ns(text).is_err(), "{text}");
+        }
+    }
 }

@@ -4,5 +4,6 @@ pub mod changes;
 pub mod duration;
 pub(crate) mod hash;
 pub mod limit;
+pub mod options;
 pub mod supervisor;
 pub mod work;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use protocols::gossip::{Detector, Thousandths};
+use protocols::gossip::Thousandths;
 use protocols::{Gossip, Ledger, Local, Raft, RaftSubset};
 use redb::backends::InMemoryBackend;
 use replication::net::transport::Transport;
@@ -45,13 +45,8 @@ fn raft_among(options: impl Into<replication::AnyOptions>, payload: Payload) -> 
 /// gets no CPU time for a second, because the QUIC tests run in real time and share the cores with other
 /// tests.
 pub(crate) fn gossip(replicas: u32, interval_ms: u64) -> StoreConfig {
-    let settings = Settings::new(Gossip {
-        replicas,
-        fan_out: 2,
-        suspicion: Thousandths(8000),
-        detector: Detector::Swim,
-    })
-    .with_heartbeat_ms(interval_ms);
+    let settings = Settings::new(Gossip { replicas, fan_out: 2, suspicion: Thousandths(8000) })
+        .with_heartbeat_ms(interval_ms);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
 }
 

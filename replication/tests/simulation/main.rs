@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use protocols::gossip::{Detector, Thousandths};
+use protocols::gossip::Thousandths;
 use protocols::{Gossip, Ledger, Raft, RaftSubset};
 use replication::testkit::faults::{
     Kinds, gated, in_memory, on_disk, schedules, shows_loss, shows_violation, with_liveness,
@@ -22,13 +22,8 @@ fn nodes() -> std::collections::BTreeSet<NodeId> {
 }
 
 fn gossip(replicas: u32, seed: u64) -> StoreConfig {
-    let settings = Settings::new(Gossip {
-        replicas,
-        fan_out: 2,
-        suspicion: Thousandths(6000),
-        detector: Detector::Swim,
-    })
-    .with_heartbeat_ms(HEARTBEAT_MS);
+    let settings = Settings::new(Gossip { replicas, fan_out: 2, suspicion: Thousandths(6000) })
+        .with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
 }
 

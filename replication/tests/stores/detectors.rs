@@ -1,13 +1,12 @@
-//! Measures the two failure detectors of the gossip backend under packet loss and pauses: whether they detect
-//! a crash, how soon, and how often they suspect a live node. The tests run on the simulated network in
-//! virtual time. They print their results (`--nocapture`), which docs/FAILURES.md reports.
+//! Tests gossip's failure detector under packet loss and pauses: whether it detects a crash, how soon, and how
+//! often it suspects a live node. The tests run on the simulated network in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use protocols::Gossip;
-use protocols::gossip::{Detector, Thousandths};
+use protocols::gossip::Thousandths;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::testkit::conformance;
 use replication::{AnyStore, CheckpointStoreExt as _, NodeId, Settings, Silent, Site, StoreConfig, open};
@@ -32,17 +31,17 @@ enum Fault {
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Measured {
-    /// How often a live node was suspected, in the first and in the second half of the period with injected
-    /// faults.
-    false_suspicions: (u32, u32),
-    /// Time from the crash until the first and the last node suspected it.
-    detected: (Duration, Duration),
+    /// How often a live node was suspected.
+    false_suspicions: u32,
+    /// Time from the crash until the first node suspected it.
+    first_detection: Duration,
+    /// Time from the crash until every node suspected it.
+    last_detection: Duration,
 }
 
-fn config(detector: Detector, seed: u64) -> StoreConfig {
-    let settings =
-        Settings::new(Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(SUSPICION_MILLI), detector })
-            .with_heartbeat_ms(INTERVAL_MS);
+fn config(seed: u64) -> StoreConfig {
+    let settings = Settings::new(Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(SUSPICION_MILLI) })
+        .with_heartbeat_ms(INTERVAL_MS);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, (1..=NODES).map(NodeId)) }
 }
 
@@ -58,26 +57,26 @@ fn new_suspicions(before: &Views, now: &Views) -> u32 {
     before.iter().map(|(node, alive)| alive.difference(&now[node]).count() as u32).sum()
 }
 
-fn measure(detector: Detector, fault: Fault, seed: u64) -> Measured {
-    conformance::simulate(seed, watch(detector, fault, seed))
+fn measure(fault: Fault, seed: u64) -> Measured {
+    conformance::simulate(seed, watch(fault, seed))
 }
 
-async fn watch(detector: Detector, fault: Fault, seed: u64) -> Measured {
+async fn watch(fault: Fault, seed: u64) -> Measured {
     let link =
         LinkSpec { delay: Duration::from_millis(5), jitter: Duration::from_millis(5), ..LinkSpec::default() };
     let network = ChannelNetwork::new(seed, link, (1..=NODES).map(NodeId));
     let mut stores = BTreeMap::new();
     for node in (1..=NODES).map(NodeId) {
-        // The store's adaptive timeouts would hide how the detectors differ. They are tested in `outages.rs`.
+        // The store's adaptive timeouts would hide the detector's own behaviour. They are tested in `outages.rs`.
         let site = Site { adaptive: false, ..Site::new(network.join(node), Arc::new(Silent)) };
-        stores.insert(node, open(config(detector, seed), site).await.unwrap());
+        stores.insert(node, open(config(seed), site).await.unwrap());
     }
     sleep(Duration::from_secs(5)).await;
     let mut before = views(&stores);
     assert!(before.values().all(|alive| alive.len() as u64 == NODES - 1), "{before:?}");
 
     let mut measured = Measured::default();
-    for round in 0..20 {
+    for _ in 0..20 {
         let begin = Instant::now();
         match fault {
             Fault::Loss(loss) => network.set_loss(loss),
@@ -91,9 +90,7 @@ async fn watch(detector: Detector, fault: Fault, seed: u64) -> Measured {
             }
             sleep(POLL).await;
             let now = views(&stores);
-            let half =
-                if round < 10 { &mut measured.false_suspicions.0 } else { &mut measured.false_suspicions.1 };
-            *half += new_suspicions(&before, &now);
+            measured.false_suspicions += new_suspicions(&before, &now);
             before = now;
         }
         let all = before.values().all(|alive| alive.len() as u64 == NODES - 1);
@@ -116,59 +113,39 @@ async fn watch(detector: Detector, fault: Fault, seed: u64) -> Measured {
             }
         }
     }
-    measured.detected = (*when.values().min().unwrap(), *when.values().max().unwrap());
+    measured.first_detection = *when.values().min().unwrap();
+    measured.last_detection = *when.values().max().unwrap();
     // The crashed node must still be suspected 90 s later.
     sleep_until(crashed + Duration::from_secs(90)).await;
     assert!(views(&stores).values().all(|alive| !alive.contains(&SUBJECT)), "it stays suspected");
     for store in stores.values() {
         store.close().await;
     }
-    println!("{detector:?}, {fault:?}, seed {seed}: {measured:?}");
     measured
 }
 
 #[test]
-fn growing_timeouts_stop_suspecting_a_node_that_pauses() {
-    let pauses = Fault::Pauses(Duration::from_millis(1500));
+fn a_paused_node_is_suspected_and_trusted_again() {
     for seed in 1..=2 {
-        let swim = measure(Detector::Swim, pauses, seed);
-        let perfect = measure(Detector::EventuallyPerfect, pauses, seed);
-        // At every pause, the four peers suspect the paused node, and it suspects them.
-        assert!(swim.false_suspicions.0 >= 40 && swim.false_suspicions.1 >= 40, "{swim:?}");
-        assert!(
-            perfect.false_suspicions.0 > 0,
-            "the first pauses are longer than the first timeout: {perfect:?}"
-        );
-        assert_eq!(perfect.false_suspicions.1, 0, "accurate in the end: {perfect:?}");
-        // The eventually perfect detector has fewer false suspicions than SWIM, but takes longer to detect a
-        // real crash.
-        assert!(swim.detected.1 < Duration::from_millis(1500), "{swim:?}");
-        assert!(perfect.detected.0 > swim.detected.1, "{perfect:?} {swim:?}");
-        assert!(perfect.detected.1 < Duration::from_secs(5), "{perfect:?}");
+        let paused = measure(Fault::Pauses(Duration::from_millis(1500)), seed);
+        // At each of the 20 pauses, the four peers suspect the paused node.
+        assert!(paused.false_suspicions >= 80, "{paused:?}");
+        assert!(paused.last_detection < Duration::from_millis(1500), "{paused:?}");
     }
 }
 
 #[test]
-fn neither_detector_suspects_anyone_on_a_quiet_network() {
-    for detector in [Detector::Swim, Detector::EventuallyPerfect] {
-        let quiet = measure(detector, Fault::Loss(0.0), 3);
-        assert_eq!(quiet.false_suspicions, (0, 0), "{detector:?}");
-        let (first, last) = quiet.detected;
-        assert!(
-            first >= Duration::from_millis(300) && last < Duration::from_millis(1500),
-            "{detector:?} {quiet:?}"
-        );
-    }
+fn a_crash_is_detected_and_no_live_node_is_suspected() {
+    let quiet = measure(Fault::Loss(0.0), 3);
+    assert_eq!(quiet.false_suspicions, 0);
+    assert!(quiet.first_detection >= Duration::from_millis(300), "{quiet:?}");
+    assert!(quiet.last_detection < Duration::from_millis(1500), "{quiet:?}");
 }
 
 #[test]
 fn packet_loss_alone_causes_no_false_suspicion() {
-    let loss = Fault::Loss(0.5);
-    for detector in [Detector::Swim, Detector::EventuallyPerfect] {
-        // Packet loss causes no false suspicion, because lost packets are retransmitted before the detector's
-        // timeout expires.
-        let lossy = measure(detector, loss, 4);
-        assert_eq!(lossy.false_suspicions, (0, 0), "{detector:?}");
-        assert!(lossy.detected.1 < Duration::from_secs(2), "{detector:?} {lossy:?}");
-    }
+    // Lost packets are retransmitted before the detector's timeout expires.
+    let lossy = measure(Fault::Loss(0.5), 4);
+    assert_eq!(lossy.false_suspicions, 0);
+    assert!(lossy.last_detection < Duration::from_secs(2), "{lossy:?}");
 }

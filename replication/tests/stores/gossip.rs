@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use protocols::Gossip;
-use protocols::gossip::{Detector, Thousandths};
+use protocols::gossip::Thousandths;
 use replication::Store;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::route::{LinkModel, Route};
@@ -117,13 +117,8 @@ impl Cluster {
 }
 
 fn config(nodes: u64, replicas: u32, seed: u64) -> StoreConfig {
-    let settings = Settings::new(Gossip {
-        replicas,
-        fan_out: 2,
-        suspicion: Thousandths(6000),
-        detector: Detector::Swim,
-    })
-    .with_heartbeat_ms(500);
+    let settings =
+        Settings::new(Gossip { replicas, fan_out: 2, suspicion: Thousandths(6000) }).with_heartbeat_ms(500);
     StoreConfig { min_put_timeout_ms: 10_000, seed, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
@@ -384,9 +379,9 @@ async fn two_replicas_continue_from_the_newest_checkpoint_that_still_exists() {
 
 #[tokio::test(start_paused = true)]
 async fn nodes_keep_their_aggregator_after_a_pause_of_all_of_them() {
-    for (replicas, detector) in [(2, Detector::Swim), (3, Detector::Swim), (2, Detector::EventuallyPerfect)] {
+    for replicas in [2, 3] {
         for seed in 1..=10 {
-            let config = changed(config(5, replicas, seed), |gossip| gossip.detector = detector);
+            let config = config(5, replicas, seed);
             let cluster = Cluster::start(5, config, 12_500_000).await;
             let epoch = cluster.epoch().await;
             tokio::time::sleep(Duration::from_secs(5)).await;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use protocols::gossip::{Detector, Thousandths};
+use protocols::gossip::Thousandths;
 use protocols::{Gossip, Ledger, Local};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::testkit::conformance::{parameters, until};
@@ -20,13 +20,8 @@ use tokio::time::Instant;
 const CHECKPOINT_BYTES: usize = 248_024;
 
 fn gossip(nodes: u64, replicas: u32) -> StoreConfig {
-    let settings = Settings::new(Gossip {
-        replicas,
-        fan_out: 2,
-        suspicion: Thousandths(6000),
-        detector: Detector::Swim,
-    })
-    .with_heartbeat_ms(100);
+    let settings =
+        Settings::new(Gossip { replicas, fan_out: 2, suspicion: Thousandths(6000) }).with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 

@@ -1,6 +1,6 @@
 //! The rules that follow from the settings of each backend.
 
-use protocols::gossip::{Detector, Thousandths};
+use protocols::gossip::Thousandths;
 use protocols::{Gossip, Ledger, Local, Memory, Raft, RaftSubset};
 use replication::store::settings::{CommonOptions, Membership, Replicas};
 use replication::{AnyOptions, DEFAULT_RETAINED, Exchange, NodeId, Payload, Settings};
@@ -39,7 +39,7 @@ fn subset() -> AnyOptions {
     RaftSubset { voters: 3 }.into()
 }
 fn gossip() -> AnyOptions {
-    Gossip { replicas: 6, fan_out: 2, suspicion: Thousandths(6000), detector: Detector::Swim }.into()
+    Gossip { replicas: 6, fan_out: 2, suspicion: Thousandths(6000) }.into()
 }
 
 #[test]

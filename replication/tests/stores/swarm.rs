@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use protocols::gossip::{Detector, Thousandths};
+use protocols::gossip::Thousandths;
 use protocols::{Gossip, Ledger, Raft, RaftSubset};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::{Class, FrameCount, Transport};
@@ -32,13 +32,8 @@ fn backends() -> [(&'static str, StoreConfig); 2] {
         Settings::new(Raft).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(HEARTBEAT_MS);
     let raft =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
-    let settings = Settings::new(Gossip {
-        replicas: 6,
-        fan_out: 2,
-        suspicion: Thousandths(8000),
-        detector: Detector::Swim,
-    })
-    .with_heartbeat_ms(HEARTBEAT_MS);
+    let settings = Settings::new(Gossip { replicas: 6, fan_out: 2, suspicion: Thousandths(8000) })
+        .with_heartbeat_ms(HEARTBEAT_MS);
     let gossip =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
     [("raft", raft), ("gossip", gossip)]

@@ -5,15 +5,16 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use rand::RngExt;
+use replication::support::duration::{Bare, NS_PER_MS, parse_ns};
+use replication::support::options::{parse_word, word};
 use replication::{CheckpointStore, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::fit_time::FitTime;
-use super::seed;
+use super::{model, seed};
 
 /// Selects which checkpoints are written in each round. Backends are compared under the same profile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[serde(rename_all = "snake_case")]
 pub enum Profile {
     /// Writes one checkpoint per round, with the averaged parameters.
@@ -47,6 +48,27 @@ pub enum Policy {
         /// Milliseconds between leadership transfers.
         every_ms: u64,
     },
+}
+
+impl FromStr for Policy {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if let Some(every) = text.strip_prefix("rotate:") {
+            return Ok(Self::Rotate { every_ms: parse_ns(every, Bare::Seconds)? / NS_PER_MS });
+        }
+        parse_word(text)
+            .map_err(|_| "use first, latency, suitability or rotate:SECONDS, for example rotate:10".into())
+    }
+}
+
+impl fmt::Display for Policy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Rotate { every_ms } => write!(f, "rotate:{every_ms}ms"),
+            Self::First | Self::Latency | Self::Suitability => f.write_str(&word(self)),
+        }
+    }
 }
 
 /// Distribution of the training examples over the workers.
@@ -89,7 +111,6 @@ impl fmt::Display for Partition {
 
 /// The engine that workers train with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[serde(rename_all = "snake_case")]
 pub enum EngineKind {
     /// The default engine, written in pure Rust.
@@ -102,21 +123,14 @@ pub enum EngineKind {
 
 /// Hyperparameters of local training on a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "clap", derive(clap::Args))]
 pub struct Training {
     /// Number of passes that each worker makes over its training examples in a round.
-    #[cfg_attr(feature = "clap", arg(long, value_name = "N", default_value_t = 1))]
     pub local_epochs: u32,
     /// Number of examples in each step of stochastic gradient descent (SGD).
-    #[cfg_attr(feature = "clap", arg(long, value_name = "N", default_value_t = 32))]
     pub batch_size: u32,
     /// Learning rate of SGD. Dautov and Husom (2024) used 0.001, which needs many more rounds.
-    #[cfg_attr(feature = "clap", arg(long, value_name = "RATE", default_value_t = 0.03))]
-    #[cfg_attr(feature = "clap", arg(allow_negative_numbers = true))]
     pub lr: f64,
     /// SGD momentum, at least 0 and less than 1.
-    #[cfg_attr(feature = "clap", arg(long, value_name = "SHARE", default_value_t = 0.9))]
-    #[cfg_attr(feature = "clap", arg(allow_negative_numbers = true))]
     pub momentum: f64,
 }
 
@@ -131,9 +145,6 @@ pub struct Config {
     pub partition: Partition,
     /// Folder or archive of CIFAR-10. `None` selects the built-in synthetic dataset.
     pub data: Option<PathBuf>,
-    /// File with the initial parameters (see [`tensors`](crate::tensors)). `None` selects random values.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub initial: Option<PathBuf>,
     /// Seed of the initial model, the data split and the batch order.
     pub seed: u64,
     /// Selects which checkpoints are written to the store in each round.
@@ -141,14 +152,10 @@ pub struct Config {
     /// Minimum number of worker results needed to finish a round.
     pub min_fit_clients: u32,
     /// The fraction of the available workers that is sampled for each round, above 0 and at most 1.
-    #[serde(default = "all_workers")]
     pub fraction_train: f64,
     /// Milliseconds after which a round stops waiting for late workers.
     pub round_deadline_ms: u64,
     pub aggregator_trains: bool,
-    /// Whether to send the parameters with every instruction, as Flower does, even if the worker already has
-    /// them.
-    pub resend: bool,
     /// Whether to avoid sending the global parameters to a node twice, once for training and once for
     /// replication. If set, the copy that a node receives as a worker goes into its store's chunk store. Has no
     /// effect if the store replicates parameters inside its log entries, or with profile `prototype`.
@@ -161,13 +168,34 @@ pub struct Config {
     /// Size of the encoded parameters in bytes, a multiple of 4. Must equal the model's size unless the
     /// engine is [`EngineKind::None`].
     pub parameter_bytes: u64,
-    /// Emulated training time per round with [`EngineKind::None`]. Recorded results may have it as `fit_ms`.
-    #[serde(default, alias = "fit_ms")]
+    /// Emulated training time per round with [`EngineKind::None`].
     pub fit_time: FitTime,
 }
 
-const fn all_workers() -> f64 {
-    1.0
+/// The set-up of Dautov and Husom (2024), with a higher learning rate and synthetic data.
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            rounds: 5,
+            training: Training { local_epochs: 1, batch_size: 32, lr: 0.03, momentum: 0.9 },
+            examples_per_node: 1000,
+            test_examples_per_node: 200,
+            partition: Partition::Iid,
+            data: None,
+            seed: 0,
+            profile: Profile::Once,
+            min_fit_clients: 1,
+            fraction_train: 1.0,
+            round_deadline_ms: 120_000,
+            aggregator_trains: false,
+            reuse: true,
+            stateless: false,
+            policy: Policy::First,
+            engine: EngineKind::Builtin,
+            parameter_bytes: model::ENCODED_BYTES as u64,
+            fit_time: FitTime::default(),
+        }
+    }
 }
 
 impl Config {

@@ -185,9 +185,7 @@ impl Leadership<'_> {
     async fn collect(&self, round: u64, workers: Vec<NodeId>) -> Collected {
         let mut deadline = self.deadline();
         let Aggregator { config, courier, .. } = self.aggregator;
-        let in_slices = !config.resend
-            && courier.may_relay()
-            && slices::is_worthwhile(config.parameter_bytes, workers.len());
+        let in_slices = courier.may_relay() && slices::is_worthwhile(config.parameter_bytes, workers.len());
         let sending = self.send_global(&workers).await;
         let transfer = sending.as_ref();
         let mut missing: BTreeSet<NodeId> = workers.iter().copied().collect();
@@ -248,9 +246,6 @@ impl Leadership<'_> {
     /// Starts to send the global parameters to those `workers` that may lack them. Returns `None` if the
     /// parameters are to be attached to the instructions instead.
     async fn send_global(&self, workers: &[NodeId]) -> Option<Transfer> {
-        if self.config().resend {
-            return None;
-        }
         let may_lack = |worker: &&NodeId| {
             **worker != self.epoch.node && self.delivered().get(worker) != Some(&self.global.digest())
         };
@@ -308,7 +303,7 @@ impl Leadership<'_> {
     ) -> Result<T, Failure> {
         let instruction = Instruction { epoch: self.epoch, round, parameters: self.global.digest() };
         let (is_local, known) = (worker == self.epoch.node, self.delivered().get(&worker).copied());
-        let mut attach = is_local || self.config().resend;
+        let mut attach = is_local;
         match transfer {
             _ if attach || known == Some(self.global.digest()) => {}
             Some(transfer) => self.reached(worker, transfer).await,

@@ -110,7 +110,7 @@ impl fmt::Display for Distribution {
 /// node in each round. After `per-node:` follows a list of these, which is dealt to the nodes in order and
 /// repeats if there are more nodes. Each node then keeps its time for the whole job.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(try_from = "Stored", into = "String")]
+#[serde(try_from = "String", into = "String")]
 pub struct FitTime {
     /// Never empty, and has one entry unless `is_per_node`.
     distributions: Vec<Distribution>,
@@ -207,22 +207,11 @@ impl fmt::Display for FitTime {
     }
 }
 
-/// A [`FitTime`] in a file: as on the command line, or a number of milliseconds.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Stored {
-    Milliseconds(u64),
-    Text(String),
-}
-
-impl TryFrom<Stored> for FitTime {
+impl TryFrom<String> for FitTime {
     type Error = String;
 
-    fn try_from(stored: Stored) -> Result<Self, String> {
-        match stored {
-            Stored::Milliseconds(ms) => format!("{ms}ms").parse(),
-            Stored::Text(text) => text.parse(),
-        }
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
     }
 }
 
@@ -253,7 +242,6 @@ mod tests {
             assert_eq!(time.to_string().parse(), Ok(time.clone()));
             assert_eq!(serde_json::from_value::<FitTime>(serde_json::json!(time)).unwrap(), time);
         }
-        assert_eq!(serde_json::from_str::<FitTime>("1500").unwrap(), time("1.5s"));
     }
 
     #[test]

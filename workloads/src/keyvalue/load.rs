@@ -6,8 +6,6 @@
 //! Operations that a client could not start before the end are counted separately. Without a rate, the load
 //! is closed-loop: a client starts its next operation when the previous one has finished.
 
-use std::fmt;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +14,7 @@ use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
 
-use super::client::{Client, ClientError, Delivery, Settings};
+use super::client::{Client, ClientError, Settings};
 use super::history::{Ended, Kind, Log, NUMBER_BYTES, Operation, Stage, key, number, value};
 use super::message::{Freshness, MAX_VALUE_BYTES};
 
@@ -27,40 +25,6 @@ pub const MAX_ENTRIES: u32 = 1_000_000;
 /// How long after the end of the load a client may still start overdue operations. Without this, a short
 /// stall just before the end would count as a failure to reach the target rate.
 const GRACE: Duration = Duration::from_millis(500);
-
-/// Distribution of keys.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Keys {
-    /// Every key is equally likely.
-    Uniform,
-    /// A few keys are much more popular than the rest: the probability of the i-th key is proportional to
-    /// `1 / i^exponent`.
-    Zipf { exponent: f64 },
-}
-
-impl FromStr for Keys {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text == "uniform" {
-            return Ok(Self::Uniform);
-        }
-        let exponent = text.strip_prefix("zipf:").and_then(|exponent| exponent.parse().ok());
-        Ok(Self::Zipf {
-            exponent: exponent.ok_or("use uniform or zipf:S, S a number, for example zipf:0.99")?,
-        })
-    }
-}
-
-impl fmt::Display for Keys {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Uniform => f.write_str("uniform"),
-            Self::Zipf { exponent } => write!(f, "zipf:{exponent}"),
-        }
-    }
-}
 
 /// The settings of a key-value benchmark, shared by all clients. Fields ending in `_ns` are in nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -73,14 +37,11 @@ pub struct Load {
     pub read_ratio: f64,
     /// Share of operations that delete.
     pub delete_ratio: f64,
-    pub keys: Keys,
     /// Total operations per second over all clients, or `None` for a closed loop.
     pub rate: Option<f64>,
     pub duration_ns: u64,
     pub operation_timeout_ns: u64,
     pub freshness: Freshness,
-    /// Whether a retried write is applied only once.
-    pub exactly_once: bool,
     pub seed: u64,
 }
 
@@ -119,12 +80,6 @@ impl Load {
         if let Some(rate) = self.rate.filter(|rate| !(rate.is_finite() && *rate > 0.0)) {
             return Err(OutOfRange { what: "rate", range: "above 0".into(), given: rate.to_string() });
         }
-        if let Keys::Zipf { exponent } = self.keys
-            && !(0.0..=10.0).contains(&exponent)
-        {
-            let given = exponent.to_string();
-            return Err(OutOfRange { what: "zipf exponent", range: "from 0 to 10".into(), given });
-        }
         Ok(())
     }
 
@@ -132,10 +87,9 @@ impl Load {
     #[must_use]
     pub fn settings(&self) -> Settings {
         let timeout = Duration::from_nanos(self.operation_timeout_ns);
-        let delivery = if self.exactly_once { Delivery::ExactlyOnce } else { Delivery::AtLeastOnce };
         // Limit one attempt to a fifth of the timeout, so that the client has time to try other nodes if a
         // node does not respond.
-        Settings { attempt_timeout: timeout / 5, timeout, freshness: self.freshness, delivery }
+        Settings { attempt_timeout: timeout / 5, timeout, freshness: self.freshness, ..Settings::default() }
     }
 
     /// Returns the scheduled time of a client's `nth` operation, relative to the start, or `None` in a closed
@@ -158,26 +112,13 @@ impl Load {
 struct Generator {
     load: Load,
     rng: ChaCha8Rng,
-    /// The cumulative weights of the keys for a Zipf distribution. Empty for a uniform distribution.
-    cumulative: Arc<[f64]>,
-}
-
-/// Returns the cumulative key weights that all clients share. Empty for a uniform distribution.
-fn cumulative(load: &Load) -> Arc<[f64]> {
-    let Keys::Zipf { exponent } = load.keys else { return Arc::from([]) };
-    let mut sum = 0.0;
-    let weights = (1..=load.entries).map(|rank| {
-        sum += f64::from(rank).powf(-exponent);
-        sum
-    });
-    weights.collect()
 }
 
 impl Generator {
-    fn new(load: Load, client: u32, cumulative: Arc<[f64]>) -> Self {
+    fn new(load: Load, client: u32) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(load.seed);
         rng.set_stream(u64::from(client) + 1);
-        Self { load, rng, cumulative }
+        Self { load, rng }
     }
 
     fn next(&mut self) -> (Kind, u32) {
@@ -186,14 +127,7 @@ impl Generator {
             share if share < self.load.read_ratio + self.load.delete_ratio => Kind::Delete,
             _ => Kind::Set,
         };
-        let key = match self.cumulative.last() {
-            None => self.rng.random_range(0..self.load.entries),
-            Some(sum) => {
-                let drawn = self.rng.random::<f64>() * sum;
-                self.cumulative.partition_point(|up_to| *up_to <= drawn) as u32
-            }
-        };
-        (kind, key.min(self.load.entries - 1))
+        (kind, self.rng.random_range(0..self.load.entries))
     }
 }
 
@@ -261,12 +195,11 @@ impl<D> std::fmt::Debug for Runner<D> {
 /// Creates one runner for each of `stores`. Each operation is added to `log` as soon as it finishes.
 #[must_use]
 pub fn runners<D: KeyValueStore>(load: Load, stores: Vec<D>, clock: &Clock, log: &Log) -> Vec<Runner<D>> {
-    let cumulative = cumulative(&load);
     let runner = |(client, store): (u32, D)| Runner {
         load,
         client,
         store,
-        generator: Generator::new(load, client, cumulative.clone()),
+        generator: Generator::new(load, client),
         clock: clock.clone(),
         written: 0,
         not_begun: 0,
@@ -367,18 +300,16 @@ mod tests {
             value_bytes: 100,
             read_ratio: 0.5,
             delete_ratio: 0.1,
-            keys: Keys::Uniform,
             rate: None,
             duration_ns: 1_000_000_000,
             operation_timeout_ns: 5_000_000_000,
             freshness: Freshness::Index,
-            exactly_once: true,
             seed: 7,
         }
     }
 
     fn drawn(load: Load, count: usize) -> Vec<(Kind, u32)> {
-        let mut generator = Generator::new(load, 0, cumulative(&load));
+        let mut generator = Generator::new(load, 0);
         (0..count).map(|_| generator.next()).collect()
     }
 
@@ -389,15 +320,6 @@ mod tests {
         let share = |kind| operations.iter().filter(|(drawn, _)| *drawn == kind).count() as f64 / 10_000.0;
         assert!((share(Kind::Get) - 0.5).abs() < 0.03 && (share(Kind::Delete) - 0.1).abs() < 0.02);
         assert!((0..100).all(|key| operations.iter().any(|(_, drawn)| *drawn == key)));
-    }
-
-    #[test]
-    fn zipf_prefers_the_first_keys() {
-        let zipf = Load { keys: Keys::Zipf { exponent: 1.0 }, ..load() };
-        let operations = drawn(zipf, 20_000);
-        let count = |key| operations.iter().filter(|(_, drawn)| *drawn == key).count() as f64;
-        let ratio = count(0) / count(3);
-        assert!((3.0..5.3).contains(&ratio), "the first key is four times as likely as the fourth: {ratio}");
     }
 
     #[test]
@@ -470,6 +392,5 @@ mod tests {
         assert_eq!(error(Load { value_bytes: 3, ..load() }), "value-size must be from 16 to 65536, not 3");
         assert!(error(Load { read_ratio: 0.95, ..load() }).contains("together"));
         assert!(error(Load { rate: Some(f64::NAN), ..load() }).starts_with("rate must be above 0"));
-        assert!(error(Load { keys: Keys::Zipf { exponent: 11.0 }, ..load() }).contains("zipf"));
     }
 }

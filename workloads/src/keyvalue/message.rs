@@ -174,7 +174,6 @@ pub enum Refused {
 
 /// Consistency of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[serde(rename_all = "snake_case")]
 pub enum Freshness {
     /// Linearizable: before it answers, the leader confirms its leadership with a majority (Raft's

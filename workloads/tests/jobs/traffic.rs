@@ -7,9 +7,9 @@ use workloads::federated::{Config, Profile, model};
 use super::job::{Job, Node, assert_final_parameters, config, trains_for};
 
 /// Runs a job, and returns how many copies of the model cross the learning plane per worker and round.
-async fn sent_per_round(resend: bool) -> f64 {
+async fn sent_per_round() -> f64 {
     let (workers, rounds) = (4, 5);
-    let config = Config { resend, ..config(workers + 1, rounds, Profile::Once) };
+    let config = config(workers + 1, rounds, Profile::Once);
     let job = Job::start(config, workers + 1, Payload::Inline, |_| trains_for(1)).await;
     job.completed().await;
     let sent = |node: &Node| {
@@ -25,12 +25,8 @@ async fn sent_per_round(resend: bool) -> f64 {
 async fn parameters_are_sent_to_a_worker_once() {
     // Expect two copies per round: a worker sends its update and receives the average. It trains the next
     // round from that same average.
-    let once = sent_per_round(false).await;
+    let once = sent_per_round().await;
     assert!((2.0..2.01).contains(&once), "{once} copies per worker and round");
-    // With `resend`, expect three copies, as in the Flower framework: one each with the fit instruction, its
-    // result and the evaluate instruction.
-    let resent = sent_per_round(true).await;
-    assert!((3.0..3.01).contains(&resent), "{resent} copies per worker and round");
 }
 
 /// Runs a job, and returns how many copies of the model cross the replication plane per follower and round.

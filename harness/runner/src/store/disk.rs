@@ -41,9 +41,6 @@ pub struct Label {
     /// Whether the store files of all initial members have been created. No node starts before that, so while
     /// this is false, a missing file does not mean that data was lost.
     pub stores_made: bool,
-    /// Set if this cluster was recovered from a surviving node of another cluster: the name of that cluster
-    /// and the id of that node.
-    pub recovered_from: Option<(String, u64)>,
 }
 
 impl Label {
@@ -58,7 +55,6 @@ impl Label {
             nodes,
             members_change: false,
             stores_made: false,
-            recovered_from: None,
         }
     }
 
@@ -303,7 +299,7 @@ fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>,
         let problem = format!(
             "the store of node {node} is missing: a node that lost its votes must not rejoin with the same id"
         );
-        return refuse(problem, "restore the file, or use --resume with --accept-loss");
+        return refuse(problem, "restore the file, or start a new run");
     }
     Ok(Some(label))
 }

@@ -1,5 +1,4 @@
-//! The on-disk stores of a run: their folder, resuming from them, and recovery after some were lost.
+//! The on-disk stores of a run: their folder, and resuming from them.
 
 pub mod disk;
-pub mod recovery;
 pub mod resume;

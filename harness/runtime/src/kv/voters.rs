@@ -13,6 +13,7 @@ use bytes::Bytes;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
 use replication::NodeId;
+use schema::plan::options::kv::DEFAULT_VOTES_PER_S;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -30,8 +31,6 @@ use crate::kv::load::{Begin, Clients, Stages, Tally, Verified};
 pub const SERVER_PREFIX: &str = "node-";
 /// The response header in which the load balancer names the answering node.
 const SERVED_BY: &str = "x-served-by";
-/// Default number of votes per second.
-pub const DEFAULT_RATE: f64 = 200.0;
 /// Maximum number of votes in flight. Further votes are not sent and count as failed.
 const MAX_UNDER_WAY: usize = 4096;
 /// One in this many leaderboard votes is sent again after its acknowledgement, as if the client had missed
@@ -148,7 +147,7 @@ enum Attempt {
 
 impl Ballot {
     async fn run(self: Arc<Self>, begin: Begin) -> anyhow::Result<Vec<Vote>> {
-        let rate = self.load.rate.unwrap_or(DEFAULT_RATE);
+        let rate = self.load.rate.unwrap_or(DEFAULT_VOTES_PER_S);
         let (mut under_way, mut done) = (JoinSet::new(), Vec::new());
         for nth in 0.. {
             let due = Duration::from_secs_f64(nth as f64 / rate);

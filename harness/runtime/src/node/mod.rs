@@ -400,7 +400,7 @@ impl Node {
             bytes = federated::assemble(&*self.inner.store, &bytes).await?.bytes().clone();
         }
 
-        tensors::write(file, &tensors::of_checkpoint(&bytes))?;
+        tensors::write(file, &bytes)?;
         Ok(())
     }
 

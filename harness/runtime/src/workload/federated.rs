@@ -8,7 +8,6 @@ use tokio::sync::mpsc;
 use workloads::federated::{
     self, Config, EngineKind, Event, Learner, LocalLearner, Participant, SizedLearner, model,
 };
-use workloads::tensors;
 
 use crate::control::node_end::{Command, Outbox};
 use crate::control::{Start, UNASKED};
@@ -76,12 +75,7 @@ async fn participant(
                 Some(models) => models.initial(),
                 None => SizedLearner::initial(job)?,
             },
-            EngineKind::Builtin | EngineKind::Torch => model::encode(match &job.initial {
-                Some(file) => {
-                    tensors::read_model(file).with_context(|| format!("--initial {}", file.display()))?
-                }
-                None => model::initial(job.seed),
-            })?,
+            EngineKind::Builtin | EngineKind::Torch => model::encode(model::initial(job.seed))?,
         },
         events: events(node.clone(), outbox.clone()),
     })

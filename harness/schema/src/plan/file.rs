@@ -34,6 +34,7 @@ impl Trial {
         if stated.seed.is_some_and(|seed| seed != trial.plan.seed()) {
             return Err(refuse("it contains different seeds (restore them, and use --seed)".into()));
         }
+
         trial.plan.disk = None;
         if let Durability::Disk { dir } = &mut trial.durability {
             *dir = None;
@@ -41,6 +42,7 @@ impl Trial {
         if let Some(inventory) = &mut trial.inventory {
             inventory.list()?;
         }
+
         trial.check_members().map_err(refuse)?;
         trial.validate()?;
         Ok(trial)
@@ -57,6 +59,7 @@ impl Trial {
         if !numbered || count > most {
             return Err(format!("plan.members are not numbered consecutively from 1, or exceed {most}"));
         }
+
         let joining = self.changes.iter().filter(|change| change.leaver().is_none()).count() as u64;
         let spares = spares_for(&self.faults, &self.durability, plan.initial_members.saturating_add(joining));
         if plan.initial_members.saturating_add(joining).saturating_add(plan.spares) > count
@@ -64,6 +67,7 @@ impl Trial {
         {
             return Err("plan.members has too few nodes for the initial members, joins and restarts".into());
         }
+
         if plan.placement.is_remote() && self.inventory.is_none() {
             return Err("it has a remote placement but no inventory".into());
         }

@@ -47,15 +47,15 @@ pub const MAX_ROUNDS: u64 = 1_000_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum PlacementKind {
-    /// Child processes on this machine, at loopback addresses.
+    /// Processes on this machine, at loopback addresses.
     Process,
-    /// Child processes on this machine, each in a network namespace of its own; needs root.
+    /// Processes in network namespaces; needs root.
     Netns,
-    /// One host per node (--inventory or --hosts), reached over ssh.
+    /// One host per node (--inventory or --hosts), over ssh.
     Ssh,
-    /// One host per node, reached with --launcher (Slurm, Kubernetes or similar).
+    /// One host per node, with --launcher (Slurm, Kubernetes).
     Command,
-    /// All in this process, over a simulated network, in virtual time; needs --engine none.
+    /// In this process, in virtual time.
     Simulated,
 }
 
@@ -161,11 +161,10 @@ pub struct Plan {
     pub link: Link,
     /// A mesh or a matrix of round-trip times that gives each pair of nodes its own link conditions; `None`
     /// if all pairs have the same conditions.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub topology: Option<Topology>,
     pub capture: CaptureMode,
     /// Location of the on-disk stores; `None` keeps them in memory.
-    #[serde(default)]
     pub disk: Option<DiskStore>,
 }
 
@@ -174,19 +173,16 @@ pub struct Plan {
 pub struct Trial {
     pub plan: Plan,
     /// Whether and where stores are on disk. `plan.disk` is set once the folder exists.
-    #[serde(default)]
     pub durability: Durability,
     /// Faults, in order.
     #[serde(with = "texts")]
     pub faults: Vec<Fault>,
     /// Membership changes, in order.
-    #[serde(default, rename = "members", with = "texts")]
+    #[serde(rename = "members", with = "texts")]
     pub changes: Vec<Change>,
     /// The remote hosts that nodes run on, if any.
-    #[serde(default)]
     pub inventory: Option<Inventory>,
     /// The folder in which the run creates its results folder (`--out`).
-    #[serde(default)]
     pub out: PathBuf,
 }
 
@@ -437,7 +433,8 @@ mod tests {
             let mut plan = plan(3);
             plan.backend.options = options;
             let job = job(&mut plan);
-            (job.stateless, job.profile) = (stateless, profile);
+            job.stateless = stateless;
+            job.profile = profile;
             plan.level()
         };
         let workers = Profile::Workers;

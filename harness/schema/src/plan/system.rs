@@ -1,8 +1,8 @@
 //! Validates a trial whose store is an external system. No I/O.
 
+use replication::support::options::word;
 use workloads::federated::{Policy, Profile};
 
-use super::options::{policy, word};
 use super::{Durability, PlacementKind, Trial, WorkloadPlan};
 use crate::exit::Usage;
 use crate::fault::Kind;
@@ -16,6 +16,7 @@ impl Trial {
         let unsupported = |option: &str, value: &dyn std::fmt::Display, remedy: &str| {
             Err(Usage::option(option, value, format!("not supported with {name}"), remedy))
         };
+
         let WorkloadPlan::Federated(job) = &plan.workload else {
             let problem = "an external system runs only the federated workload";
             return Err(Usage::option("--backend", system.selector(), problem, "use for example raft"));
@@ -33,6 +34,7 @@ impl Trial {
             }
             PlacementKind::Netns | PlacementKind::Ssh | PlacementKind::Command => {}
         }
+
         if plan.link.impairment().is_some() {
             let problem = format!("{name} cannot delay or drop its own packets");
             return Err(Usage::option(
@@ -45,6 +47,7 @@ impl Trial {
         if let Some(topology) = &plan.topology {
             return unsupported("--topology", &topology.source, "leave it out");
         }
+
         if self.durability == Durability::Memory {
             return unsupported("--durability", &"memory", "leave it out");
         }
@@ -52,11 +55,12 @@ impl Trial {
             return unsupported("--profile", &word(job.profile), "use once or paper");
         }
         if job.policy != Policy::First {
-            return unsupported("--policy", &policy(job.policy), "leave it out");
+            return unsupported("--policy", &job.policy, "leave it out");
         }
         if plan.backend.common.fast_failover {
             return unsupported("--fast-failover", &"", "leave it out");
         }
+
         // These faults are injected by a node's own transport, which the system does not use.
         let needs_transport = |kind| {
             matches!(
@@ -67,6 +71,7 @@ impl Trial {
         if let Some(fault) = self.faults.iter().find(|fault| needs_transport(fault.kind)) {
             return unsupported("--fault", fault, "use kill, restart, wipe, stop, partition or cut");
         }
+
         // The links of a system are cut in the virtual network, which remote hosts do not have.
         let needs_namespaces =
             |kind| !matches!(kind, Kind::Kill | Kind::Restart { .. } | Kind::Stop | Kind::PowerOff);

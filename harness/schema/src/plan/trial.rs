@@ -20,6 +20,14 @@ impl Trial {
         self.plan.validate()?;
         self.plan.workload.settings().validate(self)?;
         self.validate_wipes()?;
+        self.validate_durability()?;
+        self.validate_hosts()?;
+        self.validate_simulated()?;
+        self.faults.iter().try_for_each(|fault| self.validate_fault(fault))?;
+        self.validate_changes()
+    }
+
+    fn validate_durability(&self) -> Result<(), Usage> {
         let backend = self.plan.backend.description();
         if self.durability != Durability::Memory && backend.medium == StorageMedium::Memory {
             let problem = format!("{} keeps its state in memory only", backend.name);
@@ -31,43 +39,45 @@ impl Trial {
             let remedy = "use --durability disk, or --backend none for an aggregator without a disk";
             return Err(Usage::option("--durability", "memory", problem, remedy));
         }
-        self.validate_hosts()?;
-        self.validate_simulated()?;
-        for fault in &self.faults {
-            let ends = fault.duration_ns() > 0 || matches!(fault.kind, Kind::Kill | Kind::PowerOff);
-            if let When::Every(every_ns) = fault.when
-                && (!ends || fault.duration_ns() >= every_ns)
-            {
-                let problem = "a repeated fault must end before its next injection";
-                return Err(Usage::option(
-                    "--fault",
-                    fault,
-                    problem,
-                    "give it a shorter for:T, or a longer every:T",
-                ));
-            }
-            if matches!(fault.when, When::Poisson(_)) && !ends {
-                return Err(Usage::option("--fault", fault, "a repeated fault must end", "add for:T"));
-            }
-            self.validate_restart(fault)?;
-            if let Kind::Cut(links) = fault.kind {
-                links.nodes().try_for_each(|node| {
-                    self.validate_moment("--fault", fault, fault.when, Some(Who::Node(node)))
-                })?;
-            }
-            self.validate_moment("--fault", fault, fault.when, Some(fault.who))?;
+        Ok(())
+    }
+
+    fn validate_fault(&self, fault: &Fault) -> Result<(), Usage> {
+        let ends = fault.duration_ns() > 0 || matches!(fault.kind, Kind::Kill | Kind::PowerOff);
+        if let When::Every(every_ns) = fault.when
+            && (!ends || fault.duration_ns() >= every_ns)
+        {
+            let problem = "a repeated fault must end before its next injection";
+            return Err(Usage::option(
+                "--fault",
+                fault,
+                problem,
+                "give it a shorter for:T, or a longer every:T",
+            ));
         }
-        self.validate_changes()
+        if matches!(fault.when, When::Poisson(_)) && !ends {
+            return Err(Usage::option("--fault", fault, "a repeated fault must end", "add for:T"));
+        }
+
+        self.validate_restart(fault)?;
+        if let Kind::Cut(links) = fault.kind {
+            links.nodes().try_for_each(|node| {
+                self.validate_moment("--fault", fault, fault.when, Some(Who::Node(node)))
+            })?;
+        }
+        self.validate_moment("--fault", fault, fault.when, Some(fault.who))
     }
 
     /// Rejects `--store` with remote hosts, and a fault that cuts the power of a host without a power-off
     /// command.
     fn validate_hosts(&self) -> Result<(), Usage> {
-        let is_remote = self.plan.placement.is_remote();
-        if let (true, Durability::Disk { dir: Some(dir) }) = (is_remote, &self.durability) {
+        if let Durability::Disk { dir: Some(dir) } = &self.durability
+            && self.plan.placement.is_remote()
+        {
             let problem = "remote hosts keep no files after a run";
             return Err(Usage::option("--store", dir.display(), problem, "leave it out"));
         }
+
         for fault in self.faults.iter().filter(|fault| fault.kind == Kind::PowerOff) {
             let Some(inventory) = &self.inventory else {
                 let problem = "power can be cut only on hosts of an inventory";
@@ -118,16 +128,24 @@ impl Trial {
     /// from which the wiped node can restore its data.
     fn validate_wipes(&self) -> Result<(), Usage> {
         let Some(fault) = self.faults.iter().find(|fault| fault.kind.wipes()) else { return Ok(()) };
-        let (problem, remedy) = if !self.plan.backend.description().elects {
-            ("this backend has no replicas to refill a node from", "use for example --backend raft")
-        } else if self.durability == Durability::Memory {
-            ("there is no store on disk to delete", "use --durability disk")
-        } else if self.plan.placement.is_remote() {
-            ("stores on other hosts cannot be wiped", "use restart, or --placement process or netns")
-        } else {
-            return Ok(());
-        };
-        Err(Usage::option("--fault", fault, problem, remedy))
+        let refuse = |problem, remedy| Err(Usage::option("--fault", fault, problem, remedy));
+
+        if !self.plan.backend.description().elects {
+            return refuse(
+                "this backend has no replicas to refill a node from",
+                "use for example --backend raft",
+            );
+        }
+        if self.durability == Durability::Memory {
+            return refuse("there is no store on disk to delete", "use --durability disk");
+        }
+        if self.plan.placement.is_remote() {
+            return refuse(
+                "stores on other hosts cannot be wiped",
+                "use restart, or --placement process or netns",
+            );
+        }
+        Ok(())
     }
 
     /// Checks a `restart` fault in a run whose stores are in memory. The restarted node loses its state and
@@ -142,6 +160,7 @@ impl Trial {
         } else {
             "use --durability disk, or kill"
         };
+
         // Rejoining under a new id needs a workload that accepts new members, which only the federated job
         // does.
         let takes_newcomers = self.plan.workload.settings().takes_newcomers();
@@ -153,6 +172,7 @@ impl Trial {
             );
             return Err(Usage::option("--fault", fault, problem, remedy));
         }
+
         if fault.when.repeats() {
             let problem =
                 "a node without a disk rejoins under a new id, and repeated faults would use up the ids";
@@ -183,6 +203,7 @@ impl Trial {
             let problem = format!("the run has {} rounds", job.rounds);
             return Err(Usage::option(option, given, problem, "name an earlier round or use more --rounds"));
         }
+
         let devices = self.plan.devices();
         if let Some(Who::Node(node)) = who
             && !devices.contains(&node)
@@ -208,6 +229,7 @@ impl Trial {
                 return Err(Usage::option("--member", change, "a membership change cannot repeat", remedy));
             }
             self.validate_moment("--member", change, change.when(), change.leaver())?;
+
             match change {
                 Change::Join { .. } => nodes += 1,
                 Change::Leave { .. } => nodes = nodes.saturating_sub(1),
@@ -231,7 +253,7 @@ impl Trial {
 
 #[cfg(test)]
 mod tests {
-    use protocols::gossip::{Detector, Thousandths};
+    use protocols::gossip::Thousandths;
     use protocols::{Gossip, Memory};
     use replication::Payload;
 
@@ -265,8 +287,7 @@ mod tests {
         let disk = Durability::Disk { dir: None };
         assert_eq!(Trial { durability: disk.clone(), ..restart }.validate(), Ok(()));
         let mut other = Trial { durability: disk, ..trial("kill@node:4,round:3") };
-        other.plan.backend.options =
-            Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(6000), detector: Detector::Swim }.into();
+        other.plan.backend.options = Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(6000) }.into();
         other.plan.backend.common.payload = Payload::Digest;
         assert_eq!(other.validate(), Ok(()));
         other.plan.backend.options = Memory::default().into();
@@ -281,9 +302,7 @@ mod tests {
     #[test]
     fn power_off_needs_a_command_for_each_affected_host() {
         let faults = vec!["power-off@aggregator,round:2".parse().unwrap()];
-        let (durability, changes, out) = (Durability::Memory, Vec::new(), "out".into());
-        let plan = plan(2);
-        let mut trial = Trial { plan, durability, faults, changes, inventory: None, out };
+        let mut trial = Trial { faults, ..crate::example::trial(plan(2)) };
         let refused = |trial: &Trial| trial.validate().unwrap_err().to_string();
         assert!(refused(&trial).ends_with("use kill, or --placement ssh"));
         let hosts = ["10.0.0.1 harness_power_off='plug 1 off'", "10.0.0.2"].map(crate::example::host).into();
@@ -319,12 +338,7 @@ mod tests {
         let mut shrinks = trial(&["leave@worker,round:1"]);
         job(&mut shrinks.plan).min_fit_clients = 1;
         shrinks.plan.backend.common.payload = Payload::Digest;
-        let gossip = |replicas| Gossip {
-            replicas,
-            fan_out: 2,
-            suspicion: Thousandths(6000),
-            detector: Detector::Swim,
-        };
+        let gossip = |replicas| Gossip { replicas, fan_out: 2, suspicion: Thousandths(6000) };
         shrinks.plan.backend.options = gossip(3).into();
         let message = refused(&shrinks);
         assert!(message.contains("it leaves 2 nodes, but a checkpoint needs 3 replicas"), "{message}");

@@ -18,35 +18,29 @@ impl Plan {
         if let Some(problem) = self.link.contradiction() {
             return Err(Usage::option("--link", "of the plan", problem, "correct it"));
         }
-        self.backend.check(self.initial_members).map_err(|invalid| Usage(invalid.to_string()))?;
+        self.backend.check(self.initial_members)?;
         validate_suitability(&self.suitability, &self.devices())?;
-        self.validate_addresses()
+        validate_ports(self.learning_port, self.replication_port)?;
+        self.members.iter().try_for_each(|member| self.validate_address(member.ip))?;
+        self.validate_topology()?;
+        self.validate_link()
     }
 
-    fn validate_addresses(&self) -> Result<(), Usage> {
-        validate_ports(self.learning_port, self.replication_port)?;
-        let (fits, problem, remedy): (fn(&Ipv4Addr) -> bool, _, _) = match self.placement {
-            PlacementKind::Process => (
-                Ipv4Addr::is_loopback,
-                "not a loopback network, which --placement process needs",
-                "use 127.X.Y.0",
-            ),
-            PlacementKind::Netns => (
-                Ipv4Addr::is_private,
-                "not a private network, which --placement netns needs",
-                "use for example 10.X.Y.0",
-            ),
-            PlacementKind::Ssh | PlacementKind::Command => {
-                (is_unicast, "not a unicast address", "correct harness_address in the inventory, or --hosts")
+    fn validate_address(&self, ip: Ipv4Addr) -> Result<(), Usage> {
+        match self.placement {
+            PlacementKind::Process if !ip.is_loopback() => {
+                let problem = "not a loopback network, which --placement process needs";
+                Err(Usage::option("--network", ip, problem, "use 127.X.Y.0"))
             }
-            PlacementKind::Simulated => (|_| true, "", ""),
-        };
-        match self.members.iter().find(|member| !fits(&member.ip)) {
-            None => self.validate_link(),
-            Some(member) if self.placement.is_remote() => {
-                Err(Usage(format!("{}: {problem}; {remedy}", member.ip)))
+            PlacementKind::Netns if !ip.is_private() => {
+                let problem = "not a private network, which --placement netns needs";
+                Err(Usage::option("--network", ip, problem, "use for example 10.X.Y.0"))
             }
-            Some(member) => Err(Usage::option("--network", member.ip, problem, remedy)),
+            PlacementKind::Ssh | PlacementKind::Command if !is_unicast(&ip) => {
+                let remedy = "correct harness_address in the inventory, or --hosts";
+                Err(Usage(format!("{ip}: not a unicast address; {remedy}")))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -56,25 +50,24 @@ impl Plan {
             |problem: &str, remedy: &str| Usage::option("--topology", &topology.source, problem, remedy);
         topology.check().map_err(|problem| refuse(&problem, "see docs/NETWORKS.md"))?;
         let (places, nodes, link) = (topology.names.len(), self.members.len(), &self.link);
-        Err(if nodes > places {
+
+        if nodes > places {
             let problem = format!(
                 "it has {places} nodes, but the run needs {nodes}, including those that join or are replaced"
             );
-            refuse(&problem, "use fewer --nodes")
-        } else if topology.is_mesh() && self.placement != PlacementKind::Simulated {
-            refuse("a mesh can only be simulated", &format!("use `{} simulate`", program()))
-        } else if topology.is_mesh() && (link.has_trace() || link.shared_air || link.slow_nodes > 0) {
-            refuse(
-                "the radios of a mesh have one constant rate",
-                "use a --link without traces, shared_air and slow_nodes",
-            )
-        } else {
-            return Ok(());
-        })
+            return Err(refuse(&problem, "use fewer --nodes"));
+        }
+        if topology.is_mesh() && self.placement != PlacementKind::Simulated {
+            return Err(refuse("a mesh can only be simulated", &format!("use `{} simulate`", program())));
+        }
+        if topology.is_mesh() && (link.has_trace() || link.shared_air || link.slow_nodes > 0) {
+            let remedy = "use a --link without traces, shared_air and slow_nodes";
+            return Err(refuse("the radios of a mesh have one constant rate", remedy));
+        }
+        Ok(())
     }
 
     fn validate_link(&self) -> Result<(), Usage> {
-        self.validate_topology()?;
         let (slow_nodes, nodes) = (self.link.slow_nodes, self.members.len());
         if slow_nodes > nodes {
             let problem = format!("the run has only {nodes} nodes");
@@ -101,8 +94,8 @@ impl Plan {
                 "use --placement netns, or leave netem out",
             ));
         }
-        if let (PlacementKind::Process | PlacementKind::Ssh | PlacementKind::Command, Some(rate)) =
-            (self.placement, self.link.rate_mbit_per_s.or(self.link.slow_rate_mbit_per_s))
+        if let Some(rate) = self.link.rate_mbit_per_s.or(self.link.slow_rate_mbit_per_s)
+            && !matches!(self.placement, PlacementKind::Netns | PlacementKind::Simulated)
         {
             let problem =
                 format!("its rate of {rate} Mbit/s needs a separate virtual interface for each node");
@@ -181,7 +174,7 @@ mod tests {
     use std::net::Ipv4Addr;
     use std::time::Duration;
 
-    use protocols::gossip::{Detector, Thousandths};
+    use protocols::gossip::Thousandths;
     use protocols::{Gossip, RaftSubset};
     use replication::Payload;
     use workloads::federated::{Partition, Policy};
@@ -200,9 +193,7 @@ mod tests {
     fn errors_name_the_option_value_and_remedy() {
         let message = refused(|plan| plan.backend.common.heartbeat_ns = 500_000_000);
         assert!(
-            message.starts_with(
-                "--heartbeat 500ms: not below half of the low end of --election-timeout 1000ms-2000ms"
-            ),
+            message.starts_with("--heartbeat 500ms: not below half of the shortest election timeout"),
             "{message}"
         );
         assert!(
@@ -260,8 +251,7 @@ mod tests {
         };
         let subset = |voters| RaftSubset { voters }.into();
         let gossip = |replicas, fan_out, suspicion_milli| {
-            Gossip { replicas, fan_out, suspicion: Thousandths(suspicion_milli), detector: Detector::Swim }
-                .into()
+            Gossip { replicas, fan_out, suspicion: Thousandths(suspicion_milli) }.into()
         };
         assert_eq!(
             refused(|plan| plan.backend = plan.backend.clone().with_voter_grace(Duration::from_millis(1))),
@@ -273,7 +263,7 @@ mod tests {
             (gossip(0, 2, 6000), "--replicas 0:"),
             (gossip(5, 2, 6000), "--replicas 5:"),
             (gossip(3, 4, 6000), "--fan-out 4:"),
-            (gossip(3, 2, 1999), "--suspicion 1.999: one late probe"),
+            (gossip(3, 2, 1999), "--heartbeat 100ms: one late probe"),
         ] {
             let message = with(options);
             assert!(message.starts_with(expected), "{message}");

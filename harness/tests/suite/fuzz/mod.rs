@@ -80,6 +80,6 @@ macro_rules! targets {
 }
 
 targets! {
-    frame replication_plane learning_plane keyvalue storage cifar tensors layout rest control flower manifest results tables
+    frame replication_plane learning_plane keyvalue storage cifar layout rest control flower manifest results tables
     cluster_file experiment link words packet
 }

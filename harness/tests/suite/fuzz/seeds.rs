@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use protocols::gossip::{Detector, Thousandths};
+use protocols::gossip::Thousandths;
 use protocols::{Gossip, Ledger, Local, Raft, RaftSubset};
 use redb::backends::InMemoryBackend;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
@@ -29,7 +29,6 @@ use workloads::keyvalue::machine::Machine;
 use workloads::keyvalue::message::{
     Change, Command, Effect, Freshness, Origin, Request, Response, SessionId, Status,
 };
-use workloads::tensors::{self, Dtype, Tensor};
 
 use super::decoders::block_on;
 use super::{root, run};
@@ -106,13 +105,8 @@ fn raft(options: impl Into<replication::AnyOptions>, payload: Payload) -> StoreC
 fn backends() -> [(&'static str, StoreConfig); 6] {
     let (nodes, heartbeat_ms, min_put_timeout_ms, retained, seed) = (nodes(), 60, 3000, DEFAULT_RETAINED, 1);
     let subset = RaftSubset { voters: 3 };
-    let settings = Settings::new(Gossip {
-        replicas: 3,
-        fan_out: 2,
-        suspicion: Thousandths(8000),
-        detector: Detector::Swim,
-    })
-    .with_heartbeat_ms(50);
+    let settings =
+        Settings::new(Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(8000) }).with_heartbeat_ms(50);
     let gossip =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
     let settings =
@@ -262,14 +256,12 @@ async fn job() -> Step {
         test_examples_per_node: 10,
         partition: Partition::Iid,
         data: None,
-        initial: None,
         seed: 5,
         profile: Profile::Prototype,
         min_fit_clients: 2,
         fraction_train: 1.0,
         round_deadline_ms: 20_000,
         aggregator_trains: false,
-        resend: false,
         reuse: true,
         stateless: false,
         policy: Policy::First,
@@ -360,20 +352,4 @@ fn of_the_key_value_store() {
     for (number, (kind, bytes)) in all.into_iter().enumerate() {
         write("keyvalue", &format!("{kind}-{number}"), &[&[kind], &bytes[..]].concat());
     }
-}
-
-#[test]
-#[ignore = "writes fuzz/corpus"]
-fn of_files_of_parameters() {
-    let folder = tempfile::tempdir().unwrap();
-    let array = |name: &str, shape: &[usize], bytes: Vec<u8>| Tensor {
-        name: name.into(),
-        dtype: Dtype::F32,
-        shape: shape.into(),
-        bytes,
-    };
-    let arrays = [array("weight", &[2, 3], vec![1; 24]), array("bias", &[], vec![2; 4])];
-    let file = folder.path().join("two.safetensors");
-    tensors::write(&file, &arrays).unwrap();
-    write("tensors", "two.safetensors", &std::fs::read(&file).unwrap());
 }

@@ -44,9 +44,6 @@ impl State {
             if known >= Some(&profile) || (known.is_none() && self.profiles.len() >= MAX_NODES) {
                 continue;
             }
-            if known.is_none_or(|known| profile.life > known.life) {
-                self.suspicions.forget_mistakes(node);
-            }
             self.profiles.insert(node, profile);
             self.peers.entry(node).and_modify(|peer| peer.seen = true);
             changed = true;

@@ -18,7 +18,6 @@ use super::Gossip;
 use super::announce::{Announcement, metadata_digest};
 use super::config::GossipConfig;
 use super::core::{Core, Peer};
-use super::detector::Detector;
 use super::fetch::{Fetch, Step};
 use super::messages::Update;
 use super::recovery::Recovered;
@@ -57,12 +56,8 @@ impl Neighbourhood {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let Ok(runtime) = runtime else { panic!("no runtime") };
         let all: BTreeSet<NodeId> = (1..=nodes).map(NodeId).collect();
-        let gossip = Gossip {
-            replicas: nodes as u32 / 2 + 1,
-            fan_out: 2,
-            suspicion: super::Thousandths(8000),
-            detector: Detector::Swim,
-        };
+        let gossip =
+            Gossip { replicas: nodes as u32 / 2 + 1, fan_out: 2, suspicion: super::Thousandths(8000) };
         let config =
             GossipConfig { options: gossip, common: replication::store::config::Config::example(nodes) };
         let core = runtime.block_on(async {

@@ -8,7 +8,6 @@ use replication::store::config::Config;
 use replication::store::settings::majority_of;
 
 use super::Gossip;
-use super::detector::Detector;
 
 /// The options, and the configuration of the store. The heartbeat interval is used as the probe interval.
 #[derive(Debug, Clone)]
@@ -63,16 +62,12 @@ impl GossipConfig {
 
 impl fmt::Display for GossipConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Gossip { replicas, detector, .. } = self.options;
+        let replicas = self.options.replicas;
         let interval_ms = self.common.heartbeat_ms;
         let (of, after_ms) = (self.common.nodes.len(), self.effective_timeout_ms());
         write!(
             f,
-            "gossip ({replicas} of {of} replicas, every {interval_ms} ms, suspected after about {after_ms} ms{})",
-            match detector {
-                Detector::Swim => "",
-                Detector::EventuallyPerfect => ", later after each false suspicion",
-            }
+            "gossip ({replicas} of {of} replicas, every {interval_ms} ms, suspected after about {after_ms} ms)"
         )
     }
 }

@@ -236,13 +236,7 @@ impl Core {
                 .filter(|node| **node != local)
                 .map(|node| (*node, Peer::default()))
                 .collect(),
-            suspicions: Suspicions::new(
-                local,
-                config.options.detector,
-                config.interval(),
-                config.effective_timeout(),
-                Instant::now(),
-            ),
+            suspicions: Suspicions::new(local, config.interval(), config.effective_timeout(), Instant::now()),
             suspicions_changed_at: None,
             must_broadcast: false,
             broadcast_at: None,

@@ -20,14 +20,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use replication::checkpoint::NodeId;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::MAX_NODES;
 use super::announce::MAX_COUNTER;
-
-/// With [`Detector::EventuallyPerfect`], a peer's timeout grows to at most this multiple of the initial one.
-pub const MAX_TIMEOUT_GROWTH: u32 = 32;
 
 /// The failure detection timeout is divided by this number to get the timeout of a single probe.
 const PROBES_PER_TIMEOUT: u32 = 6;
@@ -37,20 +33,6 @@ const MAX_PROBE_TIMEOUTS: u32 = 4;
 
 /// A peer that has answered fewer probes than this is assumed to be as slow as the slowest peer.
 const MIN_ANSWERS: u8 = 3;
-
-/// The kind of failure detector. It determines how long a suspected node has to show that it is alive before
-/// it is declared dead.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Detector {
-    /// The timeout is fixed, as in the SWIM protocol.
-    #[default]
-    Swim,
-    /// A peer's timeout grows each time the peer is wrongly declared dead (Chandra and Toueg, "Unreliable
-    /// failure detectors for reliable distributed systems", 1996). If network delays are bounded, such
-    /// mistakes eventually stop, at the price of slower detection.
-    EventuallyPerfect,
-}
 
 /// The incarnation numbers of all nodes that were ever suspected, by ascending id.
 pub(super) type Incarnations = Vec<(NodeId, u64)>;
@@ -96,8 +78,6 @@ struct Entry {
     /// When this node learned of this incarnation number. If the number marks a suspicion, the time to refute
     /// it runs from here.
     since: Instant,
-    /// How often the node was wrongly declared dead.
-    mistakes: u32,
 }
 
 impl Entry {
@@ -120,7 +100,6 @@ pub(super) struct Merged {
 #[derive(Debug)]
 pub(super) struct Suspicions {
     local: NodeId,
-    detector: Detector,
     interval: Duration,
     /// The detection timeout: the intended mean time from a node's crash until it is declared dead.
     timeout: Duration,
@@ -136,17 +115,10 @@ pub(super) struct Suspicions {
 
 impl Suspicions {
     /// Creates the table of a node that probes once per `interval` and detects a crash after about `timeout`.
-    pub(super) fn new(
-        local: NodeId,
-        detector: Detector,
-        interval: Duration,
-        timeout: Duration,
-        now: Instant,
-    ) -> Self {
+    pub(super) fn new(local: NodeId, interval: Duration, timeout: Duration, now: Instant) -> Self {
         let (entries, fingerprint) = (BTreeMap::new(), fingerprint([]));
         Self {
             local,
-            detector,
             interval,
             timeout,
             entries,
@@ -208,10 +180,9 @@ impl Suspicions {
     /// This is the detection timeout minus the mean time that probing takes to raise the suspicion, but at
     /// least twice as long as the node's recent answers took. One full detection timeout is added for each
     /// time the node was wrongly declared dead.
-    fn time_to_refute(&self, node: NodeId, entry: &Entry) -> Duration {
+    fn time_to_refute(&self, node: NodeId) -> Duration {
         let probing = self.interval * 3 / 4 + self.timeout * 2 / PROBES_PER_TIMEOUT;
         self.timeout.saturating_sub(probing).max(self.slowest_answer_of(node) * 2)
-            + self.timeout * entry.mistakes
     }
 
     /// Returns whether this node may suspect its peers. After this process was paused, the result is false
@@ -234,12 +205,6 @@ impl Suspicions {
         self.entries.entry(node).and_modify(|entry| entry.since = now);
     }
 
-    /// Resets the lengthened timeout of `node`. Called when the node has restarted, which shows that
-    /// declaring it dead was no mistake.
-    pub(super) fn forget_mistakes(&mut self, node: NodeId) {
-        self.entries.entry(node).and_modify(|entry| entry.mistakes = 0);
-    }
-
     /// Suspects `node` after a failed probe. Returns false if it is suspected already.
     pub(super) fn suspect(&mut self, node: NodeId, now: Instant) -> bool {
         let incarnation = self.entries.get(&node).map_or(0, |entry| entry.incarnation);
@@ -258,17 +223,13 @@ impl Suspicions {
             {
                 continue;
             }
-            let mut mistakes = known.map_or(0, |entry| entry.mistakes);
-            if self.detector == Detector::EventuallyPerfect && self.health(node, now) == Health::Dead {
-                mistakes = (mistakes + 1).min(MAX_TIMEOUT_GROWTH - 1);
-            }
             if incarnation % 2 == 1 && node == self.local {
                 incarnation += 1;
                 merged.refuted = true;
             } else if incarnation % 2 == 1 {
                 merged.suspected.push(node);
             }
-            self.entries.insert(node, Entry { incarnation, since: now, mistakes });
+            self.entries.insert(node, Entry { incarnation, since: now });
             merged.changed = true;
         }
 
@@ -296,7 +257,7 @@ impl Suspicions {
 
     /// Returns when the suspected `node` becomes [`Health::Doubted`], and when it is declared dead.
     fn deadlines(&self, node: NodeId, entry: &Entry) -> [Instant; 2] {
-        let time = self.time_to_refute(node, entry);
+        let time = self.time_to_refute(node);
         [entry.since + time / 2, entry.since + time]
     }
 
@@ -332,14 +293,14 @@ mod tests {
     }
 
     /// Creates a table in which a suspected node has 1200 - 75 - 400 = 725 ms to refute the suspicion.
-    fn table(local: u64, detector: Detector, now: Instant) -> Suspicions {
-        Suspicions::new(NodeId(local), detector, ms(100), ms(1200), now)
+    fn table(local: u64, now: Instant) -> Suspicions {
+        Suspicions::new(NodeId(local), ms(100), ms(1200), now)
     }
 
     #[test]
     fn a_suspect_is_doubted_then_dead_and_a_refutation_revives_it() {
         let start = Instant::now();
-        let (mut own, mut peer) = (table(1, Detector::Swim, start), table(2, Detector::Swim, start));
+        let (mut own, mut peer) = (table(1, start), table(2, start));
         assert!(own.suspect(PEER, start) && !own.suspect(PEER, start + ms(300)));
         let health = [300, 400, 724, 725].map(|after| own.health(PEER, start + ms(after)));
         assert_eq!(health, [Health::Alive, Health::Doubted, Health::Doubted, Health::Dead]);
@@ -355,7 +316,7 @@ mod tests {
     #[test]
     fn the_verdict_of_another_node_only_starts_the_local_timer() {
         let start = Instant::now();
-        let (mut isolated, mut own) = (table(3, Detector::Swim, start), table(1, Detector::Swim, start));
+        let (mut isolated, mut own) = (table(3, start), table(1, start));
         isolated.suspect(PEER, start);
         let healed = start + ms(30_000);
         assert_eq!(isolated.health(PEER, healed), Health::Dead);
@@ -364,23 +325,9 @@ mod tests {
     }
 
     #[test]
-    fn only_the_eventually_perfect_detector_waits_longer_after_a_mistake() {
-        for (detector, expected_ms) in [(Detector::Swim, 725), (Detector::EventuallyPerfect, 1925)] {
-            let start = Instant::now();
-            let (mut own, later) = (table(1, detector, start), start + ms(1000));
-            own.suspect(PEER, start);
-            own.merge(&[(PEER, 2)], later);
-            own.suspect(PEER, later);
-            assert_eq!(own.time_to_refute(PEER, &own.entries[&PEER]), ms(expected_ms));
-            own.forget_mistakes(PEER);
-            assert_eq!(own.time_to_refute(PEER, &own.entries[&PEER]), ms(725));
-        }
-    }
-
-    #[test]
     fn a_pause_of_this_process_restarts_pending_timers_only() {
         let start = Instant::now();
-        let mut own = table(1, Detector::Swim, start);
+        let mut own = table(1, start);
         own.suspect(NodeId(3), start);
         assert!((1..=10).all(|tick| own.is_awake(start + ms(100 * tick))));
         own.suspect(PEER, start + ms(1000));
@@ -397,7 +344,7 @@ mod tests {
     #[test]
     fn slow_answers_lengthen_the_timeouts_step_by_step_and_are_forgotten() {
         let now = Instant::now();
-        let mut own = table(1, Detector::Swim, now);
+        let mut own = table(1, now);
         let answer = |own: &mut Suspicions, took| {
             let allowed = own.probe_timeout(PEER, ms(1));
             own.record_answer(PEER, took, allowed);
@@ -420,7 +367,7 @@ mod tests {
     #[test]
     fn the_table_is_bounded() {
         let now = Instant::now();
-        let mut own = table(1, Detector::Swim, now);
+        let mut own = table(1, now);
         assert!(!own.merge(&[(NodeId(1), u64::MAX)], now).changed);
         let flood: Incarnations = (0..2 * MAX_NODES as u64).map(|node| (NodeId(node), 1)).collect();
         own.merge(&flood, now);

@@ -60,7 +60,6 @@ use self::announce::Announcement;
 use self::config::GossipConfig;
 pub use self::config::replicas_among;
 use self::core::{Core, MESSAGE_TIMEOUT};
-pub use self::detector::{Detector, MAX_TIMEOUT_GROWTH};
 use self::messages::LeadershipTransfer;
 pub use self::settings::{Gossip, Thousandths};
 

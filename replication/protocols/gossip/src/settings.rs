@@ -14,13 +14,13 @@ use replication::{Context, Options, Protocol};
 use serde::{Deserialize, Serialize};
 
 use super::config::GossipConfig;
-use super::{Detector, GossipProtocol, replicas_among};
+use super::{GossipProtocol, replicas_among};
 
-/// Lower bound of `--suspicion`, in thousandths of the heartbeat interval. With a shorter detection time, one
+/// Lower bound of [`Gossip::suspicion`], in thousandths of the heartbeat interval. With a shorter detection time, one
 /// late probe would get a node declared dead.
 const MIN_SUSPICION_MILLI: u32 = 2000;
 
-/// Returns the default of `--suspicion`: the middle of the election timeout range, in thousandths of the
+/// Returns the default of [`Gossip::suspicion`]: the middle of the election timeout range, in thousandths of the
 /// heartbeat interval. Returns 0 if the interval is zero.
 fn middle_milli(common: &CommonOptions) -> u32 {
     let doubled = u128::from(common.election_timeout_lo_ns) + u128::from(common.election_timeout_hi_ns);
@@ -62,11 +62,9 @@ pub struct Gossip {
     /// Number of peers to which a node passes on updates, such as a new checkpoint, in each heartbeat
     /// interval.
     pub fan_out: u32,
-    /// Mean time to detect a failure, in heartbeat intervals; at least 2.
+    /// Mean time to detect a failure, in heartbeat intervals; at least 2. By default it is the middle of the
+    /// election timeout.
     pub suspicion: Thousandths,
-    /// Whether the failure detection timeout is fixed, or grows for a peer that was wrongly declared dead.
-    #[serde(default)]
-    pub detector: Detector,
 }
 
 replication::register!(Gossip);
@@ -84,16 +82,6 @@ impl Options for Gossip {
                 value: "N",
                 about: "Peers that a node passes news to per interval [default: 2].",
             },
-            Flag {
-                name: "suspicion",
-                value: "INTERVALS",
-                about: "Mean time to detect a failure, in heartbeat intervals [default: the middle of --election-timeout].",
-            },
-            Flag {
-                name: "detector",
-                value: "NAME",
-                about: "Failure detector: swim has a fixed timeout; eventually-perfect lengthens it after each false suspicion [default: swim].",
-            },
         ],
         position: 4,
         heartbeat_ns: 250_000_000,
@@ -110,7 +98,6 @@ impl Options for Gossip {
             replicas: majority_of(nodes as usize) as u32,
             fan_out: nodes.saturating_sub(1).min(2) as u32,
             suspicion: Thousandths(middle_milli(common)),
-            detector: Detector::Swim,
         }
     }
 
@@ -132,15 +119,14 @@ impl Gossip {
 }
 
 impl Rules for Gossip {
-    fn check(&self, _common: &CommonOptions, nodes: u64) -> Result<(), InvalidSetting> {
+    fn check(&self, common: &CommonOptions, nodes: u64) -> Result<(), InvalidSetting> {
         let none = "no node would store a checkpoint";
         InvalidSetting::check_count("replicas", self.replicas, nodes, nodes, none)?;
         InvalidSetting::check_count("fan-out", self.fan_out, nodes - 1, nodes, "no node would gossip")?;
         if self.suspicion.0 < MIN_SUSPICION_MILLI {
-            let suspicion = f64::from(self.suspicion);
             let problem = "one late probe would declare a node dead";
-            let remedy = "use 2 or more, a longer --election-timeout or a shorter --heartbeat";
-            return Err(InvalidSetting::new("suspicion", suspicion, problem, remedy));
+            let remedy = "use at most half of the mean election timeout";
+            return Err(InvalidSetting::new("heartbeat", exact_ms(common.heartbeat_ns), problem, remedy));
         }
         Ok(())
     }
@@ -165,12 +151,8 @@ impl Rules for Gossip {
 
     fn describe(&self, common: &CommonOptions) -> String {
         let (timeout, interval) = (exact_ms(self.detection_ns(common).0), exact_ms(common.heartbeat_ns));
-        let later = match self.detector {
-            Detector::Swim => "",
-            Detector::EventuallyPerfect => ", later after each false suspicion",
-        };
         format!(
-            "{} replicas, fan-out {}, probe every {interval}, failure detected after about {timeout}{later}",
+            "{} replicas, fan-out {}, probe every {interval}, failure detected after about {timeout}",
             self.replicas, self.fan_out,
         )
     }

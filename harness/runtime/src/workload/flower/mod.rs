@@ -68,7 +68,7 @@ pub fn app_in(home: &Path, flower: &Flower, is_stock: bool) -> anyhow::Result<Ap
         trains: flower.trainers == 0,
         state_dir: home.into(),
     };
-    let options = Options { overrides: RunConfig::parse(&app.run_config)?, ..Options::default() };
+    let options = Options { overrides: RunConfig::parse(&flower.run_config())?, ..Options::default() };
     Ok(App::read(environment, dir, None, options)?)
 }
 
@@ -128,7 +128,7 @@ pub(crate) async fn run(
                 (stock::loopback(plan, start.node, flower.http_port), Readiness::default());
             readiness.open(jobs);
             tasks.spawn(Endpoint::Tcp(http).bind().await?.serve(http::jobs(readiness)));
-            return stock::run(plan, start.node, &app, &flower.app.run_config, http).await;
+            return stock::run(plan, start.node, &app, &flower.run_config(), http).await;
         };
         let nodes = plan
             .members

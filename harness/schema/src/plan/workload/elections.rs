@@ -3,13 +3,12 @@
 
 use std::fmt;
 
-use clap::ValueEnum;
 use replication::store::settings::Membership;
+use replication::support::options::word;
 use serde::{Deserialize, Serialize};
 
 use super::{Factor, LearningPlane, WorkloadSettings};
 use crate::exit::Usage;
-use crate::plan::options::{Options, word};
 use crate::plan::{Durability, PlacementKind, Trial, estimate};
 
 /// Smallest cluster that can elect a new aggregator after losing one node.
@@ -28,7 +27,7 @@ pub struct Elections {
 }
 
 /// The fault injected into the aggregator.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ElectionFault {
     /// SIGKILL, followed by a restart.
@@ -46,7 +45,7 @@ impl fmt::Display for ElectionFault {
 }
 
 /// Whether all other nodes have the aggregator's last log entry when the aggregator fails.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Logs {
     /// All survivors have the last entry.
@@ -84,6 +83,7 @@ impl WorkloadSettings for Elections {
             let problem = "out of range";
             return Err(Usage::option("--trials", self.trials, problem, format!("use 1 to {MAX_ELECTIONS}")));
         }
+
         if !backend.elects {
             return Err(Usage::option(
                 "--backend",
@@ -96,6 +96,7 @@ impl WorkloadSettings for Elections {
             let problem = format!("--backend {} has no log", backend.name);
             return Err(Usage::option("--logs", "unequal", problem, "use --logs equal, or --backend raft"));
         }
+
         // Simulated elections restart no node, so they need no disks.
         let simulated = trial.plan.placement == PlacementKind::Simulated;
         let remembers = simulated || trial.durability != Durability::Memory;
@@ -109,6 +110,7 @@ impl WorkloadSettings for Elections {
                 "start from a manifest of `harness election`",
             ));
         }
+
         let members = trial.plan.nodes();
         let alive = members[1..].to_vec();
         let voters = trial.plan.backend.rules().electorate(&members).to_vec();
@@ -140,12 +142,6 @@ impl WorkloadSettings for Elections {
 
     fn factors(&self, _trial: &Trial) -> Vec<Factor> {
         vec![Factor::new("elections", "trials", self.trials), Factor::new("logs", "logs", word(self.logs))]
-    }
-
-    fn add_options(&self, options: &mut Options) {
-        options.add("trials", self.trials);
-        options.add("fault", word(self.fault));
-        options.add("logs", word(self.logs));
     }
 
     fn estimate_ns(&self, trial: &Trial, _cores: usize) -> u64 {

@@ -2,14 +2,14 @@
 
 use replication::MAX_PARAMETER_BYTES;
 use replication::Payload;
+use replication::support::options::word;
 use workloads::federated::model::ENCODED_BYTES;
 use workloads::federated::{Config, EngineKind, Partition, Policy, Profile};
 
 use super::{Factor, LearningPlane, WorkloadSettings};
 use crate::exit::Usage;
-use crate::plan::options::{NS_PER_MS, Options, policy, word};
 use crate::plan::{MAX_ROUNDS, PlacementKind, Plan, TEST_EXAMPLES, TRAIN_EXAMPLES, Trial, estimate};
-use crate::units::exact_ms;
+use crate::units::NS_PER_MS;
 
 /// Limit on the model of a simulation, which keeps one copy of it in memory.
 const MAX_SIMULATED_PARAMETER_BYTES: u64 = 16 << 30;
@@ -44,7 +44,7 @@ impl WorkloadSettings for Config {
         }
         check_rounds(self, &trial.plan)?;
         check_fit_time(self, &trial.plan)?;
-        check_policy(self)
+        check_policy(self, &trial.plan)
     }
 
     fn validate_simulated(&self) -> Result<(), Usage> {
@@ -81,33 +81,6 @@ impl WorkloadSettings for Config {
             Factor::new("parameter_bytes", "parameter-bytes", self.parameter_bytes),
             Factor::new("rounds_planned", "rounds", self.rounds),
         ]
-    }
-
-    fn add_options(&self, options: &mut Options) {
-        options.add("policy", policy(self.policy));
-        options.flag("stateless", self.stateless);
-        options.add("profile", word(self.profile));
-        options.add("rounds", self.rounds);
-        options.add("min-fit-clients", self.min_fit_clients);
-        options.maybe("fraction-train", Some(self.fraction_train).filter(|fraction| *fraction < 1.0));
-        options.add("round-deadline", exact_ms(self.round_deadline_ms.saturating_mul(NS_PER_MS)));
-        options.add("local-epochs", self.training.local_epochs);
-        options.add("batch-size", self.training.batch_size);
-        options.add("lr", self.training.lr);
-        options.add("momentum", self.training.momentum);
-        options.add("engine", word(self.engine));
-        if self.engine == EngineKind::None {
-            options.add("parameter-bytes", self.parameter_bytes);
-            options.add("fit-time", &self.fit_time);
-        }
-        options.maybe("data", self.data.as_ref().map(|data| data.display()));
-        options.maybe("initial", self.initial.as_ref().map(|file| file.display()));
-        options.add("examples-per-node", self.examples_per_node);
-        options.add("test-examples-per-node", self.test_examples_per_node);
-        options.add("partition", self.partition);
-        options.flag("aggregator-trains", self.aggregator_trains);
-        options.flag("resend", self.resend);
-        options.flag("no-reuse", !self.reuse);
     }
 
     fn estimate_ns(&self, trial: &Trial, cores: usize) -> u64 {
@@ -153,17 +126,11 @@ fn check_size(job: &Config, plan: &Plan) -> Result<(), Usage> {
         }
         return Ok(());
     }
-    for (option, file) in [("--data", &job.data), ("--initial", &job.initial)] {
-        if let Some(file) = file {
-            let problem = "not used with --engine none";
-            return Err(Usage::option(
-                option,
-                file.display(),
-                problem,
-                "leave it out, or choose another engine",
-            ));
-        }
+    if let Some(data) = &job.data {
+        let remedy = "leave it out, or choose another engine";
+        return Err(Usage::option("--data", data.display(), "not used with --engine none", remedy));
     }
+
     // An inline checkpoint is a single message, whose limit also applies in a simulation.
     let is_inline = plan.backend.common.payload == Payload::Inline && plan.backend.description().elects;
     let is_shared = plan.placement == PlacementKind::Simulated && !is_inline;
@@ -304,7 +271,18 @@ fn check_rounds(job: &Config, plan: &Plan) -> Result<(), Usage> {
     Ok(())
 }
 
-fn check_policy(job: &Config) -> Result<(), Usage> {
+fn check_policy(job: &Config, plan: &Plan) -> Result<(), Usage> {
+    if !plan.backend.description().elects {
+        let problem = |why| format!("not supported by --backend {}: {why}", plan.backend.name());
+        let remedy = "leave it out, or use for example --backend raft";
+        if job.policy != Policy::First {
+            return Err(Usage::option("--policy", job.policy, problem("it has no failover"), remedy));
+        }
+        if job.stateless {
+            return Err(Usage::option("--stateless", "", problem("it has no elections"), remedy));
+        }
+    }
+
     if job.policy == (Policy::Rotate { every_ms: 0 }) {
         let problem = "no aggregator would lead for a whole round";
         return Err(Usage::option("--policy", "rotate:0", problem, "use for example rotate:10"));

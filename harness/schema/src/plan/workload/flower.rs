@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 
+use common::flower::MAX_TRAINERS;
 use replication::store::settings::StorageMedium;
 use serde::{Deserialize, Serialize};
-use workloads::federated::{Config, EngineKind, Partition, Policy, Profile, Training};
+use workloads::federated::model::ENCODED_BYTES;
+use workloads::federated::{Config, EngineKind};
 
 use super::{Factor, LearningPlane, WorkloadSettings};
 use crate::exit::Usage;
-use crate::plan::options::Options;
 use crate::plan::{Plan, Trial, estimate};
 
 /// Transport settings for the training traffic of a Flower app. They are the same as in the daemon.
@@ -23,12 +24,12 @@ const STOCK_NODE_NS: u64 = 6_000_000_000;
 /// Estimated CPU time per node and round in this project's runtime, with the built-in app.
 const NODE_NS: u64 = 200_000_000;
 /// How long Flower waits for the replies of a round.
-pub const ROUND_DEADLINE_MS: u64 = 3_600_000;
+const ROUND_DEADLINE_MS: u64 = 3_600_000;
 /// Estimated start-up time of the Flower processes.
 const START_NS: u64 = 15_000_000_000;
 
 /// Default TCP port of the daemon's HTTP API on each node.
-pub const HTTP_PORT: u16 = 9465;
+const HTTP_PORT: u16 = 9465;
 
 /// Settings of `--workload flower`, which runs a Flower app.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -41,7 +42,6 @@ pub struct Flower {
     /// The Flower app.
     pub app: FlowerApp,
     /// The number of training-only machines. If there are any, the nodes do not train.
-    #[serde(default)]
     pub trainers: u32,
 }
 
@@ -64,33 +64,32 @@ impl FlowerApp {
     }
 }
 
-impl Flower {
-    /// Returns the job settings for a Flower app. The harness trains nothing itself, and every node runs the
-    /// ClientApp.
-    #[must_use]
-    pub fn job(rounds: u64, parameter_bytes: u64, seed: u64) -> Config {
-        Config {
-            rounds,
-            training: Training { local_epochs: 0, batch_size: 0, lr: 0.0, momentum: 0.0 },
-            examples_per_node: 0,
-            test_examples_per_node: 0,
-            partition: Partition::Iid,
-            data: None,
-            initial: None,
-            seed,
-            profile: Profile::Once,
-            min_fit_clients: 1,
-            fraction_train: 1.0,
-            round_deadline_ms: ROUND_DEADLINE_MS,
-            aggregator_trains: true,
-            resend: true,
-            reuse: false,
-            stateless: false,
-            policy: Policy::First,
+impl Default for Flower {
+    fn default() -> Self {
+        // The harness trains nothing itself, and every node runs the ClientApp.
+        let job = Config {
             engine: EngineKind::None,
-            parameter_bytes,
-            fit_time: Default::default(),
+            aggregator_trains: true,
+            reuse: false,
+            round_deadline_ms: ROUND_DEADLINE_MS,
+            ..Config::default()
+        };
+        let app = FlowerApp { dir: PathBuf::new(), python: "python3".into(), run_config: Vec::new() };
+        Self { job, http_port: HTTP_PORT, app, trainers: 0 }
+    }
+}
+
+impl Flower {
+    /// Returns all overrides of the app's run config: the rounds and size of the built-in app, then the user's.
+    #[must_use]
+    pub fn run_config(&self) -> Vec<String> {
+        let mut overrides = self.app.run_config.clone();
+        if self.app.is_built_in() {
+            let padding_bytes = self.job.parameter_bytes.saturating_sub(ENCODED_BYTES as u64);
+            overrides
+                .insert(0, format!("num-server-rounds={} parameter-bytes={padding_bytes}", self.job.rounds));
         }
+        overrides
     }
 
     /// Returns whether the app runs on stock (unmodified) Flower, as a baseline, instead of on this project's
@@ -120,6 +119,16 @@ impl WorkloadSettings for Flower {
 
     fn validate(&self, trial: &Trial) -> Result<(), Usage> {
         self.job.validate(trial)?;
+        if self.app.is_built_in() && self.job.parameter_bytes < ENCODED_BYTES as u64 {
+            let problem = format!("the built-in app trains a model of {ENCODED_BYTES} bytes");
+            let remedy = "use at least that, or --app";
+            return Err(Usage::option("--parameter-bytes", self.job.parameter_bytes, problem, remedy));
+        }
+        if self.trainers as usize > MAX_TRAINERS {
+            let remedy = format!("use at most {MAX_TRAINERS}");
+            return Err(Usage::option("--trainers", self.trainers, "too many", remedy));
+        }
+
         if let Some(change) = trial.changes.first() {
             let problem = "the Flower workload does not support membership changes";
             return Err(Usage::option("--member", change, problem, "leave it out"));
@@ -134,6 +143,7 @@ impl WorkloadSettings for Flower {
             let remedy = "leave it out, or use --backend raft --placement netns";
             return Err(Usage::option("--trainers", self.trainers, problem, remedy));
         }
+
         if !Self::is_stock(&trial.plan) {
             return Ok(());
         }
@@ -171,21 +181,6 @@ impl WorkloadSettings for Flower {
 
     fn factors(&self, trial: &Trial) -> Vec<Factor> {
         self.job.factors(trial)
-    }
-
-    fn add_options(&self, options: &mut Options) {
-        options.add("workload", self.name());
-        options.add("rounds", self.job.rounds);
-        options.add("parameter-bytes", self.job.parameter_bytes);
-        options.maybe("trainers", Some(self.trainers).filter(|count| *count > 0));
-        let app = &self.app;
-        options.maybe("app", (!app.is_built_in()).then(|| app.dir.display()));
-        options.add("python", app.python.display());
-        // Skip the first run-config override of the built-in app, because that override is derived from the
-        // other options.
-        for change in app.run_config.iter().skip(usize::from(app.is_built_in())) {
-            options.add("run-config", change);
-        }
     }
 
     fn estimate_ns(&self, trial: &Trial, cores: usize) -> u64 {

@@ -1,6 +1,5 @@
 //! Settings of a key-value run.
 
-use clap::ValueEnum;
 use replication::store::settings::Membership;
 use serde::{Deserialize, Serialize};
 use workloads::keyvalue::idempotency::MAX_IDEMPOTENCY_KEYS;
@@ -10,7 +9,6 @@ use workloads::keyvalue::message::MAX_MESSAGE_BYTES;
 use super::{Factor, LearningPlane, WorkloadSettings};
 use crate::exit::Usage;
 use crate::fault::{Kind, When};
-use crate::plan::options::{Options, word};
 use crate::plan::{Durability, PlacementKind, Trial, estimate};
 use crate::units::exact_ms;
 
@@ -21,7 +19,7 @@ const CONNECT_NS: u64 = 1_000_000_000;
 const ENTRY_NS: u64 = 200_000;
 
 /// The load balancer in front of a leaderboard's nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Balancer {
     /// HAProxy from the PATH, with the configuration in scripts/haproxy.
@@ -41,7 +39,6 @@ pub struct BoardPlan {
 pub struct KvPlan {
     pub load: Load,
     /// Set if nodes serve a leaderboard over HTTP.
-    #[serde(default)]
     pub board: Option<BoardPlan>,
     /// How out of date a non-linearizable read may be before the run's consistency check fails.
     pub staleness_ns: u64,
@@ -162,26 +159,6 @@ impl WorkloadSettings for KvPlan {
             Factor::new("read_ratio", "read-ratio", read_ratio),
             Factor::new("rate", "rate", rate.map(|rate| rate.to_string()).unwrap_or_default()),
         ]
-    }
-
-    fn add_options(&self, options: &mut Options) {
-        let Self { load, board, staleness_ns } = self;
-        options.add("workload", self.name());
-        options.add("clients", load.clients);
-        options.add("entries", load.entries);
-        options.maybe("rate", load.rate);
-        options.add("duration", exact_ms(load.duration_ns));
-        options.add("operation-timeout", exact_ms(load.operation_timeout_ns));
-        if let Some(board) = board {
-            return options.add("balancer", word(board.balancer));
-        }
-        options.add("value-size", load.value_bytes);
-        options.add("read-ratio", load.read_ratio);
-        options.add("delete-ratio", load.delete_ratio);
-        options.add("keys", load.keys);
-        options.add("reads", word(load.freshness));
-        options.add("delivery", if load.exactly_once { "exactly-once" } else { "at-least-once" });
-        options.add("staleness", exact_ms(*staleness_ns));
     }
 
     fn estimate_ns(&self, trial: &Trial, _cores: usize) -> u64 {

@@ -5,6 +5,8 @@ mod federated;
 pub mod flower;
 pub mod kv;
 
+use std::path::Path;
+
 use replication::node::LearningPlane;
 use serde::{Deserialize, Serialize};
 use workloads::federated::Config;
@@ -12,57 +14,23 @@ use workloads::federated::Config;
 use self::elections::Elections;
 use self::flower::Flower;
 use self::kv::KvPlan;
-use super::Trial;
-use super::options::Options;
+use super::{PlacementKind, Trial};
 use crate::exit::Usage;
 
 /// The workload of a run, with its settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(try_from = "Stored", into = "Stored")]
+#[serde(rename_all = "snake_case")]
 pub enum WorkloadPlan {
+    /// The built-in federated job.
+    #[serde(rename = "job")]
     Federated(Config),
     /// A Flower app.
     Flower(Flower),
     /// Clients of a key-value store or of a leaderboard.
+    #[serde(rename = "kv")]
     Service(KvPlan),
     /// Repeated elections in an idle cluster.
     Elections(Elections),
-}
-
-/// The serialized form of `WorkloadPlan`; one field is set.
-#[derive(Clone, Serialize, Deserialize)]
-struct Stored {
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    job: Option<Config>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    kv: Option<KvPlan>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    elections: Option<Elections>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    flower: Option<Flower>,
-}
-
-impl From<WorkloadPlan> for Stored {
-    fn from(workload: WorkloadPlan) -> Self {
-        let nothing = Self { job: None, kv: None, elections: None, flower: None };
-        match workload {
-            WorkloadPlan::Federated(job) => Self { job: Some(job), ..nothing },
-            WorkloadPlan::Flower(flower) => Self { flower: Some(flower), ..nothing },
-            WorkloadPlan::Service(kv) => Self { kv: Some(kv), ..nothing },
-            WorkloadPlan::Elections(elections) => Self { elections: Some(elections), ..nothing },
-        }
-    }
-}
-
-impl TryFrom<Stored> for WorkloadPlan {
-    type Error = &'static str;
-
-    fn try_from(stored: Stored) -> Result<Self, Self::Error> {
-        // List every field, so that a new workload is a compile error until it is handled here.
-        let Stored { job, kv, elections, flower } = stored;
-        let other = elections.map(Self::Elections).or(flower.map(Self::Flower)).or(kv.map(Self::Service));
-        other.or(job.map(Self::Federated)).ok_or("it has no job, and no other workload")
-    }
 }
 
 /// A column of an experiment's table that describes a setting of the trial.
@@ -126,9 +94,6 @@ pub trait WorkloadSettings {
     /// does not depend on the settings.
     fn factors(&self, trial: &Trial) -> Vec<Factor>;
 
-    /// Adds the command-line options that reproduce the settings.
-    fn add_options(&self, options: &mut Options);
-
     /// Estimates the duration of `trial` on a machine with `cores` cores.
     fn estimate_ns(&self, trial: &Trial, cores: usize) -> u64;
 }
@@ -144,6 +109,24 @@ impl WorkloadPlan {
         }
     }
 
+    /// Resolves relative paths against `folder`, except for those of data on remote hosts.
+    pub fn resolve_paths(&mut self, folder: &Path, placement: PlacementKind) {
+        let is_local = !placement.is_remote();
+        match self {
+            Self::Federated(Config { data: Some(data), .. }) if is_local => *data = folder.join(&*data),
+            Self::Flower(Flower { app, .. }) => {
+                if is_local && !app.is_built_in() {
+                    app.dir = folder.join(&app.dir);
+                }
+                // Each host looks up a bare name such as `python3` on its own PATH.
+                if app.python.components().count() > 1 {
+                    app.python = folder.join(&app.python);
+                }
+            }
+            _ => {}
+        }
+    }
+
     pub fn set_seed(&mut self, seed: u64) {
         match self {
             Self::Federated(job) => job.set_seed(seed),
@@ -151,26 +134,5 @@ impl WorkloadPlan {
             Self::Service(kv) => kv.set_seed(seed),
             Self::Elections(elections) => elections.set_seed(seed),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::example::plan;
-
-    #[test]
-    fn the_extra_job_in_an_older_plan_is_ignored() {
-        let federated = serde_json::to_value(plan(3)).unwrap();
-        assert!(federated["job"].is_object() && federated.get("kv").is_none(), "{federated}");
-        let mut older = federated;
-        older["elections"] = serde_json::json!({ "seed": 7, "trials": 3, "fault": "kill", "logs": "equal" });
-        let read: super::super::Plan = serde_json::from_value(older.clone()).unwrap();
-        assert!(matches!(read.workload, WorkloadPlan::Elections(Elections { trials: 3, .. })), "{read:?}");
-        for field in ["job", "elections"] {
-            older.as_object_mut().unwrap().remove(field);
-        }
-        let error = serde_json::from_value::<super::super::Plan>(older).unwrap_err().to_string();
-        assert!(error.contains("it has no job"), "{error}");
     }
 }

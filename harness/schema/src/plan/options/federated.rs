@@ -1,0 +1,190 @@
+//! The options of the federated workload.
+
+use replication::support::options::{
+    OptionSpec, OptionTable, OptionValues, Syntax, one, optional, parse, parse_word, word,
+};
+use workloads::federated::{Config, EngineKind};
+
+use crate::exit::Usage;
+use crate::plan::{PlacementKind, workers_of};
+use crate::units::{Bare, MAX_DURATION, NS_PER_MS, parse_bytes, parse_ns};
+
+/// Assumed total throughput of a slow network (1 MB/s), for the default `--round-deadline`.
+const SLOWEST_BYTES_PER_MS: u64 = 1000;
+
+/// The options of `--workload federated`.
+pub static OPTIONS: OptionTable<Config> = OptionTable {
+    defaults: Config::default,
+    options: &[
+        OptionSpec {
+            name: "rounds",
+            syntax: Syntax::Value("N"),
+            about: "Number of rounds of training and averaging",
+            set: |job, text| parse(text).map(|value| job.rounds = value),
+            get: |job| one(job.rounds),
+        },
+        OptionSpec {
+            name: "engine",
+            syntax: Syntax::OneOf(&["builtin", "torch", "none"]),
+            about: "What trains the model. torch needs a build with --features torch; none sends random \
+                    updates [default: builtin; none in a simulation]",
+            set: |job, text| parse_word(text).map(|value| job.engine = value),
+            get: |job| one(word(job.engine)),
+        },
+        OptionSpec {
+            name: "parameter-bytes",
+            syntax: Syntax::Value("SIZE"),
+            about: "Size of the model with --engine none, such as 45MB: a multiple of 4, up to 256MiB, or \
+                    16GiB in a simulation",
+            set: |job, text| parse_bytes(text).map(|value| job.parameter_bytes = value),
+            get: |job| one(job.parameter_bytes),
+        },
+        OptionSpec {
+            name: "fit-time",
+            syntax: Syntax::Value("TIME"),
+            about: "Training time per round with --engine none: 30s, uniform:20s:40s, \
+                    lognormal:MEDIAN:SIGMA, or a list such as per-node:10s,10s,1m",
+            set: |job, text| parse(text).map(|value| job.fit_time = value),
+            get: |job| one(&job.fit_time),
+        },
+        OptionSpec {
+            name: "fraction-train",
+            syntax: Syntax::Value("SHARE"),
+            about: "Share of the workers that trains in each round",
+            set: |job, text| parse(text).map(|value| job.fraction_train = value),
+            get: |job| one(job.fraction_train),
+        },
+        OptionSpec {
+            name: "min-fit-clients",
+            syntax: Syntax::Value("N"),
+            about: "Updates that a round needs [default: half of the sampled workers, rounded up]",
+            set: |job, text| parse(text).map(|value| job.min_fit_clients = value),
+            get: |job| one(job.min_fit_clients),
+        },
+        OptionSpec {
+            name: "round-deadline",
+            syntax: Syntax::Value("DURATION"),
+            about: "How long a round waits for slow workers [default: 120s, or its transfers at 1 MB/s if \
+                    longer, plus the longest --fit-time]",
+            set: |job, text| parse_ns(text, Bare::Seconds).map(|ns| job.round_deadline_ms = ns / NS_PER_MS),
+            get: |job| one(format!("{}ms", job.round_deadline_ms)),
+        },
+        OptionSpec {
+            name: "aggregator-trains",
+            syntax: Syntax::Switch,
+            about: "Let the aggregator train too",
+            set: |job, text| parse(text).map(|value| job.aggregator_trains = value),
+            get: |job| one(job.aggregator_trains),
+        },
+        OptionSpec {
+            name: "policy",
+            syntax: Syntax::Value("first|latency|suitability|rotate:SECONDS"),
+            about: "Who aggregates while nothing fails: the elected node, the one with the shortest round \
+                    trips or best hardware, or each in turn",
+            set: |job, text| parse(text).map(|value| job.policy = value),
+            get: |job| one(job.policy),
+        },
+        OptionSpec {
+            name: "profile",
+            syntax: Syntax::OneOf(&["once", "paper", "prototype", "workers"]),
+            about: "Checkpoints per round: one, three as in Dautov and Husom (2024), one per tensor as in \
+                    their prototype, or one more for each worker",
+            set: |job, text| parse_word(text).map(|value| job.profile = value),
+            get: |job| one(word(job.profile)),
+        },
+        OptionSpec {
+            name: "stateless",
+            syntax: Syntax::Switch,
+            about: "Write no checkpoints, so that a new aggregator starts the job again",
+            set: |job, text| parse(text).map(|value| job.stateless = value),
+            get: |job| one(job.stateless),
+        },
+        OptionSpec {
+            name: "no-reuse",
+            syntax: Syntax::Switch,
+            about: "Send the model separately for training and for replication",
+            set: |job, text| parse::<bool>(text).map(|value| job.reuse = !value),
+            get: |job| one(!job.reuse),
+        },
+        OptionSpec {
+            name: "data",
+            syntax: Syntax::Value("DIR|ARCHIVE"),
+            about: "Train on CIFAR-10 at this path on each host; see `harness data fetch` [default: \
+                    synthetic data]",
+            set: |job, text| parse(text).map(|path| job.data = Some(path)),
+            get: |job| optional(job.data.as_ref().map(|path| path.display())),
+        },
+        OptionSpec {
+            name: "examples-per-node",
+            syntax: Syntax::Value("N"),
+            about: "Training examples of each worker",
+            set: |job, text| parse(text).map(|value| job.examples_per_node = value),
+            get: |job| one(job.examples_per_node),
+        },
+        OptionSpec {
+            name: "test-examples-per-node",
+            syntax: Syntax::Value("N"),
+            about: "Test examples of each worker",
+            set: |job, text| parse(text).map(|value| job.test_examples_per_node = value),
+            get: |job| one(job.test_examples_per_node),
+        },
+        OptionSpec {
+            name: "partition",
+            syntax: Syntax::Value("iid|dirichlet:ALPHA"),
+            about: "How classes are spread; a smaller ALPHA is less even",
+            set: |job, text| parse(text).map(|value| job.partition = value),
+            get: |job| one(job.partition),
+        },
+        OptionSpec {
+            name: "local-epochs",
+            syntax: Syntax::Value("N"),
+            about: "Passes over a worker's examples in each round",
+            set: |job, text| parse(text).map(|value| job.training.local_epochs = value),
+            get: |job| one(job.training.local_epochs),
+        },
+        OptionSpec {
+            name: "batch-size",
+            syntax: Syntax::Value("N"),
+            about: "Examples in each step of SGD",
+            set: |job, text| parse(text).map(|value| job.training.batch_size = value),
+            get: |job| one(job.training.batch_size),
+        },
+        OptionSpec {
+            name: "lr",
+            syntax: Syntax::Value("RATE"),
+            about: "Learning rate; Dautov and Husom (2024) used 0.001",
+            set: |job, text| parse(text).map(|value| job.training.lr = value),
+            get: |job| one(job.training.lr),
+        },
+        OptionSpec {
+            name: "momentum",
+            syntax: Syntax::Value("SHARE"),
+            about: "Momentum of SGD, at least 0 and below 1",
+            set: |job, text| parse(text).map(|value| job.training.momentum = value),
+            get: |job| one(job.training.momentum),
+        },
+    ],
+};
+
+/// Returns the job that the `given` options describe for `nodes` nodes.
+///
+/// # Errors
+/// A value cannot be parsed.
+pub fn settings(given: &OptionValues, nodes: u64, placement: PlacementKind) -> Result<Config, Usage> {
+    let mut job = OPTIONS.parse(given)?;
+    let workers = workers_of(nodes, job.aggregator_trains);
+
+    if !given.contains("engine") && placement == PlacementKind::Simulated {
+        job.engine = EngineKind::None;
+    }
+    if !given.contains("min-fit-clients") {
+        job.min_fit_clients = job.sample_size(workers as usize).div_ceil(2) as u32;
+    }
+    if !given.contains("round-deadline") {
+        let transfer_ms =
+            job.parameter_bytes.saturating_mul(2).saturating_mul(workers) / SLOWEST_BYTES_PER_MS;
+        let deadline_ms = job.round_deadline_ms.max(transfer_ms).saturating_add(job.fit_time.longest_ms());
+        job.round_deadline_ms = deadline_ms.min(MAX_DURATION.as_millis() as u64);
+    }
+    Ok(job)
+}

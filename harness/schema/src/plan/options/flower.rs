@@ -1,0 +1,55 @@
+//! The options of the Flower workload.
+
+use replication::support::options::{OptionSpec, OptionTable, Syntax, one, optional, parse};
+
+use crate::plan::workload::flower::Flower;
+use crate::units::parse_bytes;
+
+/// The options of `--workload flower`.
+pub static OPTIONS: OptionTable<Flower> = OptionTable {
+    defaults: Flower::default,
+    options: &[
+        OptionSpec {
+            name: "app",
+            syntax: Syntax::Value("DIR"),
+            about: "Folder of the Flower app on each host [default: a built-in app that trains a small CNN]",
+            set: |flower, text| parse(text).map(|value| flower.app.dir = value),
+            get: |flower| optional((!flower.app.is_built_in()).then(|| flower.app.dir.display())),
+        },
+        OptionSpec {
+            name: "rounds",
+            syntax: Syntax::Value("N"),
+            about: "Number of rounds. An --app must train at least as many",
+            set: |flower, text| parse(text).map(|value| flower.job.rounds = value),
+            get: |flower| one(flower.job.rounds),
+        },
+        OptionSpec {
+            name: "parameter-bytes",
+            syntax: Syntax::Value("SIZE"),
+            about: "Size to which the built-in app pads its model, such as 45MB",
+            set: |flower, text| parse_bytes(text).map(|value| flower.job.parameter_bytes = value),
+            get: |flower| one(flower.job.parameter_bytes),
+        },
+        OptionSpec {
+            name: "python",
+            syntax: Syntax::Value("PROGRAM"),
+            about: "Python interpreter on each host, with the packages flwr and checkpoint-store",
+            set: |flower, text| parse(text).map(|value| flower.app.python = value),
+            get: |flower| one(flower.app.python.display()),
+        },
+        OptionSpec {
+            name: "run-config",
+            syntax: Syntax::Repeatable("KEY=VALUE"),
+            about: "Override the app's run config, as with `flwr run`. Repeatable",
+            set: |flower, text| parse(text).map(|value| flower.app.run_config.push(value)),
+            get: |flower| flower.app.run_config.clone(),
+        },
+        OptionSpec {
+            name: "trainers",
+            syntax: Syntax::Value("N"),
+            about: "Training-only machines to run beside the nodes, which then do not train",
+            set: |flower, text| parse(text).map(|value| flower.trainers = value),
+            get: |flower| one(flower.trainers),
+        },
+    ],
+};

@@ -1,0 +1,287 @@
+//! The help of the commands that start a cluster.
+//!
+//! `--help` lists the options that the command and the chosen workload use. `-h` lists the common ones, each in a
+//! line of at most 80 columns.
+
+use std::fmt::Write as _;
+
+use clap::{Arg, Command, ValueEnum as _};
+use schema::shell::program;
+
+use super::declared::{DEFAULT_PREFIX, OptionGroup as _};
+use super::workload::WorkloadArg;
+
+/// What the help of one command shows.
+#[derive(Debug)]
+struct Help {
+    command: &'static str,
+    /// Name and summary of each option in `-h`.
+    options: &'static [(&'static str, &'static str)],
+    /// Options that the command has no use for.
+    hidden: &'static [&'static str],
+    /// Arguments of each example.
+    examples: &'static [&'static str],
+}
+
+const BACKEND: (&str, &str) = ("backend", "gossip, ledger, ...");
+const ELECTION_TIMEOUT: (&str, &str) = ("election-timeout", "Detection time");
+const FAULT: (&str, &str) = ("fault", "A fault, such as kill@aggregator,round:2");
+const JSON: (&str, &str) = ("json", "Print the summary as JSON");
+const LINK: (&str, &str) = ("link", "Emulate lan, wifi-pi3, delay_ms=25, ...");
+const OUT: (&str, &str) = ("out", "Results folder");
+const PLACEMENT: (&str, &str) = ("placement", "netns, ssh, ...");
+const ROUNDS: (&str, &str) = ("rounds", "Number of federated rounds");
+const SEED: (&str, &str) = ("seed", "Random seed");
+
+static RUN: Help = Help {
+    command: "run",
+    hidden: &[],
+    options: &[
+        ("nodes", "Number of nodes"),
+        ROUNDS,
+        SEED,
+        ("workload", "flower, kv, ..."),
+        ("resume", "Resume a run that used --durability disk"),
+        BACKEND,
+        ELECTION_TIMEOUT,
+        ("durability", "Where stores are kept"),
+        ("engine", "What trains the model"),
+        ("parameter-bytes", "Model size, such as 45MB"),
+        ("app", "Folder of the Flower app"),
+        ("clients", "Number of clients"),
+        ("duration", "Duration of the load"),
+        PLACEMENT,
+        ("inventory", "Hosts for --placement ssh"),
+        LINK,
+        FAULT,
+        OUT,
+        JSON,
+    ],
+    examples: &[
+        "--nodes 5 --rounds 3",
+        "--backend gossip --fault kill@aggregator,round:2",
+        "--engine none --parameter-bytes 4MB --link delay_ms=25",
+    ],
+};
+
+static SIMULATE: Help = Help {
+    command: "simulate",
+    hidden: &[
+        "workload",
+        "resume",
+        "engine",
+        "data",
+        "examples-per-node",
+        "test-examples-per-node",
+        "partition",
+        "local-epochs",
+        "batch-size",
+        "lr",
+        "momentum",
+        "store",
+        "placement",
+        "inventory",
+        "group",
+        "hosts",
+        "host-program",
+        "ssh-config",
+        "launcher",
+        "network",
+        "learning-port",
+        "replication-port",
+        "capture",
+    ],
+    options: &[
+        ("nodes", "Number of nodes, up to 2000"),
+        ROUNDS,
+        SEED,
+        BACKEND,
+        ELECTION_TIMEOUT,
+        ("parameter-bytes", "Model size, such as 45MB"),
+        ("fit-time", "Training time per round"),
+        ("fraction-train", "Share of workers per round"),
+        LINK,
+        ("topology", "Layout: mesh, chain, regions or a file"),
+        ("availability", "Replay a trace of node outages"),
+        FAULT,
+        OUT,
+        JSON,
+    ],
+    examples: &[
+        "--nodes 100",
+        "--nodes 50 --backend gossip --fault kill@aggregator,round:2",
+        "--link wifi-pi3 --parameter-bytes 4MB --fit-time 30s",
+    ],
+};
+
+static ELECTION: Help = Help {
+    command: "election",
+    hidden: &["exchange", "compression"],
+    options: &[
+        ("nodes", "Number of nodes"),
+        ("trials", "Number of elections"),
+        ("fault", "How the aggregator fails"),
+        SEED,
+        BACKEND,
+        ELECTION_TIMEOUT,
+        ("heartbeat", "Time between heartbeats"),
+        ("fast-failover", "Detect crashes with a TCP connection"),
+        PLACEMENT,
+        LINK,
+        OUT,
+        JSON,
+    ],
+    examples: &[
+        "--trials 20",
+        "--election-timeout 150-300ms --heartbeat 30ms",
+        "--backend gossip --fault stop",
+    ],
+};
+
+static LEADERBOARD: Help = Help {
+    command: "leaderboard serve",
+    hidden: &["workload", "member"],
+    options: &[
+        ("nodes", "Number of nodes"),
+        BACKEND,
+        ("duration", "How long to serve"),
+        ("balancer", "Load balancer"),
+        ("fault", "A fault, such as kill@aggregator,time:30s"),
+        OUT,
+    ],
+    examples: &["--nodes 5", "--balancer none --fault kill@aggregator,time:30s"],
+};
+
+/// Arranges the help of `root`'s subcommands for the command line `words`, which may choose a workload.
+pub(super) fn arrange(root: Command, words: &[String]) -> Command {
+    let workload = chosen_workload(words).unwrap_or_default();
+    root.mut_subcommand("run", |run| RUN.apply(show_only(workload, run)))
+        .mut_subcommand("simulate", |simulate| SIMULATE.apply(show_only(WorkloadArg::Federated, simulate)))
+        .mut_subcommand("election", |election| ELECTION.apply(election))
+        .mut_subcommand("leaderboard", |leaderboard| {
+            leaderboard.mut_subcommand("serve", |serve| {
+                LEADERBOARD.apply(show_only(WorkloadArg::Leaderboard, serve))
+            })
+        })
+}
+
+/// Finds the value of `--workload`. clap cannot do that, because it stops parsing at `--help`.
+fn chosen_workload(words: &[String]) -> Option<WorkloadArg> {
+    let parts = words.iter().flat_map(|word| word.splitn(2, '='));
+    let name = parts.skip_while(|part| *part != "--workload").nth(1)?;
+    WorkloadArg::from_str(name, false).ok()
+}
+
+/// Hides the options of other workloads, and describes shared ones as `workload` does.
+fn show_only(workload: WorkloadArg, command: Command) -> Command {
+    let own = workload.own_arguments();
+    let all = WorkloadArg::arguments();
+
+    command.mut_args(|argument| {
+        let is_same = |other: &&Arg| other.get_id() == argument.get_id();
+        if let Some(own) = own.iter().find(is_same) {
+            let heading = own.get_help_heading().unwrap_or_default().to_owned();
+            argument.help(help_text(own)).help_heading(heading)
+        } else if all.iter().any(|other| is_same(&other)) {
+            argument.hide(true)
+        } else {
+            argument
+        }
+    })
+}
+
+fn help_text(argument: &Arg) -> String {
+    argument.get_long_help().or(argument.get_help()).map(ToString::to_string).unwrap_or_default()
+}
+
+/// Returns the text of `argument` in `--help`, with its default and its possible values. clap's own layout gives
+/// each a paragraph, and cannot hide the values from `-h` alone.
+fn long_help(argument: &Arg) -> String {
+    let mut text = help_text(argument);
+    if let Some(default) = argument.get_default_values().first() {
+        // A command's own default replaces that of the workload.
+        text.truncate(text.find(DEFAULT_PREFIX).unwrap_or(text.len()));
+        text = format!("{} {DEFAULT_PREFIX}{}]", text.trim_end(), default.display());
+    }
+    if !argument.is_hide_possible_values_set() {
+        for value in argument.get_possible_values() {
+            if let Some(help) = value.get_help() {
+                let _ = write!(text, "\n- {}: {help}", value.get_name());
+            }
+        }
+    }
+    text
+}
+
+/// Returns the default that `long_help` states, if it begins with a plain value.
+fn plain_default(long_help: &str) -> Option<&str> {
+    let (_, rest) = long_help.split_once(DEFAULT_PREFIX)?;
+    rest.split([']', ';', ',']).next().filter(|value| !value.contains(' '))
+}
+
+impl Help {
+    fn apply(&self, command: Command) -> Command {
+        command
+            .mut_args(|argument| self.describe(argument))
+            .after_help(self.footer())
+            .after_long_help(self.examples())
+    }
+
+    fn describe(&self, argument: Arg) -> Arg {
+        let name = argument.get_long().unwrap_or_default();
+        if self.hidden.contains(&name) {
+            return argument.hide(true);
+        }
+        let listed = self.options.iter().find(|(listed, _)| *listed == name);
+
+        let full = long_help(&argument);
+        let has_value = argument.get_action().takes_values();
+        let argument =
+            argument.long_help(&full).hide_possible_values(has_value).hide_default_value(has_value);
+
+        let Some(&(_, summary)) = listed else { return argument.hide_short_help(true) };
+        match plain_default(&full) {
+            Some(default) => argument.help(format!("{summary} {DEFAULT_PREFIX}{default}]")),
+            None => argument.help(summary),
+        }
+    }
+
+    /// Returns the list of examples that is printed at the end of `--help`.
+    fn examples(&self) -> String {
+        let mut text = String::from("Examples:");
+        for arguments in self.examples {
+            let _ = write!(text, "\n  {} {} {arguments}", program(), self.command);
+        }
+        text
+    }
+
+    /// Returns the text that is printed at the end of `-h`: the examples and a pointer to `--help`.
+    fn footer(&self) -> String {
+        format!("{}\n\nSee `{} {} --help` for all options.", self.examples(), program(), self.command)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+    use crate::cli::Cli;
+
+    #[test]
+    fn listed_options_exist_and_examples_parse() {
+        let root = Cli::command();
+        for help in [&RUN, &SIMULATE, &ELECTION, &LEADERBOARD] {
+            let command =
+                help.command.split(' ').fold(&root, |parent, name| parent.find_subcommand(name).unwrap());
+            for name in help.options.iter().map(|(name, _)| name).chain(help.hidden) {
+                let exists = command.get_arguments().any(|argument| argument.get_long() == Some(*name));
+                assert!(exists, "{} has no --{name}", help.command);
+            }
+            for arguments in help.examples {
+                let line = format!("harness {} {arguments}", help.command);
+                assert!(Cli::command().try_get_matches_from(line.split(' ')).is_ok(), "{line}");
+            }
+        }
+    }
+}
