@@ -5,16 +5,18 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use harness::experiment::manifest::Manifest;
-use harness::experiment::tables::{TRIALS, Tables};
+use harness::experiment::tables::Tables;
 use report::{Report, load};
 use runner::store::disk::{CLUSTER_FILE, Label};
 use runner::store::resume::Earlier;
 use runtime::kv::cluster::ClusterAddress;
+use schema::experiment::{DEFINITION, TRIALS};
 
 use super::{scratch, selected};
 
 /// The files that a folder may contain.
-const FILES: [&str; 11] = [
+const FILES: [&str; 12] = [
+    DEFINITION,
     "manifest.json",
     "summary.json",
     TRIALS,
@@ -71,45 +73,37 @@ pub(crate) fn report(bytes: &[u8]) -> bool {
         }
     };
     let report = Report::of(&study).expect("the program's own reference");
-    assert!(!report.section().is_empty());
+    assert!(report.files().len() >= 2);
     true
 }
 
 /// Fuzzes the reopening of an experiment's tables on resume. The input holds the files of the experiment's
-/// folder; the first line of trials.csv defines the expected columns.
+/// folder.
 pub(crate) fn tables(bytes: &[u8]) -> bool {
     let Some(files) = files(bytes) else { return false };
-    let Some(columns) = files.get(TRIALS).and_then(|text| columns(text)) else { return false };
     let dir = folder("tables", &files);
     fs::create_dir_all(dir.join("trials/1")).expect("a folder");
-    let Ok(tables) = opened(&dir, &columns) else { return false };
-    let done = tables.done().clone();
-    assert!(tables.failed().is_subset(&done));
-    assert_eq!(dir.join("trials/1").exists(), done.contains(&1));
+    let Ok(tables) = opened(&dir) else { return false };
+    let done = tables.outcomes().clone();
+    assert_eq!(dir.join("trials/1").exists(), done.contains_key(&1));
     drop(tables);
     let content = |dir: &Path| FILES.map(|name| fs::read(dir.join(name)).ok());
     let kept = content(&dir);
-    let again = opened(&dir, &columns).expect("the tables can be reopened");
-    assert_eq!(again.done(), &done);
+    let again = opened(&dir).expect("the tables can be reopened");
+    assert_eq!(again.outcomes(), &done);
     assert_eq!(content(&dir), kept, "there is nothing left to remove");
     true
 }
 
 /// Opens the tables, retrying while they are locked. The lock can outlive the previous `Tables`, because a
 /// child process that another thread has just forked inherits it until exec.
-fn opened(dir: &Path, columns: &[String]) -> anyhow::Result<Tables> {
+fn opened(dir: &Path) -> anyhow::Result<Tables> {
     loop {
-        match Tables::open(dir, columns.to_vec()) {
+        match Tables::open(dir) {
             Err(error) if error.to_string().contains("another process") => std::thread::yield_now(),
             outcome => return outcome,
         }
     }
-}
-
-/// Returns the fields of the first line.
-fn columns(text: &[u8]) -> Option<Vec<String>> {
-    let mut reader = csv::Reader::from_reader(text);
-    Some(reader.headers().ok()?.iter().map(str::to_owned).collect())
 }
 
 /// Fuzzes the parsers of manifests and other JSON files. The first byte selects the type of file; the rest is

@@ -2,16 +2,14 @@
 
 use std::fmt::Display;
 use std::str::FromStr;
-use std::sync::OnceLock;
 
-use harness::cli::{RunOption, Size, run_options};
-use harness::experiment::cells;
-use harness::experiment::definition::Definition;
+use harness::cli::Size;
 use harness::kv::Action;
 use replication::store::settings::Conditions;
 use replication::support::options::OptionValues;
 use replication::{Backend, Settings};
-use report::{Document, cell};
+use report::Document;
+use schema::experiment::Definition;
 use schema::fault::replay::Replay;
 use schema::fault::{Change, Fault};
 use schema::link::{self, Link};
@@ -33,15 +31,9 @@ pub(crate) fn cluster_file(bytes: &[u8]) -> bool {
     true
 }
 
-/// Experiments with more combinations of settings than this are parsed but not expanded, to keep each fuzz
-/// run fast.
-const MAX_CELLS: u64 = 200;
-
 pub(crate) fn experiment(bytes: &[u8]) -> bool {
-    static KNOWN: OnceLock<Vec<RunOption>> = OnceLock::new();
-    let known = KNOWN.get_or_init(run_options);
     let Some(text) = text(bytes) else { return false };
-    let definition = match Definition::parse(text, "file.toml", known) {
+    let definition = match Definition::parse(text, "file.toml") {
         Ok(definition) => definition,
         Err(error) => {
             assert!(error.to_string().starts_with("file.toml: "), "{error}");
@@ -49,19 +41,11 @@ pub(crate) fn experiment(bytes: &[u8]) -> bool {
         }
     };
     let written = toml::to_string(&definition).unwrap_or_else(|error| panic!("{definition:?}: {error}"));
-    let read = Definition::parse(&written, "written.toml", known);
+    let read = Definition::parse(&written, "written.toml");
     let read = read.unwrap_or_else(|error| panic!("{error}: {written}"));
     // Compare the text, because NaN is not equal to itself.
     assert_eq!(toml::to_string(&read).ok().as_ref(), Some(&written));
-    if let Some(count) = cells::count(&definition).filter(|count| *count <= MAX_CELLS) {
-        let cells = cells::cells(&definition);
-        assert!(cells.len() as u64 <= count && !cells.is_empty());
-        for cell in &cells {
-            let words = harness::cli::options::arguments(cell);
-            assert_eq!(shell::words(&shell::line(&words)).as_ref(), Some(&words));
-            let _ = cell::of_command(&shell::line(&words));
-        }
-    }
+    assert_eq!(read.cells().len(), definition.cells().len());
     true
 }
 
@@ -100,13 +84,10 @@ pub(crate) fn words(bytes: &[u8]) -> bool {
             true
         }),
         b'k' => Action::parse(text).is_ok_and(|action| action.is_some_and(|action| action.check().is_ok())),
-        b'l' => {
-            let _ = cell::of_command(text);
-            shell::words(text).is_some_and(|words| {
-                assert_eq!(shell::words(&shell::line(&words)), Some(words));
-                true
-            })
-        }
+        b'l' => shell::words(text).is_some_and(|words| {
+            assert_eq!(shell::words(&shell::line(&words)), Some(words));
+            true
+        }),
         b'r' => document(text),
         _ => false,
     }

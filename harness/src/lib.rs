@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   harness      cli: options to a plan    cmd: one file per subcommand    experiment: many runs from a file
-//!                map: stores side by side    preflight
-//!   report       recorded files to pages, figures and comparisons
+//!                preflight
+//!   report       recorded files to rankings, pages and figures
 //!   runner       the controller, and the placement of nodes
 //!   runtime      nodes, packet capture, load generators, the simulator
 //!   schema       plans, rows, quantities, statistics
@@ -12,12 +12,10 @@
 //! Each layer is a crate that depends only on those below it; `report` and `runner` are independent of each
 //! other. See docs/ARCHITECTURE.md for the full picture.
 
-mod campaign;
 pub mod cli;
 mod cmd;
 pub mod experiment;
 pub mod kv;
-pub mod map;
 pub mod preflight;
 mod signals;
 

@@ -6,11 +6,11 @@
 use maud::{Markup, html};
 
 /// Width of every figure, in the units of its view box (CSS pixels at full size).
-pub const WIDTH: f64 = 760.0;
+pub(crate) const WIDTH: f64 = 760.0;
 /// Margin around a standalone figure.
 const MARGIN: f64 = 12.0;
 /// Height of a line of text.
-pub const LINE: f64 = 17.0;
+pub(crate) const LINE: f64 = 17.0;
 /// Average width of a character, used to estimate the width of a label.
 const LETTER: f64 = 6.6;
 
@@ -23,8 +23,6 @@ pub struct Figure {
     pub caption: String,
     /// The caption, which explains how the data was measured and how to read the figure.
     pub how: String,
-    /// The command that produced the data.
-    pub command: String,
     /// Height of the figure, in the units of the SVG view box.
     pub height: f64,
     /// Contents of the `svg` element.
@@ -34,13 +32,13 @@ pub struct Figure {
 impl Figure {
     /// Renders the figure for embedding in a page.
     #[must_use]
-    pub fn inline(&self) -> Markup {
+    pub(crate) fn inline(&self) -> Markup {
         self.svg(0.0, &html! {})
     }
 
     /// Renders the figure as a standalone file, with a margin and light colours.
     #[must_use]
-    pub fn file(&self) -> String {
+    pub(crate) fn file(&self) -> String {
         let head = html! {
             style { (maud::PreEscaped(include_str!("figure.css"))) }
             rect class="paper" x=(n(-MARGIN)) y=(n(-MARGIN))
@@ -65,7 +63,7 @@ impl Figure {
 
 /// Formats a coordinate or length with at most two decimals.
 #[must_use]
-pub fn n(value: f64) -> String {
+pub(crate) fn n(value: f64) -> String {
     let text = format!("{value:.2}");
     let text = text.trim_end_matches('0').trim_end_matches('.');
     if text == "-0" { "0".to_owned() } else { text.to_owned() }
@@ -73,13 +71,13 @@ pub fn n(value: f64) -> String {
 
 /// Estimates the width of a text.
 #[must_use]
-pub fn text_width(text: &str) -> f64 {
+pub(crate) fn text_width(text: &str) -> f64 {
     text.chars().count() as f64 * LETTER
 }
 
 /// A linear or logarithmic mapping from values to coordinates.
 #[derive(Debug, Clone, Copy)]
-pub struct Scale {
+pub(crate) struct Scale {
     lo: f64,
     hi: f64,
     from: f64,
@@ -91,7 +89,7 @@ impl Scale {
     /// Creates a linear scale that maps values onto the coordinates `from` to `to`. The values range from 0
     /// to a round number that is at least `highest`.
     #[must_use]
-    pub fn from_zero(highest: f64, from: f64, to: f64) -> Self {
+    pub(crate) fn from_zero(highest: f64, from: f64, to: f64) -> Self {
         let highest = if highest > 0.0 { highest } else { 1.0 };
         let step = step(highest, 4.0);
         Self { lo: 0.0, hi: (highest / step - 1e-9).ceil() * step, from, to, log: false }
@@ -99,18 +97,18 @@ impl Scale {
 
     /// Creates a linear scale that maps the values `lo` to `hi` onto the coordinates `from` to `to`.
     #[must_use]
-    pub fn between(lo: f64, hi: f64, from: f64, to: f64) -> Self {
+    pub(crate) fn between(lo: f64, hi: f64, from: f64, to: f64) -> Self {
         Self { lo, hi: if hi > lo { hi } else { lo + 1.0 }, from, to, log: false }
     }
 
     /// Creates a logarithmic scale from `lo` to `hi`, which must be positive.
     #[must_use]
-    pub fn logarithmic(lo: f64, hi: f64, from: f64, to: f64) -> Self {
+    pub(crate) fn logarithmic(lo: f64, hi: f64, from: f64, to: f64) -> Self {
         Self { log: true, ..Self::between(lo, hi, from, to) }
     }
 
     #[must_use]
-    pub fn at(&self, value: f64) -> f64 {
+    pub(crate) fn at(&self, value: f64) -> f64 {
         let share = if self.log {
             (value / self.lo).ln() / (self.hi / self.lo).ln()
         } else {
@@ -121,7 +119,7 @@ impl Scale {
 
     /// Returns round values for the axis ticks.
     #[must_use]
-    pub fn ticks(&self) -> Vec<f64> {
+    pub(crate) fn ticks(&self) -> Vec<f64> {
         if self.log {
             let decades = self.lo.log10().floor() as i32..=self.hi.log10().ceil() as i32;
             let ticks = decades.map(|power| 10_f64.powi(power));
@@ -144,13 +142,13 @@ fn step(span: f64, count: f64) -> f64 {
 
 /// Formats a tick value with at most three decimals.
 #[must_use]
-pub fn tick_label(value: f64) -> String {
+pub(crate) fn tick_label(value: f64) -> String {
     let text = format!("{value:.3}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Area {
+pub(crate) struct Area {
     /// Left edge.
     pub x: f64,
     /// Upper edge.
@@ -161,30 +159,30 @@ pub struct Area {
 
 impl Area {
     #[must_use]
-    pub fn bottom(&self) -> f64 {
+    pub(crate) fn bottom(&self) -> f64 {
         self.y + self.h
     }
 
     #[must_use]
-    pub fn right(&self) -> f64 {
+    pub(crate) fn right(&self) -> f64 {
         self.x + self.w
     }
 }
 
 /// Draws text. `anchor` is `start`, `middle` or `end`.
 #[must_use]
-pub fn text(x: f64, y: f64, anchor: &str, class: &str, words: &str) -> Markup {
+pub(crate) fn text(x: f64, y: f64, anchor: &str, class: &str, words: &str) -> Markup {
     html! { text class=(class) x=(n(x)) y=(n(y)) text-anchor=(anchor) { (words) } }
 }
 
 #[must_use]
-pub fn line(from: (f64, f64), to: (f64, f64), class: &str) -> Markup {
+pub(crate) fn line(from: (f64, f64), to: (f64, f64), class: &str) -> Markup {
     html! { line class=(class) x1=(n(from.0)) y1=(n(from.1)) x2=(n(to.0)) y2=(n(to.1)) {} }
 }
 
 /// Draws a filled box with `hint` as its tooltip.
 #[must_use]
-pub fn bar(area: Area, class: &str, hint: &str) -> Markup {
+pub(crate) fn bar(area: Area, class: &str, hint: &str) -> Markup {
     html! {
         rect class=(class) x=(n(area.x)) y=(n(area.y)) width=(n(area.w.max(0.0))) height=(n(area.h.max(0.0))) {
             title { (hint) }
@@ -193,14 +191,14 @@ pub fn bar(area: Area, class: &str, hint: &str) -> Markup {
 }
 
 #[must_use]
-pub fn path(points: &[(f64, f64)], class: &str) -> Markup {
+pub(crate) fn path(points: &[(f64, f64)], class: &str) -> Markup {
     let points: Vec<String> = points.iter().map(|(x, y)| format!("{},{}", n(*x), n(*y))).collect();
     html! { polyline class=(class) points=(points.join(" ")) {} }
 }
 
 /// Draws horizontal grid lines, their values on the left, and the axis name on top.
 #[must_use]
-pub fn y_axis(area: Area, scale: &Scale, name: &str) -> Markup {
+pub(crate) fn y_axis(area: Area, scale: &Scale, name: &str) -> Markup {
     html! {
         @for tick in scale.ticks() {
             (line((area.x, scale.at(tick)), (area.right(), scale.at(tick)), if tick == 0.0 { "base" } else { "grid" }))
@@ -212,7 +210,7 @@ pub fn y_axis(area: Area, scale: &Scale, name: &str) -> Markup {
 
 /// Draws vertical grid lines, with their values and the axis name below.
 #[must_use]
-pub fn x_axis(area: Area, scale: &Scale, name: &str) -> Markup {
+pub(crate) fn x_axis(area: Area, scale: &Scale, name: &str) -> Markup {
     html! {
         @for tick in scale.ticks() {
             (line((scale.at(tick), area.y), (scale.at(tick), area.bottom()), if tick == 0.0 { "base" } else { "grid" }))
@@ -224,7 +222,7 @@ pub fn x_axis(area: Area, scale: &Scale, name: &str) -> Markup {
 
 /// The symbol of a legend entry.
 #[derive(Debug, Clone)]
-pub enum Key {
+pub(crate) enum Key {
     /// A box with this CSS class.
     Box(String),
     /// A line with a dot.
@@ -233,7 +231,7 @@ pub enum Key {
 
 /// The CSS classes of a line and of its dots.
 #[derive(Debug, Clone)]
-pub struct LineStyle {
+pub(crate) struct LineStyle {
     pub stroke: String,
     pub dot: String,
 }
@@ -241,26 +239,26 @@ pub struct LineStyle {
 impl LineStyle {
     /// Returns the classes of the line's confidence intervals.
     #[must_use]
-    pub fn whisker(&self) -> String {
+    pub(crate) fn whisker(&self) -> String {
         self.stroke.replace("line ", "whisker ").replace("dashed ", "")
     }
 
     /// Returns the legend entry of a line with this style.
     #[must_use]
-    pub fn key(&self, label: &str) -> (Key, String) {
+    pub(crate) fn key(&self, label: &str) -> (Key, String) {
         (Key::Line(self.clone()), label.into())
     }
 }
 
 /// Groups the marks of a series, so that clicking its legend entry on the page hides them.
 #[must_use]
-pub fn series(name: &str, marks: &Markup) -> Markup {
+pub(crate) fn series(name: &str, marks: &Markup) -> Markup {
     html! { g data-series=(name) { title { (name) } (marks) } }
 }
 
 /// Draws the legend in rows starting at `top`. Returns it with its height.
 #[must_use]
-pub fn legend(entries: &[(Key, String)], top: f64) -> (Markup, f64) {
+pub(crate) fn legend(entries: &[(Key, String)], top: f64) -> (Markup, f64) {
     let (mut x, mut y, mut places) = (0.0, top, Vec::new());
     for (_, words) in entries {
         let width = 26.0 + text_width(words) + 16.0;
@@ -292,7 +290,7 @@ pub fn legend(entries: &[(Key, String)], top: f64) -> (Markup, f64) {
 /// Moves labels apart vertically so that they do not overlap. Returns one position per entry of `wanted`, in
 /// the same order and close to the wanted position. `wanted` need not be sorted.
 #[must_use]
-pub fn spread(wanted: &[f64], lo: f64, hi: f64) -> Vec<f64> {
+pub(crate) fn spread(wanted: &[f64], lo: f64, hi: f64) -> Vec<f64> {
     let gap = LINE - 3.0;
     let mut order: Vec<usize> = (0..wanted.len()).collect();
     order.sort_by(|a, b| wanted[*a].total_cmp(&wanted[*b]));

@@ -4,12 +4,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use super::Report;
-use super::answer::{Answer, overview};
-use super::draw::Figure;
-use super::map::Part;
-use super::study::Provenance;
-use super::table::Table;
+use crate::block::{Block, Table};
+use crate::draw::Figure;
+use crate::{Report, TITLE};
 
 /// Font for figures and body text. Its licence is in fonts/OFL.txt.
 const REGULAR: &[u8] = include_bytes!("fonts/Inter-Regular.otf");
@@ -25,30 +22,21 @@ pub(super) fn page(report: &Report) -> String {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 meta name="color-scheme" content="light dark";
-                title { (report.title) }
+                title { (TITLE) }
                 style { (PreEscaped(fonts())) (PreEscaped(include_str!("figure.css"))) (PreEscaped(include_str!("page.css"))) }
             }
             body {
-                header {
-                    h1 { (report.title) }
-                    @for warning in &report.warnings { p class="warn" { (warning) } }
+                h1 { (TITLE) }
+                (blocks(&report.preface))
+                nav { ul {
+                    @for (index, (title, _)) in report.chapters().enumerate() {
+                        li { a href={ "#chapter-" (index) } { (title) } }
+                    }
+                } }
+                @for (index, (title, content)) in report.chapters().enumerate() {
+                    h2 id={ "chapter-" (index) } { (title) }
+                    (blocks(content))
                 }
-                @for map in &report.maps { (parts(&map.answer)) }
-                @if let Some(table) = overview(&report.answers) { (summary(&table)) }
-                @for (name, answer) in &report.answers { (answered(name, answer, report.answers.len() > 1)) }
-                p class="soft" { (report.lead) }
-                (contents(report))
-                @for map in &report.maps { (parts(&map.details)) (provenance(&map.source)) }
-                @if !report.tables.is_empty() {
-                    h2 id="summary" { "Summary" }
-                    @for table in &report.tables { (summary(table)) }
-                }
-                @for (name, figures) in report.drawn.sections.iter().filter(|(_, figures)| !figures.is_empty()) {
-                    h2 id={ "section-" (name) } { (name) }
-                    @for source in report.provenance(name) { (provenance(source)) }
-                    @for drawn in figures { (figure(drawn)) }
-                }
-                (missing(report))
                 script { (PreEscaped(include_str!("page.js"))) }
             }
         }
@@ -66,51 +54,34 @@ fn fonts() -> String {
     face(REGULAR, 400) + &face(SEMI_BOLD, 600)
 }
 
-fn parts(parts: &[Part]) -> Markup {
+fn blocks(blocks: &[Block]) -> Markup {
     html! {
-        @for part in parts {
-            @match part {
-                Part::Heading(words) => h2 { (words) },
-                Part::Sentences(sentences) => @for sentence in sentences { p class="answer" { (sentence) } },
-                Part::Figure(drawn) => (figure(drawn)),
-                Part::Table(table) => (summary(table)),
+        @for block in blocks {
+            @match block {
+                Block::Heading(text) => h3 { (text) },
+                Block::Paragraph(text) => p { (with_code(text)) },
+                Block::Note(text) => p class="note" { (with_code(text)) },
+                Block::Warning(text) => p class="warn" { (with_code(text)) },
+                Block::List(items) => ul class="note" { @for item in items { li { (with_code(item)) } } },
+                Block::Table(content) => (table(content)),
+                Block::Figure(content) => (figure(content)),
             }
         }
     }
 }
 
-/// Renders the findings of one experiment, which go at the top of the page.
-fn answered(name: &str, answer: &Answer, one_of_several: bool) -> Markup {
+/// Renders `text`, in which backticks enclose code.
+fn with_code(text: &str) -> Markup {
     html! {
-        @if one_of_several { h3 { (name) } }
-        @for caption in &answer.caption { p class="answer" { (caption) } }
-        (rows(&answer.stores))
-        @if let Some(drawn) = &answer.figure { (figure(drawn)) }
+        @for (index, part) in text.split('`').enumerate() {
+            @if index % 2 == 1 { code { (part) } } @else { (part) }
+        }
     }
 }
 
-fn contents(report: &Report) -> Markup {
-    let figures = report.drawn.sections.iter().flat_map(|(_, figures)| figures);
+fn table(table: &Table) -> Markup {
     html! {
-        nav { ul {
-            @if !report.tables.is_empty() { li { a href="#summary" { "Summary" } } }
-            @for (name, _) in &report.pages { li { a href={ (name) "/index.html" } { "Experiment: " (name) } } }
-            @for drawn in figures { li { a href={ "#" (drawn.id) } { (drawn.title) } } }
-            @if !report.drawn.missing.is_empty() { li { a href="#missing" { "Figures without data" } } }
-        } }
-    }
-}
-
-fn summary(table: &Table) -> Markup {
-    html! {
-        h3 { (table.title) }
-        (rows(table))
-        p class="note" { (table.note) }
-    }
-}
-
-fn rows(table: &Table) -> Markup {
-    html! {
+        @if !table.title.is_empty() { h4 { (table.title) } }
         div class="scroll" { table {
             thead { tr { @for name in &table.head { th scope="col" { (name) } } } }
             tbody { @for (row, cells) in table.rows.iter().enumerate() { tr {
@@ -122,42 +93,17 @@ fn rows(table: &Table) -> Markup {
     }
 }
 
-fn provenance(source: &Provenance) -> Markup {
-    html! {
-        dl {
-            dt { "folder" } dd { code { (source.folder) } }
-            dt { "command" } dd { code { (source.command) } }
-            dt { "started" } dd { (source.started_utc) }
-            dt { "program" } dd { (source.program) }
-            dt { "machine" } dd { (source.machine) }
-            @if !source.setting.is_empty() { dt { "setting" } dd { (source.setting) } }
-        }
-    }
-}
-
 fn figure(drawn: &Figure) -> Markup {
     html! {
         section id=(drawn.id) {
-            h3 { (drawn.title) }
+            h4 { (drawn.title) }
             @if !drawn.caption.is_empty() { p { (drawn.caption) } }
             figure {
                 div class="scroll" { (drawn.inline()) }
                 figcaption {
                     p { (drawn.how) }
-                    p { "Data: " code { (drawn.command) } }
                     button type="button" class="save" { "Save as PNG" }
                 }
-            }
-        }
-    }
-}
-
-fn missing(report: &Report) -> Markup {
-    html! {
-        @if !report.drawn.missing.is_empty() {
-            h2 id="missing" { "Figures without data" }
-            ul class="soft" {
-                @for (name, needs) in &report.drawn.missing { li { (name) ": " (needs) } }
             }
         }
     }

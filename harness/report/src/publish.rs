@@ -44,16 +44,11 @@ pub fn check(out: &Path) -> anyhow::Result<()> {
     match fs::read_dir(out) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(_) => refuse("not a readable folder"),
-        Ok(entries) => {
-            let entries: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
-            // Recognise an earlier report by report.md plus either index.html or `figures` (reports in git
-            // have no index.html). A report on several experiments has these files in its subfolders.
-            let is_report = |folder: &Path| {
-                folder.join("report.md").exists()
-                    && ["index.html", "figures"].iter().any(|name| folder.join(name).exists())
-            };
-            let has_pages = out.join("report.md").exists() && entries.iter().any(|entry| is_report(entry));
-            if is_report(out) || has_pages || entries.is_empty() {
+        Ok(mut entries) => {
+            // A report in git has no index.html.
+            let is_report = out.join("report.md").exists()
+                && ["index.html", "figures"].iter().any(|name| out.join(name).exists());
+            if is_report || entries.next().is_none() {
                 Ok(())
             } else {
                 refuse("contains files that are not a report")
@@ -77,9 +72,7 @@ mod tests {
         publish(&out, &[file("index.html", "2"), file("report.md", "2")]).unwrap();
         assert_eq!(fs::read_to_string(out.join("index.html")).unwrap(), "2");
         assert!(!out.join("figures").exists());
-        publish(&out, &[file("report.md", "3"), file("a/report.md", "3"), file("a/figures/a.svg", "3")])
-            .unwrap();
-        publish(&out, &[file("report.md", "4")]).unwrap();
+
         let other = dir.path().join("other");
         fs::create_dir(&other).unwrap();
         fs::write(other.join("thesis.tex"), "").unwrap();

@@ -11,7 +11,7 @@ const TRAFFIC: &str = include_str!("../../../results/reference/raft_flower_traff
 const ELECTION: &str = include_str!("../../../results/reference/raft_flower_election.csv");
 
 /// Size in bytes of the model parameters in our measurements of the prototype by Dautov and Husom (2024).
-pub const PARAMETER_BYTES: u64 = 248_024;
+pub(crate) const PARAMETER_BYTES: u64 = 248_024;
 
 /// A row of raft_flower_traffic.csv: the bytes sent in one round, counted at the IP level.
 #[derive(Debug, Clone, Deserialize)]
@@ -42,7 +42,7 @@ struct ElectionRow {
 /// The measured traffic of one round for one reference system: plain Flower, or a version of the prototype by
 /// Dautov and Husom (2024).
 #[derive(Debug, Clone, Default)]
-pub struct Version {
+pub(crate) struct Version {
     pub label: &'static str,
     /// CSS class for its colour.
     pub class: &'static str,
@@ -53,7 +53,7 @@ pub struct Version {
 
 /// Our traffic and recovery measurements of the prototype by Dautov and Husom (2024).
 #[derive(Debug, Clone, Default)]
-pub struct Reference {
+pub(crate) struct Reference {
     /// The traffic of plain Flower (without replication) and of two versions of the prototype.
     pub versions: Vec<Version>,
     /// The prototype's recovery times in ns after the aggregator is killed, by number of workers before the
@@ -67,7 +67,7 @@ impl Reference {
     ///
     /// # Errors
     /// Fails if the embedded files are invalid, which a test rules out.
-    pub fn load() -> anyhow::Result<Self> {
+    pub(crate) fn load() -> anyhow::Result<Self> {
         let rows: Vec<TrafficRow> = csv::Reader::from_reader(TRAFFIC.as_bytes())
             .deserialize()
             .collect::<Result<_, _>>()

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use schema::rows::{Checkpoint, Node, phase_rank};
+use schema::rows::{AsOf, Checkpoint, Node, phase_rank};
 
-use super::study::{AtEnd, Trial};
+use super::study::Trial;
 
 /// A count summed over trials, some of which may lack the data for it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Score {
+pub(crate) struct Score {
     /// The sum over the trials with a known value.
     pub sum: u64,
     /// Number of trials with a known value.
@@ -27,20 +27,19 @@ impl Score {
         })
     }
 
-    /// Formats the sum with `show`, and notes how many trials have an unknown value.
+    /// Formats the sum, and notes how many trials have an unknown value.
     #[must_use]
-    pub fn words(&self, show: impl Fn(u64) -> String) -> String {
+    pub(crate) fn show(&self) -> String {
         match (self.known, self.unknown) {
             (0, _) => "unknown".into(),
-            (_, 0) => show(self.sum),
-            (_, unknown) => format!("{} ({unknown} unknown)", show(self.sum)),
+            (_, 0) => self.sum.to_string(),
+            (_, unknown) => format!("{} ({unknown} unknown)", self.sum),
         }
     }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Safety {
-    pub trials: usize,
+pub(crate) struct Safety {
     /// Number of acknowledged global checkpoints.
     pub acknowledged: u64,
     /// Acknowledged checkpoints that are newer than any held by a surviving node.
@@ -56,9 +55,8 @@ pub struct Safety {
 
 impl Safety {
     #[must_use]
-    pub fn of(trials: &[&Trial]) -> Self {
+    pub(crate) fn of(trials: &[&Trial]) -> Self {
         Self {
-            trials: trials.len(),
             acknowledged: trials.iter().map(|trial| states(trial).count() as u64).sum(),
             lost: Score::of(trials.iter().map(|trial| lost(trial))),
             superseded: Score::of(trials.iter().map(|trial| superseded(trial))),
@@ -79,10 +77,11 @@ fn states(trial: &Trial) -> impl Iterator<Item = &Checkpoint> {
 /// if the count is uncertain, because a node that did not report its final state may have these checkpoints.
 fn lost(trial: &Trial) -> Option<u64> {
     let position = |node: &Node| Some((node.latest_round?, phase_rank(node.latest_phase.as_deref()?)));
-    let held = trial.survivors().filter_map(position).max();
+    let survivors = trial.nodes.iter().filter(|node| node.latest_as_of != Some(AsOf::Gone));
+    let held = survivors.filter_map(position).max();
     let missing: BTreeSet<(u64, u8)> =
         states(trial).map(Checkpoint::position).filter(|position| Some(*position) > held).collect();
-    let is_known = |node: &Node| matches!(trial.at_end(node), AtEnd::Told | AtEnd::Gone);
+    let is_known = |node: &Node| node.latest_as_of != Some(AsOf::Earlier);
     let all_known = !trial.nodes.is_empty() && trial.nodes.iter().all(is_known);
     (missing.is_empty() || all_known).then_some(missing.len() as u64)
 }
@@ -160,7 +159,7 @@ fn first_signs(trial: &Trial) -> BTreeMap<Epoch, u64> {
 
 #[cfg(test)]
 mod tests {
-    use schema::rows::{AsOf, Failover, Round};
+    use schema::rows::{Failover, Round};
 
     use super::*;
 
@@ -228,25 +227,8 @@ mod tests {
             trial.nodes = nodes;
             assert_eq!(score(&trial).lost, lost, "{:?}", trial.nodes);
         }
-        assert_eq!(score(&trial).lost.words(|sum| sum.to_string()), "unknown");
-        assert_eq!(score(&trial).trained_twice.words(|sum| sum.to_string()), "unknown");
-    }
-
-    #[test]
-    fn old_results_count_a_slow_exit_as_survival_unless_a_node_died_unexpectedly() {
-        let row =
-            |state: &str, round| Node { state: state.into(), rss_peak_bytes: Some(1), ..node(None, round) };
-        let (checkpoints, deaths) = (vec![put(2, (1, 1), "b", 20)], |count: &str| {
-            std::collections::BTreeMap::from([("unexpected_deaths".to_owned(), count.to_owned())])
-        });
-        let nodes =
-            vec![row("exit code 0", Some(1)), row("exit code 1", Some(2)), row("killed (SIGKILL)", Some(2))];
-        let mut trial = Trial { checkpoints, nodes, figures: deaths("0"), ..Trial::default() };
-        assert_eq!(score(&trial).lost, known(0));
-        trial.figures = deaths("1");
-        assert_eq!(score(&trial).lost.unknown, 1);
-        trial.nodes.remove(1);
-        assert_eq!(score(&trial).lost, known(1));
+        assert_eq!(score(&trial).lost.show(), "unknown");
+        assert_eq!(score(&trial).trained_twice.show(), "unknown");
     }
 
     #[test]

@@ -4,8 +4,6 @@
 use std::path::{Path, PathBuf};
 
 const BEGIN: &str = "<!-- harness report";
-/// Start marker of a section that contains only the findings.
-const BEGIN_ANSWERS: &str = "<!-- harness answers";
 const BEGIN_END: &str = " -->";
 const END: &str = "<!-- end of harness report -->";
 
@@ -13,8 +11,6 @@ const END: &str = "<!-- end of harness report -->";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Document {
     before: String,
-    /// Whether the section contains only the findings, without the tables.
-    pub answers_only: bool,
     /// The source folders named in the marker. Empty if the section is empty.
     pub dirs: Vec<PathBuf>,
     /// The generated text between the two marker lines.
@@ -29,19 +25,17 @@ impl Document {
     /// Fails if they are missing, malformed or repeated.
     pub fn parse(text: &str) -> Result<Self, String> {
         let wanted = || format!("needs a line `{BEGIN} -->` and, below it, `{END}`");
-        let found = [BEGIN, BEGIN_ANSWERS].into_iter().find_map(|begin| Some((begin, text.find(begin)?)));
-        let (begin, start) = found.ok_or_else(wanted)?;
-        let rest = &text[start + begin.len()..];
+        let start = text.find(BEGIN).ok_or_else(wanted)?;
+        let rest = &text[start + BEGIN.len()..];
         let line = rest.lines().next().unwrap_or_default();
         let dirs = line.strip_suffix(BEGIN_END).ok_or_else(wanted)?;
         let body = &rest[line.len()..];
         let end = body.find(END).ok_or_else(wanted)?;
-        if [BEGIN, BEGIN_ANSWERS].iter().any(|begin| body[end + END.len()..].contains(begin)) {
+        if body[end + END.len()..].contains(BEGIN) {
             return Err("has more than one report section".into());
         }
         Ok(Self {
             before: text[..start].to_owned(),
-            answers_only: begin == BEGIN_ANSWERS,
             dirs: dirs.split_whitespace().map(PathBuf::from).collect(),
             section: body[..end].trim_start_matches('\n').to_owned(),
             after: body[end + END.len()..].to_owned(),
@@ -54,8 +48,7 @@ impl Document {
     /// Fails if a folder name cannot be written in a marker line.
     pub fn with(&self, dirs: &[PathBuf], section: &str) -> Result<String, String> {
         let dirs: String = dirs.iter().map(|dir| named(dir)).collect::<Result<_, _>>()?;
-        let begin = if self.answers_only { BEGIN_ANSWERS } else { BEGIN };
-        Ok(format!("{}{begin}{dirs}{BEGIN_END}\n{section}{END}{}", self.before, self.after))
+        Ok(format!("{}{BEGIN}{dirs}{BEGIN_END}\n{section}{END}{}", self.before, self.after))
     }
 }
 

@@ -6,9 +6,7 @@ use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use flate2::Compression;
 use flate2::read::MultiGzDecoder;
-use flate2::write::GzEncoder;
 
 use crate::units::show_bytes;
 
@@ -61,18 +59,7 @@ fn compressed(path: &Path) -> PathBuf {
     path.with_added_extension("gz")
 }
 
-/// Replaces the table `name` in `dir` with `name.gz`. The same table always gives the same bytes.
-///
-/// # Errors
-/// If the table cannot be read or replaced. After an error, the table is still intact.
-pub fn compress_table(dir: &Path, name: &str) -> anyhow::Result<()> {
-    let path = dir.join(name);
-    let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
-    encoder.write_all(&table(&path).with_context(|| format!("cannot read {}", path.display()))?)?;
-    replace(&path, &compressed(&path), &encoder.finish()?)
-}
-
-/// Reverses [`compress_table`], so that rows can be appended. Does nothing if the table is uncompressed or
+/// Decompresses a table, so that rows can be appended. Does nothing if the table is uncompressed or
 /// missing.
 ///
 /// # Errors
@@ -136,8 +123,9 @@ mod tests {
         let (plain, packed) = (dir.path().join("a.csv"), dir.path().join("a.csv.gz"));
         assert!(!has_table(&plain));
         assert_eq!(table(&plain).unwrap_err().kind(), io::ErrorKind::NotFound);
-        fs::write(&plain, "a\n1\n").unwrap();
-        compress_table(dir.path(), "a.csv").unwrap();
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(b"a\n1\n").unwrap();
+        fs::write(&packed, encoder.finish().unwrap()).unwrap();
         assert!(has_table(&plain) && !plain.exists());
         assert_eq!(table(&plain).unwrap(), b"a\n1\n");
         let bytes = fs::read(&packed).unwrap();

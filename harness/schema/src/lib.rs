@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   plan, fault, link, inventory   the description of a run
+//!   experiment                     the description of many runs, and their table
 //!   control, identity              the controller's commands to a node, and the node's credentials
 //!   rows, results                  the tables and summaries of a results folder
 //!   stats                          medians and confidence intervals
@@ -15,6 +16,7 @@ pub mod control;
 #[cfg(any(test, feature = "example"))]
 pub mod example;
 pub mod exit;
+pub mod experiment;
 pub mod fault;
 pub mod files;
 pub mod identity;

@@ -1,5 +1,5 @@
 //! Rows of the CSV files in a results folder. Writers and readers share one type per row. Its fields are the
-//! columns, and the tables in docs/RESULTS.md are generated from their documentation.
+//! columns, and the lists in docs/RESULTS.md are generated from their documentation.
 //!
 //! Integers are not rounded, and units are part of the names.
 
@@ -629,11 +629,10 @@ mod tests {
     use workloads::keyvalue::history::{Ended, Kind, Stage};
 
     use super::*;
+    use crate::experiment::TrialRow;
 
-    fn table(columns: &[Column]) -> String {
-        let rows =
-            columns.iter().map(|column| format!("| `{}` | {} |\n", column.name, column.meaning.trim()));
-        format!("| column | meaning |\n|---|---|\n{}", rows.collect::<String>())
+    fn list(columns: &[Column]) -> String {
+        columns.iter().map(|column| format!("- `{}`: {}\n", column.name, column.meaning.trim())).collect()
     }
 
     #[test]
@@ -657,12 +656,13 @@ mod tests {
         assert!(places.is_sorted(), "{text}");
     }
 
-    /// With `HARNESS_WRITE_DOCS=1`, regenerates the tables in the document.
+    /// With `HARNESS_WRITE_DOCS=1`, regenerates the lists in the document.
     #[test]
     fn the_document_has_the_columns_as_they_are() {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/RESULTS.md");
         let mut text = std::fs::read_to_string(&file).unwrap();
         for (name, columns) in [
+            ("trials.csv", TrialRow::COLUMNS),
             ("rounds.csv", Round::COLUMNS),
             ("checkpoints.csv", Checkpoint::COLUMNS),
             ("events.csv", RareEvent::COLUMNS),
@@ -677,9 +677,9 @@ mod tests {
             ("clients.csv", Client::COLUMNS),
         ] {
             let heading = text.find(&format!("# {name}\n")).unwrap_or_else(|| panic!("no section of {name}"));
-            let begin = heading + text[heading..].find("| column |").unwrap();
-            let end = begin + text[begin..].find("\n\n").unwrap() + 1;
-            text.replace_range(begin..end, &table(columns));
+            let begin = heading + text[heading..].find("\n- `").unwrap() + 1;
+            let end = text[begin..].find("\n\n").map_or(text.len(), |length| begin + length + 1);
+            text.replace_range(begin..end, &list(columns));
         }
         if std::env::var_os("HARNESS_WRITE_DOCS").is_some() {
             std::fs::write(&file, &text).unwrap();

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{ArgAction, Args, CommandFactory as _, Parser as _, Subcommand};
+use clap::{Args, CommandFactory as _, Parser as _, Subcommand};
 use schema::exit::Usage;
 
 use super::{Cli, Command, Part, RunArgs};
@@ -12,18 +12,18 @@ use super::{Cli, Command, Part, RunArgs};
 pub enum ExperimentCommand {
     /// Run or resume an experiment.
     ///
-    /// An experiment runs several combinations of settings and repeats each of them; each of these runs is a
-    /// trial. Trials run one after another, and every combination runs once before any is repeated. Results
-    /// are saved after each trial. To resume after an interruption, run this command with the results folder.
+    /// An experiment runs several stores in several settings, and repeats each combination with several seeds.
+    /// Each of these runs is a trial. Results are saved after each trial. To resume after an interruption, run
+    /// this command with the results folder. docs/RESULTS.md describes the format of an experiment.
     Run(ExperimentRunArgs),
     /// Merge the results of an experiment that was split across machines with `run --part`.
     ///
     /// All parts must come from the same experiment and the same build. The report of the merged folder shows
     /// which machine ran which part. Missing trials can be run afterwards.
     Merge(ExperimentMergeArgs),
-    /// List the built-in experiments with trial counts and estimated times.
+    /// List the built-in experiments.
     List,
-    /// Show an experiment, its combinations of settings, and the command of each trial.
+    /// Print an experiment as a file that you can edit, with its duration and commands.
     Show(ExperimentShowArgs),
 }
 
@@ -33,17 +33,14 @@ pub struct ExperimentRunArgs {
     /// The experiment to run.
     #[command(flatten)]
     pub which: ExperimentShowArgs,
-    /// Resume the interrupted experiment in this results folder by running its missing trials.
-    #[arg(long, value_name = "DIR", conflicts_with = "out")]
-    pub resume: Option<PathBuf>,
     /// Write the results to DIR/EXPERIMENT/TIME-HOST.
     #[arg(long, value_name = "DIR", default_value = "results")]
     pub out: PathBuf,
     /// Split the repetitions into N parts and run only part K, for example 3/8. Run the other parts on other
     /// machines and combine them with `harness experiment merge`.
-    #[arg(long, value_name = "K/N", conflicts_with = "resume")]
+    #[arg(long, value_name = "K/N")]
     pub part: Option<Part>,
-    /// Run the experiment even if it has more than 500 trials or is estimated to take more than four hours.
+    /// Run the experiment even if it has more than 500 real trials or may take more than four hours.
     #[arg(long)]
     pub yes: bool,
     /// Hide progress; still print warnings.
@@ -70,54 +67,26 @@ pub struct ExperimentShowArgs {
     #[arg(value_name = "NAME|FILE.toml|DIR")]
     pub source: String,
     /// Override a `harness run` option in all trials, for example rounds=3. With several values, as in
-    /// nodes=5,10, the experiment is run with each value. Repeatable.
+    /// nodes=5,10, the experiment is run with each value. backend=raft,gossip replaces the stores. Repeatable.
     #[arg(long, value_name = "OPTION=VALUE[,VALUE]")]
     pub set: Vec<String>,
-    /// Override the number of repetitions of each combination of settings.
+    /// Run only this setting, such as LAN. Repeatable.
+    #[arg(long, value_name = "SETTING")]
+    pub only: Vec<String>,
+    /// Override the number of trials of each store in each setting.
     #[arg(long, value_name = "N")]
     pub repetitions: Option<u64>,
+    /// Override the seed of the first repetition. Each further one adds 1.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(..1 << 53))]
+    pub seed: Option<u64>,
 }
 
-/// How often an option may be given on a command line.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Arity {
-    /// The option takes no value.
-    Flag,
-    /// The option takes a value and may be given once.
-    Once,
-    /// The option takes a value and may be given several times.
-    Repeatable,
-}
-
-/// An option that an experiment file can set.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RunOption {
-    /// The option's long name, without the leading dashes.
-    pub name: String,
-    pub arity: Arity,
-    /// Whether the option configures the store, the placement or the network. Trials that differ only in such
-    /// options get the same seed, so that they are compared on the same data and faults.
-    pub is_store_or_network: bool,
-}
-
+/// Returns the long names of the options of `harness run`, without the dashes.
 #[must_use]
-pub fn run_options() -> Vec<RunOption> {
+pub fn run_options() -> Vec<String> {
     let command = Cli::command();
-    let run = command.find_subcommand("run");
-    let arguments = run.into_iter().flat_map(clap::Command::get_arguments);
-    let known = arguments.filter_map(|argument| {
-        let arity = match argument.get_action() {
-            ArgAction::SetTrue => Arity::Flag,
-            ArgAction::Append => Arity::Repeatable,
-            ArgAction::Set => Arity::Once,
-            _ => return None,
-        };
-        let heading = argument.get_help_heading().unwrap_or_default();
-        let is_store_or_network =
-            ["Replication", "Placement"].contains(&heading) || heading.starts_with("Backend ");
-        Some(RunOption { name: argument.get_long()?.to_owned(), arity, is_store_or_network })
-    });
-    known.collect()
+    let arguments = command.find_subcommand("run").into_iter().flat_map(clap::Command::get_arguments);
+    arguments.filter_map(clap::Arg::get_long).map(str::to_owned).collect()
 }
 
 impl RunArgs {
@@ -142,17 +111,6 @@ impl RunArgs {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn run_options_have_an_arity_and_a_category() {
-        let options = run_options();
-        let of = |name: &str| options.iter().find(|known| known.name == name).cloned().unwrap();
-        assert_eq!((of("backend").arity, of("backend").is_store_or_network), (Arity::Once, true));
-        assert_eq!((of("replicas").arity, of("replicas").is_store_or_network), (Arity::Once, true));
-        assert_eq!((of("fault").arity, of("fault").is_store_or_network), (Arity::Repeatable, false));
-        assert_eq!((of("resend").arity, of("resend").is_store_or_network), (Arity::Flag, false));
-        assert!(options.iter().all(|known| known.name != "help"));
-    }
 
     #[test]
     fn parse_errors_fit_on_one_line() {

@@ -10,8 +10,6 @@ mod election;
 mod experiment;
 mod help;
 mod hosts;
-mod map;
-pub mod options;
 mod resume;
 mod run;
 #[cfg(test)]
@@ -29,11 +27,9 @@ use clap_complete::Shell;
 pub(crate) use cluster::ClusterArgs;
 pub use election::ElectionArgs;
 pub use experiment::{
-    Arity, ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs, RunOption,
-    run_options,
+    ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs, run_options,
 };
 pub use hosts::{HostArgs, PortArgs};
-pub use map::MapArgs;
 use replication::support::options::parse_word;
 pub use run::RunArgs;
 pub use values::{Part, Size};
@@ -98,13 +94,6 @@ pub enum Command {
     /// whether the job finishes, then by whether checkpoints can be lost, then by the job's duration, and
     /// last by traffic. Usually takes about 15 s for ten nodes.
     Advise(AdviseArgs),
-    /// Compare all stores in many settings, as in the README.
-    ///
-    /// A setting is a network and its faults, such as Wi-Fi with a crash of the aggregator. Sweeps vary the
-    /// job's size, links and failures. Each store is simulated with 10 seeds. Some settings also run on real
-    /// processes in network namespaces, to check the simulator's accuracy. Takes about half an hour on two
-    /// cores.
-    Map(MapArgs),
     /// Test the adapter of an external system, such as etcd.
     ///
     /// Starts the system on three loopback addresses, and checks the adapter's requests and the guarantees in its
@@ -143,24 +132,6 @@ pub enum Command {
     /// any mix of folders from `harness experiment` and `harness election`. The same input gives a
     /// byte-identical report.
     Report(ReportArgs),
-    /// Compare the measurements in two results folders.
-    ///
-    /// Both folders must hold runs or experiments, or both must hold elections. For each combination of
-    /// settings that occurs in both, prints the medians, their ratio with a bootstrap confidence interval,
-    /// and whether the difference is significant (rank-sum test, with at most a 5 % chance of a false
-    /// positive across all comparisons). If there are too few samples to decide, the output says so.
-    Compare(CompareArgs),
-    /// Write a machine-readable index of recorded results, for archiving.
-    ///
-    /// Writes DIR/datapackage.json (datapackage.org), which lists each file with its checksum and each table
-    /// with its columns. Fields that you add, such as a title or licences, are kept when the file is
-    /// regenerated.
-    Describe(DescribeArgs),
-    /// Compress the tables of finished results (.csv to .csv.gz).
-    ///
-    /// All commands read compressed tables directly, as do pandas and DuckDB. Resuming an experiment
-    /// decompresses its tables.
-    Compress(CompressArgs),
     /// Check, generate or download the training data.
     Data {
         /// The data command to run.
@@ -261,47 +232,10 @@ pub struct ReportArgs {
     /// several DIRs].
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
-    /// Also insert the findings and summary tables into this file, between the lines `<!-- harness report
-    /// -->` and `<!-- end of harness report -->`. To insert only the findings, use `<!-- harness answers -->`
-    /// as the opening marker.
+    /// Also insert the main results into this file, between the lines `<!-- harness report -->` and
+    /// `<!-- end of harness report -->`.
     #[arg(long, value_name = "FILE")]
     pub splice: Option<PathBuf>,
-}
-
-/// Options of `harness describe`.
-#[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub struct DescribeArgs {
-    /// A results folder, or a folder that contains results folders.
-    #[arg(value_name = "DIR")]
-    pub dir: PathBuf,
-}
-
-/// Options of `harness compress`.
-#[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub struct CompressArgs {
-    /// Results folders, or folders that contain them.
-    #[arg(value_name = "DIR", required = true)]
-    pub dirs: Vec<PathBuf>,
-}
-
-/// Options of `harness compare`.
-#[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub struct CompareArgs {
-    /// The baseline results folder.
-    #[arg(value_name = "A")]
-    pub a: PathBuf,
-    /// The results folder to compare with the baseline.
-    #[arg(value_name = "B")]
-    pub b: PathBuf,
-    /// A setting that may differ between A and B, such as backend or election-timeout. Repeatable.
-    ///
-    /// By default, only runs with identical settings are compared. With --across backend, backend-specific
-    /// options may differ too.
-    #[arg(long, value_name = "FACTOR")]
-    pub across: Vec<String>,
-    /// Print the comparison as JSON, with unrounded values such as nanoseconds and bytes.
-    #[arg(long)]
-    pub json: bool,
 }
 
 /// The subcommands of `harness data`.

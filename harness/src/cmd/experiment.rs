@@ -1,208 +1,153 @@
 //! `harness experiment`: loads an experiment by name, file or folder, and runs its trials.
 
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::Context as _;
-use clap::ValueEnum as _;
-use comfy_table::{Table, presets};
-use report::{Report, load};
-use runner::host::machine::{Machine, Program};
+use report::{Report, Table, load};
 use runner::place::netns::Namespace;
-use runner::record::make_folder;
-use runtime::clock;
-use schema::exit::{Exit, Usage, print_error, print_warning};
-use schema::files::{self, write_whole};
+use schema::exit::{Exit, Usage, print_error, print_warning, print_warnings};
+use schema::experiment::{Definition, show_value};
 use schema::shell::program;
 use schema::units::show_ns;
-use schema::{link, shell};
+use schema::{files, shell};
 
-use super::print;
 use super::run::DEBUG_BUILD;
-use super::terminal::{fit, paragraph, width};
-use crate::cli::options::{Level, Scalar};
-use crate::cli::{
-    ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs, RunArgs, WorkloadArg,
-    run_options,
-};
-use crate::experiment::definition::{Definition, Levels};
+use super::{print, terminal};
+use crate::cli::{ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs};
 use crate::experiment::manifest::Manifest;
 use crate::experiment::merge::Parts;
 use crate::experiment::recorder::Recorder;
-use crate::experiment::tables::Tables;
-use crate::experiment::{Experiment, shipped};
+use crate::experiment::schedule::{Schedule, estimate_ns};
+use crate::experiment::{options, shipped};
 use crate::preflight;
-
-/// File in the results folder that holds the experiment's definition, with the command-line overrides
-/// applied.
-const DEFINITION: &str = "experiment.toml";
 
 pub(super) fn run(command: &ExperimentCommand) -> anyhow::Result<Exit> {
     match command {
-        ExperimentCommand::Run(args) => run_experiment(args),
+        ExperimentCommand::Run(args) => match args.which.results_folder() {
+            Some(dir) => resume(args, dir),
+            None => start(args),
+        },
         ExperimentCommand::Merge(args) => merge(args),
         ExperimentCommand::List => list(),
         ExperimentCommand::Show(args) => show(args),
     }
 }
 
-enum Source {
-    /// A definition that has not been run yet.
-    Definition(Definition),
-    /// The results folder of an experiment that was already started.
-    Folder(PathBuf, Definition),
-}
-
 impl ExperimentShowArgs {
-    /// Loads the selected experiment and applies the overrides.
-    fn source(&self) -> Result<Source, Usage> {
+    /// Returns the folder that the command names, if the experiment was already started.
+    fn results_folder(&self) -> Option<&Path> {
         let path = Path::new(&self.source);
-        if path.is_dir() {
-            if let Some(set) = self
-                .set
-                .first()
-                .map(|set| format!("--set {set}"))
-                .or(self.repetitions.map(|n| format!("--repetitions {n}")))
-            {
-                return Err(Usage(format!(
-                    "{set}: {} was started without it; leave it out, or start a new experiment",
-                    self.source
-                )));
-            }
-            return Ok(Source::Folder(path.to_owned(), definition_in(path)?));
-        }
-        let text = match shipped::text_of(&self.source) {
-            Some(text) => text.to_owned(),
-            None => self.read(path)?,
-        };
-        self.resolved(Definition::parse(&text, &self.source, &run_options())?).map(Source::Definition)
+        (path.is_dir() && shipped::text_of(&self.source).is_none()).then_some(path)
     }
 
-    fn read(&self, path: &Path) -> Result<String, Usage> {
-        files::text(path).map_err(|error| {
+    fn schedule(&self) -> Result<Schedule, Usage> {
+        let Some(dir) = self.results_folder() else {
+            return Schedule::new(self.definition()?, &std::env::current_dir().unwrap_or_default());
+        };
+
+        if !self.set.is_empty() || !self.only.is_empty() || self.repetitions.is_some() || self.seed.is_some()
+        {
+            let remedy = "leave out --set, --only, --repetitions and --seed, or start a new experiment";
+            return Err(Usage::option("experiment", &self.source, "it was already started", remedy));
+        }
+        let manifest = Manifest::read(dir)?;
+        Schedule::new(load::definition(dir)?, &manifest.folder)
+    }
+
+    /// Reads the definition, and applies the command line's changes.
+    fn definition(&self) -> Result<Definition, Usage> {
+        let mut definition = Definition::parse(&self.text()?, &self.source)?;
+
+        if !self.only.is_empty() {
+            definition.select(&self.only)?;
+        }
+        for set in &self.set {
+            let (option, values) = set.split_once('=').ok_or_else(|| {
+                Usage::option("--set", set, "expected OPTION=VALUE", "use for example --set rounds=1")
+            })?;
+            definition.set(option, options::parse_values(option, values));
+        }
+        definition.repetitions = self.repetitions.unwrap_or(definition.repetitions);
+        definition.seed = self.seed.unwrap_or(definition.seed);
+        if !definition.options.contains_key("placement") {
+            let placement = default_placement(&definition);
+            definition.options.insert("placement".into(), placement.into());
+        }
+
+        definition.check()?;
+        Ok(definition)
+    }
+
+    fn text(&self) -> Result<String, Usage> {
+        if let Some(text) = shipped::text_of(&self.source) {
+            return Ok(text.to_owned());
+        }
+        files::text(Path::new(&self.source)).map_err(|error| {
             let names = shipped::SHIPPED.map(|(name, _)| name).join(", ");
             let problem = format!("not a built-in experiment or a readable file ({error})");
             Usage::option("experiment", &self.source, problem, format!("name a file, or one of {names}"))
         })
     }
-
-    /// Applies `--set` and `--repetitions` to `definition`. If the definition sets no `--placement`, a
-    /// federated job runs in network namespaces, provided that this process may create them. Otherwise the
-    /// nodes run as plain processes.
-    fn resolved(&self, mut definition: Definition) -> Result<Definition, Usage> {
-        for set in &self.set {
-            let (option, value) = set.split_once('=').ok_or_else(|| {
-                Usage::option("--set", set, "expected OPTION=VALUE", "use for example --set rounds=1")
-            })?;
-            definition.set(option, levels(option, value));
-        }
-        if let Some(repetitions) = self.repetitions {
-            definition.repetitions = repetitions;
-        }
-        if !definition.mentions("placement") {
-            let workload = definition.fixed.get("workload").map(ToString::to_string).unwrap_or_default();
-            let is_small = WorkloadArg::from_str(&workload, true).is_ok_and(WorkloadArg::has_small_values);
-            let placement = if !is_small && Namespace::new().is_ok() { "netns" } else { "process" };
-            definition.set("placement", Levels::One(Scalar::Text(placement.into())));
-        }
-        definition.check(&run_options())?;
-        Ok(definition)
-    }
 }
 
-/// Parses a `--set` value as either one value or a comma-separated list of values. A comma does not always
-/// mean a list, because some values, such as faults, contain commas.
-fn levels(option: &str, text: &str) -> Levels {
-    let is_valid = |value: &str| {
-        let named = option != "link" || link::load(value).is_ok();
-        value.parse::<bool>().is_ok()
-            || named && RunArgs::from_arguments(&[format!("--{option}={value}")], Path::new("")).is_ok()
-    };
-    let values: Vec<&str> = text.split(',').collect();
-    if values.len() > 1 && !is_valid(text) && values.iter().copied().all(is_valid) {
-        return Levels::Each(values.into_iter().map(|value| Level::One(value.into())).collect());
-    }
-    Levels::One(text.into())
+/// Training jobs run in network namespaces if this process may create them, so that their packets are counted.
+fn default_placement(definition: &Definition) -> &'static str {
+    let workload = definition.options.get("workload").map(show_value);
+    let is_service = matches!(workload.as_deref(), Some("kv" | "leaderboard"));
+    if !is_service && Namespace::new().is_ok() { "netns" } else { "process" }
 }
 
-/// Reads the definition from an experiment's results folder.
-fn definition_in(dir: &Path) -> Result<Definition, Usage> {
-    Manifest::read(dir)?;
-    let path = dir.join(DEFINITION);
-    let text = files::text(&path)
-        .map_err(|error| Usage(format!("{}: {error}; name the folder of an experiment", path.display())))?;
-    Definition::parse(&text, &path.display().to_string(), &run_options())
+fn start(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
+    let mut schedule = args.which.schedule()?;
+    if let Some(part) = args.part {
+        schedule.take(part)?;
+    }
+    if !args.yes {
+        schedule.check_size()?;
+    }
+    check_machine(&schedule, &args.out)?;
+
+    let manifest = Manifest { part: args.part, ..Manifest::starting(&schedule) };
+    run_to_end(Recorder::create(&schedule, manifest, &args.out)?, args.quiet)
 }
 
-/// Returns the working directory in which the experiment in `dir` was started, or the current one for a new
-/// experiment.
-fn begun_in(dir: Option<&Path>) -> Result<PathBuf, Usage> {
-    match dir {
-        Some(dir) => Ok(Manifest::read(dir)?.folder),
-        None => Ok(std::env::current_dir().unwrap_or_default()),
+fn resume(args: &ExperimentRunArgs, dir: &Path) -> anyhow::Result<Exit> {
+    let manifest = Manifest::read(dir)?;
+    if let Some(part) = args.part.filter(|part| manifest.part != Some(*part)) {
+        let problem = format!("{} was started without it", dir.display());
+        return Err(Usage::option("--part", part, problem, "leave it out, or start a new experiment").into());
     }
+
+    let mut schedule = args.which.schedule()?;
+    if let Some(part) = manifest.part {
+        schedule.take(part)?;
+    }
+    check_machine(&schedule, dir)?;
+
+    run_to_end(Recorder::resume(&schedule, manifest, dir)?, args.quiet)
 }
 
-fn run_experiment(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
-    let (folder, definition) = match (args.which.source()?, &args.resume) {
-        (Source::Folder(dir, definition), None) => (Some(dir), definition),
-        (Source::Definition(definition), None) => (None, definition),
-        (Source::Definition(definition) | Source::Folder(_, definition), Some(dir)) => {
-            let begun = definition_in(dir)?;
-            if begun != definition {
-                let problem =
-                    format!("it was started with a definition that differs from {}", args.which.source);
-                let remedy = format!("use `{} experiment run {}` to resume it", program(), dir.display());
-                return Err(Usage::option("--resume", dir.display(), problem, remedy).into());
-            }
-            (Some(dir.clone()), begun)
-        }
-    };
-    let mut experiment = Experiment::resolve(definition, &begun_in(folder.as_deref())?)?;
-    let part = match &folder {
-        Some(dir) => {
-            let begun = Manifest::read(dir)?.part;
-            if let Some(part) = args.part.filter(|part| begun != Some(*part)) {
-                let problem = format!("{} was started without it", dir.display());
-                return Err(Usage::option(
-                    "--part",
-                    part,
-                    problem,
-                    "leave it out, or start a new experiment",
-                )
-                .into());
-            }
-            begun
-        }
-        None => args.part,
-    };
-    if let Some(part) = part {
-        experiment.take(part)?;
+/// Checks that this machine can run every cell, and write to `out`.
+fn check_machine(schedule: &Schedule, out: &Path) -> Result<(), Usage> {
+    print_warnings(schedule.cells.iter().flat_map(|cell| &cell.warnings));
+    for cell in &schedule.cells {
+        let mut trial = cell.trial.clone();
+        trial.out = out.to_owned();
+        preflight::check(&trial)?;
     }
-    if !args.yes && folder.is_none() {
-        experiment.check_size()?;
-    }
-    schema::exit::print_warnings(experiment.cells.iter().flat_map(|cell| &cell.warnings));
-    for cell in &experiment.cells {
-        preflight::check(&cell.trial)?;
-    }
-    let mut recorder = match folder {
-        Some(dir) => resume(&experiment, dir)?,
-        None => create(&experiment, Manifest { part, ..Manifest::starting(&experiment) }, &args.out)?,
-    };
+    Ok(())
+}
+
+fn run_to_end(mut recorder: Recorder, quiet: bool) -> anyhow::Result<Exit> {
     if cfg!(debug_assertions) {
         print_warning(DEBUG_BUILD);
     }
-    recorder.run(&experiment, args.quiet)?;
-    let Recorder { dir, manifest: Manifest { outcome, message, .. }, .. } = recorder;
+    recorder.run(quiet)?;
+
+    let Manifest { outcome, message, .. } = &recorder.manifest;
     let exit = outcome.exit();
     if exit == Exit::Success || exit == Exit::Failed {
-        let report = Report::of(&load::read(std::slice::from_ref(&dir))?)?;
-        let dir = dir.display();
-        let findings = findings(&report, width());
-        print(
-            format!("{findings}results: {dir}\npage with figures: {} report {dir}\n", program()).as_bytes(),
-        )?;
+        print_overview(&recorder.dir)?;
     }
     match exit {
         Exit::Success => print(format!("{message}\n").as_bytes())?,
@@ -211,99 +156,61 @@ fn run_experiment(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
     Ok(exit)
 }
 
-/// Formats the findings and tables of a report for the terminal, without the notes on method.
-fn findings(report: &Report, width: Option<u16>) -> String {
-    let titled = report.tables().iter().map(|table| (table.title.clone(), table));
-    let show = |(words, rows): (String, &report::table::Table)| {
-        let mut table = Table::new();
-        table.load_style(presets::NOTHING).set_header(&rows.head).add_rows(&rows.rows);
-        format!("{}\n{}\n\n", paragraph(&words, width), fit(table, width))
-    };
-    report.findings().chain(titled).map(show).collect()
-}
-
-/// Creates the results folder of an experiment, with empty tables.
-fn create(experiment: &Experiment, manifest: Manifest, out: &Path) -> anyhow::Result<Recorder> {
-    let definition = &experiment.definition;
-    let dir = make_folder(&out.join(&definition.name), clock::utc_now(), &Machine::this().host)?;
-    write_whole(&dir, DEFINITION, toml::to_string(definition)?.as_bytes())?;
-    let tables = Tables::create(&dir, experiment.columns())?;
-    Recorder::new(dir, tables, manifest)
+fn print_overview(dir: &Path) -> anyhow::Result<()> {
+    let study = load::read(&[dir.to_owned()])?;
+    let overview = terminal::blocks(&Report::overview(&study), terminal::width());
+    let dir = dir.display();
+    print(format!("\n{overview}results: {dir}\npage with figures: {} report {dir}\n", program()).as_bytes())
 }
 
 fn merge(args: &ExperimentMergeArgs) -> anyhow::Result<Exit> {
     let parts = Parts::read(&args.dirs)?;
-    let first = parts.first().context("no folder was named")?;
-    let experiment = Experiment::resolve(first.definition.clone(), &first.folder)?;
-    let mut manifest = Manifest { parts: parts.sources(), ..Manifest::starting(&experiment) };
+    let first = parts.first();
+    let schedule = Schedule::new(first.definition.clone(), &first.manifest.folder)?;
+
     // Record the program and machine that ran the first part, not those that are doing the merge.
-    (manifest.program, manifest.machine) = (first.program.clone(), first.machine.clone());
-    let mut recorder = create(&experiment, manifest, &args.out)?;
-    parts.copy_to(&mut recorder.tables)?;
+    let manifest = Manifest {
+        parts: parts.sources(),
+        program: first.manifest.program.clone(),
+        machine: first.manifest.machine.clone(),
+        ..Manifest::starting(&schedule)
+    };
+    let mut recorder = Recorder::create(&schedule, manifest, &args.out)?;
+    parts.copy_to(&mut recorder)?;
     recorder.conclude(None)?;
+
     print(format!("{}\nresults: {}\n", recorder.manifest.message, recorder.dir.display()).as_bytes())?;
     Ok(recorder.manifest.outcome.exit())
 }
 
-fn resume(experiment: &Experiment, dir: PathBuf) -> anyhow::Result<Recorder> {
-    let mut manifest = Manifest::read(&dir)?;
-    let tables = Tables::open(&dir, experiment.columns())?;
-    if manifest.program != Program::this() {
-        print_warning("this experiment was started with a different build of the program");
-    }
-    manifest.resume();
-    Recorder::new(dir, tables, manifest)
-}
-
 fn list() -> anyhow::Result<Exit> {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING);
-    table.set_header(["name", "trials", "time", "what it measures"]);
+    let mut table = Table::new("", ["name", "trials", "what it measures"]);
     for (name, text) in shipped::SHIPPED {
-        let definition = Definition::parse(text, name, &run_options())?;
-        let experiment = Experiment::resolve(definition, Path::new(""))?;
-        let trials = experiment.schedule.len().to_string();
-        table.add_row([
-            name,
-            &trials,
-            &show_ns(experiment.estimate_ns()),
-            experiment.definition.about.trim(),
-        ]);
+        let definition = Definition::parse(text, name)?;
+        let trials = definition.cells().len() as u64 * definition.repetitions;
+        let first_sentence = definition.about.split_inclusive(". ").next().unwrap_or_default();
+        table.rows.push(vec![name.into(), trials.to_string(), first_sentence.trim().into()]);
     }
-    print(format!("{}\n", fit(table, width())).as_bytes())?;
+
+    print(format!("{}\n", terminal::table(&table, terminal::width())).as_bytes())?;
     Ok(Exit::Success)
 }
 
 fn show(args: &ExperimentShowArgs) -> anyhow::Result<Exit> {
-    let (folder, definition) = match args.source()? {
-        Source::Definition(definition) => (None, definition),
-        Source::Folder(dir, definition) => (Some(dir), definition),
-    };
-    let experiment = Experiment::resolve(definition, &begun_in(folder.as_deref())?)?;
-    let mut text = toml::to_string(&experiment.definition)?;
-    let (cells, trials) = (experiment.cells.len(), experiment.schedule.len());
-    writeln!(text, "\n# {cells} cells, {trials} trials, about {}:", show_ns(experiment.estimate_ns()))?;
-    for scheduled in &experiment.schedule {
-        let words = shell::line(&experiment.words(scheduled));
-        writeln!(text, "# {}: {} run {words}", scheduled.trial, program())?;
+    let Schedule { definition, cells, trials, .. } = args.schedule()?;
+
+    let mut text = toml::to_string(&definition)?;
+    let estimate = show_ns(estimate_ns(&trials));
+    writeln!(
+        text,
+        "\n# {} cells, {} trials, about {estimate}. The first repetition:",
+        cells.len(),
+        trials.len()
+    )?;
+    for trial in trials.iter().filter(|trial| trial.repetition == 1) {
+        writeln!(text, "# {}: {} run {}", trial.cell.label, program(), shell::line(&trial.arguments()))?;
     }
+
     print(text.as_bytes())?;
     Ok(Exit::Success)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn several_values_may_be_set_and_a_comma_may_be_part_of_one() {
-        let values =
-            |option, text| levels(option, text).list().iter().flat_map(Level::values).collect::<Vec<_>>();
-        assert_eq!(values("nodes", "5,10"), ["5", "10"]);
-        assert_eq!(values("backend", "raft,gossip"), ["raft", "gossip"]);
-        assert_eq!(values("no-reuse", "true,false"), ["true", "false"]);
-        assert_eq!(values("link", "delay_ms=5,loss=0.01"), ["delay_ms=5,loss=0.01"]);
-        assert_eq!(values("fault", "kill@aggregator,round:2"), ["kill@aggregator,round:2"]);
-        assert_eq!(values("nodes", "5,ten"), ["5,ten"], "refused as a whole, by name");
-    }
 }

@@ -3,16 +3,12 @@
 mod advise;
 mod agent;
 mod check;
-mod compare;
-mod compress;
 mod data;
-mod describe;
 mod doctor;
 mod election;
 mod experiment;
 mod kv;
 mod leaderboard;
-mod map;
 mod node;
 mod report;
 mod run;
@@ -33,7 +29,6 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Run(args) | Command::Simulate(args) => run::run(&args),
         Command::Experiment { command } => experiment::run(&command),
         Command::Advise(args) => advise::run(&args),
-        Command::Map(args) => map::run(&args),
         Command::Check { system } => check::run(&system),
         Command::Election(args) => election::run(&args),
         Command::Node => node::run(),
@@ -44,11 +39,8 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<Exit> {
             Ok(Exit::Success)
         }
         Command::Report(args) => report::run(&args),
-        Command::Compare(args) => compare::run(&args),
         Command::Kv(args) => kv::run(&args),
         Command::Leaderboard { command: LeaderboardCommand::Serve(args) } => leaderboard::serve(*args),
-        Command::Describe(args) => describe::run(&args),
-        Command::Compress(args) => compress::run(&args),
         Command::Data { command } => data::run(&command),
         Command::Completions { shell } => {
             let mut script = Vec::new();

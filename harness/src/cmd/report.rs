@@ -18,28 +18,24 @@ pub(super) fn run(args: &ReportArgs) -> anyhow::Result<Exit> {
     let out = args.out.clone().unwrap_or_else(|| default_out(&args.dirs));
     check(&out)?;
     let document = args.splice.as_deref().map(read_document).transpose()?;
+
     let study = load::read(&args.dirs)?;
     let report = Report::of(&study)?;
+
     // Build the `--splice` document first, so that an error in it is reported before any file is written.
     let spliced = match args.splice.as_deref().zip(document) {
         Some((file, document)) => {
             let refuse = |problem| Usage::option("--splice", file.display(), problem, "rename it");
             let beside = file.parent().and_then(|parent| out.strip_prefix(parent).ok()).unwrap_or(&out);
-            let section = if document.answers_only {
-                report.answers(&beside.to_string_lossy())
-            } else {
-                report.section()
-            };
+            let section = report.summary(&beside.to_string_lossy());
             Some((file, document.with(&args.dirs, &section).map_err(refuse)?))
         }
         None => None,
     };
+
     publish(&out, &report.files())?;
     let left_out = study.left_out.iter().map(|(folder, problem)| format!("left out: {folder} {problem}\n"));
     let mut printed: String = left_out.collect();
-    for (name, needs) in report.missing() {
-        printed += &format!("left out: {name} ({needs})\n");
-    }
     if let Some((file, text)) = spliced {
         splice(file, &text)?;
         printed += &format!("tables: {}\n", file.display());

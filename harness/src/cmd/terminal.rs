@@ -3,6 +3,7 @@
 use std::io::stdout;
 
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
+use report::Block;
 use rustix::termios::tcgetwinsize;
 
 /// Spaces around the content of a column.
@@ -36,6 +37,37 @@ pub(super) fn paragraph(words: &str, width: Option<u16>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).add_row([words]);
     fit(table, width)
+}
+
+/// Renders the rows of a report's table. An asterisk marks the best cells.
+pub(super) fn table(source: &report::Table, width: Option<u16>) -> String {
+    let mut rows = source.rows.clone();
+    for &(row, column) in &source.best {
+        rows[row][column].insert(0, '*');
+    }
+
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_header(&source.head).add_rows(rows);
+    fit(table, width)
+}
+
+/// Renders the text and the tables of a report, each followed by a blank line.
+pub(super) fn blocks(blocks: &[Block], width: Option<u16>) -> String {
+    let mut parts = Vec::new();
+    for block in blocks {
+        match block {
+            Block::Heading(text) | Block::Paragraph(text) | Block::Note(text) | Block::Warning(text) => {
+                parts.push(paragraph(text, width))
+            }
+            Block::List(items) => parts.push(paragraph(&items.join("\n"), width)),
+            Block::Table(source) => {
+                parts.push(paragraph(&source.title, width));
+                parts.push(table(source, width));
+            }
+            Block::Figure(_) => {}
+        }
+    }
+    parts.into_iter().map(|part| part + "\n\n").collect()
 }
 
 #[cfg(test)]

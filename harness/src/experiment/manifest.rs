@@ -11,11 +11,10 @@ use schema::results::LAYOUT;
 use schema::{files, shell};
 use serde::{Deserialize, Serialize};
 
-use super::Experiment;
-use super::definition::Definition;
+use super::schedule::Schedule;
 use crate::cli::Part;
 
-/// Value of `kind` that distinguishes an experiment's manifest from a run's, which has no such field.
+/// Value of `kind` that distinguishes an experiment's manifest from a run's.
 pub const KIND: &str = "experiment";
 
 /// A record of one resumption of the experiment.
@@ -45,7 +44,7 @@ pub struct Manifest {
     pub kind: String,
     /// Version of the results folder format; [`LAYOUT`] in new results.
     pub layout: u32,
-    /// How the experiment ended. It counts as completed only if every trial completed.
+    /// How the experiment ended. It counts as completed only if no trial failed unexpectedly.
     pub outcome: Outcome,
     /// The outcome in words, such as "4 of 4 trials finished, 0 of them failed".
     pub message: String,
@@ -54,10 +53,7 @@ pub struct Manifest {
     /// The command line, as it was given.
     pub command: String,
     /// The working directory, against which relative paths in options are resolved.
-    #[serde(default)]
     pub folder: PathBuf,
-    /// The seed every trial's seed is derived from.
-    pub seed: u64,
     /// Start in UTC, RFC 3339.
     pub started_utc: String,
     /// End in UTC, RFC 3339; none while it runs.
@@ -72,19 +68,14 @@ pub struct Manifest {
     pub program: Program,
     pub machine: Machine,
     /// The `--part` that this folder holds, or `None` if it holds the whole experiment.
-    #[serde(default)]
     pub part: Option<Part>,
     /// The source of each part, if these results were merged.
-    #[serde(default)]
     pub parts: Vec<Source>,
-    /// The experiment's definition, with the command-line overrides applied.
-    pub definition: Definition,
 }
 
 impl Manifest {
     #[must_use]
-    pub fn starting(experiment: &Experiment) -> Self {
-        let Experiment { definition, schedule, folder, .. } = experiment;
+    pub(crate) fn starting(schedule: &Schedule) -> Self {
         Self {
             kind: KIND.into(),
             layout: LAYOUT,
@@ -92,19 +83,17 @@ impl Manifest {
             message: "the experiment has not ended, or its controller was killed".into(),
             exit_code: None,
             command: shell::own_command(),
-            folder: folder.clone(),
-            seed: definition.seed,
+            folder: schedule.folder.clone(),
             started_utc: clock::utc_rfc3339(clock::utc_now()),
             ended_utc: None,
             resumed: Vec::new(),
-            trials: schedule.len() as u64,
+            trials: schedule.trials.len() as u64,
             trials_finished: 0,
             trials_failed: 0,
             program: Program::this(),
             machine: Machine::this(),
             part: None,
             parts: Vec::new(),
-            definition: definition.clone(),
         }
     }
 
@@ -133,7 +122,8 @@ impl Manifest {
         let utc = clock::utc_rfc3339(clock::utc_now());
         self.resumed.push(Resumed { utc, command: shell::own_command(), program: Program::this() });
         self.outcome = Outcome::Running;
-        (self.exit_code, self.ended_utc) = (None, None);
+        self.exit_code = None;
+        self.ended_utc = None;
     }
 
     pub fn end(&mut self, outcome: Outcome, message: String) {

@@ -5,91 +5,115 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use report::load;
 use runner::host::machine::Program;
 use schema::exit::Usage;
+use schema::experiment::{Definition, TrialOutcome, TrialRow};
 
 use super::manifest::{Manifest, Source};
-use super::tables::{Tables, rows_of};
+use super::recorder::Recorder;
+use super::tables::{rows_of, trial_dir};
 
-/// The results folders to merge. Each folder holds some of the trials of the same experiment.
+/// A results folder that holds some of the trials of an experiment.
 #[derive(Debug)]
-pub(crate) struct Parts {
-    manifests: Vec<(PathBuf, Manifest)>,
-    /// For each trial number: the results folder that holds the trial, and the trial's row in trials.csv.
-    trials: BTreeMap<u64, (PathBuf, Vec<String>)>,
+pub(crate) struct Folder {
+    dir: PathBuf,
+    pub(crate) manifest: Manifest,
+    pub(crate) definition: Definition,
+    rows: Vec<TrialRow>,
 }
 
-impl Parts {
-    /// Reads `dirs` and checks that they come from the same experiment and the same build.
-    ///
-    /// # Errors
-    /// Fails if a folder does not match the others. The error names the folder and the mismatch.
-    pub(crate) fn read(dirs: &[PathBuf]) -> anyhow::Result<Self> {
-        let mut parts = Self { manifests: Vec::new(), trials: BTreeMap::new() };
-        for dir in dirs {
-            parts.add(dir)?;
-        }
-        Ok(parts)
+impl Folder {
+    fn read(dir: &Path) -> anyhow::Result<Self> {
+        Ok(Self {
+            dir: dir.into(),
+            manifest: Manifest::read(dir)?,
+            definition: load::definition(dir)?,
+            rows: rows_of(dir)?,
+        })
     }
 
-    fn add(&mut self, dir: &Path) -> anyhow::Result<()> {
-        let manifest = Manifest::read(dir)?;
-        let refuse = |problem: String, remedy: &str| Usage(format!("{}: {problem}; {remedy}", dir.display()));
-        if let Some((first_dir, first)) = self.manifests.first() {
-            let first_dir = first_dir.display();
-            if first.definition != manifest.definition {
-                let problem = format!("its experiment.toml differs from that of {first_dir}");
-                return Err(refuse(problem, "merge parts of one experiment, with the same --set").into());
-            }
-            let build = |program: &Program| {
-                (program.version.clone(), program.git_revision.clone(), program.debug_build)
-            };
-            if build(&first.program) != build(&manifest.program) {
-                let problem = format!("it was written by a different build than {first_dir}");
-                return Err(refuse(problem, "run all parts with the same program").into());
-            }
+    fn check_matches(&self, first: &Self) -> Result<(), Usage> {
+        let first_dir = first.dir.display();
+        if first.definition != self.definition {
+            let problem = format!("its experiment.toml differs from that of {first_dir}");
+            return Err(self.refuse(&problem, "merge parts of one experiment, with the same --set"));
         }
-        for (trial, row) in rows_of(dir)? {
-            if let Some((other, _)) = self.trials.insert(trial, (dir.to_owned(), row)) {
-                let problem = format!("trial {trial} is in {}, too", other.display());
-                return Err(refuse(problem, "name each part once").into());
-            }
+        if !is_same_build(&first.manifest.program, &self.manifest.program) {
+            let problem = format!("it was written by a different build than {first_dir}");
+            return Err(self.refuse(&problem, "run all parts with the same program"));
         }
-        self.manifests.push((dir.to_owned(), manifest));
         Ok(())
     }
 
-    /// Returns the manifest of the first part.
-    #[must_use]
-    pub(crate) fn first(&self) -> Option<&Manifest> {
-        self.manifests.first().map(|(_, manifest)| manifest)
+    fn refuse(&self, problem: &str, remedy: &str) -> Usage {
+        Usage(format!("{}: {problem}; {remedy}", self.dir.display()))
+    }
+}
+
+fn is_same_build(a: &Program, b: &Program) -> bool {
+    a.version == b.version
+        && a.protocols == b.protocols
+        && a.git_revision == b.git_revision
+        && a.debug_build == b.debug_build
+}
+
+/// The folders to merge: at least one, all of the same experiment and build, with no trial in common.
+#[derive(Debug)]
+pub(crate) struct Parts {
+    folders: Vec<Folder>,
+}
+
+impl Parts {
+    /// Reads `dirs`. Fails if one does not match the others.
+    pub(crate) fn read(dirs: &[PathBuf]) -> anyhow::Result<Self> {
+        let folders = dirs.iter().map(|dir| Folder::read(dir)).collect::<anyhow::Result<Vec<_>>>()?;
+        let first = folders.first().context("no folder was named")?;
+
+        let mut dirs_by_trial = BTreeMap::new();
+        for folder in &folders {
+            folder.check_matches(first)?;
+            for row in &folder.rows {
+                if let Some(other) = dirs_by_trial.insert(row.trial, &folder.dir) {
+                    let problem = format!("trial {} is in {}, too", row.trial, other.display());
+                    return Err(folder.refuse(&problem, "name each part once").into());
+                }
+            }
+        }
+        Ok(Self { folders })
     }
 
-    #[must_use]
+    pub(crate) fn first(&self) -> &Folder {
+        &self.folders[0]
+    }
+
     pub(crate) fn sources(&self) -> Vec<Source> {
-        let trials = |dir: &Path| {
-            self.trials.iter().filter(|(_, (of, _))| of == dir).map(|(trial, _)| *trial).collect()
-        };
-        let source = |(dir, manifest): &(PathBuf, Manifest)| Source {
+        let source = |Folder { dir, manifest, rows, .. }: &Folder| Source {
             folder: dir.file_name().unwrap_or_default().to_string_lossy().into_owned(),
             part: manifest.part,
             machine: manifest.machine.clone(),
             program: manifest.program.clone(),
-            trials: trials(dir),
+            trials: rows.iter().map(|row| row.trial).collect(),
         };
-        self.manifests.iter().map(source).collect()
+        self.folders.iter().map(source).collect()
     }
 
-    /// Copies every trial into `tables`, in order.
-    ///
-    /// # Errors
-    /// If something cannot be read or written.
-    pub(crate) fn copy_to(&self, tables: &mut Tables) -> anyhow::Result<()> {
-        for (trial, (dir, row)) in &self.trials {
-            let (from, to) = (Tables::raw_in(dir, *trial), tables.raw(*trial));
-            copy(&from, &to)
-                .with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
-            tables.commit(*trial, row)?;
+    /// Records every trial in `recorder`, in order.
+    pub(crate) fn copy_to(&self, recorder: &mut Recorder) -> anyhow::Result<()> {
+        let mut trials = Vec::new();
+        for folder in &self.folders {
+            trials.extend(folder.rows.iter().map(|row| (folder, row)));
+        }
+        trials.sort_by_key(|(_, row)| row.trial);
+
+        for (folder, row) in trials {
+            if folder.definition.details && row.outcome != TrialOutcome::Error {
+                let from = trial_dir(&folder.dir, row.trial);
+                let to = trial_dir(&recorder.dir, row.trial);
+                copy(&from, &to)
+                    .with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
+            }
+            recorder.record(row)?;
         }
         Ok(())
     }

@@ -5,20 +5,20 @@
 //! last. If the controller is killed earlier, the trial's partial data is removed when the folder is
 //! reopened.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use schema::exit::Usage;
+use schema::experiment::{TRIALS, TrialOutcome, TrialRow};
 use schema::files;
 use schema::files::write_whole;
+use schema::rows::Row as _;
 
-use crate::campaign::{Journal, complete_lines};
+use super::journal::{Journal, complete_lines};
 
-/// The table that lists the committed trials.
-pub const TRIALS: &str = "trials.csv";
 /// Per-run tables whose rows are collected into the experiment's tables.
 const GATHERED: [&str; 7] = [
     "rounds.csv",
@@ -32,28 +32,24 @@ const GATHERED: [&str; 7] = [
 /// The first column of every table.
 const KEY: &str = "trial";
 /// Subfolder that holds the results folder of each trial.
-const RAW: &str = "trials";
+pub(super) const RAW: &str = "trials";
 
 /// The CSV tables in an experiment's results folder, open for appending the rows of finished trials.
 #[derive(Debug)]
 pub struct Tables {
     dir: PathBuf,
-    columns: Vec<String>,
-    done: BTreeSet<u64>,
-    /// Numbers of the recorded trials that failed.
-    failed: BTreeSet<u64>,
+    outcomes: BTreeMap<u64, TrialOutcome>,
     trials: Journal,
 }
 
 impl Tables {
-    /// Creates the tables in the new folder `dir`. `columns` is the header of trials.csv.
+    /// Creates the tables in the new folder `dir`.
     ///
     /// # Errors
     /// Fails if they cannot be written.
-    pub fn create(dir: &Path, columns: Vec<String>) -> anyhow::Result<Self> {
-        fs::create_dir(dir.join(RAW)).context("cannot create the trials folder")?;
-        write_whole(dir, TRIALS, &line(&columns)?)?;
-        Self::open(dir, columns)
+    pub fn create(dir: &Path) -> anyhow::Result<Self> {
+        write_whole(dir, TRIALS, &line(TrialRow::header())?)?;
+        Self::open(dir)
     }
 
     /// Opens existing tables and removes the data of unfinished trials.
@@ -61,108 +57,76 @@ impl Tables {
     /// # Errors
     /// Returns [`Usage`] if another process is writing to them or trials.csv has different columns. Also
     /// fails on I/O errors.
-    pub fn open(dir: &Path, columns: Vec<String>) -> anyhow::Result<Self> {
+    pub fn open(dir: &Path) -> anyhow::Result<Self> {
         let (trials, text) = Journal::open(dir, TRIALS)?;
-        let mut tables =
-            Self { dir: dir.to_owned(), columns, done: BTreeSet::new(), failed: BTreeSet::new(), trials };
-        tables.read_trials(&text)?;
+        if !text.starts_with(&line(TrialRow::header())?) {
+            let problem = "its trials.csv has the columns of another version of this program";
+            let remedy = "use the program that wrote it, or start a new experiment";
+            return Err(Usage::option("experiment", dir.display(), problem, remedy).into());
+        }
+
+        let outcomes = rows_of(dir)?.iter().map(|row| (row.trial, row.outcome)).collect();
+        let tables = Self { dir: dir.to_owned(), outcomes, trials };
         for name in GATHERED {
             files::decompress_table(dir, name)?;
-            keep_rows(dir, name, &tables.done)?;
+            keep_rows(dir, name, &tables.outcomes)?;
         }
         tables.remove_unfinished()?;
         Ok(tables)
     }
 
-    fn read_trials(&mut self, text: &[u8]) -> anyhow::Result<()> {
-        if !text.starts_with(&line(&self.columns)?) {
-            let problem = "its trials.csv has the columns of another version of this program";
-            let remedy = "use the program that wrote it, or start a new experiment";
-            return Err(Usage::option("--resume", self.dir.display(), problem, remedy).into());
-        }
-        for (trial, row) in rows_of(&self.dir)? {
-            self.insert(trial, &row);
-        }
-        Ok(())
-    }
-
-    /// Notes that trials.csv has `row` for `trial`.
-    fn insert(&mut self, trial: u64, row: &[String]) {
-        self.done.insert(trial);
-        if !self.columns.iter().zip(row).any(|(column, value)| column == "outcome" && value == "completed") {
-            self.failed.insert(trial);
-        }
-    }
-
     fn remove_unfinished(&self) -> anyhow::Result<()> {
         let raw = self.dir.join(RAW);
         let failed = || format!("cannot clear {}", raw.display());
+        fs::create_dir_all(&raw).with_context(failed)?;
         for entry in fs::read_dir(&raw).with_context(failed)? {
             let entry = entry.with_context(failed)?;
             let trial = entry.file_name().to_str().and_then(|name| name.parse().ok());
-            if !trial.is_some_and(|trial| self.done.contains(&trial)) {
+            if !trial.is_some_and(|trial| self.outcomes.contains_key(&trial)) {
                 fs::remove_dir_all(entry.path()).with_context(failed)?;
             }
         }
         Ok(())
     }
 
-    /// Columns of trials.csv.
+    /// Returns the outcomes of the recorded trials, by their numbers.
     #[must_use]
-    pub fn columns(&self) -> &[String] {
-        &self.columns
-    }
-
-    /// Returns the numbers of all recorded trials, including those that failed.
-    #[must_use]
-    pub fn done(&self) -> &BTreeSet<u64> {
-        &self.done
-    }
-
-    /// Returns the numbers of the recorded trials that failed.
-    #[must_use]
-    pub fn failed(&self) -> &BTreeSet<u64> {
-        &self.failed
-    }
-
-    /// Returns the subfolder that holds the full results of trial number `trial`.
-    #[must_use]
-    pub fn raw(&self, trial: u64) -> PathBuf {
-        Self::raw_in(&self.dir, trial)
-    }
-
-    /// Returns the results folder of a trial of the experiment in `dir`.
-    #[must_use]
-    pub fn raw_in(dir: &Path, trial: u64) -> PathBuf {
-        dir.join(RAW).join(trial.to_string())
+    pub fn outcomes(&self) -> &BTreeMap<u64, TrialOutcome> {
+        &self.outcomes
     }
 
     /// Appends a finished trial's rows to the tables, then commits it by appending `row` to trials.csv.
     ///
     /// # Errors
     /// Fails on I/O errors, in which case the trial is not committed.
-    pub fn commit(&mut self, trial: u64, row: &[String]) -> anyhow::Result<()> {
+    pub fn commit(&mut self, row: &TrialRow) -> anyhow::Result<()> {
+        let trial = row.trial;
         for name in GATHERED {
             self.gather(trial, name).with_context(|| format!("cannot add trial {trial} to {name}"))?;
         }
-        self.trials.append(&line(row)?)?;
-        self.insert(trial, row);
+
+        let mut writer = csv::WriterBuilder::new().has_headers(false).from_writer(Vec::new());
+        writer.serialize(row)?;
+        self.trials.append(&writer.into_inner()?)?;
+        self.outcomes.insert(trial, row.outcome);
         Ok(())
     }
 
     fn gather(&self, trial: u64, name: &str) -> anyhow::Result<()> {
-        let text = match files::table(&self.raw(trial).join(name)) {
+        let text = match files::table(&trial_dir(&self.dir, trial).join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             text => text?,
         };
         let mut reader = csv::ReaderBuilder::new().has_headers(false).from_reader(text.as_slice());
         let mut rows = reader.records();
         let Some(headers) = rows.next().transpose()? else { return Ok(()) };
+
         let path = self.dir.join(name);
         let headers = keyed(KEY, &headers)?;
         if !path.exists() {
             write_whole(&self.dir, name, &headers)?;
         }
+
         let mut gathered = Vec::new();
         for row in rows {
             gathered.extend(keyed(&trial.to_string(), &row?)?);
@@ -174,25 +138,21 @@ impl Tables {
     }
 }
 
-/// Reads trials.csv in `dir`, and returns each row with its trial number.
-///
-/// # Errors
-/// If it cannot be read.
-pub fn rows_of(dir: &Path) -> anyhow::Result<Vec<(u64, Vec<String>)>> {
+/// Returns the results folder of one trial of the experiment in `dir`.
+pub(super) fn trial_dir(dir: &Path, trial: u64) -> PathBuf {
+    dir.join(RAW).join(trial.to_string())
+}
+
+/// Reads the complete rows of trials.csv in `dir`.
+pub(super) fn rows_of(dir: &Path) -> anyhow::Result<Vec<TrialRow>> {
     let path = dir.join(TRIALS);
     let text = files::table(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    let mut reader = csv::Reader::from_reader(complete_lines(&text));
-    let row = |row: csv::Result<csv::StringRecord>| {
-        let row = row.with_context(|| format!("cannot parse {}", path.display()))?;
-        let trial =
-            trial_of(&row).with_context(|| format!("{} has a row without a trial", path.display()))?;
-        Ok((trial, row.iter().map(str::to_owned).collect()))
-    };
-    reader.records().map(row).collect()
+    let rows: csv::Result<_> = csv::Reader::from_reader(complete_lines(&text)).deserialize().collect();
+    rows.with_context(|| format!("cannot parse {}", path.display()))
 }
 
 /// Rewrites the table `name` so that it keeps only the complete rows of the trials in `done`.
-fn keep_rows(dir: &Path, name: &str, done: &BTreeSet<u64>) -> anyhow::Result<()> {
+fn keep_rows(dir: &Path, name: &str, done: &BTreeMap<u64, TrialOutcome>) -> anyhow::Result<()> {
     let path = dir.join(name);
     let text = match files::table(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -202,7 +162,7 @@ fn keep_rows(dir: &Path, name: &str, done: &BTreeSet<u64>) -> anyhow::Result<()>
     let mut kept = Vec::new();
     for (index, row) in reader.records().enumerate() {
         let row = row.with_context(|| format!("cannot parse {}", path.display()))?;
-        if index == 0 || trial_of(&row).is_some_and(|trial| done.contains(&trial)) {
+        if index == 0 || trial_of(&row).is_some_and(|trial| done.contains_key(&trial)) {
             kept.extend(line(&row)?);
         }
     }
@@ -226,24 +186,22 @@ fn line<F: AsRef<str>>(fields: impl IntoIterator<Item = F>) -> anyhow::Result<Ve
 
 #[cfg(test)]
 mod tests {
+    use schema::experiment::TrialOutcome::{Completed, Failed};
+
     use super::*;
 
-    fn columns() -> Vec<String> {
-        ["trial", "outcome"].map(String::from).into()
-    }
-
-    fn finish(tables: &mut Tables, trial: u64, outcome: &str) {
-        let raw = tables.raw(trial);
+    fn finish(tables: &mut Tables, trial: u64, outcome: TrialOutcome) {
+        let raw = trial_dir(&tables.dir, trial);
         fs::create_dir(&raw).unwrap();
         fs::write(raw.join("rounds.csv"), format!("round,digest\n1,a{trial}\n2,\"b,\"\n")).unwrap();
-        tables.commit(trial, &[trial.to_string(), outcome.into()]).unwrap();
+        tables.commit(&TrialRow { trial, outcome, ..TrialRow::default() }).unwrap();
     }
 
     /// Reopens the tables, retrying while they are locked. If another test forks at the wrong moment, its
     /// child inherits the locked file and holds the lock until it calls exec.
     fn reopened(dir: &Path) -> Tables {
         loop {
-            match Tables::open(dir, columns()) {
+            match Tables::open(dir) {
                 Err(error) if error.to_string().contains("another process") => std::thread::yield_now(),
                 opened => return opened.unwrap(),
             }
@@ -257,51 +215,52 @@ mod tests {
     #[test]
     fn rows_of_all_trials_are_in_one_table() {
         let dir = tempfile::tempdir().unwrap();
-        let mut tables = Tables::create(dir.path(), columns()).unwrap();
-        finish(&mut tables, 1, "completed");
-        finish(&mut tables, 3, "failed");
+        let mut tables = Tables::create(dir.path()).unwrap();
+        finish(&mut tables, 1, Completed);
+        finish(&mut tables, 3, Failed);
         assert_eq!(
             read(dir.path(), "rounds.csv"),
             "trial,round,digest\n1,1,a1\n1,2,\"b,\"\n3,1,a3\n3,2,\"b,\"\n"
         );
-        assert_eq!(read(dir.path(), TRIALS), "trial,outcome\n1,completed\n3,failed\n");
         drop(tables);
         let tables = reopened(dir.path());
-        assert_eq!((tables.done(), tables.failed()), (&BTreeSet::from([1, 3]), &BTreeSet::from([3])));
-        let second = Tables::open(dir.path(), columns()).unwrap_err().to_string();
+        assert_eq!(tables.outcomes(), &[(1, Completed), (3, Failed)].into());
+        let second = Tables::open(dir.path()).unwrap_err().to_string();
         assert!(second.contains("another process"), "{second}");
     }
 
     #[test]
     fn an_experiment_with_compressed_tables_can_be_resumed() {
         let dir = tempfile::tempdir().unwrap();
-        finish(&mut Tables::create(dir.path(), columns()).unwrap(), 1, "completed");
+        finish(&mut Tables::create(dir.path()).unwrap(), 1, Completed);
         for name in [TRIALS, "rounds.csv"] {
-            files::compress_table(dir.path(), name).unwrap();
+            assert!(
+                std::process::Command::new("gzip").arg(dir.path().join(name)).status().unwrap().success()
+            );
         }
-        finish(&mut reopened(dir.path()), 2, "completed");
-        assert_eq!(read(dir.path(), TRIALS), "trial,outcome\n1,completed\n2,completed\n");
+        finish(&mut reopened(dir.path()), 2, Completed);
+        assert_eq!(rows_of(dir.path()).unwrap().len(), 2);
         assert_eq!(read(dir.path(), "rounds.csv").lines().count(), 5);
         assert!(!dir.path().join("rounds.csv.gz").exists());
     }
 
     #[test]
     fn uncommitted_data_is_removed_on_reopening() {
-        for cut in 0.."2,completed\n".len() {
+        for cut in 0..TrialRow::COLUMNS.len() {
             let dir = tempfile::tempdir().unwrap();
-            let mut tables = Tables::create(dir.path(), columns()).unwrap();
-            finish(&mut tables, 1, "completed");
+            let mut tables = Tables::create(dir.path()).unwrap();
+            finish(&mut tables, 1, Completed);
             let (before, rounds) = (read(dir.path(), TRIALS), read(dir.path(), "rounds.csv"));
-            finish(&mut tables, 2, "completed");
+            finish(&mut tables, 2, Completed);
             drop(tables);
-            fs::write(dir.path().join(TRIALS), format!("{before}{}", &"2,completed\n"[..cut])).unwrap();
+            fs::write(dir.path().join(TRIALS), &read(dir.path(), TRIALS)[..before.len() + cut]).unwrap();
             let whole = read(dir.path(), "rounds.csv");
             fs::write(dir.path().join("rounds.csv"), &whole[..whole.len() - cut.min(3)]).unwrap();
             let mut tables = reopened(dir.path());
-            assert_eq!(tables.done(), &BTreeSet::from([1]));
+            assert_eq!(tables.outcomes(), &[(1, Completed)].into());
             assert_eq!((read(dir.path(), TRIALS), read(dir.path(), "rounds.csv")), (before, rounds));
-            assert!(tables.raw(1).exists() && !tables.raw(2).exists());
-            finish(&mut tables, 2, "completed");
+            assert!(trial_dir(&tables.dir, 1).exists() && !trial_dir(&tables.dir, 2).exists());
+            finish(&mut tables, 2, Completed);
             assert_eq!(read(dir.path(), "rounds.csv"), whole);
         }
     }
@@ -309,9 +268,8 @@ mod tests {
     #[test]
     fn other_columns_are_refused() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Tables::create(dir.path(), columns()).unwrap());
-        let mut other = Tables { columns: vec!["trial".into()], ..reopened(dir.path()) };
-        let error = other.read_trials(read(dir.path(), TRIALS).as_bytes()).unwrap_err().to_string();
+        fs::write(dir.path().join(TRIALS), "trial,outcome\n").unwrap();
+        let error = Tables::open(dir.path()).unwrap_err().to_string();
         assert!(error.contains("another version"), "{error}");
     }
 }

@@ -23,7 +23,7 @@ fn advise(options: &str) -> (String, Vec<String>) {
 fn the_recommended_command_finishes_the_job() {
     let (text, command) = advise("--nodes 5 --round-every 5s");
     assert!(text.contains("raft 1/1") && text.contains("gossip 1/1"), "{text}");
-    assert!(!text.contains("The risk"), "{text}");
+    assert!(!text.contains("The risk") && !text.contains("Warning"), "{text}");
     assert!(text.contains("Not gossip-2: it can lose checkpoints"), "{text}");
     let dir = tempfile::tempdir().unwrap();
     let printed = harness(dir.path(), &command.iter().map(String::as_str).collect::<Vec<_>>());
@@ -60,6 +60,12 @@ fn advice_says_when_no_fault_of_the_trace_struck() {
     {
         assert!(text.contains(expected), "{expected} in {text}{}", printed.err);
     }
+}
+
+#[test]
+fn advice_on_a_shared_link_comes_with_a_warning() {
+    let (text, _) = advise("--nodes 3 --round-every 1s --parameters 1000 --link wifi-pi3");
+    assert!(text.contains("Warning: the simulator is unreliable on a link that nodes share"), "{text}");
 }
 
 #[test]

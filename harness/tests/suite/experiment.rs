@@ -1,5 +1,6 @@
 //! Tests experiments: a small one end to end, resuming after a kill, and invalid definitions.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -8,26 +9,59 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::cli::harness;
 use crate::{network, rows};
 
-/// A small experiment without training: two combinations of settings, each run twice.
+/// A small experiment without training: two stores, each run twice.
 pub(crate) const SMALL: &str = r#"
     name = "small"
     about = "two stores"
     seed = 3
     repetitions = 2
-    [fixed]
+    [options]
     nodes = 3
     rounds = 2
     engine = "none"
     parameter-bytes = "64kB"
     placement = "process"
-    [[cases.store]]
-    backend = "raft"
-    heartbeat = "90ms"
-    [[cases.store]]
-    backend = "gossip"
+    [[stores]]
+    name = "Raft"
+    options = { backend = "raft", heartbeat = "90ms" }
+    [[stores]]
+    name = "Gossip"
+    options = { backend = "gossip" }
 "#;
+
+/// A simulated experiment with a baseline, in whose first setting only weak gossip finishes.
+const RANKED: &str = r#"
+    name = "small"
+    repetitions = 2
+    details = false
+    expect_failures = true
+    headline = { all_copies = "Raft", few_copies = "Subset", traffic = "Nodes", reliability = "Nodes" }
+    stores = [
+        { name = "Baseline", options = { backend = "none" }, baseline = true },
+        { name = "Raft", options = { backend = "raft" } },
+        { name = "Weak gossip", options = { backend = "gossip", replicas = 2 } },
+        { name = "Subset", options = { backend = "raft-subset" } },
+    ]
+    [options]
+    placement = "simulated"
+    engine = "none"
+    rounds = 3
+    fit-time = "1s"
+    min-fit-clients = 1
+    [[settings]]
+    name = "Majority lost"
+    stores = ["Raft", "Weak gossip"]
+    options = { nodes = 5, fault = "kill@majority,random:2" }
+    [[settings]]
+    name = "Nodes"
+    stores = ["Raft", "Subset"]
+    options = { no-reuse = true, fault = "kill@aggregator,random:2" }
+    vary = { nodes = [5, 12] }
+"#;
+
 const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// A folder with an experiment file in it.
@@ -65,6 +99,13 @@ impl Place {
         folders.into_iter().next()
     }
 
+    /// Writes the folder `report`, and returns its Markdown.
+    fn report(&self) -> String {
+        let printed = harness(self.0.path(), &["report", "results", "--out", "report"]);
+        assert_eq!(printed.code, 0, "{}", printed.err);
+        fs::read_to_string(self.0.path().join("report/report.md")).unwrap()
+    }
+
     /// Waits until `count` trials have finished.
     fn await_trials(&self, controller: &mut Child, count: usize) {
         let deadline = Instant::now() + TIMEOUT;
@@ -80,6 +121,10 @@ impl Place {
     }
 }
 
+pub(crate) fn only_folder(dir: &Path) -> PathBuf {
+    fs::read_dir(dir).unwrap().next().unwrap().unwrap().path()
+}
+
 fn text(output: &Output) -> String {
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     format!("{}\n{stderr}\n{stdout}", output.status)
@@ -89,34 +134,34 @@ fn manifest(dir: &Path) -> Value {
     serde_json::from_slice(&fs::read(dir.join("manifest.json")).unwrap()).unwrap()
 }
 
+fn assert_measured(row: &BTreeMap<String, String>, columns: &str) {
+    for column in columns.split(' ') {
+        assert!(row[column].parse::<u64>().is_ok(), "{column} in {row:?}");
+    }
+}
+
 /// Asserts that every table has each of the four trials once, and that the tables are consistent.
 fn assert_whole(dir: &Path) {
     let trials = rows(&dir.join("trials.csv"));
     let numbers: Vec<&str> = trials.iter().map(|row| &*row["trial"]).collect();
     assert_eq!(numbers, ["1", "2", "3", "4"]);
     for row in &trials {
-        let figures = [
-            "outcome",
-            "valid",
-            "nodes",
-            "workers",
-            "parameter_bytes",
-            "rounds_planned",
-            "rounds_finished",
-            "loss",
-        ];
+        let columns =
+            ["outcome", "valid", "nodes", "parameter_bytes", "rounds", "checkpoints_lost", "accuracy"];
         assert_eq!(
-            figures.map(|name| &*row[name]),
-            ["completed", "true", "3", "2", "64000", "2", "2", ""],
+            columns.map(|name| &*row[name]),
+            ["completed", "true", "3", "64000", "2", "0", ""],
             "{row:?}"
         );
-        assert_eq!(row["heartbeat"], if row["backend"] == "raft" { "90ms" } else { "" });
-        assert!(row["repeat"].contains(&format!("--seed {}", row["seed"])), "{row:?}");
-        assert!(row["traffic_learning_bytes"].parse::<u64>().unwrap() > 2 * 2 * 2 * 64_000);
+        assert!(row["all_bytes"].parse::<u64>().unwrap() > 2 * 2 * 2 * 64_000);
+        assert_measured(row, "job_ns round_ns put_ns rss_peak_bytes");
+
+        let repeat = manifest(&dir.join("trials").join(&row["trial"]))["repeat"].to_string();
+        assert!(repeat.contains(&format!("--seed {}", row["seed"])), "{repeat}");
+        assert_eq!(repeat.contains("--heartbeat 90ms"), row["store"] == "Raft");
     }
     for block in trials.chunks(2) {
         let [first, second] = block else { panic!("{block:?}") };
-        assert_eq!(first["repetition"], second["repetition"]);
         assert_eq!(first["seed"], second["seed"], "stores that are compared share it");
         assert_ne!(first["backend"], second["backend"]);
     }
@@ -149,7 +194,7 @@ fn an_experiment_is_run_from_a_file_to_a_folder() {
     assert_whole(&dir);
     let printed = text(&output);
     let report = format!("harness report results/small/{}\n", dir.file_name().unwrap().display());
-    assert!(printed.contains("Safety (small)\n backend ") && printed.contains(&report), "{printed}");
+    assert!(printed.contains("Sent per round, and below it put") && printed.contains(&report), "{printed}");
     // Running a finished experiment again leaves its results unchanged.
     let before = fs::read(dir.join("trials.csv")).unwrap();
     let again = place.output(&["run", dir.to_str().unwrap()]);
@@ -160,10 +205,7 @@ fn an_experiment_is_run_from_a_file_to_a_folder() {
 #[test]
 fn parts_from_several_machines_are_merged_into_one_folder() {
     let place = Place::new(SMALL);
-    let only = |folder: &str| {
-        let mut found = fs::read_dir(place.0.path().join(folder).join("small")).unwrap();
-        found.next().unwrap().unwrap().path()
-    };
+    let only = |folder: &str| only_folder(&place.0.path().join(folder).join("small"));
     let mut parts = Vec::new();
     for (part, out) in [("1/2", "a"), ("2/2", "b")] {
         let output = place.output(&["run", "small.toml", "--part", part, "--out", out]);
@@ -211,11 +253,12 @@ fn an_experiment_whose_controller_is_killed_resumes_without_repeating_or_losing_
     let first = fs::read_to_string(dir.join("trials.csv")).unwrap();
     assert_eq!(manifest(&dir)["outcome"], "running");
 
-    let mut controller = place.start(&["run", "small.toml", "--resume", dir.to_str().unwrap()]);
+    let mut controller = place.start(&["run", dir.to_str().unwrap()]);
     place.await_trials(&mut controller, 2);
     kill_process(Pid::from_raw(controller.id() as i32).unwrap(), Signal::INT).unwrap();
     assert_eq!(controller.wait().unwrap().code(), Some(130));
     assert_eq!(manifest(&dir)["outcome"], "interrupted");
+    assert!(place.report().contains("Incomplete: "));
 
     let output = place.output(&["run", dir.to_str().unwrap()]);
     assert!(output.status.success(), "{}", text(&output));
@@ -227,17 +270,15 @@ fn an_experiment_whose_controller_is_killed_resumes_without_repeating_or_losing_
 #[test]
 fn a_failed_trial_is_recorded_and_sets_the_exit_code() {
     // Two of three nodes die in the first round: there is no majority.
-    let faults = "fault = [[\"kill@node:1,round:1\", \"kill@node:2,round:1\"]]";
-    let file =
-        SMALL.replace("[[cases.store]]\n    backend = \"gossip\"", &format!("[factors]\n    {faults}"));
-    let place = Place::new(&file.replace("repetitions = 2", "repetitions = 1"));
-    let output = place.output(&["run", "small.toml"]);
+    let faults = "[options]\nfault = ['kill@node:1,round:1', 'kill@node:2,round:1']";
+    let place = Place::new(&SMALL.replace("[options]", faults));
+    let output = place.output(&["run", "small.toml", "--repetitions", "1", "--set", "backend=raft"]);
     assert_eq!(output.status.code(), Some(1), "{}", text(&output));
     let dir = place.folder().unwrap();
     let trials = rows(&dir.join("trials.csv"));
     let [row] = &trials[..] else { panic!("{trials:?}") };
-    assert_eq!(row["outcome"], "no_majority");
-    assert!(!row["reason"].is_empty());
+    assert_eq!(row["outcome"], "failed");
+    assert!(row["reason"].contains("no majority"), "{row:?}");
     let manifest = manifest(&dir);
     assert_eq!((&manifest["outcome"], &manifest["trials_failed"]), (&"failed".into(), &1.into()));
 }
@@ -253,22 +294,15 @@ fn bad_experiments_are_refused_before_anything_starts() {
         assert!(!place.0.path().join("results").exists(), "{text}");
     };
     let run = ["run", "small.toml"];
-    refused(
-        &SMALL.replace("rounds", "round"),
-        &run,
-        &["small.toml: round: unknown option", "did you mean rounds?"],
-    );
-    refused(&SMALL.replace("repetitions", "repetition"), &run, &["did you mean repetitions?"]);
+    refused(&SMALL.replace("rounds", "round"), &run, &["round: unknown option", "did you mean rounds?"]);
+    refused(&SMALL.replace("repetitions", "repetition"), &run, &["line 5: unknown field `repetition`"]);
     refused(&SMALL.replace("nodes = 3", "nodes = 300"), &run, &["2 of its cells", "--nodes 300"]);
     refused(&SMALL.replace("90ms", "900ms"), &run, &["1 of its cells", "--heartbeat"]);
     refused(SMALL, &["run", "small.toml", "--repetitions", "400"], &["800 trials", "--yes"]);
     refused(SMALL, &["run", "small.toml", "--set", "node=4"], &["did you mean nodes?"]);
     refused(SMALL, &["run", "nothing"], &["experiment nothing:", "smoke"]);
-    refused(
-        SMALL,
-        &["run", "small.toml", "--resume", "."],
-        &["error: .: not an experiment's folder", "manifest.json"],
-    );
+    refused(SMALL, &["run", "map", "--only", "Moon"], &["--only Moon", "LAN"]);
+    refused(SMALL, &["run", "small.toml", "--set", "seed=1"], &["seed: not allowed"]);
     refused(SMALL, &["run", "."], &["manifest.json"]);
 }
 
@@ -276,39 +310,96 @@ fn bad_experiments_are_refused_before_anything_starts() {
 fn shipped_experiments_are_listed_and_shown_with_their_commands() {
     let place = Place::new(SMALL);
     let list = text(&place.output(&["list"]));
-    for name in [
-        "fig3",
-        "fig4",
-        "size",
-        "network",
-        "line-speed",
-        "relay",
-        "outages",
-        "flower",
-        "matched",
-        "churn",
-        "consecutive",
-        "shrinking",
-        "subset-k",
-        "stragglers",
-        "scale",
-        "gossip-growth",
-        "bad-link",
-        "kv-grid",
-        "kv-peers",
-        "leaderboard",
-        "smoke",
-        "cost",
-        "fidelity",
-        "capture-overhead",
-    ] {
-        assert!(list.contains(name), "{name} in {list}");
+    for file in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("experiments")).unwrap() {
+        let file = file.unwrap().path();
+        let name = file.file_stem().unwrap().to_str().unwrap();
+        assert!(list.contains(&format!("\n {name} ")), "{name} in {list}");
     }
     let output = place.output(&["show", "small.toml"]);
     let shown = text(&output);
     assert!(shown.contains("2 cells, 4 trials"), "{shown}");
-    assert_eq!(shown.matches(": harness run ").count(), 4, "{shown}");
+    assert_eq!(shown.matches(": harness run ").count(), 2, "{shown}");
     // The output of `show` is itself a valid experiment file.
     fs::write(place.0.path().join("small.toml"), &output.stdout).unwrap();
     assert_eq!(place.output(&["show", "small.toml"]).stdout, output.stdout);
+}
+
+#[test]
+fn the_store_that_finishes_is_best_and_a_resumed_simulation_gives_the_same_rows() {
+    let place = Place::new(RANKED);
+    let output = place.output(&["run", "small.toml", "--only", "majority lost"]);
+    assert!(output.status.success(), "{}", text(&output));
+    let report = place.report();
+    assert!(report.contains("| Majority lost | 0/2 finish | **"), "{report}");
+
+    let dir = place.folder().unwrap();
+    let table = dir.join("trials.csv");
+    let sorted_rows = || {
+        let mut rows = rows(&table);
+        rows.sort();
+        rows
+    };
+    let complete = sorted_rows();
+    assert_eq!(complete.len(), 2 * 3, "two seeds of two stores and the baseline");
+    assert!(!dir.join("rounds.csv").exists() && !dir.join("trials/1").exists());
+
+    let bytes = fs::read(&table).unwrap();
+    fs::write(&table, &bytes[..bytes.len() - 300]).unwrap();
+    let output = place.output(&["run", dir.to_str().unwrap()]);
+    assert!(output.status.success(), "{}", text(&output));
+    assert_eq!(sorted_rows(), complete);
+}
+
+#[test]
+fn a_sweep_gives_a_headline_and_figures() {
+    let place = Place::new(RANKED);
+    let output = place.output(&["run", "small.toml", "--only", "nodes", "--repetitions", "1"]);
+    assert!(output.status.success(), "{}", text(&output));
+    let trials = rows(&place.folder().unwrap().join("trials.csv"));
+    let raft = trials.iter().find(|row| row["store"] == "Raft").unwrap();
+    assert_measured(raft, "faults_injected repeated_ns detection_ns recovery_ns busiest_node_bytes");
+    assert_measured(raft, "idle_bytes_per_s bytes_per_checkpoint bytes_per_failure");
+
+    let report = place.report();
+    assert!(report.contains("for Subset (nodes: 12)."), "{report}");
+    assert!(!report.contains("Outdated") && !report.contains("Incomplete"), "{report}");
+    for figure in ["headline", "sweep"] {
+        let svg =
+            fs::read_to_string(place.0.path().join(format!("report/figures/small-{figure}.svg"))).unwrap();
+        assert!(
+            roxmltree::Document::parse(&svg).is_ok() && svg.contains("Subset") && !svg.contains("NaN"),
+            "{svg}"
+        );
+    }
+}
+
+#[test]
+fn key_value_and_leaderboard_trials_share_the_table() {
+    let place = Place::new(
+        r#"
+        name = "small"
+        stores = [{ name = "Raft" }]
+        settings = [
+            { name = "Store", options = { workload = "kv", clients = 4, entries = 20 } },
+            { name = "Votes", options = { workload = "leaderboard", rate = 20, balancer = "none" } },
+        ]
+        [options]
+        placement = "process"
+        nodes = 3
+        duration = "1s"
+        durability = "disk"
+        "#,
+    );
+    let output = place.output(&["run", "small.toml"]);
+    assert!(output.status.success() && text(&output).contains("Requests/s"), "{}", text(&output));
+
+    let trials = rows(&place.folder().unwrap().join("trials.csv"));
+    assert_eq!(trials.len(), 2);
+    for row in &trials {
+        assert_eq!(row["valid"], "true");
+        assert_measured(
+            row,
+            "requests_per_s latency_p50_ns latency_p99_ns longest_gap_ns all_bytes disk_bytes",
+        );
+    }
 }

@@ -251,7 +251,7 @@ fn a_stalled_run_names_the_step_that_took_the_quorum() {
         );
         assert_eq!(harness(dir.path(), &["report", backend, "--out", "report"]).code, 0);
         let report = fs::read_to_string(dir.path().join("report/report.md")).unwrap();
-        assert!(report.contains("| 3, 4, 6 | 3 of 7 | 4 |"), "{report}");
+        assert!(report.contains(step), "{report}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests reports and comparisons built from small results folders (harness/tests/golden).
+//! Tests reports built from small results folders (harness/tests/golden).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -66,35 +66,6 @@ fn a_report_matches_the_golden_files_and_is_reproducible() {
 }
 
 #[test]
-fn compressed_tables_give_the_same_report_comparison_and_columns() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    fs::create_dir(dir.join("all")).unwrap();
-    for name in GOLDEN {
-        copy(dir, name, &format!("all/{name}"), "manifest.json", |text| text);
-    }
-    let outputs = || {
-        assert_eq!(harness(dir, &["report", "all", "--out", "out"]).0, 0);
-        let package = report::package::describe(&dir.join("all")).unwrap();
-        let package: serde_json::Value = serde_json::from_str(&package).unwrap();
-        let resources = package["resources"].as_array().unwrap();
-        let columns: Vec<_> = resources.iter().map(|file| file["schema"].clone()).collect();
-        let comparison = harness(dir, &["compare", "all/traffic", "all/traffic"]);
-        (fs::read(dir.join("out/index.html")).unwrap(), comparison, columns)
-    };
-    let plain = outputs();
-    let (code, _, error) = harness(dir, &["compress", "all"]);
-    assert_eq!((code, error.as_str()), (0, ""));
-    assert!(dir.join("all/traffic/trials.csv.gz").exists() && !dir.join("all/traffic/trials.csv").exists());
-    assert!(outputs() == plain);
-
-    copy(dir, "traffic", "running", "manifest.json", |text| text.replacen('{', r#"{"ended_utc": null,"#, 1));
-    assert_eq!(harness(dir, &["compress", "missing"]).0, 2);
-    assert!(harness(dir, &["compress", "running"]).2.contains("skipped running"));
-    assert!(dir.join("running/trials.csv").exists());
-}
-
-#[test]
 fn the_page_is_well_formed_and_self_contained() {
     let dir = tempfile::tempdir().unwrap();
     let files = report(dir.path(), "out", &GOLDEN);
@@ -119,17 +90,9 @@ fn the_page_is_well_formed_and_self_contained() {
     assert!(page.matches("url(").count() == page.matches("url(data:").count() && !page.contains("@import"));
     let figures = document.descendants().filter(|node| node.tag_name().name() == "section");
     let ids: Vec<&str> = figures.filter_map(|figure| figure.attribute("id")).collect();
-    for expected in [
-        "recovery-reelection",
-        "recovery-stages",
-        "recovery-learning",
-        "recovery-classes",
-        "recovery-cost",
-        "traffic-traffic",
-        "traffic-classes",
-        "traffic-cost",
-        "elections",
-    ] {
+    for expected in
+        ["recovery-reelection", "recovery-stages", "recovery-learning", "traffic-traffic", "elections"]
+    {
         assert!(ids.contains(&expected), "{expected} is missing in {ids:?}");
     }
     for id in &ids {
@@ -161,20 +124,36 @@ fn copy(dir: &Path, name: &str, to: &str, file: &str, change: impl Fn(String) ->
 }
 
 #[test]
-fn the_peak_memory_of_flower_is_a_table() {
+fn withdrawn_failover_times_are_in_no_table_or_figure() {
     let dir = tempfile::tempdir().unwrap();
-    let measured = copy(dir.path(), "traffic", "measured", "trials.csv", |text| {
-        let rows = text.lines().enumerate().map(|(row, line)| match row {
-            0 => format!("{line},flower_server_app_peak_bytes,flower_superlink_peak_bytes\n"),
-            1 => format!("{line},700000000,\n"),
-            _ => format!("{line},80000000,\n"),
-        });
-        rows.collect()
+    let withdrawn = copy(dir.path(), "recovery", "withdrawn", "experiment.toml", |text| {
+        text + "withdrawn = { failovers = 'Unfair.' }"
     });
-    let markdown = String::from_utf8(report(dir.path(), "out", &[&measured])["report.md"].clone()).unwrap();
-    let (_, table) = markdown.split_once("Peak memory of one process").unwrap();
-    let largest: Vec<&str> = table.lines().filter(|line| line.contains("| 700.0 MB | - | - |")).collect();
-    assert!(matches!(largest[..], [row] if row.starts_with("| raft inline")), "{table}");
+
+    for (folder, is_shown) in [("recovery", true), (&withdrawn, false)] {
+        let markdown = String::from_utf8(report(dir.path(), "out", &[folder])["report.md"].clone()).unwrap();
+        for part in ["| recovery |", "| detection |", "reelection.svg", "stages.svg"] {
+            assert_eq!(markdown.contains(part), is_shown, "{part} in {markdown}");
+        }
+        assert_eq!(markdown.contains("Withdrawn (failover times): Unfair."), !is_shown);
+        assert!(markdown.contains("| put |"), "{markdown}");
+    }
+}
+
+#[test]
+fn single_runs_are_compared_by_job_with_a_warning_if_that_is_unfair() {
+    let dir = tempfile::tempdir().unwrap();
+    for options in ["raft --nodes 3 --payload inline", "gossip --nodes 3", "gossip --nodes 4"] {
+        let line = format!("simulate --rounds 1 --fit-time 1s --out runs --backend {options}");
+        let (code, _, error) = harness(dir.path(), &line.split(' ').collect::<Vec<_>>());
+        assert_eq!(code, 0, "{error}");
+    }
+
+    let files = report(dir.path(), "out", &[dir.path().join("runs").to_str().unwrap()]);
+    let markdown = String::from_utf8(files["report.md"].clone()).unwrap();
+    for part in ["| gossip | raft |", "| Runs: nodes 4 |", "`--payload`: gossip digest, raft inline."] {
+        assert!(markdown.contains(part), "{part} in {markdown}");
+    }
 }
 
 #[test]
@@ -205,7 +184,7 @@ fn folders_that_cannot_be_reported_are_refused_by_name() {
         copy(dir, "traffic", "damaged", "rounds.csv", |text| text.replace("500000000", "half a second"));
     let kindless =
         copy(dir, "traffic", "kindless", "manifest.json", |text| text.replace("experiment\"", "thesis\""));
-    let single = |text: String| text.replace("\"kind\": \"experiment\",", "");
+    let single = |text: String| text.replace("\"experiment\"", "\"run\"");
     let killed = copy(dir, "traffic", "killed", "manifest.json", single);
     let run = copy(dir, "traffic", "run", "manifest.json", single);
     fs::write(dir.join("run/summary.json"), "{}").unwrap();
@@ -254,7 +233,7 @@ fn folders_that_cannot_be_reported_are_refused_by_name() {
 fn results_of_another_version_of_the_protocols_are_marked() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    for (protocols, is_marked) in [(PROTOCOLS, false), (PROTOCOLS + 1, true)] {
+    for (protocols, is_marked) in [(PROTOCOLS - 1, true), (PROTOCOLS, false), (PROTOCOLS + 1, true)] {
         let folder = copy(dir, "traffic", &format!("version{protocols}"), "manifest.json", |text| {
             text.replace("\"debug_build\"", &format!("\"protocols\": {protocols}, \"debug_build\""))
         });
@@ -275,9 +254,7 @@ fn results_are_found_in_subfolders() {
     let dir = dir.path();
     fs::create_dir_all(dir.join("results/traffic")).unwrap();
     copy(dir, "traffic", "results/traffic/first", "manifest.json", |text| text);
-    copy(dir, "traffic", "results/run", "manifest.json", |text| {
-        text.replace("\"kind\": \"experiment\",", "")
-    });
+    copy(dir, "traffic", "results/run", "manifest.json", |text| text.replace("\"experiment\"", "\"run\""));
     let (code, out, error) = harness(dir, &["report", "results", "--out", "out"]);
     assert!(code == 0 && !out.contains("left out: results"), "{out}{error}");
     let (below, named) = ("out/report.md", "named/report.md");
@@ -291,7 +268,7 @@ fn folders_without_results_are_skipped_and_named() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     fs::create_dir(dir.join("empty")).unwrap();
-    let single = |text: String| text.replace("\"kind\": \"experiment\",", "");
+    let single = |text: String| text.replace("\"experiment\"", "\"run\"");
     let killed = copy(dir, "traffic", "killed", "manifest.json", single);
     let (code, out, error) = harness(dir, &["report", "--out", "out", "empty", &killed, &golden("traffic")]);
     assert_eq!(code, 0, "{error}");
@@ -315,7 +292,7 @@ fn tables_are_spliced_between_the_markers_of_a_document() {
             spliced.starts_with("# Title\n\n<!-- harness report /") && spliced.ends_with("-->\n\nMore.\n"),
             "{spliced}"
         );
-        assert_eq!(spliced.matches("| raft inline |").count(), 4, "a row in every table: {spliced}");
+        assert_eq!(spliced.matches("| raft inline |").count(), 1, "{spliced}");
     }
 }
 
@@ -344,26 +321,18 @@ fn an_entry_of_a_legend_hides_its_series_and_shows_it_again() {
     }
 }
 
-/// The committed datapackage.json must match the committed results files that it describes.
 #[test]
-fn the_description_of_the_results_is_up_to_date() {
-    // Only committed results count, not local runs.
-    let mut git = Command::new("git");
-    let listed = git.current_dir(workspace()).args(["ls-files", "results"]).output().unwrap();
-    assert!(listed.status.success(), "{listed:?}");
-    let copy = tempfile::tempdir().unwrap();
-    for path in String::from_utf8(listed.stdout).unwrap().lines() {
-        let to = copy.path().join(path);
-        fs::create_dir_all(to.parent().unwrap()).unwrap();
-        fs::copy(workspace().join(path), to).unwrap();
-    }
-    let results = copy.path().join("results");
-    let now = fs::read_to_string(results.join("datapackage.json")).unwrap();
-    let described = report::package::describe(&results).unwrap();
-    assert!(
-        now == described,
-        "results/datapackage.json is of other files: `harness describe results` in a fresh clone"
-    );
+fn the_committed_report_shows_what_the_committed_results_say() {
+    let committed = fs::read_to_string(workspace().join("results/report/report.md")).unwrap();
+    // Each line that starts with a code span names a source folder.
+    let sources = committed.lines().filter_map(|line| line.strip_prefix('`')?.split('`').next());
+    let out = tempfile::tempdir().unwrap();
+    let mut words = vec!["report", "--out", out.path().to_str().unwrap()];
+    words.extend(sources);
+
+    let (code, _, error) = harness(&workspace().join("results"), &words);
+    assert_eq!(code, 0, "{error}");
+    assert!(fs::read_to_string(out.path().join("report.md")).unwrap() == committed, "see results/README.md");
 }
 
 /// The README's results tables must be up to date. The test regenerates them from the results folders listed
@@ -372,10 +341,6 @@ fn the_description_of_the_results_is_up_to_date() {
 fn the_readme_shows_what_the_committed_results_say() {
     let text = fs::read_to_string(workspace().join("README.md")).unwrap();
     let document = report::Document::parse(&text).unwrap();
-    if document.dirs.is_empty() {
-        assert_eq!(document.section, "", "tables without a folder they come from");
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let copy = dir.path().join("README.md");
     fs::write(&copy, &text).unwrap();
@@ -385,34 +350,4 @@ fn the_readme_shows_what_the_committed_results_say() {
     let (code, _, error) = harness(&workspace(), &words);
     assert_eq!(code, 0, "{error}");
     assert_eq!(fs::read_to_string(copy).unwrap(), text, "run `harness report ... --splice README.md`");
-}
-
-#[test]
-fn a_comparison_reports_which_differences_are_significant() {
-    let dir = tempfile::tempdir().unwrap();
-    let (recovery, traffic) = (golden("recovery"), golden("traffic"));
-    let (code, same, _) = harness(dir.path(), &["compare", &recovery, &recovery]);
-    assert_eq!(code, 0);
-    assert!(same.contains("\n0 of ") && same.contains("backend=raft payload=inline"), "{same}");
-    let slower = copy(dir.path(), "elections", "slower", "elections.csv", |text| {
-        let (head, rows) = text.split_once('\n').unwrap();
-        let column = head.split(',').position(|name| name == "agreed_ns").unwrap();
-        let slow = rows.lines().map(|row| {
-            let mut cells: Vec<String> = row.split(',').map(str::to_owned).collect();
-            cells[column] = (cells[column].parse::<u64>().unwrap() * 2).to_string();
-            cells.join(",")
-        });
-        [head.to_owned()].into_iter().chain(slow).collect::<Vec<_>>().join("\n") + "\n"
-    });
-    let (_, json, _) = harness(dir.path(), &["compare", &golden("elections"), &slower, "--json"]);
-    let found: serde_json::Value = serde_json::from_str(&json).unwrap();
-    let difference = &found["differences"][0];
-    assert_eq!((&difference["quantity"], &difference["real"]), (&"agreed_ns".into(), &true.into()), "{json}");
-    assert!((difference["ratio"].as_f64().unwrap() - 2.0).abs() < 1e-6, "{json}");
-    refused(dir.path(), &["compare", &recovery, &golden("elections")], "compare folders of the same kind");
-    refused(dir.path(), &["compare", &recovery, &traffic], "have no cell in common");
-    let newer = copy(dir.path(), "traffic", "newer", "manifest.json", |text| {
-        text.replace("\"layout\": 1", "\"layout\": 9")
-    });
-    refused(dir.path(), &["compare", &traffic, &newer], "uses layout 9");
 }

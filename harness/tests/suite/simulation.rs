@@ -191,25 +191,32 @@ const FIGURES: [&str; 3] = ["learning_sent_bytes", "replication_sent_bytes", "jo
 fn measured_rounds() -> BTreeMap<(String, String), [f64; 3]> {
     let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../results/fidelity");
     let trials = rows(&results(&shipped).join("trials.csv"));
-    let stores = trials.iter().map(|trial| (trial["backend"].clone(), trial["payload"].clone()));
-    let of_store = |(backend, payload): (String, String)| {
-        let figures = of_a_round(|rounds| {
-            let is_of = |trial: &&BTreeMap<String, String>| {
-                (&trial["backend"], &trial["payload"], &trial["rounds_planned"])
-                    == (&backend, &payload, &rounds.to_string())
-            };
-            let samples = |column: &str| {
-                trials
-                    .iter()
-                    .filter(is_of)
-                    .map(|trial| trial[column].parse::<u64>().unwrap())
-                    .collect::<Vec<_>>()
-            };
-            FIGURES.map(|column| median(&samples(column)).unwrap() as f64)
-        });
-        ((backend, payload), figures)
+    let mut sent_bytes: BTreeMap<(String, String), u64> = BTreeMap::new();
+    for row in rows(&results(&shipped).join("traffic.csv")) {
+        if row["span"] == "job" && row["unit"] == "datagrams" {
+            *sent_bytes.entry((row["trial"].clone(), row["plane"].clone())).or_default() +=
+                row["sent_bytes"].parse::<u64>().unwrap();
+        }
+    }
+
+    let figure = |trial: &BTreeMap<String, String>, name: &str| match name.strip_suffix("_sent_bytes") {
+        Some(plane) => sent_bytes[&(trial["trial"].clone(), plane.to_owned())],
+        None => trial[name].parse().unwrap(),
     };
-    stores.map(of_store).collect()
+    let of_store = |store: &String| {
+        let figures = of_a_round(|rounds| {
+            let own = trials
+                .iter()
+                .filter(|trial| trial["store"] == *store && trial["rounds"] == rounds.to_string());
+            FIGURES.map(|name| {
+                let samples: Vec<u64> = own.clone().map(|trial| figure(trial, name)).collect();
+                median(&samples).unwrap() as f64
+            })
+        });
+        let (backend, payload) = store.split_once(' ').unwrap();
+        ((backend.to_owned(), payload.to_owned()), figures)
+    };
+    trials.iter().map(|trial| of_store(&trial["store"])).collect()
 }
 
 /// Returns the measurements per round, computed from the difference between a long and a short run so that

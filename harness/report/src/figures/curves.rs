@@ -4,7 +4,7 @@
 use maud::{Markup, html};
 use schema::stats::{Estimate, estimate, median};
 
-use super::{CONFIDENCE, axis_name, format_range};
+use super::{CONFIDENCE, format_range};
 use crate::draw::{Area, Key, LineStyle, Scale, legend, line, n, path, series, text, y_axis};
 
 /// Height of a panel.
@@ -18,8 +18,6 @@ pub(super) struct Panel {
     /// Divisor that converts samples to the unit of the axis, such as 1e9 for nanoseconds shown as seconds.
     pub(super) unit: f64,
     pub(super) show: fn(u64) -> String,
-    /// Whether the vertical axis is logarithmic.
-    pub(super) doubles: bool,
     /// A horizontal reference line: its value in the axis's unit, and its label.
     pub(super) mark: Option<(f64, &'static str)>,
 }
@@ -56,7 +54,7 @@ pub(super) fn at_greatest(curves: &[Curve], panel: usize, show: fn(u64) -> Strin
 }
 
 /// Draws up to three panels side by side below a legend. Returns the drawing and its height.
-pub(super) fn body(curves: &[Curve], panels: &[&Panel], factor: &str) -> (Markup, f64) {
+pub(super) fn body(curves: &[Curve], panels: &[Panel], axis_name: &str) -> (Markup, f64) {
     let keys: Vec<(Key, String)> = curves.iter().map(|curve| curve.style.key(&curve.label)).collect();
     let (legend, top) = legend(&keys, 0.0);
     let (lo, hi) = extent(curves);
@@ -66,7 +64,7 @@ pub(super) fn body(curves: &[Curve], panels: &[&Panel], factor: &str) -> (Markup
         let area = Area { x: 30.0 + 255.0 * index as f64, y: top + 42.0, w: 205.0, h: HEIGHT };
         let (from, to) = (area.x + 12.0, area.right() - 12.0);
         let x = if wide { Scale::logarithmic(lo, hi, from, to) } else { Scale::between(lo, hi, from, to) };
-        draw(curves, (index, panel), area, x, factor)
+        draw(curves, (index, panel), area, x, axis_name)
     });
     let drawn = html! { (legend) @for panel in drawn { (panel) } };
     (drawn, top + 42.0 + HEIGHT + 40.0)
@@ -78,24 +76,19 @@ fn extent(curves: &[Curve]) -> (f64, f64) {
 }
 
 fn height_scale(curves: &[Curve], (index, panel): (usize, &Panel), area: Area) -> Scale {
-    let samples = || curves.iter().flat_map(|curve| curve.samples(index)).map(|raw| raw as f64 / panel.unit);
-    let highest = samples().fold(panel.mark.map_or(0.0, |(at, _)| at), f64::max);
-    let lowest = samples().fold(highest, f64::min);
-    if !panel.doubles || lowest <= 0.0 {
-        return Scale::from_zero(highest, area.bottom(), area.y);
-    }
-    // Leave some room above the highest value.
-    Scale::logarithmic(10_f64.powf(lowest.log10().floor()), highest * 1.2, area.bottom(), area.y)
+    let samples = curves.iter().flat_map(|curve| curve.samples(index)).map(|raw| raw as f64 / panel.unit);
+    let highest = samples.fold(panel.mark.map_or(0.0, |(at, _)| at), f64::max);
+    Scale::from_zero(highest, area.bottom(), area.y)
 }
 
-fn draw(curves: &[Curve], place: (usize, &Panel), area: Area, x: Scale, factor: &str) -> Markup {
+fn draw(curves: &[Curve], place: (usize, &Panel), area: Area, x: Scale, axis_name: &str) -> Markup {
     let (_, panel) = place;
     let y = height_scale(curves, place, area);
     html! {
         (text(area.x - 28.0, area.y - 25.0, "start", "strong", panel.title))
         (y_axis(area, &y, panel.counts))
         @for tick in x.ticks() { (text(x.at(tick), area.bottom() + 16.0, "middle", "tick", &n(tick))) }
-        (text(area.right(), area.bottom() + 32.0, "end", "name", axis_name(factor)))
+        (text(area.right(), area.bottom() + 32.0, "end", "name", axis_name))
         @if let Some((at, _)) = panel.mark {
             (line((area.x, y.at(at)), (area.right(), y.at(at)), "mark"))
         }

@@ -21,16 +21,14 @@ struct Curve {
     style: LineStyle,
     agreed: Vec<u64>,
     floor: Vec<u64>,
-    command: String,
 }
 
-pub(super) fn draw(folders: &[Elections]) -> Option<Figure> {
+pub(crate) fn draw(folders: &[Elections]) -> Option<Figure> {
     let curves: Vec<Curve> =
         folders.iter().flat_map(curves).filter(|curve| !curve.agreed.is_empty()).collect();
-    let (first, last) = (
-        curves.first()?,
-        quantile(&curves.iter().flat_map(|curve| curve.agreed.clone()).collect::<Vec<_>>(), 0.995)?,
-    );
+    let all_ns: Vec<u64> = curves.iter().flat_map(|curve| curve.agreed.clone()).collect();
+    let last = quantile(&all_ns, 0.995)?;
+
     let (body, height) = body(&curves, last as f64 / 1e6);
     Some(Figure {
         id: "elections".into(),
@@ -42,14 +40,13 @@ pub(super) fn draw(folders: &[Elections]) -> Option<Figure> {
              survivor's timer could expire. The axis ends at the 99.5th percentile.",
             format_count(curves.iter().map(|curve| curve.agreed.len()), "election")
         ),
-        command: first.command.clone(),
         height,
         body,
     })
 }
 
 /// Groups a folder's elections by setting, in order of first occurrence.
-pub fn settings_of(elections: &Elections) -> Vec<(String, Vec<&Election>)> {
+pub(crate) fn settings_of(elections: &Elections) -> Vec<(String, Vec<&Election>)> {
     let mut settings: Vec<(String, Vec<&Election>)> = Vec::new();
     for row in &elections.rows {
         let label = setting(row);
@@ -75,7 +72,6 @@ fn curves(elections: &Elections) -> Vec<Curve> {
             style: line_style(&backend, fast),
             agreed: sorted(|row| row.agreed_ns),
             floor: sorted(|row| row.floor_ns),
-            command: elections.provenance.command.clone(),
         }
     });
     curves.collect()
@@ -83,8 +79,7 @@ fn curves(elections: &Elections) -> Vec<Curve> {
 
 fn setting(row: &Election) -> String {
     let fast = if row.fast_failover { ", fast failover" } else { "" };
-    let fault =
-        if ["", "kill"].contains(&row.fault.as_str()) { String::new() } else { format!(", {}", row.fault) };
+    let fault = if row.fault == "kill" { String::new() } else { format!(", {}", row.fault) };
     let logs = if !row.equal_logs { ", unequal logs" } else { "" };
     let (lo, hi) = (exact_ms(row.election_timeout_lo_ns), exact_ms(row.election_timeout_hi_ns));
     format!(

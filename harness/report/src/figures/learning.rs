@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use maud::{Markup, html};
 use schema::rows::Round;
 
-use super::largest::{self, Content};
-use super::{format_count, line_style};
-use crate::cell::Series;
+use super::series::Series;
+use super::{format_count, titled};
+use crate::comparison::Comparison;
 use crate::draw::{Area, Figure, Key, LineStyle, Scale, legend, line, n, path, series, text, y_axis};
-use crate::reference::Reference;
-use crate::study::{Experiment, Trial};
+use crate::study::Trial;
 
 /// One round's point on a curve. Its time and value are the medians across the trials that finished the round
 /// (the lower middle value if their number is even).
@@ -29,31 +28,35 @@ struct Line {
     n: usize,
 }
 
-pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
-    let trials: Vec<&Trial> = experiment
-        .trials
-        .iter()
-        .filter(|trial| trial.rounds_finished() > 1 && trial.rounds.iter().any(|row| row.loss.is_some()))
-        .collect();
-    largest::figures(experiment, ("learning", "Loss and accuracy over time"), &trials, |series| {
-        let lines: Vec<Line> = series.iter().map(line_of).collect();
-        Content {
-            caption: caption(&lines),
-            how: format!(
-                "Means over all of the workers' test examples; medians over {} per line. If a round \
-                 was evaluated again after a failover, the last evaluation is used. Dashed lines mark \
-                 the times at which an aggregator failed in the first trial.",
-                format_count(lines.iter().map(|line| line.n), "trial")
-            ),
-            drawn: body(&lines),
-        }
+pub(super) fn draw(comparison: &Comparison) -> Option<Figure> {
+    let series = Series::all(std::slice::from_ref(comparison), |trial| {
+        trial.rounds_finished() > 1 && trial.rounds.iter().any(|row| row.loss.is_some())
+    });
+    if series.is_empty() {
+        return None;
+    }
+
+    let lines: Vec<Line> = series.iter().map(line_of).collect();
+    let (body, height) = body(&lines);
+    Some(Figure {
+        id: "learning".into(),
+        title: titled("Loss and accuracy over time", comparison),
+        caption: caption(&lines),
+        how: format!(
+            "Means over all of the workers' test examples; medians over {} per line. If a round \
+             was evaluated again after a failover, the last evaluation is used. Dashed lines mark \
+             the times at which an aggregator failed in the first trial.",
+            format_count(lines.iter().map(|line| line.n), "trial")
+        ),
+        height,
+        body,
     })
 }
 
 fn line_of(series: &Series<'_>) -> Line {
     Line {
         label: series.label.clone(),
-        style: line_style(&series.backend, series.digest),
+        style: series.style.clone(),
         loss: medians(series, |row| row.loss),
         accuracy: medians(series, |row| row.accuracy.map(|share| share * 100.0)),
         faults_s: series

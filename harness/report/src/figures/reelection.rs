@@ -8,11 +8,12 @@ use schema::rows::Failover;
 use schema::units::show_ns;
 
 use super::curves::{Curve, Panel, at_greatest, body, greatest};
-use super::{axis_name, axis_of, by_number, command, format_count, id, line_style, sweep, titled};
-use crate::cell::{Series, facets};
+use super::series::{Axis, Series};
+use super::{format_count, line_style};
+use crate::comparison::Sweep;
 use crate::draw::{Figure, n};
 use crate::reference::Reference;
-use crate::study::{Experiment, Trial};
+use crate::study::Trial;
 
 /// The upper bound on the re-election time that Dautov and Husom (2024) report, in seconds, and the label of
 /// its line in the figure.
@@ -27,44 +28,34 @@ const STAGES: [Stage; 3] = [
     ("next checkpoint / round done", |row| row.resumed_ns),
 ];
 
-pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure> {
-    let trials: Vec<&Trial> =
-        experiment.trials.iter().filter(|trial| trial.aggregator_failovers().next().is_some()).collect();
-    let Some(factor) = sweep(&trials) else { return Vec::new() };
-    let facets = facets(&trials, &factor);
-    let figures = facets.iter().enumerate().map(|(index, facet)| {
-        let mut curves: Vec<Curve> = facet.series.iter().map(|series| measured(series, &factor)).collect();
-        let axis = axis_of(&factor, facet);
-        let caption = caption(&curves, &axis);
-        let by_workers = factor == "workers";
-        if by_workers {
-            curves.push(prototype(reference));
-        }
-        let panels = STAGES.iter().enumerate().map(|(stage, (title, _))| Panel {
-            title,
-            counts: "seconds after the fault",
-            unit: 1e9,
-            show: show_ns,
-            doubles: false,
-            mark: (by_workers && stage < 2).then_some(PAPER),
-        });
-        let panels: Vec<Panel> = panels.collect();
-        let (body, height) = body(&curves, &panels.iter().collect::<Vec<_>>(), &axis);
-        Figure {
-            id: id(experiment, "reelection", index, facets.len()),
-            title: titled("Recovery time after an aggregator failure", &[&facet.label]),
-            caption,
-            how: how(&curves[..facet.series.len()], &factor),
-            command: command(experiment),
-            height,
-            body,
-        }
+pub(super) fn draw(sweep: &Sweep, reference: &Reference) -> Option<Figure> {
+    let axis = Axis::of(sweep)?;
+    let series = Series::all(&sweep.comparisons, Trial::has_failover);
+    let mut curves: Vec<Curve> = series.iter().map(|series| measured(series, axis)).collect();
+    if curves.iter().all(|curve| curve.points.len() < 2) {
+        return None;
+    }
+
+    let caption = caption(&curves, axis);
+    let how = how(&curves, axis);
+    if axis == Axis::Workers {
+        curves.push(prototype(reference));
+    }
+
+    let panels = STAGES.iter().enumerate().map(|(stage, (title, _))| Panel {
+        title,
+        counts: "seconds after the fault",
+        unit: 1e9,
+        show: show_ns,
+        mark: (axis == Axis::Workers && stage < 2).then_some(PAPER),
     });
-    figures.collect()
+    let (body, height) = body(&curves, &panels.collect::<Vec<_>>(), axis.name());
+    let title = "Recovery time after an aggregator failure".into();
+    Some(Figure { id: "reelection".into(), title, caption, how, height, body })
 }
 
-fn measured(series: &Series<'_>, factor: &str) -> Curve {
-    let points = by_number(&series.trials, factor).into_iter().map(|(number, trials)| {
+fn measured(series: &Series<'_>, axis: Axis) -> Curve {
+    let points = series.along(axis).map(|(number, trials)| {
         let samples = STAGES.map(|(_, stage)| {
             trials
                 .iter()
@@ -72,13 +63,9 @@ fn measured(series: &Series<'_>, factor: &str) -> Curve {
                 .filter_map(stage)
                 .collect::<Vec<u64>>()
         });
-        (if factor == "parameter_bytes" { number / 1e6 } else { number }, samples.into())
+        (number, samples.into())
     });
-    Curve {
-        label: series.label.clone(),
-        style: line_style(&series.backend, series.digest),
-        points: points.collect(),
-    }
+    Curve { label: series.label.clone(), style: series.style.clone(), points: points.collect() }
 }
 
 fn prototype(reference: &Reference) -> Curve {
@@ -93,8 +80,8 @@ fn prototype(reference: &Reference) -> Curve {
     }
 }
 
-fn caption(curves: &[Curve], factor: &str) -> String {
-    let at = format!("{} {}", n(greatest(curves)), axis_name(factor));
+fn caption(curves: &[Curve], axis: Axis) -> String {
+    let at = format!("{} {}", n(greatest(curves)), axis.name());
     format!(
         "With {at}, survivors agree after {}, and the first worker is accepted after {}.",
         at_greatest(curves, 0, show_ns),
@@ -102,9 +89,9 @@ fn caption(curves: &[Curve], factor: &str) -> String {
     )
 }
 
-fn how(curves: &[Curve], factor: &str) -> String {
+fn how(curves: &[Curve], axis: Axis) -> String {
     let counts = curves.iter().flat_map(|curve| curve.points.iter().map(|(_, samples)| samples[0].len()));
-    let reference = if factor == "workers" {
+    let reference = if axis == Axis::Workers {
         " The paper reports re-election within 4 s. The published prototype was re-measured on one host (7 \
          kills per size, results/reference/). The third panel shows the end of the next round for the \
          prototype, and the first acknowledged checkpoint for the other series."

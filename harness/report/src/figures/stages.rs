@@ -7,12 +7,11 @@ use schema::stats::median;
 use schema::units::show_ns;
 
 use super::bars::{Bar, Part, stacked};
-use super::largest::{self, Content};
-use super::{format_count, format_range};
-use crate::cell::Series;
+use super::series::Series;
+use super::{format_count, format_range, titled};
+use crate::comparison::Comparison;
 use crate::draw::{Figure, Key};
-use crate::reference::Reference;
-use crate::study::{Experiment, Trial};
+use crate::study::Trial;
 
 /// The data of one bar: the median time from the fault to the end of each recovery stage, in the order of
 /// [`STAGES`].
@@ -22,23 +21,28 @@ struct Row {
     n: usize,
 }
 
-pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
-    let trials: Vec<&Trial> =
-        experiment.trials.iter().filter(|trial| trial.aggregator_failovers().next().is_some()).collect();
-    largest::figures(experiment, ("stages", "Stages of recovery"), &trials, |series| {
-        let rows: Vec<Row> = series.iter().map(row_of).collect();
-        Content {
-            caption: caption(&rows),
-            how: format!(
-                "Each boundary is the median time from the fault to a stage: the first survivor suspects \
-                 the aggregator, a new aggregator is elected, all survivors agree, the parameters are \
-                 restored, the first worker is accepted, the first checkpoint is acknowledged. The new \
-                 aggregator may restore the parameters before all survivors agree; a stage that ends before \
-                 the previous one has no width. {} per bar.",
-                format_count(rows.iter().map(|row| row.n), "aggregator failover")
-            ),
-            drawn: body(&rows),
-        }
+pub(super) fn draw(comparison: &Comparison) -> Option<Figure> {
+    let series = Series::all(std::slice::from_ref(comparison), Trial::has_failover);
+    if series.is_empty() {
+        return None;
+    }
+
+    let rows: Vec<Row> = series.iter().map(row_of).collect();
+    let (body, height) = body(&rows);
+    Some(Figure {
+        id: "stages".into(),
+        title: titled("Stages of recovery", comparison),
+        caption: caption(&rows),
+        how: format!(
+            "Each boundary is the median time from the fault to a stage: the first survivor suspects \
+             the aggregator, a new aggregator is elected, all survivors agree, the parameters are \
+             restored, the first worker is accepted, the first checkpoint is acknowledged. The new \
+             aggregator may restore the parameters before all survivors agree; a stage that ends before \
+             the previous one has no width. {} per bar.",
+            format_count(rows.iter().map(|row| row.n), "aggregator failover")
+        ),
+        height,
+        body,
     })
 }
 

@@ -1,5 +1,5 @@
 //! Plots the bytes sent on the learning port and on the replication port against the number of workers or
-//! rounds, with one panel per backend. Each bar also shows the ratio of replication to learning traffic, and
+//! rounds, with one panel per store. Each bar also shows the ratio of replication to learning traffic, and
 //! the minimum traffic needed to send the parameters to the workers.
 
 use maud::{Markup, html};
@@ -7,11 +7,12 @@ use schema::rows::Source;
 use schema::stats::median;
 use schema::units::show_bytes;
 
-use super::{axis_name, by_number, command, format_count, id, range_with, titled};
-use crate::cell::{Series, facets};
+use super::series::{Axis, Series};
+use super::{format_count, range_with};
+use crate::comparison::Sweep;
 use crate::draw::{Area, Figure, Key, LineStyle, Scale, bar, legend, line, n, text, tick_label, y_axis};
 use crate::reference::{PARAMETER_BYTES, Reference};
-use crate::study::{Experiment, Trial};
+use crate::study::Trial;
 
 /// Panels per row.
 const COLUMNS: usize = 3;
@@ -37,68 +38,45 @@ struct Panel {
     reference: bool,
 }
 
-pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure> {
-    let counted: Vec<&Trial> = experiment.trials.iter().filter(|trial| trial.has_traffic()).collect();
-    let factors = ["workers", "rounds_planned", "parameter_bytes"];
-    let mut swept: Vec<&str> =
-        factors.into_iter().filter(|factor| super::swept(&counted, &[factor]).is_some()).collect();
-    let single = swept.is_empty();
-    if single {
-        swept.push("workers");
+pub(super) fn draw(sweep: &Sweep, reference: &Reference) -> Option<Figure> {
+    let axis = Axis::of(sweep)?;
+    let series = Series::all(&sweep.comparisons, Trial::has_traffic);
+    let mut panels: Vec<Panel> = series.iter().map(|series| panel(series, axis)).collect();
+    if panels.iter().all(|panel| panel.bars.is_empty()) {
+        return None;
     }
-    let mut drawn: Vec<(&str, String, Vec<Panel>, Vec<&Trial>)> = Vec::new();
-    for factor in swept {
-        for facet in facets(&counted, factor) {
-            let panels: Vec<Panel> = facet.series.iter().map(|series| panel(series, factor)).collect();
-            if single || panels.iter().any(|panel| panel.bars.len() > 1) {
-                let trials = facet.series.iter().flat_map(|series| series.trials.clone()).collect();
-                drawn.push((factor, facet.label, panels, trials));
-            }
-        }
+
+    let trials: Vec<&Trial> = series.into_iter().flat_map(|series| series.trials).collect();
+    let caption = caption(&panels, axis);
+    let how = how(&panels, &trials);
+    if axis == Axis::Workers && trials.iter().all(|trial| trial.matches_reference()) {
+        panels.extend(prototype(reference));
     }
-    drawn.retain(|(_, _, panels, _)| panels.iter().any(|panel| !panel.bars.is_empty()));
-    let of = drawn.len();
-    let figures = drawn.into_iter().enumerate().map(|(index, (factor, facet, mut panels, trials))| {
-        let caption = caption(&panels, factor);
-        let how = how(&panels, &trials);
-        if factor == "workers" && trials.iter().all(|trial| trial.matches_reference()) {
-            panels.extend(prototype(reference));
-        }
-        let (body, height) = body(&panels, factor);
-        Figure {
-            id: id(experiment, "traffic", index, of),
-            title: titled("Bytes per port", &[&facet]),
-            caption,
-            how,
-            command: command(experiment),
-            height,
-            body,
-        }
-    });
-    figures.collect()
+
+    let (body, height) = body(&panels, axis);
+    Some(Figure { id: "traffic".into(), title: "Bytes per port".into(), caption, how, height, body })
 }
 
-fn panel(series: &Series<'_>, factor: &str) -> Panel {
-    let bars = by_number(&series.trials, factor).into_iter().filter_map(|(number, trials)| {
+fn panel(series: &Series<'_>, axis: Axis) -> Panel {
+    let bars = series.along(axis).filter_map(|(number, trials)| {
         let bytes: Vec<(u64, u64)> = trials
             .iter()
             .filter_map(|trial| trial.plane_bytes().map(|bytes| (bytes.learning, bytes.replication)))
             .collect();
-        let first = trials.first()?;
-        let rounds = first.cell.number("rounds_planned").unwrap_or(1.0);
-        let workers = first.cell.number("workers");
-        let floor = workers.zip(first.parameter_bytes()).map(|(w, s)| (w * s as f64 * rounds) as u64);
-        medians(&bytes).map(|(learning, replication)| {
-            let number = if factor == "parameter_bytes" { number / 1e6 } else { number };
-            Bar { number, learning, replication, floor, n: bytes.len() }
-        })
+        let (learning, replication) = medians(&bytes)?;
+        Some(Bar { number, learning, replication, floor: floor_bytes(trials[0]), n: bytes.len() })
     });
     Panel {
         label: series.label.clone(),
-        class: super::colour_of(&series.backend).into(),
+        class: super::colour_of(series.backend).into(),
         bars: bars.collect(),
         reference: false,
     }
+}
+
+fn floor_bytes(Trial { row, .. }: &Trial) -> Option<u64> {
+    let workers = row.nodes.checked_sub(1)?;
+    workers.checked_mul(row.parameter_bytes?)?.checked_mul(row.rounds?)
 }
 
 fn medians(bytes: &[(u64, u64)]) -> Option<(u64, u64)> {
@@ -132,7 +110,7 @@ fn format_factor(bar: &Bar) -> String {
     if factor < 0.1 { format!("{factor:.2}") } else { format!("{factor:.1}") }
 }
 
-fn caption(panels: &[Panel], factor: &str) -> String {
+fn caption(panels: &[Panel], axis: Axis) -> String {
     let largest =
         panels.iter().filter_map(|panel| panel.bars.last()).map(|bar| bar.number).fold(0.0, f64::max);
     let added: Vec<(&str, u64)> = panels
@@ -148,7 +126,7 @@ fn caption(panels: &[Panel], factor: &str) -> String {
     format!(
         "With {} {}, the replication port carries {}, including start-up; learning traffic is at most {}.",
         n(largest),
-        axis_name(factor),
+        axis.name(),
         range_with(&added, show_bytes, |least, greatest| format!("between {least} and {greatest}")),
         show_bytes(learning)
     )
@@ -168,8 +146,11 @@ fn how(panels: &[Panel], trials: &[&Trial]) -> String {
         }
         _ => "Counted with different methods in different trials (see capture_totals.csv)",
     };
-    let faults =
-        if trials.iter().all(|trial| trial.faultless()) { "" } else { " Includes traffic caused by faults." };
+    let faults = if trials.iter().all(|trial| !trial.has_faults()) {
+        ""
+    } else {
+        " Includes traffic caused by faults."
+    };
     format!(
         "{source}, summed over all nodes and the whole trial. Grey: learning port; colour: replication \
          port. The black tick marks one copy of the model per worker and round. All panels share a scale, \
@@ -179,7 +160,7 @@ fn how(panels: &[Panel], trials: &[&Trial]) -> String {
     )
 }
 
-fn body(panels: &[Panel], factor: &str) -> (Markup, f64) {
+fn body(panels: &[Panel], axis: Axis) -> (Markup, f64) {
     let keys = [
         (Key::Box("f-learning".into()), "learning port".to_owned()),
         (
@@ -207,13 +188,13 @@ fn body(panels: &[Panel], factor: &str) -> (Markup, f64) {
                 y: top + PANEL.y + ROW * (index / COLUMNS) as f64,
                 ..PANEL
             };
-            (bars(panel, area, highest(panel.reference), &numbers, factor))
+            (bars(panel, area, highest(panel.reference), &numbers, axis))
         }
     };
     (drawn, top + ROW * panels.len().div_ceil(COLUMNS) as f64)
 }
 
-fn bars(panel: &Panel, area: Area, highest: f64, numbers: &[f64], factor: &str) -> Markup {
+fn bars(panel: &Panel, area: Area, highest: f64, numbers: &[f64], axis: Axis) -> Markup {
     let y = Scale::from_zero(highest * 1.08, area.bottom(), area.y);
     let slot = area.w / numbers.len() as f64;
     let width = (slot * 0.72).min(34.0);
@@ -224,7 +205,7 @@ fn bars(panel: &Panel, area: Area, highest: f64, numbers: &[f64], factor: &str) 
         @for (index, number) in numbers.iter().enumerate() {
             (text(area.x + slot * (index as f64 + 0.5), area.bottom() + 16.0, "middle", "tick", &tick_label(*number)))
         }
-        (text(area.right(), area.bottom() + 31.0, "end", "name", axis_name(factor)))
+        (text(area.right(), area.bottom() + 31.0, "end", "name", axis.name()))
         @for drawn in &panel.bars {
             @let place = numbers.iter().position(|number| (number - drawn.number).abs() < f64::EPSILON).unwrap_or(0);
             @let x = area.x + slot * (place as f64 + 0.5) - width / 2.0;

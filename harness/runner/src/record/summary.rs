@@ -128,12 +128,6 @@ pub trait AnySummary: fmt::Debug + Send {
     /// # Errors
     /// If serialization fails.
     fn json(&self) -> anyhow::Result<Vec<u8>>;
-
-    /// Returns whether the measurements are valid.
-    fn valid(&self) -> bool {
-        let run = self.run();
-        run.traffic.valid && [run.unexpected_deaths, run.events_lost, run.throttled_nodes] == [0; 3]
-    }
 }
 
 /// The summary of a federated learning run.

@@ -17,7 +17,6 @@ pub mod kv;
 use std::path::PathBuf;
 
 use futures_util::future::LocalBoxFuture;
-use runtime::flower_memory::FlowerMemory;
 use schema::plan::PlacementKind;
 use schema::plan::WorkloadPlan;
 use tokio::sync::mpsc;
@@ -25,7 +24,7 @@ use tokio::sync::mpsc;
 use crate::place::process::Processes;
 use crate::place::simulated::Tasks;
 use crate::progress::Progress;
-use crate::record::{AnySummary, Summary};
+use crate::record::AnySummary;
 use crate::run::launch::prepare;
 use crate::run::{Controller, Setup, Stop};
 
@@ -70,18 +69,4 @@ async fn nodes_of(
         return Controller::prepare(setup, Box::new(nodes), progress, stops);
     }
     prepare(setup, Processes::of_this_program()?, progress, stops).await
-}
-
-/// Returns a dummy summary for `workload` in which every optional field is set. A table that compares many
-/// runs takes its column names from this value.
-#[must_use]
-pub fn full_summary(workload: &WorkloadPlan) -> Box<dyn AnySummary> {
-    match workload {
-        WorkloadPlan::Federated(_) => Box::new(federated::full_summary()),
-        WorkloadPlan::Flower(_) => {
-            Box::new(Summary { flower: Some(FlowerMemory::default()), ..federated::full_summary() })
-        }
-        WorkloadPlan::Service(_) => Box::new(kv::record::Summary::full()),
-        WorkloadPlan::Elections(_) => Box::new(elections::Summary::default()),
-    }
 }

@@ -4,7 +4,7 @@
 //! The constants were measured with a release build on two cores. They need not be accurate on other
 //! machines, because an experiment rescales its estimate by the measured duration of its finished trials.
 
-use super::{Plan, Trial};
+use super::{PlacementKind, Plan, Trial};
 
 /// Time for start-up and the first election, plus the shutdown after the last round.
 const AROUND_NS: u64 = 1_000_000_000;
@@ -12,6 +12,9 @@ const AROUND_NS: u64 = 1_000_000_000;
 const PER_NODE_NS: u64 = 150_000_000;
 /// Time from a fault until rounds resume, excluding failure detection.
 const RECOVERY_NS: u64 = 1_500_000_000;
+
+/// Time to simulate one node for one round, which does not depend on the simulated links.
+const SIMULATED_NODE_ROUND_NS: u64 = 10_000_000;
 
 /// Returns the estimated start-up and shutdown time.
 pub(super) fn around_ns(plan: &Plan) -> u64 {
@@ -27,6 +30,11 @@ impl Trial {
     /// Estimates the duration of the trial on a machine with `cores` cores.
     #[must_use]
     pub fn estimate_ns(&self, cores: usize) -> u64 {
+        if self.plan.placement == PlacementKind::Simulated
+            && let Some(job) = self.plan.job()
+        {
+            return job.rounds.saturating_mul(self.plan.initial_members * SIMULATED_NODE_ROUND_NS);
+        }
         self.plan.workload.settings().estimate_ns(self, cores)
     }
 }

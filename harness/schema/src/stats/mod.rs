@@ -1,7 +1,6 @@
-//! Deterministic statistics of integer samples: medians, confidence intervals and significance tests.
+//! Deterministic statistics of integer samples: medians and confidence intervals.
 
 pub mod availability;
 mod bootstrap;
-pub mod difference;
 
 pub use bootstrap::{Estimate, Ratio, estimate, median, quantile, ratio};

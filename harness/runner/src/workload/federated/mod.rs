@@ -42,20 +42,6 @@ pub(super) async fn run(
     Box::pin(run::carry_out(run, Federated::new(job))).await
 }
 
-/// Returns a dummy summary in which every optional field is set. A table that compares many runs takes its
-/// column names from this value.
-pub(super) fn full_summary() -> Summary {
-    let median_ns = STAGES.iter().map(|stage| ((*stage).to_owned(), 0)).collect();
-    let failovers = FailoverSummary { median_ns, ..FailoverSummary::default() };
-    let run = RunSummary { failovers, ..RunSummary::default() };
-    Summary {
-        run,
-        checkpoint: Some(FinalCheckpoint::default()),
-        quorum_loss: Some(Default::default()),
-        ..Summary::default()
-    }
-}
-
 /// A job fails after this many failovers within one round. Each failover restarts the round, so without this
 /// limit the job could run for ever.
 const MAX_FAILOVERS_PER_ROUND: u32 = 30;

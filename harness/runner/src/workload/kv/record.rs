@@ -293,13 +293,7 @@ pub fn missed_rate(operations: u64, not_begun: u64) -> Option<String> {
     })
 }
 
-impl Summary {
-    /// Returns a dummy summary in which every optional field is set. A table that compares many runs takes
-    /// its column names from this value.
-    pub(crate) fn full() -> Self {
-        Self { checks: Some(Checks::default()), ..Self::default() }
-    }
-}
+impl Summary {}
 
 impl AnySummary for Summary {
     fn run(&self) -> &RunSummary {
@@ -312,10 +306,6 @@ impl AnySummary for Summary {
 
     fn json(&self) -> anyhow::Result<Vec<u8>> {
         pretty(self)
-    }
-
-    fn valid(&self) -> bool {
-        self.valid && self.run.throttled_nodes == 0
     }
 }
 

@@ -7,7 +7,7 @@ use replication::store::settings::Membership;
 use replication::support::options::word;
 use serde::{Deserialize, Serialize};
 
-use super::{Factor, LearningPlane, WorkloadSettings};
+use super::{LearningPlane, WorkloadSettings};
 use crate::exit::Usage;
 use crate::plan::{Durability, PlacementKind, Trial, estimate};
 
@@ -138,10 +138,6 @@ impl WorkloadSettings for Elections {
     /// Connects no peers or clients for training traffic, because the election benchmark runs no job.
     fn learning_plane(&self) -> LearningPlane {
         LearningPlane { peers: false, clients: false, max_body_bytes: 0, detects_failures: true }
-    }
-
-    fn factors(&self, _trial: &Trial) -> Vec<Factor> {
-        vec![Factor::new("elections", "trials", self.trials), Factor::new("logs", "logs", word(self.logs))]
     }
 
     fn estimate_ns(&self, trial: &Trial, _cores: usize) -> u64 {

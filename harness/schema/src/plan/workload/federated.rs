@@ -6,7 +6,7 @@ use replication::support::options::word;
 use workloads::federated::model::ENCODED_BYTES;
 use workloads::federated::{Config, EngineKind, Partition, Policy, Profile};
 
-use super::{Factor, LearningPlane, WorkloadSettings};
+use super::{LearningPlane, WorkloadSettings};
 use crate::exit::Usage;
 use crate::plan::{MAX_ROUNDS, PlacementKind, Plan, TEST_EXAMPLES, TRAIN_EXAMPLES, Trial, estimate};
 use crate::units::NS_PER_MS;
@@ -72,15 +72,6 @@ impl WorkloadSettings for Config {
 
     fn learns_model(&self, _trial: &Trial) -> bool {
         self.engine != EngineKind::None
-    }
-
-    fn factors(&self, trial: &Trial) -> Vec<Factor> {
-        vec![
-            Factor::new("profile", "profile", word(self.profile)),
-            Factor::new("workers", "nodes", trial.plan.workers()),
-            Factor::new("parameter_bytes", "parameter-bytes", self.parameter_bytes),
-            Factor::new("rounds_planned", "rounds", self.rounds),
-        ]
     }
 
     fn estimate_ns(&self, trial: &Trial, cores: usize) -> u64 {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use workloads::federated::model::ENCODED_BYTES;
 use workloads::federated::{Config, EngineKind};
 
-use super::{Factor, LearningPlane, WorkloadSettings};
+use super::{LearningPlane, WorkloadSettings};
 use crate::exit::Usage;
 use crate::plan::{Plan, Trial, estimate};
 
@@ -177,10 +177,6 @@ impl WorkloadSettings for Flower {
     /// Returns false for stock (unmodified) Flower, which does not write its model to the store.
     fn learns_model(&self, trial: &Trial) -> bool {
         !Self::is_stock(&trial.plan)
-    }
-
-    fn factors(&self, trial: &Trial) -> Vec<Factor> {
-        self.job.factors(trial)
     }
 
     fn estimate_ns(&self, trial: &Trial, cores: usize) -> u64 {

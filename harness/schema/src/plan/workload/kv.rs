@@ -6,7 +6,7 @@ use workloads::keyvalue::idempotency::MAX_IDEMPOTENCY_KEYS;
 use workloads::keyvalue::load::Load;
 use workloads::keyvalue::message::MAX_MESSAGE_BYTES;
 
-use super::{Factor, LearningPlane, WorkloadSettings};
+use super::{LearningPlane, WorkloadSettings};
 use crate::exit::Usage;
 use crate::fault::{Kind, When};
 use crate::plan::{Durability, PlacementKind, Trial, estimate};
@@ -146,19 +146,6 @@ impl WorkloadSettings for KvPlan {
             max_body_bytes: MAX_MESSAGE_BYTES,
             detects_failures: true,
         }
-    }
-
-    fn factors(&self, trial: &Trial) -> Vec<Factor> {
-        let Load { clients, entries, value_bytes, read_ratio, rate, .. } = self.load;
-        let durability = if trial.durability == Durability::Memory { "memory" } else { "disk" };
-        vec![
-            Factor::new("durability", "durability", durability),
-            Factor::new("clients", "clients", clients),
-            Factor::new("entries", "entries", entries),
-            Factor::new("value_bytes", "value-size", value_bytes),
-            Factor::new("read_ratio", "read-ratio", read_ratio),
-            Factor::new("rate", "rate", rate.map(|rate| rate.to_string()).unwrap_or_default()),
-        ]
     }
 
     fn estimate_ns(&self, trial: &Trial, _cores: usize) -> u64 {

@@ -33,21 +33,6 @@ pub enum WorkloadPlan {
     Elections(Elections),
 }
 
-/// A column of an experiment's table that describes a setting of the trial.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Factor {
-    pub column: &'static str,
-    /// The option whose value the column shows.
-    pub option: &'static str,
-    pub value: String,
-}
-
-impl Factor {
-    pub(super) fn new(column: &'static str, option: &'static str, value: impl ToString) -> Self {
-        Self { column, option, value: value.to_string() }
-    }
-}
-
 /// The interface that the settings of every workload implement.
 pub trait WorkloadSettings {
     /// Returns the workload's name, as written in results.
@@ -89,10 +74,6 @@ pub trait WorkloadSettings {
     fn learns_model(&self, _trial: &Trial) -> bool {
         false
     }
-
-    /// Returns the columns that distinguish trials in an experiment's table, in order. The set of columns
-    /// does not depend on the settings.
-    fn factors(&self, trial: &Trial) -> Vec<Factor>;
 
     /// Estimates the duration of `trial` on a machine with `cores` cores.
     fn estimate_ns(&self, trial: &Trial, cores: usize) -> u64;

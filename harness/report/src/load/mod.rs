@@ -1,0 +1,135 @@
+//! Loads the results folders of runs, experiments and elections into a [`Study`]. A folder that cannot be
+//! reported is rejected here, with its name and a remedy.
+
+mod folder;
+mod runs;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use schema::exit::Usage;
+use schema::experiment::{DEFINITION, Definition, TRIALS, TrialRow};
+use schema::files;
+
+use self::folder::{ELECTIONS, Folder, Kind, Lacking, MANIFEST, folder_name, refuse};
+use crate::study::{Elections, Experiment, Study, Trial};
+
+/// How many levels below a given folder to search for results folders. With two levels, the user can give
+/// `results` to include every `results/<experiment>/<time>-<host>`.
+const DEPTH: u32 = 2;
+
+/// Loads the results folders in or below `dirs`.
+///
+/// Folders from `harness run` are combined into one experiment. They must come from the same build and
+/// machine, and cannot be mixed with folders from `harness experiment`. A folder without results, such as
+/// that of a killed run, is skipped; it is an error only if no folder has results.
+///
+/// # Errors
+/// Fails if a folder cannot be reported, alone or together with the others.
+pub fn read(dirs: &[PathBuf]) -> Result<Study, Usage> {
+    let mut study = Study::default();
+    let folders = open_all(dirs, &mut study)?;
+    let of_kind = |kind| folders.iter().filter(move |folder| folder.kind == kind);
+
+    let runs: Vec<&Folder> = of_kind(Kind::Run).collect();
+    if let Some(run) = runs.first() {
+        if let Some(experiment) = of_kind(Kind::Experiment).next() {
+            let problem = format!("is a single run, but {} is an experiment", experiment.dir.display());
+            return Err(refuse(&run.dir, problem, "report them separately"));
+        }
+        study.experiments.push(runs::combine(&runs)?);
+    }
+
+    for folder in of_kind(Kind::Experiment) {
+        let mut experiment = experiment(folder)?;
+        experiment.definition.name = unused_name(&experiment.definition.name, &study.experiments);
+        study.experiments.push(experiment);
+    }
+    for folder in of_kind(Kind::Election) {
+        study.elections.push(Elections { provenance: folder.provenance(), rows: folder.rows(ELECTIONS)? });
+    }
+    Ok(study)
+}
+
+/// Reads the definition in the results folder of an experiment.
+///
+/// # Errors
+/// Fails if it is missing or invalid.
+pub fn definition(dir: &Path) -> Result<Definition, Usage> {
+    let path = dir.join(DEFINITION);
+    let text = files::text(&path)
+        .map_err(|error| refuse(&path, format!("cannot be read ({error})"), "restore it"))?;
+    Definition::parse(&text, path.display())
+}
+
+/// Opens the folders that have results, and notes the others in `study`.
+fn open_all(dirs: &[PathBuf], study: &mut Study) -> Result<Vec<Folder>, Usage> {
+    let mut seen = BTreeSet::new();
+    let mut folders = Vec::new();
+    let mut first_problem = None;
+    for dir in dirs.iter().flat_map(|dir| results_in(dir)) {
+        match Folder::open(&dir)? {
+            Ok(folder) => folders.push(folder),
+            Err(Lacking { problem, remedy }) => {
+                study.left_out.push((folder_name(&dir), problem));
+                first_problem.get_or_insert(refuse(&dir, problem, remedy));
+            }
+        }
+        if !seen.insert(fs::canonicalize(&dir).unwrap_or_else(|_| dir.clone())) {
+            return Err(refuse(&dir, "is named twice", "name each folder once"));
+        }
+    }
+
+    match first_problem {
+        Some(problem) if folders.is_empty() => Err(problem),
+        _ => Ok(folders),
+    }
+}
+
+fn experiment(folder: &Folder) -> Result<Experiment, Usage> {
+    let definition = definition(&folder.dir)?;
+    let mut trials: Vec<Trial> = folder.rows::<TrialRow>(TRIALS)?.into_iter().map(Trial::from).collect();
+    trials.sort_by_key(|trial| trial.row.trial);
+
+    if definition.details {
+        folder.add_details(&mut trials)?;
+    }
+    if definition.withdrawn.failovers.is_some() {
+        trials.iter_mut().for_each(Trial::forget_failovers);
+    }
+    Ok(Experiment { definition, provenance: vec![folder.provenance()], trials, warnings: Vec::new() })
+}
+
+/// Figure files are named after their experiment, so names must be unique.
+fn unused_name(name: &str, experiments: &[Experiment]) -> String {
+    let mut candidate = name.to_owned();
+    let mut number = 1;
+    while experiments.iter().any(|known| known.definition.name == candidate) {
+        number += 1;
+        candidate = format!("{name}-{number}");
+    }
+    candidate
+}
+
+/// Returns the results folders below `dir`, or `dir` itself if it is one or contains none. Single runs are
+/// skipped if there are other results, because they cannot be reported together.
+fn results_in(dir: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    collect(dir, DEPTH, &mut found);
+    if !found.iter().all(|dir| folder::is_run(dir)) {
+        found.retain(|dir| !folder::is_run(dir));
+    }
+    if found.is_empty() { vec![dir.to_owned()] } else { found }
+}
+
+fn collect(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) {
+    if dir.join(MANIFEST).exists() {
+        found.push(dir.to_owned());
+    } else if depth > 0 {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut folders: Vec<PathBuf> = entries.filter(|path| path.is_dir()).collect();
+        folders.sort();
+        folders.iter().for_each(|folder| collect(folder, depth - 1, found));
+    }
+}

@@ -1,0 +1,191 @@
+//! Arranges what a report says about one experiment, or about the elections.
+
+use schema::experiment::{Definition, Metric, TrialOutcome, show_value};
+use schema::rows::Source;
+
+use crate::block::Block;
+use crate::comparison::Sweep;
+use crate::metric::{PERFORMANCE, RESOURCES, describe};
+use crate::reference::Reference;
+use crate::study::{Elections, Experiment, Provenance, Trial};
+use crate::{figures, headline, tables};
+
+/// Unless the experiment chooses, its overview shows the first two of these that were measured.
+const OVERVIEW_METRICS: [Metric; 5] =
+    [Metric::TimeAdded, Metric::BytesPerRound, Metric::Put, Metric::Requests, Metric::LatencyP99];
+/// The reason for a failure can list the state of every node. trials.csv has all of it.
+const MAX_REASON_CHARS: usize = 240;
+
+#[derive(Debug)]
+pub(crate) struct Section {
+    pub(crate) name: String,
+    /// The main results, which a README shows too.
+    pub(crate) summary: Vec<Block>,
+    pub(crate) details: Vec<Block>,
+}
+
+impl Section {
+    pub(crate) fn of_experiment(experiment: &Experiment, reference: &Reference) -> Self {
+        let sweeps = Sweep::all(experiment);
+        let mut summary = source_warnings(&experiment.provenance);
+        let mut details: Vec<Block> = experiment.provenance.iter().map(source).collect();
+        match headline::blocks(experiment, &sweeps) {
+            Some(headline) => {
+                summary.extend(headline);
+                details.extend(overview(experiment));
+            }
+            None => summary.extend(overview(experiment)),
+        }
+
+        details.extend(stores(&experiment.definition));
+        let measured = tables::measured(&[&PERFORMANCE[..], &RESOURCES].concat(), &sweeps);
+        details.push(Block::Note(legend(&measured)));
+        for sweep in &sweeps {
+            details.extend(setting(experiment, sweep, reference));
+        }
+        details.extend(tables::safety(experiment, &sweeps));
+
+        Self { name: experiment.definition.name.clone(), summary, details }
+    }
+
+    pub(crate) fn of_elections(folders: &[Elections]) -> Option<Self> {
+        let figure = figures::elections(folders)?;
+        let sources: Vec<Provenance> = folders.iter().map(|folder| folder.provenance.clone()).collect();
+
+        let mut summary = source_warnings(&sources);
+        summary.extend(tables::elections(folders));
+        let mut details: Vec<Block> = sources.iter().map(source).collect();
+        details.push(Block::Figure(figure));
+        Some(Self { name: "elections".into(), summary, details })
+    }
+}
+
+/// Returns the table of all stores at all points, with what a reader must know about it.
+pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
+    let definition = &experiment.definition;
+    let sweeps = Sweep::all(experiment);
+    let mut metrics = tables::measured(&definition.show, &sweeps);
+    if metrics.is_empty() {
+        metrics = tables::measured(&OVERVIEW_METRICS, &sweeps);
+        metrics.truncate(2);
+    }
+
+    let mut blocks = Vec::from_iter(description(definition));
+    if !sweeps.is_empty() {
+        let table = tables::overview(experiment, &sweeps, &metrics);
+        let mut note = legend(&metrics) + " Cells also count unfinished jobs and lost checkpoints, if any.";
+        if !table.best.is_empty() {
+            note += " The marked stores are best, or tie: by finished jobs, safety, time and then traffic.";
+        }
+        blocks.extend([Block::Table(table), Block::Note(note)]);
+    }
+    blocks.extend(withdrawals(definition));
+    blocks.extend(trial_warnings(experiment));
+    blocks
+}
+
+fn description(definition: &Definition) -> Option<Block> {
+    let mut text = definition.about.clone();
+    for (option, value) in &definition.overrides {
+        text += &format!(" Changed: `--{option} {}`.", show_value(value));
+    }
+    (!text.is_empty()).then(|| Block::Paragraph(text.trim().into()))
+}
+
+fn legend(metrics: &[Metric]) -> String {
+    let mut text = String::new();
+    for description in metrics.iter().copied().map(describe) {
+        text += &format!("{}: {}. ", tables::capitalized(description.name), description.meaning);
+    }
+    text + "Durations are medians of the finished trials, and other values are means."
+}
+
+fn stores(definition: &Definition) -> Option<Block> {
+    let described = definition.stores.iter().filter(|store| !store.about.is_empty());
+    let items: Vec<String> = described.map(|store| format!("{}: {}", store.name, store.about)).collect();
+    (!items.is_empty()).then_some(Block::List(items))
+}
+
+fn setting(experiment: &Experiment, sweep: &Sweep, reference: &Reference) -> Vec<Block> {
+    let mut blocks = vec![Block::Heading(sweep.setting.name.clone())];
+    if !sweep.setting.about.is_empty() {
+        blocks.push(Block::Paragraph(sweep.setting.about.clone()));
+    }
+    blocks.extend(figures::of_sweep(experiment, sweep, reference).into_iter().map(Block::Figure));
+    blocks.extend(tables::details(sweep).into_iter().map(Block::Table));
+    blocks.extend(failures(sweep));
+    blocks
+}
+
+/// Lists the first failed trial of each cell.
+fn failures(sweep: &Sweep) -> Option<Block> {
+    let mut items = Vec::new();
+    for cell in sweep.cells() {
+        let Some(row) = cell.rows().find(|row| !row.is_completed()) else { continue };
+        let mut reason: String = row.reason.chars().take(MAX_REASON_CHARS).collect();
+        if reason.len() < row.reason.len() {
+            reason.push('…');
+        }
+        items.push(format!("{} failed with seed {}: {reason}", tables::row_name(cell), row.seed));
+    }
+    (!items.is_empty()).then_some(Block::List(items))
+}
+
+fn withdrawals(definition: &Definition) -> Vec<Block> {
+    let mut blocks = Vec::new();
+    let mut add = |what: &str, reason: &Option<String>| {
+        blocks.extend(reason.iter().map(|reason| Block::Warning(format!("Withdrawn ({what}): {reason}"))));
+    };
+
+    add("ranking", &definition.withdrawn.ranking);
+    add("failover times", &definition.withdrawn.failovers);
+    for setting in &definition.settings {
+        add(&setting.name, &setting.withdrawn);
+        for point in &setting.points {
+            add(&setting.label(point), &point.withdrawn);
+        }
+    }
+    blocks
+}
+
+fn trial_warnings(experiment: &Experiment) -> Vec<Block> {
+    let mut warnings = experiment.warnings.clone();
+    let mut count = |is_affected: fn(&Trial) -> bool, problem: &str| {
+        let affected = experiment.trials.iter().filter(|trial| is_affected(trial)).count();
+        if affected > 0 {
+            warnings.push(format!("{affected} of {} trials {problem}.", experiment.trials.len()));
+        }
+    };
+
+    count(|trial| trial.row.outcome == TrialOutcome::Error, "could not run; see `reason` in trials.csv");
+    count(
+        |trial| trial.row.is_completed() && trial.row.valid == Some(false),
+        "completed but are not `valid`; only their packet counts are left out",
+    );
+    count(
+        |trial| trial.captures.iter().any(|row| row.source == Source::Capture && !row.exact),
+        "counted packets with offloads on; those counts lack headers",
+    );
+    warnings.into_iter().map(Block::Warning).collect()
+}
+
+fn source_warnings(sources: &[Provenance]) -> Vec<Block> {
+    let mut warnings = Vec::new();
+    for Provenance { folder, is_outdated, is_incomplete, .. } in sources {
+        if *is_outdated {
+            warnings
+                .push(format!("Outdated: {folder} measured another version of the protocols. Run it again."));
+        }
+        if *is_incomplete {
+            warnings.push(format!("Incomplete: {folder} lacks trials. Pass it to `harness experiment run`."));
+        }
+    }
+    if sources.iter().any(|source| source.debug_build) {
+        warnings.push("These results come from a debug build; their timings are not representative.".into());
+    }
+    warnings.into_iter().map(Block::Warning).collect()
+}
+
+fn source(Provenance { folder, started_utc, command, program, machine, .. }: &Provenance) -> Block {
+    Block::Note(format!("`{folder}`, {started_utc}: `{command}`. {program}; {machine}."))
+}

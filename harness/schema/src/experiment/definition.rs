@@ -1,0 +1,328 @@
+//! The TOML format of an experiment, which docs/RESULTS.md describes. The options in it are validated only
+//! when the experiment is about to run.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::ops::Not;
+
+use serde::{Deserialize, Serialize};
+
+use super::setting::{Options, Point, Setting, Store, show_value};
+use super::trial::TrialOutcome;
+use crate::exit::Usage;
+use crate::units::{Bare, parse_duration, parse_duration_range};
+
+/// Maximum number of trials in an experiment.
+const MAX_TRIALS: u64 = 20_000;
+/// The options that inject faults, which the baseline does not get.
+const FAULT_OPTIONS: [&str; 4] = ["fault", "member", "availability", "availability-speed"];
+
+/// What an experiment runs, and what its report shows.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Definition {
+    /// Also the name of the results folder: letters, digits, `-` and `_`.
+    pub name: String,
+    pub about: String,
+    /// Seed of the first repetition. Each further one adds 1.
+    pub seed: u64,
+    pub repetitions: u64,
+    /// Whether each trial's folder and tables are kept, besides its row in trials.csv.
+    pub details: bool,
+    /// Whether a job that does not finish is an ordinary result, rather than a failure of the experiment.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub expect_failures: bool,
+    /// The metrics of the overview table. If empty, the report chooses them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub show: Vec<Metric>,
+    pub headline: Option<Headline>,
+    #[serde(skip_serializing_if = "Withdrawn::is_empty")]
+    pub withdrawn: Withdrawn,
+    /// Options of every trial.
+    pub options: Options,
+    /// Options from `--set`, which take precedence over all others.
+    #[serde(skip_serializing_if = "Options::is_empty")]
+    pub overrides: Options,
+    pub stores: Vec<Store>,
+    pub settings: Vec<Setting>,
+}
+
+/// A quantity that a report computes from the trials of a cell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Metric {
+    TimeAdded,
+    Round,
+    Put,
+    Detection,
+    Recovery,
+    Accuracy,
+    Requests,
+    LatencyP50,
+    LatencyP99,
+    LongestGap,
+    TrafficShare,
+    BytesPerRound,
+    IdleBytes,
+    BytesPerCheckpoint,
+    BytesPerFailure,
+    BusiestNode,
+    Memory,
+    AppMemory,
+    Disk,
+}
+
+/// The comparison that opens a report: what a store with fewer copies saves, and what it risks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Headline {
+    /// Name of the store with a copy on every node.
+    pub all_copies: String,
+    /// Name of the store with fewer copies.
+    pub few_copies: String,
+    /// Name of the sweep over which their traffic is compared.
+    pub traffic: String,
+    /// Name of the sweep over which their finished jobs are compared.
+    pub reliability: String,
+}
+
+/// Results of the whole experiment that reports leave out, each with the reason that they show instead.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Withdrawn {
+    /// Which stores are best, or tie.
+    pub ranking: Option<String>,
+    /// Every measurement that depends on how long a failover took.
+    pub failovers: Option<String>,
+}
+
+impl Withdrawn {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl Default for Definition {
+    fn default() -> Self {
+        Self {
+            name: String::new(),
+            about: String::new(),
+            seed: 1,
+            repetitions: 1,
+            details: true,
+            expect_failures: false,
+            show: Vec::new(),
+            headline: None,
+            withdrawn: Withdrawn::default(),
+            options: Options::new(),
+            overrides: Options::new(),
+            stores: Vec::new(),
+            settings: vec![Setting { name: "Job".into(), ..Setting::default() }],
+        }
+    }
+}
+
+impl Definition {
+    /// Parses an experiment file. `origin` names it in errors.
+    ///
+    /// # Errors
+    /// Returns the first syntax error or unknown key, or the error of [`check`](Self::check).
+    pub fn parse(text: &str, origin: impl Display) -> Result<Self, Usage> {
+        let mut definition: Self = toml::from_str(text).map_err(|error| {
+            let offset = error.span().map_or(0, |span| span.start);
+            let line = text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
+            Usage(format!("{origin}: line {line}: {}", error.message().replace('\n', " ")))
+        })?;
+
+        let checked = definition.inherit().and_then(|()| definition.check());
+        checked.map_err(|error| Usage(format!("{origin}: {error}")))?;
+        Ok(definition)
+    }
+
+    /// Resolves the `like` of each setting.
+    fn inherit(&mut self) -> Result<(), Usage> {
+        for index in 0..self.settings.len() {
+            let Some(name) = self.settings[index].like.take() else { continue };
+            let Some(parent) = self.settings[..index].iter().find(|it| it.name == name).cloned() else {
+                return Err(Usage::option("like", name, "unknown setting", "name an earlier one"));
+            };
+
+            let setting = &mut self.settings[index];
+            for (option, value) in parent.options {
+                setting.options.entry(option).or_insert(value);
+            }
+            if setting.stores.is_empty() {
+                setting.stores = parent.stores;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the size of the experiment and the names in it.
+    ///
+    /// # Errors
+    /// Fails if there are no trials or too many, or if a name is missing, repeated or unknown.
+    pub fn check(&self) -> Result<(), Usage> {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+        if self.name.is_empty() || !self.name.chars().all(is_allowed) {
+            let remedy = "use letters, digits, - and _";
+            return Err(Usage::option("name", &self.name, "not a valid folder name", remedy));
+        }
+        if self.stores.iter().filter(|store| store.baseline).count() > 1 {
+            return Err(Usage("several stores are the baseline; keep one".into()));
+        }
+
+        self.check_size()?;
+        self.check_names()
+    }
+
+    fn check_size(&self) -> Result<(), Usage> {
+        let mut varied = self.settings.iter().flat_map(|setting| &setting.vary);
+        if let Some((option, _)) = varied.find(|(_, values)| values.is_empty()) {
+            return Err(Usage::option("vary", option, "an empty list", "name a value, or leave it out"));
+        }
+
+        let points = self.settings.iter().map(Setting::point_count).fold(0, u64::saturating_add);
+        match points.saturating_mul(self.stores.len() as u64).saturating_mul(self.repetitions) {
+            0 => Err(Usage("nothing would be run; give at least one store, setting and repetition".into())),
+            1..=MAX_TRIALS => Ok(()),
+            _ => Err(Usage(format!("more than {MAX_TRIALS} trials; split the experiment"))),
+        }
+    }
+
+    fn check_names(&self) -> Result<(), Usage> {
+        let stores = unique("store", self.stores.iter().map(|store| store.name.clone()))?;
+        let settings = unique("setting", self.settings.iter().map(|setting| setting.name.clone()))?;
+
+        for setting in &self.settings {
+            unique("point", setting.all_points().iter().map(|point| setting.label(point)))?;
+            check_known("store", &setting.stores, &stores)?;
+        }
+        if let Some(headline) = &self.headline {
+            check_known("store", [&headline.all_copies, &headline.few_copies], &stores)?;
+            check_known("setting", [&headline.traffic, &headline.reliability], &settings)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the experiment can succeed although a trial has this outcome.
+    #[must_use]
+    pub fn expects(&self, outcome: TrialOutcome) -> bool {
+        match outcome {
+            TrialOutcome::Completed => true,
+            TrialOutcome::Failed => self.expect_failures,
+            TrialOutcome::Error => false,
+        }
+    }
+
+    /// Returns the store that the others' costs are relative to.
+    #[must_use]
+    pub fn baseline(&self) -> Option<&Store> {
+        self.stores.iter().find(|store| store.baseline)
+    }
+
+    /// Returns every store at every point at which it runs, with the options of its trials.
+    #[must_use]
+    pub fn cells(&self) -> Vec<Cell<'_>> {
+        let mut cells = Vec::new();
+        for setting in &self.settings {
+            for point in setting.all_points() {
+                for store in &self.stores {
+                    let options = self.options_of(setting, &point, store);
+                    if takes_part(store, setting, &options) {
+                        cells.push(Cell { setting, point: point.clone(), store, options });
+                    }
+                }
+            }
+        }
+        cells
+    }
+
+    fn options_of(&self, setting: &Setting, point: &Point, store: &Store) -> Options {
+        // A later table wins.
+        let tables = [&self.options, &setting.options, &store.options, &point.options, &self.overrides];
+        let mut options: Options = tables.into_iter().flat_map(Options::clone).collect();
+
+        if store.baseline {
+            options.retain(|option, _| !FAULT_OPTIONS.contains(&option));
+        }
+        if let Some(factor) = setting.timeout_factor {
+            scale_election_timeout(&mut options, factor);
+            let specific = [&setting.options, &point.options, &self.overrides];
+            if !specific.iter().any(|table| table.contains_key("heartbeat")) {
+                scale_heartbeat(&mut options, factor);
+            }
+        }
+        options
+    }
+}
+
+/// One store at one point of a setting.
+#[derive(Debug, Clone)]
+pub struct Cell<'a> {
+    pub setting: &'a Setting,
+    pub point: Point,
+    pub store: &'a Store,
+    /// All options of its trials, except the seed.
+    pub options: Options,
+}
+
+impl Cell<'_> {
+    /// Returns a name such as `Nodes: 30, Raft`.
+    #[must_use]
+    pub fn label(&self) -> String {
+        format!("{}, {}", self.setting.label(&self.point), self.store.name)
+    }
+}
+
+fn takes_part(store: &Store, setting: &Setting, options: &Options) -> bool {
+    let is_selected = store.baseline || setting.stores.is_empty() || setting.stores.contains(&store.name);
+    // Compare text, because the values of `--set` have no type.
+    let has = |(option, value): (&String, _)| options.get(option).map(show_value) == Some(show_value(value));
+    is_selected && !store.skip.iter().any(has)
+}
+
+/// Leaves an invalid value unchanged, so that validation reports it as the user wrote it.
+fn scale_election_timeout(options: &mut Options, factor: u32) {
+    if let Some(value) = options.get_mut("election-timeout")
+        && let Ok((low, high)) = parse_duration_range(&show_value(value))
+    {
+        let low_ms = low.saturating_mul(factor).as_millis();
+        let high_ms = high.saturating_mul(factor).as_millis();
+        *value = format!("{low_ms}-{high_ms}ms").into();
+    }
+}
+
+fn scale_heartbeat(options: &mut Options, factor: u32) {
+    if let Some(value) = options.get_mut("heartbeat")
+        && let Ok(interval) = parse_duration(&show_value(value), Bare::Milliseconds)
+    {
+        *value = format!("{}ms", interval.saturating_mul(factor).as_millis()).into();
+    }
+}
+
+fn unique(kind: &str, names: impl Iterator<Item = String>) -> Result<BTreeSet<String>, Usage> {
+    let mut seen = BTreeSet::new();
+    for name in names {
+        // A row of trials.csv must fit on one line.
+        if name.is_empty() || name.contains(['\r', '\n']) {
+            return Err(Usage(format!("every {kind} needs a `name` of one line")));
+        }
+        if let Some(name) = seen.replace(name) {
+            return Err(Usage(format!("another {kind} is already named {name:?}; choose a different name")));
+        }
+    }
+    Ok(seen)
+}
+
+fn check_known<'a>(
+    kind: &str,
+    names: impl IntoIterator<Item = &'a String>,
+    known: &BTreeSet<String>,
+) -> Result<(), Usage> {
+    match names.into_iter().find(|name| !known.contains(*name)) {
+        Some(name) => Err(Usage(format!("no {kind} is named {name:?}; use one of {known:?}"))),
+        None => Ok(()),
+    }
+}

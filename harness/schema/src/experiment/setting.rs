@@ -1,0 +1,138 @@
+//! The two dimensions of an experiment: stores and settings.
+
+use std::collections::BTreeMap;
+use std::ops::Not;
+
+use serde::{Deserialize, Serialize};
+use toml::Value;
+
+/// Options of `harness run`, by their names without the dashes. A flag is a boolean, and a list repeats its
+/// option.
+pub type Options = toml::Table;
+
+/// Returns the values of an option as they are written on a command line.
+#[must_use]
+pub fn values_of(value: &Value) -> Vec<String> {
+    match value {
+        Value::String(text) => vec![text.clone()],
+        Value::Array(values) => values.iter().flat_map(values_of).collect(),
+        other => vec![other.to_string()],
+    }
+}
+
+/// Formats the value of an option for a label.
+#[must_use]
+pub fn show_value(value: &Value) -> String {
+    let values = values_of(value);
+    if values.is_empty() { "none".into() } else { values.join("; ") }
+}
+
+/// One of the alternatives that an experiment compares.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Store {
+    pub name: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub about: String,
+    /// Whether the other stores' costs are relative to this one. It runs in every setting, without the faults.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub baseline: bool,
+    pub options: Options,
+    /// The store does not run where one of these options has the given value.
+    #[serde(skip_serializing_if = "Options::is_empty")]
+    pub skip: Options,
+}
+
+impl Store {
+    /// Returns the store that runs `backend` with its default options.
+    #[must_use]
+    pub fn of_backend(backend: &str) -> Self {
+        let options = Options::from_iter([("backend".to_owned(), backend.into())]);
+        Self { name: backend.into(), options, ..Self::default() }
+    }
+}
+
+/// A job, a network and faults, under which the stores are compared.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Setting {
+    pub name: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub about: String,
+    /// An earlier setting whose `options` and `stores` are the defaults of this one. Parsing resolves it.
+    #[serde(skip_serializing)]
+    pub like: Option<String>,
+    /// Names of the stores that run here; all if empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stores: Vec<String>,
+    /// Multiplies each store's `election-timeout`, and the `heartbeat` unless this setting has its own.
+    pub timeout_factor: Option<u32>,
+    /// Whether trials in network namespaces may run at the same time, because they mostly wait.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub parallel: bool,
+    /// Why the results are misleading. Reports show this instead of them.
+    pub withdrawn: Option<String>,
+    #[serde(skip_serializing_if = "Options::is_empty")]
+    pub options: Options,
+    /// Options with several values. Each combination is a point.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub vary: BTreeMap<String, Vec<Value>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub points: Vec<Point>,
+}
+
+/// One variant of a setting.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Point {
+    /// Empty for the only point of a setting that is not a sweep.
+    pub name: String,
+    /// As [`Setting::withdrawn`], for this point alone.
+    pub withdrawn: Option<String>,
+    #[serde(skip_serializing_if = "Options::is_empty")]
+    pub options: Options,
+}
+
+impl Setting {
+    /// Returns each of `points` with each combination of the values in `vary`. There is at least one.
+    #[must_use]
+    pub fn all_points(&self) -> Vec<Point> {
+        let mut points = self.points.clone();
+        if points.is_empty() {
+            points.push(Point::default());
+        }
+
+        for (option, values) in &self.vary {
+            let variants = |point| values.iter().map(move |value| self.variant(point, option, value));
+            points = points.iter().flat_map(variants).collect();
+        }
+        points
+    }
+
+    fn variant(&self, point: &Point, option: &str, value: &Value) -> Point {
+        let mut variant = point.clone();
+        variant.options.insert(option.into(), value.clone());
+
+        if !variant.name.is_empty() {
+            variant.name += ", ";
+        }
+        // Avoid labels such as "Nodes: nodes 5".
+        if !self.name.eq_ignore_ascii_case(option) {
+            variant.name += &format!("{option} ");
+        }
+        variant.name += &show_value(value);
+        variant
+    }
+
+    /// Returns the length of [`all_points`](Self::all_points) without building them. Saturates.
+    pub(super) fn point_count(&self) -> u64 {
+        let counts = self.vary.values().map(|values| values.len() as u64);
+        counts.fold(self.points.len().max(1) as u64, u64::saturating_mul)
+    }
+
+    /// Returns the full name of `point`, such as `Nodes: 30`.
+    #[must_use]
+    pub fn label(&self, point: &Point) -> String {
+        if point.name.is_empty() { self.name.clone() } else { format!("{}: {}", self.name, point.name) }
+    }
+}

@@ -1,0 +1,102 @@
+use super::*;
+
+const TEXT: &str = r#"
+    name = "x"
+    options = { rounds = 2, heartbeat = "100ms", election-timeout = "1-2s" }
+    stores = [
+        { name = "none", baseline = true },
+        { name = "a", options = { rounds = 3 } },
+        { name = "b", skip = { nodes = 3 } },
+    ]
+
+    [[settings]]
+    name = "Nodes"
+    options = { fault = "kill@aggregator,round:1" }
+    vary = { nodes = [3, 5] }
+
+    [[settings]]
+    name = "Slow"
+    like = "Nodes"
+    stores = ["a"]
+    timeout_factor = 4
+"#;
+
+fn example() -> Definition {
+    Definition::parse(TEXT, "file.toml").unwrap()
+}
+
+fn labels(definition: &Definition) -> String {
+    definition.cells().iter().map(Cell::label).collect::<Vec<_>>().join(" | ")
+}
+
+fn option(definition: &Definition, cell: &str, name: &str) -> Option<String> {
+    let cell = definition.cells().into_iter().find(|it| it.label() == cell).unwrap();
+    cell.options.get(name).map(show_value)
+}
+
+#[test]
+fn stores_run_at_every_point_that_selects_them() {
+    assert_eq!(
+        labels(&example()),
+        "Nodes: 3, none | Nodes: 3, a | Nodes: 5, none | Nodes: 5, a | Nodes: 5, b | Slow, none | Slow, a"
+    );
+}
+
+#[test]
+fn options_are_inherited_but_the_baseline_has_no_faults() {
+    let definition = example();
+    assert_eq!(option(&definition, "Slow, a", "fault").unwrap(), "kill@aggregator,round:1");
+    assert_eq!(option(&definition, "Slow, a", "rounds").unwrap(), "3");
+    assert_eq!(option(&definition, "Slow, none", "rounds").unwrap(), "2");
+    assert_eq!(option(&definition, "Slow, none", "fault"), None);
+}
+
+#[test]
+fn the_heartbeat_grows_with_the_timeouts_unless_it_is_given() {
+    let mut definition = example();
+    assert_eq!(option(&definition, "Slow, a", "election-timeout").unwrap(), "4000-8000ms");
+    assert_eq!(option(&definition, "Slow, a", "heartbeat").unwrap(), "400ms");
+
+    definition.set("heartbeat", vec!["300ms".into()]);
+    assert_eq!(option(&definition, "Slow, a", "heartbeat").unwrap(), "300ms");
+}
+
+#[test]
+fn the_command_line_replaces_settings_values_and_stores() {
+    let mut definition = example();
+    definition.select(&["nodes".into()]).unwrap();
+    definition.set("nodes", vec!["3".into()]);
+    assert_eq!(labels(&definition), "Nodes, none | Nodes, a");
+
+    definition.set("rounds", vec!["7".into(), "8".into()]);
+    assert_eq!(option(&definition, "Nodes: rounds 8, a", "rounds").unwrap(), "8");
+
+    definition.set("backend", vec!["chain".into()]);
+    assert_eq!(option(&definition, "Nodes: rounds 7, chain", "backend").unwrap(), "chain");
+    assert_eq!(definition.cells().len(), 4);
+}
+
+#[test]
+fn a_definition_is_read_back_as_written() {
+    let written = toml::to_string(&example()).unwrap();
+    assert_eq!(Definition::parse(&written, "written").unwrap(), example());
+}
+
+#[test]
+fn mistakes_are_named_with_their_file() {
+    for (right, wrong, expected) in [
+        ("\"x\"", "\"a/b\"", "not a valid folder name"),
+        ("\"x\"", "\"x\"\nrepetitions = 0", "nothing would be run"),
+        ("\"x\"", "\"x\"\nrepetitions = 9999", "more than 20000 trials"),
+        ("vary", "varies", "line 13: unknown field `varies`"),
+        ("[3, 5]", "[]", "vary nodes: an empty list"),
+        ("[3, 5]", "[5, 5]", "already named \"Nodes: 5\""),
+        ("[\"a\"]", "[\"c\"]", "no store is named \"c\""),
+        ("like = \"Nodes\"", "like = \"Slow\"", "like Slow: unknown setting"),
+        ("name = \"b\",", "", "every store needs a `name`"),
+        ("\"b\",", "\"b\", baseline = true,", "several stores are the baseline"),
+    ] {
+        let message = Definition::parse(&TEXT.replace(right, wrong), "file.toml").unwrap_err().to_string();
+        assert!(message.starts_with("file.toml: ") && message.contains(expected), "{message}");
+    }
+}

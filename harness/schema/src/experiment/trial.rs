@@ -1,0 +1,187 @@
+//! The row of trials.csv, which is the same for every workload.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::plan::{PlacementKind, Plan};
+
+/// How a trial ended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TrialOutcome {
+    Completed,
+    /// The job ran, but did not finish.
+    Failed,
+    /// The run produced no summary, so it says nothing about the store.
+    #[default]
+    Error,
+}
+
+crate::row! {
+/// A row of trials.csv: one run of one store.
+pub struct TrialRow {
+    /// Trial number, from 1.
+    pub trial: u64,
+    /// Name of the setting.
+    pub setting: String,
+    /// Name of the point, in a sweep.
+    pub point: String,
+    /// Name of the store.
+    pub store: String,
+    /// Trials with the same seed are compared in pairs.
+    pub seed: u64,
+    /// The store's backend or external system.
+    pub backend: String,
+    /// Whether the trial was simulated.
+    pub simulated: bool,
+    /// Initial number of nodes.
+    pub nodes: u64,
+    /// Rounds requested.
+    pub rounds: Option<u64>,
+    /// Size of the model.
+    pub parameter_bytes: Option<u64>,
+    /// Nodes that may fail at once, by design.
+    pub tolerated_losses: Option<u64>,
+    /// Whether acknowledged checkpoints survive a partition, by design.
+    pub partition_safe: Option<bool>,
+    /// `completed`, `failed`, or `error` (the run produced no summary).
+    pub outcome: TrialOutcome,
+    /// False after an invalid capture, an unexpected death, lost events, throttling or a failed consistency
+    /// check.
+    pub valid: Option<bool>,
+    /// Faults that struck.
+    pub faults_injected: Option<u64>,
+    /// Acknowledged checkpoints that the job continued without.
+    pub checkpoints_lost: Option<u64>,
+    /// From all nodes being ready to the end of the last round.
+    pub job_ns: Option<u64>,
+    /// The part of `job_ns` spent on interrupted rounds.
+    pub repeated_ns: Option<u64>,
+    /// Median duration of a round.
+    pub round_ns: Option<u64>,
+    /// Median time until a checkpoint was acknowledged.
+    pub put_ns: Option<u64>,
+    /// Median time from a fault of the aggregator to the first suspicion.
+    pub detection_ns: Option<u64>,
+    /// The same, until the new aggregator accepted a worker.
+    pub recovery_ns: Option<u64>,
+    /// Sent on both planes, at IP level. Federated jobs exclude startup.
+    pub all_bytes: Option<u64>,
+    /// The replication plane's part of that.
+    pub replication_bytes: Option<u64>,
+    /// The most replication bytes that one node sent.
+    pub busiest_node_bytes: Option<u64>,
+    /// Heartbeats, probes and keep-alives of all nodes (estimated).
+    pub idle_bytes_per_s: Option<u64>,
+    /// Other replication bytes per checkpoint, before the first fault.
+    pub bytes_per_checkpoint: Option<u64>,
+    /// The remaining replication bytes, per fault.
+    pub bytes_per_failure: Option<u64>,
+    /// Largest resident memory of a real node.
+    pub rss_peak_bytes: Option<u64>,
+    /// Largest resident memory of a Flower process.
+    pub app_peak_bytes: Option<u64>,
+    /// Final disk space of all stores.
+    pub disk_bytes: Option<u64>,
+    /// Final test accuracy, 0 to 1.
+    pub accuracy: Option<f64>,
+    /// Acknowledged key-value operations or votes.
+    pub requests_per_s: Option<u64>,
+    /// Their median latency.
+    pub latency_p50_ns: Option<u64>,
+    /// Their 99th percentile.
+    pub latency_p99_ns: Option<u64>,
+    /// Longest time in which operations were due but none was acknowledged.
+    pub longest_gap_ns: Option<u64>,
+    /// Why the trial did not complete.
+    pub reason: String,
+}
+}
+
+impl TrialRow {
+    /// Returns a row with the columns that are known before `plan` runs.
+    #[must_use]
+    pub fn planned(plan: &Plan) -> Self {
+        let rules = plan.backend.rules();
+        let nodes = plan.initial_members;
+        Self {
+            seed: plan.seed(),
+            backend: plan.server(),
+            simulated: plan.placement == PlacementKind::Simulated,
+            nodes,
+            rounds: plan.job().map(|job| job.rounds),
+            parameter_bytes: plan.job().map(|job| job.parameter_bytes),
+            tolerated_losses: Some(rules.tolerated_losses(nodes)),
+            partition_safe: Some(rules.is_partition_safe(nodes)),
+            ..Self::default()
+        }
+    }
+
+    /// Adds the outcome and the measurements in the summary.json of any workload.
+    #[must_use]
+    pub fn with_summary(self, summary: &Value) -> Self {
+        let is_completed = summary["outcome"] == "completed";
+        let message = summary["message"].as_str().unwrap_or_default();
+        let stages = &summary["failovers"]["median_ns"];
+        let cost = &summary["cost"];
+        let app_peaks = summary["flower"].as_object().into_iter().flat_map(|peaks| peaks.values());
+
+        // Only federated jobs have a `cost`. The other workloads count the traffic of the whole run.
+        let learning_bytes = summary["traffic"]["learning_bytes"].as_u64();
+        let replication_bytes = summary["traffic"]["replication_bytes"].as_u64();
+        let all_bytes = learning_bytes.and_then(|bytes| bytes.checked_add(replication_bytes?));
+
+        Self {
+            outcome: if is_completed { TrialOutcome::Completed } else { TrialOutcome::Failed },
+            valid: Some(is_valid(summary)),
+            faults_injected: summary["faults_injected"].as_u64(),
+            checkpoints_lost: summary["checkpoints_lost"].as_u64(),
+            job_ns: summary["job_ns"].as_u64(),
+            repeated_ns: summary["repeated_ns"].as_u64(),
+            round_ns: summary["round_ns_median"].as_u64(),
+            put_ns: summary["put_ns_median"].as_u64(),
+            detection_ns: stages["suspected"].as_u64(),
+            recovery_ns: stages["serving"].as_u64(),
+            all_bytes: cost["all_bytes"].as_u64().or(all_bytes),
+            replication_bytes: cost["replication_bytes"].as_u64().or(replication_bytes),
+            busiest_node_bytes: cost["busiest_node_bytes"].as_u64(),
+            idle_bytes_per_s: cost["idle_bytes_per_s"].as_u64(),
+            bytes_per_checkpoint: cost["bytes_per_checkpoint"].as_u64(),
+            bytes_per_failure: cost["bytes_per_failure"].as_u64(),
+            rss_peak_bytes: summary["rss_peak_bytes"].as_u64().filter(|_| !self.simulated),
+            app_peak_bytes: app_peaks.filter_map(Value::as_u64).max(),
+            disk_bytes: summary["disk_bytes"].as_u64(),
+            accuracy: summary["accuracy"].as_f64(),
+            requests_per_s: summary["requests_per_s"].as_u64(),
+            latency_p50_ns: summary["latency"]["p50_ns"].as_u64(),
+            latency_p99_ns: summary["latency"]["p99_ns"].as_u64(),
+            longest_gap_ns: summary["longest_gap_ns"].as_u64(),
+            reason: if is_completed { String::new() } else { one_line(message) },
+            ..self
+        }
+    }
+
+    /// Records that the run produced no summary.
+    #[must_use]
+    pub fn with_error(self, error: &str) -> Self {
+        Self { outcome: TrialOutcome::Error, reason: one_line(error), ..self }
+    }
+
+    #[must_use]
+    pub fn is_completed(&self) -> bool {
+        self.outcome == TrialOutcome::Completed
+    }
+}
+
+fn is_valid(summary: &Value) -> bool {
+    let is_zero = |field: &str| summary[field] == 0;
+    // A key-value run checks its own history.
+    let passed_checks = summary["valid"].as_bool().unwrap_or_else(|| {
+        summary["traffic"]["valid"] == true && is_zero("unexpected_deaths") && is_zero("events_lost")
+    });
+    passed_checks && is_zero("throttled_nodes")
+}
+
+fn one_line(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
