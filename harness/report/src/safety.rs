@@ -77,11 +77,11 @@ fn states(trial: &Trial) -> impl Iterator<Item = &Checkpoint> {
 /// if the count is uncertain, because a node that did not report its final state may have these checkpoints.
 fn lost(trial: &Trial) -> Option<u64> {
     let position = |node: &Node| Some((node.latest_round?, phase_rank(node.latest_phase.as_deref()?)));
-    let survivors = trial.nodes.iter().filter(|node| node.latest_as_of != Some(AsOf::Gone));
+    let survivors = trial.nodes.iter().filter(|node| node.latest_as_of != AsOf::Gone);
     let held = survivors.filter_map(position).max();
     let missing: BTreeSet<(u64, u8)> =
         states(trial).map(Checkpoint::position).filter(|position| Some(*position) > held).collect();
-    let is_known = |node: &Node| node.latest_as_of != Some(AsOf::Earlier);
+    let is_known = |node: &Node| node.latest_as_of != AsOf::Earlier;
     let all_known = !trial.nodes.is_empty() && trial.nodes.iter().all(is_known);
     (missing.is_empty() || all_known).then_some(missing.len() as u64)
 }
@@ -178,9 +178,9 @@ mod tests {
         }
     }
 
-    fn node(latest_as_of: impl Into<Option<AsOf>>, round: Option<u64>) -> Node {
+    fn node(latest_as_of: AsOf, round: Option<u64>) -> Node {
         let latest_phase = round.map(|_| "aggregate_fit".into());
-        Node { latest_as_of: latest_as_of.into(), latest_round: round, latest_phase, ..Node::default() }
+        Node { latest_as_of, latest_round: round, latest_phase, ..Node::default() }
     }
 
     fn score(trial: &Trial) -> Safety {

@@ -267,7 +267,7 @@ pub struct Node {
     /// How current the next three columns are. `end`: the node reported them after the run finished.
     /// `earlier`: the node was still a member at the end but sent no final report, so it may also have had a
     /// newer checkpoint. `gone`: the node died or left the cluster before the end.
-    pub latest_as_of: Option<AsOf>,
+    pub latest_as_of: AsOf,
     /// Round of the newest acknowledged global checkpoint whose bytes the node had.
     pub latest_round: Option<u64>,
     /// Phase of that checkpoint.

@@ -74,7 +74,10 @@ pub fn parse_ns(text: &str, bare: Bare) -> Result<u64, String> {
 
 /// Parses a range such as `1000-2000ms` or `1s-2s` into nanoseconds. A lower bound without a unit has that of the
 /// upper bound, whose own default is milliseconds.
-pub(crate) fn parse_range_ns(text: &str) -> Result<Range<u64>, String> {
+///
+/// # Errors
+/// Fails if `text` is not two durations with a dash between them.
+pub fn parse_range_ns(text: &str) -> Result<Range<u64>, String> {
     let (low, high) =
         text.split_once('-').ok_or("not a range; write LO-HI with a unit, for example 1000-2000ms")?;
     let is_letter = |c: char| c.is_ascii_alphabetic();

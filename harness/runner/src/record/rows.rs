@@ -183,7 +183,7 @@ pub fn node_of(
         node: node.0,
         incarnation,
         state: state.into(),
-        latest_as_of: Some(latest_as_of),
+        latest_as_of,
         cpu_mb_per_s: offer.map(|offer| offer.cpu_mb_per_s),
         memory_bytes: offer.map(|offer| offer.memory_bytes),
         bandwidth_bits_per_s: offer.map(|offer| offer.bandwidth_bits_per_s),

@@ -104,8 +104,6 @@ impl fmt::Display for Stop {
 #[derive(Debug)]
 pub struct Setup {
     pub trial: Trial,
-    /// An empty results folder. If `None`, one is created and named after the time and the host.
-    pub dir: Option<PathBuf>,
     /// The results folder of the run that this one resumes.
     pub resumed_from: Option<PathBuf>,
     /// The last round that earlier runs finished, or 0.
@@ -118,14 +116,13 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Creates the setup of a new run that is not part of an experiment. `command` is its command line.
+    /// Creates the setup of a new run. `command` is its command line.
     #[must_use]
     pub fn new(trial: Trial, command: String) -> Self {
         let timeouts = Timeouts::of(&trial.plan);
         let simulated = trial.plan.placement == PlacementKind::Simulated;
         Self {
             trial,
-            dir: None,
             resumed_from: None,
             rounds_before: 0,
             command,
@@ -192,11 +189,10 @@ pub async fn carry_out<W: Workload>(mut run: Controller, mut workload: W) -> any
     run.conclude(workload, ending).await
 }
 
-/// Creates the results folder of a trial if necessary, and opens its stores. The first manifest can then name
+/// Creates the results folder of a trial, and opens its stores. The first manifest can then name
 /// the stores, so a run that is killed at any later point can be resumed.
-fn open_folders(trial: &mut Trial, dir: Option<PathBuf>) -> anyhow::Result<(PathBuf, Option<Folder>)> {
-    let make = || make_folder(&trial.out, clock::utc_of_names(), &Machine::this().host);
-    let dir = dir.map_or_else(make, Ok)?;
+fn open_folders(trial: &mut Trial) -> anyhow::Result<(PathBuf, Option<Folder>)> {
+    let dir = make_folder(&trial.out, clock::utc_of_names(), &Machine::this().host)?;
     match disk::open_stores(trial, &dir) {
         Ok(folder) => Ok((dir, folder)),
         Err(refused) => {
@@ -280,17 +276,14 @@ impl Controller {
         progress: Progress,
         stops: mpsc::Receiver<Stop>,
     ) -> anyhow::Result<Self> {
-        let Setup { mut trial, dir, resumed_from, rounds_before, command, issue, timeouts } = setup;
+        let Setup { mut trial, resumed_from, rounds_before, command, issue, timeouts } = setup;
         let mut all_nodes = trial.plan.nodes();
         all_nodes.extend(trial.plan.workload.settings().learning_plane().clients.then_some(CLIENT));
         all_nodes.extend(schema::identity::trainers_of(&trial.plan));
         let identities = issue(&all_nodes).context("cannot create the nodes' credentials")?;
 
-        // Save the trained model only if the run is not part of an experiment, because an experiment may have
-        // thousands of runs.
-        let is_alone = dir.is_none();
-        let (dir, folder) = open_folders(&mut trial, dir)?;
-        let model = (is_alone && learns_here(&trial)).then(|| path::absolute(dir.join(MODEL)));
+        let (dir, folder) = open_folders(&mut trial)?;
+        let model = learns_here(&trial).then(|| path::absolute(dir.join(MODEL)));
 
         let mut manifest = Manifest::starting(&trial, timeouts.timers(&trial.plan), command);
         manifest.resumed_from = resumed_from;

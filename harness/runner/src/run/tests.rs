@@ -296,7 +296,6 @@ async fn ran(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> 
     let within = if fakes.stuck || !fakes.quirks.is_empty() { 700 } else { 10_000 };
     let within = Duration::from_millis(within);
     let setup = Setup {
-        dir: None,
         resumed_from: None,
         rounds_before: 0,
         trial: Trial {

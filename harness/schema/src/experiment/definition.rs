@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::ops::Not;
 
+use replication::support::duration::parse_range_ns;
 use serde::{Deserialize, Serialize};
 
 use super::setting::{Options, Point, Setting, Store, show_value};
 use super::trial::TrialOutcome;
 use crate::exit::Usage;
-use crate::units::{Bare, parse_duration, parse_duration_range};
+use crate::units::{Bare, exact_ms, parse_ns};
 
 /// Maximum number of trials in an experiment.
 const MAX_TRIALS: u64 = 20_000;
@@ -284,21 +285,21 @@ fn takes_part(store: &Store, setting: &Setting, options: &Options) -> bool {
 }
 
 /// Leaves an invalid value unchanged, so that validation reports it as the user wrote it.
-fn scale_election_timeout(options: &mut Options, factor: u32) {
+fn scale_election_timeout(options: &mut Options, factor: u64) {
     if let Some(value) = options.get_mut("election-timeout")
-        && let Ok((low, high)) = parse_duration_range(&show_value(value))
+        && let Ok(range_ns) = parse_range_ns(&show_value(value))
     {
-        let low_ms = low.saturating_mul(factor).as_millis();
-        let high_ms = high.saturating_mul(factor).as_millis();
-        *value = format!("{low_ms}-{high_ms}ms").into();
+        let low = exact_ms(range_ns.start.saturating_mul(factor));
+        let high = exact_ms(range_ns.end.saturating_mul(factor));
+        *value = format!("{low}-{high}").into();
     }
 }
 
-fn scale_heartbeat(options: &mut Options, factor: u32) {
+fn scale_heartbeat(options: &mut Options, factor: u64) {
     if let Some(value) = options.get_mut("heartbeat")
-        && let Ok(interval) = parse_duration(&show_value(value), Bare::Milliseconds)
+        && let Ok(interval_ns) = parse_ns(&show_value(value), Bare::Milliseconds)
     {
-        *value = format!("{}ms", interval.saturating_mul(factor).as_millis()).into();
+        *value = exact_ms(interval_ns.saturating_mul(factor)).into();
     }
 }
 

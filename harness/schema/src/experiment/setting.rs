@@ -66,7 +66,7 @@ pub struct Setting {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stores: Vec<String>,
     /// Multiplies each store's `election-timeout`, and the `heartbeat` unless this setting has its own.
-    pub timeout_factor: Option<u32>,
+    pub timeout_factor: Option<u64>,
     /// Whether trials in network namespaces may run at the same time, because they mostly wait.
     #[serde(skip_serializing_if = "Not::not")]
     pub parallel: bool,

@@ -54,7 +54,7 @@ fn options_are_inherited_but_the_baseline_has_no_faults() {
 #[test]
 fn the_heartbeat_grows_with_the_timeouts_unless_it_is_given() {
     let mut definition = example();
-    assert_eq!(option(&definition, "Slow, a", "election-timeout").unwrap(), "4000-8000ms");
+    assert_eq!(option(&definition, "Slow, a", "election-timeout").unwrap(), "4000ms-8000ms");
     assert_eq!(option(&definition, "Slow, a", "heartbeat").unwrap(), "400ms");
 
     definition.set("heartbeat", vec!["300ms".into()]);

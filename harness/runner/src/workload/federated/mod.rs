@@ -13,7 +13,6 @@ use runtime::flower_memory::FlowerMemory;
 use runtime::meter::Usage;
 use schema::fault::Kind;
 use schema::plan::WorkloadPlan;
-use schema::rows::STAGES;
 use schema::stats::median;
 use schema::units::{nanoseconds, show_ns};
 use tokio::sync::mpsc;
@@ -25,7 +24,7 @@ use super::nodes_of;
 use crate::cluster::{AcknowledgedPut, is_same, list};
 use crate::progress::Progress;
 use crate::record::cost::Totals;
-use crate::record::{FailoverSummary, FinalCheckpoint, RunSummary, Sent, Summary, is_progress};
+use crate::record::{FinalCheckpoint, Sent, Summary, is_progress};
 use crate::run::{self, Awake, Controller, Ending, Setup, Step, Stop, Workload};
 
 /// Runs the job of a trial to completion.

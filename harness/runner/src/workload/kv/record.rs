@@ -293,8 +293,6 @@ pub fn missed_rate(operations: u64, not_begun: u64) -> Option<String> {
     })
 }
 
-impl Summary {}
-
 impl AnySummary for Summary {
     fn run(&self) -> &RunSummary {
         &self.run

@@ -9,7 +9,7 @@ use workloads::keyvalue::message::MAX_MESSAGE_BYTES;
 use super::{LearningPlane, WorkloadSettings};
 use crate::exit::Usage;
 use crate::fault::{Kind, When};
-use crate::plan::{Durability, PlacementKind, Trial, estimate};
+use crate::plan::{PlacementKind, Trial, estimate};
 use crate::units::exact_ms;
 
 /// Estimated time for the clients to connect before the load, and for the nodes to reach the same state after

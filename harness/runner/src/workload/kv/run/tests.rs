@@ -98,7 +98,6 @@ fn serving(dir: &Path, nodes: Idle, faults: &[&str], time: Duration) -> (Control
     plan.workload = WorkloadPlan::Service(kv.clone());
     let timeout = Duration::from_secs(10);
     let setup = Setup {
-        dir: None,
         resumed_from: None,
         rounds_before: 0,
         trial: Trial {
