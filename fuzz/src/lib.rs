@@ -28,7 +28,7 @@ mod texts;
 pub type Target = fn(&[u8]) -> bool;
 
 /// All targets by name. The name is also that of the target's folder in `corpus/`.
-pub const TARGETS: [(&str, Target); 19] = [
+pub const TARGETS: [(&str, Target); 18] = [
     ("frame", planes::frame),
     ("replication_plane", planes::replication),
     ("learning_plane", planes::learning),

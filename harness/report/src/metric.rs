@@ -70,7 +70,7 @@ pub(crate) fn describe(metric: Metric) -> Description {
              repeats; with a worker fewer it can be negative",
         ),
         Metric::Round => ("round", Nanoseconds, "the duration of a round"),
-        Metric::Put => ("put", Nanoseconds, "the time until a checkpoint is acknowledged"),
+        Metric::Put => ("put time", Nanoseconds, "the time until a checkpoint is acknowledged"),
         Metric::Detection => {
             ("detection", Nanoseconds, "from a fault of the aggregator until it is suspected")
         }

@@ -136,7 +136,7 @@ fn withdrawn_failover_times_are_in_no_table_or_figure() {
             assert_eq!(markdown.contains(part), is_shown, "{part} in {markdown}");
         }
         assert_eq!(markdown.contains("Withdrawn (failover times): Unfair."), !is_shown);
-        assert!(markdown.contains("| put |"), "{markdown}");
+        assert!(markdown.contains("| put time |"), "{markdown}");
     }
 }
 

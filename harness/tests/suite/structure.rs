@@ -109,7 +109,7 @@ fn check_folders(root: &Path, parent: &str) {
 #[test]
 fn sibling_files_have_no_import_cycles() {
     let harness = Path::new(env!("CARGO_MANIFEST_DIR"));
-    assert!(uses_in(&harness.join("src/map"), "crate::map")["definition"].contains("run"));
+    assert!(uses_in(&harness.join("src/experiment"), "crate::experiment")["recorder"].contains("tables"));
     for folder in [
         "schema/src",
         "runtime/src",
