@@ -1,3 +1,5 @@
+use serde_json::json;
+
 use super::*;
 
 const TEXT: &str = r#"
@@ -99,4 +101,19 @@ fn mistakes_are_named_with_their_file() {
         let message = Definition::parse(&TEXT.replace(right, wrong), "file.toml").unwrap_err().to_string();
         assert!(message.starts_with("file.toml: ") && message.contains(expected), "{message}");
     }
+}
+
+#[test]
+fn a_trial_on_a_throttled_board_is_not_valid() {
+    for (throttled_nodes, valid) in [(0, true), (1, false)] {
+        let summary = json!({ "valid": true, "throttled_nodes": throttled_nodes });
+        assert_eq!(TrialRow::default().with_summary(&summary).valid, Some(valid));
+    }
+}
+
+#[test]
+fn the_memory_of_an_app_is_that_of_its_largest_process() {
+    let peaks =
+        json!({ "client_app_peak_bytes": 5, "server_app_peak_bytes": 7, "superlink_peak_bytes": null });
+    assert_eq!(TrialRow::default().with_summary(&json!({ "flower": peaks })).app_peak_bytes, Some(7));
 }

@@ -441,14 +441,6 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_on_a_throttled_board_is_not_valid() {
-        let mut summary = Summary { valid: true, ..Summary::default() };
-        assert!(summary.valid());
-        summary.run.throttled_nodes = 1;
-        assert!(!summary.valid());
-    }
-
-    #[test]
     fn a_doctored_history_is_rejected() {
         let write = operation(0, 0, 1);
         let replaced = Operation { value: Some(9), ..operation(0, 2, 3) };
