@@ -23,6 +23,9 @@ struct Help {
     examples: &'static [&'static str],
 }
 
+const UNITS: &str =
+    "A time without a unit (ms, s, m, h) is in seconds, but in ms for --election-timeout and --heartbeat.";
+
 const BACKEND: (&str, &str) = ("backend", "gossip, ledger, ...");
 const ELECTION_TIMEOUT: (&str, &str) = ("election-timeout", "Detection time");
 const FAULT: (&str, &str) = ("fault", "A fault, such as kill@aggregator,round:2");
@@ -46,7 +49,7 @@ static RUN: Help = Help {
         ELECTION_TIMEOUT,
         ("durability", "Where stores are kept"),
         ("engine", "What trains the model"),
-        ("parameter-bytes", "Model size, such as 45MB"),
+        ("parameter-bytes", "With --engine none"),
         ("app", "Folder of the Flower app"),
         ("clients", "Number of clients"),
         ("duration", "Duration of the load"),
@@ -224,7 +227,7 @@ impl Help {
         command
             .mut_args(|argument| self.describe(argument))
             .after_help(self.footer())
-            .after_long_help(self.examples())
+            .after_long_help(format!("{UNITS}\n\n{}", self.examples()))
     }
 
     fn describe(&self, argument: Arg) -> Arg {
