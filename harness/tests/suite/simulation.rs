@@ -146,8 +146,8 @@ fn no_checkpoint_survives_a_wipe_of_all_nodes() {
 }
 
 /// Compares simulated traffic with traffic on real sockets, for every store and payload mode. With the digest
-/// payload, the replication traffic is only heartbeats, a few thousandths of all bytes; docs/SCALE.md gives
-/// the simulator's error for that traffic.
+/// payload, the replication traffic is only heartbeats, a few thousandths of all bytes; docs/METHODOLOGY.md
+/// gives the simulator's error for that traffic.
 #[test]
 fn simulated_traffic_matches_real_sockets() {
     let network = network();
