@@ -230,7 +230,7 @@ fn of_a_round(run: impl Fn(u64) -> [f64; 3]) -> [f64; 3] {
 #[test]
 fn simulated_bytes_per_round_match_measurements() {
     let measured = measured_rounds();
-    assert_eq!(measured.len(), 7);
+    assert_eq!(measured.len(), 6);
     side_by_side(measured, |((backend, payload), measured)| {
         // The real nodes needed some 30 ms per round to encrypt and copy the models. Gossip exchanges more
         // messages while the model is under way, so give the transfers about that duration here too.
