@@ -1,8 +1,9 @@
-//! Checks that sibling modules have no import cycles.
+//! Checks that sibling modules have no import cycles, and that the two programs share their dependencies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Returns the Rust files below `folder`, excluding tests.
 fn sources(folder: &Path) -> Vec<PathBuf> {
@@ -168,4 +169,29 @@ fn a_cycle_is_found_wherever_it_is() {
     assert_eq!(cycle(&uses([("a", &["b", "c"]), ("b", &["c"]), ("c", &[])])), None);
     let found = cycle(&uses([("a", &["b"]), ("b", &["c"]), ("c", &["b"])])).unwrap();
     assert!(found.contains("b") && found.contains("c"));
+}
+
+/// Returns each package that `cargo build` compiles with the arguments `selection`, followed by its features.
+fn compiled_packages(selection: &[&str]) -> BTreeSet<String> {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "--frozen", "--color=never", "--edges=normal,build", "--prefix=none"])
+        .arg("--format={p} {f}")
+        .args(selection)
+        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let listing = String::from_utf8(output.stdout).unwrap();
+    listing.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+#[test]
+fn a_build_of_the_daemon_reuses_the_dependencies_of_the_harness() {
+    let together = compiled_packages(&[]);
+    let alone = compiled_packages(&["--package=checkpoint-store"]);
+    assert!(alone.iter().any(|package| package.starts_with("openraft ")), "{alone:#?}");
+
+    let compiled_twice: Vec<_> = alone.difference(&together).collect();
+    assert!(compiled_twice.is_empty(), "add the missing features to daemon/Cargo.toml: {compiled_twice:#?}");
 }
