@@ -121,7 +121,8 @@ impl Link {
             return Some((*name).to_owned());
         }
         let fields = |link: &Self| serde_json::to_value(link).ok()?.as_object().cloned();
-        let (fields, none) = (fields(self)?, fields(&Self::default())?);
+        let none = fields(&Self::default())?;
+        let fields = fields(self)?;
         let given = fields.iter().filter(|(name, value)| none.get(*name) != Some(value));
         let words = given.map(|(name, value)| match value.as_f64() {
             Some(number) => format!("{name}={number}"),

@@ -191,7 +191,8 @@ impl Storage {
     /// [`StorageError`]: a file is in use, damaged or not accessible. A store of another format is left
     /// untouched.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StorageError> {
-        let (path, chunks) = (path.as_ref(), Self::chunk_file(&path));
+        let path = path.as_ref();
+        let chunks = Self::chunk_file(path);
         // A database without a chunk file may have format 1. Check that read-only first, so that
         // an old store is refused without being changed.
         if path.exists() && !chunks.exists() {
@@ -213,7 +214,8 @@ impl Storage {
     /// # Errors
     /// See [`open`](Self::open).
     pub fn inspect(path: impl AsRef<Path>) -> Result<Self, StorageError> {
-        let (path, chunks) = (path.as_ref(), Self::chunk_file(&path));
+        let path = path.as_ref();
+        let chunks = Self::chunk_file(path);
         let (database, medium) = Database::inspect(path)?;
         Self::start(Writer::new(
             database,

@@ -106,7 +106,8 @@ impl Reporter {
         match used {
             Use::Resumed { from, .. } => {
                 let Some(epoch) = *self.node.inner.store.aggregator().borrow() else { return };
-                let (from, digest) = (from.map(|(id, _)| id), from.map(|(_, digest)| digest));
+                let digest = from.map(|(_, digest)| digest);
+                let from = from.map(|(id, _)| id);
                 let digest = digest.unwrap_or_else(|| Digest::of(&[]));
                 self.outbox.federated(Event::Restored { epoch, from, digest });
             }
