@@ -10,6 +10,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use redb::backends::InMemoryBackend;
 use replication::blobs::storage::Batch;
+use replication::node::recover::recover_storage;
 use replication::{Digest, NodeId, Storage, Survivor};
 use workloads::federated::{self, SHARD_FILE, Source, Split};
 
@@ -45,14 +46,18 @@ pub(crate) fn storage(mut bytes: &[u8]) -> bool {
 /// Recovers a new cluster from a storage with these rows, as `--accept-loss` does, and reads the result
 /// back.
 async fn survives(rows: Batch) -> bool {
-    let empty = || Storage::inline_on(InMemoryBackend::new()).expect("a storage in memory");
-    let storage = empty();
+    let storage = Storage::inline_on(InMemoryBackend::new()).expect("a storage in memory");
     storage.write(rows);
     storage.flush().await.expect("an in-memory write succeeds");
     let Ok(Some(survivor)) = Survivor::read(&storage).await else { return false };
-    let next = empty();
-    survivor.seed(&next, NodeId(2)).await.expect("an empty storage can be seeded");
-    let read = Survivor::read(&next).await.expect("the seeded storage is readable");
+    if survivor.log().is_none() {
+        return true;
+    }
+
+    if recover_storage(&storage, NodeId(2)).await.is_err() {
+        return false;
+    }
+    let read = Survivor::read(&storage).await.expect("the recovered storage is readable");
     if let Some(newest) = survivor.newest() {
         let read = read.expect("something was written");
         assert_eq!(read.newest(), Some(newest));

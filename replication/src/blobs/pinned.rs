@@ -244,17 +244,6 @@ impl PinnedBlob {
     pub fn save(&self) {
         self.0.blobs.update(|index, _| index.save(self.digest()));
     }
-
-    /// Copies the blob to another chunk store.
-    pub(crate) async fn copy_to(&self, other: &Blobs) -> Result<Self, StoreError> {
-        let Some(manifest) = self.manifest() else { return other.import(&self.load().await?).await };
-        let incoming = other.begin(manifest.clone());
-        for indices in incoming.missing().chunks(READ_AHEAD_CHUNKS as usize) {
-            let chunks = self.chunks(indices.to_vec()).await?;
-            incoming.store(indices.iter().copied().zip(chunks).collect()).await?;
-        }
-        incoming.complete().await?.ok_or(StoreError::Missing { digest: self.digest() })
-    }
 }
 
 /// The leader's attempt to commit a write. Dropping it abandons the write unless it is proposed, so that no

@@ -1,24 +1,21 @@
 //! Disaster recovery: builds a new cluster from the storage of one surviving node, after too many nodes were
 //! lost permanently.
 //!
-//! Every node of the new cluster starts with a copy of the survivor's state, so any leader that they elect
-//! has that state. Checkpoints that were acknowledged without reaching the survivor are lost. This module
-//! does not contact other nodes and cannot detect such a loss, so the caller must accept the risk.
+//! The survivor becomes the only member, and other nodes can then join it. Checkpoints that were acknowledged
+//! without reaching the survivor are lost. This module does not contact other nodes and cannot detect such a
+//! loss, so the caller must accept the risk.
 
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
-
 use super::admission;
 use crate::blobs::Blobs;
-use crate::blobs::storage::{Batch, Storage, StorageError};
+use crate::blobs::storage::{Storage, StorageError};
 use crate::checkpoint::{NodeId, Record};
 use crate::store::archive::{CHECKPOINTS, NODE_STATE};
 use crate::store::backend::backends;
-use crate::store::members;
-use crate::store::records::{self, Slots};
+use crate::store::records;
 use crate::store::refill::Salvaged;
-use crate::store::survivor::{ProtocolState, Survivor};
+use crate::store::survivor::Survivor;
 
 /// A node's database file, and the node and cluster that it belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,22 +46,27 @@ pub async fn preview(store: &StoreFile) -> Result<Option<Survivor>, StorageError
 pub async fn recover(store: &StoreFile) -> Result<(), StorageError> {
     let storage = Storage::open(&store.path)?;
     storage.identify(store.node, &store.cluster).await?;
-    let blobs = Blobs::open(storage.clone()).inspect(Blobs::verify)?;
-    let survivor = Survivor::of(&storage, blobs.clone()).await?;
-
-    if let Some(survivor) = &survivor {
-        let rows = survivor.state.alone(&storage, &survivor.checkpoints.slots, store.node)?;
-        let rows = rows.ok_or_else(|| storage.damaged("it has no Raft log".into()))?;
-        // Mark the blobs as referenced. Otherwise they would be garbage-collected once `survivor` is dropped.
-        for record in survivor.records() {
-            blobs.retain_for_checkpoint(record.id, record.digest);
-        }
-        storage.write(admission::next_generation(&storage, rows)?);
-        storage.flush().await?;
-    }
-
+    recover_storage(&storage, store.node).await?;
     storage.close().await;
     Ok(())
+}
+
+/// Like [`recover`], for the open `storage` of `node`.
+///
+/// # Errors
+/// [`StorageError`]: the storage is invalid, has no Raft log or cannot be written.
+pub async fn recover_storage(storage: &Storage, node: NodeId) -> Result<(), StorageError> {
+    let blobs = Blobs::open(storage.clone()).inspect(Blobs::verify)?;
+    let Some(survivor) = Survivor::of(storage, blobs.clone()).await? else { return Ok(()) };
+    let log = survivor.log.as_ref().ok_or_else(|| storage.damaged("it has no Raft log".into()))?;
+    let rows = log.alone(storage, &survivor.checkpoints.slots, node)?;
+
+    // Mark the blobs as referenced. Otherwise they would be garbage-collected once `survivor` is dropped.
+    for record in survivor.records() {
+        blobs.retain_for_checkpoint(record.id, record.digest);
+    }
+    storage.write(admission::next_generation(storage, rows)?);
+    storage.flush().await
 }
 
 impl Survivor {
@@ -104,29 +106,9 @@ impl Survivor {
         }
         let node_state = storage.load(NODE_STATE)?;
         let records: Vec<Record> = records::load(storage, CHECKPOINTS)?.into_values().flatten().collect();
-        let is_empty = records.is_empty() && node_state.is_empty();
-        Ok((!is_empty)
-            .then(|| Self::new(Salvaged::of(records, blobs.fallbacks(), &blobs), Archived(node_state))))
-    }
-}
-
-/// The values that a protocol without a log has saved, such as its last epoch. They are copied to the new nodes,
-/// so that their epochs continue to increase.
-#[derive(Debug)]
-struct Archived(Vec<(Bytes, Bytes)>);
-
-impl ProtocolState for Archived {
-    fn tables(&self) -> &'static [&'static str] {
-        &[CHECKPOINTS, NODE_STATE]
-    }
-
-    fn seed(&self, records: &Slots, _node: NodeId) -> Batch {
-        let mut batch = Batch::default();
-        records::put(&mut batch, CHECKPOINTS, records.values().flatten());
-        // The new cluster has its own members.
-        for (name, value) in self.0.iter().filter(|(name, _)| name[..] != *members::STATE_KEY.as_bytes()) {
-            batch.put(NODE_STATE, name.clone(), value.clone());
+        if records.is_empty() && node_state.is_empty() {
+            return Ok(None);
         }
-        batch
+        Ok(Some(Self { checkpoints: Salvaged::of(records, blobs.fallbacks(), &blobs), log: None }))
     }
 }

@@ -10,8 +10,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::acknowledged::Acknowledged;
+use crate::blobs::Blobs;
 use crate::blobs::storage::{Batch, Storage, StorageError};
-use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{NodeId, Record, Slot};
 use crate::store::records::{RecordTable, Slots};
 
@@ -20,24 +20,6 @@ pub const CHECKPOINTS: &str = "ledger";
 /// Name of the database table that holds small named values: the node's election promises, its last epoch and
 /// the cluster's members.
 pub const NODE_STATE: &str = "facts";
-
-/// Copies `blobs` to `storage`, which must not be in use by a store. The copies are durable after the next
-/// flush.
-pub async fn copy_blobs(
-    blobs: impl Iterator<Item = &PinnedBlob>,
-    storage: &Storage,
-) -> Result<(), StorageError> {
-    let target = Blobs::open(storage.clone())?;
-    for blob in blobs {
-        storage.room().await;
-        let copy = blob.copy_to(&target).await.map_err(|error| StorageError::Io {
-            file: storage.chunks().name().into(),
-            reason: format!("cannot copy a checkpoint ({error})"),
-        })?;
-        copy.stage_as_recovered();
-    }
-    Ok(())
-}
 
 /// Reads and writes a node's persistent state. If the node has no storage, writes do nothing.
 #[derive(Debug, Clone)]

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::archive::copy_blobs;
 use super::records::Slots;
 use super::refill::Salvaged;
 use crate::blobs::storage::{Batch, Storage, StorageError};
@@ -16,32 +15,17 @@ use crate::checkpoint::{Digest, HeldCheckpoint, NodeId, Record, Slot};
 pub type ReadLog =
     for<'a> fn(&'a Storage, &'a Blobs) -> BoxFuture<'a, Result<Option<Survivor>, StorageError>>;
 
-/// The protocol's own state on a surviving node, such as its term.
-pub trait ProtocolState: fmt::Debug + Send + Sync {
-    /// Returns the tables that are empty on a node that never belonged to a cluster.
-    fn tables(&self) -> &'static [&'static str];
+/// The state of a protocol's log on a surviving node, such as its term.
+pub trait LogState: fmt::Debug + Send + Sync {
+    /// Returns the end of the log.
+    fn end(&self) -> LogEnd;
 
-    /// Returns the rows with which `node` starts in a new cluster that has the checkpoints `records`.
-    fn seed(&self, records: &Slots, node: NodeId) -> Batch;
-
-    /// Returns the end of the log, if the protocol has one.
-    fn log(&self) -> Option<LogEnd> {
-        None
-    }
-
-    /// Returns the changes that turn the survivor's own `storage` into a cluster of `node` alone, if the protocol
-    /// supports that.
+    /// Returns the changes that turn the survivor's `storage` into a cluster of `node` alone, with the
+    /// checkpoints `records`.
     ///
     /// # Errors
     /// The storage cannot be read.
-    fn alone(
-        &self,
-        _storage: &Storage,
-        _records: &Slots,
-        _node: NodeId,
-    ) -> Result<Option<Batch>, StorageError> {
-        Ok(None)
-    }
+    fn alone(&self, storage: &Storage, records: &Slots, node: NodeId) -> Result<Batch, StorageError>;
 }
 
 /// The end of a surviving node's log.
@@ -61,19 +45,19 @@ pub struct LogEnd {
 #[derive(Debug, Clone)]
 pub struct Survivor {
     pub(crate) checkpoints: Salvaged,
-    pub(crate) state: Arc<dyn ProtocolState>,
+    pub(crate) log: Option<Arc<dyn LogState>>,
 }
 
 impl Survivor {
     /// Combines what a protocol has read.
-    pub fn new(checkpoints: Salvaged, state: impl ProtocolState + 'static) -> Self {
-        Self { checkpoints, state: Arc::new(state) }
+    pub fn new(checkpoints: Salvaged, log: impl LogState + 'static) -> Self {
+        Self { checkpoints, log: Some(Arc::new(log)) }
     }
 
     /// Returns the end of the node's log, if its protocol has one.
     #[must_use]
     pub fn log(&self) -> Option<LogEnd> {
-        self.state.log()
+        self.log.as_ref().map(|log| log.end())
     }
 
     /// Returns how up to date this survivor is, for choosing among the survivors of one cluster: greater is
@@ -108,20 +92,5 @@ impl Survivor {
     #[must_use]
     pub fn lacking(&self) -> &[Record] {
         &self.checkpoints.lacking
-    }
-
-    /// Writes the initial state of `node` in the new cluster to the empty `storage`, and flushes it.
-    ///
-    /// # Errors
-    /// `storage` is not empty, or cannot be written.
-    pub async fn seed(&self, storage: &Storage, node: NodeId) -> Result<(), StorageError> {
-        for table in self.state.tables() {
-            if !storage.load(table)?.is_empty() {
-                return Err(storage.damaged("it should be empty, but holds a node's state".into()));
-            }
-        }
-        copy_blobs(self.checkpoints.bytes.values(), storage).await?;
-        storage.write(self.state.seed(&self.checkpoints.slots, node));
-        storage.flush().await
     }
 }

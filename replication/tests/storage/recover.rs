@@ -1,12 +1,11 @@
-//! Tests starting a new cluster from the storage of a single surviving node, for the backends other than
-//! Raft.
+//! Tests reading the storage of a single surviving node, for the backends other than Raft.
 
 use replication::{Storage, StoreConfig, Survivor};
 
-use super::nodes::{Group, assert_resumes, fresh_disks, gossip, ledger, local};
+use super::nodes::{Group, fresh_disks, gossip, ledger, local};
 
-/// Writes rounds, loses all nodes but the aggregator, and starts a new cluster from its storage.
-async fn resumes_from_one(backend: StoreConfig) {
+/// Writes rounds, loses all nodes but the aggregator, and reads its storage.
+async fn reads_survivor(backend: StoreConfig) {
     let group = Group::start(&backend, 1, fresh_disks(&backend)).await;
     let mut acknowledged = 0;
     for _ in 0..6 {
@@ -19,28 +18,12 @@ async fn resumes_from_one(backend: StoreConfig) {
     assert_eq!(survivor.newest().unwrap().id.round, acknowledged);
     assert_eq!(survivor.position(), (epoch.counter, acknowledged));
     assert!(survivor.lacking().is_empty() && survivor.log().is_none());
-    let mut fresh = fresh_disks(&backend);
-    for (node, disk) in &fresh {
-        let storage = Storage::inline_on(disk.clone()).unwrap();
-        survivor.seed(&storage, *node).await.unwrap();
-        let again = survivor.seed(&storage, *node).await.unwrap_err();
-        assert!(again.to_string().contains("should be empty"), "{again}");
-        storage.close().await;
-    }
-    for life in 2..5 {
-        let group = Group::start(&backend, life, fresh).await;
-        let later = group.epoch().await.unwrap();
-        assert!(later.counter > epoch.counter, "{later} after {epoch}");
-        assert_resumes(&group, acknowledged, "from one survivor").await;
-        acknowledged += 1;
-        fresh = group.power_off(life).await;
-    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_cluster_resumes_from_one_replica() {
+async fn one_replica_has_the_acknowledged_checkpoints() {
     for backend in [local(), gossip(), ledger()] {
-        resumes_from_one(backend).await;
+        reads_survivor(backend).await;
     }
 }
 

@@ -10,6 +10,7 @@ use replication::Store;
 use replication::Survivor;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::{Class, Frame, Transport, TransportError};
+use replication::node::recover::recover_storage;
 use replication::testkit::conformance::parameters;
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, ConfigError, Digest, ElectionTimeout,
@@ -325,23 +326,19 @@ async fn a_new_group_resumes_from_one_survivor_when_the_majority_is_gone() {
         for node in [1, 2, 3].map(NodeId) {
             left.insert(node, cluster.cut_power(node, 1).await);
         }
-        let survivor = left.remove(&epoch.node).unwrap();
-        let storage = Storage::inline_on(survivor).unwrap();
+        let disk = left.remove(&epoch.node).unwrap();
+        let storage = Storage::inline_on(disk.after_power_loss(1)).unwrap();
         let survivor = Survivor::read(&storage).await.unwrap().unwrap();
         assert_eq!(survivor.newest().unwrap().id, id(epoch, 12));
         let log = survivor.log().unwrap();
         assert_eq!((log.term, log.voters.len()), (epoch.counter, 3));
         assert!(survivor.lacking().is_empty());
 
-        let mut fresh = disks(3);
-        for (node, disk) in &mut fresh {
-            let storage = Storage::inline_on(disk.clone()).unwrap();
-            survivor.seed(&storage, *node).await.unwrap();
-            let again = survivor.seed(&storage, *node).await.unwrap_err();
-            assert!(again.to_string().contains("should be empty"), "{again}");
-            storage.close().await;
-        }
-        let cluster = Cluster::start(payload, 6, fresh).await;
+        let storage = Storage::inline_on(disk.clone()).unwrap();
+        recover_storage(&storage, epoch.node).await.unwrap();
+        storage.close().await;
+
+        let cluster = Cluster::start(payload, 6, [(epoch.node, disk)].into()).await;
         let later = cluster.epoch(Some(epoch)).await;
         let latest = cluster.members[&later.node].store.latest().await.unwrap().unwrap();
         assert_eq!((latest.id(), latest.parameters()), (id(epoch, 12), &bytes(12)));

@@ -5,8 +5,6 @@
 //! entries is safe: each was either acknowledged, or its writer was told that the outcome is unknown.
 //! Checkpoints that were acknowledged without this node are lost. This module reads no other node and cannot
 //! detect that loss, so the caller has to accept the risk.
-//!
-//! Every node of the new group starts with the recovered state, so any elected leader has it.
 
 use std::sync::Arc;
 
@@ -20,7 +18,7 @@ use replication::event::Silent;
 use replication::store::records;
 use replication::store::records::Slots;
 use replication::store::refill::Salvaged;
-use replication::store::survivor::{LogEnd, ProtocolState, Survivor};
+use replication::store::survivor::{LogEnd, LogState, Survivor};
 use tokio::sync::mpsc;
 
 use super::log::{ENTRIES, PURGED, RaftLog, STATE, VOTE};
@@ -74,45 +72,32 @@ pub(super) fn read<'a>(
     })
 }
 
-impl ProtocolState for RaftState {
-    fn tables(&self) -> &'static [&'static str] {
-        &[STATE, APPLIED]
-    }
-
-    fn seed(&self, records: &Slots, node: NodeId) -> Batch {
-        self.rows(records, node, &self.membership)
-    }
-
-    fn log(&self) -> Option<LogEnd> {
-        Some(LogEnd {
+impl LogState for RaftState {
+    fn end(&self) -> LogEnd {
+        LogEnd {
             last_term: self.applied.committed_leader_id().term,
             last_index: self.applied.index,
             term: self.term,
             voters: self.membership.membership().voter_ids().map(NodeId).collect(),
-        })
+        }
     }
 
-    fn alone(&self, storage: &Storage, records: &Slots, node: NodeId) -> Result<Option<Batch>, StorageError> {
+    fn alone(&self, storage: &Storage, records: &Slots, node: NodeId) -> Result<Batch, StorageError> {
         let mut batch = Batch::default();
         for table in [ENTRIES, CHECKPOINTS] {
             storage.load(table)?.into_iter().for_each(|(key, _)| batch.remove(table, key));
         }
-        let voters = Membership::<u64, EmptyNode>::new_with_defaults(vec![[node.0].into()], []);
-        batch.append(self.rows(records, node, &StoredMembership::new(Some(self.applied), voters)));
-        Ok(Some(batch))
-    }
-}
-
-impl RaftState {
-    fn rows(&self, records: &Slots, node: NodeId, membership: &StoredMembership) -> Batch {
-        let mut batch = Batch::default();
         records::put(&mut batch, CHECKPOINTS, records.values().flatten());
+
+        let voters = Membership::<u64, EmptyNode>::new_with_defaults(vec![[node.0].into()], []);
+        let membership = StoredMembership::new(Some(self.applied), voters);
         let applied = Storage::encode(&(Some(self.applied), membership, self.inline));
         batch.put(APPLIED, APPLIED.as_bytes(), applied);
         batch.put(STATE, PURGED, Storage::encode(&self.applied));
+
         // Record a vote for the node itself in the newest known term, as if it had lost an election. Every
         // leader of the new group then has a later term than the old leaders that the survivor knew.
         batch.put(STATE, VOTE, Storage::encode(&Vote::new(self.term, node.0)));
-        batch
+        Ok(batch)
     }
 }
