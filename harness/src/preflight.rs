@@ -39,7 +39,7 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
             data::check(path, &pieces)?;
         }
     }
-    if let (true, WorkloadPlan::Flower(Flower { app, .. })) = (here, &trial.plan.workload) {
+    if here && let WorkloadPlan::Flower(Flower { app, .. }) = &trial.plan.workload {
         check_flower(app)?;
     }
     if let Some(system) = trial.plan.system().filter(|_| here) {

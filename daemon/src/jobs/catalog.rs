@@ -105,7 +105,6 @@ pub struct Stored {
     /// The nodes that are known to store the checkpoint. Empty except in the result of a put or of
     /// [`Jobs::catalog_with_replicas`](super::Jobs::catalog_with_replicas).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[serde(rename = "holders")]
     pub replicas: Vec<NodeId>,
 }
 

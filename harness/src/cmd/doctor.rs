@@ -38,7 +38,9 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
         let fails = findings.iter().any(|finding| finding.fatal);
         unfit += usize::from(fails);
         warned += usize::from(!fails && !findings.is_empty());
-        if let (true, Ok(checked)) = (findings.is_empty(), checked) {
+        if findings.is_empty()
+            && let Ok(checked) = checked
+        {
             table.add_row([&host.name, "ok", &describe(checked), ""]);
         }
         for Finding { fatal, diagnosis } in findings {

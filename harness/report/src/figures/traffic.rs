@@ -209,7 +209,8 @@ fn bars(panel: &Panel, area: Area, highest: f64, numbers: &[f64], axis: Axis) ->
         @for drawn in &panel.bars {
             @let place = numbers.iter().position(|number| (number - drawn.number).abs() < f64::EPSILON).unwrap_or(0);
             @let x = area.x + slot * (place as f64 + 0.5) - width / 2.0;
-            @let (low, high) = (y.at(mb(drawn.learning)), y.at(mb(drawn.learning + drawn.replication)));
+            @let low = y.at(mb(drawn.learning));
+            @let high = y.at(mb(drawn.learning + drawn.replication));
             @let hint = format!("{}, {}: learning {}, replication {}", panel.label, n(drawn.number), show_bytes(drawn.learning), show_bytes(drawn.replication));
             (bar(Area { x, y: low, w: width, h: area.bottom() - low }, "f-learning", &hint))
             (bar(Area { x, y: high, w: width, h: low - high }, &format!("f-{}", panel.class), &hint))
