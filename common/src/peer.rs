@@ -54,7 +54,8 @@ mod tests {
     fn an_open_connection_has_its_user_and_a_closed_one_has_none() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = listener.local_addr().unwrap();
-        let (stream, (_accepted, client)) = (TcpStream::connect(server).unwrap(), listener.accept().unwrap());
+        let stream = TcpStream::connect(server).unwrap();
+        let (_accepted, client) = listener.accept().unwrap();
         assert!(Peer::Tcp { client, server }.is_trusted());
         drop(stream);
         assert!(!Peer::Tcp { client, server }.is_trusted());

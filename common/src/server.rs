@@ -251,7 +251,8 @@ mod tests {
     async fn clients_that_stall_in_the_head_or_body_time_out_and_others_are_served() {
         let (at, _serving) = serving().await;
         let head = "POST / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 4\r\n";
-        let (half, whole) = (format!("{head}\r\nab"), format!("{head}\r\nabcd"));
+        let half = format!("{head}\r\nab");
+        let whole = format!("{head}\r\nabcd");
         let (slow, stuck, quick) =
             tokio::join!(response_to(at, head), response_to(at, &half), response_to(at, &whole),);
         assert!(!slow.contains("200"), "{slow}");

@@ -233,7 +233,8 @@ impl Client {
         bar.set_length(source.bytes());
 
         let content_type = if source.is_folder { TAR } else { "application/octet-stream" };
-        let ((pieces, queue), bar) = (mpsc::channel(4), bar.clone());
+        let (pieces, queue) = mpsc::channel(4);
+        let bar = bar.clone();
         let reading = tokio::task::spawn_blocking(move || {
             source.write(BufWriter::with_capacity(PIECE_BYTES, Pipe(pieces)), &bar)
         });
@@ -377,7 +378,8 @@ impl Download {
         bar.reset();
         bar.set_length(self.bytes);
         let body = Blocking { runtime: Handle::current(), pieces: self.body, current: Bytes::new() };
-        let (body, path) = (bar.wrap_read(body), staging.path().join("checkpoint"));
+        let body = bar.wrap_read(body);
+        let path = staging.path().join("checkpoint");
         let write = move || {
             let entries = if self.is_folder {
                 folder::unpack(body, &path)?

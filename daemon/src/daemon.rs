@@ -82,8 +82,8 @@ pub(crate) fn store_file(store_dir: &Path, node: NodeId) -> PathBuf {
 /// # Errors
 /// The system provides no random numbers.
 pub fn jobs_on(node: &Node, settings: &Settings, observer: jobs::Observer) -> anyhow::Result<Arc<Jobs>> {
-    let (random, lease_timeout) =
-        (identity::secret()?, Duration::from_nanos(settings.common.election_timeout_hi_ns));
+    let random = identity::secret()?;
+    let lease_timeout = Duration::from_nanos(settings.common.election_timeout_hi_ns);
     let nonce = u64::from_le_bytes(std::array::from_fn(|index| random[index]));
     let clock = || std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
     Ok(Arc::new(Jobs::new(node.clone(), lease_timeout, nonce, clock, observer)))
@@ -137,9 +137,12 @@ impl Daemon {
             tasks.spawn(listener.serve(http::daemon(readiness.clone(), cluster.clone())));
         }
 
-        let (resolver, surveyor, mut monitor) = (cluster.clone(), cluster.clone(), JoinSet::new());
+        let resolver = cluster.clone();
+        let surveyor = cluster.clone();
+        let mut monitor = JoinSet::new();
         tasks.spawn(async move { match resolver.resolve_names().await {} });
-        let (mut status_log, print) = (StatusLog::default(), log.clone());
+        let mut status_log = StatusLog::default();
+        let print = log.clone();
         let observe =
             move |status: &Status| status_log.update(status, Instant::now()).into_iter().for_each(&*print);
         monitor.spawn(async move { surveyor.monitor(observe).await });
@@ -156,7 +159,9 @@ impl Daemon {
         readiness.open(jobs.clone());
 
         let running = Running { jobs: jobs.clone(), cluster: cluster.clone(), log: log.clone() };
-        let (leases, own, joins) = (jobs.clone(), node.clone(), cluster.clone());
+        let leases = jobs.clone();
+        let own = node.clone();
+        let joins = cluster.clone();
         tasks.spawn(async move {
             let (never, _) = tokio::join!(leases.maintain_leases(), joins.complete_joins(&own));
             match never {}
@@ -237,7 +242,8 @@ impl Daemon {
 
     /// Binds this host's ports, and starts to answer requests from other daemons.
     async fn bind(&self, log: Log) -> anyhow::Result<(Starting, Arc<Cluster>, Readiness)> {
-        let (node, roster) = (self.node, &self.file.roster);
+        let node = self.node;
+        let roster = &self.file.roster;
         let own = roster.host(node).ok_or(replication::NodeError::NoAddress(node))?;
         let bind = bind_addresses(roster, own, self.bind.as_ref());
         let mut network = QuicNetwork::new(self.file.secrets.identity(node, roster)?, [].into(), 0, 0);

@@ -34,8 +34,10 @@ pub(crate) fn control(bytes: &[u8]) -> bool {
 
 /// Reads the stream to its end. Returns whether it had at least one line and all lines were valid messages.
 async fn messages<T: Message + PartialEq + Debug + Sync>(bytes: &[u8]) -> bool {
-    let (mut open, mut secret) = (LineReader::new(bytes), LineReader::secret(bytes));
-    let (mut lines, mut good) = (0, 0);
+    let mut open = LineReader::new(bytes);
+    let mut secret = LineReader::secret(bytes);
+    let mut lines = 0;
+    let mut good = 0;
     loop {
         let read = open.next::<T>().await;
         let unseen = secret.next::<T>().await;
@@ -74,7 +76,8 @@ const OPENAPI: &str = include_str!("../../workloads/src/leaderboard/openapi.json
 /// line, the body). The response must be listed in the service's OpenAPI description.
 pub(crate) fn rest(bytes: &[u8]) -> bool {
     let Some(request) = request(bytes) else { return false };
-    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    let method = request.method().clone();
+    let path = request.uri().path().to_owned();
     let (status, body) = block_on(asked(request));
     let described: Value = serde_json::from_str(OPENAPI).expect("a description");
     // HTTP methods are case-sensitive.

@@ -38,7 +38,8 @@ pub(crate) fn storage(mut bytes: &[u8]) -> bool {
             Bytes::copy_from_slice(key)
         };
         batch.put(table, key, value);
-        (bytes, rows) = (rest, rows + 1);
+        bytes = rest;
+        rows += 1;
     }
     rows > 0 && block_on(survives(batch))
 }
@@ -166,7 +167,8 @@ fn folder() -> PathBuf {
 /// Exercises both reading images from an archive and unpacking it.
 fn archive(bytes: &[u8]) -> bool {
     let folder = scratch("archive");
-    let (file, unpacked) = (folder.join("cifar.tar.gz"), folder.join("unpacked"));
+    let file = folder.join("cifar.tar.gz");
+    let unpacked = folder.join("unpacked");
     fs::write(&file, bytes).expect("a file");
     let status = federated::status(&file);
     if let Ok(source) = Source::open(&file) {

@@ -24,7 +24,8 @@ fn checkpoint(c: &mut Criterion) {
 fn frames(c: &mut Criterion) {
     for (name, body_bytes) in [("head", 0), ("body_of_248024_b", CHECKPOINT_BYTES)] {
         let mut group = c.benchmark_group("frame");
-        let (framed, pieces) = (inputs::framed(body_bytes), inputs::pieces(body_bytes));
+        let framed = inputs::framed(body_bytes);
+        let pieces = inputs::pieces(body_bytes);
         group.throughput(Throughput::Bytes(frame::encoded_len(&framed)));
         group.bench_function(format!("encode/{name}"), |b| {
             b.iter(|| frame::encode(Status::Request, Class::Log, &framed, MAX_BODY_BYTES));

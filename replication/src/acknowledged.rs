@@ -133,7 +133,8 @@ impl Acknowledged {
     /// slots a later epoch may repeat the newest phase, because the previous epoch may have left that phase
     /// unfinished.
     fn follows(id: CheckpointId, newest: CheckpointId) -> bool {
-        let (now, before) = ((id.round, id.phase), (newest.round, newest.phase));
+        let now = (id.round, id.phase);
+        let before = (newest.round, newest.phase);
         id.epoch >= newest.epoch
             && (now > before || (now == before && !id.slot.is_state() && id.epoch > newest.epoch))
     }

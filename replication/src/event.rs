@@ -200,7 +200,8 @@ mod tests {
     #[test]
     fn the_observer_learns_of_an_epoch_once_and_before_the_subscribers() {
         let (aggregator, subscriber) = watch::channel(None);
-        let (witness, epoch) = (Witness(subscriber, Mutex::default()), Some(Epoch::default()));
+        let witness = Witness(subscriber, Mutex::default());
+        let epoch = Some(Epoch::default());
         publish_epoch(&aggregator, &witness, epoch, |_| true);
         publish_epoch(&aggregator, &witness, epoch, |_| true);
         publish_epoch(&aggregator, &witness, None, |_| false);

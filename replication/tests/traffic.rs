@@ -120,7 +120,8 @@ impl Cluster {
 
     /// Bytes that each node sends during `work` and shortly after it, and the elapsed time.
     async fn sent_during(&self, work: impl Future<Output = ()>) -> (BTreeMap<NodeId, u64>, Duration) {
-        let (before, begun) = (self.sent(), Instant::now());
+        let before = self.sent();
+        let begun = Instant::now();
         work.await;
         tokio::time::sleep(STRETCH).await;
         let sent = self.sent().into_iter().map(|(node, sent)| (node, sent - before[&node])).collect();
@@ -180,7 +181,8 @@ async fn cost(backend: StoreConfig, sender: Sender, copies: usize) -> Cost {
     tokio::time::sleep(STRETCH).await;
     let (sent, elapsed) = cluster.sent_during(tokio::time::sleep(IDLE)).await;
     let idle_bytes_per_s = sent.values().sum::<u64>() as f64 / NODES as f64 / elapsed.as_secs_f64();
-    let (mut all, mut busiest) = (Vec::new(), 0.0_f64);
+    let mut all = Vec::new();
+    let mut busiest = 0.0_f64;
     for round in 3..3 + PUTS {
         let (sent, elapsed) = cluster.sent_during(cluster.put(round, sender, copies)).await;
         let idle = idle_bytes_per_s * elapsed.as_secs_f64();

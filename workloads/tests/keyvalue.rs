@@ -434,7 +434,9 @@ async fn flooded(seed: u64, crash: bool) -> (Vec<Operation>, f64) {
     // A short idle timeout, so that a crash is detected soon.
     let idle = Duration::from_millis(200);
     let inner = ChannelNetwork::with_limits(seed, LINK, nodes(), idle, 1 << 20);
-    let (mut servers, mut transports, mut tasks) = (Vec::new(), Vec::new(), JoinSet::new());
+    let mut servers = Vec::new();
+    let mut transports = Vec::new();
+    let mut tasks = JoinSet::new();
     for node in nodes() {
         let server = FloodServer::new(node, &nodes());
         let transport = inner.join(node);
@@ -445,7 +447,8 @@ async fn flooded(seed: u64, crash: bool) -> (Vec<Operation>, f64) {
     }
     for (server, transport) in servers.iter().zip(&transports) {
         transport.connected().wait_for(|peers| peers.len() as u64 == NODES - 1).await.unwrap();
-        let (server, transport) = (server.clone(), transport.clone());
+        let server = server.clone();
+        let transport = transport.clone();
         tasks.spawn(async move { server.run(transport).await });
     }
     let begun = Instant::now();

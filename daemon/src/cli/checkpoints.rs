@@ -43,7 +43,8 @@ impl JobArgs {
         path: &str,
         body: &impl serde::Serialize,
     ) -> anyhow::Result<T> {
-        let (client, path) = (self.connection.client(), format!("/v1/jobs/{}{path}", self.job));
+        let client = self.connection.client();
+        let path = format!("/v1/jobs/{}{path}", self.job);
         client.retrying(RETRY_TIMEOUT).call(method, &path, body).await
     }
 
@@ -59,8 +60,8 @@ impl JobArgs {
 pub(super) async fn report_failed_put(client: &Client, job: &JobName, token: u64, error: &anyhow::Error) {
     let _ =
         writeln!(std::io::stderr(), "checkpoint-store: warning: the checkpoint was not stored: {error:#}");
-    let (path, body) =
-        (format!("/v1/jobs/{job}/progress?lease={token}"), json!({ "error": format!("{error:#}") }));
+    let path = format!("/v1/jobs/{job}/progress?lease={token}");
+    let body = json!({ "error": format!("{error:#}") });
     // If this fails too, the lease has ended.
     let _ = client.call::<()>(Method::POST, &path, &body).await;
 }
@@ -143,9 +144,11 @@ pub(super) struct GetArgs {
 
 impl GetArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let (client, job, path) =
-            (self.job.connection.client(), &self.job.job, std::path::absolute(&self.path)?);
-        let (parent, shown) = (path.parent().unwrap_or(Path::new("/")), self.path.display());
+        let client = self.job.connection.client();
+        let job = &self.job.job;
+        let path = std::path::absolute(&self.path)?;
+        let parent = path.parent().unwrap_or(Path::new("/"));
+        let shown = self.path.display();
         let is_empty_folder = path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
         if path.symlink_metadata().is_ok() && !is_empty_folder {
             bail!(BadInput(format!("{shown} exists; name a new path, or remove it")));
@@ -159,7 +162,8 @@ impl GetArgs {
         }
         warn_if_stale(&client).await;
 
-        let (round, bar) = (download.round, progress_bar());
+        let round = download.round;
+        let bar = progress_bar();
         let staged = tokio::select! {
             staged = download.stage_in(parent, &bar) => staged?,
             _ = stop_signal()? => bail!("interrupted"),
@@ -193,7 +197,9 @@ pub(super) struct PutArgs {
 
 impl PutArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let (client, job, bar) = (self.job.connection.client(), &self.job.job, progress_bar());
+        let client = self.job.connection.client();
+        let job = &self.job.job;
+        let bar = progress_bar();
         let put = Put { round: self.round, lease: self.job.lease(), metric: self.metric };
         let exclude = self.exclude.with_environment()?;
         if put.lease.is_some() {

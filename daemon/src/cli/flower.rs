@@ -203,7 +203,8 @@ pub(super) enum TrainerCommand {
 impl TrainerCommand {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let change = async |connection: Connection, method: Method, number: u32| {
-            let (client, path) = (connection.client(), format!("/v1/trainers/{number}"));
+            let client = connection.client();
+            let path = format!("/v1/trainers/{number}");
             client.retrying(RETRY_TIMEOUT).call::<Trainers>(method, &path, &()).await
         };
 

@@ -56,7 +56,8 @@ pub(super) struct StopArgs {
 
 impl StopArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let (client, job) = (self.job.connection.client(), &self.job.job);
+        let client = self.job.connection.client();
+        let job = &self.job.job;
         client.job(job).await?;
         self.job.call::<()>(Method::POST, "/stop", &json!({ "force": self.force })).await?;
 
@@ -98,7 +99,8 @@ pub(super) struct ResumeArgs {
 
 impl ResumeArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let (client, job) = (self.job.connection.client(), &self.job.job);
+        let client = self.job.connection.client();
+        let job = &self.job.job;
         let before = client.job(job).await?;
         if self.accept_changes {
             self.job.call::<()>(Method::DELETE, "/inputs", &()).await?;
@@ -126,7 +128,8 @@ pub(super) async fn finish(args: JobArgs) -> anyhow::Result<()> {
         ));
     };
     super::run::wait_for_markers(token).await;
-    let (client, path) = (args.connection.client(), format!("/v1/jobs/{}/finish?lease={token}", args.job));
+    let client = args.connection.client();
+    let path = format!("/v1/jobs/{}/finish?lease={token}", args.job);
     client.retrying(Duration::MAX).call(Method::POST, &path, &json!({})).await
 }
 
@@ -141,7 +144,8 @@ pub(super) struct RmArgs {
 
 impl RmArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let (job, status) = (&self.job.job, self.job.connection.client().job(&self.job.job).await?);
+        let job = &self.job.job;
+        let status = self.job.connection.client().job(&self.job.job).await?;
         let rounds: Vec<CheckpointInfo> = self.job.call(Method::GET, "/checkpoints", &()).await?;
         let pinned: Vec<u64> = rounds.iter().filter(|info| info.pinned).map(|info| info.round).collect();
         let trainers: Vec<_> = status.host.iter().chain(&status.standbys).collect();

@@ -33,7 +33,8 @@ impl LogsArgs {
 
 /// Prints the log of `job`. If `follow` is true, continues until the job has finished or failed.
 pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyhow::Result<()> {
-    let (mut next, mut failed_since) = (0, None);
+    let mut next = 0;
+    let mut failed_since = None;
     loop {
         // Read the state first, so that the lines are complete if the job has ended.
         let status = match follow {
@@ -44,8 +45,8 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
             },
         };
 
-        let (path, retry_timeout) =
-            (format!("/v1/jobs/{job}/log?from={next}"), if follow { Duration::MAX } else { RETRY_TIMEOUT });
+        let path = format!("/v1/jobs/{job}/log?from={next}");
+        let retry_timeout = if follow { Duration::MAX } else { RETRY_TIMEOUT };
         let part: LogPart = client.retrying(retry_timeout).get(&path).await?;
         // Without the leader, lines could look dropped that are only out of reach.
         if part.is_current || !follow {

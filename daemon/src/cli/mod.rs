@@ -206,7 +206,8 @@ fn block_on<T>(command: LocalBoxFuture<'_, anyhow::Result<T>>) -> anyhow::Result
 
 /// Completes at SIGINT or SIGTERM, with the exit code that a shell would report.
 fn stop_signal() -> anyhow::Result<impl Future<Output = u8>> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     Ok(async move {
         tokio::select! {
             _ = interrupt.recv() => 130,

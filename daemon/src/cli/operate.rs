@@ -109,7 +109,8 @@ impl MemberCommand {
                 add(connection.client(), NewMember { address, replaces: Some(node) }).await
             }
             Self::Remove { node, connection } => {
-                let (client, path) = (connection.client(), format!("/v1/members/{node}"));
+                let client = connection.client();
+                let path = format!("/v1/members/{node}");
                 client.retrying(RETRY_TIMEOUT).call::<Vec<Host>>(Method::DELETE, &path, &()).await?;
                 print_line(format_args!(
                     "removed node {node}; it still knows the secret until `checkpoint-store rotate-secret`"

@@ -35,7 +35,8 @@ impl RecoverArgs {
         let file = ClusterFile::read(&self.host.file_path())?;
         let node = self.host.own_host(&file.roster)?.node;
         let daemon = self.host.daemon(file, node)?;
-        let (file, path) = (&daemon.file, store_file(&daemon.store_dir, node));
+        let file = &daemon.file;
+        let path = store_file(&daemon.store_dir, node);
         if !path.exists() {
             bail!(BadInput(format!(
                 "{} does not exist; run this on a host whose store is intact",
@@ -143,7 +144,8 @@ async fn refill_peers(daemon: Daemon) -> anyhow::Result<()> {
         is_refilled.set(true);
         Ok(())
     };
-    let (daemon, stop) = (Daemon { bootstrap: Bootstrap::Recover, ..daemon }, stop_signal()?.map(drop));
+    let daemon = Daemon { bootstrap: Bootstrap::Recover, ..daemon };
+    let stop = stop_signal()?.map(drop);
     daemon.run(stop.boxed(), print_line, Box::new(|running| Box::pin(wait(running)))).await?;
     if !is_refilled.get() {
         bail!("stopped before a majority of the hosts was refilled; repeat the command");

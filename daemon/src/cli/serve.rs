@@ -72,7 +72,8 @@ impl ClusterArgs {
             "{out}: copy it to every host, then start `checkpoint-store serve --cluster {out}` on each"
         ));
         for (number, path) in (1..).zip(trainer_files) {
-            let (issued, shown) = (TrainerFile::issue(&file, number)?, path.display());
+            let issued = TrainerFile::issue(&file, number)?;
+            let shown = path.display();
             issued.write(&path, false).with_context(|| format!("cannot write {shown}"))?;
             print_line(format_args!(
                 "{shown}: move it to trainer {number}, for `serve --flower APP_DIR --trainer {shown}`"
@@ -141,7 +142,8 @@ impl HostArgs {
     }
 
     pub(super) fn own_host<'a>(&self, roster: &'a Roster) -> Result<&'a Host, BadInput> {
-        let (path, stored) = (self.file_path(), self.stored_nodes());
+        let path = self.file_path();
+        let stored = self.stored_nodes();
         let path = path.display();
         if let Some(node) = self.node.map(NodeId).or(stored.first().copied().filter(|_| stored.len() == 1)) {
             return roster.host(node).filter(|host| !roster.is_displaced(host)).ok_or_else(|| {
@@ -236,7 +238,8 @@ impl ServeArgs {
         };
         let moves = self.advertise(&mut file)?;
         let own = self.own_host(&file.roster)?;
-        let (node, loopback) = (own.node, own.address.ip().filter(|ip| ip.is_ipv4() && ip.is_loopback()));
+        let node = own.node;
+        let loopback = own.address.ip().filter(|ip| ip.is_ipv4() && ip.is_loopback());
         // Nodes that share a machine each use their own loopback address.
         let default = SocketAddr::new(loopback.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), DEFAULT_PORT);
         let listen = self.listen.clone().unwrap_or(Endpoint::Tcp(default));
@@ -261,7 +264,9 @@ impl ServeArgs {
     fn own_host<'a>(&self, roster: &'a Roster) -> Result<&'a Host, BadInput> {
         let is_advertised = |host: &&Host| Some(&host.address) == self.advertise.as_ref();
         let Some(own) = roster.hosts.iter().rfind(is_advertised) else { return self.host.own_host(roster) };
-        let (node, address, stored) = (own.node, &own.address, self.host.stored_nodes());
+        let node = own.node;
+        let address = &own.address;
+        let stored = self.host.stored_nodes();
         let problem = match (self.host.node, stored.first()) {
             (Some(other), _) if other != node.0 => {
                 format!("not of --node {other}; leave out one of the options")
@@ -280,7 +285,9 @@ impl ServeArgs {
 
     /// Returns the steps that give this host a new `address` in a cluster of several hosts.
     fn how_to_move(&self, file: &ClusterFile, address: &Address) -> Result<String, BadInput> {
-        let (roster, path, store) = (&file.roster, self.host.file_path(), self.host.store_dir());
+        let roster = &file.roster;
+        let path = self.host.file_path();
+        let store = self.host.store_dir();
         let Host { node, address: old, .. } = self.host.own_host(roster)?;
         // A replacement needs a quorum without this host.
         let voters = roster.hosts.iter().filter(|host| !host.joining).count();
@@ -357,7 +364,8 @@ async fn serve(daemon: &Daemon, writes_file: bool, app: Option<Apps<App>>) -> an
 }
 
 async fn train(app: Apps<App>, file: PathBuf) -> anyhow::Result<()> {
-    let (mut stop, dir) = (pin!(stop_signal()?.map(drop)), app.environment().state_dir.clone());
+    let mut stop = pin!(stop_signal()?.map(drop));
+    let dir = app.environment().state_dir.clone();
     let trainer = tokio::select! {
         loaded = Trainer::load(app, file) => loaded?,
         () = &mut stop => return Ok(()),

@@ -55,7 +55,8 @@ pub(super) struct SubmitArgs {
 impl SubmitArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let options = Options { overrides: RunConfig::parse(&self.run_config)?, settings: self.settings };
-        let (package, client) = (Package::new(&self.app, &self.exclude, &options)?, self.connection.client());
+        let package = Package::new(&self.app, &self.exclude, &options)?;
+        let client = self.connection.client();
         if !standings(&client).await?.iter().any(|host| host.accepts_runs) {
             bail!(BadInput("no reachable host accepts runs; start them with `serve --accept-runs`".into()));
         }
@@ -78,7 +79,8 @@ impl SubmitArgs {
         source: &Arc<Source>,
     ) -> anyhow::Result<JobName> {
         let random = replication::net::transport::identity::secret()?;
-        let (id, bar) = (u64::from_le_bytes(std::array::from_fn(|index| random[index])), progress_bar());
+        let id = u64::from_le_bytes(std::array::from_fn(|index| random[index]));
+        let bar = progress_bar();
         let send = async |job: &JobName, replaces: bool| {
             let path = format!("/v1/jobs/{job}/app?id={id}&replaces={replaces}");
             client.retrying(RETRY_TIMEOUT).send_source::<()>(Method::PUT, &path, source.clone(), &bar).await
@@ -147,7 +149,8 @@ async fn standings(client: &Client) -> anyhow::Result<Vec<Standing>> {
 /// Returns `project`, or `project-N` with the lowest N from 2 that no job has.
 fn free_name(project: &JobName, jobs: &[JobStatus]) -> JobName {
     let numbered = |number: usize| {
-        let (name, suffix) = (project.to_string(), format!("-{number}"));
+        let name = project.to_string();
+        let suffix = format!("-{number}");
         format!("{}{suffix}", &name[..name.len().min(MAX_NAME_BYTES - suffix.len())]).parse().ok()
     };
     let mut names = std::iter::once(project.clone()).chain((2..).filter_map(numbered));

@@ -129,7 +129,8 @@ impl Cluster {
     /// Runs forever. While this host is the leader, marks each joining host that has become a voter as a full
     /// member, and removes the old host that the new member replaces, if any.
     pub(crate) async fn complete_joins(&self, node: &Node) -> Infallible {
-        let (mut epochs, mut file) = (node.store.aggregator(), self.file.subscribe());
+        let mut epochs = node.store.aggregator();
+        let mut file = self.file.subscribe();
         loop {
             epochs.mark_unchanged();
             file.mark_unchanged();
@@ -169,8 +170,8 @@ impl Cluster {
     /// rotation was interrupted, two preliminary steps first bring all hosts back to a single secret.
     async fn rotate_secret(&self) -> Result<(), Error> {
         let current = self.file.borrow().secrets;
-        let (old, new) =
-            (current.own, Secret(identity::secret().map_err(|error| Error::Refused(error.to_string()))?));
+        let old = current.own;
+        let new = Secret(identity::secret().map_err(|error| Error::Refused(error.to_string()))?);
         let secrets = |own, accepted| Secrets { own, accepted };
         for step in [
             current,

@@ -113,9 +113,11 @@ impl ClusterFile {
     /// Returns [`BadInput`] if the addresses are inconsistent. Also fails if the system's random
     /// number generator fails.
     pub fn new(addresses: Vec<Address>) -> anyhow::Result<Self> {
-        let (own, roster) = (Secret(identity::secret()?), Roster::new(addresses));
+        let own = Secret(identity::secret()?);
+        let roster = Roster::new(addresses);
         roster.check().map_err(BadInput)?;
-        let (id, secrets) = (Digest::of(&own.0).to_string(), Secrets { own, accepted: None });
+        let id = Digest::of(&own.0).to_string();
+        let secrets = Secrets { own, accepted: None };
         Ok(Self { id, secrets, roster, store: StoreOptions::default() })
     }
 

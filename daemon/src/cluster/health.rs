@@ -232,8 +232,8 @@ mod tests {
 
     #[test]
     fn the_checkpoint_with_the_fewest_copies_limits_the_tolerance() {
-        let (three, five) =
-            (Quorum { needed: 2, tolerated_losses: 1 }, Quorum { needed: 3, tolerated_losses: 2 });
+        let three = Quorum { needed: 2, tolerated_losses: 1 };
+        let five = Quorum { needed: 3, tolerated_losses: 2 };
         assert_eq!(verdict_with("LFF", three, &[&[1, 2, 3], &[1, 3]]), "healthy: tolerates 1 more failure");
         assert_eq!(
             verdict_with("LFF", three, &[&[1, 2, 3], &[1]]),

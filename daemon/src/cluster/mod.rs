@@ -138,10 +138,12 @@ impl Cluster {
             return Ok(());
         }
 
-        let (path, written) = (self.local.file_path.clone(), new.clone());
+        let path = self.local.file_path.clone();
+        let written = new.clone();
         let saved = tokio::task::spawn_blocking(move || written.write(&path, true)).await;
         if let Err(error) = saved.unwrap_or_else(|error| Err(error.into())) {
-            let (node, path) = (self.local.node, self.local.file_path.display());
+            let node = self.local.node;
+            let path = self.local.file_path.display();
             let problem = format!("node {node} cannot update {path} ({error}); make its folder writable");
             // A failed write is an error only if the secrets changed. A host that restarts with an old roster
             // gets the current roster from its peers, but a host with an old secret cannot connect to them.

@@ -61,8 +61,10 @@ impl Cluster {
     /// Configures the transports with the current peers and secrets.
     pub(crate) fn connect(&self) -> Result<(), Error> {
         let failed = |error: &dyn std::fmt::Display| Error::Unavailable(error.to_string());
-        let (resolved, file) = (lock(&self.resolved), self.file.borrow());
-        let (local, roster) = (self.local.node, &file.roster);
+        let resolved = lock(&self.resolved);
+        let file = self.file.borrow();
+        let local = self.local.node;
+        let roster = &file.roster;
         if roster.host(local).is_none() {
             return Ok(());
         }

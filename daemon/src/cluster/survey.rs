@@ -98,7 +98,8 @@ pub(crate) async fn running_peers(file: &ClusterFile, node: NodeId) -> anyhow::R
 impl Cluster {
     pub(super) fn report(&self) -> Report {
         let jobs = self.jobs();
-        let (mut rounds, mut missing_bytes) = (BTreeMap::new(), 0);
+        let mut rounds = BTreeMap::new();
+        let mut missing_bytes = 0;
         if let Ok(store) = jobs.as_ref().map(|jobs| jobs.store()) {
             let held = |catalog: Catalog| {
                 let newest = catalog
@@ -205,7 +206,8 @@ impl Cluster {
     /// Polls every host and returns the cluster's status. Takes up to a few seconds if a host has just
     /// failed.
     pub(crate) async fn status(&self) -> Status {
-        let (local, hosts) = (self.local.node, self.roster().hosts);
+        let local = self.local.node;
+        let hosts = self.roster().hosts;
         let jobs = self.jobs().ok();
         let copies = OptionFuture::from(jobs.as_ref().map(|jobs| Box::pin(jobs.copies())));
         let (reports, copies) = tokio::join!(join_all(hosts.iter().map(|host| self.ask(host.node))), copies);
@@ -264,9 +266,10 @@ impl Cluster {
     /// Polls the hosts in a loop, and passes each status to `observe`. Returns only if this host must shut down,
     /// with the reason.
     pub(crate) async fn monitor(&self, mut observe: impl FnMut(&Status)) -> String {
-        let (mut learning, mut replication) =
-            (self.planes.learning.connected(), self.planes.replication.connected());
-        let (mut file, mut readiness) = (self.file.subscribe(), self.local.jobs.subscribe());
+        let mut learning = self.planes.learning.connected();
+        let mut replication = self.planes.replication.connected();
+        let mut file = self.file.subscribe();
+        let mut readiness = self.local.jobs.subscribe();
         let mut changed_at = Instant::now();
 
         loop {

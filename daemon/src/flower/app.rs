@@ -130,8 +130,8 @@ impl App {
     /// holds.
     pub(super) async fn rescan(&self, selects: impl Fn(&str) -> bool) -> Fingerprints {
         let paths: Vec<String> = self.project.files.keys().filter(|path| selects(path)).cloned().collect();
-        let (dir, outputs) =
-            (self.dir.clone(), self.environment.state_dir.join(format!("{}.outputs", self.job())));
+        let dir = self.dir.clone();
+        let outputs = self.environment.state_dir.join(format!("{}.outputs", self.job()));
         let scan = move || {
             let outputs = std::fs::read(outputs).unwrap_or_default();
             files::inputs(

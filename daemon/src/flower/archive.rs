@@ -150,7 +150,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_checkpoint_and_its_base_have_every_kept_round_and_list_few() {
-        let (blobs, mut archive, mut base, mut listed) = (Blobs::default(), Archive::default(), None, 0);
+        let blobs = Blobs::default();
+        let mut archive = Archive::default();
+        let mut base = None;
+        let mut listed = 0;
         for round in 1..=400 {
             let keep = (round > 1).then(|| ("model".into(), kept(round - 1))).into_iter().collect();
             let forget = if round == 300 { vec![kept(1), kept(298)] } else { Vec::new() };
@@ -173,7 +176,8 @@ mod tests {
     #[tokio::test]
     async fn kept_files_take_half_of_the_space_that_checkpoints_leave() {
         let blobs = Blobs::default();
-        let (first, keep) = (Archive::new(&model(&blobs, 1).await, None), [("model".into(), kept(1))].into());
+        let first = Archive::new(&model(&blobs, 1).await, None);
+        let keep = [("model".into(), kept(1))].into();
         let (_, second) = first.extend(&blobs, &model(&blobs, 2).await, &keep, &[]).await.unwrap();
         assert_eq!([first.room_bytes(Some(264)), second.room_bytes(Some(256))], [100, 100]);
         assert_eq!(second.room_bytes(Some(50)), 0);

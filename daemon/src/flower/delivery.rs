@@ -83,7 +83,8 @@ impl Contacts {
 
     /// Records that `node` has answered. If the same process was awaited, returns for how long.
     pub(super) fn answered(&self, node: NodeId, is_ready: bool, now: Instant) -> Option<Duration> {
-        let (incarnation, mut before) = (self.transport.incarnation(node), None);
+        let incarnation = self.transport.incarnation(node);
+        let mut before = None;
         self.nodes.send_modify(|nodes| {
             before = nodes.remove(&node).filter(|contact| Some(contact.incarnation) == incarnation);
             if let Some(incarnation) = incarnation.filter(|_| is_ready) {
@@ -96,7 +97,8 @@ impl Contacts {
 
     /// Records that a request to `node` has failed. Call this regularly while the node is away.
     pub(super) fn unanswered(&self, node: NodeId, now: Instant) -> Absence {
-        let (incarnation, mut absence) = (self.transport.incarnation(node), Absence::Gone);
+        let incarnation = self.transport.incarnation(node);
+        let mut absence = Absence::Gone;
         self.nodes.send_if_modified(|nodes| {
             let Some(contact) = nodes.get_mut(&node) else { return false };
             absence = contact.unanswered(incarnation, self.reconnect_timeout, now);
@@ -115,9 +117,11 @@ impl Contacts {
         node: NodeId,
         attempt: impl Fn() -> F,
     ) -> Result<T, Error> {
-        let (incarnation, mut nodes) = (self.transport.incarnation(node), self.nodes.subscribe());
+        let incarnation = self.transport.incarnation(node);
+        let mut nodes = self.nodes.subscribe();
         let is_same_process = || incarnation.is_some() && self.transport.incarnation(node) == incarnation;
-        let (mut cuts, mut failures) = (0, 0);
+        let mut cuts = 0;
+        let mut failures = 0;
         loop {
             let error = match attempt().await {
                 Err(error @ Error::Unavailable(_)) if is_same_process() => error,
@@ -142,7 +146,8 @@ mod tests {
 
     #[test]
     fn only_a_process_that_may_be_running_is_awaited_and_only_until_the_limit() {
-        let (start, limit) = (Instant::now(), Duration::from_secs(60));
+        let start = Instant::now();
+        let limit = Duration::from_secs(60);
         let ready = Contact { incarnation: 7, cuts: 0, away_since: None };
         let mut contact = ready;
         let absences =

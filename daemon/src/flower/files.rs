@@ -49,7 +49,8 @@ fn is_credential(path: &Path) -> bool {
 /// Leaves out hidden files, caches, Python environments, stores, credentials, and the paths for which `skips`
 /// holds. Links to folders are listed, but not followed.
 pub(crate) fn list(dir: &Path, skips: impl Fn(&Path) -> bool) -> io::Result<Vec<PathBuf>> {
-    let (mut files, mut folders) = (Vec::new(), VecDeque::from([PathBuf::new()]));
+    let mut files = Vec::new();
+    let mut folders = VecDeque::from([PathBuf::new()]);
     while let Some(folder) = folders.pop_front() {
         let is_top = folder.as_os_str().is_empty();
         let mut entries = match dir.join(&folder).read_dir() {
@@ -68,7 +69,8 @@ pub(crate) fn list(dir: &Path, skips: impl Fn(&Path) -> bool) -> io::Result<Vec<
 
         entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
-            let (name, path) = (entry.file_name(), folder.join(entry.file_name()));
+            let name = entry.file_name();
+            let path = folder.join(entry.file_name());
             if name.as_encoded_bytes().starts_with(b".") || is_foreign(&entry) || skips(&path) {
                 continue;
             }

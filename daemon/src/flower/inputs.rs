@@ -30,7 +30,8 @@ pub(crate) struct Inputs {
 
 impl Inputs {
     pub(super) fn new(node: NodeId, project: &Project) -> Self {
-        let (run_config, first) = (project.run_config.clone(), project.files.clone());
+        let run_config = project.run_config.clone();
+        let first = project.files.clone();
         Self { run_config, machines: [(node.0, first.clone())].into(), first }
     }
 
@@ -84,7 +85,8 @@ async fn write(host: &Host, token: u64, inputs: &Inputs) -> Result<(), Error> {
 ///
 /// It compares the files as they were when the host started. Then only a restart can stop a job, not a failover.
 pub(super) fn refusal(host: &Host, inputs: &Inputs) -> Option<String> {
-    let (job, changes) = (host.app.job(), inputs.changes(Some(host.jobs.node().id()), &host.app.project)?);
+    let job = host.app.job();
+    let changes = inputs.changes(Some(host.jobs.node().id()), &host.app.project)?;
     Some(format!(
         "Since the job started, {changes}. To continue it, run `checkpoint-store resume --job {job} --accept-changes`. \
          For a new run, use another --job"
@@ -108,7 +110,9 @@ pub(super) async fn compare_machines(
     mut presences: watch::Receiver<Presences>,
     warn: &(dyn Fn(String) + Sync),
 ) -> Infallible {
-    let (mut present, mut answers, mut is_unsaved) = (BTreeSet::new(), FuturesUnordered::new(), false);
+    let mut present = BTreeSet::new();
+    let mut answers = FuturesUnordered::new();
+    let mut is_unsaved = false;
     presences.mark_changed();
 
     loop {

@@ -27,7 +27,8 @@ impl Output {
     /// Returns the output, and the descriptor to which the process must write. Copying ends when all processes
     /// have closed that descriptor.
     pub(super) fn new() -> io::Result<(Self, OwnedFd)> {
-        let ((writer, reader), (requests, asked)) = (pipe::pipe()?, mpsc::channel(1));
+        let (writer, reader) = pipe::pipe()?;
+        let (requests, asked) = mpsc::channel(1);
         let journal = Arc::<Journal>::default();
         tokio::spawn(copy(reader, journal.clone(), asked));
         Ok((Self { journal, requests }, writer.into_blocking_fd()?))

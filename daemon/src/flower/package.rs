@@ -69,7 +69,8 @@ pub fn extract_bundle(bundle: impl Read + Seek) -> anyhow::Result<TempDir> {
         zip::ZipArchive::new(bundle).ok().with_context(|| format!("it is not a FAB; {NAME_AN_APP}"))?;
     ensure!(archive.len() <= MAX_FILES, "it has more than {MAX_FILES} files");
 
-    let (folder, mut left_bytes) = (tempfile::tempdir()?, MAX_APP_BYTES);
+    let folder = tempfile::tempdir()?;
+    let mut left_bytes = MAX_APP_BYTES;
     for index in 0..archive.len() {
         let entry = archive.by_index(index)?;
         let name = String::from_utf8_lossy(entry.name_raw()).into_owned();
@@ -102,7 +103,8 @@ fn copy(from: &Path, exclude: &Exclude, to: &Path) -> anyhow::Result<usize> {
         "it has no {PROJECT_FILE}; name the folder that `flwr run` takes"
     );
 
-    let (root, remedy) = (from.canonicalize()?, "leave it out with --exclude");
+    let root = from.canonicalize()?;
+    let remedy = "leave it out with --exclude";
     let ignored = Ignored::parse(&fs::read_to_string(from.join(".gitignore")).unwrap_or_default());
     let listed = files::list(from, |path| exclude.matches(path) || ignored.matches(path))?;
     ensure!(
@@ -169,7 +171,8 @@ pub(super) async fn install(
             .with_context(|| apps.display().to_string())?;
     }
 
-    let (environment, run) = (environment.clone(), run.clone());
+    let environment = environment.clone();
+    let run = run.clone();
     tokio::task::spawn_blocking(move || {
         let options = match fs::read(dir.join(OPTIONS_FILE)) {
             Ok(json) => serde_json::from_slice(&json).context("the app was submitted by another version")?,

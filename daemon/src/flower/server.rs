@@ -82,7 +82,8 @@ impl Server {
 
     /// Runs the ServerApp whenever the job needs it, first in `process`.
     pub(super) async fn run(&self, mut process: Option<Process>) -> Infallible {
-        let (jobs, job) = (&self.host.jobs, self.host.app.job());
+        let jobs = &self.host.jobs;
+        let job = self.host.app.job();
         loop {
             let mut attempt = None;
             let reason = self.keep_running(process.take(), &mut attempt).await;
@@ -100,8 +101,10 @@ impl Server {
     /// attempt at the start of each session.
     async fn keep_running(&self, mut process: Option<Process>, attempt: &mut Option<u64>) -> String {
         let Host { app, jobs, log, .. } = &*self.host;
-        let (job, _standby) = (app.job(), jobs.stand_by(app.job().clone()));
-        let (mut failures, mut pause) = (Failures::default(), Duration::ZERO);
+        let job = app.job();
+        let _standby = jobs.stand_by(app.job().clone());
+        let mut failures = Failures::default();
+        let mut pause = Duration::ZERO;
         // Whether this host has seen the ServerApp run anywhere. Until then, it waits longer for absent
         // machines, because they are probably still starting.
         let mut has_run = false;
@@ -160,7 +163,8 @@ impl Server {
     /// If the job needs no more replies, tells the machines to stop training. They continue if another host
     /// takes over, because that host will ask for the same replies.
     async fn dismiss_machines(&self) {
-        let (host, job) = (&self.host, self.host.app.job());
+        let host = &self.host;
+        let job = self.host.app.job();
         let dismiss = async {
             let status = host.jobs.statuses().await.ok()?.into_iter().find(|status| status.job == *job);
             if status.is_none_or(|status| status.lasting_state() != JobState::Waiting) {
@@ -178,7 +182,8 @@ impl Server {
     /// Waits until this host gets the job's lease. If the job is finished, keeps waiting in case it is rolled
     /// back or deleted.
     async fn acquire(&self, job: &JobName, has_run: &mut bool) -> (LeaseClaim, u64) {
-        let (mut is_finished, mut logged) = (false, None);
+        let mut is_finished = false;
+        let mut logged = None;
         loop {
             let deputy_in = self.until_needed(has_run).await;
             if let Some(Epoch { node, .. }) =
@@ -219,8 +224,8 @@ impl Server {
     /// Waits until this host is the leader, has not heard from a running ServerApp for a while, or learns that
     /// the leader cannot run it. In the last case, returns that leader's epoch.
     async fn until_needed(&self, has_run: &mut bool) -> Option<Epoch> {
-        let (mut epochs, mut watchers) =
-            (self.host.jobs.store().aggregator(), self.host.worker.watchers.subscribe());
+        let mut epochs = self.host.jobs.store().aggregator();
+        let mut watchers = self.host.worker.watchers.subscribe();
         let serverless = async {
             loop {
                 *has_run |= !watchers.borrow().is_empty();
@@ -264,8 +269,8 @@ impl Server {
     /// Waits until another host runs the ServerApp, this host is not the leader, and the epoch `deputy_in` of a
     /// leader that cannot run it is over.
     async fn until_spare(&self, deputy_in: Option<Epoch>) {
-        let (mut epochs, mut watchers) =
-            (self.host.jobs.store().aggregator(), self.host.worker.watchers.subscribe());
+        let mut epochs = self.host.jobs.store().aggregator();
+        let mut watchers = self.host.worker.watchers.subscribe();
         let is_needed = |epoch| self.host.jobs.leads_in(epoch) || (epoch.is_some() && epoch == deputy_in);
         while is_needed(*epochs.borrow_and_update()) || watchers.borrow_and_update().is_empty() {
             tokio::select! {

@@ -169,7 +169,9 @@ pub(super) async fn run(
         to_python,
     });
 
-    let (jobs, job, shown) = (&session.host.jobs, session.host.app.job(), Arc::downgrade(&session));
+    let jobs = &session.host.jobs;
+    let job = session.host.app.job();
+    let shown = Arc::downgrade(&session);
     // If the lease is already lost, the caller ends the session.
     let _ = jobs.show_machines(job, token, move || {
         shown
@@ -294,7 +296,8 @@ impl Session {
             let answer = self.host.ask(node, request).await.map_err(|error| error.to_string());
             known = answer.clone().ok();
 
-            let (name, now) = (name_of(node), Instant::now());
+            let name = name_of(node);
+            let now = Instant::now();
             let Err(reason) = &answer else {
                 if let Some(away) = self.contacts.answered(node, known == Some(Presence::Ready), now) {
                     self.log(format!("{name} has reconnected after {} s", away.as_secs()));
@@ -341,8 +344,8 @@ impl Session {
     }
 
     fn nodes(&self) -> Nodes {
-        let (presences, mut trainers) =
-            (self.presences.borrow(), self.host.participants.borrow().nodes.clone());
+        let presences = self.presences.borrow();
+        let mut trainers = self.host.participants.borrow().nodes.clone();
         trainers.retain(|node| match presences.get(node) {
             Some(Ok(Presence::ServesOnly | Presence::Declines)) => false,
             Some(Ok(Presence::Ready | Presence::Loading | Presence::Broken(_))) => true,
@@ -361,8 +364,8 @@ impl Session {
     /// Waits for the nodes to answer before the ServerApp starts. Otherwise the first round would have too
     /// few clients, because a Flower strategy samples from the nodes that are present when the round starts.
     async fn gather(&self, start_up: Option<Instant>) -> Result<(), Ending> {
-        let (mut presences, nodes) =
-            (self.presences.subscribe(), self.host.participants.borrow().nodes.clone());
+        let mut presences = self.presences.subscribe();
+        let nodes = self.host.participants.borrow().nodes.clone();
         let timers = Timers::new(self.host.jobs.node().planes.learning.clone());
         for (limit, skipped) in [(ANSWER_TIMEOUT, self.predecessor), (PREDECESSOR_TIMEOUT, None)] {
             let have_answered =
@@ -439,7 +442,8 @@ impl Session {
         start_up: Option<Instant>,
         failures: &mut Failures,
     ) -> anyhow::Result<Ending> {
-        let (jobs, job) = (&self.host.jobs, self.host.app.job());
+        let jobs = &self.host.jobs;
+        let job = self.host.app.job();
         if let Err(ending) = self.gather(start_up).await {
             return Ok(ending);
         }
@@ -517,7 +521,9 @@ impl Session {
 
     /// Returns the files of the checkpoint `newest`, which is that of `round`, and of its base.
     async fn open_archive(&self, round: u64, newest: &PinnedBlob) -> Result<Archive, Error> {
-        let (jobs, job, token) = (&self.host.jobs, self.host.app.job(), Some(self.token));
+        let jobs = &self.host.jobs;
+        let job = self.host.app.job();
+        let token = Some(self.token);
         let Some(base) = self.retry(|| jobs.catalog(job, token)).await?.base_of(round) else {
             return Ok(Archive::new(newest, None));
         };
@@ -545,7 +551,9 @@ impl Session {
         mut archive: Archive,
         failures: &mut Failures,
     ) -> anyhow::Result<Ending> {
-        let (jobs, job, blobs) = (&self.host.jobs, self.host.app.job(), self.host.courier.blobs());
+        let jobs = &self.host.jobs;
+        let job = self.host.app.job();
+        let blobs = self.host.courier.blobs();
         let mut outbox = Outbox::default();
 
         loop {
@@ -602,7 +610,8 @@ impl Session {
         match self.contacts.persist(node, attempt).await {
             Ok((header, arrays)) => self.send(ToPython::Reply { id, header }, arrays).await,
             Err(error) => {
-                let (is_crash, reason) = (matches!(error, Error::Refused(_)), error.to_string());
+                let is_crash = matches!(error, Error::Refused(_));
+                let reason = error.to_string();
                 self.send(ToPython::NoReply { id, reason, is_crash }, None).await;
             }
         }
@@ -634,7 +643,8 @@ impl Outbox {
 
         // Only hosts relay the arrays to each other. Trainers have no connections to other trainers, and
         // hosts do not accept relayed chunks from trainers.
-        let (own, ready) = (session.host.jobs.node().id(), session.nodes().ready);
+        let own = session.host.jobs.node().id();
+        let ready = session.nodes().ready;
         let is_relay = |node: &NodeId| *node != own && Trainers::number(*node).is_none();
         let mut relays: Vec<NodeId> = ready
             .into_iter()
@@ -656,15 +666,19 @@ impl Outbox {
 
         while self.sharings.try_join_next().is_some() {}
         if let Some(plan) = plan {
-            let (session, swarm) = (session.clone(), swarm.clone());
+            let session = session.clone();
+            let swarm = swarm.clone();
             self.sharings.spawn(async move { session.sharing.run(plan, swarm.as_deref()).await });
         }
 
         for message in messages {
-            let (id, node, (answered, waiting)) = (message.id, message.node, oneshot::channel());
+            let id = message.id;
+            let node = message.node;
+            let (answered, waiting) = oneshot::channel();
             (session.host.observer)(Event::Sent { to: node, trains: message.trains });
-            let (session, arrays, previous) =
-                (session.clone(), arrays.clone(), self.last.insert(node, waiting));
+            let session = session.clone();
+            let arrays = arrays.clone();
+            let previous = self.last.insert(node, waiting);
             let swarm = swarm.clone().filter(|_| relays.contains(&node));
             let previous = prefetched.remove(&node).or(previous);
 

@@ -82,7 +82,8 @@ impl Sharing {
         mut trainers: Vec<NodeId>,
         mut hosts: Vec<NodeId>,
     ) -> Option<(Plan, BTreeMap<NodeId, Prefetched>)> {
-        let (connected, now) = (self.host.jobs.node().planes.learning.connected(), Instant::now());
+        let connected = self.host.jobs.node().planes.learning.connected();
+        let now = Instant::now();
         let is_connected = |node: &NodeId| connected.borrow().contains(node);
         hosts
             .retain(|host| is_connected(host) && lock(&self.resting).get(host).is_none_or(|end| *end <= now));
@@ -105,7 +106,8 @@ impl Sharing {
 
     /// Carries out `plan`. `swarm` is the transfer that brings the arrays to the helpers, if there is one.
     pub(super) async fn run(&self, Plan { arrays, own, helpers }: Plan, swarm: Option<&Transfer>) {
-        let (server, started) = (self.host.jobs.node().id(), Instant::now());
+        let server = self.host.jobs.node().id();
+        let started = Instant::now();
         let mut direct = Some(Box::pin(self.prefetch(server, arrays, own, None)));
 
         let served: BTreeMap<_, _> = helpers.keys().map(|helper| (*helper, AtomicBool::new(false))).collect();
@@ -143,7 +145,8 @@ impl Sharing {
         for (helper, _) in served.iter().filter(|(_, served)| !served.load(Ordering::Relaxed)) {
             let rest = started.elapsed() * REST_FACTOR;
             lock(&self.resting).insert(*helper, Instant::now() + rest);
-            let (name, seconds) = (name_of(*helper), rest.as_secs());
+            let name = name_of(*helper);
+            let seconds = rest.as_secs();
             (self.host.log)(format!(
                 "{name} sends the model too slowly; this host takes its share for {seconds} s"
             ));

@@ -65,7 +65,8 @@ impl Handler for Endpoint {
 impl Trainer {
     /// Reads the trainer's file at `path`, and imports the app. Nothing is written.
     pub(crate) async fn load(apps: Apps<App>, path: PathBuf) -> Result<Self, BadInput> {
-        let (file, state_dir) = (TrainerFile::read(&path)?, apps.environment().state_dir.clone());
+        let file = TrainerFile::read(&path)?;
+        let state_dir = apps.environment().state_dir.clone();
         let apps = match apps {
             Apps::Own(app) => {
                 Process::start(&app, Role::Client).await.map(|process| Apps::Own((app, process)))?
@@ -78,7 +79,8 @@ impl Trainer {
     /// Trains until `stop` completes.
     pub(crate) async fn run(self, stop: impl Future<Output = ()>, log: Log) -> anyhow::Result<()> {
         let Self { apps, state_dir, file, path } = self;
-        let (node, bind) = (file.identity.node(), SocketAddr::new(any_interface(), 0));
+        let node = file.identity.node();
+        let bind = SocketAddr::new(any_interface(), 0);
         let transport = QuicTransport::bind(QuicConfig {
             max_body_bytes: MAX_BODY_BYTES,
             keeps_bulk: true,
@@ -97,7 +99,9 @@ impl Trainer {
             }
             Apps::Submitted(environment) => {
                 log(format!("{} accepts submitted apps: connecting to the hosts", name_of(node)));
-                let (follower, courier, log) = (dispatcher.clone(), courier.clone(), log.clone());
+                let follower = dispatcher.clone();
+                let courier = courier.clone();
+                let log = log.clone();
                 (
                     dispatcher,
                     async move { follower.follow_offers(&environment, &courier, &log).await }.boxed(),
@@ -130,12 +134,14 @@ async fn dial(
     log: Log,
 ) -> anyhow::Result<Infallible> {
     let is_dual_stack = transport.local_addr().ip() == Ipv6Addr::UNSPECIFIED;
-    let (mut peers, mut logged) = (BTreeMap::<NodeId, SocketAddr>::new(), None);
+    let mut peers = BTreeMap::<NodeId, SocketAddr>::new();
+    let mut logged = None;
 
     loop {
         let current = directory.borrow_and_update().clone();
         if std::mem::replace(&mut file.directory, current.clone()) != current {
-            let (file, written) = (file.clone(), path.clone());
+            let file = file.clone();
+            let written = path.clone();
             if let Err(error) = spawn_blocking(move || file.write(&written, true)).await? {
                 log(format!(
                     "cannot record the new hosts in {} ({error}); make its folder writable",
@@ -144,7 +150,8 @@ async fn dial(
             }
         }
 
-        let (connected, before) = (transport.connected().borrow().clone(), peers.clone());
+        let connected = transport.connected().borrow().clone();
+        let before = peers.clone();
         peers.retain(|node, _| current.hosts.iter().any(|(host, _)| host == node));
         for (node, address) in current.hosts.into_iter().filter(|(node, _)| !connected.contains(node)) {
             let port = address.ports(current.ports).learning;

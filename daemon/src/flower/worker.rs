@@ -200,7 +200,8 @@ impl Worker {
     }
 
     fn announce(&self, server: NodeId, difference: Option<&str>) {
-        let (server, job) = (name_of(server), self.app.job());
+        let server = name_of(server);
+        let job = self.app.job();
         let line = match difference {
             Some(what) => format!(
                 "this machine was rejected: its {what} differs from that of {server}, which runs the ServerApp; update it to match and restart"
@@ -241,7 +242,8 @@ impl Worker {
     }
 
     async fn work(&self, mut process: Option<Process>, mut queue: mpsc::Receiver<Queued>) {
-        let (mut replies, mut next) = (VecDeque::new(), None);
+        let mut replies = VecDeque::new();
+        let mut next = None;
         loop {
             if process.is_none() {
                 process = self.reload().await;

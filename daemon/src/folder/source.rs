@@ -82,7 +82,9 @@ impl Source {
         }
 
         let logs: Vec<Pattern> = LOGS.split(' ').flat_map(str::parse).collect();
-        let (mut items, mut paths, mut pending) = (Vec::new(), Paths::default(), vec![root.to_owned()]);
+        let mut items = Vec::new();
+        let mut paths = Paths::default();
+        let mut pending = vec![root.to_owned()];
         while let Some(folder) = pending.pop() {
             for found in folder.read_dir().map_err(|error| unreadable(&folder, error))? {
                 let path = found.map_err(|error| unreadable(&folder, error))?.path();
@@ -127,7 +129,8 @@ impl Source {
     /// files is read from the copy, which therefore need not have kept anything else.
     pub(crate) fn recorded(root: &Path, is_folder: bool, entries: Vec<Checksummed>) -> anyhow::Result<Self> {
         ensure!(is_folder || entries.len() == 1, "a file must have one entry");
-        let (mut items, mut paths) = (Vec::new(), Paths::default());
+        let mut items = Vec::new();
+        let mut paths = Paths::default();
         for Checksummed { entry, blake3 } in entries {
             let path =
                 if is_folder { paths.insert(&entry).map(|()| root.join(&entry.path))? } else { root.into() };

@@ -24,8 +24,10 @@ pub(crate) fn header(entry: &FileEntry) -> Vec<u8> {
         FileKind::HardLink(target) => (EntryType::Link, 0o644, target.as_str()),
     };
 
-    let (seconds, nanos) = (entry.modified_ns / NANOS_PER_SECOND, entry.modified_ns % NANOS_PER_SECOND);
-    let (mut header, mut builder) = (Header::new_gnu(), Builder::new(Vec::new()));
+    let seconds = entry.modified_ns / NANOS_PER_SECOND;
+    let nanos = entry.modified_ns % NANOS_PER_SECOND;
+    let mut header = Header::new_gnu();
+    let mut builder = Builder::new(Vec::new());
     header.set_entry_type(kind);
     header.set_size(entry.bytes);
     header.set_mode(mode);

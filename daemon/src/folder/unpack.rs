@@ -40,7 +40,9 @@ pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<Vec<Checksum
     // `syncfs` reports the write errors that occur after the file was opened.
     let file_system = File::open(root)?;
 
-    let (mut paths, mut entries, mut folders) = (Paths::default(), Vec::new(), BTreeSet::new());
+    let mut paths = Paths::default();
+    let mut entries = Vec::new();
+    let mut folders = BTreeSet::new();
     for content in ::tar::Archive::new(Unending(archive)).entries()? {
         let mut content = content?;
         let Some(entry) = tar::describe(&mut content)? else { continue };
@@ -91,7 +93,8 @@ fn set_time(path: &Path, entry: &FileEntry) -> io::Result<()> {
     if entry.modified_ns == 0 {
         return Ok(());
     }
-    let (seconds, nanos) = (entry.modified_ns / NANOS_PER_SECOND, entry.modified_ns % NANOS_PER_SECOND);
+    let seconds = entry.modified_ns / NANOS_PER_SECOND;
+    let nanos = entry.modified_ns % NANOS_PER_SECOND;
     let time = Timespec { tv_sec: seconds as _, tv_nsec: nanos as _ };
     let times = Timestamps { last_access: time, last_modification: time };
     Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)

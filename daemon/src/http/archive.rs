@@ -80,8 +80,9 @@ pub(super) async fn read<E: Display>(
 }
 
 fn unpack(queue: mpsc::Receiver<Bytes>, mut upload: Upload) -> Result<Upload, Error> {
-    let (runtime, budget, mut buffer) =
-        (Handle::current(), Cell::new(MAX_HEADER_BYTES), vec![0; PIECE_BYTES]);
+    let runtime = Handle::current();
+    let budget = Cell::new(MAX_HEADER_BYTES);
+    let mut buffer = vec![0; PIECE_BYTES];
     let mut archive = Archive::new(Portions { queue, current: Bytes::new(), budget: &budget });
     for entry in archive.entries().map_err(malformed)? {
         let mut entry = entry.map_err(malformed)?;

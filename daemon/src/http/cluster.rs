@@ -133,8 +133,8 @@ async fn rotate_secret(State(cluster): Shared, _: Json<Empty>) -> Result<StatusC
 }
 
 async fn overview(cluster: &Cluster) -> Overview {
-    let (jobs, catalogs) =
-        (async { cluster.jobs()?.statuses().await }, async { cluster.jobs()?.list().await });
+    let jobs = async { cluster.jobs()?.statuses().await };
+    let catalogs = async { cluster.jobs()?.list().await };
     let (status, jobs, catalogs) = tokio::join!(cluster.status(), jobs, catalogs);
     Overview { status, jobs, catalogs }
 }

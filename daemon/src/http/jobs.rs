@@ -151,7 +151,8 @@ async fn leader(
     if !follow {
         return Ok(Json(LeaderInfo::new(&jobs, jobs.leader())).into_response());
     }
-    let (mut epochs, connected) = (jobs.store().aggregator(), jobs.connected());
+    let mut epochs = jobs.store().aggregator();
+    let connected = jobs.connected();
     epochs.mark_changed();
     Ok(json_lines(
         streams.reserve()?,
@@ -679,7 +680,8 @@ fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
         ("", last) => Some(size.saturating_sub(last.parse().ok()?)..size),
         (first, "") => Some(first.parse().ok()?..size),
         (first, last) => {
-            let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
+            let first: u64 = first.parse().ok()?;
+            let last: u64 = last.parse().ok()?;
             (first <= last).then(|| first..last.saturating_add(1).min(size))
         }
     }
@@ -743,8 +745,12 @@ async fn upload(
 ) -> Result<Response, Problem> {
     let mut body = body.into_data_stream();
     let answer = async {
-        let (Ready(jobs), Path(selected), Query(writer)) = (ready?, selected?, writer?);
-        let (job, round, fence) = (&selected.job, selected.round("next")?, writer.fence()?);
+        let Ready(jobs) = ready?;
+        let Path(selected) = selected?;
+        let Query(writer) = writer?;
+        let job = &selected.job;
+        let round = selected.round("next")?;
+        let fence = writer.fence()?;
         let stored = async {
             let mut activity = jobs.begin(job, fence)?;
             if let Fence::Lease(token) = fence {

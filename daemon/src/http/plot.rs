@@ -76,10 +76,13 @@ impl Axis {
 
 /// Returns the SVG paths of the line of `series` and of its dots. The line has a gap where a value is not finite.
 fn paths(series: &Series, x: &Axis, y: &Axis) -> (String, String) {
-    let (mut line, mut dots, points) = (String::new(), String::new(), Vec::from_iter(&series.points));
+    let mut line = String::new();
+    let mut dots = String::new();
+    let points = Vec::from_iter(&series.points);
     for stretch in points.split(|(_, value)| value.is_none()) {
         for (index, (round, value)) in stretch.iter().enumerate() {
-            let (left, top) = (x.percent(**round as f64), 100.0 - y.percent(value.unwrap_or_default()));
+            let left = x.percent(**round as f64);
+            let top = 100.0 - y.percent(value.unwrap_or_default());
             // Writing into a string does not fail.
             let _ = write!(line, "{}{left:.1} {top:.1}", if index == 0 { 'M' } else { 'L' });
             if points.len() <= MAX_DOTS || stretch.len() == 1 {

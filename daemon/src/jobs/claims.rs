@@ -179,7 +179,8 @@ impl LocalClaims {
     }
 
     pub(super) fn add(self: &Arc<Self>, job: JobName, terms: Terms) -> LeaseClaim {
-        let ((state, watched), now) = (watch::channel(LeaseState::Waiting), Instant::now());
+        let (state, watched) = watch::channel(LeaseState::Waiting);
+        let now = Instant::now();
         let State { counter, entries, .. } = &mut *lock(&self.state);
         *counter += 1;
         let id = self.process.wrapping_add(*counter);

@@ -79,8 +79,8 @@ impl Census {
     pub(super) async fn take(node: &Node, catalogs: &[Catalog]) -> Self {
         let checkpoints = catalogs.iter().flat_map(|catalog| &catalog.checkpoints);
         let digests: Vec<Digest> = checkpoints.map(|stored| stored.content.digest).collect();
-        let (transport, request) =
-            (&node.planes.learning, rpc::encode(REQUEST_TAG, &Request::Holds(digests.clone())));
+        let transport = &node.planes.learning;
+        let request = rpc::encode(REQUEST_TAG, &Request::Holds(digests.clone()));
         let ask = async |host: NodeId| {
             if host == node.id() || digests.is_empty() {
                 return Some(intact(node, &digests));
@@ -116,7 +116,8 @@ impl Census {
             return None;
         }
 
-        let (job, round) = (&catalog.job, wanted.round);
+        let job = &catalog.job;
+        let round = wanted.round;
         let intact = catalog.checkpoints.iter().filter(|stored| !self.hosts_of(stored).is_empty());
         let intact: Vec<u64> = intact.map(|stored| stored.round).collect();
         let rest = match intact.first() {

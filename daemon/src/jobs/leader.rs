@@ -97,7 +97,8 @@ impl Leader {
 
     fn job(&self, name: &JobName) -> Arc<Job> {
         let new = || {
-            let (store, epoch) = (&self.node.store, self.epoch);
+            let store = &self.node.store;
+            let epoch = self.epoch;
             let catalog = Register::new(store.clone(), name.slot(), epoch, Catalog::empty(name.clone()));
             let lease = Register::new(store.clone(), name.lease_slot(), epoch, Lease::default());
             let history = Register::new(store.clone(), name.history_slot(), epoch, Index::default());
@@ -133,7 +134,8 @@ impl Leader {
     /// Returns the status of every job that has a checkpoint or has had a trainer, sorted by name. `unix_s` is
     /// the current time.
     pub(super) async fn statuses(&self, unix_s: u64) -> Result<Vec<JobStatus>, Error> {
-        let (catalogs, records) = (self.list().await?, self.node.store.list().await?);
+        let catalogs = self.list().await?;
+        let records = self.node.store.list().await?;
         let newest: BTreeMap<_, _> = records.iter().map(|record| (record.id.slot, record)).collect();
         let leases = newest.into_values().filter_map(Lease::of);
         let mut leases: BTreeMap<_, _> =
@@ -147,7 +149,8 @@ impl Leader {
             let lease = job.lease.known().unwrap_or(stored);
             let catalog = catalogs.iter().find(|catalog| catalog.job == name);
             let put_unix_s = catalog.map(|catalog| catalog.put_unix_s).filter(|time| *time > 0);
-            let (claimants, standing_by) = (self.claimants(&name), self.standing_by(&name));
+            let claimants = self.claimants(&name);
+            let standing_by = self.standing_by(&name);
             JobStatus {
                 round: catalog.and_then(Catalog::newest).map(|stored| stored.round),
                 lineage: catalog.map(|catalog| format!("{}-{}", catalog.first_put.0, catalog.first_put.1)),
@@ -218,13 +221,15 @@ impl Leader {
         BlobRef { digest, bytes }: BlobRef,
         replaces: bool,
     ) -> Result<(), Error> {
-        let (job, content) = (self.job(name), Content { digest, bytes, is_folder: true });
+        let job = self.job(name);
+        let content = Content { digest, bytes, is_folder: true };
         let blob = fetch(&self.node, Kind::App.slot(name), content, &[from]).await?;
 
         // One submission at a time, so that each gets its own position.
         let _submitting = self.submitting.lock().await;
         let mut writer = job.app.writer().await;
-        let (current, lease) = (writer.read().await?, job.lease.read().await?);
+        let current = writer.read().await?;
+        let lease = job.lease.read().await?;
         if current.submission.as_ref().is_some_and(|submission| submission.id == id) {
             let is_incomplete = |lease: &Lease| lease.job.is_none() || !lease.may_run();
             return self
@@ -349,7 +354,8 @@ impl Leader {
         token: Option<u64>,
         change: Change,
     ) -> Result<Catalog, Error> {
-        let (job, begun) = (self.job(name), Instant::now());
+        let job = self.job(name);
+        let begun = Instant::now();
         // Fetch the checkpoint's data before locking the job, so that a sender that crashes during the
         // transfer does not block the next lease holder.
         let _uploaded = match change {
@@ -426,9 +432,10 @@ impl Leader {
         let job = catalog.job.clone();
         match (change, catalog.newest()) {
             (Change::Put { .. }, Some(stored)) => {
-                let (bytes, put_ns) =
-                    (stored.content.bytes, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
-                let (round, nodes) = (stored.round, receipt.replicas.len());
+                let bytes = stored.content.bytes;
+                let put_ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+                let round = stored.round;
+                let nodes = receipt.replicas.len();
                 tracing::info!(%job, round, bytes, ms = put_ns / 1_000_000, nodes, "stored");
                 (self.observer)(Use::Put { job, receipt: receipt.clone(), bytes, put_ns });
             }
@@ -547,7 +554,8 @@ impl Leader {
         }
 
         let decide = |claim: Claim| {
-            let (leader, id) = (self.clone(), claim.id);
+            let leader = self.clone();
+            let id = claim.id;
             async move {
                 let state = match leader.known_answer(from, &claim) {
                     Some(state) => state,

@@ -746,7 +746,8 @@ impl Jobs {
 
     /// Returns the least free space, in bytes, on the disks of this host and of the hosts that answer in time.
     pub async fn least_free_bytes(&self) -> Option<u64> {
-        let (transport, peers) = (&*self.node.planes.learning, self.connected().borrow().clone());
+        let transport = &*self.node.planes.learning;
+        let peers = self.connected().borrow().clone();
         let ask = async |peer| {
             let answer = rpc::send(transport, peer, rpc::encode(REQUEST_TAG, &Request::FreeBytes));
             rpc::typed::<Option<u64>>(timeout(rpc::REPLY_TIMEOUT, answer).await.ok()?.ok()?).ok()?

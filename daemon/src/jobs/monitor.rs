@@ -104,7 +104,9 @@ impl Jobs {
 
     /// Updates this host's problem, and ends leases. `progress` is the last value of the transfer counters.
     fn decide(&self, progress: &mut u64) {
-        let (disk, leads, now) = (self.node.disk_trouble(), self.own_epoch().is_ok(), Instant::now());
+        let disk = self.node.disk_trouble();
+        let leads = self.own_epoch().is_ok();
+        let now = Instant::now();
         let own_progress = if self.claims.is_empty() { 0 } else { self.node.progress() };
 
         let mut fitness = lock(&self.fitness);
@@ -137,7 +139,8 @@ impl Jobs {
     }
 
     async fn survey(&self, timeout: Duration) -> Survey {
-        let (begun, peers) = (Instant::now(), self.node.planes.replication.peers());
+        let begun = Instant::now();
+        let peers = self.node.planes.replication.peers();
         let leader = self.store().aggregator().borrow().map(|epoch| epoch.node);
         // As long as all is well, a follower asks only the leader, so that the traffic grows linearly with
         // the number of hosts.

@@ -169,7 +169,8 @@ mod tests {
 
     #[test]
     fn a_started_run_stays_first_and_ended_runs_leave_the_queue() {
-        let (job, free) = ("j".parse().unwrap(), Lease::default());
+        let job = "j".parse().unwrap();
+        let free = Lease::default();
         let failed = free.release(&Release::Failed("once".into()), None);
         let abandoned = failed.abandon(failed.attempt, "everywhere", false).unwrap();
         let runs = queue(vec![

@@ -109,7 +109,8 @@ impl<V: Versioned> Writer<'_, V> {
     /// the value when the node returns. So the leader writes the value back in its own epoch, as in Paxos,
     /// even if the slot is empty.
     pub(super) async fn confirm(&mut self) -> Result<V, Error> {
-        let (value, Register { store, slot, initial, .. }) = (self.read().await?, self.register);
+        let value = self.read().await?;
+        let Register { store, slot, initial, .. } = self.register;
         if !store.guarantees().may_diverge() {
             return Ok(value);
         }

@@ -61,7 +61,8 @@ impl Intercepted {
             let mut daemon = UnixStream::connect(&self.daemon).unwrap();
             let forward = move |limit| {
                 daemon.write_all(&start).unwrap();
-                let (mut from, mut to) = (client.try_clone().unwrap(), daemon.try_clone().unwrap());
+                let mut from = client.try_clone().unwrap();
+                let mut to = daemon.try_clone().unwrap();
                 std::thread::spawn(move || (std::io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
                 let _ = std::io::copy(&mut daemon.take(limit), &mut client);
                 client

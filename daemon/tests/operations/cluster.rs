@@ -268,7 +268,8 @@ fn leases_beyond_the_limit_are_refused_and_the_host_keeps_answering() {
     hosts.start(1, "");
     hosts.logs(1, "ready for jobs");
     let claim = || {
-        let (mut socket, mut status) = (hosts.request(1, "POST", "/v1/jobs/a/lease"), [0; 12]);
+        let mut socket = hosts.request(1, "POST", "/v1/jobs/a/lease");
+        let mut status = [0; 12];
         socket.read_exact(&mut status).unwrap();
         status.ends_with(b"200").then_some(socket)
     };

@@ -106,7 +106,8 @@ impl Hosts {
     }
 
     fn shell(&self, host: u8, script: &str) -> Command {
-        let (mut command, programs) = (Command::new("sh"), Path::new(PROGRAM).parent().unwrap());
+        let mut command = Command::new("sh");
+        let programs = Path::new(PROGRAM).parent().unwrap();
         command.args(["-c", script]).current_dir(self.dir(host)).stdin(Stdio::null());
         command.env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()));
         command.env("CHECKPOINT_STORE_URL", format!("unix:{}/api.sock", self.dir(host).display()));

@@ -66,7 +66,8 @@ fn a_host_that_cannot_be_replaced_moves_by_editing_the_cluster_files() {
     put(&hosts);
     (1..=2).for_each(|host| hosts.stop(host));
     let refusal = hosts.exits(2, &format!("{SERVE} --advertise {}9", hosts.network), 2, "stop all hosts");
-    let (old, new) = (quoted(&refusal, '"', 0), quoted(&refusal, '"', 1));
+    let old = quoted(&refusal, '"', 0);
+    let new = quoted(&refusal, '"', 1);
     for host in 1..=2 {
         hosts.ok(host, &format!("sed -i 's/\"{old}\"/\"{new}\"/' cluster.toml"));
         hosts.start(host, "");

@@ -130,7 +130,8 @@ impl Site {
 fn no_procedure_loses_an_acknowledged_checkpoint() {
     let mut site = Site { trainers: BTreeMap::new(), hosts: Hosts::new(), pinned: 0, rolled_back: 0 };
     fs::write(site.hosts.dir(1).join("../trainer"), TRAINER).unwrap();
-    let (mut last_host, mut commands) = (None, 0);
+    let mut last_host = None;
+    let mut commands = 0;
     for line in RUNBOOK.lines() {
         if let Some(event) = line.strip_prefix("<!-- test: ") {
             site.cause(event.trim_end_matches(" -->"));

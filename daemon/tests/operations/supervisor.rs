@@ -206,7 +206,8 @@ fn no_descendant_survives_even_in_its_own_session() {
 
     // If the keeper dies with `run`, the next `run` cleans up.
     let run = start(&hosts, 1, "", &script(""));
-    let (worker, keeper) = (take_pid(&hosts, 1, "pid"), take_pid(&hosts, 1, "keeper"));
+    let worker = take_pid(&hosts, 1, "pid");
+    let keeper = take_pid(&hosts, 1, "keeper");
     run.signal(Signal::STOP);
     kill_process(keeper, Signal::KILL).unwrap();
     drop(run);
@@ -319,7 +320,8 @@ fn an_operator_sees_stops_resumes_and_deletes_a_job() {
     let table = hosts.exits(1, "checkpoint-store jobs", 0, " s ago");
     assert!(table.lines().all(|line| line.len() <= 80), "{table}");
     assert!(hosts.http(3, "GET", "/").contains(">stopped</td>"));
-    let (metrics, rules) = (hosts.http(3, "GET", "/metrics"), include_str!("../../alerts.yml"));
+    let metrics = hosts.http(3, "GET", "/metrics");
+    let rules = include_str!("../../alerts.yml");
     assert!(metrics.contains("job_state{name=\"j\",state=\"stopped\"} 1"), "{metrics}");
     for name in
         rules.split([' ', '{', '[', '(', ')', '\n']).filter(|word| word.starts_with("checkpoint_store_"))

@@ -81,13 +81,15 @@ async fn upload_to(cluster: &Cluster, node: NodeId, bytes: &[u8]) -> Upload {
 fn chunks_are_replicated_while_the_upload_arrives() {
     for to_leader in [true, false] {
         simulate(1, async {
-            let (cluster, bytes) = (Cluster::running("raft").await, parameters(1, 4 * SIZE));
+            let cluster = Cluster::running("raft").await;
+            let bytes = parameters(1, 4 * SIZE);
             let leader = cluster.leader().await;
             let node = if to_leader { leader } else { cluster.others(leader)[0] };
             let put = async {
                 let begun = Instant::now();
                 let upload = upload_to(&cluster, node, &bytes).await;
-                let (uploading, blob) = (begun.elapsed(), upload.finish().await?);
+                let uploading = begun.elapsed();
+                let blob = upload.finish().await?;
                 let stored =
                     cluster.ready(node).await.commit(&job(), None, Fence::Unleased, &blob, None).await;
                 // Sending the chunks afterwards would more than double the time.
@@ -164,7 +166,8 @@ fn differences_are_found_across_step_numbers_in_paths() {
         // The put goes to a follower, so that the leader's pull is covered too.
         let jobs = cluster.ready(cluster.others(cluster.leader().await)[0]).await;
         let save = async |steps: &[u64]| {
-            let (mut upload, mut bytes) = (jobs.store().blobs().upload_folder(), Vec::new());
+            let mut upload = jobs.store().blobs().upload_folder();
+            let mut bytes = Vec::new();
             for (step, number) in steps.iter().flat_map(|step| [(*step, 0), (*step, 1)]) {
                 let content = shard(number, step);
                 upload.next_file(&format!("checkpoint-{step}/__{number}_0.distcp")).await.unwrap();

@@ -254,7 +254,8 @@ impl Cluster {
         host.starts += 1;
         host.failure = None;
         host.reported = Vec::new();
-        let (cluster, nonce) = (self.clone(), host.starts * 100 + node.0);
+        let cluster = self.clone();
+        let nonce = host.starts * 100 + node.0;
         let process = tokio::spawn(async move {
             let failure =
                 cluster.serve(node, bootstrap, nonce).await.unwrap_or_else(|error| error.to_string());

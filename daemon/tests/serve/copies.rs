@@ -82,7 +82,8 @@ fn a_survivor_that_waits_hours_for_the_other_hosts_keeps_its_checkpoints() {
 fn a_follower_keeps_acknowledged_bytes_when_the_next_checkpoint_arrives_before_their_record() {
     simulate(1, async {
         let cluster = Cluster::running("raft").await;
-        let (leader, second) = (cluster.leader().await, parameters(2, 35_000_000));
+        let leader = cluster.leader().await;
+        let second = parameters(2, 35_000_000);
         let [stalled, slow] = cluster.others(leader).try_into().unwrap();
         cluster.set_link(20, None);
         cluster.network(|plane| plane.set_bandwidth(slow, 125_000));
@@ -263,7 +264,8 @@ fn a_recovery_does_not_bring_back_a_round_that_was_rolled_back() {
     simulate(1, async {
         let cluster = Cluster::running("raft").await;
         let leader = cluster.leader().await;
-        let (jobs, slow) = (cluster.ready(leader).await, cluster.others(leader)[1]);
+        let jobs = cluster.ready(leader).await;
+        let slow = cluster.others(leader)[1];
         jobs.change(&job(), Change::Pin { round: 1, pinned: true }).await.unwrap();
         cluster.network(|plane| plane.set_bandwidth(slow, 25_000));
         let second = cluster.try_put(2, large(2)).await.unwrap().content.digest;

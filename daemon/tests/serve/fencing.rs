@@ -85,7 +85,8 @@ fn an_unacknowledged_put_stays_lost_once_a_new_holder_has_read() {
 fn an_unacknowledged_first_put_stays_lost_once_its_job_is_deleted() {
     for store in STORES {
         simulate(1, async {
-            let (cluster, job) = (Cluster::running(store).await, "cups".parse().unwrap());
+            let cluster = Cluster::running(store).await;
+            let job = "cups".parse().unwrap();
             let old = strand_a_write(&cluster, &job).await;
             let other = cluster.others(old)[0];
             let jobs = cluster.ready(other).await;

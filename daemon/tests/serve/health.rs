@@ -162,7 +162,8 @@ fn a_failed_chunk_write_stops_its_host_with_the_cause() {
 fn a_slow_disk_costs_neither_leadership_nor_a_lease() {
     on_every_store(async |cluster, [leader, ..]| {
         let mut holder = Trainer::of(cluster, leader, job(), Some(PROGRESS_TIMEOUT)).await;
-        let (token, epoch) = (holder.token().await, cluster.epoch());
+        let token = holder.token().await;
+        let epoch = cluster.epoch();
         Fault::Disk(DiskFault::Busy).inject(cluster, leader);
         keep_putting(&holder, token);
         for _ in 0..40 {
@@ -272,7 +273,8 @@ fn a_slow_put_is_progress_while_any_host_moves_its_bytes() {
             cluster.set_link(50, Some(20_000));
             sleep(BOUND).await;
             let mut holder = Trainer::of(&cluster, follower, job(), Some(PROGRESS_TIMEOUT)).await;
-            let (token, begun) = (holder.token().await, Instant::now());
+            let token = holder.token().await;
+            let begun = Instant::now();
             holder.jobs.put(&job(), 2, Fence::Lease(token), parameters(2, 600_000)).await.unwrap();
             assert!(begun.elapsed() > 3 * PROGRESS_TIMEOUT, "{:?}", begun.elapsed());
             assert_eq!(state(&holder), LeaseState::Held { token, stop: false });

@@ -24,10 +24,12 @@ struct Author {
 impl Author {
     async fn on(cluster: &Cluster, node: NodeId, round: u64) -> Self {
         let mut trainer = Trainer::on(cluster, node).await;
-        let (token, journal, mut storing) =
-            (trainer.token().await, Arc::<Journal>::default(), JoinSet::new());
+        let token = trainer.token().await;
+        let journal = Arc::<Journal>::default();
+        let mut storing = JoinSet::new();
         journal.resume(round);
-        let (jobs, stored) = (trainer.jobs.clone(), journal.clone());
+        let jobs = trainer.jobs.clone();
+        let stored = journal.clone();
         storing.spawn(async move { match jobs.store_history(&job(), token, &stored).await {} });
         Self { trainer, token, journal, _storing: storing }
     }
@@ -46,8 +48,10 @@ async fn lines(cluster: &Cluster, jobs: &Jobs) -> Vec<String> {
 #[test]
 fn a_follower_reads_each_line_once_through_the_loss_of_the_leader_that_wrote_them() {
     on_every_store(async |cluster, [leader, next, reader]| {
-        let (reader, first) = (cluster.ready(reader).await, Author::on(cluster, leader, 0).await);
-        let (mut followed, mut from) = (Vec::new(), 0);
+        let reader = cluster.ready(reader).await;
+        let first = Author::on(cluster, leader, 0).await;
+        let mut followed = Vec::new();
+        let mut from = 0;
         let mut print = async |author: &Author, round: u64| {
             author.journal.write(format!("round {round}\n").as_bytes());
             author.journal.measure(round, Source::Train, &[("loss".into(), Some(round as f64))]);
@@ -97,7 +101,8 @@ fn a_write_whose_answer_is_lost_is_stored_once() {
 #[test]
 fn a_deleted_job_has_no_log_and_its_old_holder_writes_none() {
     on_every_store(async |cluster, [leader, holder, _]| {
-        let (jobs, old) = (cluster.ready(leader).await, Author::on(cluster, holder, 0).await);
+        let jobs = cluster.ready(leader).await;
+        let old = Author::on(cluster, holder, 0).await;
         old.journal.write(b"secret\n");
         old.close().await;
         jobs.change(&job(), Change::Delete).await.unwrap();
@@ -116,7 +121,8 @@ fn a_deleted_job_has_no_log_and_its_old_holder_writes_none() {
 #[test]
 fn a_chatty_app_has_a_bounded_log_that_counts_what_it_drops() {
     on_every_store(async |cluster, [leader, ..]| {
-        let (author, text) = (Author::on(cluster, leader, 0).await, "x".repeat(5000));
+        let author = Author::on(cluster, leader, 0).await;
+        let text = "x".repeat(5000);
         for number in 0..1000 {
             author.journal.write(format!("{number} {text}\n").as_bytes());
             sleep(Duration::from_millis(10)).await;
@@ -149,7 +155,8 @@ fn an_app_that_prints_all_the_time_writes_little() {
             }
             (cluster.host(other).disk.written_bytes() - before) / u64::from(seconds)
         };
-        let (burst, sustained) = (print(40).await, print(160).await);
+        let burst = print(40).await;
+        let sustained = print(160).await;
         println!("{burst} and {sustained} bytes per second");
         assert!(sustained < 6000, "{sustained} bytes per second");
     });
@@ -160,8 +167,9 @@ fn a_job_has_failed_only_when_no_host_stands_by() {
     on_every_store(async |cluster, [leader, holder, spare]| {
         let jobs = cluster.ready(spare).await;
         let mut trainer = Trainer::on(cluster, holder).await;
-        let (token, own, standby) =
-            (trainer.token().await, trainer.jobs.stand_by(job()), jobs.stand_by(job()));
+        let token = trainer.token().await;
+        let own = trainer.jobs.stand_by(job());
+        let standby = jobs.stand_by(job());
         let machine = Machine::new("trainer 1".into(), MachineState::Broken, Some("no\x1b[2J torch"));
         let listed = machine.clone();
         trainer.jobs.show_machines(&job(), token, move || vec![listed.clone()]).unwrap();

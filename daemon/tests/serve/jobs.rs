@@ -51,7 +51,8 @@ fn a_repeated_write_changes_nothing_also_after_a_failover() {
 fn an_old_epoch_writes_nothing() {
     on_every_store(async |cluster| {
         let old = cluster.epoch().unwrap();
-        let (one, two) = (cluster.ready(old.node).await, cluster.ready(cluster.others(old.node)[0]).await);
+        let one = cluster.ready(old.node).await;
+        let two = cluster.ready(cluster.others(old.node)[0]).await;
         let new = two.lead().await.unwrap();
         two.put(&job(), 2, Fence::Epoch(new), value(2)).await.unwrap();
         let last = one.lead().await.unwrap();
@@ -77,7 +78,8 @@ fn pinned_and_best_checkpoints_outlive_later_rounds_a_restart_and_the_leaders_di
         for round in 2..=12 {
             let mut upload = jobs.store().blobs().upload_file();
             upload.write(&value(round)).await.unwrap();
-            let (blob, loss) = (upload.finish().await.unwrap(), round.abs_diff(5) as f64);
+            let blob = upload.finish().await.unwrap();
+            let loss = round.abs_diff(5) as f64;
             digests.push(
                 jobs.commit(&job(), None, Fence::Unleased, &blob, Some(loss)).await.unwrap().content.digest,
             );

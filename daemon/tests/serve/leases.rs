@@ -107,10 +107,12 @@ fn a_standby_takes_over_within_three_seconds_from_a_dead_trainer_and_from_a_dead
     on_every_store(async |cluster, [leader, one, two]| {
         let mut first = Trainer::on(cluster, one).await;
         let first_token = first.token().await;
-        let (mut second, died) = (Trainer::on(cluster, two).await, Instant::now());
+        let mut second = Trainer::on(cluster, two).await;
+        let died = Instant::now();
         drop(first);
         assert!(second.token().await > first_token && died.elapsed() < FAILOVER / 3, "{:?}", died.elapsed());
-        let (mut third, died) = (Trainer::on(cluster, leader).await, Instant::now());
+        let mut third = Trainer::on(cluster, leader).await;
+        let died = Instant::now();
         cluster.network(|plane| plane.isolate(two));
         third.token().await;
         println!("{:?}", died.elapsed());
@@ -209,7 +211,8 @@ fn a_lease_is_kept_for_ten_minutes_on_a_slow_link_that_is_busy() {
         let mut holder = Trainer::on(cluster, one).await;
         let token = holder.token().await;
         let standby = Trainer::on(cluster, leader).await;
-        let (begun, mut round) = (Instant::now(), 1);
+        let begun = Instant::now();
+        let mut round = 1;
         while begun.elapsed() < Duration::from_secs(600) {
             round += 1;
             let bytes = replication::testkit::conformance::parameters(round, 4_000_000);
@@ -302,7 +305,8 @@ fn a_trainer_keeps_its_lease_through_an_outage_and_its_newest_checkpoint_is_stor
 fn a_longer_lease_timeout_outlasts_a_cut_even_if_the_trainers_host_was_the_leader() {
     for is_leader in [false, true] {
         on_every_store(async |cluster, [leader, one, two]| {
-            let (host, limit) = (if is_leader { leader } else { one }, Duration::from_secs(60));
+            let host = if is_leader { leader } else { one };
+            let limit = Duration::from_secs(60);
             let mut holder = Trainer::on(cluster, host).await;
             holder.claim = holder.jobs.claim(job(), Terms { lease_timeout: Some(limit), ..Terms::default() });
             let token = holder.token().await;

@@ -148,7 +148,8 @@ impl Trainer {
             if let Some(jobs) =
                 self.cluster.jobs(self.node).filter(|jobs| self.uses_lease || jobs.leads_in(jobs.leader()))
             {
-                let (cluster, node) = (self.cluster.clone(), self.node);
+                let cluster = self.cluster.clone();
+                let node = self.node;
                 let killed = async {
                     while cluster.jobs(node).is_some_and(|running| Arc::ptr_eq(&running, &jobs)) {
                         sleep(RETRY_PAUSE).await;
@@ -247,7 +248,8 @@ impl Auditor {
     /// Returns the newest checkpoint of `job` that `node` has had on its current disk, and cannot have
     /// forgotten in a power cut.
     fn newest_seen(&self, node: NodeId, job: &Job) -> Option<usize> {
-        let (mut seen, host) = (self.seen.lock().unwrap(), self.cluster.host(node));
+        let mut seen = self.seen.lock().unwrap();
+        let host = self.cluster.host(node);
         let seen = seen.entry((node, job.name.clone())).or_default();
         seen.retain(|seen| {
             host.replaced_at < Some(seen.at) && (seen.is_durable || seen.start == host.starts)
@@ -263,7 +265,8 @@ impl Auditor {
         for (node, job) in self.cluster.nodes.iter().flat_map(|node| self.jobs.iter().map(|job| (*node, job)))
         {
             let Some(host) = self.cluster.jobs(node) else { continue };
-            let (lineage, replaced_at) = (job.lineage(), self.cluster.host(node).replaced_at);
+            let lineage = job.lineage();
+            let replaced_at = self.cluster.host(node).replaced_at;
             for (_, version) in lineage.retained() {
                 let is_promised = version.replicas.contains(&node) && replaced_at < Some(version.made_at);
                 assert!(
@@ -298,7 +301,8 @@ impl Auditor {
         let Some(asked) = self.cluster.jobs(node) else { return };
         let running =
             || Vec::from_iter(self.cluster.nodes.iter().filter_map(|node| self.cluster.jobs(*node)));
-        let (before, hosts) = (self.jobs.each_ref().map(|job| job.lineage().last_acknowledged()), running());
+        let before = self.jobs.each_ref().map(|job| job.lineage().last_acknowledged());
+        let hosts = running();
         let Some(copies) = asked.copies().await.filter(|_| asked.leader() == self.cluster.epoch()) else {
             return;
         };
@@ -431,8 +435,8 @@ impl Nemesis {
     }
 
     fn break_disk(&mut self, node: NodeId) {
-        let (disk, fault) =
-            (self.cluster.host(node).disk.clone(), DISK_FAULTS.choose(&mut self.rng).copied());
+        let disk = self.cluster.host(node).disk.clone();
+        let fault = DISK_FAULTS.choose(&mut self.rng).copied();
         self.cluster.log(format_args!("the disk of node {node} is {fault:?}"));
         disk.set_fault(fault);
     }
@@ -612,7 +616,8 @@ async fn run(store: &str, seed: u64) {
 
     let mut tasks = JoinSet::new();
     for (node, job) in cluster.nodes.iter().flat_map(|node| jobs.clone().map(|job| (*node, job))) {
-        let (rng, uses_lease) = (ChaCha8Rng::seed_from_u64(nemesis.rng.random()), job.name == jobs[0].name);
+        let rng = ChaCha8Rng::seed_from_u64(nemesis.rng.random());
+        let uses_lease = job.name == jobs[0].name;
         tasks.spawn(
             Trainer { cluster: cluster.clone(), node, job, uses_lease, large_every, is_safe, rng }.run(),
         );

@@ -33,8 +33,10 @@ fn gossip_nodes_do_not_follow_each_other_for_ever() {
     simulate(1, async {
         let cluster = Cluster::running("gossip").await;
         let first = cluster.epoch().unwrap();
-        let (old, others) = (first.node, cluster.others(first.node));
-        let (new, third) = (others[0], others[1]);
+        let old = first.node;
+        let others = cluster.others(first.node);
+        let new = others[0];
+        let third = others[1];
         let jobs = cluster.ready(old).await;
         cluster.network(|plane| plane.omit(old, false, true));
         let transfer = tokio::spawn(async move { jobs.step_down(Some(new)).await });

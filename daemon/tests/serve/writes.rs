@@ -67,7 +67,8 @@ fn an_abandoned_transfer_expires_whenever_its_target_dies() {
             let cluster = Cluster::running(store).await;
             cluster.set_link(40, None);
             let leader = cluster.leader().await;
-            let (jobs, target) = (cluster.ready(leader).await, cluster.others(leader)[0]);
+            let jobs = cluster.ready(leader).await;
+            let target = cluster.others(leader)[0];
             let _ = timeout(Duration::from_millis(after_ms), jobs.step_down(Some(target))).await;
             cluster.kill(target);
             timeout(Duration::from_secs(15), cluster.put(2)).await.unwrap();

@@ -184,7 +184,9 @@ impl Node {
         let limit = self.min_timeout();
         for peer in self.context.peers() {
             // In tasks of their own, so that slow peers get the message too.
-            let (context, message, sender) = (self.context.clone(), message.clone(), sender.clone());
+            let context = self.context.clone();
+            let message = message.clone();
+            let sender = sender.clone();
             self.context.spawn(async move {
                 _ = sender.try_send((peer, timeout(limit, call(&context, peer, &message)).await));
             });
@@ -204,7 +206,8 @@ impl Node {
 
     /// Sends heartbeats while this node leads. Otherwise starts an election when the leader falls silent.
     async fn run(self: Arc<Self>) {
-        let (mut rng, range) = (self.context.rng(), self.context.config.election_timeout);
+        let mut rng = self.context.rng();
+        let range = self.context.config.election_timeout;
         loop {
             while let Some(epoch) = self.own_epoch() {
                 self.state().contact = Instant::now();
@@ -338,7 +341,8 @@ impl Protocol for Node {
     }
 
     async fn propose(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
-        let (id, _writing) = (checkpoint.id(), self.writing.lock().await);
+        let id = checkpoint.id();
+        let _writing = self.writing.lock().await;
         let version = self.enter(id.epoch).and_then(|mut state| {
             state.retained.begin(checkpoint.record())?;
             state.version.sequence += 1;

@@ -79,7 +79,8 @@ impl Rules for External {
     }
 
     fn describe(&self, common: &CommonOptions) -> String {
-        let (lease, heartbeat) = (exact_ms(common.election_timeout_hi_ns), exact_ms(common.heartbeat_ns));
+        let lease = exact_ms(common.election_timeout_hi_ns);
+        let heartbeat = exact_ms(common.heartbeat_ns);
         let election = if self.declared().failover {
             format!("lease {lease}, renewed every {heartbeat}")
         } else {
@@ -89,7 +90,8 @@ impl Rules for External {
     }
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {
-        let (of, lowest) = (&membership.members, membership.lowest());
+        let of = &membership.members;
+        let lowest = membership.lowest();
         if !self.declared().failover && !lowest.iter().all(|node| membership.lives(*node)) {
             return Quorum { of: lowest, what: "nodes", needed: 1, why: QuorumRule::Aggregator };
         }
@@ -160,7 +162,9 @@ impl Node {
 
     /// Asks for the lease at every heartbeat, and so also learns who holds it.
     async fn campaign(&self) {
-        let (local, mut newest, mut confirmed_at) = (self.context.local(), None::<Epoch>, Instant::now());
+        let local = self.context.local();
+        let mut newest = None::<Epoch>;
+        let mut confirmed_at = Instant::now();
         loop {
             let asked_at = Instant::now();
             match self.host.acquire().await {
@@ -233,7 +237,8 @@ impl Node {
     /// Replaces what this node remembers from earlier terms by the system's newest checkpoint, once per term.
     async fn load(&self, term: &Term) -> Result<(), StoreError> {
         let load = async || {
-            let (mut records, mut _pinned) = (Acknowledged::new(Retained::capacity(1)), None);
+            let mut records = Acknowledged::new(Retained::capacity(1));
+            let mut _pinned = None;
             if let Some((record, bytes)) =
                 self.transfer(self.host.latest()).await.map_err(StoreError::unavailable)?
             {
@@ -301,7 +306,8 @@ impl Protocol for Node {
             }
             locked(&self.retained).acknowledge(id);
         }
-        let (guarantee, replicas) = (self.guarantees().acknowledged, vec![self.context.local()]);
+        let guarantee = self.guarantees().acknowledged;
+        let replicas = vec![self.context.local()];
         Ok(Receipt { id, digest: checkpoint.digest(), guarantee, replicas })
     }
 
@@ -331,7 +337,8 @@ impl Protocol for Node {
 
     fn guarantees(&self) -> Guarantees {
         let Declared { tolerates, failover, fencing, partition_safe, durable } = self.options.declared();
-        let (nodes, linear) = (self.context.config.nodes.len(), fencing && partition_safe);
+        let nodes = self.context.config.nodes.len();
+        let linear = fencing && partition_safe;
         let tolerated_losses = tolerates.of(nodes) as u32;
         Guarantees {
             acknowledged: match tolerates {

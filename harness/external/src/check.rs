@@ -180,8 +180,8 @@ impl<'a> Cluster<'a> {
             let lease = self.hosts[&node].acquire().await?;
             Ok(lease.epoch().filter(|_| lease.acquired))
         };
-        let (token, last) =
-            (until(&format!("node {node} to get the lease"), attempt).await?.counter, self.holder.1);
+        let token = until(&format!("node {node} to get the lease"), attempt).await?.counter;
+        let last = self.holder.1;
         ensure(token > last, || {
             format!("node {node} got the token {token}, which is not greater than {last}")
         })?;
@@ -194,7 +194,8 @@ impl<'a> Cluster<'a> {
         self.puts += 1;
         let (record, bytes) = checkpoint(self.puts, size);
         for _ in 0..3 {
-            let (host, token) = (&self.hosts[&self.holder.0], self.holder.1);
+            let host = &self.hosts[&self.holder.0];
+            let token = self.holder.1;
             let attempt = async || host.put(token, &record, bytes.clone()).await.map(Some);
             if renewing(host, token, until("a put", attempt)).await? {
                 self.acknowledged = Some((record, bytes));
@@ -214,7 +215,8 @@ impl<'a> Cluster<'a> {
         for (node, host) in &self.hosts {
             let found =
                 until(&format!("a read on node {node}"), async || host.latest().await.map(Some)).await?;
-            let (seen, expected) = (show(&found), show(&self.acknowledged));
+            let seen = show(&found);
+            let expected = show(&self.acknowledged);
             ensure(seen == expected, || format!("node {node} read {seen}, instead of {expected}"))?;
             ensure(found == self.acknowledged, || format!("node {node} read other bytes than were stored"))?;
         }

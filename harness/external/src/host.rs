@@ -156,7 +156,8 @@ impl Host {
         };
 
         let Setup { node, nodes, dir, shared_dir, secret, lease, .. } = &host.setup;
-        let (data, manifest) = (dir.join("data"), &host.system.manifest);
+        let data = dir.join("data");
+        let manifest = &host.system.manifest;
         // Files of a put that a crash interrupted may be left.
         let _ = fs::remove_dir_all(host.exchange_dir());
         let made = [&data, shared_dir, &host.exchange_dir()].into_iter().try_for_each(fs::create_dir_all);
@@ -414,7 +415,8 @@ async fn converse(
         {}
     };
     let reading = async {
-        let (mut stdout, mut line) = (BufReader::new(stdout), Vec::new());
+        let mut stdout = BufReader::new(stdout);
+        let mut line = Vec::new();
         while let Ok(1..) = (&mut stdout).take(MAX_RESPONSE_BYTES).read_until(b'\n', &mut line).await {
             let response: Value = serde_json::from_slice(&line).unwrap_or_default();
             let Some(respond) = response["id"].as_u64().and_then(|id| locked(&shared.pending).remove(&id))

@@ -48,7 +48,8 @@ impl Figure {
     }
 
     fn svg(&self, margin: f64, head: &Markup) -> Markup {
-        let (width, height) = (n(WIDTH + 2.0 * margin), n(self.height + 2.0 * margin));
+        let width = n(WIDTH + 2.0 * margin);
+        let height = n(self.height + 2.0 * margin);
         html! {
             svg xmlns="http://www.w3.org/2000/svg" class="figure" role="img"
                 viewBox={ (n(-margin)) " " (n(-margin)) " " (width) " " (height) } width=(width) height=(height) {
@@ -259,11 +260,14 @@ pub(crate) fn series(name: &str, marks: &Markup) -> Markup {
 /// Draws the legend in rows starting at `top`. Returns it with its height.
 #[must_use]
 pub(crate) fn legend(entries: &[(Key, String)], top: f64) -> (Markup, f64) {
-    let (mut x, mut y, mut places) = (0.0, top, Vec::new());
+    let mut x = 0.0;
+    let mut y = top;
+    let mut places = Vec::new();
     for (_, words) in entries {
         let width = 26.0 + text_width(words) + 16.0;
         if x > 0.0 && x + width > WIDTH {
-            (x, y) = (0.0, y + LINE + 2.0);
+            x = 0.0;
+            y = y + LINE + 2.0;
         }
         places.push((x, y));
         x += width;

@@ -42,8 +42,8 @@ struct Sender {
 
 impl Sender {
     fn new() -> std::io::Result<Self> {
-        let (from, to) =
-            (UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?, UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?);
+        let from = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let to = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
         from.connect(to.local_addr()?)?;
         Ok(Self { from, to })
     }

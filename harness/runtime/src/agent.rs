@@ -116,7 +116,8 @@ async fn supervise(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
 fn termination_signals() -> anyhow::Result<mpsc::Receiver<()>> {
     let (sender, termination_signals) = mpsc::channel(1);
     for kind in [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()] {
-        let (mut signals, sender) = (signal(kind).context("cannot watch for signals")?, sender.clone());
+        let mut signals = signal(kind).context("cannot watch for signals")?;
+        let sender = sender.clone();
         tokio::spawn(async move {
             while signals.recv().await.is_some() {
                 let _ = sender.try_send(());
@@ -370,7 +371,8 @@ fn capture(own: Ipv4Addr, ports: &[u16], lines: mpsc::Sender<Vec<u8>>) -> anyhow
     };
     let interface = interfaces.iter().find(has);
     let interface = interface.with_context(|| format!("no interface has the address {own}"))?;
-    let (name, loopback) = (interface.name.clone(), interface.is_loopback());
+    let name = interface.name.clone();
+    let loopback = interface.is_loopback();
 
     let mut settings = Settings::everything(&name, ports);
     if loopback {

@@ -105,7 +105,8 @@ pub fn utc_of_names() -> OffsetDateTime {
 /// Formats a time for file names: `20261120T161500Z`.
 #[must_use]
 pub fn utc_compact(at: OffsetDateTime) -> String {
-    let (date, clock) = (at.date(), at.time());
+    let date = at.date();
+    let clock = at.time();
     format!(
         "{:04}{:02}{:02}T{:02}{:02}{:02}Z",
         date.year(),
@@ -120,7 +121,8 @@ pub fn utc_compact(at: OffsetDateTime) -> String {
 /// Formats a time for the manifest, as RFC 3339 with milliseconds: `2026-11-20T16:15:00.123Z`.
 #[must_use]
 pub fn utc_rfc3339(at: OffsetDateTime) -> String {
-    let (date, clock) = (at.date(), at.time());
+    let date = at.date();
+    let clock = at.time();
     format!(
         "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}.{:03}Z",
         date.year(),

@@ -46,7 +46,8 @@ impl FlowerMemory {
     fn peak_of(&mut self, command_line: &str) -> Option<&mut Option<u64>> {
         // A process is Python with either a script, or `-c` with code and its arguments.
         let mut words = command_line.split('\0').skip(1).skip_while(|word| word.starts_with('-'));
-        let (program, role) = (words.next()?, words.next());
+        let program = words.next()?;
+        let role = words.next();
         let is_runtime = program.contains("checkpoint_store.flower");
         if program.ends_with("flwr-serverapp") || is_runtime && role == Some("server") {
             Some(&mut self.server_app_peak_bytes)

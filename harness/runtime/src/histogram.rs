@@ -46,7 +46,8 @@ fn percentiles(histogram: &Histogram<u64>) -> String {
             writeln!(text, "{value:12.3} {share:14.12} {counted:10}")
         };
     }
-    let (mean, deviation) = (histogram.mean() / NS_PER_MS, histogram.stdev() / NS_PER_MS);
+    let mean = histogram.mean() / NS_PER_MS;
+    let deviation = histogram.stdev() / NS_PER_MS;
     let max = histogram.max() as f64 / NS_PER_MS;
     let _ = writeln!(text, "#[Mean    = {mean:12.3}, StdDeviation   = {deviation:12.3}]");
     let _ = writeln!(text, "#[Max     = {max:12.3}, Total count    = {:12}]", histogram.len());
@@ -67,15 +68,19 @@ struct Step {
 /// crate's `iter_quantiles` is not used because it accumulates rounding errors: it counts 30 % of ten samples
 /// as four.
 fn steps(histogram: &Histogram<u64>) -> Vec<Step> {
-    let (total, ticks) = (histogram.len(), u64::from(TICKS_PER_HALF_DISTANCE));
-    let (mut steps, mut step, mut counted) = (Vec::new(), 0_u64, 0);
+    let total = histogram.len();
+    let ticks = u64::from(TICKS_PER_HALF_DISTANCE);
+    let mut steps = Vec::new();
+    let mut step = 0_u64;
+    let mut counted = 0;
     for bucket in histogram.iter_recorded() {
         let value = bucket.value_iterated_to();
         counted += bucket.count_at_value();
         loop {
             // The percentile of this step is 1 - `left` / `whole`. Its distance to 100 % halves every `ticks`
             // steps, and falls linearly in between.
-            let (halvings, left) = (step / ticks, 2 * ticks - step % ticks);
+            let halvings = step / ticks;
+            let left = 2 * ticks - step % ticks;
             let whole = u128::from(2 * ticks) << halvings;
             if u128::from(total - counted) * whole > u128::from(left) * u128::from(total) {
                 break;
@@ -121,7 +126,8 @@ fn interval_log(
     started: SystemTime,
     lasted: Duration,
 ) -> anyhow::Result<Vec<u8>> {
-    let (mut log, mut serializer) = (Vec::new(), V2DeflateSerializer::new());
+    let mut log = Vec::new();
+    let mut serializer = V2DeflateSerializer::new();
 
     let mut writer = IntervalLogWriterBuilder::new()
         .add_comment(&format!("durations in ns; a tag names {tags}"))

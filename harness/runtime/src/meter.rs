@@ -55,7 +55,8 @@ pub(crate) fn descendants(ancestor: u32) -> Vec<u32> {
 /// Reads the memory usage of `process`, which is a pid or `self`.
 fn memory(process: &str) -> Usage {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
-    let (rss_bytes, rss_peak_bytes) = (field_bytes(&status, "VmRSS:"), field_bytes(&status, "VmHWM:"));
+    let rss_bytes = field_bytes(&status, "VmRSS:");
+    let rss_peak_bytes = field_bytes(&status, "VmHWM:");
     Usage { rss_bytes, rss_peak_bytes, ..Usage::default() }
 }
 

@@ -74,7 +74,9 @@ fn interface_of(routes: &str, address: Ipv4Addr) -> Option<&str> {
     let matching = routes.lines().skip(1).filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let number = |index: usize| u32::from_str_radix(fields.get(index)?, 16).ok();
-        let (network, gateway, mask) = (number(1)?, number(2)?, number(7)?);
+        let network = number(1)?;
+        let gateway = number(2)?;
+        let mask = number(7)?;
         (gateway == 0 && mask != 0 && address & mask == network).then(|| (mask.count_ones(), fields[0]))
     });
     matching.max_by_key(|(bits, _)| *bits).map(|(_, interface)| interface)
@@ -83,7 +85,8 @@ fn interface_of(routes: &str, address: Ipv4Addr) -> Option<&str> {
 /// Returns whether the machine has no battery or is plugged in.
 pub(crate) fn mains_power(supplies: &Path) -> bool {
     let Ok(found) = fs::read_dir(supplies) else { return true };
-    let (mut battery, mut plugged) = (false, false);
+    let mut battery = false;
+    let mut plugged = false;
     for supply in found.flatten() {
         let read = |name: &str| fs::read_to_string(supply.path().join(name)).unwrap_or_default();
         // Ignore batteries with the scope "Device". They power a peripheral such as a mouse, not the machine.
@@ -119,7 +122,9 @@ mod tests {
     fn the_interface_is_that_of_the_most_specific_network() {
         let hex = |octets: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(octets));
         let line = |interface: &str, network, gateway, mask| {
-            let (network, gateway, mask) = (hex(network), hex(gateway), hex(mask));
+            let network = hex(network);
+            let gateway = hex(gateway);
+            let mask = hex(mask);
             format!("{interface}\t{network}\t{gateway}\t0001\t0\t0\t0\t{mask}\t0\t0\t0\n")
         };
         let routes = "Iface\tDestination\n".to_owned()

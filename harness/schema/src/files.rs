@@ -120,7 +120,8 @@ mod tests {
     #[test]
     fn a_table_is_read_in_either_form_and_a_truncated_one_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        let (plain, packed) = (dir.path().join("a.csv"), dir.path().join("a.csv.gz"));
+        let plain = dir.path().join("a.csv");
+        let packed = dir.path().join("a.csv.gz");
         assert!(!has_table(&plain));
         assert_eq!(table(&plain).unwrap_err().kind(), io::ErrorKind::NotFound);
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());

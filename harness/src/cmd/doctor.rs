@@ -32,7 +32,8 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
     table.set_header(["host", "", "found", "what to do"]);
-    let (mut unfit, mut warned) = (0, 0);
+    let mut unfit = 0;
+    let mut warned = 0;
     let findings = doctor::findings(hosts, &checked, &wanted);
     for ((host, checked), findings) in hosts.iter().zip(&checked).zip(findings) {
         let fails = findings.iter().any(|finding| finding.fatal);

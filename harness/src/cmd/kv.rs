@@ -172,7 +172,8 @@ async fn load(session: &mut Session<'_>, clients: Option<u32>) -> anyhow::Result
     );
     let log = Log::default();
     let mut clients = Clients::of_nodes(load, session.cluster.clone(), log.clone(), None)?;
-    let (mut begin_ns, mut missed) = (0, 0);
+    let mut begin_ns = 0;
+    let mut missed = 0;
     loop {
         let next = match clients.thread.events.recv().await.context("the clients exited unexpectedly")? {
             ClientEvent::Connected => ClientCommand::Fill,

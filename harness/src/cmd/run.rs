@@ -57,7 +57,8 @@ pub(super) fn start(
         resumed_from: earlier.map(|earlier| earlier.dir),
         ..Setup::new(trial, shell::own_command())
     };
-    let (seed, simulated) = (setup.trial.plan.seed(), setup.trial.plan.placement == PlacementKind::Simulated);
+    let seed = setup.trial.plan.seed();
+    let simulated = setup.trial.plan.placement == PlacementKind::Simulated;
     let summary = block_on(async {
         let stops = stop_signals()?;
         let run = move || workload::run(setup, cluster, progress, stops);

@@ -250,7 +250,8 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let mut tables = Tables::create(dir.path()).unwrap();
             finish(&mut tables, 1, Completed);
-            let (before, rounds) = (read(dir.path(), TRIALS), read(dir.path(), "rounds.csv"));
+            let before = read(dir.path(), TRIALS);
+            let rounds = read(dir.path(), "rounds.csv");
             finish(&mut tables, 2, Completed);
             drop(tables);
             fs::write(dir.path().join(TRIALS), &read(dir.path(), TRIALS)[..before.len() + cut]).unwrap();

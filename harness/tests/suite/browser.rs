@@ -33,7 +33,8 @@ impl Browser {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let (orders, answers) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());
+        let orders = process.stdin.take().unwrap();
+        let answers = process.stdout.take().unwrap();
         let answers = read_messages(answers);
         let mut browser = Self { _process: Process(process), orders, answers, session: None, asked: 0 };
         let target = browser.ask("Target.createTarget", json!({ "url": address }))["targetId"].clone();

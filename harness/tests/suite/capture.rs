@@ -222,7 +222,8 @@ fn crafted_packets_are_counted_by_their_headers() {
     ];
     let (counts, last) = counted(&everything(), |network, _| send_raw(network, &packets));
     let of = |counts: &[Count], port| sum(counts, Direction::Egress, |other| other == port);
-    let (learning, replication) = ((5, 29 + 1500 + 60 + 1040 + 140), (6, 100 + 1500 + 70 + 64 + 940 + 240));
+    let learning = (5, 29 + 1500 + 60 + 1040 + 140);
+    let replication = (6, 100 + 1500 + 70 + 64 + 940 + 240);
     assert_eq!((of(&counts, 8080), of(&counts, 5000)), (learning, replication));
     let all = sum(&counts, Direction::Egress, |_| true);
     // The interface's counter is 17 bytes higher than the capture's, because it includes the padding that

@@ -44,7 +44,8 @@ fn a_node_finds_its_own_examples_and_no_others() {
     let files = shards::write(&whole, &cut, &hosts, &dir.path().join("shards")).unwrap();
     let names: Vec<_> = files.iter().map(|file| file.file_name().unwrap()).collect();
     assert_eq!(names, ["10.0.0.1.tar.gz", "node-2.tar.gz"]);
-    let (whole, own) = (Source::open(&whole).unwrap(), Source::open(&files[1]).unwrap());
+    let whole = Source::open(&whole).unwrap();
+    let own = Source::open(&files[1]).unwrap();
     let labels = whole.labels(Split::Train).unwrap();
     assert_eq!(own.labels(Split::Train).unwrap(), labels, "all labels are needed to compute the shards");
     let assigned = shard::assign(partition, Pool::Labels(&labels), 2, 40, 9).unwrap();

@@ -126,7 +126,8 @@ pub(crate) fn only_folder(dir: &Path) -> PathBuf {
 }
 
 fn text(output: &Output) -> String {
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     format!("{}\n{stderr}\n{stdout}", output.status)
 }
 

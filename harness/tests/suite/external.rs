@@ -16,8 +16,8 @@ fn example() -> PathBuf {
 
 /// Returns a copy of the example, in whose adapter `from` is replaced by `to`.
 fn altered(from: &str, to: &str) -> TempDir {
-    let (dir, adapter) =
-        (tempfile::tempdir().unwrap(), fs::read_to_string(example().join("adapter.py")).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let adapter = fs::read_to_string(example().join("adapter.py")).unwrap();
     assert_eq!(adapter.matches(from).count(), 1, "{from}");
     fs::write(dir.path().join("adapter.py"), adapter.replace(from, to)).unwrap();
     fs::copy(example().join("store.toml"), dir.path().join("store.toml")).unwrap();
@@ -153,7 +153,8 @@ fn etcd_survives_faults_and_is_measured() {
         let figure = |pointer: &str| summary.pointer(pointer).unwrap().as_u64().unwrap();
         assert!(summary["backend"] == "etcd" && figure("/epochs") >= 2, "{summary}");
         // Each checkpoint reaches at least one other node. The counters agree with the packet capture.
-        let (counted, captured) = (figure("/cost/replication_bytes"), figure("/traffic/replication_bytes"));
+        let counted = figure("/cost/replication_bytes");
+        let captured = figure("/traffic/replication_bytes");
         assert!(counted > 5 * 2_000_000 && counted.abs_diff(captured) < captured / 5, "{summary}");
         assert!(!run.results().join("store").exists());
     }

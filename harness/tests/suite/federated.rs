@@ -136,7 +136,8 @@ pub(crate) fn newest_results(dir: &Path) -> Option<PathBuf> {
 impl Run {
     pub(crate) fn text(&self) -> String {
         let Output { status, stdout, stderr } = &self.output;
-        let (stdout, stderr) = (String::from_utf8_lossy(stdout), String::from_utf8_lossy(stderr));
+        let stdout = String::from_utf8_lossy(stdout);
+        let stderr = String::from_utf8_lossy(stderr);
         format!("{status}\n{stderr}\n{stdout}")
     }
 
@@ -398,7 +399,8 @@ fn swarm_and_star_give_bit_identical_averages_even_if_a_worker_is_killed() {
         let bulk = rows.iter().filter(|row| (&*row["node"], &*row["class"]) == ("1", "learning_bulk"));
         bulk.map(|row| row["received_bytes"].parse::<u64>().unwrap()).sum()
     };
-    let (by_swarm, by_star) = (entered(&swarm), entered(&star));
+    let by_swarm = entered(&swarm);
+    let by_star = entered(&star);
     assert!(by_swarm > 0 && by_star > 2 * by_swarm, "{by_swarm} B and {by_star} B");
 }
 
@@ -473,7 +475,8 @@ fn memory_stays_bounded_over_200_rounds() {
 #[test]
 #[ignore = "needs root"]
 fn a_run_that_fills_the_disk_of_its_results_has_failed_and_its_manifest_says_so() {
-    let (dir, network) = (tempfile::tempdir().unwrap(), network());
+    let dir = tempfile::tempdir().unwrap();
+    let network = network();
     let script = "mount -t tmpfs -o size=2m tmpfs \"$0\" && cd \"$0\" && { \"$@\" || cat */manifest.json; }";
     let endless =
         ["run", "--nodes", "3", "--rounds", "1000000", "--engine", "none", "--parameter-bytes", "1000"];

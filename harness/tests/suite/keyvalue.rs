@@ -98,7 +98,8 @@ pub(crate) fn at_a_terminal(command: &str, keys: &[(&str, &str)]) {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let (mut typing, mut screen) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+    let mut typing = child.stdin.take().unwrap();
+    let mut screen = child.stdout.take().unwrap();
     let (tell, shown) = std::sync::mpsc::channel();
     let reading = std::thread::spawn(move || {
         let mut some = [0; 4096];
@@ -106,7 +107,8 @@ pub(crate) fn at_a_terminal(command: &str, keys: &[(&str, &str)]) {
             let _ = tell.send(String::from_utf8_lossy(&some[..count]).into_owned());
         }
     });
-    let (mut text, mut seen) = (String::new(), 0);
+    let mut text = String::new();
+    let mut seen = 0;
     for (awaited, pressed) in keys {
         while !text[seen..].contains(awaited) {
             let more = shown.recv_timeout(Duration::from_secs(60));

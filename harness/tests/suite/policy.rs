@@ -49,8 +49,8 @@ fn a_failover_is_counted_separately_from_leadership_transfers() {
     // failover after a crash must take longer. The earliest timeout is 900 ms after the crash, because the 1
     // s timer starts at the last heartbeat, up to 100 ms earlier.
     let earliest_timeout = 1_000_000_000 - 100_000_000;
-    let (planned, crash) =
-        (summary["leadership_transfer_ns_median"].as_u64(), summary["crash_failover_ns_median"].as_u64());
+    let planned = summary["leadership_transfer_ns_median"].as_u64();
+    let crash = summary["crash_failover_ns_median"].as_u64();
     assert!(planned.is_some() && planned < Some(earliest_timeout), "{summary}");
     assert!(crash > Some(earliest_timeout), "{summary}");
     println!("{}", figures(&summary));
@@ -114,7 +114,8 @@ fn the_latency_policy_moves_the_aggregator_once_when_its_link_becomes_slow() {
     });
     running.signal(Signal::INT);
     let run = running.wait();
-    let (slowed, moved) = (run.events("fault_injected"), run.events("transferring_leadership"));
+    let slowed = run.events("fault_injected");
+    let moved = run.events("transferring_leadership");
     assert_eq!(moved.len(), 1, "{moved:?}");
     assert_eq!(moved[0]["epoch"]["node"], slowed[0]["target"]);
     assert!(moved[0]["at_ns"].as_u64() > slowed[0]["at_ns"].as_u64());

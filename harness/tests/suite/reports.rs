@@ -257,7 +257,8 @@ fn results_are_found_in_subfolders() {
     copy(dir, "traffic", "results/run", "manifest.json", |text| text.replace("\"experiment\"", "\"run\""));
     let (code, out, error) = harness(dir, &["report", "results", "--out", "out"]);
     assert!(code == 0 && !out.contains("left out: results"), "{out}{error}");
-    let (below, named) = ("out/report.md", "named/report.md");
+    let below = "out/report.md";
+    let named = "named/report.md";
     assert_eq!(harness(dir, &["report", "results/traffic/first", "--out", "named"]).0, 0);
     let read = |file| fs::read_to_string(dir.join(file)).unwrap();
     assert_eq!(read(below), read(named), "a single run cannot be reported with an experiment");

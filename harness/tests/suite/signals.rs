@@ -97,7 +97,8 @@ fn assert_ports_are_free(network: &str) {
 #[test]
 fn sigint_and_sigterm_end_the_run_and_keep_its_results() {
     for (signal, code, outcome) in [(Signal::INT, 130, "interrupted"), (Signal::TERM, 143, "terminated")] {
-        let (dir, network) = (tempfile::tempdir().unwrap(), network());
+        let dir = tempfile::tempdir().unwrap();
+        let network = network();
         let (mut controller, nodes) = running(dir.path(), &network);
         send(controller.id() as i32, signal);
         let status = await_some("the controller's end", || controller.try_wait().unwrap());
@@ -114,7 +115,8 @@ fn sigint_and_sigterm_end_the_run_and_keep_its_results() {
 
 #[test]
 fn a_controller_that_is_killed_leaves_no_process_behind_stopped_ones_included() {
-    let (dir, network) = (tempfile::tempdir().unwrap(), network());
+    let dir = tempfile::tempdir().unwrap();
+    let network = network();
     let (mut controller, nodes) = running(dir.path(), &network);
     send(nodes[1], Signal::STOP);
     await_some("the node to stop", || state_and_parent(nodes[1]).filter(|(state, _)| *state == 'T'));

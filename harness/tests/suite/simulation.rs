@@ -57,7 +57,8 @@ fn the_same_seed_gives_the_same_folder_byte_for_byte() {
         let words = format!(
             "--backend {backend} --nodes 7 --fit-time 1s --fault kill@aggregator,round:3 --fault loss:5@all,round:4"
         );
-        let (once, again) = (simulated(&words), simulated(&words));
+        let once = simulated(&words);
+        let again = simulated(&words);
         assert_eq!(once.keys().collect::<Vec<_>>(), again.keys().collect::<Vec<_>>());
         for (name, bytes) in &once {
             assert!(again[name] == *bytes, "{backend}: {name} differs");
@@ -222,8 +223,10 @@ fn measured_rounds() -> BTreeMap<(String, String), [f64; 3]> {
 /// Returns the measurements per round, computed from the difference between a long and a short run so that
 /// start-up costs cancel out.
 fn of_a_round(run: impl Fn(u64) -> [f64; 3]) -> [f64; 3] {
-    let (few, many) = (2, 22);
-    let (short, long) = (run(few), run(many));
+    let few = 2;
+    let many = 22;
+    let short = run(few);
+    let long = run(many);
     [0, 1, 2].map(|index| (long[index] - short[index]) / (many - few) as f64)
 }
 

@@ -41,17 +41,16 @@ fn draw(seed: u64) -> Drawn {
         }
     };
     let rounds = rng.random_range(10..=100);
-    let (bytes, profile) = (
-        one_of(rng, &["1000", "64000", "248024", "1000000"]),
-        one_of(rng, &["once", "paper", "prototype", "workers"]),
-    );
+    let bytes = one_of(rng, &["1000", "64000", "248024", "1000000"]);
+    let profile = one_of(rng, &["once", "paper", "prototype", "workers"]);
     let durability = one_of(rng, &["memory", "disk"]);
     let mut options = format!(
         "--nodes {nodes} {store} --rounds {rounds} --engine none --parameter-bytes {bytes} --profile {profile} \
          --durability {durability} --min-fit-clients 1 --round-deadline 5s --seed {seed}"
     );
     if rng.random() {
-        let (delay, jitter) = (rng.random_range(0..=25), rng.random_range(0..=5));
+        let delay = rng.random_range(0..=25);
+        let jitter = rng.random_range(0..=5);
         let loss = one_of(rng, &["0", "0.01", "0.03"]);
         options += &format!(" --link delay_ms={delay},jitter_ms={jitter},loss={loss}");
     }
@@ -128,7 +127,8 @@ fn setting(name: &str, default: u64) -> u64 {
 #[test]
 #[ignore = "runs for as long as it is told to: scripts/verify runs"]
 fn random_runs() {
-    let (seconds, first) = (setting("SOAK_SECONDS", 600), setting("SOAK_SEED", 1));
+    let seconds = setting("SOAK_SECONDS", 600);
+    let first = setting("SOAK_SEED", 1);
     let ends = Instant::now() + Duration::from_secs(seconds);
     let mut failures = Vec::new();
     for seed in first.. {
@@ -136,7 +136,8 @@ fn random_runs() {
             println!("seeds {first} to {}: {} failed", seed - 1, failures.len());
             break;
         }
-        let (drawn, begun) = (draw(seed), Instant::now());
+        let drawn = draw(seed);
+        let begun = Instant::now();
         let outcome = try_out(&drawn);
         let took = begun.elapsed().as_secs();
         match outcome {

@@ -121,7 +121,8 @@ impl Testbed {
             fs::create_dir_all(&folder).unwrap();
             writeln!(script, "mount --bind '{}' '{}'", folder.display(), place.display()).unwrap();
         }
-        let (users, home) = (self.path(&format!("passwd{host}")), self.path(&format!("own{host}/home")));
+        let users = self.path(&format!("passwd{host}"));
+        let home = self.path(&format!("own{host}/home"));
         let known = fs::read_to_string("/etc/passwd").unwrap();
         fs::write(&users, known.replace(":/root:", &format!(":{}:", home.display()))).unwrap();
         write!(

@@ -14,7 +14,8 @@ fn counted_by_callgrind(path: &mut dyn FnMut()) {
 
 /// Runs the function `path` on `input`, so that Callgrind counts its instructions.
 pub(crate) fn count<Input, Output>(input: Input, path: fn(Input) -> Output) {
-    let (mut input, mut output) = (Some(input), None);
+    let mut input = Some(input);
+    let mut output = None;
     counted_by_callgrind(&mut || output = black_box(&mut input).take().map(path));
     black_box(output);
 }

@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn the_set_is_bounded_until_its_chunks_expire() {
-        let (mut ahead, now) = (Ahead::default(), Instant::now());
+        let mut ahead = Ahead::default();
+        let now = Instant::now();
         let half = |seed| Chunk { bytes: MAX_BYTES.get() as u32 / 2, ..Chunk::of(&[seed], [0; 4]) };
         assert!(ahead.insert(half(1), now) && !ahead.insert(half(1), now) && ahead.has_room(&half(2)));
         assert!(ahead.insert(half(2), now + Duration::from_secs(1)) && !ahead.has_room(&half(3)));

@@ -80,7 +80,9 @@ mod tests {
 
     /// Returns the chunks of `file` when it is fed in steps of `step` bytes.
     fn chunks_in_steps(file: &[u8], step: usize) -> Vec<Chunk> {
-        let (mut chunker, mut chunks, mut cut) = (Chunker::default(), Vec::new(), 0);
+        let mut chunker = Chunker::default();
+        let mut chunks = Vec::new();
+        let mut cut = 0;
         for arrived in (0..file.len()).step_by(step).chain([file.len()]) {
             while let Some((bytes, anchor)) = chunker.cut(&file[cut..arrived], arrived == file.len()) {
                 assert!((1..=MAX_CHUNK_BYTES).contains(&bytes));
@@ -99,7 +101,8 @@ mod tests {
     }
 
     fn safetensors(note: &str) -> Vec<u8> {
-        let (mut header, mut data) = (serde_json::json!({ "__metadata__": { "note": note } }), Vec::new());
+        let mut header = serde_json::json!({ "__metadata__": { "note": note } });
+        let mut data = Vec::new();
         for (seed, (name, bytes)) in (0..).zip(TENSORS) {
             let offsets = [data.len(), data.len() + bytes];
             header[name] = serde_json::json!({ "dtype": "U8", "shape": [bytes], "data_offsets": offsets });
@@ -113,8 +116,8 @@ mod tests {
     fn zip(folder: Option<&str>, padding: u8) -> Vec<u8> {
         let mut file = Vec::new();
         for (seed, (name, bytes)) in (0..).zip([("data.pkl", 50)].into_iter().chain(TENSORS)) {
-            let (name, size) =
-                (format!("{}{name}", folder.unwrap_or_default()), (bytes as u64).to_le_bytes());
+            let name = format!("{}{name}", folder.unwrap_or_default());
+            let size = (bytes as u64).to_le_bytes();
             let padding = [&[b'F', b'B', padding, 0][..], &vec![0; padding.into()]].concat();
             let extra = [&padding[..], &[1, 0, 16, 0], &size, &size].concat();
             let (flags, sizes) = if folder.is_some() { (8, [0; 8]) } else { (0, [0xff; 8]) };
@@ -140,7 +143,8 @@ mod tests {
             (zip(Some("step-9/"), 3), zip(Some("step-10/"), 7)),
             (zip(None, 3), zip(None, 7)),
         ] {
-            let (before, after) = (chunks(&before), chunks(&after));
+            let before = chunks(&before);
+            let after = chunks(&after);
             let same = before.iter().filter(|chunk| after.contains(chunk) && chunk.bytes > 1000);
             let sizes: Vec<u32> = same.map(|chunk| chunk.bytes).collect();
             assert_eq!(sizes, [131_072, 131_072, 37_856, 5000, 131_072]);

@@ -195,7 +195,8 @@ impl Index {
         now: Instant,
     ) -> Self {
         let mut index = Self { on_disk: true, space: Space::taken(length), ..Self::default() };
-        let (mut end, mut found) = (0, Vec::new());
+        let mut end = 0;
+        let mut found = Vec::new();
         for (chunk, offset) in chunks {
             let fits =
                 offset >= end && offset.checked_add(chunk.bytes.into()).is_some_and(|end| end <= length);
@@ -836,7 +837,8 @@ mod tests {
 
     #[test]
     fn the_newest_write_of_every_slot_stays_staged_whatever_its_size() {
-        let (mut index, now) = (Index::default(), Instant::now());
+        let mut index = Index::default();
+        let now = Instant::now();
         let staged = [(1, id("a", 2)), (2, id("b", 1)), (3, id("a", 1))];
         let digests = staged.map(|(seed, write)| stage(&mut index, seed, write, now));
         assert_eq!(digests.map(|digest| index.holds(digest)), [true, true, false]);
@@ -846,7 +848,8 @@ mod tests {
 
     #[test]
     fn bytes_that_arrive_after_their_write_was_decided_are_kept_only_if_it_is_retained() {
-        let (mut index, now) = (Index::default(), Instant::now());
+        let mut index = Index::default();
+        let now = Instant::now();
         let retained = stage(&mut index, 1, id("a", 2), now);
         index.retain_for_checkpoint(id("a", 2), retained, now);
         let late = stage(&mut index, 2, id("a", 1), now);
@@ -858,7 +861,8 @@ mod tests {
 
     #[test]
     fn a_write_keeps_bytes_that_an_older_checkpoint_releases() {
-        let (mut index, now) = (Index::default(), Instant::now());
+        let mut index = Index::default();
+        let now = Instant::now();
         let digest = stage(&mut index, 1, id("a", 1), now);
         index.retain_for_checkpoint(id("a", 1), digest, now);
         stage(&mut index, 1, id("b", 1), now);

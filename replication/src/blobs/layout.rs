@@ -115,7 +115,8 @@ impl Layout {
             data_offsets: Option<(u64, u64)>,
         }
 
-        let (header_bytes, first) = (number(data, 0, 8)?, *data.get(8)?);
+        let header_bytes = number(data, 0, 8)?;
+        let first = *data.get(8)?;
         if data.starts_with(LOCAL_HEADER) {
             return Some(Next::Record);
         }
@@ -153,7 +154,8 @@ impl Layout {
     }
 
     fn entry(&mut self, data: &[u8]) -> Option<Next> {
-        let (name_bytes, extra_bytes) = (number(data, 26, 2)? as usize, number(data, 28, 2)? as usize);
+        let name_bytes = number(data, 26, 2)? as usize;
+        let extra_bytes = number(data, 28, 2)? as usize;
         let header = data.get(..LOCAL_HEADER_BYTES + name_bytes + extra_bytes)?;
         let (name, extra) = header[LOCAL_HEADER_BYTES..].split_at(name_bytes);
         let prefix =
@@ -204,7 +206,8 @@ impl Layout {
 #[must_use]
 pub fn fuzz_layout(file: &[u8]) -> bool {
     let scan = |step: usize| {
-        let (mut layout, mut known) = (Layout::default(), 0);
+        let mut layout = Layout::default();
+        let mut known = 0;
         for arrived in (0..file.len()).step_by(step).chain([file.len()]) {
             let offset = known.min(arrived as u64);
             known = layout.scan(&file[offset as usize..arrived], offset);

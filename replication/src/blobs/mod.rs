@@ -267,7 +267,8 @@ impl Blobs {
         if let Some(pinned) = self.insert(blob) {
             return Ok(pinned);
         }
-        let (blobs, blob) = (self.clone(), blob.clone());
+        let blobs = self.clone();
+        let blob = blob.clone();
         Ok(self.offload_write(move || blobs.write_blob(&blob)).await?)
     }
 
@@ -384,7 +385,8 @@ impl Blobs {
                 );
             }
         }
-        let (mut buffer, mut missing) = (Assembly::new(manifest.size() as usize), BTreeSet::new());
+        let mut buffer = Assembly::new(manifest.size() as usize);
+        let mut missing = BTreeSet::new();
         for (chunk, index) in manifest.chunks().iter().zip(0..) {
             match known.get(&(chunk.digest, chunk.bytes)) {
                 Some(bytes) => buffer.write(manifest.slice(index).start, bytes),

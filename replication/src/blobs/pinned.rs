@@ -185,7 +185,8 @@ impl PinnedBlob {
     pub(crate) async fn chunks(&self, indices: Vec<u32>) -> Result<Vec<Bytes>, StoreError> {
         let blobs = &self.0.blobs;
         loop {
-            let (blob, indices) = (self.clone(), indices.clone());
+            let blob = self.clone();
+            let indices = indices.clone();
             let read = move || indices.into_iter().map(|index| blob.chunk(index).ok_or(index)).collect();
             let damaged: u32 = match offload(blobs.is_on_disk(), read).await {
                 Ok(chunks) => return Ok(chunks),
@@ -298,13 +299,15 @@ impl Incoming {
 
     /// Reads every stored chunk, so that damaged ones are marked as missing.
     pub(crate) async fn verify(&self) {
-        let (blob, count) = (self.0.clone(), self.manifest().map_or(0, |manifest| manifest.chunks().len()));
+        let blob = self.0.clone();
+        let count = self.manifest().map_or(0, |manifest| manifest.chunks().len());
         offload(count > 0, move || (0..count as u32).for_each(|index| drop(blob.chunk(index)))).await;
     }
 
     /// Stores verified `chunks`, each with its index.
     pub(crate) async fn store(&self, chunks: Vec<(u32, Bytes)>) -> Result<(), StorageError> {
-        let (blobs, digest) = (self.blobs().clone(), self.0.digest());
+        let blobs = self.blobs().clone();
+        let digest = self.0.digest();
         let Some(manifest) = self.manifest().cloned() else { return Ok(()) };
         let write = move || {
             for (at, bytes) in chunks {

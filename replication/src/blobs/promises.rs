@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn an_abandoned_attempt_does_not_end_the_promise_for_its_retry() {
-        let (mut promises, write) = (Promises::default(), promise(1, "a", 1));
+        let mut promises = Promises::default();
+        let write = promise(1, "a", 1);
         let first = promises.insert(write, 1).unwrap();
         assert_eq!(promises.insert(write, 1), None);
         assert_eq!(promises.withdraw(first), []);

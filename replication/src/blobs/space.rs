@@ -88,7 +88,8 @@ mod tests {
         fn ranges_never_overlap_and_all_space_is_reclaimed(
             steps in prop::collection::vec((1_u64..40_000, any::<Option<prop::sample::Index>>()), 0..200),
         ) {
-            let (mut space, mut used) = (Space::default(), Vec::<Range<u64>>::new());
+            let mut space = Space::default();
+            let mut used = Vec::<Range<u64>>::new();
             for (bytes, freed) in steps {
                 let new = extent(space.allocate(bytes), bytes);
                 prop_assert!(new.start.is_multiple_of(PAGE_BYTES) && new.end <= space.end());

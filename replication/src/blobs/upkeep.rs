@@ -118,7 +118,8 @@ impl Blobs {
 
     /// Requests a repair and waits until `chunk` has been fetched from a peer. Returns false if that fails.
     pub(super) async fn repaired(&self, chunk: &Chunk) -> bool {
-        let (request, mut repairs) = (self.request_repair(), self.0.repairs.subscribe());
+        let request = self.request_repair();
+        let mut repairs = self.0.repairs.subscribe();
         let is_here = || self.index().offset_of(chunk).is_some();
         let attempted = async {
             let _ = repairs
@@ -143,7 +144,8 @@ impl Blobs {
             }
         }
 
-        let (_running, mut repairs) = (Running(self), self.0.repairs.subscribe());
+        let _running = Running(self);
+        let mut repairs = self.0.repairs.subscribe();
         self.0.repairs.send_modify(|repairs| repairs.attempted = Some(0));
         loop {
             let request = repairs.borrow().requested;

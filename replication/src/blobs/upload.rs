@@ -226,7 +226,8 @@ impl Upload {
     }
 
     async fn blocking<T: Send + 'static>(&self, work: fn(&mut State) -> T) -> T {
-        let (state, writes_to) = (self.state.clone(), locked(&self.state).chunk_store());
+        let state = self.state.clone();
+        let writes_to = locked(&self.state).chunk_store();
         let work = move || work(&mut locked(&state));
         match writes_to {
             Some(blobs) => blobs.offload_write(work).await,
@@ -257,7 +258,8 @@ impl State {
     fn reuse(&mut self, source: &PinnedBlob, range: &Range<u64>) -> Result<bool, UploadError> {
         let is_usable = self.blobs.is_on_disk() && !range.is_empty() && range.end <= source.size();
         let Some(manifest) = source.manifest().filter(|_| is_usable) else { return Ok(false) };
-        let (first, last) = (manifest.index_at(range.start), manifest.index_at(range.end - 1));
+        let first = manifest.index_at(range.start);
+        let last = manifest.index_at(range.end - 1);
         let chunks = &manifest.chunks()[first as usize..=last as usize];
         {
             let mut index = self.blobs.index();

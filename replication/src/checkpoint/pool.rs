@@ -206,8 +206,8 @@ mod tests {
     #[test]
     fn parts_of_a_window_are_joined_without_a_copy_and_others_with_one() {
         let pool = pool();
-        let (part, copy) =
-            (|range| pool.bytes.slice(range), |range| Bytes::copy_from_slice(&pool.bytes[range]));
+        let part = |range| pool.bytes.slice(range);
+        let copy = |range| Bytes::copy_from_slice(&pool.bytes[range]);
         let joined = assembled(&[(6000, copy(6100..6110)), (3000, copy(3100..6100)), (0, part(100..3100))]);
         assert_eq!(joined.as_ptr_range(), pool.bytes[100..6110].as_ptr_range());
         for (first, second) in [

@@ -281,7 +281,9 @@ mod tests {
 
     #[test]
     fn the_longest_outage_is_remembered_and_decays() {
-        let (mut longest, now, s) = (LongestOutage::default(), Instant::now(), Duration::from_secs);
+        let mut longest = LongestOutage::default();
+        let now = Instant::now();
+        let s = Duration::from_secs;
         longest.record(s(4), now);
         longest.record(s(1), now + OUTAGE_HALF_LIFE);
         assert_eq!(longest.at(now + OUTAGE_HALF_LIFE), s(2));

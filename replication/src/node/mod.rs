@@ -384,7 +384,8 @@ impl Starting {
     }
 
     async fn open(self, site: Site) -> Result<Node, NodeError> {
-        let (storage, supervisor) = (site.storage.clone(), site.supervisor.clone());
+        let storage = site.storage.clone();
+        let supervisor = site.supervisor.clone();
         let site = Site { blobs: Some(site.open_blobs().map_err(ConfigError::from)?), ..site };
         let cluster_id = storage.as_ref().map_or(Ok(None), cluster_of).map_err(ConfigError::from)?;
         let store = Store::open(self.config.store, site).await?;

@@ -109,7 +109,8 @@ impl AnyOptions {
     /// # Errors
     /// The backend has no such flag, or the value does not have its type.
     pub fn with_flag(&self, flag: &'static str, value: &str) -> Result<Self, InvalidSetting> {
-        let (name, mut fields) = (self.0.description().name, self.fields());
+        let name = self.0.description().name;
+        let mut fields = self.fields();
         let Some(field) = fields.get_mut(&field_name(flag)) else {
             let has_flag = |other: &&&Backend| other.description.flags.iter().any(|known| known.name == flag);
             let others: Vec<_> =
@@ -288,7 +289,8 @@ impl Settings {
     /// Like [`new`](Self::new), with the default options of the registered backend `name` for `nodes` nodes.
     #[must_use]
     pub fn named(name: &str, nodes: u64) -> Option<Self> {
-        let (backend, conditions) = (Backend::named(name)?, Conditions { nodes, losses: 1, answer_ns: 0 });
+        let backend = Backend::named(name)?;
+        let conditions = Conditions { nodes, losses: 1, answer_ns: 0 };
         Some(Self::new((backend.defaults)(&CommonOptions::of(backend.description, &conditions), &conditions)))
     }
 

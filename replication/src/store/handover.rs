@@ -61,7 +61,8 @@ impl Handover {
     /// Remembers an acknowledged checkpoint, if a job can resume from it alone and it is the newest of its
     /// slot.
     pub fn keep(&self, checkpoint: Checkpoint<PinnedBlob>) {
-        let (id, mut newest) = (checkpoint.id(), self.newest());
+        let id = checkpoint.id();
+        let mut newest = self.newest();
         let order = |id: CheckpointId| (id.round, id.phase, id.epoch);
         if id.slot.is_state()
             && !checkpoint.metadata().contains_key(EPOCH_BOUND_KEY)

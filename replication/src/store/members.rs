@@ -191,7 +191,8 @@ pub fn step(
         let mut left = members.nodes.clone();
         left.remove(&gone);
         // Dead members cannot acknowledge writes, so count only the live ones.
-        let (count, needed) = (left.intersection(living).count() as u32, needed(left.len()));
+        let count = left.intersection(living).count() as u32;
+        let needed = needed(left.len());
         if count < needed { Step::TooFew { left: count, needed } } else { Step::Change(left) }
     };
     let with_it = || {
@@ -279,7 +280,8 @@ mod tests {
     #[test]
     fn one_node_at_a_time_joins_or_leaves() {
         let three = members([1, 2, 3]);
-        let (all, without_3) = (nodes([1, 2, 3, 4]), nodes([1, 2, 4]));
+        let all = nodes([1, 2, 3, 4]);
+        let without_3 = nodes([1, 2, 4]);
         let step = |request, living, caught_up| step(&three, NodeId(4), request, living, caught_up, |_| 2);
         assert_eq!(step(join(None), &all, false), Step::Wait, "it has to catch up");
         assert_eq!(step(join(None), &all, true), change_to([1, 2, 3, 4]));
@@ -313,7 +315,8 @@ mod tests {
 
     #[test]
     fn a_later_epoch_supersedes_every_version_of_an_earlier_one() {
-        let (first, second) = (members([1, 2]), Epoch { counter: 2, node: NodeId(2) });
+        let first = members([1, 2]);
+        let second = Epoch { counter: 2, node: NodeId(2) };
         let grown = first.with_nodes([1, 2, 3].map(NodeId).into(), 7);
         assert!(grown.place() > first.place() && first.renewed(second).place() > grown.place());
         assert!(Members::unknown().place() < first.place());

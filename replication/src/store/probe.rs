@@ -52,8 +52,9 @@ impl Prober {
     /// Probes suspects, and the leader while the timeout is lengthened. Runs until the future is dropped.
     pub(super) async fn run(&self) {
         let timers = &self.context.timers;
-        let (mut probes, mut probed, mut next_probe) =
-            (FuturesUnordered::new(), BTreeSet::new(), Instant::now());
+        let mut probes = FuturesUnordered::new();
+        let mut probed = BTreeSet::new();
+        let mut next_probe = Instant::now();
         let mut watched = None;
 
         loop {
@@ -89,7 +90,8 @@ impl Prober {
     /// Probes `node`, which has been silent for `silence`. Returns how long its link was down, if it was.
     async fn measure_outage(&self, node: NodeId, silence: Duration) -> Option<Duration> {
         let Context { transport, timers, .. } = &self.context;
-        let (begun, usual) = (Instant::now(), timers.round_trip(node) * 2 + ANSWER_SLACK);
+        let begun = Instant::now();
+        let usual = timers.round_trip(node) * 2 + ANSWER_SLACK;
         // No timeout would outlast a longer outage, so there is nothing to learn from it.
         let deadline = begun + (self.timeout * MAX_GROWTH).checked_sub(silence)?;
         let probe = Frame::new(wire::PROBE, wire::encode(&()));

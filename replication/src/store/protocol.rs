@@ -328,7 +328,8 @@ impl Context {
     ) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let deadline = Instant::now() + Duration::from_millis(self.config.min_put_timeout_ms);
         loop {
-            let (current, mut changes) = (*leader.borrow(), leader.clone());
+            let current = *leader.borrow();
+            let mut changes = leader.clone();
             let answer = match current {
                 Some(epoch) => tokio::select! {
                     biased;

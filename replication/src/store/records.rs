@@ -63,7 +63,8 @@ impl RecordTable {
     /// in the order of its calls.
     pub fn replace(&self, batch: &mut Batch, slot: Slot, records: Option<&VecDeque<Record>>) {
         let mut slots = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
-        let (saved, now) = (slots.entry(slot).or_default(), records.map(identify).unwrap_or_default());
+        let saved = slots.entry(slot).or_default();
+        let now = records.map(identify).unwrap_or_default();
         saved.difference(&now).for_each(|(id, _)| batch.remove(self.name, key(*id)));
         let is_new = |record: &&Record| !saved.contains(&(record.id, record.digest));
         put(batch, self.name, records.into_iter().flatten().filter(is_new));

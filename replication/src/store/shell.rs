@@ -72,7 +72,8 @@ impl Store {
     }
 
     async fn start(config: StoreConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
-        let (description, local) = (config.settings.description(), site.transport.local());
+        let description = config.settings.description();
+        let local = site.transport.local();
         config.settings.check(config.nodes.len() as u64)?;
         if !config.nodes.contains(&local) {
             return Err(ConfigError::NotANode(local));
@@ -180,7 +181,9 @@ impl StoreInner {
 
     /// Performs a write of node `from`: proposes it here, or forwards it to the leader.
     async fn write(&self, checkpoint: &Checkpoint<PinnedBlob>, from: NodeId) -> Result<Receipt, StoreError> {
-        let (context, id, bytes) = (&self.context, checkpoint.id(), checkpoint.blob().size());
+        let context = &self.context;
+        let id = checkpoint.id();
+        let bytes = checkpoint.blob().size();
         checkpoint.within_limits()?;
         self.ensure_open()?;
 
@@ -259,7 +262,8 @@ impl StoreInner {
 
     /// Asks the leader for a vote whenever this node lacks one: at first to join, and later after a demotion.
     async fn request_vote(self: Arc<Self>) {
-        let (context, mut has_joined) = (&self.context, !self.context.joins);
+        let context = &self.context;
+        let mut has_joined = !self.context.joins;
         loop {
             let autopilot = context.config.autopilot.filter(|_| has_joined);
             let request = match self.protocol.join_request().await {
@@ -288,7 +292,8 @@ impl StoreInner {
 
     /// Takes the vote from dead voters whenever this node leads.
     async fn demote_dead_voters(self: Arc<Self>, autopilot: Autopilot) {
-        let (mut epochs, local) = (self.protocol.leader(), self.context.local());
+        let mut epochs = self.protocol.leader();
+        let local = self.context.local();
         let is_own = |epoch: &Option<Epoch>| epoch.is_some_and(|epoch| epoch.node == local);
         while let Ok(Some(epoch)) = epochs.wait_for(is_own).await.map(|epoch| *epoch) {
             let mut monitor = VoterMonitor::new(local, Instant::now());
@@ -469,7 +474,8 @@ impl CheckpointStore for Store {
     }
 
     async fn close(&self) {
-        let (_closing, context) = (self.closing.lock().await, &self.inner.context);
+        let _closing = self.closing.lock().await;
+        let context = &self.inner.context;
         context.closed.store(true, Ordering::SeqCst);
         let mut tasks = std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner));
         tasks.shutdown().await;

@@ -133,12 +133,15 @@ impl Watchdog {
 /// Watches `disk` until it is closed or `store` is dropped. A disk counts as unresponsive after half of the put
 /// timeout, so that a successor can take over before the write fails.
 pub(super) async fn run(context: Context, disk: Disk, store: Weak<impl CheckpointStore>) {
-    let (node, put_timeout) = (context.local(), Duration::from_millis(context.config.min_put_timeout_ms));
+    let node = context.local();
+    let put_timeout = Duration::from_millis(context.config.min_put_timeout_ms);
     // Keep nothing else of the context, so that dropping the store releases its disk.
-    let (observer, supervisor) = (context.observer.clone(), context.supervisor.clone());
+    let observer = context.observer.clone();
+    let supervisor = context.supervisor.clone();
     drop(context);
 
-    let (mut watchdog, mut stepping_down) = (Watchdog::new(put_timeout / 2, Instant::now()), JoinSet::new());
+    let mut watchdog = Watchdog::new(put_timeout / 2, Instant::now());
+    let mut stepping_down = JoinSet::new();
     while let Some((backlog, store)) = disk.backlog().zip(store.upgrade()) {
         if let Some(error) = disk.failure() {
             return supervisor.fail(&error.to_string());
@@ -216,7 +219,8 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_reported_at_once_and_its_node_stays_aggregator() {
-        let (now, refusal) = (Instant::now(), Some(StorageError::Full { file: String::new() }));
+        let now = Instant::now();
+        let refusal = Some(StorageError::Full { file: String::new() });
         let full = Backlog { refusal, since: Some(now), ..Backlog::default() };
         let mut watchdog = Watchdog::new(Duration::ZERO, now);
         assert!(watchdog.check(full.clone(), now) && !watchdog.should_step_down(Some(true)));

@@ -117,7 +117,8 @@ impl ChannelCluster {
             ..LinkSpec::default()
         };
         let network = ChannelNetwork::new(7, link, backend.nodes.clone());
-        let (since, mut stores) = (Instant::now(), BTreeMap::new());
+        let since = Instant::now();
+        let mut stores = BTreeMap::new();
         for node in backend.nodes.iter().copied() {
             let site = Site { storage: storage(), ..site(network.join(node), since) };
             stores.insert(node, open(backend.clone(), site).await.expect("the store opens"));

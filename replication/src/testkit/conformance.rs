@@ -266,7 +266,8 @@ impl<C: Cluster> Suite<C> {
     /// read a byte range of them.
     pub async fn streamed_folders_are_listed_by_name_and_read_back(self) {
         let epoch = self.aggregator(None).await;
-        let (writer, weights) = (self.cluster.store(epoch.node), |round| parameters(round, 400_000));
+        let writer = self.cluster.store(epoch.node);
+        let weights = |round| parameters(round, 400_000);
         let id = |name, round| CheckpointId { slot: Slot::named(name), ..at(epoch, round) };
         for (name, round) in [("cups", 5), ("plates", 1), ("plates", 2)] {
             let mut upload = writer.blobs().upload_folder();

@@ -73,7 +73,8 @@ impl Shared {
     }
 
     fn put(&mut self, checkpoint: &Checkpoint<PinnedBlob>, from: NodeId) -> Result<Receipt, StoreError> {
-        let (id, digest) = (checkpoint.id(), checkpoint.digest());
+        let id = checkpoint.id();
+        let digest = checkpoint.digest();
         let current = *self.aggregator.borrow();
         may_write(id, from, id.epoch.node, current)?;
         let (admission, released) = self.acknowledged.insert(checkpoint.record().clone());

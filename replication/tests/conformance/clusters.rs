@@ -96,7 +96,8 @@ impl QuicCluster {
         }
         let addresses: BTreeMap<NodeId, SocketAddr> =
             transports.iter().map(|(node, transport)| (*node, transport.local_addr())).collect();
-        let (since, mut stores) = (Instant::now(), BTreeMap::new());
+        let since = Instant::now();
+        let mut stores = BTreeMap::new();
         for (node, transport) in &transports {
             transport.set_peers(addresses.clone()).unwrap();
             let site = Site { storage: storage(), ..site(transport.clone(), since) };

@@ -141,7 +141,8 @@ async fn a_reader_keeps_its_checkpoint_while_later_ones_replace_it() {
 async fn an_upload_keeps_the_chunks_that_it_shares_with_a_collected_checkpoint() {
     for backend in replicated() {
         let (mut group, leader) = written(&backend, 0).await;
-        let (store, epoch) = (group.members[&leader].clone(), group.epoch().await.unwrap());
+        let store = group.members[&leader].clone();
+        let epoch = group.epoch().await.unwrap();
         let upload = async |bytes: Bytes| {
             let mut upload = store.blobs().upload_file();
             upload.write(&bytes).await.unwrap();
@@ -170,7 +171,8 @@ async fn an_upload_keeps_the_chunks_that_it_shares_with_a_collected_checkpoint()
 async fn an_upload_that_is_aborted_or_cut_off_by_a_power_loss_leaves_nothing() {
     let backend = local();
     let (group, leader) = written(&backend, 1).await;
-    let (blobs, before) = (group.members[&leader].blobs().clone(), group.disks[&leader].chunks().len());
+    let blobs = group.members[&leader].blobs().clone();
+    let before = group.disks[&leader].chunks().len();
     let begin = async || {
         let mut upload = blobs.upload_file();
         upload.write(&parameters(7, 20_000_000)).await.unwrap();

@@ -143,7 +143,8 @@ impl Disk {
 
     pub(crate) fn make_room(&self) {
         let mut state = self.state();
-        (state.full_from, state.flushes_fail) = (None, false);
+        state.full_from = None;
+        state.flushes_fail = false;
         state.files.iter_mut().for_each(|file| file.capacity = None);
     }
 

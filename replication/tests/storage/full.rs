@@ -145,7 +145,8 @@ async fn a_priority_flush_succeeds_if_another_flush_has_committed_its_rows() {
     storage.write(step(0));
     storage.flush().await.unwrap();
     disk.fill();
-    let (mut large, mut vote) = (Batch::default(), Batch::default());
+    let mut large = Batch::default();
+    let mut vote = Batch::default();
     large.put(ROWS, &b"large"[..], vec![1; 4 * 1024 * 1024]);
     vote.put(VOTES, &b"vote"[..], vec![1]);
     storage.write(large);
@@ -239,7 +240,9 @@ async fn raft_needs_only_a_majority_with_space() {
 fn mount_tmpfs(folder: &std::path::Path, bytes: usize) -> std::io::Result<()> {
     let c = |text: &str| std::ffi::CString::new(text).map_err(std::io::Error::other);
     let ok = |result: libc::c_int| if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) };
-    let (root, tmpfs, folder) = (c("/")?, c("tmpfs")?, c(&folder.display().to_string())?);
+    let root = c("/")?;
+    let tmpfs = c("tmpfs")?;
+    let folder = c(&folder.display().to_string())?;
     let size = c(&format!("size={bytes}"))?;
     let none = std::ptr::null();
     // SAFETY: system calls on this thread's own view of the file system, with strings that outlive them.

@@ -53,7 +53,9 @@ struct SlowCluster {
 
 impl SlowCluster {
     async fn start(backend: &StoreConfig) -> Self {
-        let (disks, events, mut stores) = (fresh_disks(backend), Events::default(), BTreeMap::new());
+        let disks = fresh_disks(backend);
+        let events = Events::default();
+        let mut stores = BTreeMap::new();
         let network = ChannelNetwork::new(1, LinkSpec::default(), disks.keys().copied());
         for (node, disk) in &disks {
             let storage = Some(Storage::on(disk.clone()).unwrap());

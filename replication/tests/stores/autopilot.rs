@@ -63,8 +63,10 @@ impl Cluster {
     /// Writes the next round, after checking that the leader has the previous one.
     async fn put(&mut self) -> Result<(), StoreError> {
         until("a leader", || self.epoch().is_some()).await;
-        let (epoch, round) = (self.epoch().unwrap(), self.newest.map_or(1, |id| id.round + 1));
-        let (store, id) = (&self.stores[&epoch.node], CheckpointId::of_round(round, epoch));
+        let epoch = self.epoch().unwrap();
+        let round = self.newest.map_or(1, |id| id.round + 1);
+        let store = &self.stores[&epoch.node];
+        let id = CheckpointId::of_round(round, epoch);
         assert_eq!(store.latest().await?.map(|latest| latest.id()), self.newest);
         store.put(Checkpoint::new(id, parameters(round, 20_000), Metadata::new())).await?;
         self.newest = Some(id);
@@ -97,10 +99,8 @@ async fn a_fleet_shrinks_below_its_first_majority_and_grows_again() {
     for settings in backends(11) {
         let mut cluster = Cluster::start(11, settings).await;
         for step in 0..7 {
-            let (node, since) = (
-                if step % 3 == 1 { cluster.epoch().unwrap().node } else { cluster.follower() },
-                Instant::now(),
-            );
+            let node = if step % 3 == 1 { cluster.epoch().unwrap().node } else { cluster.follower() };
+            let since = Instant::now();
             cluster.cut_off(node);
             cluster.await_voters(cluster.present()).await;
             assert!(since.elapsed() + Duration::from_millis(250) > GRACE, "{:?}", since.elapsed());
@@ -177,7 +177,8 @@ async fn a_removed_node_does_not_get_its_vote_back() {
         let demoted = cluster.follower();
         cluster.cut_off(demoted);
         cluster.await_voters(cluster.present()).await;
-        let (leader, voter) = (cluster.epoch().unwrap().node, cluster.follower());
+        let leader = cluster.epoch().unwrap().node;
+        let voter = cluster.follower();
         for node in [demoted, voter] {
             cluster.stores[&leader].remove(node).await.unwrap();
         }

@@ -528,7 +528,8 @@ async fn a_fetch_ends_when_the_bytes_come_by_other_means() {
     let epoch = cluster.epoch().await;
     let slow = *cluster.members.keys().rev().find(|node| **node != epoch.node).unwrap();
     cluster.network.set_bandwidth(slow, 200_000);
-    let (writer, slow) = (&cluster.members[&epoch.node].store, &cluster.members[&slow]);
+    let writer = &cluster.members[&epoch.node].store;
+    let slow = &cluster.members[&slow];
     let first = checkpoint(epoch, 1);
     writer.put(first.clone()).await.unwrap();
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -691,7 +692,8 @@ async fn a_leadership_transfer_to_a_node_that_connects_late_succeeds() {
 
 #[tokio::test(start_paused = true)]
 async fn an_aggregator_without_a_connection_yet_is_not_suspected() {
-    let (fittest, behind) = (NodeId(1), NodeId(2));
+    let fittest = NodeId(1);
+    let behind = NodeId(2);
     for seed in 1..=20 {
         let cluster = Cluster::start(5, config(5, 3, seed), 12_500_000).await;
         // Isolate the lagging node. Otherwise it might elect itself, as the most suitable node that it knows

@@ -262,7 +262,8 @@ async fn a_node_that_the_guarantees_need_cannot_leave() {
         cluster.put().await;
         for node in 1..=nodes {
             let refused = cluster.stores[&NodeId(node)].leave().await.unwrap_err();
-            let (left, needed) = (nodes as u32 - 1, nodes as u32);
+            let left = nodes as u32 - 1;
+            let needed = nodes as u32;
             assert_eq!(refused, StoreError::TooFewWouldBeLeft { left, needed });
             assert_eq!(refused.outcome(), Outcome::DidNotHappen);
         }

@@ -134,7 +134,8 @@ async fn a_new_aggregator_reads_while_others_are_a_block_behind() {
         cluster.network.crash(NodeId(node));
     }
     // Add jitter, so that votes arrive out of order and members decide a block at different times.
-    let (delay, jitter) = (Duration::from_millis(1), Duration::from_millis(40));
+    let delay = Duration::from_millis(1);
+    let jitter = Duration::from_millis(40);
     cluster.network.set_link(LinkSpec { delay, jitter, ..LinkSpec::default() });
     for _ in 0..20 {
         let next = NodeId(epoch.node.0 % 5 + 1);

@@ -101,7 +101,8 @@ impl Cluster {
             Intercepted::new(self.network.join(node), self.muted.clone()),
             Arc::new(events.clone()),
         );
-        (site.joins, site.replaces) = (joins, replaces.map(NodeId));
+        site.joins = joins;
+        site.replaces = replaces.map(NodeId);
         // Give nodes with higher IDs faster CPUs, so that they rank higher when voters are chosen.
         site.resources.cpu_mb_per_s = 1000 * node.0;
         self.stores.insert(node, Store::open(config, site).await.unwrap());
@@ -334,7 +335,8 @@ async fn a_node_needed_for_a_live_majority_cannot_leave() {
         for node in dies {
             cluster.crash(*node).await;
         }
-        let (left, needed) = (nodes as u32 - dead as u32 - 1, (nodes as u32 - 1) / 2 + 1);
+        let left = nodes as u32 - dead as u32 - 1;
+        let needed = (nodes as u32 - 1) / 2 + 1;
         // The requests to leave must be refused even though the crashes have not been detected yet.
         for node in [lives[0], leader.node.0] {
             let asked = Instant::now();

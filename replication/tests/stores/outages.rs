@@ -54,7 +54,8 @@ impl Cluster {
 
     /// Crashes the leader, and returns the time until another node leads.
     async fn failover(&mut self) -> Duration {
-        let (before, begun) = (self.epoch(), Instant::now());
+        let before = self.epoch();
+        let begun = Instant::now();
         self.network.crash(before.node);
         self.stores.remove(&before.node);
         while self.stores.values().all(|store| *store.aggregator().borrow() <= Some(before)) {

@@ -307,7 +307,8 @@ async fn a_put_moves_its_bytes_to_the_voters_only() {
             cluster.until("voters hold", |cluster| cluster.replicas(newest).len() == 3).await;
         }
         let per_put = (cluster.sent_bytes() - before) as f64 / 10.0;
-        let (least, most) = (2.0 * CHECKPOINT_BYTES as f64, 2.01 * CHECKPOINT_BYTES as f64);
+        let least = 2.0 * CHECKPOINT_BYTES as f64;
+        let most = 2.01 * CHECKPOINT_BYTES as f64;
         assert!((least..most).contains(&per_put), "{payload}: {per_put} bytes per put");
     }
 }

@@ -27,7 +27,9 @@ const HEARTBEAT_MS: u64 = 300;
 
 fn backends() -> [(&'static str, StoreConfig); 2] {
     let nodes: BTreeSet<NodeId> = (1..=NODES).map(NodeId).collect();
-    let (min_put_timeout_ms, retained, seed) = (30_000, DEFAULT_RETAINED, 1);
+    let min_put_timeout_ms = 30_000;
+    let retained = DEFAULT_RETAINED;
+    let seed = 1;
     let settings =
         Settings::new(Raft).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(HEARTBEAT_MS);
     let raft =
@@ -50,7 +52,8 @@ impl Cluster {
     async fn start(backend: &StoreConfig, exchange: Exchange) -> Self {
         let link = LinkSpec { bandwidth_bytes_per_s: Some(BYTES_PER_S), ..LinkSpec::default() };
         let network = ChannelNetwork::new(1, link, backend.nodes.iter().copied());
-        let (mut transports, mut stores) = (BTreeMap::new(), BTreeMap::new());
+        let mut transports = BTreeMap::new();
+        let mut stores = BTreeMap::new();
         for node in backend.nodes.iter().copied() {
             let transport = network.join(node);
             transports.insert(node, transport.clone());
@@ -103,7 +106,8 @@ fn copies_of(backend: &StoreConfig, exchange: Exchange) -> (f64, f64) {
 #[test]
 fn a_checkpoint_reaches_all_nodes_in_about_one_and_a_half_transfer_times() {
     for (name, backend) in backends() {
-        let (star, swarm) = (copies_of(&backend, Exchange::Star), copies_of(&backend, Exchange::Swarm));
+        let star = copies_of(&backend, Exchange::Star);
+        let swarm = copies_of(&backend, Exchange::Swarm);
         println!("{name}: put and everywhere in S/B: star {star:.2?}, swarm {swarm:.2?}");
         assert!(swarm.0 <= 1.5 && swarm.1 <= 1.7, "{name}: {swarm:?}");
         assert!(star.1 > 3.0 * swarm.1, "{name}: the star takes {star:?}");
@@ -180,7 +184,8 @@ fn a_tree_goes_around_nodes_that_crash_before_or_while_they_relay() {
             let cluster = Cluster::start(&of_31_nodes(Settings::new(Raft)), Exchange::Swarm).await;
             let others = cluster.stores.keys().copied().filter(|node| *node != cluster.epoch.node);
             let victims: Vec<NodeId> = others.take(2).collect();
-            let (bytes, begun) = (parameters(1, SMALL), Instant::now());
+            let bytes = parameters(1, SMALL);
+            let begun = Instant::now();
             let breaking = async {
                 tokio::time::sleep(crash_after).await;
                 victims.iter().for_each(|victim| cluster.network.crash(*victim));

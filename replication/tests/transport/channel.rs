@@ -66,7 +66,8 @@ async fn jitter_stays_within_its_bounds() {
     for _ in 0..200 {
         times.push(ask(&nodes[0], 2, Class::Election, 0).await.unwrap());
     }
-    let (least, most) = (*times.iter().min().unwrap(), *times.iter().max().unwrap());
+    let least = *times.iter().min().unwrap();
+    let most = *times.iter().max().unwrap();
     assert!(least >= 20 * MS && least < 35 * MS && most > 45 * MS && most <= 64 * MS, "{least:?} {most:?}");
 }
 
@@ -130,7 +131,8 @@ async fn a_lost_packet_delays_its_message() {
 #[tokio::test(start_paused = true)]
 async fn a_partition_is_silence_until_the_idle_timeout() {
     let (network, nodes) = network(1, link(), 5).await;
-    let (left, right) = (ids(2), ids(5)[2..].to_vec());
+    let left = ids(2);
+    let right = ids(5)[2..].to_vec();
     network.partition(&[&left, &right]);
     let begin = Instant::now();
     assert_eq!(nodes[0].connected().borrow().len(), 4);

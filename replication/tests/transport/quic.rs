@@ -132,11 +132,9 @@ async fn the_reason_for_a_failed_connection_is_known_until_it_succeeds() {
     // Both peers must be refused. Node 2 has a certificate from another authority, and node 3 is on the other
     // plane. Node 3 also covers the case of a wrong wire version, because the plane and the version are both
     // checked through the TLS application protocol name (ALPN).
-    let (own, stranger, other_plane) = (
-        bind(&ours, 1, Plane::Replication),
-        bind(&theirs, 2, Plane::Replication),
-        bind(&ours, 3, Plane::Learning),
-    );
+    let own = bind(&ours, 1, Plane::Replication);
+    let stranger = bind(&theirs, 2, Plane::Replication);
+    let other_plane = bind(&ours, 3, Plane::Learning);
     let peers = [(NodeId(2), stranger.local_addr()), (NodeId(3), other_plane.local_addr())];
     own.set_peers(peers.into()).unwrap();
     let failures = async {
@@ -200,7 +198,8 @@ async fn nodes_of_different_authorities_refuse_each_other() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dialled_node_with_another_nodes_certificate_is_refused() {
     let mut network = QuicNetwork::new(ids(5));
-    let (one, five) = (network.open(NodeId(1)), network.open(NodeId(5)));
+    let one = network.open(NodeId(1));
+    let five = network.open(NodeId(5));
     // Tell node 1 that node 4 is at node 5's address. Node 1 must refuse the connection, because the
     // certificate names the wrong node.
     one.set_peers([(NodeId(4), five.local_addr())].into()).unwrap();
@@ -307,14 +306,17 @@ async fn a_frame_with_a_flipped_bit_is_never_accepted() {
         let corruption = config.corruption.clone();
         (QuicTransport::bind(config).unwrap(), corruption)
     };
-    let ((one, outwards), (other, back)) = (bind(1), bind(2));
+    let (one, outwards) = bind(1);
+    let (other, back) = bind(2);
     other.serve(Arc::new(Actor::default()));
     one.set_peers([(NodeId(2), other.local_addr())].into()).unwrap();
     other.set_peers([(NodeId(1), one.local_addr())].into()).unwrap();
     within("the connection", one.any_ready()).await;
     outwards.set(0.3, 1);
     back.set(0.3, 2);
-    let (mut right, mut refused, mut unusable) = (0, 0, 0);
+    let mut right = 0;
+    let mut refused = 0;
+    let mut unusable = 0;
     for number in 0..200_u32 {
         let request = Frame::new(ECHO, number.to_be_bytes().to_vec());
         match one.request(NodeId(2), Class::Election, request).await {
@@ -525,7 +527,8 @@ async fn a_request_that_crosses_the_end_of_an_unused_connection_is_repeated() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cut_longer_than_the_idle_timeout_heals() {
     let mut network = QuicNetwork::new(ids(2));
-    let (one, two) = (network.open(NodeId(1)), network.open(NodeId(2)));
+    let one = network.open(NodeId(1));
+    let two = network.open(NodeId(2));
     two.serve(Arc::new(Actor::default()));
     network.introduce();
     network.ready().await;
@@ -580,7 +583,8 @@ async fn bulk_does_not_delay_control() {
     });
     assert_eq!(result.await.unwrap().head, format!("1 {BULK_BYTES}"));
     let bulk_took = begin.elapsed();
-    let (idle, busy_median) = (median(&mut idle), median(&mut busy));
+    let idle = median(&mut idle);
+    let busy_median = median(&mut busy);
     println!("control: {idle:?} idle, {busy_median:?} beside {bulk_took:?} of bulk ({} samples)", busy.len());
     // Many pings must have completed during the transfer. If they had queued behind the bulk data, only a few
     // would have.
@@ -724,7 +728,8 @@ async fn quiet_pair() -> (QuicNetwork, [Arc<QuicTransport>; 2], Arc<Actor>) {
     // Make the keep-alive interval longer than the test, so that only on-demand pings can detect that the
     // peer is silent.
     network.quiet_keep_alive = Some(Duration::from_secs(600));
-    let (one, two) = (network.open(NodeId(1)), network.open(NodeId(2)));
+    let one = network.open(NodeId(1));
+    let two = network.open(NodeId(2));
     let actor = Arc::new(Actor::default());
     two.serve(actor.clone());
     network.introduce();
@@ -773,7 +778,9 @@ async fn large_cluster(unused_after: Option<Duration>) -> (QuicNetwork, Vec<Arc<
 #[tokio::test]
 async fn a_large_cluster_opens_bulk_connections_on_demand() {
     let (_network, nodes) = large_cluster(None).await;
-    let (one, two, three) = (&nodes[0], &nodes[1], &nodes[2]);
+    let one = &nodes[0];
+    let two = &nodes[1];
+    let three = &nodes[2];
     assert!(!one.is_live(NodeId(2), Lane::Bulk));
     // Both nodes send at once, so their connection attempts may cross.
     let ask = |from: &Arc<QuicTransport>, to| {

@@ -77,7 +77,8 @@ async fn several_segments_arrive_as_one(mesh: Mesh) {
 
 async fn many_requests_at_once(mesh: Mesh) {
     let requests = (0..400_usize).map(|at| {
-        let (from, to) = (at as u64 % 4 + 1, at as u64 / 4 % 4 + 1);
+        let from = at as u64 % 4 + 1;
+        let to = at as u64 / 4 % 4 + 1;
         let to = if from == to { to % 4 + 1 } else { to };
         let class = Class::ALL[at % Class::ALL.len()];
         let request = Frame::new(MEASURE, "").with_segment(body(at * 50));

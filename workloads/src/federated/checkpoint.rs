@@ -24,7 +24,8 @@ pub(crate) struct Writer<'a> {
 impl Writer<'_> {
     /// Writes one checkpoint, and emits an event with the duration of the write or with its error.
     pub(crate) async fn put(&self, checkpoint: Checkpoint) -> Result<HeldCheckpoint, StoreError> {
-        let (id, bytes) = (checkpoint.id(), checkpoint.parameters().len() as u64);
+        let id = checkpoint.id();
+        let bytes = checkpoint.parameters().len() as u64;
         let begun = tokio::time::Instant::now();
         match self.store.put(checkpoint).await {
             Ok(receipt) => {

@@ -55,7 +55,8 @@ fn python_name(name: &'static str) -> &'static str {
 
 /// Returns the path of a file in `folder`, for whichever version exists.
 fn file_in(folder: &Path, name: &'static str) -> PathBuf {
-    let (binary, python) = (folder.join(name), folder.join(python_name(name)));
+    let binary = folder.join(name);
+    let python = folder.join(python_name(name));
     if !binary.exists() && python.exists() { python } else { binary }
 }
 
@@ -83,7 +84,8 @@ impl Layout {
     }
 
     fn check_size(&self, file: &Path, bytes: u64) -> Result<(), DataError> {
-        let (file, end) = (file.to_owned(), self.place_of(FILE_RECORDS));
+        let file = file.to_owned();
+        let end = self.place_of(FILE_RECORDS);
         if bytes < end {
             let record = bytes.saturating_sub(self.first_at) / self.record_bytes;
             return Err(DataError::Truncated { file, bytes, record });
@@ -186,7 +188,8 @@ impl Location {
         // Sort the indices, so that each file is opened once and read from front to back.
         let mut wanted: Vec<(u32, usize)> = indices.iter().copied().zip(0..).collect();
         wanted.sort_unstable();
-        let (mut labels, mut pixels) = (vec![0; indices.len()], vec![0; indices.len() * PIXELS]);
+        let mut labels = vec![0; indices.len()];
+        let mut pixels = vec![0; indices.len() * PIXELS];
         let mut keep = |position: usize, record: &Record| {
             labels[position] = record[0];
             pixels[position * PIXELS..][..PIXELS].copy_from_slice(&record[1..]);
@@ -340,7 +343,8 @@ fn scan_archive(path: &Path, split: Split, mut each: impl FnMut(u32, &Record)) -
         let Some(at) = missing.iter().position(is_it) else { continue };
         let number = missing.remove(at);
 
-        let (file, size) = (path.join(name), entry.size());
+        let file = path.join(name);
+        let size = entry.size();
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, entry);
         let layout = Layout::read(&file, &mut reader)?;
         layout.check_size(&file, size)?;

@@ -147,7 +147,8 @@ impl Leadership<'_> {
         let mut failures = 0;
         loop {
             let workers = self.config().sample(round, self.workers(enough).await?);
-            let (begun, asked) = (Instant::now(), workers.len() as u32);
+            let begun = Instant::now();
+            let asked = workers.len() as u32;
             let epoch = self.epoch;
             self.emit(Event::RoundStarted { epoch, round, workers: asked });
 
@@ -302,7 +303,8 @@ impl Leadership<'_> {
         transfer: Option<&Transfer>,
     ) -> Result<T, Failure> {
         let instruction = Instruction { epoch: self.epoch, round, parameters: self.global.digest() };
-        let (is_local, known) = (worker == self.epoch.node, self.delivered().get(&worker).copied());
+        let is_local = worker == self.epoch.node;
+        let known = self.delivered().get(&worker).copied();
         let mut attach = is_local;
         match transfer {
             _ if attach || known == Some(self.global.digest()) => {}
@@ -359,7 +361,8 @@ impl Leadership<'_> {
             })
             .collect();
 
-        let (mut count, mut total) = (0, Evaluation::default());
+        let mut count = 0;
+        let mut total = Evaluation::default();
         while let Some((worker, result)) = deadline.next(&mut results, count).await {
             match result {
                 Ok(result) => {

@@ -78,7 +78,8 @@ fn forward(parameters: &[f32], pixels: &[f32]) -> Activations {
 /// Returns the mean cross-entropy of n examples, and its gradient with respect to `logits`. For each class,
 /// the gradient is p / n, where p is the predicted probability. For the correct class it is `(p - 1) / n`.
 fn cross_entropy(logits: &[f32], labels: &[u8]) -> (f64, Vec<f32>) {
-    let (mut loss, mut gradient) = (0.0, logits.to_vec());
+    let mut loss = 0.0;
+    let mut gradient = logits.to_vec();
     for (row, label) in gradient.chunks_exact_mut(CLASSES).zip(labels) {
         let label = usize::from(*label);
         let largest = row.iter().copied().fold(f32::NEG_INFINITY, f32::max);

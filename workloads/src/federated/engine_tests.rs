@@ -36,7 +36,8 @@ fn the_default_engine_is_always_available() {
 
 #[test]
 fn the_loss_falls() {
-    let (train, test) = (examples(Split::Train, 0..1_000), examples(Split::Test, 0..500));
+    let train = examples(Split::Train, 0..1_000);
+    let test = examples(Split::Test, 0..500);
     let training = Training { lr: 0.01, ..TRAINING };
     for mut engine in engines() {
         let mut parameters = model::initial(1);
@@ -129,7 +130,8 @@ fn invalid_arguments_are_rejected() {
 #[cfg(feature = "torch")]
 #[test]
 fn engines_agree_after_twenty_steps() {
-    let (train, test) = (examples(Split::Train, 0..640), examples(Split::Test, 0..300));
+    let train = examples(Split::Train, 0..640);
+    let test = examples(Split::Test, 0..300);
     // Compare the engines with the default settings, a higher learning rate, and a batch size that leaves a
     // smaller last batch.
     for training in [TRAINING, Training { lr: 0.01, ..TRAINING }, Training { batch_size: 70, ..TRAINING }] {
@@ -139,7 +141,8 @@ fn engines_agree_after_twenty_steps() {
             let evaluation = engine.evaluate(&fit.parameters, &test, &Cancel::new()).unwrap();
             (fit, evaluation)
         });
-        let ((a, a_evaluation), (b, b_evaluation)) = (results.next().unwrap(), results.next().unwrap());
+        let (a, a_evaluation) = results.next().unwrap();
+        let (b, b_evaluation) = results.next().unwrap();
         for (index, (a, b)) in a.parameters.iter().zip(&b.parameters).enumerate() {
             assert!((a - b).abs() <= 1e-5 + 1e-3 * b.abs(), "parameter {index}: {a} and {b}");
         }

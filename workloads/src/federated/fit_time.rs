@@ -272,7 +272,8 @@ mod tests {
             let sampler = Sampler::new(time("uniform:1s:1h"));
             rounds.map(|round| sampler.next(7, NodeId(1), round))
         };
-        let (repeated, plain) = (times([1, 1, 2]), times([1, 2, 3]));
+        let repeated = times([1, 1, 2]);
+        let plain = times([1, 2, 3]);
         assert!(repeated[0] != repeated[1] && repeated[2] == plain[1]);
     }
 

@@ -39,7 +39,8 @@ fn multiply(out: &mut [f32], a: Matrix<'_>, b: Matrix<'_>, accumulate: bool) {
     assert_eq!(a.columns, b.rows, "inner dimensions agree");
     assert_eq!(out.len(), a.rows * b.columns, "the output has the size of the product");
     // Compute the transposed product, because the gemm library writes its result in column-major order.
-    let (rows, columns) = (b.columns, a.rows);
+    let rows = b.columns;
+    let columns = a.rows;
 
     // SAFETY: the strides address rows x columns elements of each slice, whose lengths are checked above and in
     // `Matrix::new`; `out` is borrowed mutably, so it overlaps neither factor, and it is initialised.
@@ -133,7 +134,8 @@ impl ConvPoolRelu {
     /// `conv_side` pixels. For each run, calls `each` with its start in the unfolded matrix and its start in
     /// the image.
     fn runs(&self, mut each: impl FnMut(usize, usize)) {
-        let (side, run) = (self.in_side, self.conv_side());
+        let side = self.in_side;
+        let run = self.conv_side();
         let mut unfolded = 0;
         for channel in 0..self.in_channels {
             for tap in 0..KERNEL * KERNEL {
@@ -207,7 +209,9 @@ impl ConvPoolRelu {
         y: &[f32],
         dy: &[f32],
     ) -> [Vec<f32>; 3] {
-        let (taps, pixels, channels) = (self.taps(), self.conv_pixels(), self.out_channels);
+        let taps = self.taps();
+        let pixels = self.conv_pixels();
+        let channels = self.out_channels;
         let weight = Matrix::new(weight, channels, taps);
         let mut dx = vec![0.0; if self.input_gradient { x.len() } else { 0 }];
         // Accumulate the weight gradient transposed, as `[taps, out]`. With the other layout, every matrix
@@ -279,8 +283,9 @@ impl Linear {
     /// Returns the gradients of `x`, weight and bias, given the output's gradient `dy`.
     pub(super) fn backward(&self, x: &[f32], weight: &[f32], dy: &[f32]) -> [Vec<f32>; 3] {
         let n = x.len() / self.inputs;
-        let (mut dx, mut dweight, mut dbias) =
-            (vec![0.0; x.len()], vec![0.0; weight.len()], vec![0.0; self.outputs]);
+        let mut dx = vec![0.0; x.len()];
+        let mut dweight = vec![0.0; weight.len()];
+        let mut dbias = vec![0.0; self.outputs];
         for row in dy.chunks_exact(self.outputs) {
             dbias.iter_mut().zip(row).for_each(|(sum, value)| *sum += value);
         }

@@ -63,7 +63,8 @@ impl LocalLearner {
     pub async fn open(config: &Config, node: NodeId, nodes: &[NodeId]) -> Result<Self, LocalError> {
         let place = nodes.iter().position(|other| *other == node).ok_or(LocalError::Stranger(node))?;
         let trainer = Trainer::start(config.engine).await?;
-        let (job, count) = (config.clone(), nodes.len());
+        let job = config.clone();
+        let count = nodes.len();
         let reading = tokio::task::spawn_blocking(move || read_shard(&job, place, count));
         let shard = reading.await.map_err(|error| LocalError::Interrupted(error.to_string()))??;
         Ok(Self { node, seed: config.seed, training: config.training, shard, trainer })

@@ -44,7 +44,8 @@ pub struct TensorSpec {
 impl TensorSpec {
     /// Returns the number of parameters.
     pub const fn len(&self) -> usize {
-        let (mut product, mut i) = (1, 0);
+        let mut product = 1;
+        let mut i = 0;
         while i < self.shape.len() {
             product *= self.shape[i];
             i += 1;
@@ -79,7 +80,8 @@ pub const TENSORS: [TensorSpec; 10] = [
 
 // Checks the handwritten table at compile time: it has neither gaps nor overlaps.
 const _: () = {
-    let (mut end, mut i) = (0, 0);
+    let mut end = 0;
+    let mut i = 0;
     while i < TENSORS.len() {
         assert!(TENSORS[i].offset == end, "the tensors must follow each other");
         end += TENSORS[i].len();

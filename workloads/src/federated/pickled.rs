@@ -36,7 +36,9 @@ impl Head {
     /// CIFAR-10 batch file.
     pub(super) fn read(from: impl Read) -> io::Result<Self> {
         let mut from = from.take(MAX_HEAD_BYTES);
-        let (mut labels, mut labels_follow, mut words) = (Vec::new(), false, Vec::new());
+        let mut labels = Vec::new();
+        let mut labels_follow = false;
+        let mut words = Vec::new();
         loop {
             let word = match bytes::<1>(&mut from)?[0] {
                 // Skip the opcodes that give the protocol version or access the pickle memo, with their

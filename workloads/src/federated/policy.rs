@@ -131,7 +131,8 @@ mod tests {
     fn every_node_gets_its_turn() {
         let all_nodes: Vec<u64> = vec![1, 3, 4];
         let policy = Policy::Rotate { every_ms: 2000 };
-        let (mut local, mut turns) = (3, Vec::new());
+        let mut local = 3;
+        let mut turns = Vec::new();
         for _ in 0..3 {
             let rest: Vec<_> =
                 all_nodes.iter().filter(|node| **node != local).map(|node| (*node, fitness(1, 1))).collect();

@@ -29,7 +29,8 @@ pub(super) const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns the peers that answer a probe now. The list of connections is not enough, because an idle
 /// connection can look open for seconds after its link has failed.
 pub(super) async fn reachable(learning: &Arc<dyn Transport>) -> Vec<NodeId> {
-    let (timers, peers) = (Timers::new(learning.clone()), learning.connected().borrow().clone());
+    let timers = Timers::new(learning.clone());
+    let peers = learning.connected().borrow().clone();
     let probe = async |peer| {
         let request = learning.request(peer, Class::LearningControl, protocol::frame(protocol::PROBE, &()));
         matches!(timers.reply(REACH_TIMEOUT, request).await, Ok(Ok(_))).then_some(peer)

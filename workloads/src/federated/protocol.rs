@@ -141,7 +141,8 @@ mod tests {
         fn messages_round_trip(
             counter: u64, node: u64, round: u64, bytes: Vec<u8>, loss in prop::num::f64::NORMAL, reason: String,
         ) {
-            let (epoch, parameters) = (Epoch { counter, node: NodeId(node) }, Digest::of(&bytes));
+            let epoch = Epoch { counter, node: NodeId(node) };
+            let parameters = Digest::of(&bytes);
             let instruction = Instruction { epoch, round, parameters };
             prop_assert_eq!(head::<Instruction>(&frame(FIT, &instruction)).unwrap(), instruction);
             let evaluation = Evaluation { loss_sum: loss, correct: round, examples: counter };

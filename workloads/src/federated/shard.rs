@@ -299,7 +299,9 @@ mod tests {
         fn skew_falls_as_alpha_grows(seed: u64) {
             let labels = labels(20_000);
             let at = |alpha| skew(&assign(Partition::Dirichlet { alpha }, Pool::Labels(&labels), 10, 400, seed).unwrap());
-            let (strong, medium, weak) = (at(0.05), at(1.0), at(1_000.0));
+            let strong = at(0.05);
+            let medium = at(1.0);
+            let weak = at(1_000.0);
             prop_assert!(strong > medium && medium > weak, "{} {} {}", strong, medium, weak);
             prop_assert!(strong > 0.5 && weak < 0.12, "{} {}", strong, weak);
         }
@@ -327,7 +329,8 @@ mod tests {
                 };
                 (0..15).map(at).sum::<f64>() / 15.0
             };
-            let (spare, all) = (mean(20_000), mean(5_000));
+            let spare = mean(20_000);
+            let all = mean(5_000);
             println!("alpha {alpha}: {spare:.2} effective classes, {all:.2} if all examples are used");
             assert!((spare - asked).abs() < 0.3 && all < most, "alpha {alpha}: {spare}, {all}");
         }

@@ -95,7 +95,8 @@ impl SizedLearner {
 impl Learner for SizedLearner {
     async fn fit(&self, round: u64, parameters: Bytes) -> Result<Update, LearnerError> {
         let fit = self.fit.next(self.seed, self.node, round);
-        let (learner, training) = (self.clone(), tokio::time::sleep(fit));
+        let learner = self.clone();
+        let training = tokio::time::sleep(fit);
         let drawn = if self.on_this_thread {
             learner.update(round, &parameters)
         } else {

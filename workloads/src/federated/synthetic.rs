@@ -100,7 +100,8 @@ pub(super) fn render(seed: u64, split: Split, index: u32, pixels: &mut [u8; PIXE
     let own = Wave::new(rng.random_range(-PHASE..=PHASE), DIRECTIONS[class % 5], WAVELENGTHS[class / 5]);
     let across = (rng.random_range(-1_000..=1_000), rng.random_range(-1_000..=1_000));
     let other = Wave::new(rng.random_range(0..PERIOD), across, rng.random_range(5..16));
-    let (contrast, interference) = (rng.random_range(60..110), rng.random_range(0..20));
+    let contrast = rng.random_range(60..110);
+    let interference = rng.random_range(0..20);
     let brightness = rng.random_range(118..138);
 
     rng.fill_bytes(pixels);
@@ -108,7 +109,8 @@ pub(super) fn render(seed: u64, split: Split, index: u32, pixels: &mut [u8; PIXE
         let shade = brightness + tint(class, channel) + rng.random_range(-OWN_TINT..=OWN_TINT);
         let colour = contrast * COLOURS[class % 5][channel] / 100;
         for (at, pixel) in (0..).zip(plane) {
-            let (x, y) = (at % SIDE, at / SIDE);
+            let x = at % SIDE;
+            let y = at / SIDE;
             let noise = ((i32::from(*pixel) - 128) * NOISE) >> 7;
             let waves = (own.at(x, y) * colour + other.at(x, y) * interference) >> 8;
             *pixel = (shade + waves + noise).clamp(0, 255) as u8;

@@ -285,7 +285,9 @@ pub(super) fn run_fit(
     cancel: &Cancel,
     mut step: impl FnMut(&Batch) -> Result<f64, EngineError>,
 ) -> Result<(u64, f64), EngineError> {
-    let (mut seen, mut loss_sum, mut steps) = (0u64, 0.0, 0u64);
+    let mut seen = 0u64;
+    let mut loss_sum = 0.0;
+    let mut steps = 0u64;
     let mut batch = Batch::default();
     for epoch in 0..order.epochs {
         for indices in order.epoch(epoch).chunks(order.batch_size as usize) {
@@ -368,7 +370,8 @@ mod tests {
     #[test]
     fn every_epoch_covers_the_shard_in_its_own_order() {
         let order = BatchOrder::new(1, 2, 3, 50, &TRAINING);
-        let (mut first, mut second) = (order.epoch(0), order.epoch(1));
+        let mut first = order.epoch(0);
+        let mut second = order.epoch(1);
         assert_ne!(first, second);
         assert_eq!(first, BatchOrder::new(1, 2, 3, 50, &TRAINING).epoch(0));
         assert_ne!(first, BatchOrder::new(1, 2, 4, 50, &TRAINING).epoch(0));
@@ -391,7 +394,8 @@ mod tests {
     #[test]
     fn cancellation_propagates_only_from_parent_to_child() {
         let parent = Cancel::new();
-        let (one, two) = (parent.child(), parent.child());
+        let one = parent.child();
+        let two = parent.child();
         one.cancel();
         assert!(one.is_cancelled() && !two.is_cancelled() && !parent.is_cancelled());
         parent.cancel();

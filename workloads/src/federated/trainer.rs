@@ -115,7 +115,8 @@ impl Trainer {
         compute: impl FnOnce(&mut dyn Engine, &[f32], &Cancel) -> Result<T, EngineError> + Send + 'static,
     ) -> Result<T, EngineError> {
         let own = CancelOnDrop(cancel.child());
-        let (cancel, (reply, result)) = (own.0.clone(), oneshot::channel());
+        let cancel = own.0.clone();
+        let (reply, result) = oneshot::channel();
         let work = move |engine: &mut dyn Engine| {
             if cancel.is_cancelled() {
                 return Err(EngineError::Cancelled);

@@ -345,7 +345,8 @@ impl Worker {
                 let begun = tokio::time::Instant::now();
                 let update = self.learner.fit(round, parameters).await.map_err(|error| error.to_string())?;
                 let train_ns = begun.elapsed().as_nanos() as u64;
-                let (examples, loss) = (update.examples, update.loss);
+                let examples = update.examples;
+                let loss = update.loss;
                 (self.events)(Event::FitFinished { epoch, round, examples, loss, train_ns });
                 let parameters = Blob::new(update.parameters);
                 let finished = Arc::new(FinishedUpdate { round, start, parameters, examples, loss });
@@ -414,7 +415,8 @@ impl Worker {
     pub(crate) async fn on_instruction(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         let instruction: Instruction = protocol::head(&request)?;
         check_sender(instruction.epoch, from)?;
-        let (tag, sent) = (request.tag, request.into_body());
+        let tag = request.tag;
+        let sent = request.into_body();
         if tag == protocol::FIT {
             let fit = async |parameters| self.fit(instruction, parameters).await;
             return Ok(protocol::frame(tag, &self.execute(instruction, sent, fit).await?));
@@ -536,7 +538,8 @@ mod tests {
     fn a_later_instruction_cancels_a_concurrent_earlier_one() {
         let instructions = Instructions::default();
         // Start both instructions before either one checks whether it was superseded.
-        let (earlier, later) = (instructions.start(), instructions.start());
+        let earlier = instructions.start();
+        let later = instructions.start();
         assert_eq!(instructions.superseded(earlier).now_or_never(), Some(()));
         assert_eq!(instructions.superseded(later).now_or_never(), None);
     }

@@ -485,7 +485,8 @@ impl Client {
 
 impl Operation {
     fn failed(self) -> ClientError {
-        let (waited, maybe) = (self.begun.elapsed(), self.maybe);
+        let waited = self.begun.elapsed();
+        let maybe = self.maybe;
         match self.failure {
             Failure::Redirected => ClientError::RedirectLoop {
                 nodes: (&self.redirected | &self.redirected_before).into_iter().collect(),

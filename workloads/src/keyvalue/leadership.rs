@@ -61,7 +61,8 @@ impl Shared {
 
         loop {
             wait.receive(&mut queue, &mut waiting).await;
-            let (begun, (commands, replies)) = (Instant::now(), take(&mut waiting));
+            let begun = Instant::now();
+            let (commands, replies) = take(&mut waiting);
             let answered = commands.len();
             let (effects, first) = match self.append(epoch, commands).await {
                 Ok(applied) => applied,
@@ -99,7 +100,8 @@ impl Shared {
     async fn append(&self, epoch: Epoch, commands: Vec<Command>) -> Result<(Vec<Effect>, u64), Failed> {
         let (batch, number) = lock(&self.replica).next(commands);
         let checkpoint = batch.to_checkpoint(epoch, number);
-        let (id, bytes) = (checkpoint.id(), checkpoint.parameters().len() as u64);
+        let id = checkpoint.id();
+        let bytes = checkpoint.parameters().len() as u64;
         put(&self.store, checkpoint).await?;
         lock(&self.rates).note(Instant::now(), |bucket| bucket.appends += 1);
         let mut replica = lock(&self.replica);
@@ -203,7 +205,9 @@ async fn next(queue: &mut mpsc::Receiver<Write>) -> Write {
 
 /// Removes the commands of the next batch from the queue, with the channels for their responses.
 fn take(waiting: &mut VecDeque<Write>) -> (Vec<Command>, Vec<oneshot::Sender<Response>>) {
-    let (mut commands, mut replies, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut commands = Vec::new();
+    let mut replies = Vec::new();
+    let mut bytes = 0;
     while bytes < MAX_BATCH_BYTES
         && let Some(Write { command, reply }) = waiting.pop_front()
     {

@@ -364,7 +364,8 @@ mod tests {
     async fn an_overloaded_run_stops_on_time_and_counts_skipped_operations() {
         let load = Load { rate: Some(1000.0), ..load() };
         let log = Log::default();
-        let (clock, begin): (Clock, _) = (Arc::new(|| 0), Instant::now());
+        let clock: Clock = Arc::new(|| 0);
+        let begin = Instant::now();
         let mut clients = runners(load, vec![Slow, Slow, Slow, Slow], &clock, &log);
         for client in &mut clients {
             client.run(begin).await;

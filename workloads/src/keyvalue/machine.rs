@@ -187,7 +187,8 @@ mod tests {
     #[test]
     fn a_write_of_an_evicted_session_is_refused() {
         let mut machine = Machine::default();
-        let (unused, used) = (opened(&mut machine), opened(&mut machine));
+        let unused = opened(&mut machine);
+        let used = opened(&mut machine);
         assert_eq!(machine.apply(&add(Some(Origin { session: used, serial: 1 }), 1)), Effect::Sum(1));
         for _ in 1..MAX_SESSIONS {
             opened(&mut machine);

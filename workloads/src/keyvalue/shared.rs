@@ -63,7 +63,8 @@ pub(super) fn look_up(machine: &Machine, query: &Query) -> Response {
         Query::Key(key) => Response::Value { value: machine.get(key).cloned(), index },
         Query::After(after) => {
             let mut rest = machine.entries_after(after.as_deref());
-            let (mut entries, mut bytes) = (Vec::new(), 0);
+            let mut entries = Vec::new();
+            let mut bytes = 0;
             for (key, value) in rest.by_ref() {
                 bytes += key.len() + value.len();
                 entries.push((key.clone(), value.clone()));

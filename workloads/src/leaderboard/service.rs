@@ -105,7 +105,8 @@ impl VoteService {
 
         let _permit = self.concurrent.try_acquire().map_err(|_| VoteError::Busy)?;
         let until = begun + VOTE_TIMEOUT;
-        let (mut unsure, mut pause) = (false, PAUSE);
+        let mut unsure = false;
+        let mut pause = PAUSE;
         loop {
             match timeout_at(until, self.attempt(&request)).await {
                 Ok(Response::Written { effect, .. }) => return counted(effect, key),

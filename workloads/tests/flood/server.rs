@@ -74,7 +74,8 @@ impl FloodServer {
     /// connected to all peers; a lost connection counts as a crash. A second call returns immediately.
     pub(crate) async fn run(&self, transport: Arc<dyn Transport>) {
         let Some(mut to_send) = lock(&self.0.to_send).take() else { return };
-        let (peers, mut connected) = (transport.peers(), transport.connected());
+        let peers = transport.peers();
+        let mut connected = transport.connected();
         let mut alive = connected.borrow_and_update().clone();
         let mut sending = JoinSet::new();
         loop {
@@ -83,7 +84,8 @@ impl FloodServer {
                 Some(message) = to_send.recv() => {
                     let frame = Frame::new(TAG, Bytes::new()).with_segment(head::encode(&message));
                     for peer in peers.iter().copied() {
-                        let (transport, frame) = (transport.clone(), frame.clone());
+                        let transport = transport.clone();
+                        let frame = frame.clone();
                         // A request to a crashed node fails, which is harmless.
                         sending.spawn(async move { transport.request(peer, Class::Log, frame).await.is_ok() });
                     }

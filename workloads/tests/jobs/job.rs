@@ -205,7 +205,8 @@ impl Job {
     }
 
     async fn spawn(&mut self, node: NodeId, backend: StoreConfig, joins: bool) {
-        let (replication, learning) = (self.replication.join(node), self.learning.join(node));
+        let replication = self.replication.join(node);
+        let learning = self.learning.join(node);
         let exchange = self.exchange;
         let mut site = Site { joins, exchange, ..Site::new(replication.clone(), Arc::new(Silent)) };
         let disk = self.disks.as_ref().map(|disks| disks[&node].clone());

@@ -8,7 +8,8 @@ use super::job::{Job, Node, assert_final_parameters, config, trains_for};
 
 /// Runs a job, and returns how many copies of the model cross the learning plane per worker and round.
 async fn sent_per_round() -> f64 {
-    let (workers, rounds) = (4, 5);
+    let workers = 4;
+    let rounds = 5;
     let config = config(workers + 1, rounds, Profile::Once);
     let job = Job::start(config, workers + 1, Payload::Inline, |_| trains_for(1)).await;
     job.completed().await;
@@ -31,7 +32,8 @@ async fn parameters_are_sent_to_a_worker_once() {
 
 /// Runs a job, and returns how many copies of the model cross the replication plane per follower and round.
 async fn replicated_per_round(profile: Profile, reuse: bool) -> f64 {
-    let (workers, rounds) = (4, 5);
+    let workers = 4;
+    let rounds = 5;
     let config = Config { reuse, ..config(workers + 1, rounds, profile) };
     let job = Job::start(config, workers + 1, Payload::Digest, |_| trains_for(1)).await;
     job.completed().await;

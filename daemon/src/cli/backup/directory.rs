@@ -179,7 +179,8 @@ impl Directory {
         bar: &ProgressBar,
     ) -> anyhow::Result<()> {
         let Staged { folder: _staging, path: staged, entries } = download.stage_in(&self.root, bar).await?;
-        let ((path, index), folder) = (self.paths(job, checkpoint), self.folder_of(job));
+        let (path, index) = self.paths(job, checkpoint);
+        let folder = self.folder_of(job);
         let context = || format!("cannot write {}", path.display());
         fs::create_dir_all(&folder).with_context(context)?;
         remove(&path)?;

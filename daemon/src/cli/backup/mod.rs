@@ -112,7 +112,8 @@ impl BackupArgs {
                 _ => {}
             }
 
-            let (mut is_complete, mut copied_bytes) = (true, 0);
+            let mut is_complete = true;
+            let mut copied_bytes = 0;
             // The newest comes first, because it matters most and a running job may drop it later.
             for (age, checkpoint) in std::mem::take(&mut job.checkpoints).into_iter().enumerate() {
                 match self.copy(origin, directory, name, &checkpoint).await {

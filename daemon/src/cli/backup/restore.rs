@@ -32,7 +32,8 @@ pub(in crate::cli) struct RestoreArgs {
 
 impl RestoreArgs {
     pub(in crate::cli) async fn run(self) -> anyhow::Result<()> {
-        let (directory, shown) = (Directory::open(&self.dir)?, self.dir.display());
+        let directory = Directory::open(&self.dir)?;
+        let shown = self.dir.display();
         let mut jobs = directory.manifest.jobs.clone();
         if let Some(unknown) = self.jobs.iter().find(|name| !jobs.contains_key(name)) {
             let names: Vec<String> = jobs.keys().map(JobName::to_string).collect();
@@ -67,7 +68,8 @@ impl RestoreArgs {
             BadInput(format!("{shown} has no intact checkpoints; name another backup"))
         );
 
-        let (states, mut plan) = (statuses(&client).await?, Vec::new());
+        let states = statuses(&client).await?;
+        let mut plan = Vec::new();
         for (name, job) in &jobs {
             let present = checkpoints(&client, name).await?;
             let remedy = "Nothing was restored; select other jobs with --job, or";
@@ -135,7 +137,8 @@ async fn restore(
     for checkpoint in job.checkpoints.iter().rev().filter(|checkpoint| Some(checkpoint.round) >= newest) {
         let Checkpoint { round, metric, pinned, .. } = *checkpoint;
         if Some(round) > newest {
-            let (source, bar) = (Arc::new(directory.source(name, checkpoint)?), progress_bar());
+            let source = Arc::new(directory.source(name, checkpoint)?);
+            let bar = progress_bar();
             let put = Put { round: Some(round), metric, ..Put::default() };
             client.retrying(RETRY_TIMEOUT).upload(name, source.clone(), put, &bar).await?;
         }

@@ -205,7 +205,8 @@ impl Runner {
     /// has done so before in this cluster, or if the store has all its files.
     async fn check_owner(&self) -> anyhow::Result<Owner> {
         let ClusterInfo { id } = self.client.retrying(Duration::MAX).get("/v1/cluster").await?;
-        let (owner, previous) = (Owner { job: self.job().clone(), cluster: id }, self.dir.owner());
+        let owner = Owner { job: self.job().clone(), cluster: id };
+        let previous = self.dir.owner();
         if previous.as_ref() == Some(&owner) {
             return Ok(owner);
         }
@@ -226,7 +227,8 @@ impl Runner {
             return Ok(owner);
         };
 
-        let (job, extra) = (&owner.job, extra.display());
+        let job = &owner.job;
+        let extra = extra.display();
         let problem = match previous {
             Some(Owner { cluster, .. }) if cluster != owner.cluster => format!(
                 "it belongs to cluster {cluster}, but this host's daemon serves cluster {}; start `serve` in the \
@@ -236,7 +238,8 @@ impl Runner {
             Some(Owner { job, .. }) => format!("it belongs to job {job}; use a new folder"),
             None => format!("job {job} has not stored its file {extra}; use a new folder"),
         };
-        let (dir, exclude) = (self.args.dir.display(), self.args.exclude.as_options());
+        let dir = self.args.dir.display();
+        let exclude = self.args.exclude.as_options();
         bail!(self.refuse(format_args!(
             "{problem}. To continue from its content instead, first run `checkpoint-store put --job {job}{exclude} {dir}`"
         )))
@@ -382,8 +385,8 @@ impl Runner {
                 Err(signal) => return Ok(Outcome::Signalled(signal)),
             };
             if let Some(limit) = self.args.progress_timeout {
-                let (path, body) =
-                    (format!("progress?lease={token}"), json!({ "progress_timeout_s": limit.as_secs_f64() }));
+                let path = format!("progress?lease={token}");
+                let body = json!({ "progress_timeout_s": limit.as_secs_f64() });
                 self.call::<()>(Method::POST, &path, body).await?;
             }
 
@@ -597,7 +600,8 @@ impl Runner {
     }
 
     async fn store(&self, token: u64) -> anyhow::Result<()> {
-        let (put, bar) = (Put { lease: Some(token), ..Put::default() }, indicatif::ProgressBar::hidden());
+        let put = Put { lease: Some(token), ..Put::default() };
+        let bar = indicatif::ProgressBar::hidden();
         match self
             .client
             .retrying(Duration::MAX)

@@ -106,7 +106,9 @@ fn children() -> Vec<Pid> {
 /// Kills the processes that an earlier command with this `tag` has left, and waits until they have exited.
 /// Returns how many there were.
 pub(super) async fn kill_leftovers(tag: &str) -> anyhow::Result<usize> {
-    let (variable, begun, mut seen) = (format!("{TAG_VARIABLE}={tag}"), Instant::now(), HashSet::new());
+    let variable = format!("{TAG_VARIABLE}={tag}");
+    let begun = Instant::now();
+    let mut seen = HashSet::new();
     loop {
         let left = find("environ", |all| all.split(|byte| *byte == 0).any(|one| one == variable.as_bytes()));
         match left.first() {
@@ -192,7 +194,10 @@ pub(in crate::cli) async fn keep(command: Vec<OsString>) -> anyhow::Result<()> {
     let main = Pid::from_child(&main.with_context(|| format!("cannot start {}", command[0].display()))?);
 
     // `parting` is the signal for the processes that the command has left, and `told` are those that got it.
-    let (mut has_exited, mut is_killing, mut parting, mut signalled) = (false, false, None, HashSet::new());
+    let mut has_exited = false;
+    let mut is_killing = false;
+    let mut parting = None;
+    let mut signalled = HashSet::new();
     loop {
         tokio::select! {
             _ = exits.recv() => {}

@@ -145,7 +145,8 @@ mod tests {
         for (after, outcome) in
             [(GRACE * 4, Outcome::Signalled(Signal::USR1)), (NOTICE_PERIOD, Outcome::Completed)]
         {
-            let (mut stopping, now) = (Stopping::new(GRACE, false), Instant::now());
+            let mut stopping = Stopping::new(GRACE, false);
+            let now = Instant::now();
             assert_eq!(
                 (stopping.on_signal(Signal::USR1, now), stopping.deadline),
                 (Some(Signal::USR1), None)
@@ -157,7 +158,8 @@ mod tests {
 
     #[test]
     fn only_a_second_interrupt_cuts_the_grace_period_short() {
-        let (mut stopping, now) = (Stopping::new(GRACE, false), Instant::now());
+        let mut stopping = Stopping::new(GRACE, false);
+        let now = Instant::now();
         let sent = [Signal::TERM; 2].map(|signal| stopping.on_signal(signal, now));
         assert_eq!((sent, stopping.deadline), ([Some(Signal::TERM), None], Some(now + GRACE)));
         stopping.on_signal(Signal::INT, now);

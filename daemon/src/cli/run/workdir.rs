@@ -170,10 +170,12 @@ impl Workdir {
 impl Swap<'_> {
     /// Plans the renames inside the folder `relative`.
     fn plan(&mut self, relative: &Path) -> io::Result<()> {
-        let (Workdir { path: root, exclude, .. }, mut staying) = (self.workdir, Vec::new());
+        let Workdir { path: root, exclude, .. } = self.workdir;
+        let mut staying = Vec::new();
         for entry in root.join(relative).read_dir()? {
             let entry = entry?;
-            let (path, old) = (relative.join(entry.file_name()), entry.metadata()?);
+            let path = relative.join(entry.file_name());
+            let old = entry.metadata()?;
             let new = self.staged.join(&path).symlink_metadata().ok();
             let has_excluded = || {
                 let inside = walk(&entry.path(), &|_| true).unwrap_or_default();
@@ -261,11 +263,13 @@ fn is_mount_point(path: &Path) -> bool {
 /// Lists everything below `root` by its path from there. Follows no links, and enters only folders that `enters`
 /// accepts.
 fn walk(root: &Path, enters: &dyn Fn(&Path) -> bool) -> io::Result<Vec<(PathBuf, Metadata)>> {
-    let (mut found, mut pending) = (Vec::new(), vec![PathBuf::new()]);
+    let mut found = Vec::new();
+    let mut pending = vec![PathBuf::new()];
     while let Some(folder) = pending.pop() {
         for entry in root.join(&folder).read_dir()? {
             let entry = entry?;
-            let (path, metadata) = (folder.join(entry.file_name()), entry.metadata()?);
+            let path = folder.join(entry.file_name());
+            let metadata = entry.metadata()?;
             pending.extend((metadata.is_dir() && enters(&path)).then(|| path.clone()));
             found.push((path, metadata));
         }
@@ -276,14 +280,17 @@ fn walk(root: &Path, enters: &dyn Fn(&Path) -> bool) -> io::Result<Vec<(PathBuf,
 /// Returns whether the two paths are links with the same target, or regular files with the same bytes.
 fn is_same(one: &Path, other: &Path) -> bool {
     let compare = || {
-        let (first, second) = (one.symlink_metadata()?, other.symlink_metadata()?);
+        let first = one.symlink_metadata()?;
+        let second = other.symlink_metadata()?;
         if !(first.is_file() && second.is_file() && first.len() == second.len()) {
             return Ok(one.read_link()? == other.read_link()?);
         }
         let open = |path| File::open(path).map(|file| BufReader::with_capacity(PIECE_BYTES, file));
-        let (mut one, mut other) = (open(one)?, open(other)?);
+        let mut one = open(one)?;
+        let mut other = open(other)?;
         loop {
-            let (left, right) = (one.fill_buf()?, other.fill_buf()?);
+            let left = one.fill_buf()?;
+            let right = other.fill_buf()?;
             let length = left.len().min(right.len());
             if length == 0 || left[..length] != right[..length] {
                 return io::Result::Ok(left == right);

@@ -63,7 +63,8 @@ impl Splitter {
     /// Returns the line without control characters and escape sequences, with which a message from an untrusted
     /// trainer could command the reader's terminal.
     fn into_text(self) -> String {
-        let (line, mut text) = (String::from_utf8_lossy(&self.line), String::with_capacity(self.line.len()));
+        let line = String::from_utf8_lossy(&self.line);
+        let mut text = String::with_capacity(self.line.len());
         let mut chars = line.chars();
         while let Some(c) = chars.next() {
             match c {

@@ -259,7 +259,8 @@ impl Jobs {
         is_last: bool,
     ) -> Result<Option<u64>, Error> {
         let mut unacknowledged = journal.unacknowledged.lock().await;
-        let (mut has_taken, mut bytes) = (false, None);
+        let mut has_taken = false;
+        let mut bytes = None;
         loop {
             if unacknowledged.is_none() && !std::mem::replace(&mut has_taken, true) {
                 *unacknowledged = journal.take(is_last);
@@ -278,7 +279,8 @@ impl Jobs {
         if let Ok(Some(Ok(index))) = Box::pin(asked).await {
             return Snapshot { index, is_current: true };
         }
-        let (records, slot) = (self.store().known(), job.history_slot());
+        let records = self.store().known();
+        let slot = job.history_slot();
         let index = records.iter().rfind(|record| record.id.slot == slot).and_then(Index::of);
         Snapshot { index: index.unwrap_or_default(), is_current: false }
     }

@@ -56,7 +56,8 @@ impl Series {
             return;
         }
         // The first round stays, because a loss is usually at its extreme there.
-        let (mut width, first) = (1, self.points.pop_first());
+        let mut width = 1;
+        let first = self.points.pop_first();
         while self.points.len() >= MAX_POINTS / 2 {
             // Keep the last round of each interval. Keeping multiples could delete a metric of odd rounds.
             width *= 2;
@@ -161,7 +162,8 @@ impl Lines {
     /// Returns the lines whose numbers are in `range`, with a notice in place of each gap.
     pub(super) fn render(self, range: std::ops::Range<u64>) -> Vec<String> {
         let notice = |count| format!("--- {count} lines were dropped, because the log's size is limited ---");
-        let (mut lines, mut next) = (Vec::new(), range.start);
+        let mut lines = Vec::new();
+        let mut next = range.start;
         for (number, text) in self.kept.into_iter().filter(|(number, _)| range.contains(number)) {
             lines.extend((number > next).then(|| notice(number - next)));
             lines.push(text);
@@ -217,7 +219,8 @@ mod tests {
             rounds.iter().for_each(|round| metrics.insert(*round, Source::Train, "loss", None));
             metrics
         };
-        let (mut first, mut second) = (segment(None, &[1, 2, 3, 4, 5]), segment(Some(1), &[2]));
+        let mut first = segment(None, &[1, 2, 3, 4, 5]);
+        let mut second = segment(Some(1), &[2]);
         second.extend(segment(Some(4), &[5]));
         first.extend(second);
         assert_eq!(rounds(&first), [1, 2, 5]);

@@ -62,7 +62,8 @@ pub(super) fn body(curves: &[Curve], panels: &[Panel], axis_name: &str) -> (Mark
     let wide = lo > 0.0 && hi / lo > 30.0;
     let drawn = panels.iter().enumerate().map(|(index, panel)| {
         let area = Area { x: 30.0 + 255.0 * index as f64, y: top + 42.0, w: 205.0, h: HEIGHT };
-        let (from, to) = (area.x + 12.0, area.right() - 12.0);
+        let from = area.x + 12.0;
+        let to = area.right() - 12.0;
         let x = if wide { Scale::logarithmic(lo, hi, from, to) } else { Scale::between(lo, hi, from, to) };
         draw(curves, (index, panel), area, x, axis_name)
     });

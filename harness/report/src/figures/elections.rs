@@ -61,7 +61,8 @@ pub(crate) fn settings_of(elections: &Elections) -> Vec<(String, Vec<&Election>)
 /// Returns one curve for each combination of settings in a folder of election results.
 fn curves(elections: &Elections) -> Vec<Curve> {
     let curves = settings_of(elections).into_iter().map(|(label, rows)| {
-        let (fast, backend) = (rows[0].fast_failover, rows[0].backend.replace('_', "-"));
+        let fast = rows[0].fast_failover;
+        let backend = rows[0].backend.replace('_', "-");
         let sorted = |pick: fn(&Election) -> u64| {
             let mut values: Vec<u64> = rows.iter().map(|row| pick(row)).collect();
             values.sort_unstable();
@@ -81,7 +82,8 @@ fn setting(row: &Election) -> String {
     let fast = if row.fast_failover { ", fast failover" } else { "" };
     let fault = if row.fault == "kill" { String::new() } else { format!(", {}", row.fault) };
     let logs = if !row.equal_logs { ", unequal logs" } else { "" };
-    let (lo, hi) = (exact_ms(row.election_timeout_lo_ns), exact_ms(row.election_timeout_hi_ns));
+    let lo = exact_ms(row.election_timeout_lo_ns);
+    let hi = exact_ms(row.election_timeout_hi_ns);
     format!(
         "{}, {} nodes, {}–{} ms{fast}{logs}{fault}",
         row.backend,

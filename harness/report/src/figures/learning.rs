@@ -119,7 +119,8 @@ fn body(lines: &[Line]) -> (Markup, f64) {
 
 fn panel(lines: &[Line], pick: fn(&Line) -> &Vec<Point>, name: &str, area: Area) -> Markup {
     let values = || lines.iter().flat_map(pick).map(|point| point.value);
-    let (lo, hi) = (values().fold(f64::INFINITY, f64::min), values().fold(f64::NEG_INFINITY, f64::max));
+    let lo = values().fold(f64::INFINITY, f64::min);
+    let hi = values().fold(f64::NEG_INFINITY, f64::max);
     let margin = ((hi - lo) * 0.1).max(hi.abs() * 1e-3);
     let y = Scale::between((lo - margin).max(0.0), hi + margin, area.bottom(), area.y);
     let faults_s = || lines.iter().flat_map(|line| line.faults_s.iter().copied());

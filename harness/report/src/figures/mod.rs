@@ -93,7 +93,8 @@ fn line_style(backend: &str, is_dashed: bool) -> LineStyle {
 
 /// Formats sample counts with their noun: `n = 1 trial`, `n = 3 to 5 trials`.
 fn format_count(counts: impl Iterator<Item = usize> + Clone, noun: &str) -> String {
-    let (fewest, most) = (counts.clone().min().unwrap_or(0), counts.max().unwrap_or(0));
+    let fewest = counts.clone().min().unwrap_or(0);
+    let most = counts.max().unwrap_or(0);
     if fewest == most {
         format!("n = {}", plural(most, noun))
     } else {

@@ -86,7 +86,8 @@ fn colour(stage: usize) -> String {
 /// Builds a bar with one part per recovery stage. A stage gets no part if it was not measured, or if its
 /// median end time is not later than that of the earlier stages.
 fn bar(row: &Row) -> Bar {
-    let (mut reached_ns, mut parts) = (0, Vec::new());
+    let mut reached_ns = 0;
+    let mut parts = Vec::new();
     for (stage, median) in row.medians.iter().enumerate() {
         let Some(until_ns) = median.filter(|until_ns| *until_ns > reached_ns) else { continue };
         parts.push(Part {

@@ -42,7 +42,8 @@ impl Quantity {
 
     /// Returns the range of `mean`, within the values that this quantity can have.
     fn interval(self, Mean { value, standard_error }: Mean) -> (f64, f64) {
-        let (low, high) = (value - 2.0 * standard_error, value + 2.0 * standard_error);
+        let low = value - 2.0 * standard_error;
+        let high = value + 2.0 * standard_error;
         match self {
             Self::Traffic => (low.max(1.0), high.max(1.0)),
             Self::Time => (low, high),

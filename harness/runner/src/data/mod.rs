@@ -120,7 +120,8 @@ fn fetch_into(
         tempfile::tempfile_in(dir).with_context(|| format!("cannot write to {}", dir.display()))?;
     let actual = stream(download, &mut archive, progress)?;
     if actual != download.sha256.to_ascii_lowercase() {
-        let (url, expected) = (&download.url, &download.sha256);
+        let url = &download.url;
+        let expected = &download.sha256;
         bail!("{url} has the wrong checksum: SHA-256 expected {expected}, actual {actual}; nothing was kept");
     }
     archive.rewind()?;
@@ -184,7 +185,9 @@ fn stream(
     }
 
     let mut body = response.body_mut().as_reader();
-    let (mut hash, mut done, mut chunk) = (Sha256::new(), 0, vec![0; CHUNK_BYTES]);
+    let mut hash = Sha256::new();
+    let mut done = 0;
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         progress(done, total);
         let read = body.read(&mut chunk).with_context(failed)?;
@@ -225,7 +228,8 @@ fn agent(url: &str) -> ureq::Agent {
 pub fn unpack(archive: impl Read, folder: &Path) -> anyhow::Result<()> {
     let unreadable = "the archive has the right checksum, but cannot be unpacked";
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(io::BufReader::new(archive)));
-    let (mut files, mut left) = (0, MAX_UNPACKED_BYTES);
+    let mut files = 0;
+    let mut left = MAX_UNPACKED_BYTES;
     for entry in archive.entries().context(unreadable)? {
         let mut entry = entry.context(unreadable)?;
         let path = entry.path().context(unreadable)?.into_owned();

@@ -47,15 +47,16 @@ pub fn write(from: &Path, cut: &ShardPlan, hosts: &[Host], dir: &Path) -> anyhow
 
     let labels = [Split::Train, Split::Test].map(|split| source.labels(split));
     let [train, test] = labels;
-    let (train, test) = (train.map_err(|error| refuse(&error))?, test.map_err(|error| refuse(&error))?);
+    let train = train.map_err(|error| refuse(&error))?;
+    let test = test.map_err(|error| refuse(&error))?;
 
     let nodes = usize::try_from(cut.nodes)?;
     let assign = |partition, pool, per_node| shard::assign(partition, pool, nodes, per_node, cut.seed);
     // Assign the samples to the nodes in the same way as a node does when it reads its shard.
     let own_train = assign(cut.partition, Pool::Labels(&train), cut.examples_per_node);
     let own_test = assign(Partition::Iid, Pool::Len(Split::Test.examples()), cut.test_examples_per_node);
-    let (own_train, own_test) =
-        (own_train.map_err(|error| refuse(&error))?, own_test.map_err(|error| refuse(&error))?);
+    let own_train = own_train.map_err(|error| refuse(&error))?;
+    let own_test = own_test.map_err(|error| refuse(&error))?;
 
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let mut files = Vec::new();

@@ -130,7 +130,8 @@ fn compare(hosts: &[(&Host, Option<&HostInfo>)]) -> Vec<Option<Finding>> {
         let other = (*other)?;
         let build = |info: &HostInfo| (info.program_bytes, info.program_digest);
         (build(other) != build(info)).then(|| {
-            let (ours, theirs) = (build_of(info), build_of(other));
+            let ours = build_of(info);
+            let theirs = build_of(other);
             let problem = format!("its binary differs from the one on {} ({ours}, not {theirs})", first.name);
             let remedy = "copy the same binary to all hosts of an architecture".into();
             Finding { fatal: true, diagnosis: Problem { problem, remedy } }
@@ -185,7 +186,8 @@ async fn doctor(host: Host, reach: Reach, needs: Needs) -> Result<Checked, Probl
 async fn ask(child: &mut Child, needs: Needs) -> Option<Checked> {
     let mut stdin = child.stdin.take()?;
     let mut lines = LineReader::new(BufReader::new(child.stdout.take()?));
-    let (mut utc, mut monotonic) = (Vec::new(), Vec::new());
+    let mut utc = Vec::new();
+    let mut monotonic = Vec::new();
     for _ in 0..EXCHANGES {
         let asked = (clock::monotonic_ns(), clock::utc_ns());
         let answer = question(&mut stdin, &mut lines, &Question::Clocks).await?;

@@ -146,7 +146,8 @@ impl Placement for Hosts {
 
     fn power_off(&mut self, node: NodeId) -> anyhow::Result<PowerCut> {
         let host = self.host(node)?;
-        let (words, name) = (host.power_off.clone().unwrap_or_default(), host.name.clone());
+        let words = host.power_off.clone().unwrap_or_default();
+        let name = host.name.clone();
         if let Some(remote) = self.remotes.get_mut(&node) {
             // Mark the host as powered off now, because its connection may drop before the power-off command
             // returns.
@@ -252,7 +253,8 @@ async fn run_hook(words: &[String]) -> anyhow::Result<()> {
 /// finish.
 async fn pass_orders(orders: DuplexStream, mut signals: mpsc::Receiver<Signal>, mut host: ChildStdin) {
     let mut orders = BufReader::new(orders);
-    let (mut line, mut open) = (Vec::new(), true);
+    let mut line = Vec::new();
+    let mut open = true;
     let mut alive = interval_at(Instant::now() + HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL);
     loop {
         let written = tokio::select! {

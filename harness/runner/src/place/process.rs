@@ -43,7 +43,8 @@ impl Processes {
     /// If the executable cannot be found.
     pub fn of_this_program() -> anyhow::Result<Self> {
         let program = std::env::current_exe().context("cannot find this program's own file")?;
-        let (environment, children) = (Vec::new(), BTreeMap::new());
+        let environment = Vec::new();
+        let children = BTreeMap::new();
         Ok(Self { program, arguments: vec!["node".into()], environment, children })
     }
 

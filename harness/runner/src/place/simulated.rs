@@ -52,7 +52,9 @@ impl Placement for Tasks {
 
         let (kill, killed) = oneshot::channel();
         let ended = Rc::new(RefCell::new(None));
-        let (how, simulation, log) = (ended.clone(), self.simulation.clone(), log.to_owned());
+        let how = ended.clone();
+        let simulation = self.simulation.clone();
+        let log = log.to_owned();
         let serving = serve_over(Box::new(orders), Box::new(node_output));
         spawn_local(async move {
             // Relay the output through this task, so that nothing from a killed node reaches the controller.

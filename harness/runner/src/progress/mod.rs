@@ -203,7 +203,8 @@ impl Progress {
 fn store_line(node: NodeId, event: &StoreEvent) -> Option<String> {
     match event {
         StoreEvent::VotersChanged { lost, joined, voters } => {
-            let (count, voters) = (voters.len(), list(voters));
+            let count = voters.len();
+            let voters = list(voters);
             Some(match (lost, joined) {
                 (Some(lost), Some(joined)) => {
                     format!("voter {lost} was replaced by node {joined}; voters: {voters}")

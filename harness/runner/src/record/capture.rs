@@ -158,7 +158,8 @@ impl Captures {
             counts.map(|(_, volume)| *volume).fold(Volume::default(), Volume::plus)
         };
         let replicates = |port| replication.map_or(port != learning, |replication| port == replication);
-        let (of_learning, of_replication) = (sum(&|port| port == learning), sum(&replicates));
+        let of_learning = sum(&|port| port == learning);
+        let of_replication = sum(&replicates);
         let of_others = sum(&|port| port != learning && !replicates(port));
 
         let own_interface = self.source == Source::Capture;

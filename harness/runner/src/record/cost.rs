@@ -67,7 +67,8 @@ impl Totals {
     /// Adds up the traffic of all `incarnations` of the nodes. `checkpoints` is the number of checkpoints
     /// acknowledged so far.
     pub(crate) fn of(incarnations: &[(NodeId, &NodeView)], checkpoints: u64) -> Self {
-        let (mut totals, mut by_node) = (Self { checkpoints, ..Self::default() }, BTreeMap::new());
+        let mut totals = Self { checkpoints, ..Self::default() };
+        let mut by_node = BTreeMap::new();
         for (node, view) in incarnations {
             let Some(last) = view.status.as_ref().map(Counted::of) else { continue };
             // Count all traffic of a restarted node, including the traffic before it began to work on the
@@ -127,7 +128,8 @@ mod tests {
     fn whole_rounds_include_the_spreading_of_the_previous_checkpoint() {
         let totals = |work_bytes, checkpoints| Totals { work_bytes, checkpoints, ..Totals::default() };
         // Each checkpoint costs 400 B before it is acknowledged, and 600 B during the next round.
-        let (first, second) = (totals(400, 1), totals(1400, 2));
+        let first = totals(400, 1);
+        let second = totals(1400, 2);
         assert_eq!(second.since(first), Some(totals(1000, 1)));
         assert_eq!(first.since(first), None);
     }

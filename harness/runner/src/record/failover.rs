@@ -137,7 +137,9 @@ impl Failovers {
     /// Records that a fault was injected on `nodes` at `at_ns`. `survivors` are the nodes that are still
     /// healthy.
     pub fn injected(&mut self, at_ns: u64, fault: String, nodes: &[NodeId], survivors: Vec<NodeId>) {
-        let (nodes, reached, uncertainty_ns) = (nodes.to_vec(), BTreeSet::new(), 0);
+        let nodes = nodes.to_vec();
+        let reached = BTreeSet::new();
+        let uncertainty_ns = 0;
         self.injections.push(Injection { at_ns, uncertainty_ns, reached, fault, nodes, survivors });
     }
 

@@ -213,7 +213,8 @@ pub(super) mod tests {
         let plan = schema::example::plan(3);
         let faults = vec!["kill@aggregator,round:2".parse().unwrap()];
         let durability = schema::plan::Durability::Memory;
-        let (changes, out) = (Vec::new(), "out".into());
+        let changes = Vec::new();
+        let out = "out".into();
         let trial = Trial { plan, durability, faults, changes, inventory: None, out };
         Manifest::starting(&trial, Timers::default(), "harness run".into())
     }

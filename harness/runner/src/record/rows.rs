@@ -192,7 +192,8 @@ pub fn node_of(
         ..Node::default()
     };
     let Some(status) = status else { return row };
-    let (learning, replication) = (&status.learning, &status.replication);
+    let learning = &status.learning;
+    let replication = &status.replication;
     Node {
         latest_round: status.latest.map(|held| held.id.round),
         latest_phase: status.latest.map(|held| held.id.phase.to_string()),

@@ -31,7 +31,8 @@ impl Controller {
         // Treat the answers to all later status requests as the nodes' final statuses.
         self.cluster.over(self.requests + 1);
         // Wait for pending power cuts and end the active faults. Do the second step even if the first fails.
-        let (cut, repaired) = (self.end_power_cuts().await, self.repair());
+        let cut = self.end_power_cuts().await;
+        let repaired = self.repair();
 
         // Query the survivors while they can still answer. Defer errors, so that they cannot leave nodes
         // running.
@@ -115,7 +116,8 @@ impl Controller {
 
     /// Builds the common summary, without the fields that depend on the nodes' final statuses.
     pub(crate) fn summary(&self, ending: &Ending, message: String) -> RunSummary {
-        let (plan, cluster) = (&self.trial.plan, &self.cluster);
+        let plan = &self.trial.plan;
+        let cluster = &self.cluster;
         let outcome = match ending {
             Ending::Completed => Outcome::Completed,
             Ending::TooFewNodes(_) => Outcome::NoMajority,
@@ -193,7 +195,8 @@ impl Controller {
             self.progress.warn(&format!("the byte counts of this trial are not valid: {reason}"));
         }
         if summary.failovers.uncertain > 0 {
-            let (uncertain, share) = (summary.failovers.uncertain, UNCERTAIN_SHARE_PERCENT);
+            let uncertain = summary.failovers.uncertain;
+            let share = UNCERTAIN_SHARE_PERCENT;
             self.progress.warn(&format!(
                 "{uncertain} failovers have a timing uncertainty above {share} %; see failovers.csv"
             ));

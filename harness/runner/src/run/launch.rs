@@ -63,7 +63,8 @@ async fn hosts(trial: &Trial, progress: &Progress) -> anyhow::Result<Hosts> {
         }
     }
 
-    let (mut records, members) = (Vec::new(), plan.members.iter());
+    let mut records = Vec::new();
+    let members = plan.members.iter();
     for ((member, host), checked) in members.zip(hosts).zip(checked) {
         let Ok(Checked { info, .. }) = checked else { continue };
         if let Some(missing) = &info.missing_capabilities
@@ -72,7 +73,8 @@ async fn hosts(trial: &Trial, progress: &Progress) -> anyhow::Result<Hosts> {
             let remedy = format!("{CAPTURE_SETCAP} {}", host.program);
             refusals.push(format!("host {}: it cannot capture, {missing} is missing; {remedy}", host.name));
         }
-        let (name, address) = (host.name.clone(), Some(host.address));
+        let name = host.name.clone();
+        let address = Some(host.address);
         let record = HostRecord { node: member.node, name, address, before: info, ..HostRecord::default() };
         records.push(record);
     }

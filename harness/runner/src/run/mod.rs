@@ -304,7 +304,8 @@ impl Controller {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         let plan = &trial.plan;
-        let (initial_members, newcomers) = (plan.initial_members(), plan.newcomers());
+        let initial_members = plan.initial_members();
+        let newcomers = plan.newcomers();
         Ok(Self {
             cluster,
             timeline: Timeline::new(&trial.faults, &trial.changes, &initial_members, &newcomers, plan.seed()),
@@ -374,7 +375,9 @@ impl Controller {
         }
         let nodes = self.trial.plan.initial_members();
         self.progress.note(&self.trial.plan.describe_server());
-        let (count, seed, takes) = (nodes.len(), self.manifest.seed, self.expected());
+        let count = nodes.len();
+        let seed = self.manifest.seed;
+        let takes = self.expected();
         self.progress.note(&format!("starting {count} nodes, seed {seed}{takes}"));
         for node in nodes {
             self.launch(node, 1)?;
@@ -648,8 +651,8 @@ impl Controller {
             return Some(format!("node {node} exited during startup: {why}; see {}", log.display()));
         }
         (self.started.elapsed() > self.timeouts.start).then(|| {
-            let (waiting, timeout) =
-                (list(&self.cluster.starting()), show_ns(nanoseconds(self.timeouts.start)));
+            let waiting = list(&self.cluster.starting());
+            let timeout = show_ns(nanoseconds(self.timeouts.start));
             format!("{waiting} not ready after {timeout}{}", self.cluster.describe())
         })
     }

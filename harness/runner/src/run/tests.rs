@@ -214,7 +214,8 @@ impl Fakes {
             world.epoch = Epoch { counter: world.epoch.counter + 1, node };
             outbox.event(NodeEvent::Store(StoreEvent::AggregatorChanged { epoch: Some(world.epoch) }));
         }
-        let (epoch, round) = (world.epoch, world.rounds + 1);
+        let epoch = world.epoch;
+        let round = world.rounds + 1;
         let steps = if (seen.0, seen.1) == (epoch, round) { seen.2 + 1 } else { 0 };
         *seen = (epoch, round, steps);
         match (leader == node, steps) {
@@ -423,7 +424,8 @@ async fn without_a_majority_the_run_ends_and_reports_surviving_checkpoints() {
     // Read the last checkpoint from the fake nodes instead of hard-coding it, because on a busy machine the
     // second kill may come a round late.
     let held = ran.world.lock().unwrap().held.unwrap();
-    let (id, digest) = (held.id, held.digest);
+    let id = held.id;
+    let digest = held.digest;
     let expected = format!(
         "no majority is left: 2 of 4 nodes alive, 3 needed; last acknowledged checkpoint: {id}, \
          digest {digest}; surviving replicas: nodes "

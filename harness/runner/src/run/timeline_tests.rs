@@ -237,7 +237,8 @@ fn members_join_and_leave_on_schedule_and_only_members_get_faults() {
     let changes = ["join@round:1", "join@round:2", "leave@aggregator,round:2"];
     let changes = changes.map(|text| text.parse().unwrap());
     let faults = ["kill@node:6,round:1", "kill@node:1,round:3"].map(|text| text.parse().unwrap());
-    let (nodes, newcomers) = ([1, 2, 3].map(NodeId), [6, 7].map(NodeId));
+    let nodes = [1, 2, 3].map(NodeId);
+    let newcomers = [6, 7].map(NodeId);
     let mut timeline = Timeline::new(&faults, &changes, &nodes, &newcomers, 7);
     // The fault on node 6 finds no target, because that node has not joined yet.
     let first = begin(&mut timeline);
@@ -302,7 +303,9 @@ fn poisson_faults_overlap_and_keep_their_mean_interval() {
     const SECOND_NS: u64 = 1_000_000_000;
     let mut faults = timeline(&["delay:1ms@random,poisson:1s,for:3s"]);
     faults.begin_load(0);
-    let (mut injected, mut active, mut most_active) = (0, 0, 0);
+    let mut injected = 0;
+    let mut active = 0;
+    let mut most_active = 0;
     while let Some(now_ns) = faults.next_ns().filter(|now_ns| *now_ns < 1000 * SECOND_NS) {
         for action in faults.advance(now_ns) {
             let is_injection = matches!(action, Action::Inject { .. });

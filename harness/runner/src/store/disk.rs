@@ -284,7 +284,8 @@ fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>,
         return refuse(problem.into(), OTHER_FOLDER);
     }
 
-    let (backend, count) = (plan.backend.name(), nodes.len() as u64);
+    let backend = plan.backend.name();
+    let count = nodes.len() as u64;
     if label.backend != backend {
         let remedy = format!("use --backend {}, or name another folder", label.backend);
         return refuse(format!("it holds stores of {}, not of {backend}", label.backend), &remedy);
@@ -420,7 +421,8 @@ mod tests {
     #[test]
     fn stores_of_other_clusters_and_missing_ones_are_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, plan3) = (dir.path(), plan(3));
+        let dir = dir.path();
+        let plan3 = plan(3);
         let disk = Folder::open(dir, &plan3, false).unwrap().disk().clone();
         for node in 1..=3 {
             fs::write(disk.file(NodeId(node)), "").unwrap();

@@ -162,7 +162,8 @@ fn resolve(draft: &[Draft]) -> Vec<Instruction> {
         match *step {
             Draft::Plain(code, k) => program.push(Instruction { code, jt: 0, jf: 0, k }),
             Draft::Jump(code, k, yes, no) => {
-                let (jt, jf) = (skip(yes), skip(no));
+                let jt = skip(yes);
+                let jf = skip(no);
                 program.push(Instruction { code, jt, jf, k });
             }
             Draft::Here(_) => {}
@@ -183,7 +184,9 @@ mod tests {
     /// Interprets a program like the kernel, on an ethertype and a packet. Returns the number of bytes to
     /// capture.
     fn run(program: &[Instruction], (ethertype, packet): &(u32, Vec<u8>), packet_type: u32) -> u32 {
-        let (mut a, mut x, mut at) = (0_u32, 0_usize, 0_usize);
+        let mut a = 0_u32;
+        let mut x = 0_usize;
+        let mut at = 0_usize;
         let bytes = |from: usize, count: usize| {
             packet
                 .get(from..from + count)
@@ -250,7 +253,8 @@ mod tests {
     #[test]
     fn only_the_ports_and_later_fragments_pass() {
         let most: Vec<u16> = (1..=MAX_PORTS as u16).collect();
-        let (few, many) = (program(&settings(&[8080, 5000]), false), program(&settings(&most), false));
+        let few = program(&settings(&[8080, 5000]), false);
+        let many = program(&settings(&most), false);
         for (program, packet, expected) in [
             (&few, packet(17, 0, 8080, 1), HEAD_BYTES),
             (&few, packet(6, 0, 1, 5000), HEAD_BYTES),

@@ -75,7 +75,8 @@ pub fn ipv4(packet: &[u8]) -> Option<Head> {
 #[must_use]
 pub fn ipv6(packet: &[u8]) -> Option<Head> {
     let ip = Ipv6Packet::new(packet)?;
-    let (source, destination) = (ip.get_source().into(), ip.get_destination().into());
+    let source = ip.get_source().into();
+    let destination = ip.get_destination().into();
     let mut next = ip.get_next_header();
     let mut at = IPV6_HEADER_BYTES;
     let mut piece = Piece::Whole;

@@ -412,7 +412,8 @@ mod tests {
         let ((mut from, mut to), task) = node(busy);
         from.next::<FromNode>().await.unwrap();
         to.send(&start_order(VERSION)).await.unwrap();
-        let (mut told, mut lost) = (0, 0);
+        let mut told = 0;
+        let mut lost = 0;
         loop {
             let Some(FromNode::Event { event, .. }) = from.next().await.unwrap() else {
                 panic!("only events")

@@ -148,7 +148,8 @@ enum Attempt {
 impl Ballot {
     async fn run(self: Arc<Self>, begin: Begin) -> anyhow::Result<Vec<Vote>> {
         let rate = self.load.rate.unwrap_or(DEFAULT_VOTES_PER_S);
-        let (mut under_way, mut done) = (JoinSet::new(), Vec::new());
+        let mut under_way = JoinSet::new();
+        let mut done = Vec::new();
         for nth in 0.. {
             let due = Duration::from_secs_f64(nth as f64 / rate);
             if due.as_nanos() >= u128::from(self.load.duration_ns) {

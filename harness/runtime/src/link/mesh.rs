@@ -16,7 +16,8 @@ const HOP_DELAY: Duration = Duration::from_millis(1);
 /// Returns each node's first hop towards `to`, on the path with the fewest expected transmissions (ETX; De
 /// Couto and others, 2003).
 fn shortest_paths(neighbours: &[Vec<Hop>], to: usize) -> Vec<Option<Hop>> {
-    let (mut costs, mut hops) = (vec![f64::INFINITY; neighbours.len()], vec![None; neighbours.len()]);
+    let mut costs = vec![f64::INFINITY; neighbours.len()];
+    let mut hops = vec![None; neighbours.len()];
     costs[to] = 0.0;
     // Dijkstra's priority queue. Costs are stored as their bit patterns, because `f64` is not `Ord` and
     // non-negative floats sort in the same order as their bits.
@@ -56,7 +57,9 @@ impl MeshRoutes {
             transmissions,
             ..Bottleneck::new(Queue::Radio(id(index)), self.radio.clone())
         };
-        let (mut route, mut at, mut received) = (Route::default(), from, 0.0);
+        let mut route = Route::default();
+        let mut at = from;
+        let mut received = 0.0;
         while let Some(Hop { next, quality }) = self.next_hops[to][at] {
             let loss = (1.0 - quality).powi(MAX_ATTEMPTS);
             let attempts = (1.0 - loss) / quality;

@@ -222,7 +222,8 @@ impl Node {
         let score = resources.score();
         outbox.event(NodeEvent::Node(Lifecycle::Resources { resources, score }));
 
-        let (planes, mut served) = (starting.planes.clone(), Ok(()));
+        let planes = starting.planes.clone();
+        let mut served = Ok(());
         if let Some(LocalSystem { host, .. }) = &system {
             tokio::select! {
                 biased;

@@ -67,7 +67,8 @@ impl Simulation {
         let initial_members = plan.initial_members();
         let seed = plan.seed();
         let needs = plan.workload.settings().learning_plane();
-        let (most, nodes) = (needs.max_body_bytes, plan.members.len() as u64);
+        let most = needs.max_body_bytes;
+        let nodes = plan.members.len() as u64;
         let [of_learning, of_replication] = [Plane::Learning, Plane::Replication]
             .map(|plane| IdleTimeouts::of(plane, needs, &plan.backend, nodes));
         let learning =

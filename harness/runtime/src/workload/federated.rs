@@ -51,7 +51,8 @@ async fn learner_of(
 
     let learner = LocalLearner::open(job, node, devices).await?;
     let (train_examples, test_examples) = learner.examples();
-    let (synthetic, engine) = (learner.is_synthetic(), learner.engine().to_owned());
+    let synthetic = learner.is_synthetic();
+    let engine = learner.engine().to_owned();
     Ok((Arc::new(learner), Event::Ready { train_examples, test_examples, synthetic, engine }))
 }
 

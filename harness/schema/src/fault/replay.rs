@@ -116,7 +116,8 @@ struct Start<'a> {
 impl<'a> Start<'a> {
     /// Finds the first moment with at least `needed` machines. Machines that arrive together start together.
     fn find(events: &'a [Event], needed: usize) -> Result<Self, String> {
-        let (mut machines, mut most) = (Vec::new(), 0);
+        let mut machines = Vec::new();
+        let mut most = 0;
         for (index, event) in events.iter().enumerate() {
             match event.step {
                 Step::Arrives => machines.push(event.machine.as_str()),
@@ -204,7 +205,8 @@ impl<'a> Replayer<'a> {
 /// Parses lines of `milliseconds,add|remove,name`, the format of the spot-instance traces of the Bamboo
 /// project (see docs/NETWORKS.md).
 fn parse_spot(text: &str) -> Result<Vec<Event>, String> {
-    let (mut events, mut is_present) = (Vec::<Event>::new(), BTreeMap::new());
+    let mut events = Vec::<Event>::new();
+    let mut is_present = BTreeMap::new();
     for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
         let fields: Vec<&str> = line.split(',').map(str::trim).collect();
         let malformed = || format!("line {number}: expected MILLISECONDS,add|remove,NAME");
@@ -213,7 +215,8 @@ fn parse_spot(text: &str) -> Result<Vec<Event>, String> {
         if machine.is_empty() {
             return Err(format!("line {number}: the machine has no name"));
         }
-        let (at_s, arrives) = (at_ms as f64 / 1e3, *step == "add");
+        let at_s = at_ms as f64 / 1e3;
+        let arrives = *step == "add";
         if events.last().is_some_and(|last| last.at_s > at_s) {
             return Err(format!("line {number}: times must not decrease"));
         }
@@ -249,7 +252,8 @@ fn parse_outages(text: &str) -> Result<Vec<Event>, String> {
                 "fault_end" => Step::Recovers,
                 _ => return None,
             };
-            let (at_s, machine) = (outage.event_time * 86_400.0, outage.node_id.to_string());
+            let at_s = outage.event_time * 86_400.0;
+            let machine = outage.node_id.to_string();
             (at_s.is_finite() && at_s >= 0.0).then_some(Event { at_s, step, machine })
         });
         events.push(event.ok_or_else(|| {

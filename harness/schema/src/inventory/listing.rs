@@ -43,7 +43,8 @@ impl Listing {
     }
 
     fn names(&self, group: &str) -> Vec<&str> {
-        let (mut names, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut names = Vec::new();
+        let mut seen = BTreeSet::new();
         let groups = self.within(group).into_iter().filter_map(|name| self.groups.get(name));
         for host in groups.flat_map(|group| &group.hosts) {
             if seen.insert(host) {
@@ -55,7 +56,9 @@ impl Listing {
 
     /// Returns `group` and its descendants, each once.
     fn within<'a>(&'a self, group: &'a str) -> Vec<&'a str> {
-        let (mut found, mut seen, mut at) = (vec![group], BTreeSet::from([group]), 0);
+        let mut found = vec![group];
+        let mut seen = BTreeSet::from([group]);
+        let mut at = 0;
         while let Some(name) = found.get(at) {
             let children = self.groups.get(*name).into_iter().flat_map(|group| &group.children);
             found.extend(children.map(String::as_str).filter(|child| seen.insert(child)));

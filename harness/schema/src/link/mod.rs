@@ -200,7 +200,8 @@ impl Link {
         let us = |ms: f64| (ms * 1000.0).round() as u64;
         // netem varies the delay in both directions, whereas `jitter_ms` only adds to it. To get the same
         // range, add half of the jitter to the delay and pass the other half as netem's jitter.
-        let (delay, jitter) = (us(self.delay_ms + self.jitter_ms / 2.0), us(self.jitter_ms / 2.0));
+        let delay = us(self.delay_ms + self.jitter_ms / 2.0);
+        let jitter = us(self.jitter_ms / 2.0);
         let mut words = format!("limit {NETEM_QUEUE_PACKETS} delay {delay}us {jitter}us");
         for (name, share) in [("loss", self.loss), ("reorder", self.reorder)] {
             if share > 0.0 {

@@ -145,7 +145,8 @@ pub fn parse(text: &str) -> Result<Topology, String> {
         return Err("line 1: a mesh is a JSON object, not a list; write {\"links\": [...]}".into());
     }
 
-    let (mut rows, mut names) = (Vec::<(String, Row)>::new(), BTreeSet::new());
+    let mut rows = Vec::<(String, Row)>::new();
+    let mut names = BTreeSet::new();
     for (number, line) in numbered_lines(text) {
         match (line.strip_prefix('[').and_then(|line| line.strip_suffix(']')), rows.last_mut()) {
             (Some(name), _) if !names.insert(name) => {
@@ -273,13 +274,15 @@ fn parse_mesh(text: &str) -> Result<Topology, String> {
     for raw in file.nodes {
         let node: MeshNode = serde_json::from_str(raw.get())
             .map_err(|_| refuse(raw, "a node needs an id, which is a number or a string"))?;
-        let (name, next) = (node.id.into_text(), indexes.len());
+        let name = node.id.into_text();
+        let next = indexes.len();
         if indexes.insert(name.clone(), next).is_some() {
             return Err(refuse(raw, &format!("node {name} is listed twice")));
         }
     }
 
-    let (mut links, mut dangling) = (Vec::new(), Vec::new());
+    let mut links = Vec::new();
+    let mut dangling = Vec::new();
     for raw in file.links {
         let refuse = |problem: &str| refuse(raw, problem);
         let link: MeshLink = serde_json::from_str(raw.get())
@@ -319,7 +322,8 @@ fn parse_mesh(text: &str) -> Result<Topology, String> {
     // Maps of real networks have islands, and skipping links creates more.
     let part = largest_part(&neighbours(names.len(), &links));
     if (2..names.len()).contains(&part.len()) {
-        let (used, all) = (part.len(), names.len());
+        let used = part.len();
+        let all = names.len();
         left_out.push(format!("using only the largest connected part, with {used} of the {all} nodes"));
         let renumber = |link: &RadioLink| {
             let ends = (part.binary_search(&link.ends.0).ok()?, part.binary_search(&link.ends.1).ok()?);
@@ -333,9 +337,11 @@ fn parse_mesh(text: &str) -> Result<Topology, String> {
 
 /// Returns the nodes of the largest connected component, in ascending order. The first one wins a tie.
 fn largest_part(neighbours: &[Vec<Hop>]) -> Vec<usize> {
-    let (mut is_seen, mut largest) = (vec![false; neighbours.len()], Vec::new());
+    let mut is_seen = vec![false; neighbours.len()];
+    let mut largest = Vec::new();
     for first in 0..neighbours.len() {
-        let (mut part, mut open) = (Vec::new(), vec![first]);
+        let mut part = Vec::new();
+        let mut open = vec![first];
         while let Some(node) = open.pop() {
             if !std::mem::replace(&mut is_seen[node], true) {
                 part.push(node);

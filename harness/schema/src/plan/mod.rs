@@ -290,7 +290,8 @@ impl Plan {
     #[must_use]
     pub fn shortfall_of_workers(&self, membership: &Membership) -> Option<Shortfall> {
         let workers = |nodes: &[NodeId]| workers_of(nodes.len() as u64, self.aggregator_trains()) as usize;
-        let (alive, of) = (workers(&membership.alive), workers(&membership.members));
+        let alive = workers(&membership.alive);
+        let of = workers(&membership.members);
         let needed = self.job()?.min_fit_clients as usize;
         (alive < needed).then_some(Shortfall { alive, of, what: "workers", needed, why: QuorumRule::Workers })
     }

@@ -49,7 +49,9 @@ impl Plan {
         let refuse =
             |problem: &str, remedy: &str| Usage::option("--topology", &topology.source, problem, remedy);
         topology.check().map_err(|problem| refuse(&problem, "see docs/NETWORKS.md"))?;
-        let (places, nodes, link) = (topology.names.len(), self.members.len(), &self.link);
+        let places = topology.names.len();
+        let nodes = self.members.len();
+        let link = &self.link;
 
         if nodes > places {
             let problem = format!(
@@ -68,7 +70,8 @@ impl Plan {
     }
 
     fn validate_link(&self) -> Result<(), Usage> {
-        let (slow_nodes, nodes) = (self.link.slow_nodes, self.members.len());
+        let slow_nodes = self.link.slow_nodes;
+        let nodes = self.members.len();
         if slow_nodes > nodes {
             let problem = format!("the run has only {nodes} nodes");
             let value = format!("with slow_nodes={slow_nodes}");

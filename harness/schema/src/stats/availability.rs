@@ -28,7 +28,8 @@ impl Availability {
     /// Computes the measures over `span_ns` from the durations of non-overlapping outages.
     #[must_use]
     pub fn of(span_ns: u64, outages_ns: &[u64]) -> Self {
-        let (count, down) = (outages_ns.len() as u64, outages_ns.iter().sum::<u64>().min(span_ns));
+        let count = outages_ns.len() as u64;
+        let down = outages_ns.iter().sum::<u64>().min(span_ns);
         let up = span_ns - down;
         let per_outage = |ns: u64| (count > 0).then(|| ns / count.max(1));
         let ppm = (u128::from(up) * 1_000_000).checked_div(u128::from(span_ns));

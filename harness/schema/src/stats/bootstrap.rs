@@ -86,7 +86,8 @@ pub fn estimate(values: &[u64], confidence: f64) -> Option<Estimate> {
 /// `None` if a sample is empty or the divisor is zero.
 #[must_use]
 pub fn ratio(of: &[u64], by: &[u64], confidence: f64) -> Option<Ratio> {
-    let (upper, lower) = (median(of)?, median(by).filter(|median| *median > 0)?);
+    let upper = median(of)?;
+    let lower = median(by).filter(|median| *median > 0)?;
     let mut rng = ChaCha8Rng::seed_from_u64(SEED);
     let (lo, hi) = ends(confidence);
     let mut ratios: Vec<f64> = (0..lo + hi + 1)

@@ -39,7 +39,8 @@ impl Comparisons {
     /// the comparison. The smallest bound is returned.
     fn promised_ns(&self, node: u64, at_ns: i128) -> i128 {
         let promises = self.of(node).filter_map(|row| {
-            let (uncertainty_ns, age_ns) = (number(row, "uncertainty_ns"), at_ns - number(row, "at_ns"));
+            let uncertainty_ns = number(row, "uncertainty_ns");
+            let age_ns = at_ns - number(row, "at_ns");
             // Allow for drift during the clock comparison too, which lasted twice its uncertainty.
             (age_ns >= 0).then(|| uncertainty_ns + (age_ns + 2 * uncertainty_ns) / 10_000)
         });

@@ -31,7 +31,8 @@ fn number(row: &BTreeMap<String, String>, column: &str) -> u64 {
 /// Asserts that all recorded times were converted to the same clock, and that failovers.csv states the
 /// uncertainty of the conversion. Returns the number of elections.
 fn assert_right(results: &Path) -> usize {
-    let (elections, failovers) = (rows(&results.join("elections.csv")), rows(&results.join("failovers.csv")));
+    let elections = rows(&results.join("elections.csv"));
+    let failovers = rows(&results.join("failovers.csv"));
     for row in &elections {
         assert_ne!(row["killed_node"], row["new_node"], "{row:?}");
         let stages = ["suspected_ns", "elected_ns", "agreed_ns"].map(|stage| number(row, stage));

@@ -38,7 +38,8 @@ impl Stage {
         }
         let more = |host| {
             let remote = testbed.path(&format!("own{host}/remote"));
-            let (program, remote) = (stage.program(host).display().to_string(), remote.display().to_string());
+            let program = stage.program(host).display().to_string();
+            let remote = remote.display().to_string();
             format!("harness_program={program} ansible_become=false ansible_remote_tmp={remote}")
         };
         let common = format!("harness_program={PROGRAM}\n");
@@ -82,7 +83,8 @@ impl Stage {
     /// Runs the playbook serve.yml, and checks that it installs the daemon, its cluster file and its options
     /// on a host. The service is not started, so the content of the files does not matter.
     fn serve(&self) {
-        let (cluster, binary) = (self.testbed.path("cluster.toml"), self.testbed.path("checkpoint-store"));
+        let cluster = self.testbed.path("cluster.toml");
+        let binary = self.testbed.path("checkpoint-store");
         fs::write(&cluster, "id = 'boards'\n").unwrap();
         fs::write(&binary, "#!/bin/sh\n").unwrap();
         let options = "--monitor 0.0.0.0:9466";

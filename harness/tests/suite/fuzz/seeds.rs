@@ -103,7 +103,11 @@ fn raft(options: impl Into<replication::AnyOptions>, payload: Payload) -> StoreC
 
 /// Returns every backend, with a name for its seed files.
 fn backends() -> [(&'static str, StoreConfig); 6] {
-    let (nodes, heartbeat_ms, min_put_timeout_ms, retained, seed) = (nodes(), 60, 3000, DEFAULT_RETAINED, 1);
+    let nodes = nodes();
+    let heartbeat_ms = 60;
+    let min_put_timeout_ms = 3000;
+    let retained = DEFAULT_RETAINED;
+    let seed = 1;
     let subset = RaftSubset { voters: 3 };
     let settings =
         Settings::new(Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(8000) }).with_heartbeat_ms(50);
@@ -270,8 +274,8 @@ async fn job() -> Step {
         fit_time: Default::default(),
     };
     let heard: Arc<Mutex<Step>> = Arc::default();
-    let (replication, learning) =
-        (ChannelNetwork::new(1, link(), nodes()), ChannelNetwork::new(2, link(), nodes()));
+    let replication = ChannelNetwork::new(1, link(), nodes());
+    let learning = ChannelNetwork::new(2, link(), nodes());
     let mut jobs = tokio::task::JoinSet::new();
     for node in nodes() {
         let site = Site::new(replication.join(node), Arc::new(Silent));
@@ -317,7 +321,8 @@ fn of_the_learning_plane() {
 #[test]
 #[ignore = "writes fuzz/corpus"]
 fn of_the_key_value_store() {
-    let (key, epoch) = (|| "a key".to_owned(), Epoch { counter: 3, node: NodeId(1) });
+    let key = || "a key".to_owned();
+    let epoch = Epoch { counter: 3, node: NodeId(1) };
     let origin = Some(Origin { session: SessionId(1), serial: 2 });
     let commands = vec![
         Command::OpenSession,

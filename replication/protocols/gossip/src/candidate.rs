@@ -169,7 +169,8 @@ async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<N
 
     let until =
         Instant::now() + core.context.timers.reply_timeout(core.config.interval() * 2 + PROMISE_GRACE);
-    let (mut granted, mut answered) = (0, 0);
+    let mut granted = 0;
+    let mut answered = 0;
     while let Ok(Some((peer, answer))) = tokio::time::timeout_at(until, answers.next()).await {
         let Some(promised) = answer.ok().and_then(|answer| wire::decode(&answer.head).ok()) else { continue };
         answered += 1;

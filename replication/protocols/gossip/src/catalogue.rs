@@ -98,7 +98,8 @@ impl Catalogue {
         // The bytes of an announced checkpoint may never arrive. So an announcement never evicts the newest
         // stored checkpoint, or the earlier checkpoints that its metadata lists as retained.
         let here = slot.values().rfind(|entry| entry.held);
-        let (listed, here) = (here.and_then(Entry::retains), here.map(|entry| entry.announced.order()));
+        let listed = here.and_then(Entry::retains);
+        let here = here.map(|entry| entry.announced.order());
         let oldest = slot.first_key_value().map(|(order, _)| *order);
         let is_oldest = slot.len() >= most_known && oldest.is_some_and(|oldest| announced.order() < oldest);
         // Refuse a checkpoint if enough newer ones are stored here. Otherwise this node would fetch a
@@ -369,7 +370,8 @@ mod tests {
             assert!(catalogue.describe(announced.id, Metadata::new()));
             assert_eq!(catalogue.arrived(announced.digest, NodeId(3)), vec![announced]);
         };
-        let (first, second) = (announced(1, 1, b"first"), announced(1, 2, b"second"));
+        let first = announced(1, 1, b"first");
+        let second = announced(1, 2, b"second");
         arrive(&mut catalogue, first);
         assert_eq!(catalogue.learn(second, None), Learned::New(vec![]), "it may never arrive");
         arrive(&mut catalogue, second);

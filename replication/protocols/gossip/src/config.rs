@@ -64,7 +64,8 @@ impl fmt::Display for GossipConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let replicas = self.options.replicas;
         let interval_ms = self.common.heartbeat_ms;
-        let (of, after_ms) = (self.common.nodes.len(), self.effective_timeout_ms());
+        let of = self.common.nodes.len();
+        let after_ms = self.effective_timeout_ms();
         write!(
             f,
             "gossip ({replicas} of {of} replicas, every {interval_ms} ms, suspected after about {after_ms} ms)"

@@ -216,7 +216,8 @@ impl State {
 
 impl Core {
     pub(super) fn new(config: GossipConfig, context: Context, recovered: Recovered, score: u32) -> Self {
-        let (local, rng) = (context.local(), context.rng());
+        let local = context.local();
+        let rng = context.rng();
         let Recovered { archive, catalogue, promises, members, life } = recovered;
         let quorum = if config.linear() {
             Quorum::Majority
@@ -470,7 +471,9 @@ impl Core {
         let peers = self.random_peers(fan_out, without);
         let frame = Frame::new(tag::RUMOUR, wire::encode(rumour));
         for peer in peers {
-            let (core, frame, epoch) = (self.clone(), frame.clone(), rumour.announced.id.epoch);
+            let core = self.clone();
+            let frame = frame.clone();
+            let epoch = rumour.announced.id.epoch;
             self.spawn(async move {
                 let request = core.context.transport.request(peer, Class::Digest, frame);
                 if let Ok(Ok(response)) = tokio::time::timeout(MESSAGE_TIMEOUT, request).await {

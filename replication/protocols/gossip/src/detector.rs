@@ -116,7 +116,8 @@ pub(super) struct Suspicions {
 impl Suspicions {
     /// Creates the table of a node that probes once per `interval` and detects a crash after about `timeout`.
     pub(super) fn new(local: NodeId, interval: Duration, timeout: Duration, now: Instant) -> Self {
-        let (entries, fingerprint) = (BTreeMap::new(), fingerprint([]));
+        let entries = BTreeMap::new();
+        let fingerprint = fingerprint([]);
         Self {
             local,
             interval,
@@ -300,13 +301,15 @@ mod tests {
     #[test]
     fn a_suspect_is_doubted_then_dead_and_a_refutation_revives_it() {
         let start = Instant::now();
-        let (mut own, mut peer) = (table(1, start), table(2, start));
+        let mut own = table(1, start);
+        let mut peer = table(2, start);
         assert!(own.suspect(PEER, start) && !own.suspect(PEER, start + ms(300)));
         let health = [300, 400, 724, 725].map(|after| own.health(PEER, start + ms(after)));
         assert_eq!(health, [Health::Alive, Health::Doubted, Health::Doubted, Health::Dead]);
         assert_eq!(own.next_change(start + ms(400)), Some(start + ms(725)));
 
-        let (stale, later) = (own.table(), start + ms(60_000));
+        let stale = own.table();
+        let later = start + ms(60_000);
         assert!(peer.merge(&stale, later).refuted);
         own.merge(&peer.table(), later);
         assert_eq!((own.health(PEER, later), own.fingerprint()), (Health::Alive, peer.fingerprint()));
@@ -316,7 +319,8 @@ mod tests {
     #[test]
     fn the_verdict_of_another_node_only_starts_the_local_timer() {
         let start = Instant::now();
-        let (mut isolated, mut own) = (table(3, start), table(1, start));
+        let mut isolated = table(3, start);
+        let mut own = table(1, start);
         isolated.suspect(PEER, start);
         let healed = start + ms(30_000);
         assert_eq!(isolated.health(PEER, healed), Health::Dead);

@@ -364,7 +364,8 @@ impl Election {
     /// promised. The candidate counts itself, and needs both a quorum and a majority of the nodes that
     /// replied.
     pub(super) fn wins(&self, promises: usize, answered: usize) -> bool {
-        let (supporters, repliers) = (promises + 1, answered + 1);
+        let supporters = promises + 1;
+        let repliers = answered + 1;
         supporters >= self.quorum() && supporters > repliers / 2
     }
 
@@ -485,7 +486,9 @@ mod tests {
 
     #[test]
     fn a_candidate_that_lacks_the_newest_checkpoint_lets_the_next_ones_go_first() {
-        let (now, live, profiles) = (Instant::now(), nodes(&[1, 2, 3]), scores(&[(1, 3), (2, 2), (3, 1)]));
+        let now = Instant::now();
+        let live = nodes(&[1, 2, 3]);
+        let profiles = scores(&[(1, 3), (2, 2), (3, 1)]);
         let [mut first, mut third] = [1, 3]
             .map(|node| Election::new(NodeId(node), 5, Quorum::Majority, INTERVAL, Promises::default(), now));
         first.set_behind(true);
@@ -531,7 +534,8 @@ mod tests {
 
     #[test]
     fn a_live_aggregator_is_replaced_only_at_its_request() {
-        let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
+        let now = Instant::now();
+        let all = nodes(&[1, 2, 3]);
         let mut election = Election::new(NodeId(2), 3, Quorum::Majority, INTERVAL, Promises::default(), now);
         election.follow(epoch(1, 1));
         assert_eq!(election.decide(&all, &scores(&[]), now, &mut rng()), Decision::Idle);
@@ -554,13 +558,15 @@ mod tests {
 
     #[test]
     fn a_transfer_target_retries_its_election_for_a_while() {
-        let (begin, all) = (Instant::now(), nodes(&[1, 2, 3]));
+        let begin = Instant::now();
+        let all = nodes(&[1, 2, 3]);
         let mut election =
             Election::new(NodeId(2), 3, Quorum::Majority, INTERVAL, Promises::default(), begin);
         election.follow(epoch(1, 1));
         assert!(election.accept_transfer(epoch(1, 1), begin));
         let end = begin + INTERVAL * TRANSFER_INTERVALS;
-        let (mut now, mut elections) = (begin, 0);
+        let mut now = begin;
+        let mut elections = 0;
         while now < end {
             match election.decide(&all, &scores(&[]), now, &mut rng()) {
                 Decision::StartElection => {
@@ -586,7 +592,8 @@ mod tests {
     fn a_node_starts_no_election_while_another_candidate_may_win() {
         let now = Instant::now();
         let profiles = scores(&[(1, 500), (2, 400), (3, 300)]);
-        let (known, unknown) = (nodes(&[1, 2, 3]), nodes(&[1, 2, 3, 4]));
+        let known = nodes(&[1, 2, 3]);
+        let unknown = nodes(&[1, 2, 3, 4]);
         let mut election = Election::new(NodeId(1), 5, Quorum::Majority, INTERVAL, Promises::default(), now);
         assert!(election.promise(epoch(1, 2), None, &known, now));
         // Node 4 connects and its score is still unknown. That must not cut the back-off short.
@@ -616,7 +623,8 @@ mod tests {
 
     #[test]
     fn promises_survive_a_restart() {
-        let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
+        let now = Instant::now();
+        let all = nodes(&[1, 2, 3]);
         let promises = Promises { promised: epoch(4, 3), counter: 6 };
         let mut election = Election::new(NodeId(1), 3, Quorum::Majority, INTERVAL, promises, now);
         assert!(!election.promise(epoch(4, 2), None, &all, now));
@@ -637,7 +645,8 @@ mod tests {
 
     #[test]
     fn in_linear_mode_a_promise_to_a_losing_candidate_fences_nothing() {
-        let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
+        let now = Instant::now();
+        let all = nodes(&[1, 2, 3]);
         for (quorum, fence) in [(Quorum::Majority, None), (Quorum::Replicas(1), Some(epoch(1, 3)))] {
             let mut election = Election::new(NodeId(1), 3, quorum, INTERVAL, Promises::default(), now);
             assert!(election.promise(epoch(1, 3), None, &all, now));
@@ -662,7 +671,8 @@ mod tests {
 
     #[test]
     fn an_aggregator_whose_successor_does_not_appear_starts_an_election() {
-        let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
+        let now = Instant::now();
+        let all = nodes(&[1, 2, 3]);
         let mut election = Election::new(NodeId(1), 3, Quorum::Majority, INTERVAL, Promises::default(), now);
         election.follow(epoch(1, 1));
         assert!(election.promise(epoch(2, 3), Some(epoch(1, 1)), &all, now));
@@ -675,7 +685,8 @@ mod tests {
 
     #[test]
     fn a_restarted_aggregator_that_peers_still_follow_starts_an_election() {
-        let (now, rng) = (Instant::now(), &mut ChaCha8Rng::seed_from_u64(1));
+        let now = Instant::now();
+        let rng = &mut ChaCha8Rng::seed_from_u64(1);
         let [first, own] = [1, 2].map(|number| Epoch { counter: number, node: NodeId(number) });
         let mut election = Election::new(
             NodeId(2),
@@ -686,7 +697,8 @@ mod tests {
             now,
         );
         election.follow(first);
-        let (live, profiles) = ([1, 2, 3].map(NodeId).into(), BTreeMap::new());
+        let live = [1, 2, 3].map(NodeId).into();
+        let profiles = BTreeMap::new();
         assert_eq!(election.decide(&live, &profiles, now, rng), Decision::Idle);
         election.record_follower(own);
         let Decision::WaitUntil(turn) = election.decide(&live, &profiles, now, rng) else {

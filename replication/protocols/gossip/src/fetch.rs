@@ -192,7 +192,9 @@ mod tests {
 
     #[test]
     fn a_replica_that_failed_is_not_asked_again() {
-        let (mut rng, now, mut fetch) = (rng(), Instant::now(), Fetch::new(WRITER));
+        let mut rng = rng();
+        let now = Instant::now();
+        let mut fetch = Fetch::new(WRITER);
         fetch.ban(NodeId(2));
         assert_eq!(asked(fetch.next(&replicas(&[1, 2]), now, &mut rng)), WRITER);
         fetch.ban(WRITER);
@@ -201,7 +203,8 @@ mod tests {
 
     #[test]
     fn a_busy_replica_is_asked_again_later() {
-        let (mut rng, now) = (rng(), Instant::now());
+        let mut rng = rng();
+        let now = Instant::now();
         let pause = Duration::from_millis(100);
         let mut fetch = Fetch::new(WRITER);
         let busy = asked(fetch.next(&replicas(&[2]), now, &mut rng));
@@ -213,7 +216,9 @@ mod tests {
 
     #[test]
     fn uploads_are_limited_in_parallel_and_per_digest() {
-        let (mut uploads, now, digest) = (Uploads::default(), Instant::now(), Digest::of(b"x"));
+        let mut uploads = Uploads::default();
+        let now = Instant::now();
+        let digest = Digest::of(b"x");
         let peer = |node| (NodeId(node), digest);
         assert!(
             uploads.admit(peer(2), (100, 100), (true, false), now)

@@ -119,7 +119,8 @@ impl Inbox {
                 self.core.keep_promises(&state);
                 PromiseResponse::Granted { holds: state.catalogue.to_announce(super::MAX_ANNOUNCED) }
             } else {
-                let (promised, current) = (state.election.promised(), state.election.current());
+                let promised = state.election.promised();
+                let current = state.election.current();
                 PromiseResponse::Refused { promised, current, members: state.members.clone() }
             }
         };

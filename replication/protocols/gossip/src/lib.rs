@@ -89,8 +89,8 @@ impl fmt::Display for GossipProtocol {
 impl GossipProtocol {
     async fn start(options: Gossip, context: Context) -> Result<Arc<dyn Protocol>, ConfigError> {
         let Context { transfers, supervisor, resources, storage, liveness, joins, .. } = context.clone();
-        let (local, config) =
-            (context.local(), GossipConfig { options, common: Config::clone(&context.config) });
+        let local = context.local();
+        let config = GossipConfig { options, common: Config::clone(&context.config) };
         let recovered = recovery::Recovered::read(&config, local, joins, storage, transfers.blobs()).await?;
         let core = Arc::new(Core::new(config, context.clone(), recovered, resources.score()));
         let inbox = inbox::Inbox { core: core.clone() };
@@ -289,7 +289,8 @@ impl Protocol for GossipProtocol {
     fn status(&self) -> Status {
         let held = self.core.state().catalogue.held_global().map(|entry| entry.announced);
         let voters = self.core.state().members.nodes().iter().copied().collect();
-        let (candidates, now) = (self.core.candidates(), Instant::now());
+        let candidates = self.core.candidates();
+        let now = Instant::now();
         Status {
             held: held.map(|Announcement { id, digest, .. }| HeldCheckpoint { id, digest }),
             knows_all_records: true,

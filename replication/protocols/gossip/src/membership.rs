@@ -174,7 +174,8 @@ impl Core {
             })
             .collect();
 
-        let (mut holdings, mut all) = (Holdings::new(), BTreeSet::new());
+        let mut holdings = Holdings::new();
+        let mut all = BTreeSet::new();
         while let Some((peer, answer)) = asked.next().await {
             let Ok(Ok(answer)) = answer else { continue };
             match wire::decode(&answer.head) {
@@ -303,9 +304,11 @@ impl Core {
 
         let committed = commit == Commit::Done;
         if committed {
-            let (lost, joined) = (before.nodes() - next.nodes(), next.nodes() - before.nodes());
+            let lost = before.nodes() - next.nodes();
+            let joined = next.nodes() - before.nodes();
             let voters = next.nodes().iter().copied().collect();
-            let (lost, joined) = (lost.first().copied(), joined.first().copied());
+            let lost = lost.first().copied();
+            let joined = joined.first().copied();
             self.context.observer.observe(StoreEvent::VotersChanged { lost, joined, voters });
         }
         committed

@@ -47,7 +47,8 @@ pub(super) enum StateSync {
 
 /// Probes peers until the store closes.
 pub(super) async fn run(core: Arc<Core>) {
-    let (mut next_probe, mut successor_is_next) = (Instant::now(), true);
+    let mut next_probe = Instant::now();
+    let mut successor_is_next = true;
     loop {
         let now = Instant::now();
         core.update_health();
@@ -222,7 +223,8 @@ impl Core {
     }
 
     async fn run_probe(self: Arc<Self>, peer: NodeId, exchange: StateSync) {
-        let (began, round_trip) = (Instant::now(), self.context.timers.round_trip(peer));
+        let began = Instant::now();
+        let round_trip = self.context.timers.round_trip(peer);
         let (step, limit, was_suspected) = {
             let suspicions = &self.state().suspicions;
             let step = suspicions.probe_timeout(peer, round_trip);
@@ -256,7 +258,8 @@ impl Core {
             answered
         };
 
-        let (mut direct, mut unanswered) = (pin!(direct), pin!(unanswered));
+        let mut direct = pin!(direct);
+        let mut unanswered = pin!(unanswered);
         tokio::select! {
             biased;
             // Treat a refused or undeliverable ping like a lost one, so that only the timeout leads to a
@@ -286,7 +289,8 @@ impl Core {
     }
 
     fn suspect(&self, peer: NodeId, probed_at: Instant) {
-        let (state, now) = (&mut *self.state(), Instant::now());
+        let state = &mut *self.state();
+        let now = Instant::now();
         if state.suspicions.is_awake(now)
             && !state.has_answered(peer, probed_at)
             && state.suspicions.suspect(peer, now)
@@ -340,7 +344,8 @@ impl Core {
 
     fn merge(self: &Arc<Self>, incarnations: &Incarnations) {
         let merged = {
-            let (state, now) = (&mut *self.state(), Instant::now());
+            let state = &mut *self.state();
+            let now = Instant::now();
             let merged = state.suspicions.merge(incarnations, now);
             if merged.changed {
                 state.suspicions_changed_at = Some(now);
@@ -359,7 +364,8 @@ impl Core {
     pub(super) fn on_ping(self: &Arc<Self>, ping: &Ping) -> Ack {
         self.merge(&ping.incarnations);
         let mut state = self.state();
-        let (fingerprint, suspicions) = (state.fingerprint(), &state.suspicions);
+        let fingerprint = state.fingerprint();
+        let suspicions = &state.suspicions;
         Ack {
             state: (ping.state != fingerprint).then_some(fingerprint),
             incarnations: (ping.suspicions != suspicions.fingerprint()).then(|| suspicions.table()),
@@ -377,7 +383,8 @@ impl Core {
         let scale = self.context.timers.election_scale(self.config.effective_timeout(), leader);
         let mut changed = false;
         {
-            let (state, now) = (&mut *self.state(), Instant::now());
+            let state = &mut *self.state();
+            let now = Instant::now();
             state.election.set_interval(self.config.interval().mul_f64(scale));
             state.suspicions.set_timeout(self.config.effective_timeout().mul_f64(scale));
             state.suspicions.is_awake(now);

@@ -57,8 +57,8 @@ impl Core {
             }
         }
 
-        let (core, queued) =
-            (self.clone(), self.context.transfers.enqueue(self.local, announced.id, announced.bytes));
+        let core = self.clone();
+        let queued = self.context.transfers.enqueue(self.local, announced.id, announced.bytes);
         self.spawn(async move {
             if carried {
                 let timeout = provision_timeout(announced.bytes, core.state().members.len());
@@ -195,7 +195,8 @@ impl Core {
     /// list of other replicas instead.
     pub(super) async fn on_pull(&self, from: NodeId, pull: Pull) -> Result<Frame, Refusal> {
         if let Some(total) = self.blobs.get(pull.digest).map(|blob| blob.size()) {
-            let (mut state, upload) = (self.state(), (from, pull.digest));
+            let mut state = self.state();
+            let upload = (from, pull.digest);
             let mut replicas = state.catalogue.replicas(pull.digest);
             replicas.retain(|replica| *replica != from && *replica != self.local);
             let left = pull.left_bytes.min(total);

@@ -150,7 +150,8 @@ impl Rules for Gossip {
     }
 
     fn describe(&self, common: &CommonOptions) -> String {
-        let (timeout, interval) = (exact_ms(self.detection_ns(common).0), exact_ms(common.heartbeat_ns));
+        let timeout = exact_ms(self.detection_ns(common).0);
+        let interval = exact_ms(common.heartbeat_ns);
         format!(
             "{} replicas, fan-out {}, probe every {interval}, failure detected after about {timeout}",
             self.replicas, self.fan_out,

@@ -67,7 +67,8 @@ impl Core {
     /// Checks that this node may write the checkpoint, and that it is newer than what its slot holds.
     fn admit(&self, announced: &Announcement) -> Result<(), StoreError> {
         let state = self.state();
-        let (id, current) = (announced.id, state.election.current());
+        let id = announced.id;
+        let current = state.election.current();
         if state.closed {
             return Err(StoreError::Closed { reason: "shutdown was requested".into() });
         }

@@ -159,7 +159,8 @@ impl Chain {
         self.height += 1;
         self.last = value.id();
         self.epoch = Some(*epoch);
-        let (mut admissions, mut released) = (Vec::new(), Vec::new());
+        let mut admissions = Vec::new();
+        let mut released = Vec::new();
         for record in puts {
             let (admission, dropped) = self.acknowledged.insert(record.clone());
             admissions.push(admission);

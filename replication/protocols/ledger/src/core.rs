@@ -101,8 +101,10 @@ impl Core {
     }
 
     pub(super) fn step(&mut self, input: Input<Ledger>) -> Vec<Action> {
-        let (mut actions, mut decided) = (Vec::new(), None);
-        let (state, signer) = (&mut self.state, self.signer.as_ref());
+        let mut actions = Vec::new();
+        let mut decided = None;
+        let state = &mut self.state;
+        let signer = self.signer.as_ref();
         let outcome: Result<(), Error<Ledger>> = process!(
             input: input,
             state: state,
@@ -189,7 +191,9 @@ fn answer(
         // No check is needed, because this node built the certificate from votes that it verified on arrival.
         Effect::VerifyCommitCertificate(_, _, _, then) => then.resume_with(Ok(())),
         Effect::VerifyPolkaCertificate(polka, turns, _, then) => {
-            let (height, round, value) = (polka.height, polka.round, NilOrVal::Val(polka.value_id));
+            let height = polka.height;
+            let round = polka.round;
+            let value = NilOrVal::Val(polka.value_id);
             let votes = polka.polka_signatures.iter().map(|signed| {
                 (
                     Vote { height, round, kind: VoteType::Prevote, value, node: signed.address },
@@ -199,9 +203,11 @@ fn answer(
             then.resume_with(enough(counted(votes, &turns, signer), &turns, ThresholdParam::TWO_F_PLUS_ONE))
         }
         Effect::VerifyRoundCertificate(certificate, turns, _, then) => {
-            let (height, round) = (certificate.height, certificate.round);
+            let height = certificate.height;
+            let round = certificate.round;
             let votes = certificate.round_signatures.iter().map(|signed| {
-                let (kind, value) = (signed.vote_type, signed.value_id);
+                let kind = signed.vote_type;
+                let value = signed.value_id;
                 (Vote { height, round, kind, value, node: signed.address }, signed.signature)
             });
             let precommits = certificate.cert_type == RoundCertificateType::Precommit;
@@ -384,7 +390,9 @@ mod tests {
         let signer = members.cores[3].signer.clone();
         for block in [b"one", b"two"] {
             let value = NilOrVal::Val(Digest::of(block));
-            let (height, round, kind) = (Height(1), Round::ZERO, VoteType::Prevote);
+            let height = Height(1);
+            let round = Round::ZERO;
+            let kind = VoteType::Prevote;
             let vote = Vote { height, round, kind, value, node: Address(NodeId(4)) };
             let signature = signer.sign(&vote.signed_bytes());
             members.cores[0].step(Message::Vote(vote, signature).into());

@@ -140,7 +140,7 @@ impl Driver {
             match action {
                 Action::Log(entry) => {
                     self.node.journal.log(self.logged, &entry);
-                    self.logged = self.logged + 1;
+                    self.logged += 1;
                     self.unflushed = self.node.journal.is_durable();
                     self.note_vote(&entry);
                     if let Some(proposal) = proposal(&entry) {
@@ -188,7 +188,8 @@ impl Driver {
     /// deadline, heartbeats no longer reset the election timeout, so an aggregator that sends heartbeats but
     /// gets no block decided is replaced.
     fn note_vote(&self, entry: &Entry) {
-        let (timeout, now) = (self.node.suspicion_timeout(), Instant::now());
+        let timeout = self.node.suspicion_timeout();
+        let now = Instant::now();
         let due = match entry {
             Entry::Message(Message::Proposal(proposal, _)) => {
                 let bytes = proposal.value.block().content.puts.iter().map(|record| record.bytes).sum();

@@ -92,7 +92,8 @@ impl Node {
     /// Chooses the target of a leadership transfer among the connected members: `to` if it is given,
     /// otherwise the member that answered a heartbeat most recently.
     pub(super) fn successor(&self, to: Option<NodeId>) -> Option<NodeId> {
-        let (mut peers, connected) = (self.peers(), self.context.transport.connected().borrow().clone());
+        let mut peers = self.peers();
+        let connected = self.context.transport.connected().borrow().clone();
         let state = self.state();
         peers.retain(|node| connected.contains(node) && to.is_none_or(|to| to == *node));
         peers.into_iter().max_by_key(|node| state.answered.get(node))

@@ -92,7 +92,8 @@ impl LedgerProtocol {
     /// Starts the protocol. The node with the lowest id becomes the first leader, once a quorum is connected.
     async fn start(context: Context) -> Result<Arc<dyn Protocol>, ConfigError> {
         let Context { config, storage, supervisor, liveness, .. } = context.clone();
-        let (local, signer) = (context.local(), context.transport.signer());
+        let local = context.local();
+        let signer = context.transport.signer();
         let Opened { journal, chain, history, log } =
             Journal::open(storage, local, config.nodes.clone(), config.retained).await?;
 
@@ -163,8 +164,8 @@ impl Protocol for LedgerProtocol {
         let candidates: Vec<NodeId> = self.node.peers().into_iter().collect();
         let held = self.node.context.blobs().newest_complete(Slot::Global).as_ref().map(HeldCheckpoint::from);
         let state = self.node.state();
-        let (voters, last_contact) =
-            (state.chain.members().iter().copied().collect(), state.answered.clone());
+        let voters = state.chain.members().iter().copied().collect();
+        let last_contact = state.answered.clone();
         let receivers = candidates.clone();
         Status { held, knows_all_records: true, receivers, candidates, voters, last_contact }
     }

@@ -93,7 +93,9 @@ impl From<PolkaCertificate<Ledger>> for Message {
     fn from(polka: PolkaCertificate<Ledger>) -> Self {
         let signatures =
             polka.polka_signatures.into_iter().map(|signed| (signed.address.0, signed.signature));
-        let (height, round, block) = (polka.height, polka.round, polka.value_id);
+        let height = polka.height;
+        let round = polka.round;
+        let block = polka.value_id;
         Self::Polka { height, round, block, signatures: signatures.collect() }
     }
 }
@@ -235,8 +237,10 @@ impl Certified {
 
     /// Returns whether a quorum has signed the block. `turns` must list the members at the block's height.
     pub(super) fn is_proven(&self, turns: &Turns, signer: &dyn Signer) -> bool {
-        let (height, value) = (Height(self.height), NilOrVal::Val(self.value.id()));
-        let (kind, round) = (VoteType::Precommit, self.certificate.round);
+        let height = Height(self.height);
+        let value = NilOrVal::Val(self.value.id());
+        let kind = VoteType::Precommit;
+        let round = self.certificate.round;
         let votes =
             self.certificate.signatures.iter().map(|(node, signature)| {
                 (Vote { height, round, kind, value, node: Address(*node) }, *signature)

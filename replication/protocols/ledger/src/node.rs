@@ -297,7 +297,8 @@ impl Node {
             let voters: Vec<NodeId> = now.iter().copied().collect();
             tracing::info!(epoch = %content.epoch, members = ?voters, "members changed");
             if state.leads {
-                let (lost, joined) = ((&members - now).first().copied(), (now - &members).first().copied());
+                let lost = (&members - now).first().copied();
+                let joined = (now - &members).first().copied();
                 self.context.observer.observe(StoreEvent::VotersChanged { lost, joined, voters });
             }
         }
@@ -310,7 +311,8 @@ impl Node {
     /// Replaces the state with a newer snapshot from other members.
     pub(super) fn install(self: &Arc<Self>, snapshot: Snapshot, chain: Chain, logged: u64) {
         let state = &mut *self.state();
-        let (before, blobs) = (state.chain.acknowledged().clone(), self.context.blobs());
+        let before = state.chain.acknowledged().clone();
+        let blobs = self.context.blobs();
         state.chain = chain;
         let now = state.chain.acknowledged();
         now.records().filter(|record| before.find(record.id).is_none()).for_each(|record| self.apply(record));
@@ -342,8 +344,8 @@ impl Node {
 
     /// Fetches the bytes of an acknowledged checkpoint, unless another node sends them to this node first.
     fn complete(self: &Arc<Self>, record: Record) -> impl Future<Output = ()> + use<> {
-        let (node, queued) =
-            (self.clone(), self.context.transfers.enqueue(self.context.local(), record.id, record.bytes));
+        let node = self.clone();
+        let queued = self.context.transfers.enqueue(self.context.local(), record.id, record.bytes);
         async move {
             let needed = || node.state().chain.acknowledged().refers_to(record.digest);
             queued.turn().await;
@@ -407,7 +409,8 @@ impl Node {
         let frame = Frame::new(CONSENSUS, Vec::new()).with_segment(wire::encode(message));
         let until = Instant::now() + 2 * self.suspicion_timeout();
         for peer in self.peers() {
-            let (node, frame) = (self.clone(), frame.clone());
+            let node = self.clone();
+            let frame = frame.clone();
             self.context.spawn(async move {
                 while Instant::now() < until {
                     let request = node.context.transport.request(peer, class, frame.clone());

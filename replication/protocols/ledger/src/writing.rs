@@ -15,7 +15,9 @@ use super::node::{Node, Waiting};
 
 impl Node {
     pub(super) async fn put(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
-        let (id, digest, record) = (checkpoint.id(), checkpoint.digest(), checkpoint.record().clone());
+        let id = checkpoint.id();
+        let digest = checkpoint.digest();
+        let record = checkpoint.record().clone();
         {
             let state = self.state();
             if state.leadership_transfer.is_some() {

@@ -122,7 +122,8 @@ impl LocalProtocol {
         if let Some(record) = retained.all().records().find(|record| !context.blobs().holds(record.digest)) {
             return Err(archive.damaged(format!("the bytes of {} are missing", record.id)).into());
         }
-        let (leader, retained) = (watch::Sender::new(None), Mutex::new(retained));
+        let leader = watch::Sender::new(None);
+        let retained = Mutex::new(retained);
         let node = Self { context, lowest, leader, archive, retained };
         if node.leads() {
             // Flush the counter first, so that no epoch is reused after a restart.
@@ -167,7 +168,8 @@ async fn announce(context: Context, epoch: Epoch) {
         };
 
         for peer in &recipients & &context.config.nodes {
-            let (transport, timeout) = (context.transport.clone(), context.put_timeout(0));
+            let transport = context.transport.clone();
+            let timeout = context.put_timeout(0);
             context.spawn(async move {
                 let request =
                     transport.request(peer, Class::Heartbeat, Frame::new(EPOCH, wire::encode(&epoch)));
@@ -185,7 +187,8 @@ impl Protocol for LocalProtocol {
     }
 
     async fn propose(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
-        let (id, digest) = (checkpoint.id(), checkpoint.digest());
+        let id = checkpoint.id();
+        let digest = checkpoint.digest();
         self.retained().begin(checkpoint.record())?;
         self.archive.flush().await?;
         self.retained().acknowledge(id);

@@ -98,7 +98,8 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
 /// extra period for each reachable node with a lower id, so that those nodes can try first. It does not wait
 /// for them forever, because they may be unable to reach a majority.
 async fn stands_in(proposer: &Proposer) -> bool {
-    let (local, nodes) = (proposer.context.local(), &proposer.config.common.nodes);
+    let local = proposer.context.local();
+    let nodes = &proposer.config.common.nodes;
     let mut turns = 0;
     loop {
         tokio::time::sleep(proposer.context.timers.reply_timeout(WAIT_FOR_ALL)).await;

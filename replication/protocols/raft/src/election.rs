@@ -245,7 +245,8 @@ mod tests {
 
     #[test]
     fn survivors_take_turns_and_back_off() {
-        let (now, ms) = (Instant::now(), Duration::from_millis);
+        let now = Instant::now();
+        let ms = Duration::from_millis;
         let epoch = Epoch { counter: 3, node: NodeId(1) };
         let mut times = Vec::new();
         for rank in 0..4 {

@@ -386,7 +386,8 @@ mod tests {
 
     #[test]
     fn a_node_votes_once_it_has_caught_up() {
-        let (four, three) = (NodeId(4), BTreeSet::from([1, 2, 3]));
+        let four = NodeId(4);
+        let three = BTreeSet::from([1, 2, 3]);
         let without = members(vec![three.clone()], &[]);
         assert_eq!(without.joining(four, None, None, true), Step::AddLearner);
         let learner = members(vec![three], &[4]);

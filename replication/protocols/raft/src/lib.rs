@@ -120,7 +120,8 @@ impl fmt::Debug for RaftProtocol {
 
 impl fmt::Display for RaftProtocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (nodes, payload) = (&self.proposer.config.common.nodes, self.proposer.config.common.payload);
+        let nodes = &self.proposer.config.common.nodes;
+        let payload = self.proposer.config.common.payload;
         match self.proposer.config.electorate {
             Electorate::AllNodes => write!(f, "raft ({} voters, {payload})", self.proposer.voters()),
             Electorate::MostSuitable { voters } => {
@@ -325,7 +326,8 @@ impl Protocol for RaftProtocol {
     }
 
     fn status(&self) -> Status {
-        let (local, holds_state) = (self.local(), self.holds_state());
+        let local = self.local();
+        let holds_state = self.holds_state();
         let voters: Vec<NodeId> = self.proposer.group.voters().into_iter().collect();
         let mut candidates = voters.clone();
         candidates.retain(|node| *node != local);

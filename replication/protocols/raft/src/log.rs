@@ -211,7 +211,8 @@ impl RaftLogReader<TypeConfig> for RaftLog {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let content = self.content();
-        let (mut bytes, mut heads) = (0, 0);
+        let mut bytes = 0;
+        let mut heads = 0;
         let fits = |entry: &&Entry| {
             let first = heads == 0;
             bytes += inline_bytes(entry);
@@ -278,7 +279,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         }
 
         {
-            let (mut content, mut batch) = (self.content(), Batch::default());
+            let mut content = self.content();
+            let mut batch = Batch::default();
             let replaced = prepared
                 .into_iter()
                 .filter_map(|entry| self.insert(&mut content, entry, &mut batch))

@@ -223,7 +223,8 @@ impl VoterManager {
     /// all checkpoints. Returns false if `successor` stalls, `lost` is reachable again, or this node no
     /// longer leads.
     async fn caught_up(&mut self, successor: NodeId, lost: Option<NodeId>, added: u64) -> bool {
-        let (mut deadline, mut seen) = (Instant::now() + CATCH_UP_TIMEOUT, 0);
+        let mut deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let mut seen = 0;
         while self.must_replace(lost) {
             let progress = self.proposer.context.timers.progress(Some(successor));
             if progress != seen {

@@ -263,7 +263,8 @@ fn take(body: &mut Bytes, bytes: u64) -> Result<Bytes, Refusal> {
 fn take_verified(body: &mut Bytes, bytes: u64, digest: Digest) -> Result<Blob, Refusal> {
     let blob = if bytes > MAX_CHUNK_BYTES as u64 {
         let length = take(body, 4)?.get_u32();
-        let (manifest, bytes) = (take(body, length.into())?, take(body, bytes)?);
+        let manifest = take(body, length.into())?;
+        let bytes = take(body, bytes)?;
         Manifest::verified(digest, manifest).and_then(|manifest| Blob::of_manifest(manifest, bytes))
     } else {
         Blob::verified(digest, take(body, bytes)?)
@@ -356,7 +357,8 @@ impl Inbox {
     fn fits_log(&self, vote: &Vote, positions: impl IntoIterator<Item = LogId>) -> Result<(), Refusal> {
         let applied = self.proposer.raft.data_metrics().borrow_watched().last_applied;
         let own = self.proposer.raft.server_metrics().borrow_watched().vote;
-        let (term, leader) = (vote.leader_id.term, NodeId(vote.leader_id.voted_for));
+        let term = vote.leader_id.term;
+        let leader = NodeId(vote.leader_id.voted_for);
         if term < own.leader_id.term.max(applied.map_or(0, |applied| applied.committed_leader_id().term)) {
             // The message is from a deposed leader. Let it through, because openraft rejects it anyway.
             return Ok(());
@@ -409,7 +411,8 @@ impl Inbox {
             );
         }
 
-        let (raft, lease) = (self.proposer.raft.clone(), self.lease.clone());
+        let raft = self.proposer.raft.clone();
+        let lease = self.lease.clone();
         uncancelled(async move {
             let answer = raft.append_entries(rpc).await.map(AppendResponse::from);
             drop(pinned);
@@ -435,7 +438,8 @@ impl Inbox {
         }
         self.lease.expire_after(lease).await.map_err(|error| Refusal(error.to_string()))?;
 
-        let (raft, lease) = (self.proposer.raft.clone(), self.lease.clone());
+        let raft = self.proposer.raft.clone();
+        let lease = self.lease.clone();
         uncancelled(async move {
             if pre {
                 return respond(raft.pre_vote(rpc).await);
@@ -456,7 +460,8 @@ impl Inbox {
         validate::snapshot(&vote, &snapshot.meta)
             .and_then(|()| self.fits_log(&vote, snapshot.meta.last_log_id))
             .map_err(|refusal| self.proposer.context.refuse(from, refusal.0))?;
-        let (raft, lease) = (self.proposer.raft.clone(), self.lease.clone());
+        let raft = self.proposer.raft.clone();
+        let lease = self.lease.clone();
         uncancelled(async move {
             let answer = raft.install_full_snapshot(vote, snapshot).await;
             if matches!(&answer, Ok(answer) if answer.vote == vote) {

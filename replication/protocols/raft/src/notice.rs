@@ -48,8 +48,9 @@ pub(crate) async fn run(proposer: Arc<Proposer>, changed: Arc<Notify>) {
             connected.into_iter().filter(|peer| !members.contains(peer)).collect();
         let frame = Frame::new(tag::NOTICE, wire::encode(&notice));
         for peer in outside.difference(&notified).copied() {
-            let (transport, timers, frame) =
-                (proposer.context.transport.clone(), proposer.context.timers.clone(), frame.clone());
+            let transport = proposer.context.transport.clone();
+            let timers = proposer.context.timers.clone();
+            let frame = frame.clone();
             proposer.context.spawn(async move {
                 let request = transport.request(peer, Class::Heartbeat, frame);
                 if !matches!(timers.reply(again, request).await, Ok(Ok(_))) {

@@ -77,7 +77,8 @@ impl Proposer {
 
     /// On the leader, returns when each member last answered a heartbeat.
     pub(super) fn last_contact(&self) -> BTreeMap<NodeId, Instant> {
-        let (metrics, now) = (self.raft.data_metrics(), Instant::now());
+        let metrics = self.raft.data_metrics();
+        let now = Instant::now();
         let metrics = metrics.borrow_watched();
         let answers = metrics.heartbeat.iter().flatten();
         answers
@@ -167,7 +168,8 @@ impl Proposer {
     async fn distribute(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Vec<NodeId>, StoreError> {
         loop {
             let known = self.machine.read(|acknowledged| Known::of(checkpoint.record(), acknowledged));
-            let (voters, mut metrics) = (self.group.voters(), self.raft.server_metrics());
+            let voters = self.group.voters();
+            let mut metrics = self.raft.server_metrics();
             // Start over if the voters change, because a majority of the old voters may not be a majority of
             // the new ones.
             let voters_changed = async {
@@ -221,7 +223,8 @@ impl Proposer {
     /// and returns those voters. The followers can commit an entry before the leader has flushed it. The
     /// caller must stop waiting when this node loses leadership.
     async fn majority_of(&self, log_id: LogId) -> Result<Vec<NodeId>, StoreError> {
-        let (mut metrics, local) = (self.raft.data_metrics(), self.context.local());
+        let mut metrics = self.raft.data_metrics();
+        let local = self.context.local();
         loop {
             let voters = self.group.voters();
             let replicas: Vec<NodeId> = (metrics.borrow_watched().replication.iter().flatten())

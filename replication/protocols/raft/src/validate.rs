@@ -48,7 +48,8 @@ pub(super) fn candidacy(vote: &Vote, last_log_id: Option<&LogId>) -> Result<(), 
 
 pub(super) fn append(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Refusal> {
     require(request.vote.committed, "the sender is not a leader")?;
-    let (mut previous, committed) = (request.prev_log_id.as_ref(), request.leader_commit.as_ref());
+    let mut previous = request.prev_log_id.as_ref();
+    let committed = request.leader_commit.as_ref();
     position(previous, &request.vote)?;
     position(committed, &request.vote)?;
     same_log(previous, committed)?;

@@ -94,7 +94,8 @@ fn require_reserve(file: &File) -> io::Result<()> {
 
 /// Starts writing `range` to the device. Errors are left to the sync that follows.
 fn start_writeback(file: &File, range: &Range<u64>) {
-    let (offset, bytes) = (range.start as _, (range.end - range.start) as _);
+    let offset = range.start as _;
+    let bytes = (range.end - range.start) as _;
     // SAFETY: the call takes no pointers, and `file` keeps the descriptor open.
     unsafe { libc::sync_file_range(file.as_raw_fd(), offset, bytes, libc::SYNC_FILE_RANGE_WRITE) };
 }
@@ -278,7 +279,8 @@ impl ChunkFile {
             return;
         }
         let unwritable = self.unwritable.write().unwrap_or_else(PoisonError::into_inner);
-        let (_running, bytes) = (self.begin(), end());
+        let _running = self.begin();
+        let bytes = end();
         if unwritable.is_some() || bytes >= self.len() {
             return;
         }

@@ -165,7 +165,8 @@ impl Database {
         let name = file.clone();
         guarded(&name, || {
             let io = |error| explain(&name, redb::Error::Io(error));
-            let (length, mut magic) = (medium.len().map_err(io)?, [0; 4]);
+            let length = medium.len().map_err(io)?;
+            let mut magic = [0; 4];
             if length > 0 {
                 medium.read(0, &mut magic).map_err(io)?;
             }

@@ -258,7 +258,8 @@ impl Storage {
     }
 
     fn on_device(device: impl Device, mode: Mode, gate: Option<Gate>) -> Result<Self, StorageError> {
-        let (file, [database, chunks]) = (String::from("storage"), device.files());
+        let file = String::from("storage");
+        let [database, chunks] = device.files();
         let medium = SharedBackend::of(database);
         let database = Database::on(medium.clone(), file.clone())?;
         let chunks = ChunkFile::on(chunks, gate.clone())?;

@@ -49,7 +49,8 @@ impl StorageBackend for Overlay {
         self.file.read(offset, stored)?;
         beyond.fill(0);
         for (at, bytes) in &changes.writes {
-            let (from, to) = (offset.max(*at), end.min(at + bytes.len() as u64));
+            let from = offset.max(*at);
+            let to = end.min(at + bytes.len() as u64);
             if from < to {
                 out[(from - offset) as usize..(to - offset) as usize]
                     .copy_from_slice(&bytes[(from - at) as usize..(to - at) as usize]);

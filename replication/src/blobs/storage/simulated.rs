@@ -227,7 +227,8 @@ impl File {
     fn read(&self, offset: usize, out: &mut [u8]) {
         let mut end = offset + out.len();
         for (start, bytes) in self.extents.range(..end).rev() {
-            let (from, to) = (offset.max(*start), end.min(start + bytes.len()));
+            let from = offset.max(*start);
+            let to = end.min(start + bytes.len());
             if to <= offset {
                 break;
             }
@@ -327,7 +328,8 @@ impl StorageBackend for Handle {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let file = &mut self.writable()?.files[self.file];
-        let (old, new) = (file.len, usize::try_from(len).map_err(io::Error::other)?);
+        let old = file.len;
+        let new = usize::try_from(len).map_err(io::Error::other)?;
         file.clear(new.min(old)..old);
         file.len = new;
         Ok(())
@@ -369,7 +371,8 @@ mod tests {
             steps in prop::collection::vec((0..8_u8, 0..60_usize, 0..20_usize), 0..60),
         ) {
             let disk = SimulatedDisk::default();
-            let (mut expected, mut synced) = (Vec::new(), Vec::new());
+            let mut expected = Vec::new();
+            let mut synced = Vec::new();
             for (value, (step, at, len)) in (1..).zip(steps) {
                 let [file, _] = disk.clone().files();
                 let range = at.min(expected.len())..(at + len).min(expected.len());

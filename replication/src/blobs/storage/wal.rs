@@ -132,7 +132,8 @@ impl Wal {
     pub(super) fn open(medium: SharedBackend, generation: u64) -> io::Result<(Self, Vec<Logged>)> {
         let mut log = vec![0; LOG_BYTES as usize];
         medium.read(0, &mut log)?;
-        let (mut wal, mut changes) = (Self { medium, generation, end: 0, logged_bytes: 0 }, Vec::new());
+        let mut wal = Self { medium, generation, end: 0, logged_bytes: 0 };
+        let mut changes = Vec::new();
         for page in 0..PAGES {
             let Some(commit) = Commit::decode(&log[page * PAGE_BYTES..], generation) else { continue };
             // A commit is written only when all earlier ones are durable, so only the last one can be torn.
@@ -164,7 +165,8 @@ impl Wal {
             return Ok(false);
         }
         let rows = wire::encode(&changes);
-        let (pages, logged_bytes) = (Commit::encode(self.generation, &rows)?, self.logged_bytes + rows.len());
+        let pages = Commit::encode(self.generation, &rows)?;
+        let logged_bytes = self.logged_bytes + rows.len();
         let end = self.end + pages.len() / PAGE_BYTES;
         let fits = match space {
             Space::Ordinary => end <= ORDINARY_PAGES.get() && logged_bytes <= MAX_LOGGED_BYTES,

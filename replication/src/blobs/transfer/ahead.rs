@@ -104,7 +104,9 @@ impl Transfers {
         let rest = stream::iter(first).chain(stream::poll_fn(|context| chunks.poll_recv(context)));
         let mut batches = stream::iter([probe]).chain(rest.ready_chunks(CHUNKS_PER_BATCH));
 
-        let (mut in_flight, mut window, mut due) = (FuturesUnordered::new(), 1, Instant::now());
+        let mut in_flight = FuturesUnordered::new();
+        let mut window = 1;
+        let mut due = Instant::now();
         let has_succeeded = loop {
             tokio::select! {
                 biased;
@@ -125,7 +127,8 @@ impl Transfers {
         locked(&self.ahead_backoff).record(has_succeeded);
         if has_succeeded {
             // Let all replicas sync now, instead of one after the other as the write reaches them.
-            let (transfers, chain) = (self.clone(), chain.to_vec());
+            let transfers = self.clone();
+            let chain = chain.to_vec();
             self.relay.spawn(async move { _ = transfers.send_batch(Vec::new(), &chain).await });
         }
     }

@@ -95,7 +95,8 @@ pub(super) fn encode(chunk: Bytes, base: Option<(u32, Bytes)>) -> (Encoding, Byt
             delta = Some((Encoding::Delta(*index), encoded));
         }
 
-        let (planes, whole) = (planes(&chunk)?, zstd.compress(&chunk)?);
+        let planes = planes(&chunk)?;
+        let whole = zstd.compress(&chunk)?;
         let direct =
             if planes.len() < whole.len() { (Encoding::Planes, planes) } else { (Encoding::Zstd, whole) };
         Ok(delta.filter(|(_, delta)| delta.len() < direct.1.len()).unwrap_or(direct))

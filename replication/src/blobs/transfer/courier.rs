@@ -240,7 +240,8 @@ impl Courier {
         let Some((store, slot)) = &self.store else { return };
         let Some(incoming) = self.blobs().arriving(*slot) else { return };
         let Some(manifest) = incoming.manifest() else { return };
-        let (digest, idle) = (manifest.digest(), HEDGE_AFTER + processing_time(manifest.size()));
+        let digest = manifest.digest();
+        let idle = HEDGE_AFTER + processing_time(manifest.size());
         loop {
             let missing = incoming.missing().len();
             let ended =

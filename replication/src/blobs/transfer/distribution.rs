@@ -100,7 +100,8 @@ impl Distribution {
         receivers: &BTreeSet<NodeId>,
         enough: impl Fn(&BTreeSet<NodeId>) -> bool,
     ) -> Result<Vec<NodeId>, StoreError> {
-        let (record, transport) = (checkpoint.record(), &self.transfers.transport);
+        let record = checkpoint.record();
+        let transport = &self.transfers.transport;
         let digest = record.digest;
         *locked(&self.transfers.led_epoch) = Some(record.id.epoch);
 
@@ -117,7 +118,8 @@ impl Distribution {
             false => None,
         };
 
-        let (mut deliveries, mut handles) = (JoinSet::new(), Vec::new());
+        let mut deliveries = JoinSet::new();
+        let mut handles = Vec::new();
         let has_quorum = Arc::new(AtomicBool::new(false));
         for peer in receivers.difference(&replicas).copied() {
             let is_pushed = known.newest && locked(&self.pushes).contains(&(digest, peer));
@@ -150,7 +152,8 @@ impl Distribution {
         // specific error. Limit the wait, because that timeout restarts on any traffic and so may never
         // expire.
         tokio::time::sleep(2 * stall_timeout(0)).await;
-        let (stored, asked) = (replicas.len(), receivers.union(replicas).count());
+        let stored = replicas.len();
+        let asked = receivers.union(replicas).count();
         StoreError::Unavailable { reason: format!("only {stored} of {asked} nodes stored the bytes") }
     }
 
@@ -181,7 +184,8 @@ impl Distribution {
         wait: Option<Duration>,
         has_quorum: Arc<AtomicBool>,
     ) -> impl Future<Output = Option<NodeId>> + Send + 'static {
-        let (transfers, pause) = (self.transfers.clone(), self.pause);
+        let transfers = self.transfers.clone();
+        let pause = self.pause;
         let push = Push::begin(self.pushes.clone(), outgoing.blob.digest(), peer);
 
         async move {
@@ -189,7 +193,8 @@ impl Distribution {
             let mut received = false;
             if let Some(mut timeout) = wait {
                 loop {
-                    let (begun, before) = (Instant::now(), transfers.timers().progress(None));
+                    let begun = Instant::now();
+                    let before = transfers.timers().progress(None);
                     received = tokio::select! {
                         biased;
                         received = transfers.wait_for_delivery(peer, &outgoing, timeout) => received,

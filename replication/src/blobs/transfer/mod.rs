@@ -298,7 +298,8 @@ impl Transfers {
         record: &Record,
         message: Frame,
     ) -> Result<PinnedBlob, StoreError> {
-        let (digest, body) = (record.digest, message.into_body());
+        let digest = record.digest;
+        let body = message.into_body();
         if body.is_empty() && digest != Digest::of(&[]) {
             return match self.blobs.get(digest) {
                 Some(blob) => Ok(blob),

@@ -55,7 +55,8 @@ impl Transfers {
 
     /// Estimates how long this node would now take to send `blob` to `receivers`.
     pub(super) fn estimates(&self, blob: &PinnedBlob, receivers: &[NodeId]) -> Estimates {
-        let (chunks, links) = (blob.manifest().map_or(1, |manifest| manifest.chunks().len()), self.links());
+        let chunks = blob.manifest().map_or(1, |manifest| manifest.chunks().len());
+        let links = self.links();
         let longest = receivers.iter().map(|node| self.timers.round_trip(*node)).max().unwrap_or_default();
         let links = Links { straggler_delay: longest.saturating_sub(links.round_trip), ..links };
         Estimates::of(self.exchange, blob.size(), chunks, receivers.len(), links)
@@ -86,7 +87,8 @@ impl Transfers {
         checkpoint: &Checkpoint<PinnedBlob>,
         receivers: Vec<NodeId>,
     ) -> bool {
-        let (id, blob) = (checkpoint.id(), checkpoint.blob());
+        let id = checkpoint.id();
+        let blob = checkpoint.blob();
         if self.blobs.announced().contains(&blob.digest()) {
             return true;
         }
@@ -118,7 +120,8 @@ impl Transfers {
         receivers: Vec<NodeId>,
         strategy: Strategy,
     ) -> Transfer {
-        let (digest, (reached, watching)) = (outgoing.blob.digest(), watch::channel(BTreeSet::new()));
+        let digest = outgoing.blob.digest();
+        let (reached, watching) = watch::channel(BTreeSet::new());
         let idle = stall_timeout(outgoing.blob.size()) * receivers.len() as u32;
         let transfers = self.clone();
         let task = self.relay.spawn(async move {

@@ -171,7 +171,8 @@ pub(super) fn pieces(
     indices: impl IntoIterator<Item = u32>,
     bytes: u64,
 ) -> Vec<Vec<u32>> {
-    let (mut pieces, mut room) = (Vec::<Vec<u32>>::new(), 0);
+    let mut pieces = Vec::<Vec<u32>>::new();
+    let mut room = 0;
     for index in indices {
         let size = u64::from(manifest.chunks()[index as usize].bytes);
         match pieces.last_mut() {
@@ -394,7 +395,9 @@ impl Transfers {
 
     async fn on_piece(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         let piece: Piece = wire::decode(&request.head)?;
-        let (digest, body, ack_deadline) = (piece.digest, request.into_body(), self.relay.ack_deadline(from));
+        let digest = piece.digest;
+        let body = request.into_body();
+        let ack_deadline = self.relay.ack_deadline(from);
         let incoming = self.blobs.incoming(digest).ok_or_else(|| refusal("the blob was not offered"))?;
         let chunks = self.unpack(from, &incoming, piece.clone(), body.clone()).await.map_err(refusal)?;
         // The sender's request times out after twice the stall timeout. Wait at most half of that for the
@@ -420,7 +423,8 @@ impl Transfers {
         body: Bytes,
     ) -> Result<Vec<(u32, Bytes)>, BadPiece> {
         let manifest = incoming.manifest().cloned().ok_or(BadPiece::Corrupt)?;
-        let (digest, base) = (manifest.digest(), piece.base.and_then(|base| self.blobs.get(base)));
+        let digest = manifest.digest();
+        let base = piece.base.and_then(|base| self.blobs.get(base));
         let is_raw = piece.parts.iter().all(|(_, encoding, _)| *encoding == Encoding::Raw);
         let is_quick = is_raw && body.len() <= MAX_CHUNK_BYTES;
         let chunks = offload(!is_quick, move || piece.unpack(&manifest, body, base)).await;

@@ -78,7 +78,8 @@ impl Transfers {
         let Record { id, digest, bytes, .. } = *record;
         let pulling = async {
             let _one_at_a_time = self.exclusive(self.transport.local(), digest).await;
-            let (mut next, mut asked) = (replicas.iter().copied(), FuturesUnordered::new());
+            let mut next = replicas.iter().copied();
+            let mut asked = FuturesUnordered::new();
             loop {
                 let more =
                     next.next().inspect(|replica| asked.push(self.pull(*replica, (id, digest, bytes), true)));
@@ -168,7 +169,8 @@ impl Transfers {
                 Pull { chunks, compress, base, left_bytes: before, is_last: left_bytes == 0, ..pull.clone() }
             });
 
-            let (mut in_flight, mut outcome) = (FuturesUnordered::new(), Ok(()));
+            let mut in_flight = FuturesUnordered::new();
+            let mut outcome = Ok(());
             loop {
                 // After an error, send no new requests. Still wait for those in flight, because their chunks
                 // need not be fetched again.

@@ -111,7 +111,9 @@ impl Transfers {
                 None => None,
             };
 
-            let (mut is_offered, mut fewest, mut futile) = (is_offered, usize::MAX, 0);
+            let mut is_offered = is_offered;
+            let mut fewest = usize::MAX;
+            let mut futile = 0;
             while futile < MAX_FUTILE_PASSES {
                 if let Some(queued) = &queued {
                     queued.turn().await;

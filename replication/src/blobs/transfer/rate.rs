@@ -81,7 +81,8 @@ impl Rates {
         let link = self.0.entry(flight.peer).or_default();
         link.delivered_bytes += bytes;
         let is_fast = |bytes: u64, time: Duration| bytes as f64 > SLOW_BYTES_PER_S * time.as_secs_f64();
-        let (delivered, took) = (link.delivered_bytes - flight.delivered_bytes, now - flight.begun);
+        let delivered = link.delivered_bytes - flight.delivered_bytes;
+        let took = now - flight.begun;
         let is_fast = is_fast(delivered, took) || is_fast(bytes, took.saturating_sub(flight.latency));
         let since = link.last_end.replace(now).map_or(flight.begun, |end| end.max(flight.begun));
         link.slow_for = if is_fast { Duration::ZERO } else { link.slow_for + (now - since) };
@@ -110,7 +111,9 @@ mod tests {
 
     #[test]
     fn the_estimate_follows_the_link_also_with_concurrent_requests() {
-        let (mut rates, mut now, peer) = (Rates::default(), Instant::now(), NodeId(2));
+        let mut rates = Rates::default();
+        let mut now = Instant::now();
+        let peer = NodeId(2);
         assert!(rates.is_slow(peer));
         for (bytes_per_s, is_slow) in [(100e6, false), (12e6, true), (60e6, false)] {
             let step = Duration::from_secs_f64(1e6 / bytes_per_s);

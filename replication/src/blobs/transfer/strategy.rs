@@ -67,9 +67,11 @@ impl Estimates {
             .total_bytes_per_s
             .unwrap_or(ASSUMED_BYTES_PER_S)
             .max(links.single_bytes_per_s.unwrap_or(0.0));
-        let (bytes, chunks, receivers) = (bytes as f64, chunks as f64, receivers as f64);
-        let (round_trip_s, hop_s) =
-            (links.round_trip.as_secs_f64(), (links.round_trip + RELAY_DELAY).as_secs_f64());
+        let bytes = bytes as f64;
+        let chunks = chunks as f64;
+        let receivers = receivers as f64;
+        let round_trip_s = links.round_trip.as_secs_f64();
+        let hop_s = (links.round_trip + RELAY_DELAY).as_secs_f64();
         // The chunks of a blob are sent only after the receiver has answered its manifest.
         let offer_s = if chunks > 1.0 { round_trip_s } else { 0.0 };
 
@@ -131,8 +133,9 @@ mod tests {
 
     #[test]
     fn the_strategy_follows_from_size_receivers_and_links() {
-        let (slow, lan, distant) =
-            (links(2, 20.0, 20.0), links(1, 1000.0, 1000.0), links(150, 1000.0, 1000.0));
+        let slow = links(2, 20.0, 20.0);
+        let lan = links(1, 1000.0, 1000.0);
+        let distant = links(150, 1000.0, 1000.0);
         let lossy = links(100, 10.0, 1.0);
         let straggling = Links { straggler_delay: Duration::from_millis(400), ..lan };
         for (bytes, chunks, receivers, links, expected) in [

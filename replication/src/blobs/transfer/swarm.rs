@@ -79,7 +79,8 @@ impl Transfers {
         let places = Semaphore::new(
             self.exchange.max_concurrent_receivers().unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS),
         );
-        let (begun, unanswered) = (Instant::now(), watch::Sender::new(receivers.len()));
+        let begun = Instant::now();
+        let unanswered = watch::Sender::new(receivers.len());
 
         // With more receivers than chunks, each relay serves many nodes in turn, and the last of them hears nothing
         // for a long time. That must not count as a failure of the relays, or the sender would send it a whole copy.
@@ -215,7 +216,8 @@ impl Relay {
     }
 
     pub(super) fn arrived(&self, digest: Digest) {
-        let (mut paces, now) = (locked(&self.paces), Instant::now());
+        let mut paces = locked(&self.paces);
+        let now = Instant::now();
         let known = paces.iter().position(|pace| pace.digest == digest).and_then(|at| paces.remove(at));
         let (longest_gap, pieces) =
             known.map_or_else(Default::default, |pace| (pace.longest_gap.max(now - pace.last), pace.pieces));
@@ -274,8 +276,9 @@ impl Relay {
     fn relay_to(&self, receiver: NodeId, transfers: &Transfers, frame: Frame, passed: mpsc::Sender<()>) {
         let Lane { waiting, sending } = locked(&self.lanes).entry(receiver).or_default().clone();
         let Ok(place) = waiting.try_acquire_owned() else { return };
-        let (all_sending, transport, class) =
-            (self.sending.clone(), transfers.transport.clone(), transfers.classes.bulk);
+        let all_sending = self.sending.clone();
+        let transport = transfers.transport.clone();
+        let class = transfers.classes.bulk;
         self.spawn(async move {
             let _one_after_another = sending.lock().await;
             let turn = all_sending.acquire().await;

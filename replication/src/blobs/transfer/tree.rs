@@ -57,8 +57,10 @@ impl Transfers {
         // Serve near nodes first, so that each subtree tends to stay in one region.
         receivers.sort_by_cached_key(|node| self.timers.round_trip(*node));
 
-        let (mut waiting, mut unreached) = (VecDeque::from(receivers), Vec::new());
-        let (mut pushes, mut subtrees) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let mut waiting = VecDeque::from(receivers);
+        let mut unreached = Vec::new();
+        let mut pushes = FuturesUnordered::new();
+        let mut subtrees = FuturesUnordered::new();
         // The push that the next one waits for, and a future that ends the wait early.
         let mut current: Option<(NodeId, BoxFuture<'_, ()>)> = None;
 
@@ -99,7 +101,8 @@ impl Transfers {
 
     /// Returns how long the push took, or `None` if it failed.
     async fn push_while_connected(self: &Arc<Self>, node: NodeId, outgoing: &Outgoing) -> Option<Duration> {
-        let (begun, mut connected) = (Instant::now(), self.transport.connected());
+        let begun = Instant::now();
+        let mut connected = self.transport.connected();
         tokio::select! {
             biased;
             _ = connected.wait_for(|peers| !peers.contains(&node)) => None,
@@ -146,7 +149,8 @@ impl Transfers {
         let blob = self.blobs.get(subject.digest).ok_or_else(|| refusal("the blob was not offered"))?;
         receivers.sort_unstable();
         receivers.dedup();
-        let (outgoing, step) = (self.outgoing(blob, subject.write), Duration::from_millis(step_ms.into()));
+        let outgoing = self.outgoing(blob, subject.write);
+        let step = Duration::from_millis(step_ms.into());
         Ok(wire::response(&self.send_down_tree(&outgoing, receivers, Some(step), &|_| {}).await))
     }
 }

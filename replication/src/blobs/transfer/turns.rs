@@ -72,7 +72,8 @@ impl<'a> Turns<'a> {
         let mut missing = receiver.missing.iter();
         let first = missing.next()?;
         let size = |index: &u32| u64::from(self.manifest.chunks()[*index as usize].bytes);
-        let (mut nodes, mut bytes) = (lacking(first), size(first));
+        let mut nodes = lacking(first);
+        let mut bytes = size(first);
         let more = missing.take_while(|index| {
             bytes += size(index);
             bytes <= receiver.piece_bytes && lacking(index) == nodes

@@ -95,7 +95,9 @@ mod tests {
 
     #[test]
     fn both_rates_are_measured_and_single_peers_do_not_distort_them() {
-        let (mut uplink, begun, round_trip) = (Uplink::default(), Instant::now(), Duration::from_millis(50));
+        let mut uplink = Uplink::default();
+        let begun = Instant::now();
+        let round_trip = Duration::from_millis(50);
         let mut burst = |answered_after_s: &[u64]| {
             (0..answered_after_s.len()).for_each(|peer| uplink.begin(NodeId(peer as u64), begun));
             for after_s in answered_after_s {

@@ -53,8 +53,11 @@ pub(super) struct Versions {
 impl Versions {
     /// Indexes the `chunks` of a blob. `files` is empty if the blob is a single file.
     pub(super) fn new(files: &[FileEntry], chunks: &[Chunk]) -> Self {
-        let (mut versions, mut files) = (Self::default(), files.iter());
-        let (mut offset, mut file_end, mut first) = (0, 0, 0);
+        let mut versions = Self::default();
+        let mut files = files.iter();
+        let mut offset = 0;
+        let mut file_end = 0;
+        let mut first = 0;
         for (chunk, index) in chunks.iter().zip(0..) {
             while file_end <= offset {
                 let (path, bytes) = files.next().map_or(("", u64::MAX), |file| (&file.path, file.bytes));

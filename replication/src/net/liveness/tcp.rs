@@ -96,7 +96,8 @@ impl TcpLiveness {
         let listener = TcpListener::bind(local).await;
         let listener = listener.map_err(|source| LivenessError::Listen { address: local, source })?;
         let local = listener.local_addr().unwrap_or(local);
-        let (counters, held) = (Arc::<Counters>::default(), OpenConnections::default());
+        let counters = Arc::<Counters>::default();
+        let held = OpenConnections::default();
         let listening = tokio::spawn(listen(Listener {
             socket: listener,
             routes: routes.clone(),
@@ -338,7 +339,8 @@ mod tests {
         until("a connection", || worker.count().connections == 1 && aggregator.count().connections == 1)
             .await;
         assert!(!ended.is_finished());
-        let (sent, received) = (worker.count().sent_bytes, worker.count().received_bytes);
+        let sent = worker.count().sent_bytes;
+        let received = worker.count().received_bytes;
         assert!(sent > 500 && received > 500, "both authenticate: {sent} {received}");
         aggregator.close();
         tokio::time::timeout(LIMIT, ended).await.unwrap().unwrap();
@@ -347,7 +349,8 @@ mod tests {
 
     #[tokio::test]
     async fn unknown_nodes_are_refused() {
-        let (authority, other) = (Authority::new("run").unwrap(), Authority::new("run").unwrap());
+        let authority = Authority::new("run").unwrap();
+        let other = Authority::new("run").unwrap();
         let aggregator = node(&authority, 1, &[(2, nowhere())]).await;
         for (stranger, whom) in [
             (node(&other, 2, &[(1, aggregator.local_addr())]).await, "of another run"),

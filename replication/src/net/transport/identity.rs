@@ -412,7 +412,9 @@ mod tests {
     fn nodes_with_the_same_secret_trust_each_other() {
         let issue =
             |secret, node| Authority::shared("cluster", &secret).unwrap().issue(NodeId(node)).unwrap();
-        let (one, two, foreign) = (issue([1; 32], 1), issue([1; 32], 2), issue([2; 32], 2));
+        let one = issue([1; 32], 1);
+        let two = issue([1; 32], 2);
+        let foreign = issue([2; 32], 2);
         let accepts = |server: &Identity, client: &Identity| {
             let verifier =
                 WebPkiClientVerifier::builder_with_provider(server.roots().unwrap().into(), provider());

@@ -180,7 +180,8 @@ mod tests {
 
     #[test]
     fn messages_queue_behind_each_other_at_a_constant_rate() {
-        let (rate, mut busy) = (Capacity::Rate { bytes_per_s: 1000 }, 0);
+        let rate = Capacity::Rate { bytes_per_s: 1000 };
+        let mut busy = 0;
         assert_eq!(pass_ms(&rate, &mut busy, 0, 500.0), (0, 500));
         assert_eq!(pass_ms(&rate, &mut busy, 100, 500.0), (500, 1000));
         assert_eq!(pass_ms(&rate, &mut busy, 3000, 250.0), (3000, 3250));
@@ -189,7 +190,8 @@ mod tests {
     #[test]
     fn a_trace_passes_bytes_at_its_times_and_repeats() {
         let trace = Arc::new(Trace::new(vec![10, 10, 40, 100]).unwrap());
-        let (capacity, mut busy) = (Capacity::Trace { trace: trace.clone(), offset: Duration::ZERO }, 0);
+        let capacity = Capacity::Trace { trace: trace.clone(), offset: Duration::ZERO };
+        let mut busy = 0;
         assert_eq!(pass_ms(&capacity, &mut busy, 0, 3000.0), (10, 10));
         assert_eq!(pass_ms(&capacity, &mut busy, 0, 1.0), (40, 40));
         assert_eq!(pass_ms(&capacity, &mut busy, 40, 1500.0), (40, 100), "small messages share a packet");

@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn only_the_node_itself_signs_for_it() {
-        let (root, nodes) = ([7; 32], [1, 2].map(NodeId));
+        let root = [7; 32];
+        let nodes = [1, 2].map(NodeId);
         let keys = PublicKeys::derive(&root, &nodes).unwrap();
         let [one, two] = nodes.map(|node| Keyring::new(&key_seed(&root, node), keys.clone()).unwrap());
         let signature = one.sign(b"vote");

@@ -171,7 +171,8 @@ impl Gate {
     }
 
     fn stamp(&self, to: NodeId, frame: Frame) -> Frame {
-        let (commits, state) = (self.storage.commits(), self.state());
+        let commits = self.storage.commits();
+        let state = self.state();
         let mark = Mark { incarnation: state.incarnation, commits };
         let cluster = state.standing.cluster().filter(|_| state.admitted);
         let stamp = cluster.map(|cluster| Stamp {
@@ -320,7 +321,8 @@ impl Inbox {
 #[async_trait]
 impl Handler for Inbox {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        let (gate, (stamp, request)) = (&self.gate, unstamp(request)?);
+        let gate = &self.gate;
+        let (stamp, request) = unstamp(request)?;
         if request.tag == wire::ADMISSION_SURVEY {
             gate.witness(from, stamp);
             return Ok(gate.stamp(from, gate.on_survey(from, wire::decode(&request.head)?)));
@@ -401,7 +403,8 @@ impl Transport for Gated {
     }
 
     fn progress(&self, peer: Option<NodeId>) -> u64 {
-        let (transport, excluded) = (&self.gate.transport, self.gate.state().excluded.clone());
+        let transport = &self.gate.transport;
+        let excluded = self.gate.state().excluded.clone();
         if excluded.is_empty() {
             return transport.progress(peer);
         }

@@ -82,7 +82,8 @@ pub enum Bootstrap {
 /// # Errors
 /// Fails if the storage cannot be read or written.
 pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64) -> Opening<Site> {
-    let (refill, initial) = (config.refill(), config.nodes.clone());
+    let refill = config.refill();
+    let initial = config.nodes.clone();
     Box::pin(async move {
         let Some((refill, storage)) = refill.zip(site.storage.clone()) else { return Ok(site) };
         let gate = Gate::open(&site, storage, refill, nonce).await?;
@@ -153,8 +154,10 @@ impl Applicant {
         bootstrap: Bootstrap,
         joins: bool,
     ) -> Result<(), StorageError> {
-        let (gate, begun) = (self.gate.clone(), Instant::now());
-        let (local, mut connected) = (gate.transport.local(), gate.transport.connected());
+        let gate = self.gate.clone();
+        let begun = Instant::now();
+        let local = gate.transport.local();
+        let mut connected = gate.transport.connected();
         let mut changed_at = begun;
         loop {
             let settled = begun.elapsed() >= self.timers.reply_timeout(PEER_TIMEOUT);
@@ -163,7 +166,8 @@ impl Applicant {
             let mut peers: BTreeSet<NodeId> = gate.transport.peers().into_iter().collect();
             peers.extend(initial.iter().filter(|node| **node != local));
 
-            let (standing, byzantine_nodes) = (gate.state().standing.clone(), gate.backend.byzantine_nodes());
+            let standing = gate.state().standing.clone();
+            let byzantine_nodes = gate.backend.byzantine_nodes();
             let survey = Survey {
                 local,
                 protocol: gate.backend.protocol(),

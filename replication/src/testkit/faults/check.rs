@@ -210,7 +210,9 @@ fn two_aggregators(history: &History) -> Duration {
     changes.extend(history.deaths.iter().map(|(life, at)| (*at, *life, false)));
     changes.sort_by_key(|(at, _, _)| *at);
 
-    let (mut acting, mut since, mut total) = (BTreeSet::new(), Duration::ZERO, Duration::ZERO);
+    let mut acting = BTreeSet::new();
+    let mut since = Duration::ZERO;
+    let mut total = Duration::ZERO;
     for (at, life, acts) in changes {
         if acting.len() > 1 {
             total += at - since;

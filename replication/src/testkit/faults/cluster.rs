@@ -297,7 +297,8 @@ impl Cluster {
 
     /// Waits until the cluster has as many voters as it began with, less the nodes that are dead for good.
     async fn await_votes(&self, initial: Guarantees) {
-        let (ends, alive) = (Instant::now() + SETTLING, self.members.len());
+        let ends = Instant::now() + SETTLING;
+        let alive = self.members.len();
         let wanted = if let Guarantee::Majority { of } = initial.acknowledged {
             alive.min(of as usize)
         } else {

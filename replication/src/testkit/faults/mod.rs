@@ -103,7 +103,10 @@ fn check(history: &History, guarantees: Guarantees, kinds: Kinds, retained: u64)
 
 /// Runs one schedule of faults for each seed in `range`, and panics if the store breaks a guarantee that it claims.
 pub fn schedules(test: &'static str, kinds: Kinds, range: Range<u64>, subject: impl Fn(u64) -> Subject) {
-    let (mut total, mut deaths, mut votes_lost, mut tolerated) = (Score::default(), 0, 0, 0);
+    let mut total = Score::default();
+    let mut deaths = 0;
+    let mut votes_lost = 0;
+    let mut tolerated = 0;
     let range = seeds(range);
     for seed in range.clone() {
         let _replay = Replay { test, seed };

@@ -208,7 +208,9 @@ fn link_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
 
 /// Returns partitions that move one node at a time to the other side, and heal now and then.
 fn shrinking_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
-    let (mut track, mut nodes, mut cut_off) = (Vec::new(), bounds.nodes.clone(), 0);
+    let mut track = Vec::new();
+    let mut nodes = bounds.nodes.clone();
+    let mut cut_off = 0;
     let mut at = FIRST_FAULT + between(rng, 0, 1000);
     while at < bounds.until {
         track.push((at, Fault::Repair));
@@ -258,8 +260,10 @@ fn faults_end_and_respect_their_bounds() {
         for restarts in [false, true] {
             let schedule = schedule(seed, &bounds(restarts));
             assert_eq!(schedule, self::schedule(seed, &bounds(restarts)));
-            let (mut down, mut paused, mut cut, mut impaired) =
-                (BTreeSet::new(), BTreeSet::new(), false, false);
+            let mut down = BTreeSet::new();
+            let mut paused = BTreeSet::new();
+            let mut cut = false;
+            let mut impaired = false;
             let mut last = Duration::ZERO;
             for (at, fault) in schedule {
                 assert!(at >= last && at >= FIRST_FAULT && at < bounds(restarts).until);

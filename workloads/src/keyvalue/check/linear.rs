@@ -320,7 +320,8 @@ mod tests {
     fn many_concurrent_writes_need_no_backtracking() {
         let mut history = Vec::new();
         for round in 0..200_u64 {
-            let (from, to) = (100 * round, 100 * round + 90);
+            let from = 100 * round;
+            let to = 100 * round + 90;
             history
                 .extend((0..40).map(|writer| set(100 * round + writer, from + writer % 7, to - writer % 5)));
             history.push(get(100 * round + (17 * round) % 40, to + 2, to + 4));

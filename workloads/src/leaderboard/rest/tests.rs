@@ -45,9 +45,11 @@ fn nodes() -> Nodes {
 impl Nodes {
     /// Sends a request to a node, and checks that `openapi.json` lists the response's status.
     async fn send(&self, node: usize, request: Request<Body>) -> (StatusCode, HeaderMap, Value) {
-        let (method, path) = (request.method().as_str().to_lowercase(), request.uri().path().to_owned());
+        let method = request.method().as_str().to_lowercase();
+        let path = request.uri().path().to_owned();
         let response = self.routers[node - 1].clone().oneshot(request).await.unwrap();
-        let (status, headers) = (response.status(), response.headers().clone());
+        let status = response.status();
+        let headers = response.headers().clone();
         let described: Value = serde_json::from_str(OPENAPI).unwrap();
         let answers = &described["paths"][&path][&method]["responses"];
         assert!(answers[status.as_str()].is_object(), "{method} {path}: {status} is not described");

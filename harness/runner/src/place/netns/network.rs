@@ -219,7 +219,8 @@ fn neighbours(member: &Member, members: &[Member], lost: &[NodeId]) -> String {
     let others = members.iter().filter(|other| other.node != member.node);
     let line = |other: &Member| {
         let reached = if lost.contains(&other.node) { member } else { other };
-        let (ip, address) = (other.ip, hardware_address(reached.ip));
+        let ip = other.ip;
+        let address = hardware_address(reached.ip);
         format!("neigh replace {ip} lladdr {address} nud permanent dev {NODE_INTERFACE}\n")
     };
     others.map(line).collect()

@@ -135,7 +135,8 @@ impl Repeated {
         for trial in 1..=self.elections.trials {
             let (row, next) = self.trial(run, trial, epoch).await?;
             write_row(&mut self.table, &row)?;
-            let (agreed, whole) = (show_ns(row.agreed_ns), show_ns(row.recovered_ns));
+            let agreed = show_ns(row.agreed_ns);
+            let whole = show_ns(row.recovered_ns);
             run.progress.note(&format!(
                 "trial {trial}/{}: node {} replaced node {} in {agreed} (fully recovered after {whole})",
                 self.elections.trials, row.new_node, row.killed_node
@@ -341,7 +342,8 @@ impl Repeated {
                 return Ok(seen);
             }
             if !self.next(run, deadline).await? {
-                let (state, timeout) = (self.cluster.describe(), show_ns(nanoseconds(timeout)));
+                let state = self.cluster.describe();
+                let timeout = show_ns(nanoseconds(timeout));
                 return Err(anyhow::anyhow!("waited {timeout} for {what}: {state}").into());
             }
         }
@@ -404,7 +406,8 @@ impl Workload for Repeated {
     }
 
     fn summary(&mut self, run: &Controller, ending: &Ending) -> Summary {
-        let (done, of) = (self.rows.len(), self.elections.trials);
+        let done = self.rows.len();
+        let of = self.elections.trials;
         let message = match ending {
             Ending::Completed => format!("{of} elections"),
             Ending::TooFewNodes(shortfall) => format!("after {done} of {of} elections: {shortfall}"),

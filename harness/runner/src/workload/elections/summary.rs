@@ -120,7 +120,8 @@ impl Summary {
 
     fn to_text(&self) -> String {
         let mut text = String::new();
-        let (done, of) = (self.trials_finished, self.trials);
+        let done = self.trials_finished;
+        let of = self.trials;
         let _ = writeln!(
             text,
             "{}: {} of {} elections, {} nodes, {}",
@@ -131,7 +132,8 @@ impl Summary {
             show_ns(self.run.elapsed_ns)
         );
         let _ = writeln!(text, "{:<12}{:>12}{:>12}", "", "median", "p99");
-        let (median, p99) = (self.median_ns, self.p99_ns);
+        let median = self.median_ns;
+        let p99 = self.p99_ns;
         for (stage, median, p99) in [
             ("floor", median.floor, p99.floor),
             ("suspected", median.suspected, p99.suspected),

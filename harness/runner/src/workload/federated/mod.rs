@@ -106,10 +106,11 @@ impl Workload for Federated {
     }
 
     fn summary(&mut self, run: &Controller, ending: &Ending) -> Summary {
-        let (plan, cluster) = (&run.trial.plan, &run.cluster);
+        let plan = &run.trial.plan;
+        let cluster = &run.cluster;
         let last = cluster.finished.values().next_back();
-        let (leadership_transfers, crash_failovers) =
-            (run.leaderless.leadership_transfers_ns(), run.leaderless.crash_failovers_ns());
+        let leadership_transfers = run.leaderless.leadership_transfers_ns();
+        let crash_failovers = run.leaderless.crash_failovers_ns();
         let message = describe_ending(run, &self.job, ending);
         Summary {
             run: run.summary(ending, message),
@@ -148,7 +149,8 @@ impl Workload for Federated {
             .iter()
             .map(|(_, view)| Sent::during_job(view.begin.as_ref(), view.status.as_ref()))
             .sum();
-        let (size, rounds) = (summary.checkpoint_bytes.unwrap_or(0), cluster.own_rounds().len() as u64);
+        let size = summary.checkpoint_bytes.unwrap_or(0);
+        let rounds = cluster.own_rounds().len() as u64;
         let checkpoints = cluster.puts.len() as u64;
         let duration = Duration::from_nanos(summary.run.elapsed_ns.saturating_sub(run.start_ns.unwrap_or(0)));
         summary.cost = totals(run).cost(duration, self.before_fault, summary.run.faults_injected);
@@ -329,7 +331,8 @@ impl Federated {
         }
 
         let Config { fit_time, seed, round_deadline_ms, min_fit_clients, aggregator_trains, .. } = &self.job;
-        let (round, aggregator) = (run.cluster.round, run.cluster.aggregator.map(|epoch| epoch.node));
+        let round = run.cluster.round;
+        let aggregator = run.cluster.aggregator.map(|epoch| epoch.node);
         let mut workers = run.cluster.running();
         workers.retain(|node| *aggregator_trains || Some(*node) != aggregator);
         let is_late =
@@ -348,7 +351,8 @@ impl Federated {
 
 /// Returns a description of the missing nodes if too few are alive for the job to continue, otherwise `None`.
 fn shortfall(run: &Controller) -> Option<Shortfall> {
-    let (plan, membership) = (&run.trial.plan, run.cluster.membership());
+    let plan = &run.trial.plan;
+    let membership = run.cluster.membership();
     plan.backend.shortfall(&membership).or_else(|| {
         plan.shortfall_of_workers(&membership)
             .filter(|_| run.replacing.is_empty() && !run.timeline.awaits_newcomers())
@@ -359,7 +363,8 @@ fn shortfall(run: &Controller) -> Option<Shortfall> {
 /// the final checkpoint or waiting for them has failed, and `None` until then. `since` is the time since the
 /// last round.
 fn judge_settling(run: &Controller, since: Duration) -> Option<Ending> {
-    let (rules, membership) = (run.trial.plan.backend.rules(), run.cluster.membership());
+    let rules = run.trial.plan.backend.rules();
+    let membership = run.cluster.membership();
     let lagging = run.cluster.lagging(&rules.replicas(&membership));
     if run.cluster.alive().is_empty()
         && let Some(shortfall) = shortfall(run)
@@ -374,7 +379,8 @@ fn judge_settling(run: &Controller, since: Duration) -> Option<Ending> {
         return (!is_busy || since > run.timeouts.settle).then_some(Ending::Completed);
     }
     (since > run.timeouts.settle).then(|| {
-        let (settle, states) = (show_ns(nanoseconds(run.timeouts.settle)), run.cluster.describe());
+        let settle = show_ns(nanoseconds(run.timeouts.settle));
+        let states = run.cluster.describe();
         let lagging = list(&lagging);
         Ending::Failed(format!("{lagging} still lacked the final checkpoint after {settle}{states}"))
     })

@@ -29,7 +29,8 @@ pub(super) fn start(run: &Controller, flower: &Flower, scratch: &Path) -> anyhow
         let name = format!("trainer-{number}");
         let home = scratch.join(&name);
         fs::create_dir(&home)?;
-        let (app, file) = (app_in(&home, flower, false)?, home.join("trainer.toml"));
+        let app = app_in(&home, flower, false)?;
+        let file = home.join("trainer.toml");
         let identity = run.identity(Trainers::node(number))?.decode()?;
         TrainerFile { directory: directory.clone(), identity }.write(&file, false)?;
         let log = File::create(run.recorder.node_log(Trainers::node(number)))?;

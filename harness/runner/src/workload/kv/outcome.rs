@@ -62,7 +62,8 @@ impl Observations {
     pub(super) fn summary(&mut self, kv: &KvPlan, run: RunSummary) -> Summary {
         self.unsaved = self.save().err();
         self.figures = Figures::of(&self.history.operations, self.begin_ns.unwrap_or(0));
-        let (figures, load) = (&self.figures, &kv.load);
+        let figures = &self.figures;
+        let load = &kv.load;
         let tally = self.verified.as_ref().and_then(|verified| verified.tally.clone()).unwrap_or_default();
 
         let mut summary = Summary {

@@ -101,7 +101,8 @@ impl Checks {
                 )),
             }
         } else if most_ns > bound_ns {
-            let (most, bound) = (show_ns(most_ns), show_ns(bound_ns));
+            let most = show_ns(most_ns);
+            let bound = show_ns(bound_ns);
             Some(format!("a read was stale by {most}; --staleness allows {bound}"))
         } else {
             None
@@ -321,7 +322,8 @@ impl Summary {
         text += &line("availability", self.availability);
         if self.run.workload == "leaderboard" {
             text += &line("balancer", &self.balancer);
-            let (again, settled) = (self.votes_repeated, self.votes_settled);
+            let again = self.votes_repeated;
+            let settled = self.votes_settled;
             text +=
                 &line("votes", format!("{again} deliberate duplicates, {settled} confirmed after the load"));
         }
@@ -330,8 +332,8 @@ impl Summary {
         text += &line("faults", self.run.faults_injected);
         if self.run.traffic.replication_bytes > 0 {
             let traffic = &self.run.traffic;
-            let (learning, replication) =
-                (show_bytes(traffic.learning_bytes), show_bytes(traffic.replication_bytes));
+            let learning = show_bytes(traffic.learning_bytes);
+            let replication = show_bytes(traffic.replication_bytes);
             text += &line(
                 "traffic",
                 format!("{learning} on the learning port, {replication} on the replication port"),
@@ -354,7 +356,8 @@ impl Summary {
             self.clients,
             show_ns(self.load_ns)
         );
-        let (mean, spread) = (show_known_ns(self.client_mean_ns), show_known_ns(self.client_sd_ns));
+        let mean = show_known_ns(self.client_mean_ns);
+        let spread = show_known_ns(self.client_sd_ns);
         let rate = |rate: Option<u64>| rate.map_or_else(|| "-".into(), |rate| rate.to_string());
 
         let mut text =

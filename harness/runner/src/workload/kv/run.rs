@@ -135,7 +135,8 @@ impl Service {
         nodes: BTreeMap<NodeId, SocketAddr>,
         targets: Vec<SocketAddr>,
     ) -> anyhow::Result<Clients> {
-        let (load, log) = (self.kv.load, self.observations.history.log.clone());
+        let load = self.kv.load;
+        let log = self.observations.history.log.clone();
         let network = run.placement.clients_network()?;
         if self.kv.board.is_some() {
             return voters::start(load, targets, nodes, log, network);

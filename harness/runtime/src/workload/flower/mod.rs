@@ -99,8 +99,8 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let plan = &start.plan;
     let WorkloadPlan::Flower(flower) = &plan.workload else { bail!("the plan is for another workload") };
-    let (home, is_stock) =
-        (tempfile::tempdir().context("cannot create a temporary folder")?, Flower::is_stock(plan));
+    let home = tempfile::tempdir().context("cannot create a temporary folder")?;
+    let is_stock = Flower::is_stock(plan);
     let app = app_in(home.path(), flower, is_stock)?;
     let loaded = if is_stock { None } else { Some(app.clone().load().await?) };
 
@@ -109,7 +109,8 @@ pub(crate) async fn run(
 
     let reporter =
         Arc::new(Reporter::new(node.clone(), outbox.clone(), flower.job.rounds, plan.members.len()));
-    let (observer, mut tasks) = (reporter.clone(), JoinSet::new());
+    let observer = reporter.clone();
+    let mut tasks = JoinSet::new();
     let jobs = jobs_on(&node.inner, &plan.backend, Arc::new(move |used| observer.used(used)))?;
     tasks.spawn(flower_memory::sample(node.flower_memory.clone()));
     let leases = jobs.clone();
@@ -124,8 +125,8 @@ pub(crate) async fn run(
 
     let job = async {
         let Some(loaded) = loaded else {
-            let (http, readiness) =
-                (stock::loopback(plan, start.node, flower.http_port), Readiness::default());
+            let http = stock::loopback(plan, start.node, flower.http_port);
+            let readiness = Readiness::default();
             readiness.open(jobs);
             tasks.spawn(Endpoint::Tcp(http).bind().await?.serve(http::jobs(readiness)));
             return stock::run(plan, start.node, &app, &flower.run_config(), http).await;
@@ -141,7 +142,8 @@ pub(crate) async fn run(
             reporter.begin();
         }
         let (_participants, watched) = watch::channel(Participants { nodes, ..Participants::default() });
-        let (log, gave_up) = (Arc::new(|line: String| tracing::info!("{line}")), Arc::new(Notify::new()));
+        let log = Arc::new(|line: String| tracing::info!("{line}"));
+        let gave_up = Arc::new(Notify::new());
         let giving_up = gave_up.clone();
         let observer = Arc::new(move |event| match event {
             flower::Event::Sent { to, trains } => reporter.sent(to, trains),

@@ -62,7 +62,8 @@ impl Reporter {
     /// Records that the local ServerApp sent a message to `worker`. `trains` is set for a training message.
     pub(super) fn sent(&self, worker: NodeId, trains: bool) {
         let epoch = self.epoch();
-        let (mut seen, round) = (self.seen(), self.next_round());
+        let mut seen = self.seen();
+        let round = self.next_round();
         if seen.serving.replace(epoch) != Some(epoch) {
             self.outbox.federated(Event::Serving { epoch, worker });
         }
@@ -112,8 +113,10 @@ impl Reporter {
                 self.outbox.federated(Event::Restored { epoch, from, digest });
             }
             Use::Put { receipt, bytes, put_ns, .. } => {
-                let (id, digest) = (receipt.id, receipt.digest);
-                let (guarantee, replicas) = (receipt.guarantee, receipt.replicas);
+                let id = receipt.id;
+                let digest = receipt.digest;
+                let guarantee = receipt.guarantee;
+                let replicas = receipt.replicas;
                 self.outbox.federated(Event::CheckpointPut {
                     id,
                     digest,

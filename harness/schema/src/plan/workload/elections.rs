@@ -69,7 +69,8 @@ impl WorkloadSettings for Elections {
 
     /// Checks that a new aggregator can be elected after the current one fails.
     fn validate(&self, trial: &Trial) -> Result<(), Usage> {
-        let (nodes, backend) = (trial.plan.initial_members, trial.plan.backend.description());
+        let nodes = trial.plan.initial_members;
+        let backend = trial.plan.backend.description();
         if nodes < MIN_ELECTING_NODES {
             let problem = "too few to elect a new aggregator after one fails";
             return Err(Usage::option(

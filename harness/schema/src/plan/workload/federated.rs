@@ -144,7 +144,8 @@ fn check_fit_time(job: &Config, plan: &Plan) -> Result<(), Usage> {
     if time.longest_ms() > 0 && job.engine != EngineKind::None {
         return refuse("not used with real training", "leave it out, or use --engine none");
     }
-    let (times, nodes) = (time.entries(), plan.devices().len());
+    let times = time.entries();
+    let nodes = plan.devices().len();
     if times > nodes {
         return refuse(&format!("it has {times} times for {nodes} nodes"), "list fewer, or use more --nodes");
     }
@@ -239,7 +240,8 @@ fn check_rounds(job: &Config, plan: &Plan) -> Result<(), Usage> {
             "use a value above 0, up to 1",
         ));
     }
-    let (clients, workers) = (job.min_fit_clients, plan.workers());
+    let clients = job.min_fit_clients;
+    let workers = plan.workers();
     if clients == 0 {
         return Err(Usage::option("--min-fit-clients", 0, "a round needs a result", "use 1 or more"));
     }

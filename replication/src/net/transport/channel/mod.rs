@@ -369,7 +369,8 @@ impl Net {
     /// repaired.
     async fn carry(&self, from: &Endpoint, to: NodeId, lane: Lane, bytes: u64) {
         let in_flight = (lane == Lane::Bulk).then(|| self.flows.begin(from.id, to));
-        let (quic, now) = (self.quic(), Instant::now());
+        let quic = self.quic();
+        let now = Instant::now();
         let (cost, link_bytes) = match quic {
             Some(_) => (overhead::of_frame(bytes), overhead::of_frame(bytes).link_bytes()),
             None => (Cost { datagrams: bytes.div_ceil(PACKET_BYTES), bytes }, bytes),
@@ -463,7 +464,8 @@ impl Net {
     /// Marks a request as open until the returned guard is dropped, because QUIC sends keep-alives more often
     /// while a request is open. Returns `None` unless the network imitates QUIC.
     fn open_request<'a>(self: &'a Arc<Self>, from: &'a Endpoint, to: NodeId) -> Option<OpenRequest<'a>> {
-        let (timeouts, now) = (self.quic()?, Instant::now());
+        let timeouts = self.quic()?;
+        let now = Instant::now();
         let timer = lock(&self.model).open_request(Pair::new(from.id, to));
         if let Some(timer) = timer {
             lock(&self.timers).spawn(fire(Arc::downgrade(self), now + self.idle_timeout, vec![timer]));
@@ -495,7 +497,8 @@ impl Net {
     fn deliver_again(self: &Arc<Self>, from: &Arc<Endpoint>, to: NodeId, lane: Lane, request: Frame) {
         let pair = Pair::new(from.id, to);
         let Some(generation) = lock(&self.model).generation(pair) else { return };
-        let (net, from) = (Arc::downgrade(self), from.clone());
+        let net = Arc::downgrade(self);
+        let from = from.clone();
         lock(&self.timers).spawn(async move {
             let Some(net) = net.upgrade() else { return };
             let again = async {
@@ -638,7 +641,8 @@ impl<T> Drop for AbortOnDrop<T> {
 fn joined(mut frame: Frame) -> Frame {
     frame.body.retain(|segment| !segment.is_empty());
     if frame.body.len() > 1 {
-        let (mut body, mut at) = (Assembly::new(frame.body_len()), 0);
+        let mut body = Assembly::new(frame.body_len());
+        let mut at = 0;
         for segment in &frame.body {
             body.write(at, segment);
             at += segment.len();
@@ -777,7 +781,8 @@ impl Transport for ChannelTransport {
     }
 
     fn progress(&self, peer: Option<NodeId>) -> u64 {
-        let (model, local) = (lock(&self.net.model), self.endpoint.id);
+        let model = lock(&self.net.model);
+        let local = self.endpoint.id;
         self.net.flows.progress(local, peer, |peer| model.carries(local, peer) && model.carries(peer, local))
     }
 
@@ -788,7 +793,8 @@ impl Transport for ChannelTransport {
     fn traffic(&self) -> Traffic {
         let (mut control, mut bulk) = *lock(&self.endpoint.datagrams);
         if let Some(timeouts) = self.net.quic() {
-            let (kept_alive, now) = (lock(&self.endpoint.kept_alive), Instant::now());
+            let kept_alive = lock(&self.endpoint.kept_alive);
+            let now = Instant::now();
             kept_alive.since(Lane::Control, now, timeouts).add_to(&mut control);
             kept_alive.since(Lane::Bulk, now, timeouts).add_to(&mut bulk);
         }

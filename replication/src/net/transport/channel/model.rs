@@ -553,7 +553,8 @@ impl Interfaces {
         bytes: u64,
     ) -> Passage {
         let start = *self.start.get_or_insert(ready);
-        let (ready, bytes) = (ready.saturating_duration_since(start), bytes as f64 * at.transmissions);
+        let ready = ready.saturating_duration_since(start);
+        let bytes = bytes as f64 * at.transmissions;
         let busy = self.queues.entry(at.queue).or_default();
         let behind_bulk = at.capacity.pass(&mut busy.bulk, ready, bytes);
         let (first, last) = match lane {

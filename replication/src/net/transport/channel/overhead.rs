@@ -206,7 +206,9 @@ mod tests {
 
     #[test]
     fn a_connection_is_pinged_more_often_while_a_request_is_open() {
-        let (start, second, peer) = (Instant::now(), Duration::from_secs(1), NodeId(2));
+        let start = Instant::now();
+        let second = Duration::from_secs(1);
+        let peer = NodeId(2);
         let mut keeps = KeepAlive::default();
         keeps.opened(peer, Lane::Control, start);
         keeps.change_requests(peer, 1, start, every(second));
@@ -221,7 +223,9 @@ mod tests {
 
     #[test]
     fn an_acknowledgement_is_piggybacked_unless_overdue_or_for_two_messages() {
-        let (start, peer, hour) = (Instant::now(), NodeId(2), Duration::from_secs(3600));
+        let start = Instant::now();
+        let peer = NodeId(2);
+        let hour = Duration::from_secs(3600);
         let at = |ms| start + Duration::from_millis(ms);
         let along = Cost { datagrams: 0, bytes: ACKNOWLEDGEMENT_BYTES };
         let both = Cost { datagrams: 1, bytes: BARE_BYTES + ACKNOWLEDGEMENT_BYTES };
@@ -244,7 +248,9 @@ mod tests {
 
     #[test]
     fn a_new_connection_does_not_acknowledge_messages_of_a_lost_one() {
-        let (start, second, peer) = (Instant::now(), Duration::from_secs(1), NodeId(2));
+        let start = Instant::now();
+        let second = Duration::from_secs(1);
+        let peer = NodeId(2);
         let mut keeps = KeepAlive::default();
         keeps.received(peer, start);
         keeps.lost(peer, Lane::Control, start, every(second));
@@ -254,7 +260,9 @@ mod tests {
 
     #[test]
     fn only_quiet_connections_are_kept_alive() {
-        let (start, second, peer) = (Instant::now(), Duration::from_secs(1), NodeId(2));
+        let start = Instant::now();
+        let second = Duration::from_secs(1);
+        let peer = NodeId(2);
         let mut keeps = KeepAlive::default();
         keeps.opened(peer, Lane::Control, start);
         keeps.opened(peer, Lane::Bulk, start);

@@ -38,7 +38,8 @@ pub(super) fn ended_unused(connection: &Connection) -> bool {
 /// Pings the peer a few times, and returns whether anything arrives from it meanwhile.
 pub(super) async fn answers_pings(connection: &Connection) -> bool {
     let received = || connection.stats().udp_rx.datagrams;
-    let (before, pause) = (received(), connection.rtt().max(PING_INTERVAL));
+    let before = received();
+    let pause = connection.rtt().max(PING_INTERVAL);
     for _ in 0..PINGS {
         // The peer acknowledges a datagram. Sending fails once the connection is closed.
         if connection.send_datagram(Bytes::from_static(&[0])).is_err() {

@@ -189,7 +189,8 @@ impl ImpairedSocket {
 async fn release(socket: Arc<dyn AsyncUdpSocket>, mut arriving: mpsc::Receiver<Delayed>) {
     let mut poller = socket.clone().create_io_poller();
     // The sequence number in the key keeps datagrams with the same due time in order.
-    let (mut waiting, mut number) = (BTreeMap::<(Instant, u64), Delayed>::new(), 0);
+    let mut waiting = BTreeMap::<(Instant, u64), Delayed>::new();
+    let mut number = 0;
     loop {
         let due = waiting.first_key_value().map(|((due, _), _)| *due);
         tokio::select! {

@@ -224,7 +224,8 @@ pub(super) async fn maintain(
 ) {
     let mut rng = backoff_rng(shared.config.seed, peer, lane);
     let mut serving = JoinSet::new();
-    let (mut failures, mut failing_since) = (0, Instant::now());
+    let mut failures = 0;
+    let mut failing_since = Instant::now();
     let waits = shared.local > peer && !shared.is_client();
 
     loop {
@@ -503,7 +504,8 @@ async fn serve(shared: Arc<Shared>, entry: PoolEntry, replaced: Option<Link>) {
     let mut retired = replaced.is_none();
     let mut retirement = pin!(retire(replaced.map(Retiring), link.origin.peer_incarnation));
     let ends_unused = link.lane == Lane::Bulk && link.origin.dialled_by == shared.local;
-    let (mut usage, mut looks) = (Usage::since(Instant::now()), shared.looks());
+    let mut usage = Usage::since(Instant::now());
+    let mut looks = shared.looks();
     let is_watched = link.lane == Lane::Control && shared.config.quiet_keep_alive.is_some();
     let mut silence = pin!(until_silent(&link.connection, &link.requests, &shared.config));
 

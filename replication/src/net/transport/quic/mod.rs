@@ -391,7 +391,9 @@ impl QuicTransport {
             return Err(BindError::Config("keep_alive must be below control_idle_timeout".into()));
         }
 
-        let (addr, granted_buffer, sent) = (bound.addr, bound.granted_buffer, bound.socket.sent.clone());
+        let addr = bound.addr;
+        let granted_buffer = bound.granted_buffer;
+        let sent = bound.socket.sent.clone();
         let (server, control, bulk) = connection_configs(&config, granted_buffer, config.peers.len())?;
         // Only nodes accept connections. A client need not, because nodes never dial it.
         if config.identity.node() != identity::CLIENT {

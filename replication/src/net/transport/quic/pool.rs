@@ -378,7 +378,8 @@ mod tests {
     fn both_nodes_keep_the_same_one_of_two_crossing_connections() {
         // Checking one node's view is enough. The other node sees the same origins except for
         // `peer_incarnation`, which is the same for both connections.
-        let (by_lower, by_higher) = (origin(1, 1, 7), origin(2, 5, 7));
+        let by_lower = origin(1, 1, 7);
+        let by_higher = origin(2, 5, 7);
         assert!(by_lower.supersedes(&by_higher));
         assert!(!by_higher.supersedes(&by_lower));
     }

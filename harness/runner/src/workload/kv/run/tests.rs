@@ -131,7 +131,8 @@ fn serving(dir: &Path, nodes: Idle, faults: &[&str], time: Duration) -> (Control
 /// Faults are scheduled in real time, so this test cannot use a paused clock.
 #[tokio::test]
 async fn the_late_exit_of_a_killed_node_is_not_attributed_to_its_restart() {
-    let (dir, nodes) = (tempfile::tempdir().unwrap(), Idle::default());
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = Idle::default();
     let ends = nodes.ends.clone();
     let faults = [200, 1000, 1800].map(|ms| format!("restart@node:2,time:{ms}ms,after:50ms"));
     let faults = faults.each_ref().map(String::as_str);
