@@ -227,7 +227,8 @@ impl Protocol for LedgerProtocol {
         let chain = &self.node.state().chain;
         let context = &self.node.context;
         let complete = chain.acknowledged().records().all(|record| context.blobs().holds(record.digest));
-        let progress = Progress { applied: Some(chain.height()), complete, holds: None };
+        let holds = chain.acknowledged().latest().map(|record| record.id);
+        let progress = Progress { applied: Some(chain.height()), complete, holds };
         Request::to_join(chain.members(), context.local(), context.replaces, progress)
     }
 

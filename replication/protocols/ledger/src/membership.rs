@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use replication::checkpoint::{Epoch, NodeId};
+use replication::checkpoint::{Epoch, NodeId, Slot};
 use replication::store::members::{Answer, Members, Request, Step, step};
 
 use super::chain::{LEAST_MEMBERS, quorum_of};
@@ -39,7 +39,12 @@ impl Node {
             Request::Join { progress, .. } | Request::Promote(progress) => {
                 let height = state.chain.height();
                 let target = *state.catch_up_heights.entry(from).or_insert(height);
-                progress.complete && progress.applied >= Some(target)
+
+                // A node that was cut off after its first request may have reached a target that is long past.
+                let retained = state.chain.acknowledged();
+                let is_recent = retained.newest(Slot::Global).is_none()
+                    || progress.holds.is_some_and(|holds| retained.find(holds).is_some());
+                is_recent && progress.complete && progress.applied >= Some(target)
             }
         };
         let members = Members::initial(state.chain.members().clone());
