@@ -4,7 +4,7 @@
 //! ```text
 //!   planes    frames and messages between nodes
 //!   lines     messages between controller, nodes and hosts; HTTP requests
-//!   stores    node storage, datasets and tensor files
+//!   stores    node storage and datasets
 //!   texts     user input: inventories, experiments, options
 //!   packets   captured packets
 //!   results   results folders

@@ -1,4 +1,4 @@
-//! Targets for data on disk: node storage, datasets and tensor files.
+//! Targets for data on disk: node storage and datasets.
 
 use std::fs::{self, File};
 use std::io::{Cursor, Write as _};
@@ -55,8 +55,10 @@ async fn survives(rows: Batch) -> bool {
         return true;
     }
 
-    if recover_storage(&storage, NodeId(2)).await.is_err() {
-        return false;
+    match recover_storage(&storage, NodeId(2)).await {
+        // Recovery also reads the node's admission, which `Survivor::read` does not.
+        Err(replication::StorageError::Damaged { .. }) => return false,
+        recovered => recovered.expect("a readable survivor can be recovered"),
     }
     let read = Survivor::read(&storage).await.expect("the recovered storage is readable");
     if let Some(newest) = survivor.newest() {

@@ -281,8 +281,10 @@ impl Node {
     /// Sends this node's records down a chain, until one has stored them. Returns the nodes of that chain.
     async fn replicate(&self, epoch: Epoch, under_way: Option<Digest>) -> Result<Vec<NodeId>, StoreError> {
         loop {
-            let update = self.enter(epoch)?.update(under_way);
-            let mut chain = self.state().chain(self.needed());
+            let (update, mut chain) = {
+                let state = self.enter(epoch)?;
+                (state.update(under_way), state.chain(self.needed()))
+            };
 
             let bytes = update.records.records().map(|record| record.bytes).max().unwrap_or(0);
             let allowed = self.min_timeout() + processing_time(bytes) * chain.len() as u32;

@@ -110,6 +110,19 @@ fn finishing_and_safety_come_before_time_and_time_before_traffic() {
 }
 
 #[test]
+fn a_weaker_store_is_best_where_only_it_finishes() {
+    let mut experiment = experiment(|row| fail_from(row, 0));
+    for trial in &mut experiment.trials {
+        trial.row.partition_safe = Some(trial.row.store != "a");
+    }
+
+    let sweeps = Sweep::all(&experiment);
+    let ranking = rank(&sweeps[0].comparisons[0].cells);
+    assert_eq!(ranking.defeats[0].winner.store, "a");
+    assert_eq!(ranking.defeats[0].criterion, Criterion::Finishes);
+}
+
+#[test]
 fn the_overview_is_net_of_the_baseline_marks_the_best_and_shows_losses() {
     let text = overview(&experiment(|row| {
         fail_from(row, 9);

@@ -3,7 +3,7 @@
 //! ```text
 //!   workload   what runs on the store: federated, flower, kv (also leaderboard), elections
 //!   run        the controller and the `Workload` trait
-//!   store      the on-disk stores: their folder, resuming, recovery
+//!   store      the on-disk stores: their folder, and resuming from it
 //!   progress   terminal output
 //!   record     the results folder
 //!   cluster    the controller's view of the nodes
