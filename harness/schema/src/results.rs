@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::units::show_ns;
 
 /// Version of the file formats in a results folder. Reports refuse a folder with a different version.
-pub const LAYOUT: u32 = 1;
+pub const LAYOUT: u32 = 2;
 /// Version of the protocols' behaviour. Reports mark results that another version measured. Raise it with every change
 /// to the stores that moves their times or traffic; the test `protocol_version` notices such changes.
 pub const PROTOCOLS: u32 = 1;

@@ -199,7 +199,7 @@ fn folders_that_cannot_be_reported_are_refused_by_name() {
             "empty is not a results folder (no manifest.json) and contains none; name a folder made by",
         ),
         (vec![&trialless], "trialless is empty (trials.csv has no trial)"),
-        (vec![&newer], "newer uses layout 9, but this program reads layout 1; use the program that made it"),
+        (vec![&newer], "newer uses layout 9, but this program reads layout 2; use the program that made it"),
         (vec![&damaged], "rounds.csv: row 1 cannot be read"),
         (vec![&kindless], "has the unknown kind \"thesis\""),
         (vec![&traffic, &traffic], "is named twice"),
