@@ -179,7 +179,7 @@ fn folders_that_cannot_be_reported_are_refused_by_name() {
     let header = |text: String| text.lines().next().unwrap().to_owned() + "\n";
     let trialless = copy(dir, "traffic", "trialless", "trials.csv", header);
     let newer =
-        copy(dir, "traffic", "newer", "manifest.json", |text| text.replace("\"layout\": 1", "\"layout\": 9"));
+        copy(dir, "traffic", "newer", "manifest.json", |text| text.replace("\"layout\": 2", "\"layout\": 9"));
     let damaged =
         copy(dir, "traffic", "damaged", "rounds.csv", |text| text.replace("500000000", "half a second"));
     let kindless =

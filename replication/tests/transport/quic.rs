@@ -254,7 +254,10 @@ async fn another_version_in_the_greeting_is_reported() {
     send.write_all(&[&frame::MAGIC[..], &[99; 17]].concat()).await.unwrap();
     send.finish().unwrap();
     let reason = within("the connection to be closed", connection.closed()).await.to_string();
-    assert!(reason.contains("version 99") && reason.contains("speaks 7"), "{reason}");
+    assert!(
+        reason.contains("version 99") && reason.contains(&format!("speaks {}", frame::VERSION)),
+        "{reason}"
+    );
     refused(&mut transport.refusals(), "version 99").await;
     transport.close().await;
 }
@@ -267,7 +270,8 @@ async fn garbage_is_refused_and_the_connection_stays_open() {
     let good =
         frame::encode(Status::Request, Class::Blob, &Frame::new(ECHO, "still here"), 0).unwrap().concat();
     let mut other_version = good.clone();
-    other_version[2] = 9;
+    other_version[2] = 99;
+    let both_versions = format!("version 99, this node speaks {}", frame::VERSION);
     let encoded = |status, class| frame::encode(status, class, &Frame::new(ECHO, ""), 0).unwrap().concat();
     let wrong_lane = encoded(Status::Request, Class::Election);
     let no_request = encoded(Status::Response, Class::Blob);
@@ -281,7 +285,7 @@ async fn garbage_is_refused_and_the_connection_stays_open() {
         (b"", "early"),
         (&good[..HEADER_BYTES + 2], "8 bytes early"),
         (&[&good[..], b"!"].concat(), "after the end"),
-        (&other_version, "version 9, this node speaks 7"),
+        (&other_version, both_versions.as_str()),
         (&wrong_lane, "lane"),
         (&no_request, "not a request"),
         (&too_long, "exceeds the limit"),
