@@ -172,9 +172,10 @@ fn a_cycle_is_found_wherever_it_is() {
 }
 
 /// Returns each package that `cargo build` compiles with the arguments `selection`, followed by its features.
-fn compiled_packages(selection: &[&str]) -> BTreeSet<String> {
+/// `edges` are the kinds of dependencies to follow.
+fn compiled_packages(edges: &str, selection: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--frozen", "--color=never", "--edges=normal,build", "--prefix=none"])
+        .args(["tree", "--frozen", "--color=never", "--edges", edges, "--prefix=none"])
         .arg("--format={p} {f}")
         .args(selection)
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
@@ -188,10 +189,16 @@ fn compiled_packages(selection: &[&str]) -> BTreeSet<String> {
 
 #[test]
 fn a_build_of_the_daemon_reuses_the_dependencies_of_the_harness() {
-    let together = compiled_packages(&[]);
-    let alone = compiled_packages(&["--package=checkpoint-store"]);
-    assert!(alone.iter().any(|package| package.starts_with("openraft ")), "{alone:#?}");
+    // A crate that build scripts use too is listed twice, and that copy could hide a difference in the other.
+    for edges in ["normal,build", "normal,no-proc-macro"] {
+        let together = compiled_packages(edges, &[]);
+        let alone = compiled_packages(edges, &["--package=checkpoint-store"]);
+        assert!(alone.iter().any(|package| package.starts_with("openraft ")), "{alone:#?}");
 
-    let compiled_twice: Vec<_> = alone.difference(&together).collect();
-    assert!(compiled_twice.is_empty(), "add the missing features to daemon/Cargo.toml: {compiled_twice:#?}");
+        let compiled_twice: Vec<_> = alone.difference(&together).collect();
+        assert!(
+            compiled_twice.is_empty(),
+            "add the missing features to daemon/Cargo.toml: {compiled_twice:#?}"
+        );
+    }
 }
