@@ -47,7 +47,7 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
             .check_installed()
             .map_err(|error| Usage(format!("--backend {}: {error}", system.selector())))?;
     }
-    check_out(&trial.out)?;
+    check_writable("--out", &trial.out)?;
     if let Durability::Disk { dir: Some(dir) } = &trial.durability {
         disk::check(dir, &trial.plan, !trial.changes.is_empty())?;
     }
@@ -141,9 +141,10 @@ fn check_engine(engine: EngineKind) -> Result<(), Usage> {
 }
 
 /// Checks that `out` can be created: its nearest existing ancestor must be a writable folder.
-fn check_out(out: &Path) -> Result<(), Usage> {
+/// `option` is the argument that names it.
+pub(crate) fn check_writable(option: &str, out: &Path) -> Result<(), Usage> {
     let refuse = |problem: String| {
-        Err(Usage::option("--out", out.display(), problem, "name a folder that can be written"))
+        Err(Usage::option(option, out.display(), problem, "name a folder that can be written"))
     };
     // The last ancestor of a relative path is the empty path, which stands for the current folder.
     let existing =
@@ -227,10 +228,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         std::fs::write(&file, "").unwrap();
-        assert_eq!(check_out(&dir.path().join("a/b/c")), Ok(()));
-        assert_eq!(check_out(Path::new("results/run")), Ok(()));
+        assert_eq!(check_writable("--out", &dir.path().join("a/b/c")), Ok(()));
+        assert_eq!(check_writable("--out", Path::new("results/run")), Ok(()));
         for out in [file.clone(), file.join("below"), file.join("far/below")] {
-            let message = check_out(&out).unwrap_err().to_string();
+            let message = check_writable("--out", &out).unwrap_err().to_string();
             assert!(message.starts_with("--out "), "{message}");
         }
         assert!(!dir.path().join("a").exists(), "the check creates nothing");

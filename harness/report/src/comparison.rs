@@ -82,6 +82,11 @@ impl<'a> Comparison<'a> {
         Self { point, cells }
     }
 
+    /// Returns whether any store has a value of `metric` here.
+    pub(crate) fn has(&self, metric: Metric) -> bool {
+        self.cells.iter().any(|cell| cell.value(metric).is_some())
+    }
+
     pub(crate) fn cell(&self, store: &str) -> Option<&Cell<'a>> {
         self.cells.iter().find(|cell| cell.store == store)
     }

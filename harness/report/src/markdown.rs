@@ -46,7 +46,9 @@ fn table(table: &Table) -> String {
 }
 
 fn line(cells: &[String]) -> String {
-    let escaped: Vec<String> =
-        cells.iter().map(|cell| cell.replace('|', "\\|").replace('\n', "<br>")).collect();
+    let escaped: Vec<String> = cells
+        .iter()
+        .map(|cell| cell.replace('|', "\\|").replace('<', "&lt;").replace('\n', "<br>"))
+        .collect();
     format!("| {} |", escaped.join(" | "))
 }

@@ -10,7 +10,7 @@ use crate::reference::Reference;
 use crate::study::{Elections, Experiment, Provenance, Trial};
 use crate::{figures, headline, tables};
 
-/// Unless the experiment chooses, its overview shows the first two of these that were measured.
+/// Unless the experiment chooses, its overview shows the first two of these that each point measured.
 const OVERVIEW_METRICS: [Metric; 5] =
     [Metric::TimeAdded, Metric::BytesPerRound, Metric::Put, Metric::Requests, Metric::LatencyP99];
 /// The reason for a failure can list the state of every node. trials.csv has all of it.
@@ -66,8 +66,7 @@ pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
     let sweeps = Sweep::all(experiment);
     let mut metrics = tables::measured(&definition.show, &sweeps);
     if metrics.is_empty() {
-        metrics = tables::measured(&OVERVIEW_METRICS, &sweeps);
-        metrics.truncate(2);
+        metrics = default_metrics(&sweeps);
     }
 
     let mut blocks = Vec::from_iter(description(definition));
@@ -82,6 +81,16 @@ pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
     blocks.extend(withdrawals(definition));
     blocks.extend(trial_warnings(experiment));
     blocks
+}
+
+/// Points with different workloads have no metric in common, so each contributes its own.
+fn default_metrics(sweeps: &[Sweep]) -> Vec<Metric> {
+    let mut chosen = Vec::new();
+    for comparison in sweeps.iter().flat_map(|sweep| &sweep.comparisons) {
+        let measured = OVERVIEW_METRICS.into_iter().filter(|metric| comparison.has(*metric));
+        chosen.extend(measured.take(2));
+    }
+    OVERVIEW_METRICS.into_iter().filter(|metric| chosen.contains(metric)).collect()
 }
 
 fn description(definition: &Definition) -> Option<Block> {

@@ -30,13 +30,15 @@ pub(crate) fn overview(experiment: &Experiment, sweeps: &[Sweep], metrics: &[Met
     let definition = &experiment.definition;
     // Time is compared relative to the baseline, and includes the failovers.
     let is_ranked = definition.baseline().is_some() && definition.withdrawn.is_empty();
-    let stores = definition.stores.iter().filter(|store| !store.baseline).map(|store| store.name.as_str());
+    let has_results = |store: &&str| sweeps.iter().flat_map(Sweep::cells).any(|cell| cell.store == *store);
+    let stores = definition.stores.iter().map(|store| store.name.as_str()).filter(has_results);
     let names: Vec<&str> = metrics.iter().map(|metric| describe(*metric).name).collect();
     let title = capitalized(&names.join(", and below it "));
     let mut table = Table::new(&title, [""].into_iter().chain(stores.clone()));
 
     for sweep in sweeps {
         for comparison in &sweep.comparisons {
+            let is_ranked = is_ranked && comparison.has(Metric::TimeAdded);
             let best = if is_ranked { rank(&comparison.cells).best } else { Vec::new() };
             let mut row = vec![sweep.setting.label(&comparison.point)];
             for store in stores.clone() {

@@ -1,6 +1,6 @@
 //! Tests the ranking, the overview and the headline on made-up trials.
 
-use schema::experiment::{Definition, TrialOutcome, TrialRow};
+use schema::experiment::{Definition, Setting, TrialOutcome, TrialRow};
 
 use crate::comparison::Sweep;
 use crate::ranking::{Criterion, rank};
@@ -169,4 +169,24 @@ fn the_headline_follows_the_trials() {
     ] {
         assert!(text.contains(expected), "{text}");
     }
+}
+
+#[test]
+fn a_point_of_another_workload_shows_its_own_metrics_and_no_winner() {
+    let mut experiment = experiment(|_| ());
+    experiment.definition.show.clear();
+    experiment.definition.settings.push(Setting { name: "Service".into(), ..Setting::default() });
+    for store in ["none", "a", "b"] {
+        let row = TrialRow {
+            setting: "Service".into(),
+            store: store.into(),
+            outcome: TrialOutcome::Completed,
+            latency_p99_ns: Some(25_000_000),
+            ..TrialRow::default()
+        };
+        experiment.trials.push(row.into());
+    }
+
+    let text = overview(&experiment);
+    assert!(text.contains("| Service | -<br>-<br>25 ms | -<br>-<br>25 ms |"), "{text}");
 }

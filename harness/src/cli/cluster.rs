@@ -75,7 +75,7 @@ impl ClusterArgs {
             *file = folder.join(&*file);
         }
 
-        let link = self.link.as_mut().filter(|link| link::is_file(link));
+        let link = self.link.as_mut().filter(|link| link::is_file(link, folder));
         let topology = self.topology.as_mut().filter(|name| Topology::is_path(name));
         for path in link.into_iter().chain(topology) {
             *path = folder.join(&*path).display().to_string();

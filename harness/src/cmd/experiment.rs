@@ -1,10 +1,12 @@
 //! `harness experiment`: loads an experiment by name, file or folder, and runs its trials.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
 use report::{Report, Table, load};
 use runner::place::netns::Namespace;
+use runner::record::Outcome;
 use schema::exit::{Exit, Usage, print_error, print_warning, print_warnings};
 use schema::experiment::{Definition, show_value};
 use schema::shell::program;
@@ -61,11 +63,8 @@ impl ExperimentShowArgs {
         if !self.only.is_empty() {
             definition.select(&self.only)?;
         }
-        for set in &self.set {
-            let (option, values) = set.split_once('=').ok_or_else(|| {
-                Usage::option("--set", set, "expected OPTION=VALUE", "use for example --set rounds=1")
-            })?;
-            definition.set(option, options::parse_values(option, values));
+        for (option, values) in self.overrides()? {
+            definition.set(option, values);
         }
         definition.repetitions = self.repetitions.unwrap_or(definition.repetitions);
         definition.seed = self.seed.unwrap_or(definition.seed);
@@ -76,6 +75,24 @@ impl ExperimentShowArgs {
 
         definition.check()?;
         Ok(definition)
+    }
+
+    /// Returns the alternative values of each option in `--set`. An option that is set several times is repeated
+    /// in every trial, as several faults are.
+    fn overrides(&self) -> Result<Vec<(&str, Vec<toml::Value>)>, Usage> {
+        let mut given: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for set in &self.set {
+            let (option, text) = set.split_once('=').ok_or_else(|| {
+                Usage::option("--set", set, "expected OPTION=VALUE", "use for example --set rounds=1")
+            })?;
+            given.entry(option).or_default().push(text);
+        }
+
+        let parsed = given.into_iter().map(|(option, texts)| match texts[..] {
+            [text] => (option, options::parse_values(option, text)),
+            _ => (option, vec![texts.into()]),
+        });
+        Ok(parsed.collect())
     }
 
     fn text(&self) -> Result<String, Usage> {
@@ -122,9 +139,19 @@ fn resume(args: &ExperimentRunArgs, dir: &Path) -> anyhow::Result<Exit> {
     if let Some(part) = manifest.part {
         schedule.take(part)?;
     }
-    check_machine(&schedule, dir)?;
+    if manifest.outcome == Outcome::Completed && recorded_trials(dir) == schedule.trials.len() {
+        return print_outcome(dir, &manifest);
+    }
 
+    preflight::check_writable("experiment", dir)?;
+    check_machine(&schedule, dir)?;
     run_to_end(Recorder::resume(&schedule, manifest, dir)?, args.quiet)
+}
+
+/// Returns the number of trials in the results folder `dir`, or 0 if its tables need repair.
+fn recorded_trials(dir: &Path) -> usize {
+    let Ok(study) = load::read(&[dir.to_owned()]) else { return 0 };
+    study.experiments.iter().map(|experiment| experiment.trials.len()).sum()
 }
 
 /// Checks that this machine can run every cell, and write to `out`.
@@ -143,11 +170,14 @@ fn run_to_end(mut recorder: Recorder, quiet: bool) -> anyhow::Result<Exit> {
         print_warning(DEBUG_BUILD);
     }
     recorder.run(quiet)?;
+    print_outcome(&recorder.dir, &recorder.manifest)
+}
 
-    let Manifest { outcome, message, .. } = &recorder.manifest;
+fn print_outcome(dir: &Path, manifest: &Manifest) -> anyhow::Result<Exit> {
+    let Manifest { outcome, message, .. } = manifest;
     let exit = outcome.exit();
     if exit == Exit::Success || exit == Exit::Failed {
-        print_overview(&recorder.dir)?;
+        print_overview(dir)?;
     }
     match exit {
         Exit::Success => print(format!("{message}\n").as_bytes())?,

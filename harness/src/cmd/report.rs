@@ -10,6 +10,7 @@ use schema::files;
 
 use super::print;
 use crate::cli::ReportArgs;
+use crate::preflight;
 
 /// Default output folder for a report on several folders.
 const SHARED_OUT: &str = "results/report";
@@ -20,6 +21,7 @@ pub(super) fn run(args: &ReportArgs) -> anyhow::Result<Exit> {
     let document = args.splice.as_deref().map(read_document).transpose()?;
 
     let study = load::read(&args.dirs)?;
+    preflight::check_writable("--out", &out)?;
     let report = Report::of(&study)?;
 
     // Build the `--splice` document first, so that an error in it is reported before any file is written.

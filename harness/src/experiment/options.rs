@@ -43,7 +43,7 @@ pub(crate) fn validate(options: &Options, folder: &Path) -> Result<Validated, Us
 }
 
 /// Returns an error that suggests the nearest name, if one of `options` does not exist.
-fn misspelled(options: &Options) -> Option<Usage> {
+pub(super) fn misspelled(options: &Options) -> Option<Usage> {
     let known = run_options();
     let unknown = options.keys().find(|option| !known.contains(option))?;
     let nearest = known.iter().min_by_key(|known| strsim::damerau_levenshtein(unknown, known))?;

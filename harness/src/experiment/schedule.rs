@@ -64,6 +64,13 @@ pub(crate) struct ValidCell {
 
 impl ValidCell {
     fn new(cell: &Cell, folder: &Path) -> Result<Self, Usage> {
+        if let Some(factor) = cell.setting.timeout_factor
+            && !cell.options.contains_key("election-timeout")
+        {
+            let problem = "there is no timeout to multiply";
+            return Err(Usage::option("timeout_factor", factor, problem, "set election-timeout"));
+        }
+
         let Validated { trial, warnings } = options::validate(&cell.options, folder)?;
         let sharing = match trial.plan.placement {
             PlacementKind::Simulated => Sharing::Simulated,
@@ -133,6 +140,11 @@ pub(crate) struct Schedule {
 impl Schedule {
     /// Validates every cell of `definition`. The error lists the invalid ones.
     pub(crate) fn new(definition: Definition, folder: &Path) -> Result<Self, Usage> {
+        let mut skips = definition.stores.iter().map(|store| &store.skip);
+        if let Some(error) = skips.find_map(options::misspelled) {
+            return Err(Usage(format!("experiment {}: skip {error}", definition.name)));
+        }
+
         let mut cells = Vec::new();
         let mut labels_by_error: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for cell in definition.cells() {

@@ -404,3 +404,48 @@ fn key_value_and_leaderboard_trials_share_the_table() {
         );
     }
 }
+
+#[test]
+fn the_baseline_keeps_its_backend_and_ignores_the_options_of_the_other_stores() {
+    let place = Place::new(&RANKED.replace("nodes = [5, 12]", "backend = ['gossip'], fan-out = [3]"));
+    let output = place.output(&["show", "small.toml", "--only=Nodes", "--set=compression=on"]);
+    let shown = text(&output);
+    assert!(output.status.success(), "{shown}");
+
+    let command = |store: &str| shown.lines().find(|line| line.contains(&format!(", {store}: "))).unwrap();
+    for option in ["--backend=gossip", "--fan-out=3", "--compression=on"] {
+        assert!(command("Raft").contains(option) && !command("Baseline").contains(option), "{shown}");
+    }
+}
+
+#[test]
+fn no_input_is_silently_ignored() {
+    let faults = ["--set=fault=kill@worker,round:1", "--set=fault=kill@aggregator,round:2"];
+    let shown = text(&Place::new(RANKED).output(&["show", "small.toml", faults[0], faults[1]]));
+    assert!(shown.contains("--fault=kill@worker") && shown.contains("--fault=kill@aggregator"), "{shown}");
+
+    for (right, wrong, expected) in [
+        ("baseline = true", "skip = { nodez = 3 }", "did you mean nodes?"),
+        ("vary =", "timeout_factor = 4\nvary =", "set election-timeout"),
+    ] {
+        let place = Place::new(&RANKED.replace(right, wrong));
+        let output = place.output(&["run", "small.toml"]);
+        assert!(output.status.code() == Some(2) && text(&output).contains(expected), "{}", text(&output));
+        assert_eq!(place.folder(), None);
+    }
+}
+
+#[test]
+fn resuming_a_complete_experiment_from_another_folder_changes_nothing() {
+    let place = Place::new(RANKED);
+    fs::write(place.0.path().join("link.trace"), "1\n").unwrap();
+    let output =
+        place.output(&["run", "small.toml", "--only=Nodes", "--set=nodes=5", "--set=link=link.trace"]);
+    assert!(output.status.success(), "{}", text(&output));
+    let dir = place.folder().unwrap();
+    let before = manifest(&dir);
+
+    let printed = harness(&dir, &["experiment", "run", "."]);
+    assert_eq!(printed.code, 0, "{}", printed.err);
+    assert_eq!(manifest(&dir), before);
+}

@@ -15,13 +15,15 @@ const SETTING: &str = "Runs";
 /// Options in which repetitions of the same run may differ.
 const INCIDENTAL: [&str; 6] = ["seed", "out", "network", "learning-port", "replication-port", "capture"];
 /// Options that describe the job, so that runs are never compared across their values.
-const JOB: [&str; 11] = [
+const JOB: [&str; 13] = [
     "workload",
     "nodes",
     "rounds",
     "parameter-bytes",
     "fit-time",
     "fraction-train",
+    "profile",
+    "no-reuse",
     "clients",
     "placement",
     "link",
@@ -29,7 +31,8 @@ const JOB: [&str; 11] = [
     "fault",
 ];
 /// Options of the stores that must be equal for a fair comparison.
-const FAIRNESS: [&str; 4] = ["payload", "election-timeout", "compression", "durability"];
+const FAIRNESS: [&str; 6] =
+    ["payload", "exchange", "fast-failover", "election-timeout", "compression", "durability"];
 
 struct Run {
     trial: Trial,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::ops::Not;
 
+use replication::store::backend::backends;
 use replication::support::duration::parse_range_ns;
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +16,11 @@ use crate::units::{Bare, exact_ms, parse_ns};
 
 /// Maximum number of trials in an experiment.
 const MAX_TRIALS: u64 = 20_000;
+/// Maximum length of an experiment's name, which becomes that of a folder.
+const MAX_NAME_BYTES: usize = 100;
+/// The common options that a backend without replication refuses.
+const REPLICATION_OPTIONS: [&str; 5] =
+    ["payload", "compression", "fast-failover", "voter-grace", "min-voters"];
 /// The options that inject faults, which the baseline does not get.
 const FAULT_OPTIONS: [&str; 4] = ["fault", "member", "availability", "availability-speed"];
 
@@ -166,8 +172,8 @@ impl Definition {
     /// Fails if there are no trials or too many, or if a name is missing, repeated or unknown.
     pub fn check(&self) -> Result<(), Usage> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-        if self.name.is_empty() || !self.name.chars().all(is_allowed) {
-            let remedy = "use letters, digits, - and _";
+        if !(1..=MAX_NAME_BYTES).contains(&self.name.len()) || !self.name.chars().all(is_allowed) {
+            let remedy = format!("use up to {MAX_NAME_BYTES} letters, digits, - and _");
             return Err(Usage::option("name", &self.name, "not a valid folder name", remedy));
         }
         if self.stores.iter().filter(|store| store.baseline).count() > 1 {
@@ -175,7 +181,24 @@ impl Definition {
         }
 
         self.check_size()?;
+        if self.stores.iter().all(|store| store.baseline) {
+            return Err(Usage("the baseline is the only store; add one to compare with it".into()));
+        }
+        self.check_points()?;
         self.check_names()
+    }
+
+    /// Rejects a point whose option `vary` would replace, so that its name would be wrong.
+    fn check_points(&self) -> Result<(), Usage> {
+        for setting in &self.settings {
+            for point in &setting.points {
+                if let Some(option) = point.options.keys().find(|option| setting.vary.contains_key(*option)) {
+                    let problem = format!("the point {:?} sets it too", setting.label(point));
+                    return Err(Usage::option("vary", option, problem, "remove one of them"));
+                }
+            }
+        }
+        Ok(())
     }
 
     fn check_size(&self) -> Result<(), Usage> {
@@ -246,7 +269,7 @@ impl Definition {
         let mut options: Options = tables.into_iter().flat_map(Options::clone).collect();
 
         if store.baseline {
-            options.retain(|option, _| !FAULT_OPTIONS.contains(&option));
+            adapt_to_baseline(&mut options, store);
         }
         if let Some(factor) = setting.timeout_factor {
             scale_election_timeout(&mut options, factor);
@@ -275,6 +298,23 @@ impl Cell<'_> {
     pub fn label(&self) -> String {
         format!("{}, {}", self.setting.label(&self.point), self.store.name)
     }
+}
+
+/// Removes the faults from `options`, and whatever is meant for the stores that are compared with `baseline`.
+fn adapt_to_baseline(options: &mut Options, baseline: &Store) {
+    options.retain(|option, _| !FAULT_OPTIONS.contains(&option));
+
+    let Some(backend) = baseline.options.get("backend") else { return };
+    options.insert("backend".into(), backend.clone());
+
+    let descriptions = || backends().iter().map(|backend| backend.description);
+    let Some(own) = descriptions().find(|it| backend.as_str() == Some(it.name)) else { return };
+    let mut refused: Vec<&str> = descriptions().flat_map(|it| it.flags).map(|flag| flag.name).collect();
+    refused.retain(|name| own.flags.iter().all(|flag| flag.name != *name));
+    if !own.elects {
+        refused.extend(REPLICATION_OPTIONS);
+    }
+    options.retain(|option, _| baseline.options.contains_key(option) || !refused.contains(&option));
 }
 
 fn takes_part(store: &Store, setting: &Setting, options: &Options) -> bool {

@@ -12,7 +12,7 @@ impl Definition {
     pub fn set(&mut self, option: &str, values: Vec<Value>) {
         self.overrides.remove(option);
         for setting in &mut self.settings {
-            setting.vary.remove(option);
+            setting.stop_varying(option);
         }
 
         if option == "backend" {

@@ -124,6 +124,22 @@ impl Setting {
         variant
     }
 
+    /// Removes `option` from `vary` and from the points. Points that differed in nothing else are removed too,
+    /// because their names would be wrong.
+    pub(super) fn stop_varying(&mut self, option: &str) {
+        self.vary.remove(option);
+        if !self.points.iter().any(|point| point.options.contains_key(option)) {
+            return;
+        }
+
+        for point in &mut self.points {
+            point.options.remove(option);
+        }
+        if self.points.iter().all(|point| point.options.is_empty()) {
+            self.points.clear();
+        }
+    }
+
     /// Returns the length of [`all_points`](Self::all_points) without building them. Saturates.
     pub(super) fn point_count(&self) -> u64 {
         let counts = self.vary.values().map(|values| values.len() as u64);

@@ -79,6 +79,18 @@ fn the_command_line_replaces_settings_values_and_stores() {
 }
 
 #[test]
+fn points_that_the_command_line_makes_equal_become_one() {
+    let points = "points = [{ name = 'few', options = { nodes = 4 } }, { name = 'many' }]";
+    let text = TEXT.replace("vary = { nodes = [3, 5] }", points);
+    let mut definition = Definition::parse(&text, "file.toml").unwrap();
+
+    definition.set("rounds", vec!["1".into()]);
+    assert!(labels(&definition).contains("Nodes: many, a"));
+    definition.set("nodes", vec!["3".into()]);
+    assert_eq!(labels(&definition), "Nodes, none | Nodes, a | Slow, none | Slow, a");
+}
+
+#[test]
 fn a_definition_is_read_back_as_written() {
     let written = toml::to_string(&example()).unwrap();
     assert_eq!(Definition::parse(&written, "written").unwrap(), example());
@@ -91,6 +103,7 @@ fn mistakes_are_named_with_their_file() {
         ("\"x\"", "\"x\"\nrepetitions = 0", "nothing would be run"),
         ("\"x\"", "\"x\"\nrepetitions = 9999", "more than 20000 trials"),
         ("vary", "varies", "line 13: unknown field `varies`"),
+        ("[3, 5] }", "[3, 5] }\npoints = [{ name = 'p', options = { nodes = 4 } }]", "sets it too"),
         ("[3, 5]", "[]", "vary nodes: an empty list"),
         ("[3, 5]", "[5, 5]", "already named \"Nodes: 5\""),
         ("[\"a\"]", "[\"c\"]", "no store is named \"c\""),

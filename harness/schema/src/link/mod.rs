@@ -290,11 +290,11 @@ pub fn parse(name: &str, text: &str) -> Result<Link, Usage> {
     Err(Usage::option("--link", name, line.unwrap_or_default() + &problem, "correct it"))
 }
 
-/// Returns whether `name` is the path of a profile or a trace.
+/// Returns whether `name` is the path of a profile or a trace, relative to `folder`.
 #[must_use]
-pub fn is_file(name: &str) -> bool {
+pub fn is_file(name: &str, folder: &Path) -> bool {
     let is_built_in = BUILT_IN.iter().any(|(built_in, _)| *built_in == name);
-    is_profile(name) || !is_built_in && Path::new(name).is_file()
+    is_profile(name) || !is_built_in && folder.join(name).is_file()
 }
 
 fn is_profile(name: &str) -> bool {
@@ -350,7 +350,7 @@ pub fn load(name: &str) -> Result<Link, Usage> {
             *trace = path.with_file_name("").join(&*trace).display().to_string();
         }
         Ok(link)
-    } else if is_file(name) {
+    } else if path.is_file() {
         Ok(of_trace(path))
     } else if name.contains('=') {
         let quoted = |setting: &str| match setting.split_once("_trace=") {

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use replication::checkpoint::MAX_CHUNK_BYTES;
 use report::Table;
 use report::comparison::{Cell, Sweep};
 use report::study::{Experiment, Trial};
@@ -34,6 +35,8 @@ const SHARED_LINK: &str = "Warning: the simulator is unreliable on a link that n
     processes.";
 const SLOW_HOSTS: &str = "Warning: the slow hosts have the highest ids and gossip elects the lowest, which \
     favours gossip in this simulation.";
+const SHARED_TRANSFER: &str = "Note: at this size Raft and gossip mostly use the same transfer code, so similar \
+    values say little about the protocols.";
 
 pub(super) fn run(args: &AdviseArgs) -> anyhow::Result<Exit> {
     let Job { definition, impossible } = Job::new(args)?;
@@ -106,6 +109,9 @@ fn caveats(args: &AdviseArgs, schedule: &Schedule, trials: &[Trial]) -> Vec<Stri
     }
     if plan.link.slow_nodes > 0 {
         caveats.push(SLOW_HOSTS.into());
+    }
+    if plan.job().is_some_and(|job| job.parameter_bytes > MAX_CHUNK_BYTES as u64) {
+        caveats.push(SHARED_TRANSFER.into());
     }
     if let Some(trace) = &args.availability
         && faults_injected(trials) == 0
