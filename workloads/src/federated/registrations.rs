@@ -61,6 +61,9 @@ impl Predecessors {
 
     /// Records that `node` is transferring its leadership after `finished_round` and stays on as a worker.
     pub(crate) fn announce_transfer(&mut self, node: NodeId, finished_round: u64) {
+        // Only the successor hears of a transfer, so the earlier aggregators may have left by one too. If they
+        // stayed suspected, the next round would start without them.
+        self.replaced.clear();
         self.transferred.insert(node);
         self.finished_round = self.finished_round.max(finished_round);
     }
@@ -75,5 +78,22 @@ impl Predecessors {
         self.replaced.retain(|_, lost| now < *lost + SUSPECTED_FOR);
         let suspected = self.replaced.keys().copied().collect();
         Failover { suspected, finished_round: self.finished_round }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_aggregators_since_the_last_transfer_are_suspected() {
+        let now = Instant::now();
+        let mut predecessors = Predecessors::default();
+        predecessors.replaced(NodeId(1), now);
+        predecessors.announce_transfer(NodeId(2), 4);
+        predecessors.replaced(NodeId(2), now);
+        predecessors.replaced(NodeId(3), now);
+
+        assert_eq!(predecessors.fail_over(now).suspected, [NodeId(3)].into());
     }
 }
