@@ -251,18 +251,17 @@ fn nodes_are_added_and_removed_while_a_cluster_serves() {
 const STORES: &str = r#"
     name = "stores"
     repetitions = 2
-    [fixed]
+    stores = [
+        { name = "Raft", options = { backend = "raft", durability = "disk" } },
+        { name = "Gossip", options = { backend = "gossip" } },
+    ]
+    [options]
     workload = "kv"
     clients = 4
     entries = 20
     duration = "1s"
     nodes = 3
     network = "NETWORK"
-    [[cases.store]]
-    backend = "raft"
-    durability = "disk"
-    [[cases.store]]
-    backend = "gossip"
 "#;
 
 /// Runs the experiment [`STORES`] in `dir`.
@@ -288,13 +287,17 @@ fn an_experiment_compares_stores_under_load() {
     let of = |backend: &str| rows.iter().filter(|row| row["backend"] == backend).collect::<Vec<_>>();
     assert_eq!((of("raft").len(), of("gossip").len()), (2, 2), "{rows:?}");
     for row in &rows {
-        let figures = ["outcome", "valid", "nodes", "clients", "entries", "value_bytes", "checks_failure"];
-        assert_eq!(
-            figures.map(|name| &*row[name]),
-            ["completed", "true", "3", "4", "20", "100", ""],
-            "{row:?}"
-        );
-        assert!(row["writes_per_s"].parse::<u64>().unwrap() > 0 && !row["write_latency_p99_ns"].is_empty());
+        let columns = ["outcome", "valid", "nodes", "reason"];
+        assert_eq!(columns.map(|name| &*row[name]), ["completed", "true", "3", ""], "{row:?}");
+        for column in ["requests_per_s", "latency_p99_ns"] {
+            assert!(row[column].parse::<u64>().unwrap() > 0, "{row:?}");
+        }
+
+        let manifest = folder.join("trials").join(&row["trial"]).join("manifest.json");
+        let manifest = std::fs::read_to_string(manifest).unwrap();
+        for option in ["--clients 4 ", "--entries 20 ", "--value-size 100 "] {
+            assert!(manifest.contains(option), "{option} in {manifest}");
+        }
     }
 }
 

@@ -338,7 +338,7 @@ async fn a_new_group_resumes_from_one_survivor_when_the_majority_is_gone() {
         recover_storage(&storage, epoch.node).await.unwrap();
         storage.close().await;
 
-        let cluster = Cluster::start(payload, 6, [(epoch.node, disk)].into()).await;
+        cluster.restart(epoch.node, disk).await;
         let later = cluster.epoch(Some(epoch)).await;
         let latest = cluster.members[&later.node].store.latest().await.unwrap().unwrap();
         assert_eq!((latest.id(), latest.parameters()), (id(epoch, 12), &bytes(12)));
