@@ -110,8 +110,9 @@ fn finishing_and_safety_come_before_time_and_time_before_traffic() {
 }
 
 #[test]
-fn a_weaker_store_is_best_where_only_it_finishes() {
-    let mut experiment = experiment(|row| fail_from(row, 0));
+fn a_weaker_store_is_best_where_it_finishes_more_often() {
+    // A store that never finishes is not ranked at all.
+    let mut experiment = experiment(|row| fail_from(row, 1));
     for trial in &mut experiment.trials {
         trial.row.partition_safe = Some(trial.row.store != "a");
     }
