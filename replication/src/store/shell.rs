@@ -63,6 +63,8 @@ struct StoreInner {
     prober: Prober,
     /// Held during a step of a membership change.
     changing: Mutex<()>,
+    /// Held during a leadership transfer.
+    transferring: Mutex<()>,
 }
 
 impl Store {
@@ -103,6 +105,7 @@ impl Store {
             context: context.clone(),
             prober,
             changing: Mutex::default(),
+            transferring: Mutex::default(),
         });
 
         context.transport.serve(inner.clone());
@@ -240,6 +243,13 @@ impl StoreInner {
         self.protocol.confirm(epoch, Confirmation::Index).await
     }
 
+    /// Transfers leadership, if this node still leads after any transfer that is under way. Two transfers at once
+    /// could name different successors, who would split the vote.
+    async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<Epoch, StoreError> {
+        let _transferring = self.transferring.lock().await;
+        self.protocol.transfer_leadership(self.own_epoch()?, to).await
+    }
+
     /// Performs the next step of the request of `node`, if this node leads.
     async fn step(&self, node: NodeId, request: Request) -> Answer {
         let Ok(epoch) = self.own_epoch() else { return Answer::Elsewhere(self.current()) };
@@ -339,7 +349,7 @@ impl StoreInner {
         loop {
             let error = if let Ok(epoch) = self.own_epoch() {
                 self.check_may_leave(epoch).await?;
-                self.protocol.transfer_leadership(epoch, None).await.err().map(|error| error.to_string())
+                self.transfer_leadership(None).await.err().map(|error| error.to_string())
             } else {
                 match members::ask(&*self.context.transport, self.current(), Request::Leave).await {
                     Answer::Elsewhere(_) => Some("the leader is not connected".into()),
@@ -360,7 +370,7 @@ impl StoreInner {
             let epoch = self.own_epoch()?;
             if node == self.context.local() {
                 self.check_may_leave(epoch).await?;
-                let current = Some(self.protocol.transfer_leadership(epoch, None).await?);
+                let current = Some(self.transfer_leadership(None).await?);
                 return Err(StoreError::NotAggregator { current });
             }
             self.context.set_removed(node, true);
@@ -450,7 +460,7 @@ impl CheckpointStore for Store {
     }
 
     async fn step_down(&self, to: Option<NodeId>) -> Result<Epoch, StoreError> {
-        self.inner.protocol.transfer_leadership(self.inner.own_epoch()?, to).await
+        self.inner.transfer_leadership(to).await
     }
 
     async fn change_members(&self, change: MemberChange) -> Result<(), StoreError> {

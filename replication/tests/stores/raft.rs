@@ -14,7 +14,8 @@ use replication::net::transport::{Class, Frame, Transport, TransportError};
 use replication::testkit::conformance::parameters;
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, DEFAULT_RETAINED, Digest, ElectionTimeout,
-    Epoch, Metadata, NodeId, Observer, Payload, Phase, Query, Settings, Site, Slot, StoreConfig, StoreEvent,
+    Epoch, Metadata, NodeId, Observer, Payload, Phase, Query, Settings, Site, Slot, StoreConfig, StoreError,
+    StoreEvent,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -336,6 +337,23 @@ async fn a_leadership_transfer_takes_one_term_and_only_the_leader_can_start_it()
         matches!(&refusal, Err(TransportError::Refused { reason, .. }) if reason.contains("claims to be from node")),
         "{refusal:?}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_leadership_transfers_at_once_do_not_split_the_vote() {
+    let cluster = Cluster::start(4, Payload::Digest, 6).await;
+    let epoch = cluster.epoch().await;
+    cluster.put(epoch, 1, parameters(1, 1000)).await;
+    let others: Vec<NodeId> = cluster.members.keys().copied().filter(|node| *node != epoch.node).collect();
+    // A successor now needs the votes of all three remaining nodes.
+    cluster.network.isolate(others[2]);
+
+    let store = &cluster.leader(epoch).store;
+    let (first, second) = tokio::join!(store.step_down(Some(others[0])), store.step_down(Some(others[1])));
+
+    let next = Epoch { counter: epoch.counter + 1, node: others[0] };
+    assert_eq!(first, Ok(next));
+    assert_eq!(second, Err(StoreError::NotAggregator { current: Some(next) }));
 }
 
 fn suspicions(events: &EventLog) -> usize {
