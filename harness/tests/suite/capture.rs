@@ -25,7 +25,7 @@ use crate::netns::{TIMEOUT, await_some, need_root};
 fn pair() -> (Network, Vec<Member>) {
     need_root();
     let members = Plan::members_in("10.9.9.0".parse().unwrap(), 2);
-    let network = Network::build(&members, &Link::default(), false).unwrap();
+    let network = Network::build(&members, &Link::default(), 1, false).unwrap();
     let [sender, receiver] =
         [0, 1].map(|at| inside(&network, at as u64 + 1, || UdpSocket::bind((members[at].ip, 9))));
     receiver.set_read_timeout(Some(Duration::from_millis(100))).unwrap();

@@ -60,7 +60,7 @@ impl Testbed {
         need_root();
         fs::create_dir_all("/run/sshd").unwrap();
         let members = Plan::members_in("10.8.8.0".parse().unwrap(), hosts + 1);
-        let network = Network::build(&members, &Link::default(), false).unwrap();
+        let network = Network::build(&members, &Link::default(), 1, false).unwrap();
         // Keep the shared files out of /tmp, because each emulated host has a private /tmp.
         let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         fs::write(dir.path().join("authorized_keys"), key(&dir.path().join("id"))).unwrap();

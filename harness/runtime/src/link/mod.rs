@@ -52,7 +52,7 @@ impl Routes {
         let traces = link.traces()?;
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let interfaces =
-            (0..nodes).map(|index| interface(&link.at(index, nodes), index, &traces, rng.random()));
+            (0..nodes).map(|index| interface(&link.at(index, nodes, seed), index, &traces, rng.random()));
         let paths = match topology.map(|topology| (topology.names.len(), &topology.shape)) {
             None => Paths::Direct,
             Some((_, Shape::RoundTripsUs(times))) => Paths::RoundTripsUs(times.clone()),

@@ -4,7 +4,7 @@
 //! ```toml
 //! rate_mbit_per_s = 20       # per node and direction, or in total with shared_air; default: no limit
 //! shared_air = false         # whether all nodes share one medium
-//! slow_nodes = 0             # number of nodes (those with the highest ids) with a slower link
+//! slow_nodes = 0             # number of nodes (drawn from the seed) with a slower link
 //! slow_rate_mbit_per_s = 2   # rate of the slow nodes
 //! uplink_trace = "lte.up"    # Mahimahi traces instead of a rate; simulation only
 //! downlink_trace = "lte.down"
@@ -29,6 +29,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
 use replication::net::transport::quic::impair::Impairment;
 use replication::net::transport::route::Trace;
 use serde::{Deserialize, Serialize};
@@ -59,6 +61,8 @@ const MIN_BURST_BYTES: u64 = 4_000;
 /// The token bucket holds this many milliseconds of traffic at the link's rate, which limits the size of a
 /// burst.
 const BURST_MS: u64 = 2;
+/// The random stream that picks the slow nodes, so that they are independent of other draws from the same seed.
+const SLOW_NODES_STREAM: u64 = 0x736c_6f77;
 
 /// The network conditions of a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -69,7 +73,7 @@ pub struct Link {
     /// Whether the rate is the total for all nodes, as on one Wi-Fi channel, rather than the rate of each
     /// node.
     pub shared_air: bool,
-    /// Number of nodes with a slower link: those with the highest ids.
+    /// Number of nodes with a slower link. They are drawn from the run's seed.
     pub slow_nodes: usize,
     pub slow_rate_mbit_per_s: Option<f64>,
     /// The file of a Mahimahi trace that limits what each node sends, instead of the rate.
@@ -132,10 +136,15 @@ impl Link {
     }
 
     /// Returns the settings for one node, with the lower rate if it is one of the slow nodes. `place` is the
-    /// node's index, in the order of ids, in a cluster of `nodes` nodes.
+    /// node's index, in the order of ids, in a cluster of `nodes` nodes. `seed` decides which nodes are slow, because
+    /// a fixed choice would favour protocols that elect by id.
     #[must_use]
-    pub fn at(&self, place: usize, nodes: usize) -> Self {
-        let slow = place + self.slow_nodes >= nodes;
+    pub fn at(&self, place: usize, nodes: usize, seed: u64) -> Self {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        rng.set_stream(SLOW_NODES_STREAM);
+        let slow_places = rand::seq::index::sample(&mut rng, nodes, self.slow_nodes.min(nodes));
+
+        let slow = slow_places.iter().any(|slow_place| slow_place == place);
         let rate_mbit_per_s = self.slow_rate_mbit_per_s.filter(|_| slow).or(self.rate_mbit_per_s);
         Self { rate_mbit_per_s, ..self.clone() }
     }
@@ -407,11 +416,14 @@ mod tests {
     }
 
     #[test]
-    fn the_last_nodes_are_the_slow_ones() {
+    fn the_seed_decides_which_nodes_are_slow() {
         let link = link("rate_mbit_per_s = 100\nslow_nodes = 2\nslow_rate_mbit_per_s = 10");
-        let rates = (0..4).map(|place| link.at(place, 4).rate_mbit_per_s.unwrap());
-        assert_eq!(rates.collect::<Vec<_>>(), [100.0, 100.0, 10.0, 10.0]);
-        assert_eq!(Link::default().at(3, 4), Link::default());
+        let slow_places = |seed| -> Vec<usize> {
+            (0..4).filter(|place| link.at(*place, 4, seed).rate_bits_per_s() == Some(10_000_000)).collect()
+        };
+        let drawn: std::collections::BTreeSet<_> = (0..100).map(slow_places).collect();
+        assert_eq!(Vec::from_iter(drawn), [[0, 1], [0, 2], [0, 3], [1, 2], [1, 3], [2, 3]]);
+        assert_eq!(Link::default().at(3, 4, 1), Link::default());
     }
 
     #[test]

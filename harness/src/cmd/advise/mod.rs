@@ -33,8 +33,6 @@ const COLUMNS: u16 = 80;
 const SHARED_LINK: &str = "Warning: the simulator is unreliable on a link that nodes share. It sends whole \
     messages in turn, which can make gossip look twice as fast as it is. Confirm differences in time on real \
     processes.";
-const SLOW_HOSTS: &str = "Warning: the slow hosts have the highest ids and gossip elects the lowest, which \
-    favours gossip in this simulation.";
 const SHARED_TRANSFER: &str = "Note: at this size Raft and gossip mostly use the same transfer code, so similar \
     values say little about the protocols.";
 
@@ -106,9 +104,6 @@ fn caveats(args: &AdviseArgs, schedule: &Schedule, trials: &[Trial]) -> Vec<Stri
 
     if plan.link.shared_air || plan.topology.as_ref().is_some_and(|topology| topology.is_mesh()) {
         caveats.push(SHARED_LINK.into());
-    }
-    if plan.link.slow_nodes > 0 {
-        caveats.push(SLOW_HOSTS.into());
     }
     if plan.job().is_some_and(|job| job.parameter_bytes > MAX_CHUNK_BYTES as u64) {
         caveats.push(SHARED_TRANSFER.into());

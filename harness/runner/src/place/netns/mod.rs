@@ -47,8 +47,8 @@ impl Namespaces {
     /// # Errors
     /// If the network cannot be created, or if captures are required and cannot start.
     pub fn build(plan: &Plan, processes: Processes) -> anyhow::Result<Self> {
-        let network =
-            Network::build(&plan.members, &plan.link, plan.workload.settings().learning_plane().clients);
+        let clients = plan.workload.settings().learning_plane().clients;
+        let network = Network::build(&plan.members, &plan.link, plan.seed(), clients);
         let network = network.context("cannot create the nodes' network")?;
         let (tell, captured) = mpsc::sync_channel(WAITING_INTERVALS);
         let captures = match plan.capture {

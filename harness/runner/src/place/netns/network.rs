@@ -58,11 +58,11 @@ type Step = Vec<String>;
 impl Network {
     /// Creates the network of `members`, whose addresses are in one /24 subnet. If `clients` is set, adds a
     /// namespace for the workload's clients. Its address ends in [`CLIENTS_HOST`], and its link has no rate
-    /// limit, delay or loss.
+    /// limit, delay or loss. `seed` decides which members are the slow nodes of `link`.
     ///
     /// # Errors
     /// If the OS refuses or an iproute2 command fails. The error includes the command's output.
-    pub fn build(members: &[Member], link: &Link, clients: bool) -> anyhow::Result<Self> {
+    pub fn build(members: &[Member], link: &Link, seed: u64, clients: bool) -> anyhow::Result<Self> {
         let new = || Namespace::new().context("cannot create a network namespace");
         let switch = new()?;
         execute(&switch, &switch_steps(link))?;
@@ -87,7 +87,7 @@ impl Network {
 
         let mut nodes = BTreeMap::new();
         for (place, member) in members.iter().enumerate() {
-            nodes.insert(member.node, join(member, &link.at(place, members.len()))?);
+            nodes.insert(member.node, join(member, &link.at(place, members.len(), seed))?);
         }
         let clients = outside.map(|member| join(&member, &Link::default())).transpose()?;
         Ok(Self { _switch: switch, nodes, members: all_nodes, clients })
