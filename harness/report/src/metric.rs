@@ -4,10 +4,12 @@ use schema::experiment::{Metric, TrialRow};
 use schema::units::{show_bytes, show_ns};
 
 /// The metrics of how fast and how well the job ran, in the order of their columns.
-pub(crate) const PERFORMANCE: [Metric; 10] = [
+pub(crate) const PERFORMANCE: [Metric; 12] = [
     Metric::TimeAdded,
     Metric::Round,
     Metric::Put,
+    Metric::Unsafe,
+    Metric::Retrained,
     Metric::Detection,
     Metric::Recovery,
     Metric::Accuracy,
@@ -71,6 +73,8 @@ pub(crate) fn describe(metric: Metric) -> Description {
         ),
         Metric::Round => ("round", Nanoseconds, "the duration of a round"),
         Metric::Put => ("put time", Nanoseconds, "the time until a checkpoint is acknowledged"),
+        Metric::Unsafe => ("unsafe for", Nanoseconds, "from averaging a round until it is acknowledged"),
+        Metric::Retrained => ("retrained", Share, "the job's time for rounds whose put a failover cut short"),
         Metric::Detection => {
             ("detection", Nanoseconds, "from a fault of the aggregator until it is suspected")
         }
@@ -111,6 +115,8 @@ pub(crate) fn measure(metric: Metric, row: &TrialRow, baseline: Option<&TrialRow
         }
         Metric::Round => plain(row.round_ns),
         Metric::Put => plain(row.put_ns),
+        Metric::Unsafe => plain(row.unsafe_ns),
+        Metric::Retrained => divided(plain(row.retrained_ns), row.job_ns),
         Metric::Detection => plain(row.detection_ns),
         Metric::Recovery => plain(row.recovery_ns),
         Metric::Accuracy => row.accuracy,

@@ -30,6 +30,7 @@ pub fn plan(nodes: u64) -> Plan {
         round_deadline_ms: 120_000,
         aggregator_trains: false,
         reuse: true,
+        wait_for_put: false,
         stateless: false,
         policy: Policy::First,
         engine: EngineKind::Builtin,

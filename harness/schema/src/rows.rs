@@ -125,8 +125,8 @@ pub struct Round {
     pub node: u64,
     /// Time of completion.
     pub at_ns: u64,
-    /// Duration of the round, from the first training instruction to the last evaluation, including the write
-    /// to the store. Earlier attempts that got too few results are not counted. If a failover happened after
+    /// Duration of the round, from the first training instruction to the last evaluation, including any wait
+    /// for the store. Earlier attempts that got too few results are not counted. If a failover happened after
     /// averaging, the time counts from the failover.
     pub round_ns: u64,
     /// The part of `round_ns` until the workers had trained and their parameters were averaged. Empty, like

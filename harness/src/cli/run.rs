@@ -49,7 +49,7 @@ pub struct RunArgs {
     ///   majority        smallest majority, including the aggregator
     ///   minority        largest minority, including the aggregator
     /// WHEN
-    ///   round:N         when a worker starts training in round N or later
+    ///   round:N         once round N trains and round N-1 is acknowledged
     ///   random:N        at a random time in round N (N >= 2)
     ///   voters-changed  once raft-subset has replaced a failed voter
     ///   time:T          T after all nodes are ready (or the load starts)

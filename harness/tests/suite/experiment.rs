@@ -359,6 +359,7 @@ fn a_sweep_gives_a_headline_and_figures() {
     let trials = rows(&place.folder().unwrap().join("trials.csv"));
     let raft = trials.iter().find(|row| row["store"] == "Raft").unwrap();
     assert_measured(raft, "faults_injected repeated_ns detection_ns recovery_ns busiest_node_bytes");
+    assert_measured(raft, "unsafe_ns retrained_ns");
     assert_measured(raft, "idle_bytes_per_s bytes_per_checkpoint bytes_per_failure");
 
     let report = place.report();

@@ -409,7 +409,9 @@ fn without_a_majority_the_run_ends_and_the_survivors_have_what_was_acknowledged(
     let kill = |round: &'static str| ["--fault", round];
     let faults =
         ["kill@aggregator,round:2", "kill@aggregator,round:3", "kill@aggregator,round:4"].map(kill).concat();
-    let run = run(&small(&[&["--nodes", "5", "--rounds", "9"], &faults[..]].concat()));
+    // Otherwise the last kill could directly follow the acknowledgement, before the followers learn of it.
+    let job = ["--nodes", "5", "--rounds", "9", "--wait-for-put"];
+    let run = run(&small(&[&job[..], &faults[..]].concat()));
     assert_eq!(run.code(), 3, "{}", run.text());
     let summary = run.summary();
     assert_eq!(

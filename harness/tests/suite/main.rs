@@ -24,6 +24,7 @@ mod levels;
 mod members;
 mod netns;
 mod networks;
+mod overlap;
 mod packets;
 mod policy;
 mod protocol_version;

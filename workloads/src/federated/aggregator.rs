@@ -3,16 +3,18 @@
 //!
 //! This module does not depend on how the aggregator is elected or how checkpoints are replicated. All state
 //! needed to resume is in the store; nothing is kept in memory across epochs.
+//!
+//! Unless the job is configured to wait, the workers train a round while the previous round's checkpoint is
+//! written. The put uses the links while the job leaves them idle: after the evaluation has delivered the
+//! model, and before the updates are downloaded. So at most one put is in flight.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::{join_all, try_join};
+use futures_util::future::{FutureExt as _, join_all, ok, try_join};
 use replication::net::transport::Class;
 use replication::{
-    CheckpointId, CheckpointStoreExt as _, Epoch, HeldCheckpoint, Metadata, NodeId, Phase, Slot, StoreError,
-    Timers,
+    CheckpointId, CheckpointStoreExt as _, Epoch, Metadata, NodeId, Phase, Slot, StoreError, Timers,
 };
 use tokio::time::Instant;
 
@@ -20,11 +22,12 @@ use super::checkpoint::{self, Writer};
 use super::dispatch::{Evaluated, Fitted};
 use super::event::Event;
 use super::leadership::{Aggregator, Leadership, RETRY_PAUSE, START_GRACE, Stopped};
-use super::policy::Fitness;
+use super::policy::SuccessorSelector;
 use super::probe::{self, REACH_TIMEOUT};
 use super::protocol;
 use super::registrations::{Failover, Registrations};
-use super::resume::{self, Position, Step};
+use super::resume::{self, Step};
+use crate::lock;
 
 /// How long to wait for the successor to acknowledge the announcement of a leadership transfer.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,12 +60,12 @@ impl Aggregator {
             };
             (self.events)(Event::Restored { epoch, from: from.map(|held| held.id), digest: global.digest() });
 
-            let mut leadership = Leadership::new(self, epoch, &failover.suspected, from.is_some(), global);
+            let mut leadership = Leadership::new(self, epoch, &failover.suspected, from, global);
             let is_starting =
                 from.is_none() && failover.suspected.is_empty() && !self.worker.was_instructed();
             let outcome = tokio::select! {
                 biased;
-                outcome = leadership.rounds(from, failover.finished_round) => outcome,
+                outcome = leadership.rounds(failover.finished_round) => outcome,
                 () = self.yield_if_cut_off(epoch, is_starting) => return Err(Stopped::Deposed),
             };
 
@@ -151,6 +154,7 @@ impl Aggregator {
 }
 
 /// Why the rounds of an epoch stop.
+#[derive(Clone)]
 enum Interruption {
     Superseded,
     Stopped(Stopped),
@@ -163,72 +167,124 @@ impl<E: Into<Stopped>> From<E> for Interruption {
 }
 
 impl Leadership<'_> {
-    async fn rounds(
-        &mut self,
-        mut written: Option<HeldCheckpoint>,
-        finished: u64,
-    ) -> Result<(), Interruption> {
-        let mut position = resume::after(written.map(|held| (held.id.round, held.id.phase)), finished);
-        while position.round <= self.config().rounds {
-            let begun = Instant::now();
-            let mut fitted = None;
-            if position.step == Step::Fit {
-                self.write(position.round, Phase::ConfigureFit, &mut written, Metadata::new()).await?;
-                self.aggregator.worker.forget_before(self.global.digest());
-                let outcome = self.fit(position.round).await?;
-                self.global = outcome.parameters.clone();
+    /// Runs the remaining rounds. All rounds up to `finished` are known to be evaluated.
+    async fn rounds(&mut self, finished: u64) -> Result<(), Interruption> {
+        let rounds = self.config().rounds;
+        let first = resume::after(self.written().map(|held| (held.id.round, held.id.phase)), finished);
+        let mut selector = SuccessorSelector::new(self.config().policy, self.epoch.node);
+
+        let mut fitted = None;
+        if first.step == Step::Fit && first.round <= rounds {
+            fitted = Some(self.train(first.round, ok(())).await?);
+        }
+
+        for round in first.round..=rounds {
+            if let Some(fitted) = &fitted {
+                self.global = fitted.parameters.clone();
                 // Give the new global parameters to this node's worker too. It needs them if another node
                 // becomes the aggregator for the next round.
                 self.aggregator.worker.keep(self.global.clone()).await;
-                fitted = Some(outcome);
             }
-
-            let storing = self.store_averaged(position.round, fitted.as_ref(), &mut written);
-            let evaluated = if self.aggregator.reuses() && self.config().fraction_train < 1.0 {
-                // Evaluate first. The evaluation sends the parameters to the sampled workers, so the store
-                // only has to send them to the remaining replicas.
-                let evaluated = self.evaluate(position.round).await;
-                storing.await?;
-                evaluated
-            } else if self.aggregator.reuses() {
-                // Store and evaluate concurrently. The replicas get the checkpoint's bytes with the
-                // evaluation request, so the write would stall if the evaluation waited for it.
-                let evaluating = async { Ok(self.evaluate(position.round).await) };
-                let ((), evaluated) = try_join(storing, evaluating).await?;
-                evaluated
-            } else {
-                storing.await?;
-                self.evaluate(position.round).await
-            };
-
-            let fitness = fitted.as_ref().map(|fitted| fitted.fitness.clone()).unwrap_or_default();
-            self.finished(position.round, begun, fitted, evaluated);
-            if position.round < self.config().rounds {
-                self.transfer_leadership_if_due(position.round, fitness).await?;
-            }
-            position = Position { round: position.round + 1, step: Step::Fit };
+            fitted = self.advance(round, fitted.as_ref(), &mut selector).await?;
         }
 
         self.emit(Event::Completed {
             epoch: self.epoch,
-            rounds: self.config().rounds,
-            last: written,
+            rounds,
+            last: self.written(),
             digest: self.global.digest(),
         });
         Ok(())
     }
 
-    /// Transfers leadership to another node if the policy asks for it after this round.
-    async fn transfer_leadership_if_due(
-        &mut self,
-        finished: u64,
-        mut fitness: BTreeMap<NodeId, Fitness>,
-    ) -> Result<(), Stopped> {
-        let candidates = self.aggregator.store.candidates();
-        fitness.retain(|node, _| candidates.contains(node));
-        let own = self.aggregator.worker.fitness();
-        let Some(to) = self.selector.select(self.begun.elapsed(), own, &fitness) else { return Ok(()) };
+    /// Evaluates and stores the average of `round`, and trains the next round if there is one. `fitted` is
+    /// `None` if an earlier aggregator averaged `round`.
+    async fn advance(
+        &self,
+        round: u64,
+        fitted: Option<&Fitted>,
+        selector: &mut SuccessorSelector,
+    ) -> Result<Option<Fitted>, Interruption> {
+        let begun = fitted.map_or_else(Instant::now, |fitted| fitted.begun);
+        let is_last = round == self.config().rounds;
+        let waits = is_last || self.config().wait_for_put;
 
+        // The put starts when one of the clones is first awaited.
+        let storing = self.store_averaged(round, fitted).shared();
+        if waits && !self.aggregator.reuses() {
+            storing.clone().await?;
+        }
+        let evaluated = if self.aggregator.reuses() && self.config().fraction_train >= 1.0 {
+            // The evaluation brings the bytes to every replica, so the put sends none and can start now.
+            tokio::select! {
+                biased;
+                Err(interruption) = storing.clone() => return Err(interruption),
+                evaluated = self.evaluate(round) => evaluated,
+            }
+        } else {
+            self.evaluate(round).await
+        };
+
+        // A successor resumes from the store, so a leadership transfer waits for the put too.
+        let successor = if is_last { None } else { self.successor(fitted, selector) };
+        if waits || successor.is_some() {
+            storing.clone().await?;
+        }
+
+        let duration = begun.elapsed();
+        let finishing = async {
+            let unsafe_for = storing.await?;
+            self.finished(round, duration, unsafe_for, fitted, evaluated);
+            Ok(())
+        };
+
+        if is_last {
+            finishing.await?;
+            return Ok(None);
+        }
+        if let Some(successor) = successor {
+            finishing.await?;
+            self.transfer_leadership(round, successor).await?;
+            return self.train(round + 1, ok(())).await.map(Some);
+        }
+        self.train(round + 1, finishing).await.map(Some)
+    }
+
+    /// Trains and averages `round`, while `finishing` completes the previous round.
+    async fn train(
+        &self,
+        round: u64,
+        finishing: impl Future<Output = Result<(), Interruption>>,
+    ) -> Result<Fitted, Interruption> {
+        self.is_writing.send_replace(true);
+        let writing = async {
+            finishing.await?;
+            self.write(round, Phase::ConfigureFit, Metadata::new()).await?;
+            self.is_writing.send_replace(false);
+            Ok::<(), Interruption>(())
+        };
+        let training = async {
+            if self.config().wait_for_put {
+                self.acknowledged().await;
+            }
+            self.aggregator.worker.forget_before(self.global.digest());
+            Ok(self.fit(round).await?)
+        };
+
+        let ((), fitted) = try_join(writing, training).await?;
+        Ok(fitted)
+    }
+
+    /// Returns the node that should lead the next round, if the policy asks for another one.
+    fn successor(&self, fitted: Option<&Fitted>, selector: &mut SuccessorSelector) -> Option<NodeId> {
+        let candidates = self.aggregator.store.candidates();
+        let mut fitness = fitted.map(|fitted| fitted.fitness.clone()).unwrap_or_default();
+        fitness.retain(|node, _| candidates.contains(node));
+        selector.select(self.begun.elapsed(), self.aggregator.worker.fitness(), &fitness)
+    }
+
+    /// Transfers leadership after the round `finished`. Returns `Ok` if that fails and this node still leads.
+    async fn transfer_leadership(&self, finished: u64, to: NodeId) -> Result<(), Stopped> {
         let epoch = self.epoch;
         self.emit(Event::TransferringLeadership { epoch, to });
         let learning = &self.aggregator.learning;
@@ -253,35 +309,33 @@ impl Leadership<'_> {
         }
     }
 
-    /// Writes the checkpoints that follow the averaging of a round.
+    /// Writes the checkpoints that follow the averaging of a round. If that includes the average, returns how
+    /// long it remained unacknowledged.
     async fn store_averaged(
         &self,
         round: u64,
         fitted: Option<&Fitted>,
-        written: &mut Option<HeldCheckpoint>,
-    ) -> Result<(), Interruption> {
-        if let Some(fitted) = fitted {
+    ) -> Result<Option<Duration>, Interruption> {
+        let mut unsafe_for = None;
+        if let Some(fitted) = fitted.filter(|_| !self.config().stateless) {
             let mut metadata = Metadata::from([("examples".to_owned(), fitted.examples.to_string())]);
             metadata.extend(fitted.loss.map(|loss| ("train_loss".to_owned(), loss.to_string())));
-            self.write(round, Phase::AggregateFit, written, metadata).await?;
+            self.write(round, Phase::AggregateFit, metadata).await?;
+            unsafe_for = Some(fitted.averaged.elapsed());
         }
-        self.write(round, Phase::ConfigureEvaluate, written, Metadata::new()).await
+
+        self.write(round, Phase::ConfigureEvaluate, Metadata::new()).await?;
+        Ok(unsafe_for)
     }
 
     /// Writes the global parameters as the checkpoint of `phase`, unless the configuration skips that phase
     /// or the checkpoint is already written. Retries a write with an unknown outcome until it is acknowledged
     /// or the epoch ends.
-    async fn write(
-        &self,
-        round: u64,
-        phase: Phase,
-        written: &mut Option<HeldCheckpoint>,
-        metadata: Metadata,
-    ) -> Result<(), Interruption> {
+    async fn write(&self, round: u64, phase: Phase, metadata: Metadata) -> Result<(), Interruption> {
         let profile = self.config().profile;
         if self.config().stateless
             || !resume::writes_at(profile, phase)
-            || written.is_some_and(|held| (held.id.round, held.id.phase) >= (round, phase))
+            || self.written().is_some_and(|held| (held.id.round, held.id.phase) >= (round, phase))
         {
             return Ok(());
         }
@@ -296,7 +350,7 @@ impl Leadership<'_> {
             let put = writer.put_global(profile, id, &self.global, metadata.clone());
             match put.await {
                 Ok(held) => {
-                    *written = Some(held);
+                    *lock(&self.written) = Some(held);
                     return Ok(());
                 }
                 // Both errors can be temporary: the store may recover, or disk space may be freed.
@@ -309,18 +363,26 @@ impl Leadership<'_> {
         }
     }
 
-    fn finished(&self, round: u64, begun: Instant, fitted: Option<Fitted>, evaluated: Evaluated) {
+    fn finished(
+        &self,
+        round: u64,
+        duration: Duration,
+        unsafe_for: Option<Duration>,
+        fitted: Option<&Fitted>,
+        evaluated: Evaluated,
+    ) {
         let Evaluated { workers: evaluate_workers, total: evaluation } = evaluated;
         let examples = evaluation.examples;
         let mean = |sum: f64| (examples > 0).then(|| sum / examples as f64);
         self.emit(Event::RoundFinished {
             epoch: self.epoch,
             round,
-            round_ns: fitted.as_ref().map_or(begun, |fitted| fitted.begun).elapsed().as_nanos() as u64,
-            fit_ns: fitted.as_ref().map_or(0, |fitted| fitted.fit_ns),
-            fit_workers: fitted.as_ref().map_or(0, |fitted| fitted.workers),
-            fit_examples: fitted.as_ref().map_or(0, |fitted| fitted.examples),
-            train_loss: fitted.as_ref().and_then(|fitted| fitted.loss),
+            round_ns: duration.as_nanos() as u64,
+            fit_ns: fitted.map_or(0, |fitted| (fitted.averaged - fitted.begun).as_nanos() as u64),
+            unsafe_ns: unsafe_for.map(|time| time.as_nanos() as u64),
+            fit_workers: fitted.map_or(0, |fitted| fitted.workers),
+            fit_examples: fitted.map_or(0, |fitted| fitted.examples),
+            train_loss: fitted.and_then(|fitted| fitted.loss),
             evaluate_workers,
             evaluate_examples: examples,
             loss: mean(evaluation.loss_sum),

@@ -160,6 +160,9 @@ pub struct Config {
     /// replication. If set, the copy that a node receives as a worker goes into its store's chunk store. Has no
     /// effect if the store replicates parameters inside its log entries, or with profile `prototype`.
     pub reuse: bool,
+    /// Whether a round starts only after the previous round's checkpoint is acknowledged. Otherwise the workers
+    /// train during the put, and a crash of the aggregator in that time costs one more round.
+    pub wait_for_put: bool,
     /// Whether the store is used only to elect the aggregator. No checkpoints are written, so a new
     /// aggregator restarts the job from round 1 (self-recovery level 2 in docs/RECOVERY.md).
     pub stateless: bool,
@@ -189,6 +192,7 @@ impl Default for Config {
             round_deadline_ms: 120_000,
             aggregator_trains: false,
             reuse: true,
+            wait_for_put: false,
             stateless: false,
             policy: Policy::First,
             engine: EngineKind::Builtin,

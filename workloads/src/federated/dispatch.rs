@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{Stream, StreamExt};
 use replication::Transfer;
 use replication::net::transport::{Class, Refusal, TransportError};
@@ -64,6 +64,9 @@ impl From<Missing> for Failure {
     }
 }
 
+/// A worker, and its answer to a fit instruction.
+type FitAnswer = (NodeId, Result<FitResult, Failure>);
+
 /// The results of one attempt at a round.
 #[derive(Default)]
 struct Collected {
@@ -84,7 +87,8 @@ pub(super) struct Fitted {
     pub(super) examples: u64,
     /// When the first instruction was sent.
     pub(super) begun: Instant,
-    pub(super) fit_ns: u64,
+    /// When the average was ready.
+    pub(super) averaged: Instant,
     pub(super) workers: u32,
     /// Mean training loss, or `None` if the engine does not train.
     pub(super) loss: Option<f64>,
@@ -92,7 +96,7 @@ pub(super) struct Fitted {
 }
 
 /// The result of the evaluation phase of a round.
-#[derive(Default)]
+#[derive(Default, Clone, Copy)]
 pub(super) struct Evaluated {
     /// Number of workers that responded before the deadline.
     pub(super) workers: u32,
@@ -114,6 +118,10 @@ struct Deadline {
 }
 
 impl Deadline {
+    fn postpone(&mut self, by: Duration) {
+        self.at = self.at.map(|at| at + by);
+    }
+
     /// Returns the next of `answers`, or `None` when the phase is over. `results` is the number of usable
     /// results so far.
     async fn next<T>(&mut self, answers: &mut (impl Stream<Item = T> + Unpin), results: u32) -> Option<T> {
@@ -156,11 +164,11 @@ impl Leadership<'_> {
             let workers = results.len() as u32;
             if let Some(average) = average.filter(|_| workers >= enough) {
                 let parameters = Blob::new(average);
-                let fit_ns = begun.elapsed().as_nanos() as u64;
+                let averaged = Instant::now();
                 let examples = results.values().map(|result| result.examples).sum();
                 let losses = results.values().map(|result| Some(result.loss? * result.examples as f64));
                 let loss = losses.sum::<Option<f64>>().map(|sum| sum / examples as f64);
-                return Ok(Fitted { parameters, examples, begun, fit_ns, workers, loss, fitness });
+                return Ok(Fitted { parameters, examples, begun, averaged, workers, loss, fitness });
             }
 
             if let Some(reason) = refused {
@@ -190,10 +198,20 @@ impl Leadership<'_> {
         let sending = self.send_global(&workers).await;
         let transfer = sending.as_ref();
         let mut missing: BTreeSet<NodeId> = workers.iter().copied().collect();
-        let mut asked: FuturesUnordered<_> = workers
+        let mut answers: FuturesUnordered<_> = workers
             .into_iter()
-            .map(|worker| async move { (worker, self.fit_one(worker, round, transfer, in_slices).await) })
+            .map(
+                |worker| async move { (worker, self.instruct(worker, protocol::FIT, round, transfer).await) },
+            )
             .collect();
+
+        let early = self.answers_during_put(&mut answers, &mut deadline).await;
+        let mut asked = stream::iter(early)
+            .chain(answers)
+            .map(
+                |(worker, result)| async move { (worker, self.with_update(worker, result, in_slices).await) },
+            )
+            .buffer_unordered(missing.len().max(1));
 
         let mut collected = Collected::default();
         let parameters = if in_slices { 0 } else { config.parameters() };
@@ -235,6 +253,35 @@ impl Leadership<'_> {
         collected
     }
 
+    /// Collects the `answers` that arrive while the previous round's put is in flight. Their updates must wait,
+    /// because downloading them would slow down that put, which the next put has to wait for anyway. That is
+    /// not the workers' fault, so the `deadline` is postponed by as long.
+    async fn answers_during_put(
+        &self,
+        answers: &mut (impl Stream<Item = FitAnswer> + Unpin),
+        deadline: &mut Deadline,
+    ) -> Vec<FitAnswer> {
+        let mut early = Vec::new();
+        let mut waiting_since = None;
+        loop {
+            tokio::select! {
+                biased;
+                () = self.acknowledged() => break,
+                Some((worker, result)) = answers.next() => {
+                    if result.is_ok() {
+                        waiting_since.get_or_insert_with(Instant::now);
+                    }
+                    early.push((worker, result));
+                }
+            }
+        }
+
+        if let Some(since) = waiting_since {
+            deadline.postpone(since.elapsed());
+        }
+        early
+    }
+
     fn record_failure(&self, collected: &mut Collected, round: u64, worker: NodeId, failure: Failure) {
         let reason = failure.to_string();
         collected.unable += u32::from(matches!(failure, Failure::Unable(_)));
@@ -262,16 +309,15 @@ impl Leadership<'_> {
         }
     }
 
-    /// Asks `worker` to train and returns its result. Also downloads the trained parameters, unless
-    /// `in_slices` says that the workers will average them among themselves.
-    async fn fit_one(
+    /// Downloads the trained parameters that belong to the `result` of `worker`, unless `in_slices` says that
+    /// the workers will average them among themselves.
+    async fn with_update(
         &self,
         worker: NodeId,
-        round: u64,
-        transfer: Option<&Transfer>,
+        result: Result<FitResult, Failure>,
         in_slices: bool,
     ) -> Result<(FitResult, Option<Bytes>), Failure> {
-        let result: FitResult = self.instruct(worker, protocol::FIT, round, transfer).await?;
+        let result = result?;
         if in_slices {
             return Ok((result, None));
         }

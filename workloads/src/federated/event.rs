@@ -98,16 +98,20 @@ pub enum Event {
         /// Whether the write may have taken effect despite the error.
         may_have_happened: bool,
     },
-    /// The aggregator finished a round: training, averaging, storing and evaluation.
+    /// A round is trained, averaged and evaluated, and its checkpoint is acknowledged. The next round may have
+    /// started already.
     RoundFinished {
         epoch: Epoch,
         round: u64,
-        /// Time from the first fit instruction to the last evaluation. If a failover happened after the round
-        /// was averaged, time since the failover.
+        /// Time from the first fit instruction until the job could go on. If a failover happened after the
+        /// round was averaged, time since the failover.
         round_ns: u64,
         /// Time from the first fit instruction to the averaged parameters. 0 if a previous aggregator
         /// averaged this round.
         fit_ns: u64,
+        /// Time from the averaged parameters until their checkpoint was acknowledged, or `None` if this
+        /// aggregator did not write it.
+        unsafe_ns: Option<u64>,
         /// Number of workers whose parameters were averaged. 0 if a previous aggregator averaged this round.
         fit_workers: u32,
         /// Total number of training examples of the workers whose parameters were averaged.

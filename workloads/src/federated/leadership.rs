@@ -6,14 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use replication::net::transport::Transport;
-use replication::{AnyStore, Blob, Courier, Digest, Epoch, NodeId, StoreError};
+use replication::{AnyStore, Blob, Courier, Digest, Epoch, HeldCheckpoint, NodeId, StoreError};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use super::config::Config;
 use super::event::{Event, Events};
 use super::initial::Initial;
-use super::policy::SuccessorSelector;
 use super::registrations::Registrations;
 use super::worker::Worker;
 use crate::lock;
@@ -30,7 +29,7 @@ const FAILOVER_GRACE: Duration = Duration::from_secs(1);
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Why an aggregator stops before the job is complete.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum Stopped {
     #[error("another epoch is current")]
     Deposed,
@@ -84,7 +83,10 @@ pub(super) struct Leadership<'a> {
     /// Whether the first round has started. Later rounds do not wait for missing nodes.
     assembled: AtomicBool,
     pub(super) begun: Instant,
-    pub(super) selector: SuccessorSelector,
+    /// The newest acknowledged checkpoint.
+    pub(super) written: Mutex<Option<HeldCheckpoint>>,
+    /// Whether the parameters that the workers train from are still being written to the store.
+    pub(super) is_writing: watch::Sender<bool>,
     /// The digest of the parameters that each worker is known to have. A worker that is not listed may
     /// already have the current parameters, so the aggregator first sends it only their digest.
     pub(super) delivered: Mutex<BTreeMap<NodeId, Digest>>,
@@ -95,10 +97,10 @@ impl<'a> Leadership<'a> {
         aggregator: &'a Aggregator,
         epoch: Epoch,
         predecessors: &BTreeSet<NodeId>,
-        continues: bool,
+        restored: Option<HeldCheckpoint>,
         global: Blob,
     ) -> Self {
-        let starting = !continues && predecessors.is_empty();
+        let starting = restored.is_none() && predecessors.is_empty();
         let present = |node: &NodeId| starting || aggregator.learning.connected().borrow().contains(node);
         let peers = aggregator.learning.peers().into_iter().filter(present);
         let expected = peers.filter(|node| !predecessors.contains(node)).collect();
@@ -113,7 +115,8 @@ impl<'a> Leadership<'a> {
             serving: AtomicBool::new(false),
             assembled: AtomicBool::new(false),
             begun: Instant::now(),
-            selector: SuccessorSelector::new(aggregator.config.policy, epoch.node),
+            written: Mutex::new(restored),
+            is_writing: watch::Sender::new(false),
             delivered: Mutex::default(),
         }
     }
@@ -124,6 +127,16 @@ impl<'a> Leadership<'a> {
 
     pub(super) fn emit(&self, event: Event) {
         (self.aggregator.events)(event);
+    }
+
+    pub(super) fn written(&self) -> Option<HeldCheckpoint> {
+        *lock(&self.written)
+    }
+
+    /// Waits until the store has acknowledged the parameters that the workers train from.
+    pub(super) async fn acknowledged(&self) {
+        // Never fails: `self` has the sender.
+        let _ = self.is_writing.subscribe().wait_for(|is_writing| !is_writing).await;
     }
 
     pub(super) fn delivered(&self) -> MutexGuard<'_, BTreeMap<NodeId, Digest>> {

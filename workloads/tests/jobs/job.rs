@@ -70,6 +70,7 @@ pub(crate) fn config(nodes: u64, rounds: u64, profile: Profile) -> Config {
         round_deadline_ms: 20_000,
         aggregator_trains: false,
         reuse: true,
+        wait_for_put: false,
         stateless: false,
         policy: Policy::First,
         engine: EngineKind::Builtin,
@@ -279,9 +280,20 @@ impl Job {
         }
     }
 
+    /// Waits until the round before `next`, if there is one, is acknowledged.
+    pub(crate) async fn finished_before(&self, next: u64) {
+        if next > 1 {
+            let finished =
+                |_, event: &Event| matches!(event, Event::RoundFinished { round, .. } if round + 1 == next);
+            self.wait_for_event("end of a round", finished).await;
+        }
+    }
+
+    /// Waits until a worker trains a round and the previous round is acknowledged. Returns the aggregator.
     pub(crate) async fn fit_started(&self, wanted: u64) -> NodeId {
         let started = |_, event: &Event| matches!(event, Event::FitStarted { round, .. } if *round == wanted);
         let (_, event) = self.wait_for_event("fit", started).await;
+        self.finished_before(wanted).await;
         match event {
             Event::FitStarted { epoch, .. } => epoch.node,
             other => unreachable!("{other:?}"),

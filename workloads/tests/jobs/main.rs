@@ -8,6 +8,7 @@
 mod job;
 mod levels;
 mod members;
+mod overlap;
 mod policies;
 mod rounds;
 mod swarm;

@@ -8,10 +8,11 @@ use workloads::federated::{Config, Event, Profile};
 
 use super::job::{Job, assert_final_parameters, config, raft_among, trains_for};
 
-/// Waits until a round has started; returns its aggregator.
+/// Waits until a round has started and the previous one is acknowledged; returns its aggregator.
 async fn round_started(job: &Job, wanted: u64) -> NodeId {
     let started = |_, event: &Event| matches!(event, Event::RoundStarted { round, .. } if *round == wanted);
     let (node, _) = job.wait_for_event("start of a round", started).await;
+    job.finished_before(wanted).await;
     node
 }
 

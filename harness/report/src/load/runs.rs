@@ -15,7 +15,7 @@ const SETTING: &str = "Runs";
 /// Options in which repetitions of the same run may differ.
 const INCIDENTAL: [&str; 6] = ["seed", "out", "network", "learning-port", "replication-port", "capture"];
 /// Options that describe the job, so that runs are never compared across their values.
-const JOB: [&str; 13] = [
+const JOB: [&str; 14] = [
     "workload",
     "nodes",
     "rounds",
@@ -24,6 +24,7 @@ const JOB: [&str; 13] = [
     "fraction-train",
     "profile",
     "no-reuse",
+    "wait-for-put",
     "clients",
     "placement",
     "link",

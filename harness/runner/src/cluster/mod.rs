@@ -447,9 +447,10 @@ impl Cluster {
                 }
                 NodeEvent::Node(Lifecycle::JobBegun { counted }) => {
                     // Prefer these counters as the traffic baseline, because they are more exact than those
-                    // from a status report. But keep an earlier baseline once checkpoints have been written,
+                    // from a status report. But keep an earlier baseline once checkpoints are being written,
                     // or the traffic of those checkpoints would not be counted.
-                    if view.begin.is_none() || self.puts.is_empty() {
+                    let is_first_round = self.round <= self.rounds_before + 1;
+                    if view.begin.is_none() || (is_first_round && self.puts.is_empty()) {
                         view.begin = Some(Counted::clone(counted));
                     }
                     // Nodes of a key-value service send no `Ready` event, so this event marks them as ready.
@@ -621,6 +622,7 @@ mod tests {
                 round,
                 round_ns: 10 * round,
                 fit_ns: 0,
+                unsafe_ns: None,
                 fit_workers,
                 fit_examples: 0,
                 train_loss: None,

@@ -75,6 +75,7 @@ fn summary_text(summary: &Summary) -> String {
             "put (median)",
             format!("{} for {}", show_known_ns(summary.put_ns_median), size(summary.checkpoint_bytes)),
         ),
+        ("unsafe (median)", show_known_ns(summary.unsafe_ns_median)),
         ("round (median)", show_known_ns(summary.round_ns_median)),
         (
             "traffic",
@@ -153,6 +154,11 @@ fn failover_lines(summary: &Summary) -> String {
         }
     }
 
+    if summary.retrained_ns > 0 {
+        let time = show_ns(summary.retrained_ns);
+        text += &line("retrained", format!("{time} for unacknowledged rounds; see --wait-for-put"));
+    }
+
     let failovers = &summary.run.failovers;
     if failovers.count > 0 {
         let reached = STAGES.iter().filter_map(|stage| Some((stage, failovers.median_ns.get(*stage)?)));
@@ -219,6 +225,7 @@ mod tests {
                 ..Default::default()
             },
             leadership_transfers: 4,
+            retrained_ns: 2_000_000_000,
             leadership_transfer_ns_median: Some(52_000_000),
             ..Summary::default()
         };
@@ -229,6 +236,7 @@ mod tests {
             "31.4 %",
             "31 ms for 248.0 kB",
             "9.2 kB",
+            "2.00 s for unacknowledged rounds",
             "per failure          0 B",
             "voters replaced",
             "failover (2, median)",

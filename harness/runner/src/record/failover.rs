@@ -71,8 +71,30 @@ struct Leadership {
     round_starts: BTreeMap<u64, u64>,
     /// When the averaged model of each of these rounds was acknowledged.
     round_ends: BTreeMap<u64, u64>,
+    /// The newest round that this epoch's aggregator finished.
+    finished_round: u64,
     /// When this epoch's aggregator started to transfer leadership.
     transferring_leadership: Option<u64>,
+}
+
+impl Leadership {
+    /// Returns the newest round that had started at `at_ns`, and when it started.
+    fn round_at(&self, at_ns: u64) -> Option<(u64, u64)> {
+        let (round, start_ns) = self.round_starts.iter().rfind(|(_, start_ns)| **start_ns <= at_ns)?;
+        Some((*round, *start_ns))
+    }
+
+    /// Returns the time from the start of `round` until it was acknowledged or the next round started.
+    fn round_ns(&self, round: u64) -> Option<u64> {
+        let ends = [self.round_ends.get(&round), self.round_starts.get(&(round + 1))];
+        let end_ns = ends.into_iter().flatten().min()?;
+        Some(end_ns.saturating_sub(*self.round_starts.get(&round)?))
+    }
+
+    /// Returns whether this aggregator started `round`, but never finished it.
+    fn is_unfinished(&self, round: u64) -> bool {
+        self.round_starts.contains_key(&round) && round > self.finished_round
+    }
 }
 
 /// Collects the events for the failover timeline. Events may arrive in any order.
@@ -113,6 +135,10 @@ impl Failovers {
             }
             NodeEvent::Federated(Event::RoundStarted { epoch, round, .. }) => {
                 self.leadership(*epoch).round_starts.entry(*round).or_insert(at_ns);
+            }
+            NodeEvent::Federated(Event::RoundFinished { epoch, round, .. }) => {
+                let leadership = self.leadership(*epoch);
+                leadership.finished_round = leadership.finished_round.max(*round);
             }
             // Workers also write checkpoints, so count only writes by the epoch's aggregator, which writes
             // the global state.
@@ -199,24 +225,40 @@ impl Failovers {
     /// That is the shorter of the round's two attempts: the second one is short if the workers had finished training.
     #[must_use]
     pub fn repeated_ns(&self) -> u64 {
+        let lost_ns = |(epoch, fault_ns): (Epoch, u64)| {
+            let (round, start_ns) = self.leaderships.get(&epoch)?.round_at(fault_ns)?;
+            let retry = self.successors(epoch).find(|it| it.round_starts.contains_key(&round))?;
+            Some(retry.round_ns(round).unwrap_or(u64::MAX).min(fault_ns - start_ns))
+        };
+        self.deposing_faults().into_iter().filter_map(lost_ns).sum()
+    }
+
+    /// Returns the time spent on training rounds again whose put was still in flight when the next round was
+    /// interrupted. A job that waits for its puts has no such rounds.
+    #[must_use]
+    pub fn retrained_ns(&self) -> u64 {
+        let faults = self.deposing_faults();
+        let lost_ns = |(epoch, leadership): (&Epoch, &Leadership)| {
+            let (interrupted, _) = leadership.round_at(faults.get(epoch).copied().unwrap_or(u64::MAX))?;
+            let round = interrupted.checked_sub(1).filter(|round| leadership.is_unfinished(*round))?;
+            self.successors(*epoch).find_map(|successor| successor.round_ns(round))
+        };
+        self.leaderships.iter().filter_map(lost_ns).sum()
+    }
+
+    /// Returns the epochs that a fault of their aggregator ended, and the times of these faults. An epoch counts
+    /// once, even if several elections followed.
+    fn deposing_faults(&self) -> BTreeMap<Epoch, u64> {
         let rows = self.rows(&BTreeMap::new());
         let deposed = rows.iter().filter(|row| row.hit_aggregator).filter_map(|row| {
             let epoch = Epoch { counter: row.from_epoch_counter?, node: NodeId(row.from_epoch_node?) };
             Some((epoch, row.injected_at_ns))
         });
+        deposed.collect()
+    }
 
-        // Several elections can follow one fault, but its round is lost only once.
-        let deposed: BTreeMap<Epoch, u64> = deposed.collect();
-        let lost_ns = |(epoch, fault_ns): (Epoch, u64)| {
-            let leadership = self.leaderships.get(&epoch)?;
-            let (round, start_ns) = leadership.round_starts.iter().rfind(|(_, at_ns)| **at_ns <= fault_ns)?;
-            let mut successors = self.leaderships.range(epoch..).skip(1).map(|(_, successor)| successor);
-            let (retry, retry_ns) = successors.find_map(|it| Some((it, it.round_starts.get(round)?)))?;
-            let second_ns =
-                retry.round_ends.get(round).map_or(u64::MAX, |end_ns| end_ns.saturating_sub(*retry_ns));
-            Some(second_ns.min(fault_ns - start_ns))
-        };
-        deposed.into_iter().filter_map(lost_ns).sum()
+    fn successors(&self, epoch: Epoch) -> impl Iterator<Item = &Leadership> {
+        self.leaderships.range(epoch..).skip(1).map(|(_, successor)| successor)
     }
 
     /// Returns a row for each change of aggregator after a fault. Leadership transfers are excluded.

@@ -368,6 +368,7 @@ mod tests {
             round,
             round_ns: 5_000_000_000,
             fit_ns: 4_000_000_000,
+            unsafe_ns: None,
             fit_workers: 9,
             fit_examples: 9000,
             train_loss: Some(2.25),

@@ -14,6 +14,7 @@ pub(super) fn round_of(node: NodeId, at_ns: u64, event: &Event) -> Option<Round>
         round,
         round_ns,
         fit_ns,
+        unsafe_ns: _,
         fit_workers,
         fit_examples,
         train_loss,

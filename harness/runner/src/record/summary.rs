@@ -143,7 +143,7 @@ pub struct Summary {
     pub rounds: u64,
     /// The last round that earlier runs finished, or 0 if this run was not resumed.
     pub rounds_before: u64,
-    /// Rounds that were finished in this run, each counted once.
+    /// Rounds that were finished and acknowledged in this run, each counted once.
     pub rounds_finished: u64,
     /// The newest acknowledged global checkpoint; on completion the final one.
     pub checkpoint: Option<FinalCheckpoint>,
@@ -155,6 +155,9 @@ pub struct Summary {
     pub checkpoint_bytes: Option<u64>,
     /// Median time of an acknowledged `put` of a global checkpoint.
     pub put_ns_median: Option<u64>,
+    /// Median time from the averaging of a round until its checkpoint was acknowledged. Unlike the put time, it
+    /// includes failed puts, and an evaluation that precedes the put.
+    pub unsafe_ns_median: Option<u64>,
     /// Median time of a round.
     pub round_ns_median: Option<u64>,
     /// Number of leadership transfers after which another node began to serve as aggregator.
@@ -190,6 +193,9 @@ pub struct Summary {
     pub job_ns: Option<u64>,
     /// The part of `job_ns` for work that was done twice, because a fault of the aggregator interrupted a round.
     pub repeated_ns: u64,
+    /// The part of `job_ns` for rounds that were trained again, because their aggregator had started the next
+    /// round and was replaced before their checkpoint was acknowledged. It is not part of `repeated_ns`.
+    pub retrained_ns: u64,
     /// Number of acknowledged global checkpoints that were lost: the job went on from an older state, or from
     /// the other side of a partition.
     pub checkpoints_lost: u64,

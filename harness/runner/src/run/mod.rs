@@ -253,7 +253,7 @@ pub struct Controller {
     /// How many nodes have left the cluster on request.
     leavers: u64,
     clocks: ClockBook,
-    requests: u64,
+    pub(crate) requests: u64,
     captures: CaptureBook,
     pub(crate) failovers: Failovers,
     started: Instant,

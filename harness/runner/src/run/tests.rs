@@ -256,6 +256,7 @@ fn finished(epoch: Epoch, round: u64, digest: Digest) -> Event {
         round,
         round_ns: 20_000_000,
         fit_ns: 10_000_000,
+        unsafe_ns: None,
         fit_workers: 1,
         fit_examples: 1,
         train_loss: Some(2.0),

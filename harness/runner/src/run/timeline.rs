@@ -102,6 +102,8 @@ struct RoundInProgress {
     started_ns: Option<u64>,
     /// Living workers that began to train, in the order seen.
     training: Vec<NodeId>,
+    /// When the previous round started, as long as its checkpoint is not acknowledged.
+    unfinished_since_ns: Option<u64>,
 }
 
 #[derive(Debug, Clone)]
@@ -146,7 +148,7 @@ pub(crate) struct Timeline {
     /// The newest epoch whose aggregator died. Events of this epoch that arrive late are ignored, even if the
     /// node has restarted by then.
     over: Option<Epoch>,
-    /// How long the last finished round took.
+    /// How long the previous round took.
     round_ns: Option<u64>,
     rng: ChaCha8Rng,
 }
@@ -206,7 +208,12 @@ impl Timeline {
         match *event {
             Event::RoundStarted { epoch, round, .. } => {
                 if let Some(in_progress) = self.round_in_progress(epoch, round) {
-                    in_progress.started_ns.get_or_insert(now_ns);
+                    let started_ns = *in_progress.started_ns.get_or_insert(now_ns);
+                    // The previous round reports its duration only after its put, but a random fault must be
+                    // able to strike during that put.
+                    if let Some(previous_ns) = in_progress.unfinished_since_ns {
+                        self.round_ns = Some(started_ns.saturating_sub(previous_ns));
+                    }
                 }
             }
             Event::FitStarted { epoch, round } if self.is_healthy(node) => {
@@ -218,6 +225,9 @@ impl Timeline {
                 self.round_ns = Some(round_ns);
                 self.in_progress
                     .take_if(|in_progress| (in_progress.epoch, in_progress.round) <= (epoch, round));
+                if let Some(next) = self.in_progress.as_mut().filter(|next| next.round == round + 1) {
+                    next.unfinished_since_ns = None;
+                }
             }
             _ => {}
         }
@@ -460,7 +470,14 @@ impl Timeline {
         }
         let current = self.in_progress.as_ref().map(|in_progress| (in_progress.epoch, in_progress.round));
         if current.is_none_or(|current| current < (epoch, round)) {
-            self.in_progress = Some(RoundInProgress { epoch, round, started_ns: None, training: Vec::new() });
+            let previous = self.in_progress.take().filter(|it| it.epoch == epoch && it.round + 1 == round);
+            self.in_progress = Some(RoundInProgress {
+                epoch,
+                round,
+                started_ns: None,
+                training: Vec::new(),
+                unfinished_since_ns: previous.and_then(|previous| previous.started_ns),
+            });
         }
         self.in_progress
             .as_mut()
@@ -480,6 +497,9 @@ impl Timeline {
 
         let Some(in_progress) = &self.in_progress else { return false };
         let Some(started_ns) = in_progress.started_ns else { return false };
+        // A fault at a fixed moment must not race the previous round's put, or its effect would differ from
+        // run to run.
+        let is_under_way = !in_progress.training.is_empty() && in_progress.unfinished_since_ns.is_none();
         match (planned.when(), self.round_ns) {
             (When::Random(from), Some(round_ns)) if in_progress.round >= from => {
                 let share: f64 = self.rng.random();
@@ -487,8 +507,8 @@ impl Timeline {
                 self.is_due(lane, planned, now_ns)
             }
             (When::Random(_) | When::Time(_) | When::Every(_) | When::Poisson(_), _) => false,
-            (When::Round(from), _) => in_progress.round >= from && !in_progress.training.is_empty(),
-            (When::VotersChanged, _) => self.lanes[lane].voters_changed && !in_progress.training.is_empty(),
+            (When::Round(from), _) => in_progress.round >= from && is_under_way,
+            (When::VotersChanged, _) => self.lanes[lane].voters_changed && is_under_way,
         }
     }
 

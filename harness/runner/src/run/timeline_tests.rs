@@ -22,6 +22,7 @@ fn finished(epoch: Epoch, round: u64, round_ns: u64) -> NodeEvent {
         round,
         round_ns,
         fit_ns: 0,
+        unsafe_ns: None,
         fit_workers: 3,
         fit_examples: 1,
         train_loss: None,
@@ -67,9 +68,28 @@ fn a_fault_is_injected_in_the_middle_of_its_round_in_either_order_of_events() {
     assert!(faults.observe(0, NodeId(1), &started(e, 1)).is_empty());
     assert!(faults.observe(0, NodeId(2), &fit(e, 1)).is_empty());
     assert!(faults.observe(0, NodeId(2), &fit(e, 2)).is_empty(), "the round was not seen to start");
+    assert!(faults.observe(0, NodeId(1), &finished(e, 1, 10)).is_empty());
     assert_eq!(affected(&faults.observe(0, NodeId(1), &started(e, 2))), [1]);
     assert!(faults.remaining().is_empty());
     assert!(faults.observe(0, NodeId(3), &fit(e, 2)).is_empty());
+}
+
+#[test]
+fn only_a_random_fault_strikes_during_the_put_of_the_previous_round() {
+    let e = epoch(1, 1);
+    let in_round_2 = |fault| {
+        let mut faults = timeline(&[fault]);
+        begin(&mut faults);
+        assert!(faults.observe(1090, NodeId(1), &started(e, 2)).is_empty());
+        assert!(faults.observe(1090, NodeId(2), &fit(e, 2)).is_empty());
+        faults
+    };
+
+    let mut fixed = in_round_2("kill@aggregator,round:2");
+    assert!(fixed.advance(2090).is_empty());
+    assert_eq!(affected(&fixed.observe(3000, NodeId(1), &finished(e, 1, 1000))), [1]);
+
+    assert_eq!(affected(&in_round_2("kill@aggregator,random:2").advance(2090)), [1]);
 }
 
 #[test]
@@ -250,6 +270,7 @@ fn members_join_and_leave_on_schedule_and_only_members_get_faults() {
     assert_eq!(second, expected);
     assert_eq!(timeline.healthy_nodes(), [2, 3, 6, 7].map(NodeId));
     // A node that has left is no longer the aggregator, and faults miss it.
+    timeline.observe(0, NodeId(1), &finished(epoch(1, 1), 2, 5));
     timeline.observe(0, NodeId(1), &started(epoch(1, 1), 3));
     assert!(timeline.observe(0, NodeId(6), &fit(epoch(1, 1), 3)).is_empty());
     timeline.observe(0, NodeId(2), &started(epoch(2, 2), 3));

@@ -61,6 +61,8 @@ pub enum Metric {
     TimeAdded,
     Round,
     Put,
+    Unsafe,
+    Retrained,
     Detection,
     Recovery,
     Accuracy,

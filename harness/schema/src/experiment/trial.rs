@@ -57,10 +57,14 @@ pub struct TrialRow {
     pub job_ns: Option<u64>,
     /// The part of `job_ns` spent on interrupted rounds.
     pub repeated_ns: Option<u64>,
+    /// The part spent on training rounds again whose put overlapped an interrupted round.
+    pub retrained_ns: Option<u64>,
     /// Median duration of a round.
     pub round_ns: Option<u64>,
     /// Median time until a checkpoint was acknowledged.
     pub put_ns: Option<u64>,
+    /// Median time from averaging until the acknowledgement.
+    pub unsafe_ns: Option<u64>,
     /// Median time from a fault of the aggregator to the first suspicion.
     pub detection_ns: Option<u64>,
     /// The same, until the new aggregator accepted a worker.
@@ -138,8 +142,10 @@ impl TrialRow {
             checkpoints_lost: summary["checkpoints_lost"].as_u64(),
             job_ns: summary["job_ns"].as_u64(),
             repeated_ns: summary["repeated_ns"].as_u64(),
+            retrained_ns: summary["retrained_ns"].as_u64(),
             round_ns: summary["round_ns_median"].as_u64(),
             put_ns: summary["put_ns_median"].as_u64(),
+            unsafe_ns: summary["unsafe_ns_median"].as_u64(),
             detection_ns: stages["suspected"].as_u64(),
             recovery_ns: stages["serving"].as_u64(),
             all_bytes: cost["all_bytes"].as_u64().or(all_bytes),

@@ -267,6 +267,7 @@ async fn job() -> Step {
         round_deadline_ms: 20_000,
         aggregator_trains: false,
         reuse: true,
+        wait_for_put: false,
         stateless: false,
         policy: Policy::First,
         engine: EngineKind::None,

@@ -67,10 +67,15 @@ pub(crate) struct Federated {
     started: Option<Instant>,
     /// When the last round ended.
     ended: Option<Instant>,
-    /// The traffic totals when training started, for each round from the second one up to the first fault.
-    round_starts: BTreeMap<u64, Totals>,
-    /// The traffic before the first fault, from which the normal cost of a checkpoint is computed.
+    /// The traffic totals after each round that finished before the first fault.
+    round_ends: Vec<Totals>,
+    /// The status request whose answers will give the next entry of `round_ends`, and the number of checkpoints
+    /// when it was sent.
+    awaited_totals: Option<(u64, u64)>,
+    /// The traffic totals at the first fault.
     before_fault: Option<Totals>,
+    /// For each round, the time from its averaging until its checkpoint was acknowledged.
+    unsafe_ns: Vec<u64>,
     history: History,
     /// The digest of the model after each finished round.
     models: BTreeMap<u64, Digest>,
@@ -96,8 +101,9 @@ impl Workload for Federated {
                 self.last_progress = self.now();
                 self.started = Some(Instant::now());
             }
+            self.record_round_end(run);
             if self.before_fault.is_none() && run.has_injected() {
-                self.before_fault = Some(self.whole_rounds().unwrap_or_else(|| totals(run)));
+                self.before_fault = Some(totals(run));
             }
             if let Some(ending) = self.judge(run) {
                 return Ok(ending);
@@ -123,6 +129,7 @@ impl Workload for Federated {
             accuracy: last.and_then(|round| round.accuracy),
             checkpoint_bytes: cluster.puts.last().map(|put| put.bytes),
             put_ns_median: median(&cluster.puts.iter().map(|put| put.put_ns).collect::<Vec<_>>()),
+            unsafe_ns_median: median(&self.unsafe_ns),
             round_ns_median: median(
                 &cluster.own_rounds().iter().map(|round| round.round_ns).collect::<Vec<_>>(),
             ),
@@ -136,6 +143,7 @@ impl Workload for Federated {
                 .zip(self.ended)
                 .map(|(began, ended)| nanoseconds(ended.saturating_duration_since(began))),
             repeated_ns: run.failovers.repeated_ns(),
+            retrained_ns: run.failovers.retrained_ns(),
             checkpoints_lost: self.history.lost(cluster.last.map(|last| last.id)),
             quorum_loss: run.quorum_loss.clone().filter(|_| !cluster.completed),
             ..Summary::default()
@@ -153,7 +161,7 @@ impl Workload for Federated {
         let rounds = cluster.own_rounds().len() as u64;
         let checkpoints = cluster.puts.len() as u64;
         let duration = Duration::from_nanos(summary.run.elapsed_ns.saturating_sub(run.start_ns.unwrap_or(0)));
-        summary.cost = totals(run).cost(duration, self.before_fault, summary.run.faults_injected);
+        summary.cost = totals(run).cost(duration, self.undisturbed(), summary.run.faults_injected);
         summary.learning_sent_bytes = sent.learning_bytes;
         summary.replication_sent_bytes = sent.replication_bytes;
         summary.learning_ws_per_round = per(sent.learning_bytes, rounds * run.trial.plan.workers() * size);
@@ -186,21 +194,35 @@ impl Federated {
             completed: None,
             started: None,
             ended: None,
-            round_starts: BTreeMap::new(),
+            round_ends: Vec::new(),
+            awaited_totals: None,
             before_fault: None,
+            unsafe_ns: Vec::new(),
             history: History::default(),
             models: BTreeMap::new(),
         }
     }
 
-    /// Returns the traffic from the start of round 2 to the start of the latest round before any fault, or
-    /// `None` if no checkpoint was written in that time. Round 1 is left out because gossip finishes
-    /// spreading each checkpoint during the next round, so round 1 carries less than one checkpoint's
-    /// traffic.
-    fn whole_rounds(&self) -> Option<Totals> {
-        let (_, first) = self.round_starts.first_key_value()?;
-        let (_, last) = self.round_starts.last_key_value()?;
-        last.since(*first)
+    /// Returns the traffic from which the normal cost of a checkpoint is computed, or `None` if there was no
+    /// fault. Round 1 is left out if possible, because a checkpoint reaches the last replicas during the next
+    /// round, so round 1 carries less than one checkpoint's traffic.
+    fn undisturbed(&self) -> Option<Totals> {
+        let before_fault = self.before_fault?;
+        let [first, .., last] = self.round_ends[..] else { return Some(before_fault) };
+        Some(last.since(first).unwrap_or(before_fault))
+    }
+
+    /// Records the traffic totals of the last finished round, once the nodes have reported them.
+    fn record_round_end(&mut self, run: &Controller) {
+        let Some((request, checkpoints)) = self.awaited_totals else { return };
+        let has_answered = |node| run.cluster.has_answered(node, request) || run.timeline.is_disabled(node);
+        if run.cluster.nodes().all(|(node, _)| has_answered(node)) {
+            let totals = Totals::of(&run.cluster.incarnations(), checkpoints);
+            self.round_ends.push(totals);
+            // A fault at the end of the round strikes before the answers arrive.
+            self.before_fault = self.before_fault.and(Some(totals));
+            self.awaited_totals = None;
+        }
     }
 
     fn now(&mut self) -> Duration {
@@ -268,7 +290,8 @@ impl Federated {
             }
             // After each round, ask all nodes for their status, so that a worker's traffic is known even if
             // the worker is killed later. The aggregator reports its status by itself.
-            NodeEvent::Federated(Event::RoundFinished { round, digest, .. }) => {
+            NodeEvent::Federated(Event::RoundFinished { round, digest, unsafe_ns, .. }) => {
+                self.unsafe_ns.extend(*unsafe_ns);
                 self.models.insert(*round, *digest);
                 // Only a higher round resets the failover count, because each new aggregator reports the
                 // round that it resumed from as finished again.
@@ -277,11 +300,9 @@ impl Federated {
                     self.aggregators = 0;
                 }
                 run.ask_all();
-            }
-            NodeEvent::Federated(Event::FitStarted { round: round @ 2.., .. })
-                if self.before_fault.is_none() =>
-            {
-                self.round_starts.entry(*round).or_insert_with(|| totals(run));
+                if self.before_fault.is_none() {
+                    self.awaited_totals = Some((run.requests, run.cluster.puts.len() as u64));
+                }
             }
             NodeEvent::Federated(Event::Serving { .. }) => self.aggregators += 1,
             _ => {}

@@ -134,6 +134,7 @@ impl Reporter {
                     round: id.round,
                     round_ns,
                     fit_ns: round_ns.saturating_sub(put_ns),
+                    unsafe_ns: Some(put_ns),
                     fit_workers: u32::try_from(fit_workers).unwrap_or(u32::MAX),
                     fit_examples: 0,
                     train_loss: None,

@@ -100,6 +100,14 @@ pub static OPTIONS: OptionTable<Config> = OptionTable {
             get: |job| one(job.stateless),
         },
         OptionSpec {
+            name: "wait-for-put",
+            syntax: Syntax::Switch,
+            about: "Start a round only after the previous checkpoint is acknowledged, instead of training \
+                    during the put",
+            set: |job, text| parse(text).map(|value| job.wait_for_put = value),
+            get: |job| one(job.wait_for_put),
+        },
+        OptionSpec {
             name: "no-reuse",
             syntax: Syntax::Switch,
             about: "Send the model separately for training and for replication",

@@ -71,6 +71,7 @@ impl Default for Flower {
             engine: EngineKind::None,
             aggregator_trains: true,
             reuse: false,
+            wait_for_put: true,
             round_deadline_ms: ROUND_DEADLINE_MS,
             ..Config::default()
         };
