@@ -411,7 +411,6 @@ impl Nemesis {
             let disk = cluster.host(*node).disk.clone();
             disk.set_fault(None);
         }
-        cluster.planes[0].drained().await;
         let all_ready = async || {
             cluster.start_all();
             cluster.nodes.iter().all(|node| cluster.jobs(*node).is_some()).then_some(())

@@ -23,7 +23,7 @@ pub mod control;
 pub mod flower_memory;
 pub mod histogram;
 pub mod kv;
-mod link;
+pub mod link;
 pub mod meter;
 pub mod namespace;
 pub mod node;

@@ -21,6 +21,7 @@ mod inventories;
 mod keyvalue;
 mod leaderboard;
 mod levels;
+mod links;
 mod members;
 mod netns;
 mod networks;

@@ -370,7 +370,8 @@ fn a_baseline_simulates_models_that_are_too_large_for_one_message() {
 
 #[test]
 fn real_processes_refuse_what_they_cannot_emulate() {
-    for (option, value) in [("--topology", "mesh"), ("--link", "cellular")] {
+    let slow_station = "rate_mbit_per_s=9,shared_air=true,slow_nodes=1,slow_rate_mbit_per_s=1";
+    for (option, value) in [("--topology", "mesh"), ("--link", "cellular"), ("--link", slow_station)] {
         let error = refused_in_a_line(&["run", "--placement", "netns", option, value]);
         assert!(error.contains(option) && error.contains("simulate"), "{error}");
     }

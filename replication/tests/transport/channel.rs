@@ -76,9 +76,30 @@ async fn bandwidth_is_shared_by_all_links_of_a_sender() {
     let link = LinkSpec { bandwidth_bytes_per_s: Some(1_000_000), ..link() };
     let (_network, nodes) = network(1, link, 4).await;
     let times = join_all((2..=4).map(|to| ask(&nodes[0], to, Class::Blob, 100_000))).await;
-    for (place, time) in (1..).zip(times) {
-        about(time.unwrap(), 100 * MS * place + 20 * MS);
-    }
+    let times: Vec<Duration> = times.into_iter().map(Result::unwrap).collect();
+    about(*times.iter().max().unwrap(), 320 * MS);
+    assert!(times.iter().all(|time| *time > 250 * MS), "the transfers end nearly together: {times:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancelled_message_frees_the_link() {
+    let link = LinkSpec { bandwidth_bytes_per_s: Some(1_000_000), ..link() };
+    let (_network, nodes) = network(1, link, 2).await;
+    assert!(timeout(100 * MS, ask(&nodes[0], 2, Class::Blob, 1_000_000)).await.is_err());
+
+    assert!(nodes[0].traffic().bulk.sent_bytes < 150_000);
+    assert!(ask(&nodes[0], 2, Class::Blob, 100_000).await.unwrap() < 150 * MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_bandwidth_applies_to_messages_in_flight() {
+    let (network, nodes) = network(1, link(), 2).await;
+    network.set_bandwidth(NodeId(1), 100_000);
+    let mut request = Box::pin(ask(&nodes[0], 2, Class::Blob, 1_000_000));
+    assert!(timeout(100 * MS, &mut request).await.is_err());
+
+    network.set_bandwidth(NodeId(1), 10_000_000);
+    assert!(request.await.unwrap() < 400 * MS);
 }
 
 #[tokio::test(start_paused = true)]
@@ -215,7 +236,7 @@ async fn datagrams_are_estimated_from_frames() {
     ask(&nodes[0], 2, Class::Blob, 12_000).await.unwrap();
     let bulk = nodes[0].traffic().bulk;
     assert_eq!(bulk.sent_bytes, (12_000 + HEADER_BYTES) as u64);
-    assert_eq!(bulk.sent_datagrams, 11);
+    assert_eq!(bulk.sent_datagrams, 9);
 }
 
 /// Sends many requests over lossy links, with a partition and a crash, and returns their delivery times. The

@@ -41,12 +41,17 @@ pub(super) struct MeshRoutes {
     /// The next hop of each route, indexed first by the destination and then by the current node.
     next_hops: Vec<Vec<Option<Hop>>>,
     radio: Capacity,
+    buffer_bytes: u64,
 }
 
 impl MeshRoutes {
-    pub(super) fn new(nodes: usize, links: &[RadioLink], radio: Capacity) -> Self {
+    pub(super) fn new(nodes: usize, links: &[RadioLink], radio: Capacity, buffer_bytes: u64) -> Self {
         let neighbours = neighbours(nodes, links);
-        Self { next_hops: (0..nodes).map(|to| shortest_paths(&neighbours, to)).collect(), radio }
+        Self {
+            next_hops: (0..nodes).map(|to| shortest_paths(&neighbours, to)).collect(),
+            radio,
+            buffer_bytes,
+        }
     }
 
     /// Returns the route from node index `from` to node index `to`. Every transmission attempt on a hop,
@@ -55,6 +60,7 @@ impl MeshRoutes {
         let id = |index: usize| NodeId(index as u64 + 1);
         let radio = |index, transmissions| Bottleneck {
             transmissions,
+            buffer_bytes: Some(self.buffer_bytes),
             ..Bottleneck::new(Queue::Radio(id(index)), self.radio.clone())
         };
         let mut route = Route::default();
@@ -90,13 +96,13 @@ mod tests {
         let Topology { names, shape: Shape::Mesh(links), .. } = mesh.unwrap() else { panic!("not a mesh") };
         assert_eq!(names, ["7", "b", "3"]);
         let rate = Capacity::Rate { bytes_per_s: 1 };
-        let route = MeshRoutes::new(3, &links, rate.clone()).route(0, 2);
+        let route = MeshRoutes::new(3, &links, rate.clone(), 0).route(0, 2);
         let load: Vec<_> = route.bottlenecks.iter().map(|it| (it.queue, it.transmissions)).collect();
         let radio = |node| Queue::Radio(NodeId(node));
         assert_eq!(load, [(radio(1), 1.0), (radio(2), 2.0), (radio(3), 1.0)]);
         assert_eq!((route.relays, route.delay, route.loss), (vec![NodeId(2)], HOP_DELAY * 2, 0.0));
 
-        let direct = MeshRoutes::new(3, &links[2..], rate).route(0, 2);
+        let direct = MeshRoutes::new(3, &links[2..], rate, 0).route(0, 2);
         assert!(
             (direct.loss - 0.1335).abs() < 1e-3 && (direct.bottlenecks[0].transmissions - 3.466).abs() < 1e-3
         );

@@ -10,6 +10,7 @@ use std::time::Duration;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use replication::NodeId;
+use replication::net::transport::channel::LinkSpec;
 use replication::net::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route, Trace};
 use schema::exit::Usage;
 use schema::link::{Link, Shape, Topology};
@@ -21,6 +22,21 @@ use self::mesh::MeshRoutes;
 /// with one antenna.
 const RADIO_BITS_PER_S: u64 = 20_000_000;
 
+/// Minimum one-way delay of a simulated link, for the network stacks of both hosts.
+const LEAST_DELAY: Duration = Duration::from_micros(500);
+
+/// Returns the properties of `link` that are the same for all pairs of simulated nodes.
+#[must_use]
+pub fn link_spec(link: &Link) -> LinkSpec {
+    let milliseconds = |value: f64| Duration::from_secs_f64(value / 1000.0);
+    LinkSpec {
+        delay: milliseconds(link.delay_ms).max(LEAST_DELAY),
+        jitter: milliseconds(link.jitter_ms),
+        loss: link.loss,
+        ..LinkSpec::default()
+    }
+}
+
 #[derive(Debug)]
 enum Paths {
     Direct,
@@ -31,9 +47,11 @@ enum Paths {
 /// The network path between each pair of nodes, with its delay and rate limits. The delay, jitter and loss of
 /// [`Link`] are not included: they are the same for all pairs, and are applied separately.
 #[derive(Debug)]
-pub(crate) struct Routes {
+pub struct Routes {
     /// For each node, the rate limits on its outgoing and its incoming traffic, if any.
     interfaces: Vec<[Option<Bottleneck>; 2]>,
+    /// The shared channel. With one, the interfaces have no queues, and only give the rate of each station.
+    air: Option<Bottleneck>,
     paths: Paths,
 }
 
@@ -48,7 +66,7 @@ impl Routes {
     ///
     /// # Errors
     /// Returns an error if a trace cannot be read.
-    fn new(link: &Link, topology: Option<&Topology>, nodes: usize, seed: u64) -> Result<Self, Usage> {
+    pub fn new(link: &Link, topology: Option<&Topology>, nodes: usize, seed: u64) -> Result<Self, Usage> {
         let traces = link.traces()?;
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let interfaces =
@@ -58,10 +76,15 @@ impl Routes {
             Some((_, Shape::RoundTripsUs(times))) => Paths::RoundTripsUs(times.clone()),
             Some((nodes, Shape::Mesh(links))) => {
                 let bytes_per_s = link.rate_bits_per_s().unwrap_or(RADIO_BITS_PER_S) / 8;
-                Paths::Mesh(MeshRoutes::new(nodes, links, Capacity::Rate { bytes_per_s }))
+                Paths::Mesh(MeshRoutes::new(
+                    nodes,
+                    links,
+                    Capacity::Rate { bytes_per_s },
+                    link.buffer_bytes(bytes_per_s),
+                ))
             }
         };
-        Ok(Self { interfaces: interfaces.collect(), paths })
+        Ok(Self { interfaces: interfaces.collect(), air: air(link), paths })
     }
 }
 
@@ -79,16 +102,29 @@ fn interface(
     let bottleneck = |queue, trace: &Option<Arc<Trace>>| {
         let traced =
             trace.clone().map(|trace| Capacity::Trace { offset: trace.period().mul_f64(position), trace });
-        let limited = || {
-            Some(Bottleneck { buffer_bytes: link.buffer_bytes(), ..Bottleneck::new(queue, rate.clone()?) })
-        };
-        traced.map(|traced| Bottleneck::new(queue, traced)).or_else(limited)
+        let capacity = traced.or_else(|| rate.clone())?;
+        let buffer_bytes = Some(link.buffer_bytes(capacity.mean_bytes_per_s()));
+        Some(Bottleneck { buffer_bytes, ..Bottleneck::new(queue, capacity) })
     };
-    if link.shared_air {
-        [bottleneck(Queue::Air, &None), None]
-    } else {
-        [bottleneck(Queue::Uplink(node), &traces[0]), bottleneck(Queue::Downlink(node), &traces[1])]
-    }
+    [bottleneck(Queue::Uplink(node), &traces[0]), bottleneck(Queue::Downlink(node), &traces[1])]
+}
+
+/// Returns the channel that all nodes share, if there is one.
+fn air(link: &Link) -> Option<Bottleneck> {
+    let bytes_per_s = link.rate_bits_per_s().filter(|_| link.shared_air)? / 8;
+    Some(Bottleneck {
+        buffer_bytes: Some(link.buffer_bytes(bytes_per_s)),
+        access_time: Duration::from_secs_f64(link.access_ms / 1000.0),
+        ..Bottleneck::new(Queue::Air, Capacity::Rate { bytes_per_s })
+    })
+}
+
+/// Returns `air` as a packet between two `stations` uses it. Its two hops, to and from the access point, each go at
+/// the rate of their station.
+fn between_stations(air: &Bottleneck, stations: &[Bottleneck]) -> Bottleneck {
+    let rate = |at: &Bottleneck| at.capacity.mean_bytes_per_s() as f64;
+    let transmissions = stations.iter().map(|station| rate(air) / rate(station) / 2.0).sum();
+    Bottleneck { transmissions, ..air.clone() }
 }
 
 impl LinkModel for Routes {
@@ -99,8 +135,12 @@ impl LinkModel for Routes {
             Paths::RoundTripsUs(times) => Duration::from_micros(times[from][to]) / 2,
             Paths::Direct => Duration::ZERO,
         };
-        let bottlenecks = [&self.interfaces[from][0], &self.interfaces[to][1]].into_iter().flatten();
-        Route { delay, bottlenecks: bottlenecks.cloned().collect(), ..Route::default() }
+        let ends = [&self.interfaces[from][0], &self.interfaces[to][1]];
+        let mut bottlenecks: Vec<Bottleneck> = ends.into_iter().flatten().cloned().collect();
+        if let Some(air) = &self.air {
+            bottlenecks = vec![between_stations(air, &bottlenecks)];
+        }
+        Route { delay, bottlenecks, ..Route::default() }
     }
 }
 

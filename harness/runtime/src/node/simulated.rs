@@ -10,7 +10,7 @@ use replication::MAX_PARAMETER_BYTES;
 use replication::blobs::storage::SimulatedDisk;
 use replication::net::liveness::SimulatedLiveness;
 use replication::net::transport::IdleTimeouts;
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec, NodeFaults};
+use replication::net::transport::channel::{ChannelNetwork, NodeFaults};
 use replication::net::transport::identity::Plane;
 use replication::node::Planes;
 use replication::store::byzantine::falsify;
@@ -20,11 +20,8 @@ use schema::plan::Plan;
 use workloads::federated::{PooledModels, SizedLearner};
 
 use crate::control::{Impair, Start};
-use crate::link::Routes;
+use crate::link::{Routes, link_spec};
 
-/// Minimum one-way delay of a simulated link. It is typical of a LAN, and tokio's timers cannot resolve
-/// shorter delays.
-const LEAST_DELAY: Duration = Duration::from_millis(1);
 /// Combined with the run's seed, so that the replication plane's network gets other random numbers than the
 /// learning plane's.
 const REPLICATION_SEED: u64 = 1 << 32;
@@ -54,16 +51,7 @@ impl fmt::Debug for Simulation {
 impl Simulation {
     /// Creates the network that `plan` describes and makes it current for this thread.
     pub fn begin(plan: &Plan) -> Result<Self, Usage> {
-        let link = &plan.link;
-        let milliseconds = |value: f64| Duration::from_secs_f64(value / 1000.0);
-
-        let spec = LinkSpec {
-            delay: milliseconds(link.delay_ms).max(LEAST_DELAY),
-            jitter: milliseconds(link.jitter_ms),
-            loss: link.loss,
-            duplication: 0.0,
-            bandwidth_bytes_per_s: None,
-        };
+        let spec = link_spec(&plan.link);
         let initial_members = plan.initial_members();
         let seed = plan.seed();
         let needs = plan.workload.settings().learning_plane();

@@ -4,6 +4,7 @@
 //! ```toml
 //! rate_mbit_per_s = 20       # per node and direction, or in total with shared_air; default: no limit
 //! shared_air = false         # whether all nodes share one medium
+//! access_ms = 0.35           # with shared_air: airtime of each transmission, besides that of its bytes
 //! slow_nodes = 0             # number of nodes (drawn from the seed) with a slower link
 //! slow_rate_mbit_per_s = 2   # rate of the slow nodes
 //! uplink_trace = "lte.up"    # Mahimahi traces instead of a rate; simulation only
@@ -22,6 +23,7 @@
 //! `netem = true`, the kernel applies these four settings instead, to every packet and without a seed. That
 //! needs `--placement netns` and a kernel with netem.
 
+mod kind;
 mod topology;
 mod trace;
 
@@ -35,6 +37,7 @@ use replication::net::transport::quic::impair::Impairment;
 use replication::net::transport::route::Trace;
 use serde::{Deserialize, Serialize};
 
+pub use self::kind::LinkKind;
 pub use self::topology::{Hop, RadioLink, Shape, Topology, neighbours, parse as parse_topology};
 pub use self::trace::parse_trace;
 use crate::exit::Usage;
@@ -49,6 +52,10 @@ const BUILT_IN: [(&str, &str); 3] = [
 
 /// Maximum queueing time, in milliseconds.
 const MAX_QUEUE_MS: f64 = 10_000.0;
+/// Maximum airtime of a channel access, in milliseconds.
+const MAX_ACCESS_MS: f64 = 10.0;
+/// The kernel cannot aggregate packets, so it charges each as if this many shared a channel access.
+const PACKETS_PER_ACCESS: f64 = 8.0;
 /// Maximum round-trip time, in milliseconds. On slower paths, requests time out before they are answered.
 const MAX_ROUND_TRIP_MS: f64 = 8000.0;
 /// Size of netem's queue at each node: the number of delayed packets that it can hold before it drops any.
@@ -73,6 +80,9 @@ pub struct Link {
     /// Whether the rate is the total for all nodes, as on one Wi-Fi channel, rather than the rate of each
     /// node.
     pub shared_air: bool,
+    /// The airtime of each access to the shared channel, in milliseconds: contention, preamble and link-layer
+    /// acknowledgement. Packets between the same nodes that wait together share one access.
+    pub access_ms: f64,
     /// Number of nodes with a slower link. They are drawn from the run's seed.
     pub slow_nodes: usize,
     pub slow_rate_mbit_per_s: Option<f64>,
@@ -102,6 +112,7 @@ impl Default for Link {
         Self {
             rate_mbit_per_s: None,
             shared_air: false,
+            access_ms: 0.0,
             slow_nodes: 0,
             slow_rate_mbit_per_s: None,
             uplink_trace: None,
@@ -171,13 +182,21 @@ impl Link {
     /// Returns the size of the token bucket that enforces the rate, if there is a rate.
     #[must_use]
     pub fn burst_bytes(&self) -> Option<u64> {
-        Some((self.rate_bits_per_s()? / 8 * BURST_MS / 1000).max(MIN_BURST_BYTES))
+        Some(burst_bytes(self.rate_bits_per_s()? / 8) + u64::from(self.packet_overhead_bytes()))
     }
 
-    /// Returns how many bytes the rate limit queues before it drops packets, as the kernel computes it.
+    /// Returns how many bytes a bottleneck of `bytes_per_s` queues before it drops packets, as the kernel
+    /// computes it.
     #[must_use]
-    pub fn buffer_bytes(&self) -> Option<u64> {
-        Some(self.rate_bits_per_s()? / 8 * u64::from(self.queue_ms) / 1000 + self.burst_bytes()?)
+    pub fn buffer_bytes(&self, bytes_per_s: u64) -> u64 {
+        bytes_per_s * u64::from(self.queue_ms) / 1000 + burst_bytes(bytes_per_s)
+    }
+
+    /// Returns the bytes that the kernel adds to the size of each packet, to approximate `access_ms`.
+    #[must_use]
+    pub fn packet_overhead_bytes(&self) -> u16 {
+        let bytes_per_ms = self.rate_bits_per_s().unwrap_or(0) as f64 / 8e3;
+        (bytes_per_ms * self.access_ms / PACKETS_PER_ACCESS) as u16
     }
 
     /// Returns the lowest rate of any node, or infinity if there is no limit.
@@ -249,8 +268,8 @@ impl Link {
         if self.has_trace() && (self.shared_air || self.slow_nodes > 0) {
             return Some("a trace cannot be combined with shared_air or slow_nodes".into());
         }
-        if self.slow_nodes > 0 && self.shared_air {
-            return Some("slow_nodes cannot be combined with shared_air".into());
+        if self.access_ms > 0.0 && !self.shared_air {
+            return Some("access_ms needs shared_air".into());
         }
         if self.shared_air && self.rate_mbit_per_s.is_none() {
             return Some("shared_air without a rate_mbit_per_s has no effect".into());
@@ -258,6 +277,7 @@ impl Link {
 
         let spans = [
             ("queue_ms", f64::from(self.queue_ms), MAX_QUEUE_MS),
+            ("access_ms", self.access_ms, MAX_ACCESS_MS),
             ("delay_ms", self.delay_ms, MAX_ROUND_TRIP_MS / 2.0),
             ("jitter_ms", self.jitter_ms, MAX_ROUND_TRIP_MS / 2.0),
         ];
@@ -278,6 +298,10 @@ impl Link {
         }
         (self.reorder > 0.0 && self.delay_ms == 0.0).then(|| "reorder needs a delay_ms above 0".into())
     }
+}
+
+fn burst_bytes(bytes_per_s: u64) -> u64 {
+    (bytes_per_s * BURST_MS / 1000).max(MIN_BURST_BYTES)
 }
 
 /// Parses the text of a profile. `name` is used in error messages.
@@ -440,10 +464,8 @@ mod tests {
             ("shared_air = true", "has no effect"),
             ("slow_nodes = 1", "must be set together"),
             ("slow_nodes = 1\nslow_rate_mbit_per_s = 0", "slow_rate_mbit_per_s must be above 0.001"),
-            (
-                "rate_mbit_per_s = 9\nslow_nodes = 1\nslow_rate_mbit_per_s = 1\nshared_air = true",
-                "cannot be combined",
-            ),
+            ("access_ms = 0.3", "needs shared_air"),
+            ("access_ms = -1", "access_ms must be between 0 and 10"),
             ("reorder = 0.1", "needs a delay_ms"),
             ("netem = true", "netem needs"),
         ] {

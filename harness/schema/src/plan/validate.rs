@@ -77,6 +77,11 @@ impl Plan {
             let value = format!("with slow_nodes={slow_nodes}");
             return Err(Usage::option("--link", value, problem, "lower slow_nodes, or use more --nodes"));
         }
+        if slow_nodes > 0 && self.link.shared_air && self.placement != PlacementKind::Simulated {
+            let problem = "the kernel cannot give the stations of one channel different rates";
+            let remedy = format!("use `{} simulate`", program());
+            return Err(Usage::option("--link", "with slow_nodes and shared_air", problem, remedy));
+        }
         if self.link.has_trace() {
             if self.placement != PlacementKind::Simulated {
                 return Err(Usage::option(

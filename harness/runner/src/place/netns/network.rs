@@ -232,9 +232,13 @@ fn bucket(device: &str, link: &Link) -> Option<Step> {
     let rate = link.rate_bits_per_s()?;
     let burst = link.burst_bytes()?;
     let queue = link.queue_ms;
-    Some(step(&format!(
+    let mut line = format!(
         "tc qdisc add dev {device} root handle 1: tbf rate {rate}bit burst {burst}b latency {queue}ms"
-    )))
+    );
+    if link.access_ms > 0.0 {
+        line += &format!(" overhead {}", link.packet_overhead_bytes());
+    }
+    Some(step(&line))
 }
 
 fn execute(namespace: &Namespace, steps: &[Step]) -> anyhow::Result<()> {

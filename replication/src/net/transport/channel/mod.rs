@@ -11,8 +11,8 @@
 //!   one. If the peer crashes or becomes unreachable, the connection stays listed in `connected` until the
 //!   idle timeout expires. Only [`Transport::close`] is noticed immediately. When a node restarts, requests
 //!   that were sent to it before the restart fail.
-//! - **Loss** affects packets of [`PACKET_BYTES`]. As on any reliable stream, a lost packet delays its
-//!   message by one retransmission timeout; it is not an error.
+//! - **Loss** affects single packets. As on any reliable stream, a lost packet is sent again, which delays
+//!   its message; it is not an error.
 //! - **Pauses** stop the messages of a node, not its tasks: messages from and to it are held until it
 //!   resumes.
 //! - **Duplication** delivers a request to its handler a second time, a little later. The second response is
@@ -23,8 +23,8 @@
 //! - **Corruption** flips a bit of an encoded frame, which then goes through the codec of [`super::frame`]. A
 //!   **Byzantine** node changes a frame before encoding it, so the codec cannot detect the change.
 //! - **Bandwidth** limits a node's total send rate and total receive rate, or the bottlenecks of a
-//!   [`LinkModel`]. Messages are transmitted whole, one after another, and control messages take precedence
-//!   over bulk data. This matches two QUIC connections of which one is nearly idle.
+//!   [`LinkModel`]. Concurrent transfers share it. Control messages overtake bulk data, unless the network
+//!   [imitates QUIC](ChannelNetwork::imitate_quic).
 //!
 //! # What is not modelled
 //! A handshake has no separate packets: it fails or succeeds as a whole after one and a half round trips.
@@ -32,10 +32,14 @@
 //! congestion control, and datagram counts are estimated from frame sizes. Cancelling a request takes effect
 //! immediately at both ends, so a message that is in flight is never delivered.
 
+mod driver;
 mod model;
 mod overhead;
+mod packets;
 mod progress;
+mod queue;
 mod tamper;
+mod window;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -43,9 +47,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use model::{Departure, Interfaces, Model, Pair, Scope, Timer};
-pub use model::{LinkSpec, NodeFaults, PACKET_BYTES};
-use overhead::{Cost, KeepAlive};
+use driver::Driver;
+use model::{Direction, Model, Pair, Scope, Timer};
+pub use model::{LinkSpec, NodeFaults};
+use overhead::{Cost, KeepAlive, LINK_PACKET_BYTES};
+use packets::MessageId;
 use progress::Flows;
 use tamper::Tamper;
 use tokio::sync::watch;
@@ -88,7 +94,7 @@ impl fmt::Debug for ChannelNetwork {
 }
 
 struct Net {
-    interfaces: Arc<Mutex<Interfaces>>,
+    driver: Driver,
     /// The key of the keyed hashes that replace real signatures in simulations; see `Sealer`.
     secret: [u8; 32],
     idle_timeout: Duration,
@@ -130,7 +136,7 @@ impl ChannelNetwork {
         idle_timeout: Duration,
         max_body_bytes: u64,
     ) -> Self {
-        Self::over(Arc::default(), seed, link, nodes, (idle_timeout, max_body_bytes))
+        Self::over(Driver::default(), seed, link, nodes, (idle_timeout, max_body_bytes))
     }
 
     /// Creates a second network of the same nodes, for example for the other plane. The two networks share
@@ -142,22 +148,22 @@ impl ChannelNetwork {
             (model.link, model.nodes().collect::<Vec<_>>())
         };
         let limits = (idle_timeout, max_body_bytes);
-        Self::over(self.net.interfaces.clone(), seed, link, nodes, limits)
+        Self::over(self.net.driver.clone(), seed, link, nodes, limits)
     }
 
     fn over(
-        interfaces: Arc<Mutex<Interfaces>>,
+        driver: Driver,
         seed: u64,
         link: LinkSpec,
         nodes: impl IntoIterator<Item = NodeId>,
         (idle_timeout, max_body_bytes): (Duration, u64),
     ) -> Self {
         let net = Net {
-            interfaces: interfaces.clone(),
+            driver: driver.clone(),
             secret: blake3::derive_key("simulated signatures", &seed.to_be_bytes()),
             idle_timeout,
             max_body_bytes,
-            model: Mutex::new(Model::new(seed, link, nodes, interfaces)),
+            model: Mutex::new(Model::new(seed, link, nodes, driver)),
             endpoints: Mutex::default(),
             changes: Changes::default(),
             flows: Flows::default(),
@@ -265,17 +271,23 @@ impl ChannelNetwork {
 
     /// Sets the probability that a packet is lost, on every link.
     pub fn set_loss(&self, loss: f64) {
-        lock(&self.net.model).link.loss = loss;
+        let mut model = lock(&self.net.model);
+        model.link.loss = loss;
+        model.update_paths(Scope::All);
     }
 
     /// Adds `delay`, one way, to every link of `node`.
     pub fn set_distance(&self, node: NodeId, delay: Duration) {
-        lock(&self.net.model).distances.insert(node, delay);
+        let mut model = lock(&self.net.model);
+        model.distances.insert(node, delay);
+        model.update_paths(Scope::Of(node));
     }
 
     /// Replaces the properties of every link.
     pub fn set_link(&self, link: LinkSpec) {
-        lock(&self.net.model).link = link;
+        let mut model = lock(&self.net.model);
+        model.link = link;
+        model.update_paths(Scope::All);
     }
 
     /// Replaces the faults that affect the messages sent by `node`.
@@ -285,25 +297,23 @@ impl ChannelNetwork {
 
     /// Sets the bandwidth of `node` in bytes per second, overriding that of the [`LinkSpec`].
     pub fn set_bandwidth(&self, node: NodeId, bytes_per_s: u64) {
-        lock(&self.net.model).bandwidths.insert(node, bytes_per_s);
-    }
-
-    /// Waits until the messages that are queued now have passed their links. They pass at the bandwidth that
-    /// applied when they were sent. Not for networks with bandwidth traces.
-    pub async fn drained(&self) {
-        let at = lock(&self.net.interfaces).drained_at();
-        sleep_until(at.unwrap_or_else(Instant::now)).await;
+        let mut model = lock(&self.net.model);
+        model.bandwidths.insert(node, bytes_per_s);
+        model.update_paths(Scope::Of(node));
     }
 
     /// Sets a model of the route between each pair of nodes. A route's delay and loss are added to those of
     /// the [`LinkSpec`], and its bottlenecks replace the `LinkSpec`'s bandwidth.
     pub fn set_routes(&self, routes: Arc<dyn LinkModel>) {
-        lock(&self.net.model).routes = Some(routes);
+        let mut model = lock(&self.net.model);
+        model.routes = Some(routes);
+        model.update_paths(Scope::All);
     }
 
     /// Makes the network imitate [QUIC](super::quic) more closely. Traffic counts then include headers,
-    /// acknowledgements and keep-alives. Congestion control slows bulk data on lossy paths, and a dead peer
-    /// is noticed later if its connection is unused. Must be called before any node joins.
+    /// acknowledgements and keep-alives. Each connection has a congestion window, full queues drop packets, and
+    /// control messages wait behind bulk data. A dead peer is noticed later if its connection is unused. Must be
+    /// called before any node joins.
     pub fn imitate_quic(&self, timeouts: IdleTimeouts) {
         lock(&self.net.model).quic = Some(timeouts);
     }
@@ -369,48 +379,32 @@ impl Net {
     /// repaired.
     async fn carry(&self, from: &Endpoint, to: NodeId, lane: Lane, bytes: u64) {
         let in_flight = (lane == Lane::Bulk).then(|| self.flows.begin(from.id, to));
+        if lane == Lane::Bulk {
+            // Without acknowledgements, a sender stops after one window.
+            self.until_carried(from.id, to).await;
+        }
+
         let quic = self.quic();
         let now = Instant::now();
         let (cost, link_bytes) = match quic {
             Some(_) => (overhead::of_frame(bytes), overhead::of_frame(bytes).link_bytes()),
-            None => (Cost { datagrams: bytes.div_ceil(PACKET_BYTES), bytes }, bytes),
+            None => (Cost { datagrams: bytes.div_ceil(LINK_PACKET_BYTES), bytes }, bytes),
         };
-
-        let departure = lock(&self.model).send(from.id, to, lane, link_bytes, now);
-        let lost = departure.lost_packets;
-        let mut sent = cost;
-        if lost > 0 {
-            from.datagram(lane, |count| count.lost_packets += lost);
-            sent += Cost { datagrams: lost, bytes: lost * PACKET_BYTES.min(bytes) };
-        }
-
+        let Direction { link, relays } = lock(&self.model).direction(from.id, to);
         if let Some(timeouts) = quic {
             if lane == Lane::Control {
-                sent += lock(&from.kept_alive).sent(to, now);
+                let acknowledgement = lock(&from.kept_alive).sent(to, now);
+                self.count_sent(from, &relays, lane, acknowledgement);
             }
             self.at_both_ends((from, to), lane, |end, peer| end.used(peer, lane, now, timeouts));
         }
-        self.count_sent(from, &departure.relays, lane, sent);
 
-        let mut arrives = departure.arrives;
-        if !departure.bottlenecks.is_empty() {
-            // Wait until the first byte reaches the bottlenecks. Only then is it known which other messages
-            // are queued ahead of this one.
-            sleep_until(departure.first_arrives).await;
-            let mut interfaces = lock(&self.interfaces);
-            for bottleneck in &departure.bottlenecks {
-                let Departure { first_arrives, link_bytes, .. } = departure;
-                let passage = interfaces.pass(bottleneck, (from.id, to), lane, first_arrives, link_bytes);
-                arrives = arrives.max(passage.last_byte);
-            }
-        }
+        let message = self.driver.at(now, |packets| packets.send(link, lane, link_bytes));
+        let sending = Sending { net: self, from, to, lane, relays: &relays, message };
+        self.driver.arrival(message).await;
+        drop(sending);
 
-        sleep_until(arrives).await;
-        while !lock(&self.model).carries(from.id, to) {
-            self.changes.until(|| lock(&self.model).carries(from.id, to).then_some(())).await;
-            let retransmission = lock(&self.model).link.retransmission_timeout();
-            sleep(retransmission).await;
-        }
+        self.until_carried(from.id, to).await;
         if let Some(in_flight) = in_flight {
             in_flight.arrived();
         }
@@ -422,7 +416,29 @@ impl Net {
         });
         if quic.is_some() && lane == Lane::Control {
             let acknowledgement = lock(&to.kept_alive).received(from.id, Instant::now());
-            self.count_sent(&to, &departure.relays, lane, acknowledgement);
+            self.count_sent(&to, &relays, lane, acknowledgement);
+        }
+    }
+
+    /// If messages from `from` to `to` do not get through, waits for the first retransmission that does.
+    async fn until_carried(&self, from: NodeId, to: NodeId) {
+        while !lock(&self.model).carries(from, to) {
+            self.changes.until(|| lock(&self.model).carries(from, to).then_some(())).await;
+            let retransmission = lock(&self.model).link.retransmission_timeout();
+            sleep(retransmission).await;
+        }
+    }
+
+    /// Accounts for QUIC's acknowledgement of a response, which has no message to travel with.
+    fn acknowledge_response(&self, from: &Endpoint, to: NodeId, lane: Lane) {
+        match lane {
+            // The packet simulation has sent it, but not counted it.
+            Lane::Bulk => from.datagram(lane, |count| Cost::bare(1).add_to(count)),
+            // `KeepAlive` counts it.
+            Lane::Control => {
+                let link = lock(&self.model).direction(from.id, to).link;
+                self.driver.at(Instant::now(), |packets| packets.acknowledge(link));
+            }
         }
     }
 
@@ -553,8 +569,8 @@ impl Net {
         endpoint.frames.sent(class, bytes);
         self.carry(&endpoint, from.id, class.lane(), bytes).await;
         from.frames.received(class, bytes);
-        if class.lane() == Lane::Bulk && self.quic().is_some() {
-            from.datagram(class.lane(), |count| overhead::of_acknowledgement().add_to(count));
+        if self.quic().is_some() {
+            self.acknowledge_response(from, to, class.lane());
         }
 
         let status = if refused { Status::Refusal } else { Status::Response };
@@ -566,6 +582,35 @@ impl Net {
             Err(TransportError::Refused { peer: to, reason: frame::refusal_text(&response) })
         } else {
             Ok(joined(response))
+        }
+    }
+}
+
+/// A message in the packet simulation. Dropping this guard ends its transmission, and counts what was sent.
+struct Sending<'a> {
+    net: &'a Net,
+    from: &'a Endpoint,
+    to: NodeId,
+    lane: Lane,
+    relays: &'a [NodeId],
+    message: MessageId,
+}
+
+impl Drop for Sending<'_> {
+    fn drop(&mut self) {
+        let Self { net, from, to, lane, relays, message } = *self;
+        let usage = net.driver.with(|packets| packets.finish(message));
+        if usage.lost_packets > 0 {
+            from.datagram(lane, |count| count.lost_packets += usage.lost_packets);
+        }
+        if net.quic().is_none() {
+            return net.count_sent(from, relays, lane, Cost { datagrams: usage.packets, bytes: usage.bytes });
+        }
+
+        net.count_sent(from, relays, lane, Cost::of_link_bytes(usage.packets, usage.bytes));
+        if usage.acknowledgements > 0 {
+            let Some(receiver) = lock(&net.endpoints).get(&to).cloned() else { return };
+            net.count_sent(&receiver, relays, lane, Cost::bare(usage.acknowledgements));
         }
     }
 }

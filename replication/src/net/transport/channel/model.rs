@@ -1,36 +1,22 @@
-//! The state of the simulated network: which nodes can reach each other, which connections are open, and when
-//! a message arrives. This module only computes; the parent module does the waiting and the delivery.
+//! The state of the simulated network: which nodes can reach each other, which connections are open, and the
+//! conditions between them. This module only computes; the parent module does the waiting and the delivery.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use tokio::time::Instant;
 
-use super::lock;
+use super::driver::Driver;
+use super::overhead::MAX_ACK_DELAY;
+use super::packets::{LinkId, Path, Senders};
 use super::tamper::Tamper;
 use crate::checkpoint::NodeId;
+use crate::net::transport::quic::SOCKET_BUFFER_BYTES;
 use crate::net::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route};
-use crate::net::transport::{Falsify, IdleTimeouts, Lane};
+use crate::net::transport::{Falsify, IdleTimeouts};
 use crate::support::hash::FastMap;
-
-/// Size of a simulated packet, in bytes. Messages are divided into packets of this size to simulate loss and
-/// to estimate datagram counts.
-pub const PACKET_BYTES: u64 = 1200;
-
-/// Maximum number of retransmissions per message. Because of this limit, a message still arrives, very late,
-/// if the link loses every packet.
-const MAX_RETRANSMISSIONS: u32 = 64;
-
-/// How long a sender still counts as sharing a bottleneck's buffer after its last message has passed. On a
-/// real link, concurrent messages are interleaved and share the buffer until all have finished. The
-/// simulation sends them one after another, so without this delay it would count too few senders.
-const FLOW_LINGER: Duration = Duration::from_secs(1);
-
-/// QUIC's initial congestion window (RFC 9002, section 7.2).
-const INITIAL_WINDOW_BYTES: u64 = 10 * PACKET_BYTES;
 
 /// Faults that affect the messages sent by one node.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -74,9 +60,8 @@ impl Default for LinkSpec {
 impl LinkSpec {
     /// Returns the delay that one loss adds to a packet: the longest round trip plus QUIC's maximum
     /// acknowledgement delay of 25 ms.
-    #[must_use]
-    pub fn retransmission_timeout(&self) -> Duration {
-        (self.delay + self.jitter) * 2 + Duration::from_millis(25)
+    pub(super) fn retransmission_timeout(&self) -> Duration {
+        (self.delay + self.jitter) * 2 + MAX_ACK_DELAY
     }
 
     fn handshake(&self) -> Duration {
@@ -113,9 +98,6 @@ struct Connection {
     /// Incremented whenever `reachable` changes. A timer that was started with an earlier value is ignored
     /// when it fires.
     epoch: u64,
-    /// The bulk bytes sent in each direction since the connection was opened. They determine how far the
-    /// congestion window has grown.
-    bulk_bytes: [u64; 2],
 }
 
 /// A timer that opens a connection when its handshake completes, or closes it when its idle timeout expires.
@@ -125,43 +107,11 @@ pub(super) struct Timer {
     epoch: u64,
 }
 
-/// The sender and the receiver of a message.
-type Flow = (NodeId, NodeId);
-
-/// The path and timing of one message, computed when the message is sent.
-#[derive(Debug)]
-pub(super) struct Departure {
-    /// When the last byte arrives, unless the message has to queue at one of the remaining `bottlenecks`.
-    pub(super) arrives: Instant,
-    /// When the first byte reaches the remaining `bottlenecks`, having already passed the sender's own link.
-    pub(super) first_arrives: Instant,
-    pub(super) bottlenecks: Vec<Bottleneck>,
-    /// The bytes that pass each bottleneck, including retransmissions after a buffer overflowed.
-    pub(super) link_bytes: u64,
+/// One direction between two nodes in the packet simulation.
+#[derive(Debug, Clone)]
+pub(super) struct Direction {
+    pub(super) link: LinkId,
     pub(super) relays: Vec<NodeId>,
-    pub(super) lost_packets: u64,
-}
-
-/// How much of a bottleneck's capacity is already reserved by queued control and bulk messages; see
-/// [`Capacity::pass`].
-#[derive(Debug, Default)]
-struct Busy {
-    control: u64,
-    bulk: u64,
-    /// For each sender and receiver, when their last bulk message passed this bottleneck. Used to count the
-    /// senders that share the buffer, so it stays empty if the buffer is unlimited.
-    flows: BTreeMap<Flow, Instant>,
-    /// No entry of `flows` is earlier than this, so that most messages need not search them for expired ones.
-    earliest_flow: Option<Instant>,
-}
-
-/// The queues at all bottlenecks. Two networks of the same nodes, such as the two planes, can share these
-/// queues so that they compete for bandwidth.
-#[derive(Debug, Default)]
-pub(super) struct Interfaces {
-    /// The time of the first message. Bandwidth traces are replayed from this time.
-    start: Option<Instant>,
-    queues: BTreeMap<Queue, Busy>,
 }
 
 /// Which connections a change to the network may affect: those of one node, or all of them.
@@ -202,7 +152,9 @@ pub(super) struct Model {
     connections: FastMap<Pair, Connection>,
     /// Pairs whose connection was opened or lost since the last call of [`Model::take_changed`].
     changed: BTreeSet<Pair>,
-    interfaces: Arc<Mutex<Interfaces>>,
+    driver: Driver,
+    /// By sender and receiver. Both directions of a pair are added with its first message.
+    directions: FastMap<(NodeId, NodeId), Direction>,
     rng: FastMap<(NodeId, NodeId), ChaCha8Rng>,
 }
 
@@ -211,7 +163,7 @@ impl Model {
         seed: u64,
         link: LinkSpec,
         nodes: impl IntoIterator<Item = NodeId>,
-        interfaces: Arc<Mutex<Interfaces>>,
+        driver: Driver,
     ) -> Self {
         Self {
             seed,
@@ -230,7 +182,8 @@ impl Model {
             faults: BTreeMap::new(),
             connections: FastMap::default(),
             changed: BTreeSet::new(),
-            interfaces,
+            driver,
+            directions: FastMap::default(),
             rng: FastMap::default(),
         }
     }
@@ -269,6 +222,7 @@ impl Model {
 
     pub(super) fn set_faults(&mut self, node: NodeId, faults: NodeFaults) {
         self.faults.insert(node, faults);
+        self.update_paths(Scope::Of(node));
     }
 
     /// Returns whether messages get through in both directions, so that neither endpoint closes the
@@ -429,6 +383,13 @@ impl Model {
         connection.lose();
         connection.up = connection.reachable;
         self.changed.insert(timer.pair);
+
+        if let Some(Direction { link, .. }) = self.directions.get(&(timer.pair.0, timer.pair.1)) {
+            self.driver.with(|packets| {
+                packets.reconnect(*link);
+                packets.reconnect(link.reverse());
+            });
+        }
     }
 
     /// Records that a request between `pair` awaits its response. If the link is down and this is the first
@@ -462,65 +423,61 @@ impl Model {
         self.link.delay + distance(from) + distance(to) + fault
     }
 
-    /// Round-trip time of a small message on an idle link.
+    /// The smoothed round-trip time of small messages.
     pub(super) fn round_trip(&self, a: NodeId, b: NodeId) -> Duration {
+        if let Some(direction) = self.directions.get(&(a, b)) {
+            return self.driver.with(|packets| packets.round_trip(direction.link));
+        }
+
         let distance = self.routes.as_ref().map(|routes| routes.link(a, b).delay).unwrap_or_default();
         self.delay(a, b) + self.delay(b, a) + distance * 2 + self.link.jitter
     }
 
-    pub(super) fn send(
-        &mut self,
-        from: NodeId,
-        to: NodeId,
-        lane: Lane,
-        bytes: u64,
-        now: Instant,
-    ) -> Departure {
-        let LinkSpec { jitter, loss, .. } = self.link;
-        let Route { delay: distance, loss: route_loss, mut bottlenecks, relays } = self.route(from, to);
-        let delay = self.delay(from, to) + distance;
-
-        let is_congestion_controlled = self.quic.is_some() && lane == Lane::Bulk;
-        let overflow = match is_congestion_controlled {
-            true => lock(&self.interfaces).overflow_loss(&bottlenecks, (from, to), delay * 2, now),
-            false => 0.0,
-        };
-        let dropped_bytes = (bytes as f64 * overflow / (1.0 - overflow)) as u64;
-        let link_bytes = bytes + dropped_bytes;
-
-        let passage = match bottlenecks.first().map(|first| first.queue) {
-            None | Some(Queue::Downlink(_)) => Passage { first_byte: now, last_byte: now },
-            Some(_) => lock(&self.interfaces).pass(&bottlenecks.remove(0), (from, to), lane, now, link_bytes),
-        };
-        let mut leaves = passage.last_byte;
-
-        let loss = 1.0 - (1.0 - loss) * (1.0 - self.lost_share(from, to).min(1.0)) * (1.0 - route_loss);
-        if is_congestion_controlled {
-            let connection = self.connections.entry(Pair::new(from, to)).or_default();
-            let slow_start = delay * 2 * connection.slow_start_round_trips(from < to, bytes);
-            leaves = leaves.max(now + slow_start.max(congested_time(bytes, delay * 2, loss)));
+    pub(super) fn direction(&mut self, from: NodeId, to: NodeId) -> Direction {
+        if let Some(direction) = self.directions.get(&(from, to)) {
+            return direction.clone();
         }
 
-        let retransmission = self.link.retransmission_timeout() + distance * 2;
-        let rng = self.rng(from, to);
-        let share = rng.random::<f64>();
-        let jitter = if jitter.is_zero() { jitter } else { jitter.mul_f64(share) };
+        let pair = Pair::new(from, to);
+        let seed = rng(!self.seed, pair.0, pair.1).random();
+        let link = self.driver.with(|packets| packets.add_links(seed));
+        self.update_path(pair.0, pair.1, link);
+        self.update_path(pair.1, pair.0, link.reverse());
+        self.directions[&(from, to)].clone()
+    }
 
-        // Treat a control message as one packet, so that its exact size does not affect the random losses.
-        let mut missing = if lane == Lane::Control { 1 } else { bytes.div_ceil(PACKET_BYTES) };
-        let mut arrives = leaves + delay + jitter;
-        let first_arrives = passage.first_byte + delay + jitter;
-        let mut lost_packets = dropped_bytes / PACKET_BYTES;
-        for _ in 0..if loss > 0.0 { MAX_RETRANSMISSIONS } else { 0 } {
-            missing = (0..missing).map(|_| u64::from(rng.random::<f64>() < loss)).sum();
-            if missing == 0 {
-                break;
+    /// Passes changed delays, losses and bandwidths on to the packet simulation.
+    pub(super) fn update_paths(&mut self, scope: Scope) {
+        for Pair(a, b) in self.pairs(scope) {
+            if let Some(&Direction { link, .. }) = self.directions.get(&(a, b)) {
+                self.update_path(a, b, link);
+                self.update_path(b, a, link.reverse());
             }
-            lost_packets += missing;
-            arrives += retransmission;
         }
+    }
 
-        Departure { arrives, first_arrives, bottlenecks, link_bytes, relays, lost_packets }
+    fn update_path(&mut self, from: NodeId, to: NodeId, link: LinkId) {
+        let route = self.route(from, to);
+        // Total loss is an omission, during which messages are held back instead of being retransmitted.
+        let injected = Some(self.lost_share(from, to)).filter(|share| *share < 1.0).unwrap_or_default();
+        let path = Path {
+            delay_ns: (self.delay(from, to) + route.delay).as_nanos() as u64,
+            jitter_ns: self.link.jitter.as_nanos() as u64,
+            loss: 1.0 - (1.0 - self.link.loss) * (1.0 - injected) * (1.0 - route.loss),
+            bottlenecks: route.bottlenecks,
+            senders: self.senders(),
+        };
+
+        self.driver.with(|packets| packets.set_path(link, path));
+        self.directions.insert((from, to), Direction { link, relays: route.relays });
+    }
+
+    fn senders(&self) -> Senders {
+        if self.quic.is_none() {
+            return Senders::Ideal;
+        }
+        let share = (SOCKET_BUFFER_BYTES / (self.nodes.len() - 1).max(1)) as u32;
+        Senders::Quic { receive_window_bytes: share.clamp(128 * 1024, 2 * 1024 * 1024).into() }
     }
 
     /// Decides randomly whether a request is delivered twice.
@@ -535,79 +492,8 @@ impl Model {
     }
 }
 
-/// The times at which a message has passed a bottleneck.
-pub(super) struct Passage {
-    first_byte: Instant,
-    pub(super) last_byte: Instant,
-}
-
-impl Interfaces {
-    /// Queues a message at the bottleneck `at`. `ready` is the time at which its first byte arrives there.
-    /// Control messages overtake bulk data. Calls must be made in ascending order of `ready`.
-    pub(super) fn pass(
-        &mut self,
-        at: &Bottleneck,
-        flow: Flow,
-        lane: Lane,
-        ready: Instant,
-        bytes: u64,
-    ) -> Passage {
-        let start = *self.start.get_or_insert(ready);
-        let ready = ready.saturating_duration_since(start);
-        let bytes = bytes as f64 * at.transmissions;
-        let busy = self.queues.entry(at.queue).or_default();
-        let behind_bulk = at.capacity.pass(&mut busy.bulk, ready, bytes);
-        let (first, last) = match lane {
-            Lane::Control => at.capacity.pass(&mut busy.control, ready, bytes),
-            Lane::Bulk => behind_bulk,
-        };
-        if lane == Lane::Bulk && at.buffer_bytes.is_some() {
-            busy.flows.insert(flow, start + last);
-            busy.earliest_flow = busy.earliest_flow.into_iter().chain([start + last]).min();
-        }
-        Passage { first_byte: start + first, last_byte: start + last }
-    }
-
-    /// Returns when the last queued message passes. Valid only for bottlenecks with a constant rate.
-    pub(super) fn drained_at(&self) -> Option<Instant> {
-        Some(self.start? + Duration::from_nanos(self.queues.values().map(|busy| busy.bulk).max()?))
-    }
-
-    /// Returns the fraction of the packets of `flow` that are dropped because a buffer on `route` overflows.
-    /// Only the bottleneck with the highest loss counts.
-    fn overflow_loss(&mut self, route: &[Bottleneck], flow: Flow, round_trip: Duration, now: Instant) -> f64 {
-        let loss = |at: &Bottleneck| {
-            let Busy { flows, earliest_flow, .. } = self.queues.entry(at.queue).or_default();
-            if earliest_flow.is_some_and(|until| until + FLOW_LINGER <= now) {
-                flows.retain(|_, until| *until + FLOW_LINGER > now);
-                *earliest_flow = flows.values().min().copied();
-            }
-            at.overflow_loss(flows.len() + usize::from(!flows.contains_key(&flow)), round_trip)
-        };
-        route.iter().map(loss).fold(0.0, f64::max)
-    }
-}
-
-/// Returns the time to send `bytes` on a lossy path, where congestion control limits the rate. Uses the TCP
-/// throughput formula of Mathis et al. (1997).
-fn congested_time(bytes: u64, round_trip: Duration, loss: f64) -> Duration {
-    let packets_per_round_trip = 1.22 / loss.sqrt();
-    round_trip.mul_f64((bytes / PACKET_BYTES) as f64 / packets_per_round_trip)
-}
-
 impl Connection {
-    /// Returns how many extra round trips it takes to send `bytes` because the congestion window is still
-    /// small. This models slow start, in which the window grows by every byte sent and so doubles in each
-    /// round trip.
-    fn slow_start_round_trips(&mut self, from_lower_id: bool, bytes: u64) -> u32 {
-        let sent = &mut self.bulk_bytes[usize::from(from_lower_id)];
-        let window = INITIAL_WINDOW_BYTES + *sent;
-        *sent += bytes;
-        bytes.div_ceil(window).max(1).ilog2()
-    }
-
     fn lose(&mut self) {
-        self.bulk_bytes = [0; 2];
         self.up = false;
         self.stale = false;
         self.generation += 1;

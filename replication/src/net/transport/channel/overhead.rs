@@ -2,7 +2,7 @@
 //!
 //! Measured with [`quic`](crate::net::transport::quic) between ten nodes in network namespaces (`harness run
 //! --placement netns`):
-//! - A packet of [`PACKET_BYTES`] carries 1172 bytes of bulk data.
+//! - A packet of [`PACKET_BYTES`] carries 1424 bytes of bulk data.
 //! - Each control message uses a separate packet. An acknowledgement is piggybacked on it if one is pending,
 //!   or if it is the first message after a pause.
 //! - An acknowledgement needs a separate packet if no message is sent within [`MAX_ACK_DELAY`], or if it
@@ -17,11 +17,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::PACKET_BYTES;
 use crate::checkpoint::NodeId;
 use crate::net::transport::{DatagramCount, IdleTimeouts, Lane};
 use crate::support::hash::FastMap;
 
+/// The UDP payload of a full packet, which QUIC's path MTU discovery finds on Ethernet.
+const PACKET_BYTES: u64 = 1452;
 /// QUIC's overhead per data packet: the short header, the authentication tag and the header of a stream
 /// frame.
 const HEADER_BYTES: u64 = 28;
@@ -33,8 +34,13 @@ const BARE_BYTES: u64 = 36;
 /// included in the reported byte counts.
 const OUTER_HEADER_BYTES: u64 = 42;
 
+/// Size of a full packet on a link.
+pub(super) const LINK_PACKET_BYTES: u64 = PACKET_BYTES + OUTER_HEADER_BYTES;
+/// Size of a separate acknowledgement on a link.
+pub(super) const LINK_ACK_BYTES: u64 = BARE_BYTES + OUTER_HEADER_BYTES;
+
 /// How long an acknowledgement waits for a message to piggyback on.
-const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
+pub(super) const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
 
 /// An amount of traffic: a number of datagrams and their total size in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -48,7 +54,13 @@ impl Cost {
         self.bytes + self.datagrams * OUTER_HEADER_BYTES
     }
 
-    fn bare(datagrams: u64) -> Self {
+    /// The inverse of [`link_bytes`](Self::link_bytes).
+    pub(super) fn of_link_bytes(datagrams: u64, link_bytes: u64) -> Self {
+        Self { datagrams, bytes: link_bytes.saturating_sub(datagrams * OUTER_HEADER_BYTES) }
+    }
+
+    /// Returns the cost of packets without data.
+    pub(super) fn bare(datagrams: u64) -> Self {
         Self { datagrams, bytes: datagrams * BARE_BYTES }
     }
 
@@ -69,11 +81,6 @@ impl AddAssign for Cost {
 pub(super) fn of_frame(bytes: u64) -> Cost {
     let datagrams = bytes.div_ceil(PACKET_BYTES - HEADER_BYTES);
     Cost { datagrams, bytes: bytes + datagrams * HEADER_BYTES }
-}
-
-/// Returns the cost of acknowledging a bulk response.
-pub(super) fn of_acknowledgement() -> Cost {
-    Cost::bare(1)
 }
 
 /// Tracks when each connection of a node was last used. The pings and acknowledgements that QUIC would send
@@ -218,7 +225,7 @@ mod tests {
     #[test]
     fn frames_have_headers_and_fill_their_packets() {
         assert_eq!(of_frame(28), Cost { datagrams: 1, bytes: 56 });
-        assert_eq!(of_frame(11_720), Cost { datagrams: 10, bytes: 12_000 });
+        assert_eq!(of_frame(14_240), Cost { datagrams: 10, bytes: 14_520 });
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Reports the progress of bulk messages on the simulated network, so that a slow transfer does not time out.
 //!
-//! The simulated network delivers each message in one step, so there are no partial bytes to count. Instead,
-//! a message counts as making progress while it is in flight on a working link.
+//! A message counts as making progress while it is in flight on a working link.
 
 use std::sync::Mutex;
 
