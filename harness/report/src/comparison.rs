@@ -2,9 +2,13 @@
 //! these groups, which leave out the withdrawn points.
 
 use schema::experiment::{Metric, Point, Setting, Store, TrialOutcome, TrialRow};
+use schema::link::LinkKind;
 
 use crate::metric::{Mean, Unit, describe, measure};
 use crate::study::{Experiment, Trial};
+
+/// Follows a simulated result that real processes do not confirm.
+pub(crate) const MISS_MARK: &str = " †";
 
 /// The results of one setting, at each of its points.
 #[derive(Debug)]
@@ -19,6 +23,9 @@ pub struct Comparison<'a> {
     pub point: Point,
     /// The stores that have trials here, except the baseline.
     pub cells: Vec<Cell<'a>>,
+    /// Whether it was simulated on a kind of link that is not [confirmed](Experiment::confirmed_links). No
+    /// conclusion may rest on such a point.
+    pub(crate) is_unconfirmed: bool,
 }
 
 /// The trials of one store at one point.
@@ -79,7 +86,23 @@ impl<'a> Comparison<'a> {
             cells.push(Cell { store: &store.name, trials: trials_of(store), baselines: baselines.clone() });
         }
         cells.retain(|cell| !cell.trials.is_empty());
-        Self { point, cells }
+
+        let mut comparison = Self { point, cells, is_unconfirmed: false };
+        if let Some(confirmed) = &experiment.confirmed_links {
+            comparison.is_unconfirmed =
+                comparison.simulated_link().is_some_and(|kind| !confirmed.contains(&kind));
+        }
+        comparison
+    }
+
+    /// Returns the kind of link, if the trials were simulated.
+    pub(crate) fn simulated_link(&self) -> Option<LinkKind> {
+        self.cells.iter().flat_map(Cell::rows).find(|row| row.simulated)?.link_kind
+    }
+
+    /// Returns what follows the name of this point.
+    pub(crate) fn mark(&self) -> &'static str {
+        if self.is_unconfirmed { MISS_MARK } else { "" }
     }
 
     /// Returns whether any store has a value of `metric` here.

@@ -29,7 +29,8 @@ pub(crate) fn blocks(experiment: &Experiment, sweeps: &[Sweep]) -> Option<Vec<Bl
 }
 
 fn pairs<'a>(headline: &Headline, sweep: &'a Sweep<'a>) -> Vec<Pair<'a>> {
-    let pairs = sweep.comparisons.iter().filter_map(|comparison| {
+    let confirmed = sweep.comparisons.iter().filter(|comparison| !comparison.is_unconfirmed);
+    let pairs = confirmed.filter_map(|comparison| {
         Some(Pair {
             point: format!("{}: {}", sweep.setting.name.to_lowercase(), comparison.point.name),
             all: comparison.cell(&headline.all_copies)?,

@@ -5,6 +5,7 @@
 //!   load, study                  reads results folders; rejects what cannot be reported
 //!   comparison, metric           groups trials by setting and store, and computes their values
 //!   ranking                      which stores are best, and when they tie
+//!   validation                   where the simulator agrees with real processes
 //!   tables, figures, headline    the content, which `section` arranges as blocks
 //!   page, markdown, splice       output formats
 //! ```
@@ -31,6 +32,7 @@ pub mod study;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod validation;
 
 pub use block::{Block, Table};
 pub use publish::{check, publish};

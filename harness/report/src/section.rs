@@ -1,5 +1,7 @@
 //! Arranges what a report says about one experiment, or about the elections.
 
+use std::collections::BTreeSet;
+
 use schema::experiment::{Definition, Metric, TrialOutcome, show_value};
 use schema::rows::Source;
 
@@ -8,7 +10,7 @@ use crate::comparison::Sweep;
 use crate::metric::{PERFORMANCE, RESOURCES, describe};
 use crate::reference::Reference;
 use crate::study::{Elections, Experiment, Provenance, Trial};
-use crate::{figures, headline, tables};
+use crate::{figures, headline, tables, validation};
 
 /// Unless the experiment chooses, its overview shows the first two of these that each point measured.
 const OVERVIEW_METRICS: [Metric; 5] =
@@ -29,7 +31,8 @@ impl Section {
         let sweeps = Sweep::all(experiment);
         let mut summary = source_warnings(&experiment.provenance);
         let mut details: Vec<Block> = experiment.provenance.iter().map(source).collect();
-        match headline::blocks(experiment, &sweeps) {
+        let verdict = validation::verdict(&sweeps).map(|verdict| vec![verdict]);
+        match headline::blocks(experiment, &sweeps).or(verdict) {
             Some(headline) => {
                 summary.extend(headline);
                 details.extend(overview(experiment));
@@ -70,17 +73,42 @@ pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
     }
 
     let mut blocks = Vec::from_iter(description(definition));
-    if !sweeps.is_empty() {
+    let validation = validation::tables(&sweeps);
+    if !validation.is_empty() {
+        blocks.extend(validation);
+    } else if !sweeps.is_empty() {
         let table = tables::overview(experiment, &sweeps, &metrics);
         let mut note = legend(&metrics) + " Cells also count unfinished jobs and lost checkpoints, if any.";
         if !table.best.is_empty() {
             note += " The marked stores are best, or tie: by finished jobs, safety, time and then traffic.";
         }
+        let is_simulated =
+            sweeps.iter().flat_map(|it| &it.comparisons).any(|it| it.simulated_link().is_some());
+        if is_simulated && experiment.confirmed_links.is_none() {
+            note += " To mark where the simulator is unreliable, report these results together with those of \
+                     the experiment `validation`.";
+        }
         blocks.extend([Block::Table(table), Block::Note(note)]);
+        blocks.extend(unconfirmed(&sweeps));
     }
     blocks.extend(withdrawals(definition));
     blocks.extend(trial_warnings(experiment));
     blocks
+}
+
+/// Explains the marks of the unconfirmed points in `sweeps`, if there are any.
+fn unconfirmed(sweeps: &[Sweep]) -> Option<Block> {
+    let marked = sweeps.iter().flat_map(|sweep| &sweep.comparisons).filter(|it| it.is_unconfirmed);
+    let kinds: BTreeSet<&str> = marked.filter_map(|it| Some(it.simulated_link()?.name())).collect();
+    if kinds.is_empty() {
+        return None;
+    }
+
+    Some(Block::Warning(format!(
+        "† No conclusion: on these kinds of link the simulator misses real processes, or was not compared with \
+         them: {}.",
+        Vec::from_iter(kinds).join(", ")
+    )))
 }
 
 /// Points with different workloads have no metric in common, so each contributes its own.
@@ -120,6 +148,7 @@ fn setting(experiment: &Experiment, sweep: &Sweep, reference: &Reference) -> Vec
     if !sweep.setting.about.is_empty() {
         blocks.push(Block::Paragraph(sweep.setting.about.clone()));
     }
+    blocks.extend(unconfirmed(std::slice::from_ref(sweep)));
     blocks.extend(figures::of_sweep(experiment, sweep, reference).into_iter().map(Block::Figure));
     blocks.extend(tables::details(sweep).into_iter().map(Block::Table));
     blocks.extend(failures(sweep));

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use schema::experiment::{Definition, TrialRow};
+use schema::link::LinkKind;
 use schema::rows::{CaptureTotal, Checkpoint, Direction, Election, Failover, Node, Round, Source};
 
 use crate::reference::PARAMETER_BYTES;
@@ -137,6 +138,9 @@ pub struct Experiment {
     /// were combined.
     pub provenance: Vec<Provenance>,
     pub trials: Vec<Trial>,
+    /// The kinds of link on which the simulator agrees with real processes. `None` if no other experiment of the
+    /// study compares them.
+    pub confirmed_links: Option<BTreeSet<LinkKind>>,
 }
 
 /// The contents of one results folder of `harness election`.

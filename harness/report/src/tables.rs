@@ -38,9 +38,9 @@ pub(crate) fn overview(experiment: &Experiment, sweeps: &[Sweep], metrics: &[Met
 
     for sweep in sweeps {
         for comparison in &sweep.comparisons {
-            let is_ranked = is_ranked && comparison.has(Metric::TimeAdded);
+            let is_ranked = is_ranked && comparison.has(Metric::TimeAdded) && !comparison.is_unconfirmed;
             let best = if is_ranked { rank(&comparison.cells).best } else { Vec::new() };
-            let mut row = vec![sweep.setting.label(&comparison.point)];
+            let mut row = vec![sweep.setting.label(&comparison.point) + comparison.mark()];
             for store in stores.clone() {
                 if best.iter().any(|cell| cell.store == store) {
                     table.best.push((table.rows.len(), row.len()));

@@ -1,11 +1,12 @@
 //! Tests the ranking, the overview and the headline on made-up trials.
 
 use schema::experiment::{Definition, Setting, TrialOutcome, TrialRow};
+use schema::link::LinkKind;
 
 use crate::comparison::Sweep;
 use crate::ranking::{Criterion, rank};
 use crate::study::{Experiment, Study};
-use crate::{Report, markdown, section};
+use crate::{Block, Report, headline, markdown, section, validation};
 
 const DEFINITION: &str = r#"
     name = "x"
@@ -190,4 +191,63 @@ fn a_point_of_another_workload_shows_its_own_metrics_and_no_winner() {
 
     let text = overview(&experiment);
     assert!(text.contains("| Service | -<br>-<br>25 ms | -<br>-<br>25 ms |"), "{text}");
+}
+
+/// Returns an experiment on a slow link in which real puts take 100 ns, and simulated ones of `a` and `b` as given.
+fn both_ways(a_ns: u64, b_ns: u64) -> Experiment {
+    let text = r#"
+        name = "v"
+        stores = [{ name = "a" }, { name = "b" }]
+        settings = [{ name = "Slow", vary = { placement = ["simulated", "netns"] } }]
+    "#;
+    let runs = [("a", "simulated", a_ns), ("b", "simulated", b_ns), ("a", "netns", 100), ("b", "netns", 100)];
+    let rows = runs.map(|(store, placement, put_ns)| TrialRow {
+        setting: "Slow".into(),
+        point: format!("placement {placement}"),
+        store: store.into(),
+        simulated: placement == "simulated",
+        link_kind: Some(LinkKind::Slow),
+        outcome: TrialOutcome::Completed,
+        rounds: Some(1),
+        put_ns: Some(put_ns),
+        replication_bytes: Some(1000),
+        ..TrialRow::default()
+    });
+    let definition = Definition::parse(text, "test").unwrap();
+    Experiment { definition, trials: rows.map(Into::into).into(), ..Experiment::default() }
+}
+
+#[test]
+fn the_simulator_misses_if_a_value_or_the_ratio_between_the_stores_is_off() {
+    assert!(overview(&both_ways(120, 110)).contains("| Slow | slow | 1.20"));
+    assert!(overview(&both_ways(130, 130)).contains("| Slow † | slow | 1.30 †"));
+    assert!(overview(&both_ways(120, 80)).contains("| 1.50 † |"));
+
+    let mut more_bytes = both_ways(100, 100);
+    more_bytes.trials[0].row.replication_bytes = Some(2000);
+    assert!(overview(&more_bytes).contains("| Slow † | slow | 2.00 †"));
+
+    let mut unfinished = both_ways(100, 100);
+    unfinished.trials[2].row.outcome = TrialOutcome::Failed;
+    assert!(overview(&unfinished).contains("| Slow † | slow | - †"));
+}
+
+#[test]
+fn no_conclusion_rests_on_a_link_that_missed_or_was_not_checked() {
+    for (kind, put_ns, is_confirmed) in
+        [(LinkKind::Slow, 110, true), (LinkKind::Slow, 130, false), (LinkKind::Long, 110, false)]
+    {
+        let map = experiment(|row| {
+            row.simulated = true;
+            row.link_kind = Some(kind);
+        });
+        let mut experiments = [map, both_ways(put_ns, put_ns)];
+        validation::confirm_links(&mut experiments);
+
+        let map = &experiments[0];
+        let is_ranked = |block: &Block| matches!(block, Block::Table(table) if !table.best.is_empty());
+        assert_eq!(section::overview(map).iter().any(is_ranked), is_confirmed);
+        assert_eq!(headline::blocks(map, &Sweep::all(map)).is_some(), is_confirmed);
+        assert_ne!(overview(map).contains("Nodes: 5 †"), is_confirmed);
+    }
 }

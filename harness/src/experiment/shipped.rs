@@ -1,12 +1,11 @@
 //! The built-in experiments, embedded from `experiments/` in the source tree.
 
 /// The name and TOML text of each built-in experiment, in the order of `harness experiment list`.
-pub(crate) const SHIPPED: [(&str, &str); 12] = [
+pub(crate) const SHIPPED: [(&str, &str); 11] = [
     ("smoke", include_str!("../../experiments/smoke.toml")),
     ("map", include_str!("../../experiments/map.toml")),
     ("systems", include_str!("../../experiments/systems.toml")),
     ("validation", include_str!("../../experiments/validation.toml")),
-    ("fidelity", include_str!("../../experiments/fidelity.toml")),
     ("fig3", include_str!("../../experiments/fig3.toml")),
     ("fig4", include_str!("../../experiments/fig4.toml")),
     ("accuracy", include_str!("../../experiments/accuracy.toml")),

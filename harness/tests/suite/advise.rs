@@ -63,9 +63,13 @@ fn advice_says_when_no_fault_of_the_trace_struck() {
 }
 
 #[test]
-fn advice_on_a_shared_link_comes_with_a_warning() {
-    let (text, _) = advise("--nodes 3 --round-every 1s --parameters 1000 --link wifi-pi3");
-    assert!(text.contains("Warning: the simulator is unreliable on a link that nodes share"), "{text}");
+fn advice_warns_of_links_on_which_the_simulator_is_not_confirmed() {
+    for (network, warning) in
+        [("--link lan", "so fast a link"), ("--topology mesh", "real processes cannot run")]
+    {
+        let (text, _) = advise(&format!("--nodes 3 --round-every 1s --parameters 1000 {network}"));
+        assert!(text.contains(warning), "{text}");
+    }
 }
 
 #[test]

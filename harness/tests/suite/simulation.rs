@@ -147,8 +147,8 @@ fn no_checkpoint_survives_a_wipe_of_all_nodes() {
 }
 
 /// Compares simulated traffic with traffic on real sockets, for every store and payload mode. With the digest
-/// payload, the replication traffic is only heartbeats, a few thousandths of all bytes; docs/METHODOLOGY.md
-/// gives the simulator's error for that traffic.
+/// payload, the replication traffic is only heartbeats, a few thousandths of all bytes; the experiment
+/// `validation` checks that traffic.
 #[test]
 fn simulated_traffic_matches_real_sockets() {
     let network = network();
@@ -179,94 +179,6 @@ fn simulated_traffic_matches_real_sockets() {
             assert!(near(simulated[1], measured[1]), "{options}: {simulated:?} beside {measured:?}");
         }
     }
-}
-
-const FIGURES: [&str; 3] = ["learning_sent_bytes", "replication_sent_bytes", "job_ns"];
-
-/// Returns the recorded measurements of ten real nodes with rounds of half a second (results/fidelity), by
-/// store and payload mode. Each entry has three values per round: bytes on the learning plane, bytes on the
-/// replication plane, and the duration in ns.
-///
-/// The values are the difference between a long and a short run. This removes connection setup and teardown,
-/// which a simulation does not count.
-fn measured_rounds() -> BTreeMap<(String, String), [f64; 3]> {
-    let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../results/fidelity");
-    let trials = rows(&results(&shipped).join("trials.csv"));
-    let mut sent_bytes: BTreeMap<(String, String), u64> = BTreeMap::new();
-    for row in rows(&results(&shipped).join("traffic.csv")) {
-        if row["span"] == "job" && row["unit"] == "datagrams" {
-            *sent_bytes.entry((row["trial"].clone(), row["plane"].clone())).or_default() +=
-                row["sent_bytes"].parse::<u64>().unwrap();
-        }
-    }
-
-    let figure = |trial: &BTreeMap<String, String>, name: &str| match name.strip_suffix("_sent_bytes") {
-        Some(plane) => sent_bytes[&(trial["trial"].clone(), plane.to_owned())],
-        None => trial[name].parse().unwrap(),
-    };
-    let of_store = |store: &String| {
-        let figures = of_a_round(|rounds| {
-            let own = trials
-                .iter()
-                .filter(|trial| trial["store"] == *store && trial["rounds"] == rounds.to_string());
-            FIGURES.map(|name| {
-                let samples: Vec<u64> = own.clone().map(|trial| figure(trial, name)).collect();
-                median(&samples).unwrap() as f64
-            })
-        });
-        let (backend, payload) = store.split_once(' ').unwrap();
-        ((backend.to_owned(), payload.to_owned()), figures)
-    };
-    trials.iter().map(|trial| of_store(&trial["store"])).collect()
-}
-
-/// Returns the measurements per round, computed from the difference between a long and a short run so that
-/// start-up costs cancel out.
-fn of_a_round(run: impl Fn(u64) -> [f64; 3]) -> [f64; 3] {
-    let few = 2;
-    let many = 22;
-    let short = run(few);
-    let long = run(many);
-    [0, 1, 2].map(|index| (long[index] - short[index]) / (many - few) as f64)
-}
-
-#[test]
-fn simulated_bytes_per_round_match_measurements() {
-    let measured = measured_rounds();
-    assert_eq!(measured.len(), 6);
-    side_by_side(measured, |((backend, payload), measured)| {
-        // The real nodes needed some 30 ms per round to encrypt and copy the models. Gossip exchanges more
-        // messages while the model is under way, so give the transfers about that duration here too.
-        let link = "--link rate_mbit_per_s=2000";
-        let simulate = |fit_ms: f64| {
-            of_a_round(|rounds| {
-                let words = format!(
-                    "--seed 1 --backend {backend} --payload {payload} --nodes 10 --rounds {rounds} --fit-time {fit_ms:.0}ms {link}"
-                );
-                let summary = summary(&simulated(&words));
-                FIGURES.map(|figure| summary[figure].as_f64().unwrap())
-            })
-        };
-        // Computation takes no time in a simulation, so lengthen the simulated training until a round lasts
-        // as long as a measured round. The length matters because, with the digest payload, most replication
-        // traffic is heartbeats.
-        let longer_ms = (measured[2] - simulate(500.0)[2]) / 1e6;
-        let simulated = simulate(500.0 + longer_ms);
-        let [simulated, measured] =
-            [simulated, measured].map(|[learning, replication, _]| [learning + replication, replication]);
-        let [in_all, of_store] = [0, 1].map(|index| simulated[index] / measured[index]);
-        // With the digest payload the store sends only small messages, whose QUIC overhead the simulator estimates
-        // with a known bias; see "Checking the simulator" in docs/METHODOLOGY.md.
-        let bias = match (&*backend, &*payload) {
-            (_, "inline") => 0.0,
-            ("ledger", _) => 0.04,
-            _ => -0.05,
-        };
-        assert!(
-            (in_all - 1.0).abs() < 0.03 && (of_store - 1.0 - bias).abs() < 0.03,
-            "{backend} {payload}: {simulated:.0?} beside {measured:.0?}"
-        );
-    });
 }
 
 /// Returns the recorded times until all survivors agreed on a new aggregator, from the committed election

@@ -116,7 +116,7 @@ impl Panel<'_> {
             }
             @for (index, comparison) in self.sweep.comparisons.iter().enumerate() {
                 // The unit goes on a second line, so that long names fit.
-                @for (row, word) in comparison.point.name.splitn(2, ' ').enumerate() {
+                @for (row, word) in (comparison.point.name.clone() + comparison.mark()).splitn(2, ' ').enumerate() {
                     (text(self.x(index), area.bottom() + 17.0 + 12.0 * row as f64, "middle", "tick", word))
                 }
             }

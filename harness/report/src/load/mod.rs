@@ -14,6 +14,7 @@ use schema::files;
 
 use self::folder::{ELECTIONS, Folder, Kind, Lacking, MANIFEST, folder_name, refuse};
 use crate::study::{Elections, Experiment, Study, Trial};
+use crate::validation::confirm_links;
 
 /// How many levels below a given folder to search for results folders. With two levels, the user can give
 /// `results` to include every `results/<experiment>/<time>-<host>`.
@@ -49,6 +50,8 @@ pub fn read(dirs: &[PathBuf]) -> Result<Study, Usage> {
     for folder in of_kind(Kind::Election) {
         study.elections.push(Elections { provenance: folder.provenance(), rows: folder.rows(ELECTIONS)? });
     }
+
+    confirm_links(&mut study.experiments);
     Ok(study)
 }
 
@@ -98,7 +101,7 @@ fn experiment(folder: &Folder) -> Result<Experiment, Usage> {
     if definition.withdrawn.failovers.is_some() {
         trials.iter_mut().for_each(Trial::forget_failovers);
     }
-    Ok(Experiment { definition, provenance: vec![folder.provenance()], trials, warnings: Vec::new() })
+    Ok(Experiment { definition, provenance: vec![folder.provenance()], trials, ..Experiment::default() })
 }
 
 /// Figure files are named after their experiment, so names must be unique.

@@ -62,7 +62,7 @@ pub(super) fn combine(folders: &[&Folder]) -> Result<Experiment, Usage> {
     }
 
     let provenance = folders.iter().map(|folder| folder.provenance()).collect();
-    Ok(Experiment { definition: definition(&trials), provenance, trials, warnings })
+    Ok(Experiment { definition: definition(&trials), provenance, trials, warnings, confirmed_links: None })
 }
 
 fn check_same_origin(folder: &Folder, first: &Folder) -> Result<(), Usage> {

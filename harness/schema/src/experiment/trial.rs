@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::link::LinkKind;
 use crate::plan::{PlacementKind, Plan};
 
 /// How a trial ended.
@@ -34,6 +35,8 @@ pub struct TrialRow {
     pub backend: String,
     /// Whether the trial was simulated.
     pub simulated: bool,
+    /// What most limits transfers: `fast`, `medium`, `slow`, `long`, `lossy`, `unequal`, `shared` or `simulated_only`.
+    pub link_kind: Option<LinkKind>,
     /// Initial number of nodes.
     pub nodes: u64,
     /// Rounds requested.
@@ -112,6 +115,7 @@ impl TrialRow {
             seed: plan.seed(),
             backend: plan.server(),
             simulated: plan.placement == PlacementKind::Simulated,
+            link_kind: Some(LinkKind::of(&plan.link, plan.topology.as_ref())),
             nodes,
             rounds: plan.job().map(|job| job.rounds),
             parameter_bytes: plan.job().map(|job| job.parameter_bytes),

@@ -15,6 +15,7 @@ use runner::run::Stop;
 use schema::exit::{Exit, print_warnings};
 use schema::experiment::{Metric, Options, TrialOutcome, TrialRow};
 use schema::fault::{Fault, When};
+use schema::link::LinkKind;
 use schema::shell;
 use schema::units::{nanoseconds, show_ns};
 
@@ -30,9 +31,10 @@ use crate::signals::block_on;
 /// Without `--seeds`, no further repetition starts if it would probably end later than this.
 const TIME_BUDGET: Duration = Duration::from_secs(15);
 const COLUMNS: u16 = 80;
-const SHARED_LINK: &str = "Warning: the simulator is unreliable on a link that nodes share. It sends whole \
-    messages in turn, which can make gossip look twice as fast as it is. Confirm differences in time on real \
-    processes.";
+const UNCHECKED_LINK: &str = "Warning: real processes cannot run on this network, so the simulator has not been \
+    compared with them here. Do not rely on differences in time.";
+const FAST_LINK: &str = "Warning: on so fast a link the processor limits a put, and the simulator leaves it out. \
+    Confirm differences in time on real processes.";
 const SHARED_TRANSFER: &str = "Note: at this size Raft and gossip mostly use the same transfer code, so similar \
     values say little about the protocols.";
 
@@ -102,8 +104,10 @@ fn caveats(args: &AdviseArgs, schedule: &Schedule, trials: &[Trial]) -> Vec<Stri
     let Some(cell) = schedule.cells.get(1) else { return caveats };
     let plan = &cell.trial.plan;
 
-    if plan.link.shared_air || plan.topology.as_ref().is_some_and(|topology| topology.is_mesh()) {
-        caveats.push(SHARED_LINK.into());
+    match LinkKind::of(&plan.link, plan.topology.as_ref()) {
+        LinkKind::SimulatedOnly => caveats.push(UNCHECKED_LINK.into()),
+        LinkKind::Fast => caveats.push(FAST_LINK.into()),
+        _ => {}
     }
     if plan.job().is_some_and(|job| job.parameter_bytes > MAX_CHUNK_BYTES as u64) {
         caveats.push(SHARED_TRANSFER.into());
