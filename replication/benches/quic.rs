@@ -18,7 +18,7 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, ServerConfig, TransportConfig, VarInt};
 use replication::NodeId;
 use replication::net::transport::identity::{Authority, Plane};
-use replication::net::transport::quic::{MAX_BULK_WINDOW_BYTES, QuicConfig, QuicTransport};
+use replication::net::transport::quic::{BULK_WINDOW_BYTES, QuicConfig, QuicTransport, STREAM_WINDOW_BYTES};
 use replication::net::transport::{Class, Frame, Handler, Lane, Refusal, Transport};
 use replication::testkit::conformance::parameters;
 use tokio::runtime::Runtime;
@@ -78,8 +78,8 @@ struct Bare {
 /// Returns a configuration with the largest flow-control windows that the transport uses.
 fn windows() -> Arc<TransportConfig> {
     let mut windows = TransportConfig::default();
-    windows.stream_receive_window(VarInt::from_u32(MAX_BULK_WINDOW_BYTES));
-    windows.receive_window(VarInt::from_u32(MAX_BULK_WINDOW_BYTES));
+    windows.stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES));
+    windows.receive_window(VarInt::from_u32(BULK_WINDOW_BYTES));
     Arc::new(windows)
 }
 

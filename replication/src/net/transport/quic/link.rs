@@ -44,12 +44,8 @@ use crate::checkpoint::NodeId;
 use crate::net::transport::identity::CLIENT;
 use crate::net::transport::{Lane, frame};
 
-/// How long a dialling node waits, by default, for the peer's first handshake reply before it dials again.
+/// Default of [`QuicConfig::handshake_timeout`](super::QuicConfig::handshake_timeout).
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The time limit for a whole handshake, including the greeting, as a multiple of the limit for the first
-/// reply (`QuicConfig::handshake_timeout`).
-const HANDSHAKE_ROUND_TRIPS: u32 = 4;
 
 /// How long the node with the higher id waits for a connection before it dials.
 pub const HIGHER_ID_DELAY: Duration = Duration::from_millis(100);
@@ -259,11 +255,10 @@ pub(super) async fn maintain(
         if shared.pool.live(peer, lane).is_some() {
             continue;
         }
-        let limit = shared.config.handshake_timeout * HANDSHAKE_ROUND_TRIPS;
-        let result = timeout(limit, dial(&shared, &endpoint, peer, lane)).await;
+        let result = shared.handshakes.completion(dial(&shared, &endpoint, peer, lane)).await;
         drop(turn);
 
-        match result.unwrap_or_else(|_| Err(Failure::Lost("no answer".into()))) {
+        match result.unwrap_or_else(|| Err(Failure::Lost("no answer".into()))) {
             Ok((link, counting)) => {
                 failures = 0;
                 match shared.pool.admit(link, counting) {
@@ -309,14 +304,15 @@ async fn dial(
     peer: NodeId,
     lane: Lane,
 ) -> Result<(Link, Counting), Failure> {
-    let (addr, config) = shared.route_to(peer, lane).ok_or_else(|| Failure::Lost("no address".into()))?;
+    let addr = shared.address_of(peer).ok_or_else(|| Failure::Lost("no address".into()))?;
+    let config = lock(&shared.routes).configs.dialling(lane, shared.handshakes.initial_rtt());
     let name = shared.config.identity.name_of(peer);
     let mut connecting =
         endpoint.connect_with(config, addr, &name).map_err(|error| Failure::Lost(error.to_string()))?;
 
     let connecting = async {
-        let first_reply = timeout(shared.config.handshake_timeout, connecting.handshake_data()).await;
-        first_reply.map_err(|_| Failure::Lost("no answer".into()))??;
+        let first_reply = shared.handshakes.first_reply(connecting.handshake_data()).await;
+        first_reply.ok_or_else(|| Failure::Lost("no answer".into()))??;
         Ok::<_, Failure>(connecting.await?)
     };
     let connection = tokio::select! {
@@ -327,6 +323,7 @@ async fn dial(
         () = until_liveness(shared, peer, lane, true) => return Err(Failure::Duplicate),
         connection = connecting => connection?,
     };
+    shared.handshakes.record(connection.rtt());
 
     let counting = shared.pool.count(lane, connection.clone());
     if shared.pool.live(peer, lane).is_some() {
@@ -370,11 +367,10 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
         let shared = shared.clone();
         serving.spawn(async move {
             let addr = incoming.remote_address();
-            let limit = shared.config.handshake_timeout * HANDSHAKE_ROUND_TRIPS;
-            let result = timeout(limit, accept_connection(&shared, incoming)).await;
+            let result = shared.handshakes.completion(accept_connection(&shared, incoming)).await;
             drop(slot);
 
-            match result.unwrap_or_else(|_| Err(Failure::Lost("handshake not completed".into()))) {
+            match result.unwrap_or_else(|| Err(Failure::Lost("handshake not completed".into()))) {
                 Ok((admitted, mut answer)) => {
                     // Answer the greeting. Ignore errors: they occur only if the connection is lost, and the
                     // code that serves the connection detects that.
@@ -410,7 +406,10 @@ async fn accept_connection(
     shared: &Arc<Shared>,
     incoming: Incoming,
 ) -> Result<(Admitted, SendStream), Failure> {
-    let connection = incoming.await?;
+    let config = lock(&shared.routes).configs.accepting(shared.handshakes.initial_rtt());
+    let connection = incoming.accept_with(Arc::new(config))?.await?;
+    shared.handshakes.record(connection.rtt());
+
     let (peer, lane) = identify(shared, &connection).inspect_err(|failure| close_on(&connection, failure))?;
     let counting = shared.pool.count(lane, connection.clone());
     if lane == Lane::Control {
@@ -448,7 +447,7 @@ async fn refuse_second_process(shared: &Shared, link: &Link) -> Result<(), Failu
     let canonical = |addr: SocketAddr| SocketAddr::new(addr.ip().to_canonical(), addr.port());
     let Some(first) = shared.pool.of_other_process(link) else { return Ok(()) };
     let [here, there] = [&link.connection, &first].map(|connection| canonical(connection.remote_address()));
-    let configured = shared.route_to(link.peer, link.lane).map(|(addr, _)| canonical(addr));
+    let configured = shared.address_of(link.peer).map(canonical);
     if here == there || Some(here) == configured {
         return Ok(());
     }

@@ -1,17 +1,19 @@
 //! The transport between processes and hosts: QUIC with mutual authentication, one endpoint per plane.
 //!
 //! ```text
-//!   mod       QuicTransport: open, request, close
-//!   socket    UDP socket, buffers, windows, timers
-//!   endpoint  the bound socket and its tasks
-//!   release   frees the socket early on close, and counts sent datagrams
-//!   link      dials, accepts, maintains the mesh
-//!   stream    one request and its response on one stream
-//!   demand    on-demand bulk connections
-//!   pool      the live connection per peer and lane; datagram counters
-//!   probe     detects that a peer's process has exited
-//!   impair    seeded delay, jitter, loss and reordering between endpoint and socket
-//!   corrupt   flipped bits between codec and connection
+//!   mod         QuicTransport: open, request, close
+//!   socket      UDP socket, buffers, windows, timers
+//!   congestion  Cubic that tolerates random loss and fills long paths
+//!   endpoint    the bound socket and its tasks
+//!   release     frees the socket early on close, and counts sent datagrams
+//!   link        dials, accepts, maintains the mesh
+//!   handshakes  timers that follow the measured round trip
+//!   stream      one request and its response on one stream
+//!   demand      on-demand bulk connections
+//!   pool        the live connection per peer and lane; datagram counters
+//!   probe       detects that a peer's process has exited
+//!   impair      seeded delay, jitter, loss and reordering between endpoint and socket
+//!   corrupt     flipped bits between codec and connection
 //! ```
 //!
 //! Each pair of nodes has a control connection and a bulk connection ([`Lane`]); large clusters open the
@@ -25,16 +27,15 @@
 //!
 //! Bulk data does not delay control messages, because they use separate connections. This module does not
 //! interpret frames and treats all peers alike.
-//!
-//! Congestion control is quinn's default, Cubic. BBR would be faster on long lossy paths, but it is unfair to
-//! other flows, and the paths here are short and shared.
 
 #[cfg(feature = "fuzz")]
 pub use link::greeting;
 mod closing;
+pub(super) mod congestion;
 pub mod corrupt;
 mod demand;
 mod endpoint;
+mod handshakes;
 pub mod impair;
 mod link;
 mod pool;
@@ -55,17 +56,20 @@ use async_trait::async_trait;
 use corrupt::Corruption;
 pub use demand::MAX_BULK_MESH;
 use endpoint::{Bound, Running};
+use handshakes::HandshakeTimers;
 pub use link::{
     FIRST_BACKOFF, HANDSHAKE_TIMEOUT, HIGHER_ID_DELAY, MAX_BACKOFF, MAX_FIRST_ATTEMPTS, MAX_HANDSHAKES,
     RETIREMENT,
 };
 use pool::{Pool, lock};
-use quinn::{AsyncUdpSocket, ClientConfig};
+use quinn::AsyncUdpSocket;
+use socket::ConnectionConfigs;
+pub(super) use socket::buffer_share;
 pub use socket::{
-    CONTROL_WINDOW_BYTES, MAX_BULK_STREAMS, MAX_BULK_WINDOW_BYTES, MAX_CONTROL_STREAMS,
-    MIN_BULK_WINDOW_BYTES, SOCKET_BUFFER_BYTES,
+    BULK_WINDOW_BYTES, CONTROL_WINDOW_BYTES, MAX_BULK_STREAMS, MAX_CONTROL_STREAMS, SOCKET_BUFFER_BYTES,
+    STREAM_WINDOW_BYTES,
 };
-use stream::HandlerSlots;
+use stream::{HandlerSlots, Priorities};
 pub use stream::{MAX_BULK_HANDLERS, MAX_CONTROL_HANDLERS};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -108,11 +112,11 @@ pub struct QuicConfig {
     /// While a request is waiting for its response, the transport checks at this interval whether the peer's
     /// process has exited.
     pub probe_after: Duration,
+    /// How long a dialling node waits for the peer's first reply before it dials again. It waits longer while
+    /// other handshakes measure long round trips.
     pub handshake_timeout: Duration,
     /// Size of the send and receive buffers to request from the kernel, in bytes.
     pub socket_buffer_bytes: usize,
-    /// Receive window of each bulk connection in bytes, instead of the one derived from the socket's buffer.
-    pub bulk_window_bytes: Option<u32>,
     /// How long an unused bulk connection stays open. Applies only with more than [`MAX_BULK_MESH`] peers,
     /// where bulk connections are opened on demand. Defaults to the idle timeout of a bulk connection.
     pub bulk_unused_after: Option<Duration>,
@@ -148,7 +152,6 @@ impl QuicConfig {
             probe_after: Duration::from_millis(100),
             handshake_timeout: HANDSHAKE_TIMEOUT,
             socket_buffer_bytes: SOCKET_BUFFER_BYTES,
-            bulk_window_bytes: None,
             bulk_unused_after: None,
             keeps_bulk: false,
             wrap_socket: None,
@@ -183,7 +186,6 @@ impl fmt::Debug for QuicConfig {
             .field("quiet_keep_alive", &self.quiet_keep_alive)
             .field("probe_after", &self.probe_after)
             .field("socket_buffer_bytes", &self.socket_buffer_bytes)
-            .field("bulk_window_bytes", &self.bulk_window_bytes)
             .field("bulk_unused_after", &self.bulk_unused_after)
             .field("keeps_bulk", &self.keeps_bulk)
             .field("seed", &self.seed)
@@ -250,6 +252,8 @@ struct Shared {
     signer: Arc<dyn Signer>,
     granted_buffer: usize,
     attempts: AtomicU64,
+    handshakes: HandshakeTimers,
+    priorities: Priorities,
     routes: Mutex<Routes>,
     pool: Arc<Pool>,
     /// Number of bulk requests per peer, including those still waiting for a connection. Watchers are
@@ -265,13 +269,12 @@ struct Shared {
     closed: AtomicBool,
 }
 
-/// Addresses of the peers, and the configurations to dial them.
+/// Addresses of the peers, and the parameters of connections to them.
 struct Routes {
     /// The node's current credentials. They start as `QuicConfig::identity`, and `reconfigure` replaces them.
     identity: Identity,
     peers: BTreeMap<NodeId, SocketAddr>,
-    control: ClientConfig,
-    bulk: ClientConfig,
+    configs: ConnectionConfigs,
 }
 
 impl Shared {
@@ -279,13 +282,8 @@ impl Shared {
         lock(&self.routes).peers.keys().copied().collect()
     }
 
-    fn route_to(&self, peer: NodeId, lane: Lane) -> Option<(SocketAddr, ClientConfig)> {
-        let routes = lock(&self.routes);
-        let config = match lane {
-            Lane::Control => &routes.control,
-            Lane::Bulk => &routes.bulk,
-        };
-        routes.peers.get(&peer).map(|addr| (*addr, config.clone()))
+    fn address_of(&self, peer: NodeId) -> Option<SocketAddr> {
+        lock(&self.routes).peers.get(&peer).copied()
     }
 
     /// Whether this endpoint is a client of the nodes that it dials.
@@ -394,11 +392,8 @@ impl QuicTransport {
         let addr = bound.addr;
         let granted_buffer = bound.granted_buffer;
         let sent = bound.socket.sent.clone();
-        let (server, control, bulk) = connection_configs(&config, granted_buffer, config.peers.len())?;
-        // Only nodes accept connections. A client need not, because nodes never dial it.
-        if config.identity.node() != identity::CLIENT {
-            bound.endpoint.set_server_config(Some(server));
-        }
+        let share_bytes = buffer_share(granted_buffer, config.peers.len());
+        let configs = ConnectionConfigs::new(&config, share_bytes)?;
 
         let mut incarnation = [0; 8];
         identity::random(&mut incarnation)?;
@@ -408,12 +403,9 @@ impl QuicTransport {
             incarnation: u64::from_be_bytes(incarnation),
             granted_buffer,
             attempts: AtomicU64::new(0),
-            routes: Mutex::new(Routes {
-                identity: config.identity.clone(),
-                peers: BTreeMap::new(),
-                control,
-                bulk,
-            }),
+            handshakes: HandshakeTimers::new(config.handshake_timeout),
+            priorities: Priorities::default(),
+            routes: Mutex::new(Routes { identity: config.identity.clone(), peers: BTreeMap::new(), configs }),
             pool: Arc::new(Pool::new()),
             bulk_needs: watch::Sender::default(),
             frames: FrameCounters::default(),
@@ -476,14 +468,16 @@ impl QuicTransport {
         let shared = &self.shared;
         peers.remove(&shared.local);
         let config = QuicConfig { identity, ..shared.config.clone() };
-        let (server, control, bulk) = connection_configs(&config, shared.granted_buffer, peers.len())?;
+        let share_bytes = buffer_share(shared.granted_buffer, peers.len());
+        let configs = ConnectionConfigs::new(&config, share_bytes)?;
 
         let mut running = lock(&self.running);
         let Some(running) = running.as_mut() else { return Ok(()) };
+        // A client accepts no connections, because nodes never dial it.
         if !shared.is_client() {
-            running.accept(server);
+            running.accept(configs.accepting(shared.handshakes.initial_rtt()));
         }
-        *lock(&shared.routes) = Routes { identity: config.identity, peers: peers.clone(), control, bulk };
+        *lock(&shared.routes) = Routes { identity: config.identity, peers: peers.clone(), configs };
 
         running.keeping.retain(|id, _| peers.contains_key(id));
         for link in shared.pool.remove_unless(|id| peers.contains_key(&id)) {
@@ -551,21 +545,6 @@ impl QuicTransport {
     pub fn granted_buffer_bytes(&self) -> usize {
         self.shared.granted_buffer
     }
-}
-
-/// Returns three QUIC configurations: for accepting connections, for dialling control connections, and for
-/// dialling bulk connections.
-fn connection_configs(
-    config: &QuicConfig,
-    granted_buffer: usize,
-    peers: usize,
-) -> Result<(quinn::ServerConfig, ClientConfig, ClientConfig), BindError> {
-    let window = config.bulk_window_bytes.unwrap_or_else(|| socket::bulk_window(granted_buffer, peers));
-    Ok((
-        socket::server_config(config, window)?,
-        socket::client_config(config, Lane::Control, window)?,
-        socket::client_config(config, Lane::Bulk, window)?,
-    ))
 }
 
 #[async_trait]

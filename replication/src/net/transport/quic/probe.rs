@@ -75,7 +75,7 @@ async fn process_ended(shared: &Shared, peer: NodeId) {
         match closed.await {
             Ok(false) => shared.pool.probed(peer, process, Some(Port::Open)),
             Ok(true) => {
-                if shared.route_to(peer, Lane::Control).is_some_and(|(addr, _)| addr.port() == 0) {
+                if shared.address_of(peer).is_some_and(|addr| addr.port() == 0) {
                     // The last packets of a dead process must not count as its answer.
                     sleep(connection.rtt() + GRACE).await;
                     if closing::answers_pings(connection).await {

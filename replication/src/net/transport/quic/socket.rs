@@ -1,28 +1,17 @@
 //! The UDP socket, and the QUIC parameters that depend on it.
 //!
-//! # Receive windows
-//! A connection's receive window limits the bytes in flight towards a node, so the windows must fit into the
-//! socket's receive buffer. Linux's default buffer (212,992 B) is smaller than one checkpoint. Datagrams that
-//! overflow it are lost and sent again, which multiplies the traffic of simultaneous transfers by 1.13 to
-//! 1.42. The node therefore requests a buffer of [`SOCKET_BUFFER_BYTES`], reads back the size that the kernel
-//! has granted, and divides it among the peers:
-//!
-//! > bulk window per connection = grant / peers, at least [`MIN_BULK_WINDOW_BYTES`], at most
-//! > [`MAX_BULK_WINDOW_BYTES`]
+//! # Buffers and windows
+//! Datagrams that overflow the socket's receive buffer are lost and sent again, and Linux's default buffer
+//! (212,992 B) is smaller than one checkpoint. The node therefore requests [`SOCKET_BUFFER_BYTES`], reads
+//! back the size that the kernel has granted, and divides it among the peers. On a short path,
+//! [congestion control](super::congestion) keeps each connection within that share, on the assumption that
+//! the peer's buffer is as large as this node's.
 //!
 //! If the full size is granted, 32 peers can send at once without overflowing the buffer. With the default
 //! buffer only one can, so the caller must pace simultaneous uploads.
 //!
-//! The table shows the IP traffic in both directions as a multiple of the payload, for 9 simultaneous
-//! transfers of 248,024 B over loopback. The fan-out tests print these numbers.
-//!
-//! | buffer | one to nine | nine to one |
-//! |---|---|---|
-//! | 4 MiB granted | 1.044 | 1.046 |
-//! | Linux's default | 1.044 | 1.24 to 1.30 |
-//!
-//! A small window also limits throughput, to one window per round trip. With the minimum window and a round
-//! trip of 20 ms, that is 6.5 MB/s.
+//! The receive windows do not depend on the buffer. They limit memory, and throughput to one window per round
+//! trip: 14 MB/s at 300 ms.
 
 use std::fmt;
 use std::net::{SocketAddr, UdpSocket};
@@ -32,31 +21,33 @@ use std::time::Duration;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{
-    ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig,
-    VarInt,
+    ClientConfig, ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, MtuDiscoveryConfig,
+    ServerConfig, TransportConfig, VarInt,
 };
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha20Rng;
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::{BindError, QuicConfig};
+use super::{BindError, QuicConfig, congestion};
 use crate::net::transport::{Lane, identity};
 
 /// Default size of the send and receive buffers, in bytes. `net.core.rmem_max` may limit it.
 pub const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
-/// Smallest receive window of a bulk connection, in bytes.
-pub const MIN_BULK_WINDOW_BYTES: u32 = 128 * 1024;
+/// Limits on a connection's share of the socket buffer, in bytes.
+const MIN_BUFFER_SHARE_BYTES: u64 = 128 * 1024;
+const MAX_BUFFER_SHARE_BYTES: u64 = 2 * 1024 * 1024;
 
-/// Largest receive window of a bulk connection, in bytes.
-pub const MAX_BULK_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
+/// Receive window of a bulk connection, in bytes.
+pub const BULK_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+
+/// Receive window of one request or response on a bulk connection, in bytes. quinn allows 1,024 gaps in a
+/// stream, which heavy loss could exceed in a larger window.
+pub const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
 /// Receive window of a control connection, in bytes. Control messages are small, so a small window suffices,
 /// and it leaves the socket's buffer free for bulk data.
 pub const CONTROL_WINDOW_BYTES: u32 = 64 * 1024;
-
-/// Bytes a connection may have sent without acknowledgement.
-const SEND_WINDOW_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Smallest step of path MTU discovery, which searches for the largest packet size between 1200 and 1452
 /// bytes. The step exceeds half of that range, so the first probe already tests Ethernet's maximum. This
@@ -68,10 +59,6 @@ const LEAST_MTU_STEP_BYTES: u16 = 127;
 pub const MAX_CONTROL_STREAMS: u32 = 256;
 /// Maximum number of concurrent requests of a peer on a bulk connection. Further ones wait at the sender.
 pub const MAX_BULK_STREAMS: u32 = 32;
-
-/// The round-trip time that QUIC assumes before it has measured one. If the first packet of a handshake is
-/// lost, it is resent after three times this value.
-const INITIAL_RTT: Duration = Duration::from_millis(100);
 
 /// Size of the buffers for QUIC's unreliable datagrams. They can be tiny, because the only such datagrams are
 /// one-byte [pings](super::silence).
@@ -103,11 +90,10 @@ pub(super) fn open(addr: SocketAddr, wanted: usize) -> Result<(UdpSocket, usize)
     Ok((socket.into(), granted))
 }
 
-/// Returns the receive window of each bulk connection, in bytes: an equal share of the `granted` socket
-/// buffer, within the limits.
-pub(super) fn bulk_window(granted: usize, peers: usize) -> u32 {
-    let share = u32::try_from(granted / peers.max(1)).unwrap_or(u32::MAX);
-    share.clamp(MIN_BULK_WINDOW_BYTES, MAX_BULK_WINDOW_BYTES)
+/// Returns each connection's share of a socket buffer of `granted` bytes, in bytes.
+pub(crate) fn buffer_share(granted: usize, peers: usize) -> u64 {
+    let share = (granted / peers.max(1)) as u64;
+    share.clamp(MIN_BUFFER_SHARE_BYTES, MAX_BUFFER_SHARE_BYTES)
 }
 
 /// Returns a QUIC endpoint configuration with which a restarted node can end the connections of its previous
@@ -125,65 +111,95 @@ pub(super) fn endpoint_config(config: &QuicConfig) -> Result<EndpointConfig, Bin
     Ok(endpoint)
 }
 
-/// TLS and transport parameters of accepted connections.
-pub(super) fn server_config(config: &QuicConfig, bulk_window: u32) -> Result<quinn::ServerConfig, BindError> {
+/// Creates the TLS and transport parameters of an endpoint's connections.
+pub(super) struct ConnectionConfigs {
+    server: ServerConfig,
+    control: ClientConfig,
+    bulk: ClientConfig,
+    control_idle_timeout: IdleTimeout,
+    bulk_idle_timeout: IdleTimeout,
+    control_keep_alive: Duration,
+    congestion: Arc<congestion::Factory>,
+}
+
+impl ConnectionConfigs {
+    pub(super) fn new(config: &QuicConfig, buffer_share_bytes: u64) -> Result<Self, BindError> {
+        let idle_timeout = |lane: Lane| {
+            IdleTimeout::try_from(lane.idle_time(config.quic_idle_timeout()))
+                .map_err(|_| BindError::Config("the idle timeout is too long for QUIC".into()))
+        };
+
+        Ok(Self {
+            server: server_config(config)?,
+            control: client_config(config, Lane::Control)?,
+            bulk: client_config(config, Lane::Bulk)?,
+            control_idle_timeout: idle_timeout(Lane::Control)?,
+            bulk_idle_timeout: idle_timeout(Lane::Bulk)?,
+            control_keep_alive: config.quic_keep_alive(),
+            congestion: Arc::new(congestion::Factory { buffer_share_bytes }),
+        })
+    }
+
+    /// Returns the parameters of an accepted connection. Its lane is known only after the handshake, so it
+    /// starts as a bulk connection, and `link` adjusts control connections later.
+    pub(super) fn accepting(&self, initial_rtt: Duration) -> ServerConfig {
+        let mut server = self.server.clone();
+        server.transport_config(Arc::new(self.transport(Lane::Bulk, initial_rtt)));
+        server
+    }
+
+    /// Returns the parameters of a dialled connection.
+    pub(super) fn dialling(&self, lane: Lane, initial_rtt: Duration) -> ClientConfig {
+        // A ping and its acknowledgement keep both ends alive. If the accepting end sent pings too, the timers
+        // would expire together, and an idle connection would cause 1.7 times as much traffic.
+        let mut transport = self.transport(lane, initial_rtt);
+        transport.keep_alive_interval(Some(lane.idle_time(self.control_keep_alive)));
+
+        let mut client = match lane {
+            Lane::Control => self.control.clone(),
+            Lane::Bulk => self.bulk.clone(),
+        };
+        client.transport_config(Arc::new(transport));
+        client
+    }
+
+    fn transport(&self, lane: Lane, initial_rtt: Duration) -> TransportConfig {
+        let (window, streams, idle_timeout) = match lane {
+            Lane::Control => (CONTROL_WINDOW_BYTES, MAX_CONTROL_STREAMS, self.control_idle_timeout),
+            Lane::Bulk => (BULK_WINDOW_BYTES, MAX_BULK_STREAMS, self.bulk_idle_timeout),
+        };
+
+        let mut mtu_discovery = MtuDiscoveryConfig::default();
+        mtu_discovery.minimum_change(LEAST_MTU_STEP_BYTES);
+        let mut transport = TransportConfig::default();
+        transport
+            .mtu_discovery_config(Some(mtu_discovery))
+            .congestion_controller_factory(self.congestion.clone())
+            .max_concurrent_bidi_streams(VarInt::from_u32(streams))
+            .max_concurrent_uni_streams(VarInt::from_u32(0))
+            .stream_receive_window(VarInt::from_u32(window.min(STREAM_WINDOW_BYTES)))
+            .receive_window(VarInt::from_u32(window))
+            .send_window(BULK_WINDOW_BYTES.into())
+            .max_idle_timeout(Some(idle_timeout))
+            .initial_rtt(initial_rtt)
+            .datagram_send_buffer_size(PING_BUFFER_BYTES)
+            .datagram_receive_buffer_size(Some(PING_BUFFER_BYTES));
+        transport
+    }
+}
+
+fn server_config(config: &QuicConfig) -> Result<ServerConfig, BindError> {
     let tls = config.identity.server_config(config.plane)?;
     let crypto = QuicServerConfig::try_from(tls).map_err(|error| BindError::Crypto(error.to_string()))?;
-    let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
-    // Whether an accepted connection is a control or a bulk connection is known only after the handshake. So
-    // every accepted connection starts with the bulk parameters, and `link` adjusts control connections
-    // later.
-    server.transport_config(Arc::new(transport_config(config, Lane::Bulk, bulk_window, None)?));
+    let mut server = ServerConfig::with_crypto(Arc::new(crypto));
     server.migration(false);
     Ok(server)
 }
 
-/// TLS and transport parameters of dialled connections.
-pub(super) fn client_config(
-    config: &QuicConfig,
-    lane: Lane,
-    bulk_window: u32,
-) -> Result<quinn::ClientConfig, BindError> {
+fn client_config(config: &QuicConfig, lane: Lane) -> Result<ClientConfig, BindError> {
     let tls = config.identity.client_config(config.plane, lane)?;
     let crypto = QuicClientConfig::try_from(tls).map_err(|error| BindError::Crypto(error.to_string()))?;
-    let mut client = quinn::ClientConfig::new(Arc::new(crypto));
-    let keep_alive = lane.idle_time(config.quic_keep_alive());
-    client.transport_config(Arc::new(transport_config(config, lane, bulk_window, Some(keep_alive))?));
-    Ok(client)
-}
-
-/// Returns the QUIC transport parameters of a connection on `lane`. Only the dialling endpoint passes a
-/// `keep_alive`, because a ping and its acknowledgement keep both ends alive. If both ends sent pings, their
-/// timers would expire together, and an idle connection would cause 1.7 times as much traffic.
-fn transport_config(
-    config: &QuicConfig,
-    lane: Lane,
-    bulk_window: u32,
-    keep_alive: Option<Duration>,
-) -> Result<TransportConfig, BindError> {
-    let idle = IdleTimeout::try_from(lane.idle_time(config.quic_idle_timeout()))
-        .map_err(|_| BindError::Config("the idle timeout is too long for QUIC".into()))?;
-    let (window, streams) = match lane {
-        Lane::Control => (CONTROL_WINDOW_BYTES, MAX_CONTROL_STREAMS),
-        Lane::Bulk => (bulk_window, MAX_BULK_STREAMS),
-    };
-
-    let mut mtu_discovery = MtuDiscoveryConfig::default();
-    mtu_discovery.minimum_change(LEAST_MTU_STEP_BYTES);
-    let mut transport = TransportConfig::default();
-    transport
-        .mtu_discovery_config(Some(mtu_discovery))
-        .max_concurrent_bidi_streams(VarInt::from_u32(streams))
-        .max_concurrent_uni_streams(VarInt::from_u32(0))
-        .stream_receive_window(VarInt::from_u32(window))
-        .receive_window(VarInt::from_u32(window))
-        .send_window(SEND_WINDOW_BYTES)
-        .max_idle_timeout(Some(idle))
-        .keep_alive_interval(keep_alive)
-        .initial_rtt(INITIAL_RTT)
-        .datagram_send_buffer_size(PING_BUFFER_BYTES)
-        .datagram_receive_buffer_size(Some(PING_BUFFER_BYTES));
-    Ok(transport)
+    Ok(ClientConfig::new(Arc::new(crypto)))
 }
 
 /// Signs stateless resets with keyed BLAKE3.
@@ -253,12 +269,13 @@ mod tests {
             let identity = authority.issue(NodeId(node)).unwrap();
             let config = QuicConfig::new(identity, Plane::Replication, SocketAddr::from(([127, 0, 0, 1], 0)));
             let (socket, granted) = open(config.bind, config.socket_buffer_bytes).unwrap();
-            let window = bulk_window(granted, 1);
-            let server = server_config(&config, window).unwrap();
+            let configs = ConnectionConfigs::new(&config, buffer_share(granted, 1)).unwrap();
+            let initial_rtt = Duration::from_millis(100);
+            let server = configs.accepting(initial_rtt);
             let parameters = endpoint_config(&config).unwrap();
             let mut endpoint =
                 Endpoint::new(parameters, Some(server), socket, Arc::new(TokioRuntime)).unwrap();
-            endpoint.set_default_client_config(client_config(&config, Lane::Control, window).unwrap());
+            endpoint.set_default_client_config(configs.dialling(Lane::Control, initial_rtt));
             (endpoint, config.identity)
         });
         let name = dialler.1.name_of(NodeId(2));
@@ -277,10 +294,10 @@ mod tests {
     }
 
     #[test]
-    fn windows_share_the_buffer() {
-        assert_eq!(bulk_window(212_992, 9), MIN_BULK_WINDOW_BYTES);
-        assert_eq!(bulk_window(212_992, 1), 212_992);
-        assert_eq!(bulk_window(SOCKET_BUFFER_BYTES, 8), 512 * 1024);
-        assert_eq!(bulk_window(SOCKET_BUFFER_BYTES, 0), MAX_BULK_WINDOW_BYTES);
+    fn connections_share_the_buffer() {
+        assert_eq!(buffer_share(212_992, 9), MIN_BUFFER_SHARE_BYTES);
+        assert_eq!(buffer_share(212_992, 1), 212_992);
+        assert_eq!(buffer_share(SOCKET_BUFFER_BYTES, 8), 512 * 1024);
+        assert_eq!(buffer_share(SOCKET_BUFFER_BYTES, 0), MAX_BUFFER_SHARE_BYTES);
     }
 }

@@ -6,6 +6,7 @@
 //! refusal, which ends the stream but not the connection.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, Ordering};
 
 use bytes::Bytes;
 use quinn::{Connection, ConnectionError, ReadError, RecvStream, SendStream, VarInt, WriteError};
@@ -32,6 +33,9 @@ const REFUSED: VarInt = VarInt::from_u32(2);
 /// Maximum size of one read from a stream.
 const CHUNK_BYTES: usize = 64 * 1024;
 
+/// Bulk messages up to this size, such as receipts and requests for chunks, overtake larger ones.
+const SMALL_MESSAGE_BYTES: u64 = 4096;
+
 /// Limits how many requests are handled at once. The control and bulk lanes have separate limits, so that
 /// bulk requests never delay a vote.
 #[derive(Debug)]
@@ -50,6 +54,29 @@ impl HandlerSlots {
             Lane::Control => &self.control,
             Lane::Bulk => &self.bulk,
         }
+    }
+}
+
+/// Decides the order in which a connection sends its messages. Higher priorities go first.
+#[derive(Debug, Default)]
+pub(super) struct Priorities {
+    large_messages: AtomicI32,
+}
+
+impl Priorities {
+    /// Returns the stream priority of a new message of `bytes` bytes.
+    ///
+    /// Votes and heartbeats precede other control messages. Large bulk messages are sent one after another,
+    /// so that the receiver can store or relay one while the next arrives. quinn's `send_fairness(false)`
+    /// would not do: it resends a lost packet only after all other waiting streams.
+    fn assign(&self, class: Class, bytes: u64) -> i32 {
+        if class.lane() == Lane::Control || bytes <= SMALL_MESSAGE_BYTES {
+            return i32::from(matches!(class, Class::Election | Class::Heartbeat));
+        }
+
+        // When the count wraps around, new messages overtake the waiting ones once.
+        let earlier = self.large_messages.fetch_add(1, Ordering::Relaxed) & i32::MAX;
+        -1 - earlier
     }
 }
 
@@ -125,7 +152,7 @@ async fn ask(
     let mut halves = Halves { send, recv, done: false };
 
     // Ignore the error: this fails only if the stream has ended, and the write below reports that.
-    let _ = halves.send.set_priority(priority(class));
+    let _ = halves.send.set_priority(shared.priorities.assign(class, frame::encoded_len(request)));
     match halves.send.write_all_chunks(&mut buffers).await {
         Ok(()) => {
             let _ = halves.send.finish();
@@ -152,12 +179,6 @@ async fn ask(
         Status::Refusal => Err(TransportError::Refused { peer, reason: frame::refusal_text(&response) }),
         Status::Request => Err(interrupted("its response is a request".into())),
     }
-}
-
-/// Returns the stream priority of `class`. Within a connection, votes and heartbeats take precedence over
-/// other messages.
-fn priority(class: Class) -> i32 {
-    i32::from(matches!(class, Class::Election | Class::Heartbeat))
 }
 
 fn describe(error: &ReadError) -> String {
@@ -266,7 +287,7 @@ async fn respond(
     shared.config.corruption.apply(&mut buffers);
 
     // Ignore the error: this fails only if the stream has ended, and the write below reports that.
-    let _ = halves.send.set_priority(priority(class));
+    let _ = halves.send.set_priority(shared.priorities.assign(class, bytes));
     match halves.send.write_all_chunks(&mut buffers).await {
         Ok(()) => {
             shared.frames.sent(class, bytes);

@@ -1,0 +1,92 @@
+//! Tests of QUIC on long, lossy, slow and shared links, in virtual time.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use replication::NodeId;
+use replication::net::transport::Lane;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::bottleneck::{Cluster, Link};
+use crate::support::within;
+
+const SLOW: Link = Link { mbit_per_s: 8, delay_ms: 40, queue_ms: 50, loss: 0.0 };
+
+async fn connected(nodes: u64, link: Link, seed: u64) -> Cluster {
+    let cluster = Cluster::start(nodes, link, seed);
+    for lane in [Lane::Control, Lane::Bulk] {
+        within("the connections", cluster.connected(lane)).await;
+    }
+
+    // On a long link both nodes of a pair dial, and one of the two connections is closed together with its
+    // requests. After a round trip it is no longer used.
+    for peer in 2..=nodes {
+        cluster.send(NodeId(peer), 0).await;
+    }
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn stock_socket_buffers_do_not_limit_a_long_link() {
+    let cluster = connected(3, Link { mbit_per_s: 1000, delay_ms: 150, ..SLOW }, 1).await;
+    // A window that fits into the buffer would need ten seconds each time.
+    let first = cluster.fan_out(4_000_000).await;
+    assert!(first.seconds < 3.5, "{first:?}");
+    let second = cluster.fan_out(4_000_000).await;
+    assert!(second.seconds < 1.2, "{second:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lossy_link_is_filled_but_not_flooded() {
+    for seed in 1..=3 {
+        let cluster = connected(2, Link { loss: 0.03, ..SLOW }, seed).await;
+        // The link needs 4.3 s, and plain Cubic 30 s.
+        let sent = cluster.fan_out(4_000_000).await;
+        assert!(sent.seconds < 8.0 && sent.traffic < 1.2, "seed {seed}: {sent:?}");
+        assert!(sent.mean_heartbeat_ms < 200, "seed {seed}: {sent:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn drops_of_a_shallow_queue_are_not_taken_for_random_loss() {
+    for nodes in [2, 5] {
+        let cluster = connected(nodes, Link { queue_ms: 10, ..SLOW }, 1).await;
+        let sent = cluster.fan_out(2_000_000).await;
+        assert!(sent.traffic < 1.25, "{nodes} nodes: {sent:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_does_not_fill_a_deep_queue() {
+    let cluster = connected(2, Link { queue_ms: 3000, ..SLOW }, 1).await;
+    let sent = cluster.fan_out(4_000_000).await;
+    assert!(sent.seconds < 5.0 && sent.mean_heartbeat_ms < 300, "{sent:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_messages_arrive_in_turn_despite_loss_and_small_ones_overtake() {
+    let cluster = connected(2, Link { loss: 0.01, ..SLOW }, 1).await;
+    let start = Instant::now();
+    let cluster = &cluster;
+    let send = |bytes| async move {
+        cluster.send(NodeId(2), bytes).await;
+        start.elapsed()
+    };
+
+    let times = join_all([500_000, 1_500_000, 1_500_000, 100].map(send)).await;
+    assert!(times[0] < times[2] / 2, "{times:?}");
+    assert!(times[3] < times[2] / 2, "{times:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn handshakes_do_not_congest_a_slow_shared_link() {
+    // Half of 4 Mbit/s, because a node has two planes.
+    let cluster = connected(11, Link { mbit_per_s: 2, delay_ms: 1, queue_ms: 3000, loss: 0.0 }, 1).await;
+    assert!(cluster.sent_bytes() < 2_000_000, "{} bytes", cluster.sent_bytes());
+
+    // All connections time out during this outage.
+    cluster.set_loss(1.0);
+    sleep(Duration::from_secs(45)).await;
+    cluster.set_loss(0.0);
+    timeout(Duration::from_secs(30), cluster.connected(Lane::Control)).await.unwrap();
+}
