@@ -77,7 +77,7 @@ class Request:
         """Opens the file of a `latest`, which appears only if it is complete and in time."""
         temporary = f"{self.file}.{self.sequence}.tmp"
         try:
-            with open(temporary, "wb") as file:
+            with open(temporary, "w+b") as file:
                 yield file
             self.left_s()
             os.replace(temporary, self.file)

@@ -25,7 +25,7 @@ macro_rules! built_in {
         )),*];
     };
 }
-built_in!("etcd", "nats", "valkey", "s3");
+built_in!("etcd", "nats", "valkey", "s3", "daemon");
 const SHARED_MODULE: &str = include_str!("../entrants/protocol.py");
 
 /// A system cannot be used. The message ends with the remedy.

@@ -1,0 +1,182 @@
+"""Our own daemon as a checkpoint store, measured in the same way as the other systems.
+
+The lease is that of a job, and a renewal is a report of progress. Only its holder learns the daemon's fencing
+token, so the token that all nodes report is the number of trainers that the job has had. A checkpoint is one
+file: the bytes, the record, and the record's length.
+"""
+
+import contextlib
+import hashlib
+import http.client
+import ipaddress
+import itertools
+import json
+import os
+import shutil
+import sys
+
+sys.path.insert(0, "..")
+import protocol
+
+JOB = "/v1/jobs/benchmark"
+LENGTH_BYTES = 4
+ROUNDS_PER_TOKEN = 10**9
+
+
+class DaemonError(Exception):
+    """The daemon has answered with an error."""
+
+
+class LeaseLost(DaemonError):
+    """The request's lease has ended."""
+
+
+def checked(response):
+    """Returns `response` if it is successful."""
+    if response.status < 300:
+        return response
+    problem = json.load(response)
+    error = LeaseLost if problem["error"] == "lease_lost" else DaemonError
+    raise error(problem["reason"])
+
+
+class Lease:
+    """A lease of this node, which lasts at most as long as its connection."""
+
+    def __init__(self, connection, token, fencing_token):
+        self.connection = connection
+        self.token = token
+        self.query = f"?lease={fencing_token}"
+        # The daemon refuses older rounds, so a put that timed out cannot replace its successor.
+        self.rounds = itertools.count(token * ROUNDS_PER_TOKEN)
+
+
+class Daemon:
+    def configure(self, request):
+        self.node = request.node
+        self.lease_s = request.lease_ms / 1000
+        self.leader_first = protocol.LeaderFirst(request.lease_ms)
+        self.lease = None
+
+        (address,) = (node["address"] for node in request.nodes if node["node"] == self.node)
+        # The API listens only on loopback, which the nodes of `harness check` share.
+        host = address if ipaddress.ip_address(address).is_loopback else "127.0.0.1"
+        self.api = f"{host}:{request.ports['api']}"
+
+        path = os.path.join(request.dir, "cluster.toml")
+        # The daemon maintains this file, so a restart must keep it.
+        if not os.path.exists(path):
+            protocol.write_private(path, self.cluster_file(request))
+        return {"servers": [["checkpoint-store", "serve", "--node", str(self.node), "--listen", self.api]]}
+
+    def cluster_file(self, request):
+        lines = [
+            f'id = "{hashlib.sha256(request.secret.encode()).hexdigest()[:16]}"',
+            f'secret = "{request.secret}"',
+            f"replication_port = {request.ports['replication']}",
+            f"learning_port = {request.ports['learning']}",
+            "[store]",
+            f"election_timeout_ms = [{request.lease_ms // 2}, {request.lease_ms}]",
+        ]
+        for node in request.nodes:
+            lines += ["[[host]]", f"node = {node['node']}", f'address = "{node["address"]}"']
+        return "\n".join(lines) + "\n"
+
+    def open(self, request):
+        return contextlib.closing(http.client.HTTPConnection(self.api, timeout=request.left_s()))
+
+    def post(self, connection, path, body):
+        connection.request("POST", path, json.dumps(body), {"content-type": "application/json"})
+        return checked(connection.getresponse())
+
+    def get(self, request, path):
+        with self.open(request) as connection:
+            connection.request("GET", path)
+            return json.load(checked(connection.getresponse()))
+
+    def status(self, request):
+        """Returns the job's status, which the leader confirms with a majority. It is empty for a new store."""
+        return next(iter(self.get(request, "/v1/status/jobs")), {})
+
+    def current_lease(self, request):
+        status = self.status(request)
+        if status.get("host") is None:
+            return protocol.NO_LEASE
+        return {"holder": status["host"], "token": status["restarts"] + 1, "acquired": False}
+
+    def own_lease(self, request):
+        lease = self.lease
+        if lease is None or lease.token != request.token:
+            raise LeaseLost
+        return lease
+
+    def connect(self, request):
+        self.status(request)
+
+    def acquire(self, request):
+        current = self.current_lease(request)
+        if not self.leader_first.may_take(current["holder"] is None, lambda: self.get(request, "/v1/leader")["here"]):
+            return current
+
+        if self.lease:
+            self.lease.connection.close()
+        with contextlib.ExitStack() as unless_acquired:
+            connection = unless_acquired.enter_context(self.open(request))
+            states = map(json.loads, self.post(connection, f"{JOB}/lease", {"progress_timeout_s": self.lease_s}))
+            state = next(state for state in states if state["state"] != "waiting")
+            current = self.current_lease(request)
+            if state["state"] != "held" or current["holder"] != self.node:
+                return current
+
+            unless_acquired.pop_all()
+            self.lease = Lease(connection, current["token"], state["token"])
+            return {**current, "acquired": True}
+
+    def renew(self, request):
+        try:
+            with self.open(request) as connection:
+                self.post(connection, f"{JOB}/progress{self.own_lease(request).query}", {})
+        except LeaseLost:
+            return {"held": False}
+        # A daemon that is cut off lets its trainer continue, so ask the leader too.
+        return {"held": self.current_lease(request)["token"] == request.token}
+
+    def put(self, request):
+        record = request.record.encode()
+        trailer = record + len(record).to_bytes(LENGTH_BYTES, "big")
+        headers = {"content-length": os.path.getsize(request.file) + len(trailer)}
+        try:
+            lease = self.own_lease(request)
+            with self.open(request) as connection, open(request.file, "rb") as file:
+                connection.request("PUT", f"{JOB}/checkpoints/{next(lease.rounds)}{lease.query}", headers=headers)
+                connection.sock.sendfile(file)
+                connection.send(trailer)
+                checked(connection.getresponse())
+        except LeaseLost:
+            return {"stored": False}
+        return {"stored": True}
+
+    def latest(self, request):
+        return request.retry(DaemonError, lambda: self.read(request))
+
+    def read(self, request):
+        newest_round = self.status(request).get("round")
+        if newest_round is None:
+            return {"record": None}
+
+        with self.open(request) as connection, request.output() as file:
+            connection.request("GET", f"{JOB}/checkpoints/{newest_round}")
+            response = checked(connection.getresponse())
+            shutil.copyfileobj(response, file)
+            if response.length:
+                raise DaemonError("the download ended early")
+
+            record_end = file.seek(-LENGTH_BYTES, os.SEEK_END)
+            record_bytes = int.from_bytes(file.read(), "big")
+            record_start = file.seek(record_end - record_bytes)
+            record = file.read(record_bytes).decode()
+            file.truncate(record_start)
+        return {"record": record}
+
+
+protocol.serve(Daemon())
