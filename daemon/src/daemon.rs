@@ -349,6 +349,16 @@ impl Observer for Events {
             StoreEvent::VotersChanged { joined: Some(node), voters, .. } => {
                 format!("node {node} now votes; there are {} voters", voters.len())
             }
+            StoreEvent::SlowLinks { nodes } if !nodes.is_empty() => {
+                let nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
+                format!("nodes with slow links: {}", nodes.join(", "))
+            }
+            StoreEvent::TransferringLeadership { to, .. } => {
+                format!("transferring leadership to node {to}, which has a faster link")
+            }
+            StoreEvent::LeadershipTransferFailed { to, reason, .. } => {
+                format!("could not transfer leadership to node {to}: {reason}")
+            }
             StoreEvent::Admission { state } => {
                 self.readiness.wait_for(with_remedy(&state));
                 with_remedy(&state)

@@ -61,6 +61,15 @@ pub enum StoreEvent {
         /// The current voters, in ascending order.
         voters: Vec<NodeId>,
     },
+    /// The leader has measured the links, and the set of slow nodes has changed.
+    SlowLinks {
+        /// The slow nodes, in ascending order.
+        nodes: Vec<NodeId>,
+    },
+    /// The leader of `epoch` has a slow link, and starts to transfer leadership to a faster node.
+    TransferringLeadership { epoch: Epoch, to: NodeId },
+    /// That transfer has failed.
+    LeadershipTransferFailed { epoch: Epoch, to: NodeId, reason: String },
     /// The admission status of this node or of a peer has changed, for example because the node is waiting
     /// for its peers before it starts. See [`admit`](crate::admit).
     Admission { state: AdmissionState },

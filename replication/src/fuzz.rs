@@ -16,6 +16,7 @@ use crate::net::wire;
 pub use crate::net::wire::{again, stable};
 use crate::node::admission;
 use crate::store::Receipt;
+use crate::store::autopilot::survey::{LinkRequest, Report};
 use crate::store::members;
 
 /// Decodes a manifest without verifying its digest, which a fuzzer could not guess. Checks that the chunks of
@@ -49,6 +50,7 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
         wire::READ => stable(frame, again::<Query>),
 
         wire::MEMBERSHIP => stable(frame, again::<members::Request>),
+        wire::LINKS => stable(frame, again::<LinkRequest>),
         24..=25 => admission::decode(frame, true),
         unknown => Err(Refusal(format!("unknown message {unknown}"))),
     }
@@ -69,6 +71,7 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
         wire::BLOB_ABANDONED => stable(frame, again::<Vec<bool>>),
         wire::BLOB_FORWARD => stable(frame, again::<Vec<crate::NodeId>>),
         wire::MEMBERSHIP => stable(frame, again::<members::Answer>),
+        wire::LINKS => stable(frame, again::<Report>).or_else(|_| stable(frame, again::<Option<u64>>)),
         wire::PROBE => stable(frame, again::<u64>),
         24..=25 => admission::decode(frame, false),
         unknown => Err(Refusal(format!("responses to message {unknown} are not decoded"))),

@@ -12,8 +12,15 @@ use toml::{Table, Value};
 
 /// The keys of the table. Each is the name of a store option with underscores, followed by the unit of its
 /// numbers, if they have one.
-pub(super) const KEYS: [&str; 6] =
-    ["election_timeout_ms", "heartbeat_ms", "compression", "fast_failover", "voter_grace_s", "min_voters"];
+pub(super) const KEYS: [&str; 7] = [
+    "election_timeout_ms",
+    "heartbeat_ms",
+    "compression",
+    "fast_failover",
+    "voter_grace_s",
+    "min_voters",
+    "ignore_links",
+];
 
 /// The options whose default differs from the library's.
 const DEFAULTS: [(&str, &str); 4] =
@@ -114,6 +121,9 @@ impl fmt::Display for StoreOptions {
         write!(f, "{}, compression {}", common.timers(), common.compression)?;
         if common.fast_failover {
             f.write_str(", fast failover")?;
+        }
+        if common.ignore_links {
+            f.write_str(", links ignored")?;
         }
         if let Some(autopilot) = common.autopilot {
             let grace = exact_ms(autopilot.voter_grace_ns);

@@ -111,6 +111,7 @@ impl Jobs {
 
         let mut fitness = lock(&self.fitness);
         fitness.update(disk, leads, now);
+        self.store().set_fit(fitness.is_fit(now));
         // Once the leader has fetched a checkpoint from this host, only the leader sees its bytes move.
         let total = own_progress.wrapping_add(fitness.leader().map_or(0, |(_, leader)| leader.progress));
         let circumstances = Circumstances {

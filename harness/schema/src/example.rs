@@ -49,6 +49,7 @@ pub fn plan(nodes: u64) -> Plan {
             fast_failover: false,
             adaptive: false,
             autopilot: None,
+            ignore_links: false,
         },
     };
     let members = Plan::members_in(Ipv4Addr::new(127, 9, 9, 0), nodes);

@@ -242,7 +242,8 @@ pub struct RareEvent {
     /// same time), `corrupt_blob` (a peer served bytes that do not match their digest), `false_claim` (a peer
     /// does not serve a blob that it claims to have), `admission` (a starting node waits for its peers, or
     /// rebuilds its store from them), `disk` (the node's disk is full, unresponsive, or `healthy` again),
-    /// `transferring_leadership` (an aggregator starts a leadership transfer because of `--policy`), `leadership_transfer_failed`
+    /// `slow_links` (the slow nodes have changed),
+    /// `transferring_leadership` (because of `--policy` or a slow link), `leadership_transfer_failed`
     /// (the transfer failed, and the aggregator continues).
     pub event: String,
     /// Details of the event, mostly as `name=value` pairs separated by spaces. `voters_changed` has `lost`,

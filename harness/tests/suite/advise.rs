@@ -39,7 +39,8 @@ fn weaker_guarantees_are_offered_with_their_risk_where_only_they_finish() {
 
 #[test]
 fn slow_nodes_in_the_quorum_slow_down_a_put() {
-    let link = "rate_mbit_per_s=50,slow_nodes=3,slow_rate_mbit_per_s=1";
+    // With one fast node, no choice of voters avoids the slow ones.
+    let link = "rate_mbit_per_s=50,slow_nodes=4,slow_rate_mbit_per_s=1";
     let (text, _) = advise(&format!("--nodes 5 --round-every 5s --parameters 1MB --no-reuse --link {link}"));
     let put: Vec<&str> = text.split_once("raft 1/1 ").unwrap().1.split(' ').take(2).collect();
     // 1 MB takes 8 s at 1 Mbit/s.

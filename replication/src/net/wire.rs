@@ -16,6 +16,10 @@ pub const MEMBERSHIP: u8 = 11;
 pub const RECORDS: u8 = 12;
 /// A deposed aggregator offers its successor a checkpoint that it acknowledged.
 pub const HANDOVER: u8 = 13;
+/// A request with which the leader compares links; see `store::autopilot`.
+pub const LINKS: u8 = 28;
+/// Asks the receiver to send the body back, so that the sender can time the path.
+pub const ECHO: u8 = 29;
 /// Asks a suspected leader whether it has been running all along; see `store::probe`.
 pub const PROBE: u8 = 30;
 

@@ -367,6 +367,7 @@ impl Starting {
             exchange: config.store.settings.common.exchange,
             compression: config.store.settings.common.compression,
             carrier: config.carries_checkpoints.then(|| planes.learning.clone()),
+            learning: Some(planes.learning.clone()),
             adaptive: config.store.settings.common.adaptive,
             ..Site::new(planes.replication.clone(), config.observer.clone())
         })

@@ -464,6 +464,7 @@ impl StoreConfig {
             retained: self.retained,
             seed: self.seed,
             autopilot: common.autopilot,
+            ignore_links: common.ignore_links,
         }
     }
 

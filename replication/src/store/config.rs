@@ -55,6 +55,8 @@ pub struct Site {
     /// ([`Courier::announce`](crate::Courier::announce)). While data is moving on this transport, the store waits for the
     /// bytes instead of sending a second copy.
     pub carrier: Option<Arc<dyn Transport>>,
+    /// This node's transport on the learning plane. Its traffic shows whether a link that seems slow is only busy.
+    pub learning: Option<Arc<dyn Transport>>,
     /// Whether to lengthen the configured election timeout on slow links, based on measured round-trip times, and
     /// after false suspicions.
     pub adaptive: bool,
@@ -78,6 +80,7 @@ impl Site {
             compression: Compression::default(),
             blobs: None,
             carrier: None,
+            learning: None,
             adaptive: true,
             supervisor: Supervisor::default(),
         }
@@ -130,6 +133,8 @@ pub struct Config {
     pub seed: u64,
     /// When dead voters lose their vote. `None` if they keep it.
     pub autopilot: Option<Autopilot>,
+    /// Whether the leader and the voters keep their roles however slow their links are.
+    pub ignore_links: bool,
 }
 
 impl Config {
@@ -145,6 +150,7 @@ impl Config {
             retained: crate::checkpoint::DEFAULT_RETAINED,
             seed: 1,
             autopilot: None,
+            ignore_links: false,
         }
     }
 }
@@ -187,7 +193,7 @@ pub struct ElectionTimeout {
 
 /// The settings by which the store takes the vote from dead members, and gives it back when they have returned and
 /// caught up. The quorum then shrinks with the fleet, and so does the number of copies of a checkpoint.
-/// docs/BACKENDS.md explains the trade-off.
+/// Voters whose slow links would delay every write are demoted too. docs/BACKENDS.md explains the trade-off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Autopilot {
     /// How long a voter may be unreachable before it loses its vote, in nanoseconds. At least two heartbeat

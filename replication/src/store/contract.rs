@@ -236,12 +236,20 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     }
 
     /// Transfers leadership to `to`, or to a suitable node if that is `None`. Returns the new epoch once it
-    /// is current.
+    /// is current. A named successor keeps its leadership even if its link is slow.
     ///
     /// # Errors
     /// [`StoreError::NotAggregator`] if this node is not the aggregator; [`StoreError::Unavailable`] if no
     /// other node became the aggregator.
     async fn step_down(&self, to: Option<NodeId>) -> Result<Epoch, StoreError>;
+
+    /// Announces that this node will write checkpoints of about `bytes` if it leads. The store can then replace a
+    /// leader with a slow link before the first write, instead of after it.
+    fn expect_writes(&self, _bytes: u64) {}
+
+    /// Sets whether the application could work as the leader on this node, as it can at first. The store does not
+    /// choose an unfit node for its fast link. Elections are not affected.
+    fn set_fit(&self, _is_fit: bool) {}
 
     /// Removes a member. Returns once the change is committed, or immediately if the node is not a member.
     ///

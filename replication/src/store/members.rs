@@ -89,7 +89,7 @@ pub enum Request {
     Leave,
     /// Change nothing, but answer [`Answer::TooFew`] if the node could not leave.
     MayLeave,
-    /// Take the vote from the node, which the [`Autopilot`](crate::Autopilot) considers dead. Unlike a node that
+    /// Take the vote from the node, which the [`Autopilot`](crate::Autopilot) considers dead or slow. Unlike a node that
     /// has left, it must be able to catch up and to learn of its demotion when it returns.
     Demote,
     /// Give the sender its vote back, once its progress shows that it has caught up.

@@ -3,7 +3,7 @@
 //! ```text
 //!   contract    `CheckpointStore`, which workloads use
 //!   shell       `Store`, which implements that contract once for every protocol
-//!   autopilot   when a dead voter loses its vote
+//!   autopilot   moves votes and leadership away from dead and slow nodes
 //!   protocol    `Protocol` and its `Context`
 //!   backend     the registry of protocols, and their `Options`
 //!   options     the options that all backends share, as users write them
@@ -13,7 +13,7 @@
 //! The other modules are parts from which protocols are built, such as [`retained`] and [`refill`].
 
 pub mod archive;
-mod autopilot;
+pub(crate) mod autopilot;
 pub mod backend;
 pub mod byzantine;
 pub mod config;

@@ -110,6 +110,13 @@ pub static COMMON_OPTIONS: OptionTable<CommonOptions> = OptionTable {
             },
             get: |common| optional(common.autopilot.map(|on| on.min_voters)),
         },
+        OptionSpec {
+            name: "ignore-links",
+            syntax: Syntax::Switch,
+            about: "Do not move leadership and votes away from nodes with slow links",
+            set: |common, text| parse(text).map(|on| common.ignore_links = on),
+            get: |common| one(common.ignore_links),
+        },
     ],
 };
 

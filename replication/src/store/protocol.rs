@@ -120,9 +120,11 @@ pub struct Context {
     pub joins: bool,
     /// The failed member that this joining node replaces.
     pub replaces: Option<NodeId>,
+    pub(super) learning: Option<Arc<dyn Transport>>,
     pub(super) closed: Arc<AtomicBool>,
     pub(super) leaving: Arc<AtomicBool>,
     removed: Arc<Mutex<BTreeSet<NodeId>>>,
+    slow: Arc<Mutex<BTreeSet<NodeId>>>,
     /// Weak, so that dropping the store stops the tasks although they hold contexts.
     tasks: Weak<Tasks>,
 }
@@ -152,9 +154,11 @@ impl Context {
             supervisor,
             joins,
             replaces,
+            learning: site.learning,
             closed: Arc::default(),
             leaving: Arc::default(),
             removed: Arc::default(),
+            slow: Arc::default(),
             tasks: Arc::downgrade(tasks),
         }
     }
@@ -236,6 +240,17 @@ impl Context {
         } else {
             removed.remove(&node)
         };
+    }
+
+    /// On the leader, returns the nodes whose links it has measured to be slow. A protocol that chooses its voters
+    /// should prefer the others.
+    #[must_use]
+    pub fn slow_nodes(&self) -> BTreeSet<NodeId> {
+        self.slow.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn set_slow_nodes(&self, nodes: BTreeSet<NodeId>) {
+        *self.slow.lock().unwrap_or_else(PoisonError::into_inner) = nodes;
     }
 
     /// Runs `task` until the store closes.

@@ -167,6 +167,9 @@ pub struct CommonOptions {
     /// When dead voters lose their vote. `None` if they keep it. Has no effect unless
     /// [`Settings::supports_autopilot`](crate::Settings::supports_autopilot).
     pub autopilot: Option<Autopilot>,
+    /// Whether the leader and the voters keep their roles however slow their links are.
+    #[serde(default)]
+    pub ignore_links: bool,
 }
 
 /// The default grace period of a voter is at least this many nanoseconds.
@@ -229,6 +232,7 @@ impl CommonOptions {
             heartbeat_ns: Self::default_heartbeat_ns(backend, conditions, election_timeout_lo_ns),
             fast_failover: false,
             adaptive: true,
+            ignore_links: false,
             // Fewer voters tolerate fewer Byzantine nodes, and such nodes can make others look dead.
             autopilot: (backend.demotes_voters && !backend.is_byzantine_tolerant)
                 .then(|| Autopilot::of(backend, 2 * election_timeout_lo_ns, conditions.losses)),

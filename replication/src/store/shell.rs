@@ -11,9 +11,9 @@ use futures_util::FutureExt;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-use super::autopilot::{Timeouts, VoterMonitor};
+use super::autopilot::Pilot;
 use super::backend::StoreConfig;
-use super::config::{Autopilot, ConfigError, Opening, Payload, Site};
+use super::config::{ConfigError, Opening, Payload, Site};
 use super::contract::{
     AnyStore, CheckpointStore, Confirmation, Guarantee, Guarantees, MemberChange, Receipt, Status,
 };
@@ -32,9 +32,6 @@ use crate::net::wire;
 
 /// How long a node keeps trying to leave, or to remove another node.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How often per grace period the leader looks for dead voters, and a node checks whether it was demoted.
-const CHECKS_PER_GRACE: u32 = 10;
 
 /// Opens this node's store. Most callers use [`Node::start`](crate::Node::start) instead.
 ///
@@ -61,10 +58,7 @@ struct StoreInner {
     description: &'static Description,
     context: Context,
     prober: Prober,
-    /// Held during a step of a membership change.
-    changing: Mutex<()>,
-    /// Held during a leadership transfer.
-    transferring: Mutex<()>,
+    pilot: Arc<Pilot>,
 }
 
 impl Store {
@@ -99,14 +93,8 @@ impl Store {
         let (min_detection_ns, _) = config.settings.detection_ns();
         let detection = Duration::from_nanos(min_detection_ns);
         let prober = Prober::new(context.clone(), protocol.leader(), detection);
-        let inner = Arc::new(StoreInner {
-            protocol,
-            description,
-            context: context.clone(),
-            prober,
-            changing: Mutex::default(),
-            transferring: Mutex::default(),
-        });
+        let pilot = Arc::new(Pilot::new(protocol.clone(), description, context.clone()));
+        let inner = Arc::new(StoreInner { protocol, description, context: context.clone(), prober, pilot });
 
         context.transport.serve(inner.clone());
         inner.spawn_tasks();
@@ -153,25 +141,7 @@ impl StoreInner {
         context.spawn(context.transfers.clone().maintain());
         let inner = self.clone();
         context.spawn(async move { inner.prober.run().await });
-
-        if context.joins || context.config.autopilot.is_some() {
-            context.spawn(self.clone().request_vote());
-        }
-        if let Some(autopilot) = context.config.autopilot {
-            context.spawn(self.clone().demote_dead_voters(autopilot));
-        }
-    }
-
-    fn current(&self) -> Option<Epoch> {
-        *self.protocol.leader().borrow()
-    }
-
-    /// Returns the current epoch, provided that this node leads it.
-    fn own_epoch(&self) -> Result<Epoch, StoreError> {
-        let current = self.current();
-        current
-            .filter(|epoch| epoch.node == self.context.local())
-            .ok_or(StoreError::NotAggregator { current })
+        self.pilot.spawn_tasks();
     }
 
     fn ensure_open(&self) -> Result<(), StoreError> {
@@ -192,7 +162,7 @@ impl StoreInner {
 
         // A forwarded write is never forwarded again.
         let leader = if from == context.local() { id.epoch.node } else { context.local() };
-        may_write(id, from, leader, self.current())?;
+        may_write(id, from, leader, self.pilot.current())?;
 
         let is_forwarded = leader != context.local() && self.description.forwards_writes;
         let is_inline = context.config.payload == Payload::Inline;
@@ -208,6 +178,7 @@ impl StoreInner {
             self.protocol.propose(checkpoint)
         };
 
+        let _timed = (leader == context.local()).then(|| self.pilot.time_write(bytes));
         let mut epochs = self.protocol.leader();
         tokio::select! {
             biased;
@@ -239,99 +210,8 @@ impl StoreInner {
 
     /// On the leader, makes sure that a following read includes every acknowledged write.
     async fn catch_up_if_leading(&self) -> Result<(), StoreError> {
-        let Ok(epoch) = self.own_epoch() else { return Ok(()) };
+        let Ok(epoch) = self.pilot.own_epoch() else { return Ok(()) };
         self.protocol.confirm(epoch, Confirmation::Index).await
-    }
-
-    /// Transfers leadership, if this node still leads after any transfer that is under way. Two transfers at once
-    /// could name different successors, who would split the vote.
-    async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<Epoch, StoreError> {
-        let _transferring = self.transferring.lock().await;
-        self.protocol.transfer_leadership(self.own_epoch()?, to).await
-    }
-
-    /// Performs the next step of the request of `node`, if this node leads.
-    async fn step(&self, node: NodeId, request: Request) -> Answer {
-        let Ok(epoch) = self.own_epoch() else { return Answer::Elsewhere(self.current()) };
-        // One change at a time. A node that is turned away repeats its request.
-        let Ok(_changing) = self.changing.try_lock() else { return Answer::UnderWay };
-        match request {
-            Request::Promote(_) if self.context.was_removed(node) => {
-                return Answer::Rejected(format!("node {node} was removed from the cluster"));
-            }
-            Request::Join { .. } => self.context.set_removed(node, false),
-            _ => {}
-        }
-        self.protocol.change_members(epoch, node, request).await
-    }
-
-    /// Returns the pause between two checks of the autopilot.
-    fn check_interval(&self, autopilot: Autopilot) -> Duration {
-        self.context.heartbeat().max(Duration::from_nanos(autopilot.voter_grace_ns) / CHECKS_PER_GRACE)
-    }
-
-    /// Asks the leader for a vote whenever this node lacks one: at first to join, and later after a demotion.
-    async fn request_vote(self: Arc<Self>) {
-        let context = &self.context;
-        let mut has_joined = !self.context.joins;
-        loop {
-            let autopilot = context.config.autopilot.filter(|_| has_joined);
-            let request = match self.protocol.join_request().await {
-                None => {
-                    has_joined = true;
-                    None
-                }
-                Some(_) if context.is_leaving() => None,
-                Some(request) if autopilot.is_some() => {
-                    self.current().and(request.progress()).map(Request::Promote)
-                }
-                request => request,
-            };
-
-            if let Some(request) = request
-                && let Answer::Rejected(reason) =
-                    members::ask(&*context.transport, self.current(), request).await
-            {
-                return tracing::error!(reason, "the cluster rejects this node");
-            }
-
-            let pause = autopilot.map_or(context.heartbeat(), |autopilot| self.check_interval(autopilot));
-            tokio::time::sleep(pause).await;
-        }
-    }
-
-    /// Takes the vote from dead voters whenever this node leads.
-    async fn demote_dead_voters(self: Arc<Self>, autopilot: Autopilot) {
-        let mut epochs = self.protocol.leader();
-        let local = self.context.local();
-        let is_own = |epoch: &Option<Epoch>| epoch.is_some_and(|epoch| epoch.node == local);
-        while let Ok(Some(epoch)) = epochs.wait_for(is_own).await.map(|epoch| *epoch) {
-            let mut monitor = VoterMonitor::new(local, Instant::now());
-            while self.current() == Some(epoch) {
-                let pause = self.demote_one(epoch, autopilot, &mut monitor).await;
-                tokio::time::sleep(pause).await;
-            }
-        }
-    }
-
-    /// Performs the next step of demoting a dead voter, if there is one. Returns the time until the next check.
-    async fn demote_one(&self, epoch: Epoch, autopilot: Autopilot, monitor: &mut VoterMonitor) -> Duration {
-        let context = &self.context;
-        let election_timeout = Duration::from_millis(context.config.election_timeout.to_ms);
-        let unresponsive = context.timers.reply_timeout(election_timeout);
-        let dead = unresponsive.max(Duration::from_nanos(autopilot.voter_grace_ns));
-        let status = self.protocol.status();
-        let may_demote =
-            status.voters.len() > autopilot.min_voters as usize || self.description.replaces_voters;
-        let voter = monitor.dead_voter(&status, Timeouts { unresponsive, dead }, Instant::now());
-        let Some(voter) = voter.filter(|_| may_demote) else { return self.check_interval(autopilot) };
-        // Queue for the lock, so that the repeated requests of other nodes cannot starve this change.
-        let _changing = self.changing.lock().await;
-        match self.protocol.change_members(epoch, voter, Request::Demote).await {
-            // An attempt may contact every voter, so do not repeat a refused one soon.
-            Answer::TooFew { .. } | Answer::Rejected(_) => dead,
-            _ => context.heartbeat(),
-        }
     }
 
     /// On the leader of `epoch`, checks that enough live members would remain without it.
@@ -347,11 +227,11 @@ impl StoreInner {
     async fn leave(&self) -> Result<(), StoreError> {
         let deadline = Instant::now() + LEAVE_TIMEOUT;
         loop {
-            let error = if let Ok(epoch) = self.own_epoch() {
+            let error = if let Ok(epoch) = self.pilot.own_epoch() {
                 self.check_may_leave(epoch).await?;
-                self.transfer_leadership(None).await.err().map(|error| error.to_string())
+                self.pilot.transfer_leadership(None).await.err().map(|error| error.to_string())
             } else {
-                match members::ask(&*self.context.transport, self.current(), Request::Leave).await {
+                match members::ask(&*self.context.transport, self.pilot.current(), Request::Leave).await {
                     Answer::Elsewhere(_) => Some("the leader is not connected".into()),
                     answer if answer.clone().into_result()? => return Ok(()),
                     _ => Some("the change of membership was not committed".into()),
@@ -367,14 +247,14 @@ impl StoreInner {
     async fn remove(&self, node: NodeId) -> Result<(), StoreError> {
         let deadline = Instant::now() + LEAVE_TIMEOUT;
         while Instant::now() < deadline {
-            let epoch = self.own_epoch()?;
+            let epoch = self.pilot.own_epoch()?;
             if node == self.context.local() {
                 self.check_may_leave(epoch).await?;
-                let current = Some(self.transfer_leadership(None).await?);
+                let current = Some(self.pilot.transfer_leadership(None).await?);
                 return Err(StoreError::NotAggregator { current });
             }
             self.context.set_removed(node, true);
-            let is_done = self.step(node, Request::Leave).await.into_result();
+            let is_done = self.pilot.step(node, Request::Leave).await.into_result();
             if is_done.inspect_err(|_| self.context.set_removed(node, false))? {
                 return Ok(());
             }
@@ -407,13 +287,15 @@ impl Handler for StoreInner {
             wire::MEMBERSHIP => {
                 let answer = match wire::decode(&request.head)? {
                     Request::Demote => Answer::Rejected("only the leader demotes a voter".into()),
-                    request => Box::pin(self.step(from, request)).await,
+                    request => Box::pin(self.pilot.step(from, request)).await,
                 };
                 if let Answer::Rejected(reason) = &answer {
                     drop(self.context.refuse(from, reason.clone()));
                 }
                 Ok(wire::response(&answer))
             }
+            wire::LINKS => Box::pin(self.pilot.answer(from, wire::decode(&request.head)?)).await,
+            wire::ECHO => Ok(Frame { body: request.body, ..Frame::default() }),
             wire::PROBE => Ok(self.prober.on_probe()),
             wire::BLOB_PULL if self.description.limits_uploads => self.protocol.handle(from, request).await,
             tag if Transfers::takes(tag) => Box::pin(self.context.transfers.handle(from, request)).await,
@@ -445,7 +327,7 @@ impl CheckpointStore for Store {
 
     async fn list(&self) -> Result<Vec<Record>, StoreError> {
         if !self.status().knows_all_records {
-            return forward::records(&self.inner.context, self.inner.current()).await;
+            return forward::records(&self.inner.context, self.inner.pilot.current()).await;
         }
         self.inner.catch_up_if_leading().await?;
         Ok(self.known())
@@ -460,7 +342,15 @@ impl CheckpointStore for Store {
     }
 
     async fn step_down(&self, to: Option<NodeId>) -> Result<Epoch, StoreError> {
-        self.inner.transfer_leadership(to).await
+        self.inner.pilot.step_down(to).await
+    }
+
+    fn expect_writes(&self, bytes: u64) {
+        self.inner.pilot.expect_writes(bytes);
+    }
+
+    fn set_fit(&self, is_fit: bool) {
+        self.inner.pilot.set_fit(is_fit);
     }
 
     async fn change_members(&self, change: MemberChange) -> Result<(), StoreError> {

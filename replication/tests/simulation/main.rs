@@ -129,6 +129,21 @@ simulated_autopilot!(autopilot_of_gossip, |seed| in_memory(shrinking(gossip(4, s
 simulated_autopilot!(autopilot_of_gossip_on_disk, |seed| on_disk(shrinking(gossip(4, seed))));
 simulated_autopilot!(autopilot_of_ledger, |seed| on_disk(shrinking(ledger(seed))));
 
+/// Tests that moving leadership and votes away from slow nodes is safe under faults.
+macro_rules! simulated_slow_links {
+    ($name:ident, $backend:expr) => {
+        #[test]
+        fn $name() {
+            schedules(stringify!($name), Kinds::SlowLinks, gated(60), $backend);
+        }
+    };
+}
+
+simulated_slow_links!(slow_links_of_raft, |seed| on_disk(raft(Raft, Payload::Digest, seed)));
+simulated_slow_links!(slow_links_of_raft_subset, |seed| in_memory(subset(Payload::Digest, seed)));
+simulated_slow_links!(slow_links_of_gossip, |seed| in_memory(gossip(3, seed)));
+simulated_slow_links!(slow_links_of_ledger, |seed| in_memory(ledger(seed)));
+
 /// Defines one backend's tests for the faults that the standard schedules leave out: flipped bits, omission
 /// faults, and Byzantine nodes.
 macro_rules! simulated_failures {

@@ -1,12 +1,15 @@
-//! Tests that dead voters lose their vote and get it back, on the simulated network in virtual time.
-//! `tests/simulation` tests the same under random faults.
+//! Tests that dead voters lose their vote and get it back, and that slow nodes give way, on the simulated network in
+//! virtual time. `tests/simulation` tests the same under random faults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use protocols::{Gossip, Raft, RaftSubset};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::{Class, Frame, Transport};
+use replication::net::wire;
 use replication::testkit::conformance::{parameters, until};
 use replication::{
     AnyStore, Autopilot, Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Metadata, NodeId,
@@ -26,6 +29,7 @@ fn backends(nodes: u64) -> [Settings; 4] {
 struct Cluster {
     network: ChannelNetwork,
     stores: BTreeMap<NodeId, AnyStore>,
+    transports: Vec<Arc<dyn Transport>>,
     /// The nodes that are cut off from the rest, but not from each other.
     away: Vec<NodeId>,
     newest: Option<CheckpointId>,
@@ -38,11 +42,13 @@ impl Cluster {
         let link = LinkSpec { delay: Duration::from_millis(1), ..LinkSpec::default() };
         let network = ChannelNetwork::new(1, link, config.nodes.clone());
         let mut stores = BTreeMap::new();
+        let mut transports = Vec::new();
         for node in config.nodes.iter().copied() {
             let site = Site::new(network.join(node), Arc::new(Silent));
+            transports.push(site.transport.clone());
             stores.insert(node, open(config.clone(), site).await.unwrap());
         }
-        let mut cluster = Self { network, stores, away: Vec::new(), newest: None };
+        let mut cluster = Self { network, stores, transports, away: Vec::new(), newest: None };
         cluster.put().await.unwrap();
         cluster
     }
@@ -187,4 +193,141 @@ async fn a_removed_node_does_not_get_its_vote_back() {
         sleep(6 * GRACE).await;
         assert_eq!((cluster.voters(), voters.len()), (voters, 4));
     }
+}
+
+const SLOW_BYTES_PER_S: u64 = 125_000;
+const FAST_BYTES_PER_S: u64 = 12_500_000;
+/// Long enough for a leader and its successor to check the links.
+const TWO_CHECKS: Duration = Duration::from_secs(120);
+
+impl Cluster {
+    /// Gives the `slow` nodes 1 Mbit/s and the others 100, and announces checkpoints of 4 MB.
+    fn slow_down(&self, slow: &[NodeId]) {
+        for (node, store) in &self.stores {
+            self.network
+                .set_bandwidth(*node, if slow.contains(node) { SLOW_BYTES_PER_S } else { FAST_BYTES_PER_S });
+            store.expect_writes(4_000_000);
+        }
+    }
+
+    fn leader(&self) -> NodeId {
+        self.epoch().unwrap().node
+    }
+
+    /// Returns `count` voters, starting with the leader.
+    fn leading_voters(&self, count: usize) -> Vec<NodeId> {
+        let mut voters = self.voters();
+        voters.sort_by_key(|node| *node != self.leader());
+        voters[..count].to_vec()
+    }
+
+    fn bulk_bytes(&self) -> u64 {
+        self.transports.iter().map(|transport| transport.traffic().bulk.sent_bytes).sum()
+    }
+}
+
+/// Returns the settings of a backend with few heartbeats, so that minutes pass quickly.
+fn unhurried(settings: Settings) -> Settings {
+    settings.with_heartbeat_ms(450).with_voter_grace(GRACE)
+}
+
+fn raft() -> Settings {
+    unhurried(Settings::new(Raft))
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_nodes_give_way_until_a_quorum_is_fast_and_vote_again_once_they_recover() {
+    for (name, voters) in [("raft", 5), ("gossip", 5), ("ledger", 4)] {
+        let mut cluster = Cluster::start(6, unhurried(Settings::named(name, 6).unwrap())).await;
+        let slow = cluster.leading_voters(3);
+        cluster.slow_down(&slow);
+        sleep(TWO_CHECKS).await;
+
+        let epoch = cluster.epoch();
+        assert!(!slow.contains(&cluster.leader()));
+        assert_eq!(cluster.voters().len(), voters);
+        assert_eq!(cluster.voters().iter().filter(|voter| !slow.contains(voter)).count(), 3);
+        cluster.put().await.unwrap();
+
+        cluster.slow_down(&[]);
+        sleep(Duration::from_secs(600)).await;
+        cluster.await_voters(cluster.present()).await;
+        assert_eq!(cluster.epoch(), epoch);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn fast_spares_replace_slow_voters() {
+    let mut cluster = Cluster::start(6, unhurried(Settings::new(RaftSubset { voters: 3 }))).await;
+    let slow = cluster.voters();
+    cluster.slow_down(&slow);
+    sleep(TWO_CHECKS).await;
+
+    let fast: Vec<NodeId> = cluster.present().into_iter().filter(|node| !slow.contains(node)).collect();
+    assert_eq!(cluster.voters(), fast);
+    cluster.put().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn equally_slow_links_cost_one_probe_per_node_and_change_nothing() {
+    let cluster = Cluster::start(9, raft()).await;
+    let epoch = cluster.epoch();
+    let bytes_before = cluster.bulk_bytes();
+    cluster.slow_down(&cluster.present());
+    sleep(TWO_CHECKS).await;
+
+    assert_eq!((cluster.epoch(), cluster.voters()), (epoch, cluster.present()));
+    let per_node = (cluster.bulk_bytes() - bytes_before) / 9;
+    assert!((32_000..50_000).contains(&per_node), "{per_node}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_leader_stays_if_it_was_named_or_links_are_ignored() {
+    let named = Cluster::start(3, raft()).await;
+    named.stores[&named.leader()].step_down(Some(named.follower())).await.unwrap();
+    let mut settings = raft();
+    settings.common.ignore_links = true;
+
+    for cluster in [named, Cluster::start(3, settings).await] {
+        let epoch = cluster.epoch();
+        cluster.slow_down(&[cluster.leader()]);
+        sleep(TWO_CHECKS).await;
+        assert_eq!(cluster.epoch(), epoch);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_write_moves_leadership_to_a_fit_node_and_no_vote_without_the_autopilot() {
+    let mut settings = raft();
+    settings.common.autopilot = None;
+    for fit_place in [3, 4] {
+        let cluster = Cluster::start(5, settings.clone()).await;
+        let nodes = cluster.leading_voters(5);
+        nodes[..3].iter().for_each(|node| cluster.network.set_bandwidth(*node, SLOW_BYTES_PER_S));
+        cluster.stores.iter().for_each(|(node, store)| store.set_fit(*node == nodes[fit_place]));
+        sleep(GRACE).await;
+
+        let id = CheckpointId::of_round(2, cluster.epoch().unwrap());
+        let large = Checkpoint::new(id, parameters(2, 1_000_000), Metadata::new());
+        cluster.stores[&nodes[0]].put(large).await.unwrap();
+        sleep(TWO_CHECKS).await;
+        assert_eq!((cluster.leader(), cluster.voters()), (nodes[fit_place], cluster.present()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_link_is_only_busy_stays() {
+    let cluster = Cluster::start(6, raft()).await;
+    let epoch = cluster.epoch();
+    cluster.slow_down(&[]);
+    cluster.present().into_iter().for_each(|node| cluster.network.set_bandwidth(node, 4 * SLOW_BYTES_PER_S));
+
+    let leader = &cluster.transports[cluster.leader().0 as usize - 1];
+    let load = async |peer| loop {
+        let frame = Frame::new(wire::PROBE, Vec::new()).with_segment(vec![0; 200_000].into());
+        leader.request(peer, Class::Blob, frame).await.unwrap();
+    };
+    let loads = join_all(leader.peers().into_iter().map(load));
+    assert!(tokio::time::timeout(3 * TWO_CHECKS, loads).await.is_err());
+    assert_eq!(cluster.epoch(), epoch);
 }

@@ -18,6 +18,7 @@ fn plan(options: impl Into<replication::AnyOptions>) -> Settings {
             heartbeat_ns: 100_000_000,
             fast_failover: false,
             autopilot: None,
+            ignore_links: false,
         },
     }
 }

@@ -36,7 +36,7 @@ pub enum Profile {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Policy {
-    /// The elected node stays the aggregator.
+    /// The elected node stays the aggregator, unless the store replaces it because its link is slow.
     #[default]
     First,
     /// The node with the lowest mean round-trip time to its peers.

@@ -32,6 +32,10 @@ pub struct JobError {
 /// Fails if, while this node is the aggregator, the store fails permanently or the workers refuse its
 /// instructions.
 pub async fn run(mut participant: Participant) -> Result<(), JobError> {
+    if !participant.config.stateless {
+        participant.store.expect_writes(participant.initial.len() as u64);
+    }
+
     let initial = Blob::new(std::mem::take(&mut participant.initial));
     // Without reuse, the store must not find the parameters that the courier has delivered.
     let is_shared = participant.config.reuses(participant.store.as_ref());

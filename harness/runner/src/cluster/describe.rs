@@ -65,6 +65,11 @@ fn describe_store_event(event: &StoreEvent) -> String {
         StoreEvent::RivalAggregators { stays, yields } => {
             format!("saw two aggregators (epochs {stays} and {yields})")
         }
+        StoreEvent::SlowLinks { .. } => "measured the links".into(),
+        StoreEvent::TransferringLeadership { to, .. } => format!("giving way to the faster node {to}"),
+        StoreEvent::LeadershipTransferFailed { to, reason, .. } => {
+            format!("could not give way to node {to}: {reason}")
+        }
         StoreEvent::VotersChanged { voters, .. } => format!("the voters changed to {}", list(voters)),
         StoreEvent::Admission { state } => state.to_string(),
         StoreEvent::Disk { trouble: Some(_) } => "reported a disk problem".into(),

@@ -144,10 +144,12 @@ impl Progress {
             NodeEvent::Federated(Event::Restored { from: Some(id), .. }) => {
                 self.note(&format!("node {node} resumes from {id}"));
             }
-            NodeEvent::Federated(Event::TransferringLeadership { epoch, to }) => {
+            NodeEvent::Federated(Event::TransferringLeadership { epoch, to })
+            | NodeEvent::Store(StoreEvent::TransferringLeadership { epoch, to }) => {
                 self.note(&format!("node {node} (epoch {epoch}) transfers leadership to node {to}"));
             }
-            NodeEvent::Federated(Event::LeadershipTransferFailed { to, reason, .. }) => {
+            NodeEvent::Federated(Event::LeadershipTransferFailed { to, reason, .. })
+            | NodeEvent::Store(StoreEvent::LeadershipTransferFailed { to, reason, .. }) => {
                 self.note(&format!("node {node} could not transfer leadership to node {to}: {reason}"));
             }
             NodeEvent::Store(event) => self.store(node, event),
@@ -214,6 +216,8 @@ fn store_line(node: NodeId, event: &StoreEvent) -> Option<String> {
                 (None, None) => format!("voters: {voters}"),
             })
         }
+        StoreEvent::SlowLinks { nodes } if nodes.is_empty() => Some("no link is slow any more".into()),
+        StoreEvent::SlowLinks { nodes } => Some(format!("slow links: {}", list(nodes))),
         StoreEvent::RivalAggregators { stays, yields } => Some(format!(
             "two aggregators at the same time: node {} (epoch {stays}) stays, node {} (epoch {yields}) yields",
             stays.node, yields.node

@@ -150,10 +150,12 @@ impl Failovers {
                     leadership.round_ends.insert(id.round, at_ns);
                 }
             }
-            NodeEvent::Federated(Event::TransferringLeadership { epoch, .. }) => {
+            NodeEvent::Federated(Event::TransferringLeadership { epoch, .. })
+            | NodeEvent::Store(StoreEvent::TransferringLeadership { epoch, .. }) => {
                 self.leadership(*epoch).transferring_leadership = Some(at_ns);
             }
-            NodeEvent::Federated(Event::LeadershipTransferFailed { epoch, .. }) => {
+            NodeEvent::Federated(Event::LeadershipTransferFailed { epoch, .. })
+            | NodeEvent::Store(StoreEvent::LeadershipTransferFailed { epoch, .. }) => {
                 self.leadership(*epoch).transferring_leadership = None;
             }
             _ => {}

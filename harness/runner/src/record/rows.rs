@@ -153,6 +153,16 @@ fn store_event(event: &StoreEvent) -> Option<(&'static str, String)> {
             let changed = of_node("lost", *lost) + &of_node("joined", *joined);
             ("voters_changed", format!("{changed}voters={voters}"))
         }
+        StoreEvent::SlowLinks { nodes } => {
+            let nodes = nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join("+");
+            ("slow_links", format!("nodes={nodes}"))
+        }
+        &StoreEvent::TransferringLeadership { epoch, to } => {
+            job_event(&Event::TransferringLeadership { epoch, to })?
+        }
+        StoreEvent::LeadershipTransferFailed { epoch, to, reason } => {
+            job_event(&Event::LeadershipTransferFailed { epoch: *epoch, to: *to, reason: reason.clone() })?
+        }
         StoreEvent::RivalAggregators { stays, yields } => {
             ("rival_aggregators", format!("stays={stays} yields={yields}"))
         }

@@ -28,9 +28,7 @@ impl LeaderlessSpans {
             Event::TransferringLeadership { epoch, .. } => {
                 self.transferring_leadership.insert(epoch, at_ns);
             }
-            Event::LeadershipTransferFailed { epoch, .. } => {
-                self.transferring_leadership.remove(&epoch);
-            }
+            Event::LeadershipTransferFailed { epoch, .. } => self.keeps_leadership(epoch),
             Event::Serving { epoch, .. } => {
                 self.serving.entry(epoch).or_insert(at_ns);
             }
@@ -38,7 +36,12 @@ impl LeaderlessSpans {
         }
     }
 
-    /// Records that the aggregator of `epoch` was asked to leave, which starts a leadership transfer.
+    /// Records that the leadership transfer of `epoch` has failed.
+    pub(super) fn keeps_leadership(&mut self, epoch: Epoch) {
+        self.transferring_leadership.remove(&epoch);
+    }
+
+    /// Records that the aggregator of `epoch` starts a leadership transfer, because it is slow or was asked to leave.
     pub(super) fn transfers_leadership(&mut self, at_ns: u64, epoch: Epoch) {
         self.transferring_leadership.insert(epoch, at_ns);
     }

@@ -31,9 +31,9 @@ use std::path::{self, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use replication::NodeId;
 use replication::net::transport::identity::CLIENT;
 use replication::store::settings::Shortfall;
+use replication::{NodeId, StoreEvent};
 use runtime::board::Board;
 use runtime::clock;
 use runtime::control::controller_end::{Incoming, Links};
@@ -527,6 +527,12 @@ impl Controller {
         self.failovers.observe(at_ns, node, event);
         match event {
             NodeEvent::Federated(event) => self.leaderless.observe(at_ns, event),
+            NodeEvent::Store(StoreEvent::TransferringLeadership { epoch, .. }) => {
+                self.leaderless.transfers_leadership(at_ns, *epoch);
+            }
+            NodeEvent::Store(StoreEvent::LeadershipTransferFailed { epoch, .. }) => {
+                self.leaderless.keeps_leadership(*epoch);
+            }
             NodeEvent::Node(Lifecycle::Left) => self.left(node)?,
             NodeEvent::Node(Lifecycle::LeaveFailed { reason }) => self.stays(node, reason),
             _ => {}

@@ -21,7 +21,7 @@ use replication::support::work::{self, WorkTime};
 use replication::{CheckpointStoreExt as _, NodeConfig, Observer, StoreConfig, StoreError, StoreEvent};
 use schema::plan::{CaptureMode, PlacementKind, Plan, WorkloadPlan};
 use tokio::sync::mpsc;
-use workloads::federated::{self, Profile};
+use workloads::federated::{self, Policy, Profile};
 use workloads::tensors;
 
 use self::links::Links;
@@ -104,6 +104,8 @@ fn store_of(start: &Start, local: Option<&LocalSystem>) -> StoreConfig {
         StoreConfig::new(plan.backend.clone(), plan.initial_members().into_iter().chain([start.node]));
     store.seed = plan.seed();
     store.settings.common.exchange = plan.exchange();
+    // Any other policy chooses the aggregator itself.
+    store.settings.common.ignore_links |= plan.job().is_some_and(|job| job.policy != Policy::First);
     if let Some((system, local)) = plan.system().zip(local) {
         store.settings.options = External { system: system.clone(), host: Some(local.host.clone()) }.into();
         return store.retaining(1);

@@ -189,7 +189,7 @@ impl Proposer {
         !report.leaving && !self.context.was_removed(node)
     }
 
-    /// Returns the next step for a dead voter.
+    /// Returns the next step for a dead or slow voter.
     async fn demoting(&self, node: NodeId) -> Step {
         let members = self.members();
         if !members.votes(node) {
@@ -296,8 +296,8 @@ impl Proposer {
                 }
             }
             Step::Replace => {
-                let is_dead = request == Request::Demote;
-                let why = if is_dead { Retirement::Dead(Instant::now()) } else { Retirement::Leaves };
+                let is_demoted = request == Request::Demote;
+                let why = if is_demoted { Retirement::Demoted(Instant::now()) } else { Retirement::Leaves };
                 self.retiring().insert(from, why);
             }
             Step::Change(change) => {

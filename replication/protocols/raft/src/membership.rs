@@ -1,5 +1,5 @@
 //! Maintains the set of voters: completes changes that an earlier leader left unfinished, and, if only the
-//! most suitable nodes vote, has spares replace the voters that are dead, leave or are missing.
+//! most suitable nodes vote, has spares replace the voters that are dead, slow or missing, or that leave.
 //!
 //! [`GroupState::next`] decides what to do, and [`run`] carries it out on the leader. A voter is replaced in three
 //! steps. First, the most suitable connected non-voter becomes a learner. Then it catches up until it has the
@@ -34,7 +34,7 @@ struct GroupState {
     /// One configuration, or two during a joint change.
     configurations: Vec<BTreeSet<NodeId>>,
     learners: BTreeSet<NodeId>,
-    /// Voters that are dead or want to leave.
+    /// Voters that are dead or slow, or want to leave.
     retiring: BTreeSet<NodeId>,
     /// Whether the newest membership is committed.
     committed: bool,
@@ -137,7 +137,10 @@ impl VoterManager {
         let mut retiring = self.proposer.retiring();
         retiring.retain(|voter, why| match why {
             Retirement::Leaves => true,
-            Retirement::Dead(at) => self.proposer.last_contact().get(voter) < Some(at),
+            Retirement::Demoted(at) => {
+                self.proposer.context.slow_nodes().contains(voter)
+                    || self.proposer.last_contact().get(voter) < Some(at)
+            }
         });
         Some(GroupState {
             configurations: membership
@@ -173,7 +176,7 @@ impl VoterManager {
         }
     }
 
-    /// Whether this node still leads, and `lost` is still dead or leaving.
+    /// Whether this node still leads, and `lost` is still dead, slow or leaving.
     fn must_replace(&self, lost: Option<NodeId>) -> bool {
         self.state().is_some_and(|state| lost.is_none_or(|lost| state.retiring.contains(&lost)))
     }
@@ -216,7 +219,9 @@ impl VoterManager {
         let reports =
             reports(&self.proposer.context.transport, outside.difference(&self.failed).copied()).await;
         let candidates = reports.iter().filter(|(node, report)| self.proposer.is_spare(**node, report));
-        ranked(candidates.map(|(node, report)| (*node, report.resources.score()))).first().copied()
+        let by_hardware = ranked(candidates.map(|(node, report)| (*node, report.resources.score())));
+        let slow = self.proposer.context.slow_nodes();
+        by_hardware.into_iter().min_by_key(|node| slow.contains(node))
     }
 
     /// Waits until `successor` has applied log entry `added`, which made it a learner, and has the bytes of

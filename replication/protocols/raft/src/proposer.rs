@@ -27,8 +27,8 @@ use super::types::{Answer, Command, LogId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Retirement {
     Leaves,
-    /// The autopilot considered it dead at this time. It stays if it responds later.
-    Dead(Instant),
+    /// The autopilot demoted it at this time. It stays if it responds later, unless it is slow.
+    Demoted(Instant),
 }
 
 /// Writes checkpoints on the leader, for itself and for followers. Also holds the state that the other parts

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rand::seq::IteratorRandom;
+use rand::seq::{IteratorRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
@@ -41,6 +41,13 @@ const CORRUPTION: f64 = 0.01;
 /// falsifies the fraction `FALSIFIED` of the frames that it sends.
 const BYZANTINE: [NodeId; 2] = [NodeId(2), NodeId(5)];
 const FALSIFIED: f64 = 0.2;
+
+/// The rate of a slow link, and the size of the checkpoints that the stores expect to send over it.
+const SLOW_BYTES_PER_S: u64 = 125_000;
+const EXPECTED_BYTES: u64 = 4_000_000;
+/// How long links are slow before the schedule begins. The leader gives way after about 35 s, and its successor
+/// demotes voters after about 70 s.
+const SLOW_LEAD_TIMES: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(62)];
 
 /// A link without faults.
 const HEALTHY: LinkSpec = LinkSpec {
@@ -91,7 +98,7 @@ pub(crate) async fn run(
         // number of live nodes.
         // The same holds if the autopilot may shrink the cluster to its minimum.
         losses: match kinds {
-            Kinds::Members | Kinds::Shrinking => guarantees.tolerated_losses.min(1),
+            Kinds::Members | Kinds::Shrinking | Kinds::SlowLinks => guarantees.tolerated_losses.min(1),
             _ => guarantees.tolerated_losses,
         },
         // Restart nodes only if they have a disk, because a node that has lost its state must not come back
@@ -103,6 +110,9 @@ pub(crate) async fn run(
     };
 
     cluster.tamper(kinds).await;
+    if kinds == Kinds::SlowLinks {
+        cluster.slow_down().await;
+    }
     for (at, next) in events(seed, &bounds) {
         sleep_until(cluster.begun + at).await;
         match next {
@@ -162,6 +172,8 @@ impl Observer for AggregatorLog {
             self.recorder.history().learned.push(learned);
         } else if let StoreEvent::VotersChanged { lost: Some(_), .. } = event {
             self.recorder.history().votes_lost += 1;
+        } else if let StoreEvent::TransferringLeadership { .. } = event {
+            self.recorder.history().transfers += 1;
         }
     }
 }
@@ -232,6 +244,22 @@ impl Cluster {
             }
             _ => {}
         }
+    }
+
+    /// Slows down the links of a majority that includes the first leader, and postpones the schedule.
+    async fn slow_down(&mut self) {
+        let leader = || self.members[&NodeId(1)].store.aggregator().borrow().map(|epoch| epoch.node);
+        until("the first leader", || leader().is_some()).await;
+
+        let mut nodes = self.subject.initial_members();
+        nodes.shuffle(&mut ChaCha8Rng::seed_from_u64(self.seed));
+        nodes.sort_by_key(|node| Some(*node) != leader());
+        for node in &nodes[..=nodes.len() / 2] {
+            self.network.set_bandwidth(*node, SLOW_BYTES_PER_S);
+        }
+        self.members.values().for_each(|member| member.store.expect_writes(EXPECTED_BYTES));
+
+        self.begun += SLOW_LEAD_TIMES[self.seed as usize % SLOW_LEAD_TIMES.len()];
     }
 
     fn stop_tampering(&self, kinds: Kinds) {

@@ -106,6 +106,7 @@ pub fn schedules(test: &'static str, kinds: Kinds, range: Range<u64>, subject: i
     let mut total = Score::default();
     let mut deaths = 0;
     let mut votes_lost = 0;
+    let mut transfers = 0;
     let mut tolerated = 0;
     let range = seeds(range);
     for seed in range.clone() {
@@ -122,13 +123,16 @@ pub fn schedules(test: &'static str, kinds: Kinds, range: Range<u64>, subject: i
         total += score;
         deaths += history.deaths.len();
         votes_lost += history.votes_lost;
+        transfers += history.transfers;
     }
 
     let crashed = deaths > 0 || kinds != Kinds::Crashes || range.clone().count() == 1;
     assert!(crashed || tolerated == 0, "no node crashed in seeds {range:?}");
     let demoted = votes_lost > 0 || kinds != Kinds::Shrinking || range.clone().count() == 1;
     assert!(demoted, "no voter was demoted in seeds {range:?}");
-    println!("{test}, seeds {range:?}: {total}, {votes_lost} votes lost");
+    let transferred = transfers > 0 || kinds != Kinds::SlowLinks || range.clone().count() == 1;
+    assert!(transferred, "no slow leader gave way in seeds {range:?}");
+    println!("{test}, seeds {range:?}: {total}, {votes_lost} votes lost, {transfers} slow leaders gave way");
 }
 
 /// Runs [`schedules`] in which nodes join and leave, unless the backend's description says that its members are fixed.

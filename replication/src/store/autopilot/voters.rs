@@ -4,16 +4,15 @@
 //! silent for a grace period, and only while a majority of the voters responds. A demoted node stays a member.
 //! When it returns, it catches up and asks for its vote again.
 //!
-//! This module does no I/O. The [`Store`](crate::Store) carries out its decisions, and the protocol makes each
-//! change safe by its own rules.
+//! This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::contract::Status;
 use crate::checkpoint::NodeId;
+use crate::store::contract::Status;
 
 /// How long a voter may be silent.
 #[derive(Debug, Clone, Copy)]

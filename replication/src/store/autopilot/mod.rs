@@ -1,0 +1,456 @@
+//! Chooses the leader and the voters of a running cluster, in the same way for every protocol.
+//!
+//! ```text
+//!   voters   decides when a voter is dead
+//!   links    decides which nodes are slow, and whether the leader or a voter gives way
+//!   survey   measures the links
+//! ```
+//!
+//! The [`Pilot`] carries the decisions out, one at a time. The protocol makes each change safe by its own rules, so a
+//! wrong measurement cannot lose a checkpoint.
+
+mod links;
+pub(crate) mod survey;
+mod voters;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{Mutex, Notify};
+use tokio::time::{Instant, sleep};
+
+use self::links::{Change, Group, MIN_BYTES_PER_CHECK, Ranking, SLOW_WRITE, SURVEY_PAUSE, SlowVoters};
+use self::survey::{LinkRequest, Report};
+use self::voters::{Timeouts, VoterMonitor};
+use super::config::Autopilot;
+use super::members::{self, Answer, Request};
+use super::protocol::{Context, Protocol};
+use super::settings::Description;
+use crate::checkpoint::{Epoch, NodeId};
+use crate::error::StoreError;
+use crate::event::StoreEvent;
+use crate::net::transport::{Frame, Refusal};
+use crate::net::wire;
+
+/// How often per grace period the leader looks for dead voters, and a node checks whether it was demoted.
+const CHECKS_PER_GRACE: u32 = 10;
+
+/// For how long a node is not chosen for its link, after it has stepped down or this node has asked it to lead.
+const HOLD_DOWN: Duration = Duration::from_secs(600);
+/// How long a ranking with slow nodes is used before their links are measured again.
+const RANKING_LIFETIME: Duration = Duration::from_secs(600);
+/// An epoch that begins within this time of an [appointment](LinkRequest::Appoint) is taken to result from it.
+const APPOINTMENT_LIFETIME: Duration = Duration::from_secs(30);
+
+/// Makes one node's changes of leader and voters: its own, and those that peers or the application request.
+pub(super) struct Pilot {
+    protocol: Arc<dyn Protocol>,
+    description: &'static Description,
+    context: Context,
+    /// Held during a step of a membership change.
+    changing: Mutex<()>,
+    /// Held during a leadership transfer.
+    transferring: Mutex<()>,
+    state: std::sync::Mutex<State>,
+    /// Notified when a large or slow write ends, and when the application announces writes.
+    writes_changed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The size of the checkpoints that the application has announced.
+    expected_bytes: u64,
+    /// The bytes of the slow writes since the last check of the links.
+    slow_bytes: u64,
+    large_writes_in_flight: u32,
+    is_unfit: bool,
+    appointed_at: Option<Instant>,
+    /// When the [`HOLD_DOWN`] of each node began.
+    held_down: BTreeMap<NodeId, Instant>,
+}
+
+/// Times a write on the leader until it is dropped.
+pub(super) struct TimedWrite<'a> {
+    pilot: &'a Pilot,
+    bytes: u64,
+    begun: Instant,
+}
+
+impl Drop for TimedWrite<'_> {
+    fn drop(&mut self) {
+        let is_large = self.bytes >= MIN_BYTES_PER_CHECK;
+        let is_slow = self.begun.elapsed() >= SLOW_WRITE;
+        if is_large || is_slow {
+            let mut state = self.pilot.state();
+            state.large_writes_in_flight -= u32::from(is_large);
+            state.slow_bytes += if is_slow { self.bytes } else { 0 };
+            self.pilot.writes_changed.notify_waiters();
+        }
+    }
+}
+
+impl Pilot {
+    pub(super) fn new(
+        protocol: Arc<dyn Protocol>,
+        description: &'static Description,
+        context: Context,
+    ) -> Self {
+        Self {
+            protocol,
+            description,
+            context,
+            changing: Mutex::default(),
+            transferring: Mutex::default(),
+            state: std::sync::Mutex::default(),
+            writes_changed: Notify::new(),
+        }
+    }
+
+    /// Starts the tasks that run until the store closes.
+    pub(super) fn spawn_tasks(self: &Arc<Self>) {
+        let context = &self.context;
+        if context.joins || context.config.autopilot.is_some() {
+            context.spawn(self.clone().request_vote());
+        }
+        if let Some(autopilot) = context.config.autopilot {
+            context.spawn(self.clone().demote_dead_voters(autopilot));
+        }
+        if self.measures_links() {
+            context.spawn(self.clone().avoid_slow_links());
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn current(&self) -> Option<Epoch> {
+        *self.protocol.leader().borrow()
+    }
+
+    /// Returns the current epoch, provided that this node leads it.
+    pub(super) fn own_epoch(&self) -> Result<Epoch, StoreError> {
+        let current = self.current();
+        current
+            .filter(|epoch| epoch.node == self.context.local())
+            .ok_or(StoreError::NotAggregator { current })
+    }
+
+    /// Waits until this node leads. Returns `None` once the protocol has stopped.
+    async fn await_own_epoch(&self) -> Option<Epoch> {
+        let is_own = |epoch: &Option<Epoch>| epoch.is_some_and(|epoch| epoch.node == self.context.local());
+        *self.protocol.leader().wait_for(is_own).await.ok()?
+    }
+
+    /// Transfers leadership for the application, whose decision the links must not undo.
+    pub(super) async fn step_down(&self, to: Option<NodeId>) -> Result<Epoch, StoreError> {
+        self.own_epoch()?;
+        self.hold_down(self.context.local());
+
+        // An unfit leader names a successor only to get rid of its role.
+        if let Some(to) = to.filter(|_| self.measures_links() && !self.state().is_unfit) {
+            let context = self.context.clone();
+            self.context.spawn(async move {
+                survey::ask::<()>(&context, to, LinkRequest::Appoint).await;
+            });
+        }
+        self.transfer_leadership(to).await
+    }
+
+    /// Transfers leadership, if this node still leads after any transfer that is under way. Two transfers at once
+    /// could name different successors, who would split the vote.
+    pub(super) async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<Epoch, StoreError> {
+        let _transferring = self.transferring.lock().await;
+        self.protocol.transfer_leadership(self.own_epoch()?, to).await
+    }
+
+    /// Performs the next step of the request of `node`, if this node leads.
+    pub(super) async fn step(&self, node: NodeId, request: Request) -> Answer {
+        let Ok(epoch) = self.own_epoch() else { return Answer::Elsewhere(self.current()) };
+        // One change at a time. A node that is turned away repeats its request.
+        let Ok(_changing) = self.changing.try_lock() else { return Answer::UnderWay };
+        match request {
+            Request::Promote(_) if self.context.was_removed(node) => {
+                return Answer::Rejected(format!("node {node} was removed from the cluster"));
+            }
+            Request::Promote(_) if !self.may_promote(node) => return Answer::UnderWay,
+            Request::Join { .. } => self.context.set_removed(node, false),
+            _ => {}
+        }
+        self.protocol.change_members(epoch, node, request).await
+    }
+
+    /// Returns the pause between two checks of the autopilot.
+    fn check_interval(&self, autopilot: Autopilot) -> Duration {
+        self.context.heartbeat().max(Duration::from_nanos(autopilot.voter_grace_ns) / CHECKS_PER_GRACE)
+    }
+
+    /// Asks the leader for a vote whenever this node lacks one: at first to join, and later after a demotion.
+    async fn request_vote(self: Arc<Self>) {
+        let context = &self.context;
+        let mut has_joined = !self.context.joins;
+        loop {
+            let autopilot = context.config.autopilot.filter(|_| has_joined);
+            let request = match self.protocol.join_request().await {
+                None => {
+                    has_joined = true;
+                    None
+                }
+                Some(_) if context.is_leaving() => None,
+                Some(request) if autopilot.is_some() => {
+                    self.current().and(request.progress()).map(Request::Promote)
+                }
+                request => request,
+            };
+
+            if let Some(request) = request
+                && let Answer::Rejected(reason) =
+                    members::ask(&*context.transport, self.current(), request).await
+            {
+                return tracing::error!(reason, "the cluster rejects this node");
+            }
+
+            let pause = autopilot.map_or(context.heartbeat(), |autopilot| self.check_interval(autopilot));
+            sleep(pause).await;
+        }
+    }
+
+    /// Takes the vote from dead voters whenever this node leads.
+    async fn demote_dead_voters(self: Arc<Self>, autopilot: Autopilot) {
+        while let Some(epoch) = self.await_own_epoch().await {
+            let mut monitor = VoterMonitor::new(self.context.local(), Instant::now());
+            while self.current() == Some(epoch) {
+                let pause = self.demote_one(epoch, autopilot, &mut monitor).await;
+                sleep(pause).await;
+            }
+        }
+    }
+
+    /// Performs the next step of demoting a dead voter, if there is one. Returns the time until the next check.
+    async fn demote_one(&self, epoch: Epoch, autopilot: Autopilot, monitor: &mut VoterMonitor) -> Duration {
+        let context = &self.context;
+        let unresponsive = self.unresponsive_after();
+        let dead = self.dead_after();
+        let status = self.protocol.status();
+        let may_demote =
+            status.voters.len() > autopilot.min_voters as usize || self.description.replaces_voters;
+        let voter = monitor.dead_voter(&status, Timeouts { unresponsive, dead }, Instant::now());
+        let Some(voter) = voter.filter(|_| may_demote) else { return self.check_interval(autopilot) };
+        // Queue for the lock, so that the repeated requests of other nodes cannot starve this change.
+        let _changing = self.changing.lock().await;
+        match self.protocol.change_members(epoch, voter, Request::Demote).await {
+            // An attempt may contact every voter, so do not repeat a refused one soon.
+            Answer::TooFew { .. } | Answer::Rejected(_) => dead,
+            _ => context.heartbeat(),
+        }
+    }
+
+    /// Returns [`Timeouts::dead`].
+    fn dead_after(&self) -> Duration {
+        let grace_ns = self.context.config.autopilot.map_or(0, |autopilot| autopilot.voter_grace_ns);
+        self.unresponsive_after().max(Duration::from_nanos(grace_ns))
+    }
+
+    /// Returns [`Timeouts::unresponsive`].
+    fn unresponsive_after(&self) -> Duration {
+        self.context.timers.reply_timeout(Duration::from_millis(self.context.config.election_timeout.to_ms))
+    }
+}
+
+/// The choice by links.
+impl Pilot {
+    fn measures_links(&self) -> bool {
+        self.description.elects && !self.description.is_external && !self.context.config.ignore_links
+    }
+
+    pub(super) fn expect_writes(&self, bytes: u64) {
+        self.state().expected_bytes = bytes;
+        self.writes_changed.notify_waiters();
+    }
+
+    pub(super) fn set_fit(&self, is_fit: bool) {
+        self.state().is_unfit = !is_fit;
+    }
+
+    pub(super) fn time_write(&self, bytes: u64) -> TimedWrite<'_> {
+        if bytes >= MIN_BYTES_PER_CHECK {
+            self.state().large_writes_in_flight += 1;
+        }
+        TimedWrite { pilot: self, bytes, begun: Instant::now() }
+    }
+
+    fn hold_down(&self, node: NodeId) {
+        self.state().held_down.insert(node, Instant::now());
+    }
+
+    fn is_held_down(&self, node: NodeId) -> bool {
+        self.state().held_down.get(&node).is_some_and(|since| since.elapsed() < HOLD_DOWN)
+    }
+
+    fn is_fit(&self) -> bool {
+        let context = &self.context;
+        let has_disk_trouble = context.supervisor.disk().trouble.is_some();
+        let is_unfit = self.state().is_unfit;
+        !(is_unfit || has_disk_trouble || context.is_leaving() || self.is_held_down(context.local()))
+    }
+
+    pub(super) async fn answer(&self, from: NodeId, request: LinkRequest) -> Result<Frame, Refusal> {
+        match request {
+            LinkRequest::Report => Ok(wire::response(&Report::new(&self.context, self.is_fit()))),
+            LinkRequest::Measure { peer, bytes } => {
+                if self.current().is_none_or(|epoch| epoch.node != from) {
+                    return Err(Refusal("only the leader has links measured".into()));
+                }
+                Ok(wire::response(&survey::measure(&self.context, peer, bytes).await))
+            }
+            // The transfer may overtake this request, so its sender need not be the leader any more.
+            LinkRequest::Appoint => {
+                self.state().appointed_at = Some(Instant::now());
+                Ok(wire::response(&()))
+            }
+        }
+    }
+
+    /// Returns this leader's view of its cluster, given the nodes that report that they are `fit`.
+    fn group(&self, mut fit: BTreeSet<NodeId>) -> Group {
+        fit.retain(|node| !self.is_held_down(*node) && !self.context.was_removed(*node));
+
+        let leader = self.context.local();
+        let status = self.protocol.status();
+        let timeout = self.dead_after();
+        let is_live =
+            |voter: &NodeId| status.last_contact.get(voter).is_some_and(|at| at.elapsed() <= timeout);
+        let live_voters = status.voters.iter().copied().filter(is_live).chain([leader]).collect();
+
+        let slow_voters = match self.context.config.autopilot {
+            None => SlowVoters::Stay,
+            Some(_) if self.description.replaces_voters => SlowVoters::AreReplaced,
+            Some(autopilot) => SlowVoters::AreDemoted { min_voters: autopilot.min_voters as usize },
+        };
+        let is_byzantine_tolerant = self.description.is_byzantine_tolerant;
+        Group { leader, candidates: status.candidates, live_voters, fit, slow_voters, is_byzantine_tolerant }
+    }
+
+    fn may_promote(&self, node: NodeId) -> bool {
+        self.group(BTreeSet::new()).may_promote(node, &self.context.slow_nodes())
+    }
+
+    /// Returns the size of the largest checkpoint that is retained or announced.
+    fn checkpoint_bytes(&self) -> u64 {
+        let expected = self.state().expected_bytes;
+        self.protocol.records().iter().map(|record| record.bytes).fold(expected, u64::max)
+    }
+
+    /// Moves leadership and votes away from slow nodes whenever this node leads.
+    async fn avoid_slow_links(self: Arc<Self>) {
+        while let Some(epoch) = self.await_own_epoch().await {
+            let mut epochs = self.protocol.leader();
+            tokio::select! {
+                biased;
+                has_stopped = async { epochs.wait_for(|now| *now != Some(epoch)).await.is_err() } => {
+                    if has_stopped {
+                        return;
+                    }
+                }
+                () = Box::pin(self.watch_links(epoch)) => {}
+            }
+            self.context.set_slow_nodes(BTreeSet::new());
+        }
+    }
+
+    /// Checks the links whenever that is due, and acts on the results. Runs until the future is dropped.
+    async fn watch_links(&self, epoch: Epoch) {
+        // Let the failover finish first.
+        sleep(SURVEY_PAUSE).await;
+        let appointed_at = self.state().appointed_at.take();
+        if appointed_at.is_some_and(|at| at.elapsed() < APPOINTMENT_LIFETIME) {
+            return std::future::pending().await;
+        }
+        if self.checkpoint_bytes() < MIN_BYTES_PER_CHECK {
+            self.until(|state| state.slow_bytes.max(state.expected_bytes) >= MIN_BYTES_PER_CHECK).await;
+        }
+
+        let mut rng = self.context.rng();
+        let mut unchanged_checks = 0;
+        loop {
+            let bytes = self.checkpoint_bytes();
+            let ranking = survey::rank(&self.context, bytes, |fit| self.group(fit), &mut rng).await;
+            self.state().slow_bytes = 0;
+            if ranking.slow == self.context.slow_nodes() {
+                unchanged_checks += 1;
+            } else {
+                unchanged_checks = 0;
+                self.context.set_slow_nodes(ranking.slow.clone());
+                self.context
+                    .observer
+                    .observe(StoreEvent::SlowLinks { nodes: ranking.slow.iter().copied().collect() });
+            }
+
+            let due_bytes = links::bytes_until_check(bytes, unchanged_checks);
+            if ranking.slow.is_empty() {
+                self.until(|state| state.slow_bytes >= due_bytes).await;
+            } else {
+                self.act_on(epoch, &ranking, due_bytes).await;
+            }
+        }
+    }
+
+    async fn until(&self, condition: impl Fn(&State) -> bool) {
+        loop {
+            let changed = self.writes_changed.notified();
+            if condition(&self.state()) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Makes the changes that `ranking` calls for, also after later failures, until it expires or `due_bytes`
+    /// have been written slowly in spite of it.
+    async fn act_on(&self, epoch: Epoch, ranking: &Ranking, due_bytes: u64) {
+        let expires = Instant::now() + RANKING_LIFETIME;
+        while Instant::now() < expires && self.state().slow_bytes < due_bytes {
+            let pause = match self.next_change(ranking).await {
+                Some(Change::Transfer(to)) => {
+                    self.give_way(epoch, to).await;
+                    SURVEY_PAUSE
+                }
+                Some(Change::Demote(voter)) => {
+                    let _changing = self.changing.lock().await;
+                    self.protocol.change_members(epoch, voter, Request::Demote).await;
+                    self.unresponsive_after()
+                }
+                None => SURVEY_PAUSE,
+            };
+            sleep(pause).await;
+        }
+    }
+
+    /// Returns the change to make now. Asks the peers whether they are fit only if there may be one.
+    async fn next_change(&self, ranking: &Ranking) -> Option<Change> {
+        let planned = self.group(ranking.fast.iter().copied().collect()).next_change(ranking)?;
+
+        // A transfer would abort the write. Wait only for one, because there may always be a next one.
+        let write_ended = self.writes_changed.notified();
+        let is_writing = self.state().large_writes_in_flight > 0;
+        if is_writing && matches!(planned, Change::Transfer(_)) {
+            write_ended.await;
+        }
+
+        self.group(survey::fit_nodes(&self.context).await).next_change(ranking)
+    }
+
+    /// Transfers leadership to the faster node `to`.
+    async fn give_way(&self, epoch: Epoch, to: NodeId) {
+        // Do this first, because the end of the epoch cancels this future, even if the transfer has failed.
+        self.hold_down(self.context.local());
+        self.hold_down(to);
+
+        let observer = &self.context.observer;
+        observer.observe(StoreEvent::TransferringLeadership { epoch, to });
+        if let Err(error) = self.transfer_leadership(Some(to)).await {
+            observer.observe(StoreEvent::LeadershipTransferFailed { epoch, to, reason: error.to_string() });
+        }
+    }
+}
