@@ -33,7 +33,7 @@ pub struct AdviseArgs {
     /// Network links to simulate: lan, wifi-pi3, cellular, a file or KEY=VALUE,... [default: lan, unless
     /// --topology is given].
     ///
-    /// lan is 1 Gbit/s Ethernet, wifi-pi3 is 28 Mbit/s shared by all nodes, and cellular is a mobile network
+    /// lan is 1 Gbit/s Ethernet, wifi-pi3 is 27 Mbit/s shared by all nodes, and cellular is a mobile network
     /// with outages. For another link, give settings such as delay_ms=25,loss=0.01, a .toml file with such
     /// settings, or a bandwidth trace in Mahimahi format. See docs/NETWORKS.md.
     #[arg(long, value_name = "LINK")]

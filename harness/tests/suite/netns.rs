@@ -134,8 +134,8 @@ fn shared_air_with_delay_and_loss_limits_the_rate() {
     run.assert_counts_agree(true);
     let bytes = run.summary["traffic"]["interface_bytes"].as_u64().unwrap();
     let seconds = run.summary["elapsed_ns"].as_u64().unwrap() as f64 / 1e9;
-    // The traffic must stay below the link's 28 Mbit/s, plus 5 % for the bursts that the rate limiter allows.
-    assert!(bytes as f64 <= 1.05 * seconds * 28e6 / 8.0, "{bytes} B in {seconds} s");
+    // The traffic must stay below the link's 27 Mbit/s, plus 5 % for the bursts that the rate limiter allows.
+    assert!(bytes as f64 <= 1.05 * seconds * 27e6 / 8.0, "{bytes} B in {seconds} s");
 }
 
 #[test]

@@ -10,10 +10,10 @@ use rand_chacha::ChaCha8Rng;
 
 use super::driver::Driver;
 use super::overhead::MAX_ACK_DELAY;
-use super::packets::{LinkId, Path, Senders};
+use super::packets::{Conditions, LinkId, Senders};
 use super::tamper::Tamper;
 use crate::checkpoint::NodeId;
-use crate::net::transport::quic::SOCKET_BUFFER_BYTES;
+use crate::net::transport::quic::{SOCKET_BUFFER_BYTES, buffer_share};
 use crate::net::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route};
 use crate::net::transport::{Falsify, IdleTimeouts};
 use crate::support::hash::FastMap;
@@ -460,7 +460,7 @@ impl Model {
         let route = self.route(from, to);
         // Total loss is an omission, during which messages are held back instead of being retransmitted.
         let injected = Some(self.lost_share(from, to)).filter(|share| *share < 1.0).unwrap_or_default();
-        let path = Path {
+        let path = Conditions {
             delay_ns: (self.delay(from, to) + route.delay).as_nanos() as u64,
             jitter_ns: self.link.jitter.as_nanos() as u64,
             loss: 1.0 - (1.0 - self.link.loss) * (1.0 - injected) * (1.0 - route.loss),
@@ -476,8 +476,7 @@ impl Model {
         if self.quic.is_none() {
             return Senders::Ideal;
         }
-        let share = (SOCKET_BUFFER_BYTES / (self.nodes.len() - 1).max(1)) as u32;
-        Senders::Quic { receive_window_bytes: share.clamp(128 * 1024, 2 * 1024 * 1024).into() }
+        Senders::Quic { buffer_share_bytes: buffer_share(SOCKET_BUFFER_BYTES, self.nodes.len() - 1) }
     }
 
     /// Decides randomly whether a request is delivered twice.

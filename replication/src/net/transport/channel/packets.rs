@@ -18,6 +18,7 @@ use super::overhead::{LINK_ACK_BYTES, LINK_PACKET_BYTES, MAX_ACK_DELAY};
 use super::queue::{Aggregate, Backlog, Passage};
 use super::window::Window;
 use crate::net::transport::Lane;
+use crate::net::transport::quic::SMALL_MESSAGE_BYTES;
 use crate::net::transport::route::{Bottleneck, Queue};
 use crate::support::hash::FastMap;
 
@@ -39,8 +40,12 @@ impl LinkId {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct MessageId(u64);
+/// Identifies a message. A connection sends its messages in the order of their ids.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct MessageId {
+    is_large: bool,
+    serial: u64,
+}
 
 /// How the senders on a link behave.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -49,12 +54,12 @@ pub(super) enum Senders {
     #[default]
     Ideal,
     /// They have QUIC's congestion control and flow control.
-    Quic { receive_window_bytes: u64 },
+    Quic { buffer_share_bytes: u64 },
 }
 
 /// The current conditions of a link.
 #[derive(Debug, Default)]
-pub(super) struct Path {
+pub(super) struct Conditions {
     pub(super) delay_ns: u64,
     pub(super) jitter_ns: u64,
     pub(super) loss: f64,
@@ -93,9 +98,16 @@ struct Sender {
     last_sent_ns: u64,
 }
 
+impl Sender {
+    fn enqueue(&mut self, id: MessageId) {
+        let place = self.waiting.partition_point(|other| *other < id);
+        self.waiting.insert(place, id);
+    }
+}
+
 #[derive(Debug)]
 struct Link {
-    path: Path,
+    path: Conditions,
     /// For each bottleneck of the path, its index in [`Packets::backlogs`].
     backlogs: Vec<usize>,
     /// The rate of the slowest bottleneck; may be infinite.
@@ -112,7 +124,7 @@ struct Link {
 impl Link {
     fn new(seed: u64) -> Self {
         Self {
-            path: Path::default(),
+            path: Conditions::default(),
             backlogs: Vec::new(),
             bytes_per_ns: f64::INFINITY,
             senders: [None, None],
@@ -255,7 +267,7 @@ impl Packets {
     }
 
     /// Replaces the conditions of a link, also for the messages in flight.
-    pub(super) fn set_path(&mut self, id: LinkId, path: Path) {
+    pub(super) fn set_path(&mut self, id: LinkId, path: Conditions) {
         let link = &mut self.links[id.0];
         link.backlogs.clear();
         for bottleneck in &path.bottlenecks {
@@ -293,7 +305,7 @@ impl Packets {
     /// Starts to send a message of `bytes`, headers included. The caller must [`finish`](Self::finish) it.
     pub(super) fn send(&mut self, link: LinkId, lane: Lane, bytes: u64) -> MessageId {
         self.serial += 1;
-        let id = MessageId(self.serial);
+        let id = MessageId { is_large: bytes > SMALL_MESSAGE_BYTES, serial: self.serial };
         let message =
             Message { unsent_bytes: bytes, missing_bytes: bytes, usage: Usage::default(), waker: None };
         self.messages.insert(id, message);
@@ -302,7 +314,7 @@ impl Packets {
         if lane == Lane::Control && (is_ideal || bytes <= LINK_PACKET_BYTES) {
             self.launch(Train::new(Kind::Small, link, lane, id, bytes, self.now_ns));
         } else {
-            self.links[link.0].sender(lane).waiting.push_back(id);
+            self.links[link.0].sender(lane).enqueue(id);
             self.fill_window(link, lane);
         }
         id
@@ -367,7 +379,7 @@ impl Packets {
 
     /// Returns the window of a connection and the size of its trains, in bytes.
     fn limits(&mut self, id: LinkId, lane: Lane) -> (u64, u64) {
-        let round_trip_ns = self.round_trip_ns(id);
+        let idle_round_trip_ns = self.links[id.0].path.delay_ns + self.links[id.reverse().0].path.delay_ns;
         let link = &mut self.links[id.0];
         let whole_packets =
             |bytes: u64| (bytes / LINK_PACKET_BYTES).max(MIN_TRAIN_PACKETS) * LINK_PACKET_BYTES;
@@ -376,11 +388,12 @@ impl Packets {
 
         match link.path.senders {
             Senders::Ideal => {
-                let pipe_bytes = (link.bytes_per_ns * (round_trip_ns + link.path.jitter_ns) as f64) as u64;
+                let pipe_bytes =
+                    (link.bytes_per_ns * (idle_round_trip_ns + 2 * link.path.jitter_ns) as f64) as u64;
                 (pipe_bytes.saturating_add(train_bytes.saturating_mul(2)), train_bytes)
             }
-            Senders::Quic { receive_window_bytes } => {
-                let new = || Window::new(round_trip_ns, receive_window_bytes);
+            Senders::Quic { buffer_share_bytes } => {
+                let new = || Window::new(idle_round_trip_ns, buffer_share_bytes);
                 let window_bytes = link.sender(lane).window.get_or_insert_with(new).bytes();
                 (window_bytes, train_bytes.min(whole_packets(window_bytes / TRAINS_PER_WINDOW)))
             }
@@ -534,7 +547,7 @@ impl Packets {
                 window.on_ack(self.now_ns, train.sent_ns, train.bytes, sender.waiting.is_empty());
             }
             if lost_bytes > 0 {
-                window.on_loss(self.now_ns, train.sent_ns);
+                window.on_loss(self.now_ns, train.sent_ns, lost_bytes);
             }
         }
 
@@ -542,7 +555,7 @@ impl Packets {
             && let Some(message) = self.messages.get_mut(&train.message)
         {
             if message.unsent_bytes == 0 {
-                sender.waiting.push_front(train.message);
+                sender.enqueue(train.message);
             }
             message.unsent_bytes += lost_bytes;
         }

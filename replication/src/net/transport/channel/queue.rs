@@ -45,7 +45,10 @@ impl Backlog {
             }
         };
 
-        let room_bytes = buffer_bytes.saturating_sub(waiting_bytes);
+        // The buffer limits airtime, so it holds fewer packets of a slow station. An empty one holds at least one.
+        let least_bytes = if waiting_bytes == 0 { LINK_PACKET_BYTES } else { 0 };
+        let free_bytes = buffer_bytes.saturating_sub(waiting_bytes) as f64;
+        let room_bytes = ((free_bytes / at.transmissions) as u64).max(least_bytes);
         if bytes <= room_bytes { bytes } else { room_bytes / LINK_PACKET_BYTES * LINK_PACKET_BYTES }
     }
 

@@ -69,6 +69,7 @@ pub use socket::{
     BULK_WINDOW_BYTES, CONTROL_WINDOW_BYTES, MAX_BULK_STREAMS, MAX_CONTROL_STREAMS, SOCKET_BUFFER_BYTES,
     STREAM_WINDOW_BYTES,
 };
+pub(super) use stream::SMALL_MESSAGE_BYTES;
 use stream::{HandlerSlots, Priorities};
 pub use stream::{MAX_BULK_HANDLERS, MAX_CONTROL_HANDLERS};
 use tokio::sync::{Semaphore, watch};

@@ -34,7 +34,7 @@ const REFUSED: VarInt = VarInt::from_u32(2);
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Bulk messages up to this size, such as receipts and requests for chunks, overtake larger ones.
-const SMALL_MESSAGE_BYTES: u64 = 4096;
+pub(crate) const SMALL_MESSAGE_BYTES: u64 = 4096;
 
 /// Limits how many requests are handled at once. The control and bulk lanes have separate limits, so that
 /// bulk requests never delay a vote.
