@@ -160,6 +160,14 @@ impl Acknowledged {
         (Admission::New, self.unreferenced(discarded))
     }
 
+    /// Adds `record` at its place in its slot, without the ordering rules and without retention.
+    pub(crate) fn merge(&mut self, record: Record) {
+        let slot = self.slots.entry(record.id.slot).or_default();
+        if let Err(at) = slot.binary_search_by_key(&record.id, |known| known.id) {
+            slot.insert(at, record);
+        }
+    }
+
     fn unreferenced(&self, mut digests: Vec<Digest>) -> Vec<Digest> {
         digests.retain(|digest| !self.refers_to(*digest));
         digests

@@ -7,6 +7,7 @@
 use crate::acknowledged::Query;
 use crate::blobs::Promise;
 pub use crate::blobs::fuzz_layout as layout;
+use crate::blobs::transfer::epidemic::{Rumour, Spread};
 use crate::blobs::transfer::protocol::{Await, Holding, Piece, Pull, Pulled, Subject};
 use crate::checkpoint::{Manifest, Record};
 use crate::error::StoreError;
@@ -47,6 +48,8 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
         wire::BLOB_ABANDONED => stable(frame, again::<Vec<Promise>>),
         wire::BLOB_AHEAD => stable(frame, again::<crate::blobs::transfer::ahead::Batch>),
         wire::BLOB_FORWARD => stable(frame, again::<crate::blobs::transfer::tree::Forward>),
+        wire::BLOB_RUMOUR => stable(frame, again::<Rumour>),
+        wire::BLOB_UNDER_WAY => stable(frame, again::<(crate::Digest, crate::NodeId)>),
         wire::READ => stable(frame, again::<Query>),
 
         wire::MEMBERSHIP => stable(frame, again::<members::Request>),
@@ -66,7 +69,8 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
         wire::READ => stable(frame, again::<Option<Record>>),
         wire::RECORDS => wire::decode::<Vec<Record>>(&frame.clone().into_body()).map(drop),
         wire::BLOB_OFFER | wire::BLOB_MISSING => stable(frame, again::<Holding>),
-        wire::BLOB_PIECE => stable(frame, again::<bool>),
+        wire::BLOB_PIECE | wire::BLOB_UNDER_WAY => stable(frame, again::<bool>),
+        wire::BLOB_RUMOUR => stable(frame, again::<Spread>),
         wire::BLOB_PULL => stable(frame, again::<Pulled>),
         wire::BLOB_ABANDONED => stable(frame, again::<Vec<bool>>),
         wire::BLOB_FORWARD => stable(frame, again::<Vec<crate::NodeId>>),

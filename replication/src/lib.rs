@@ -126,7 +126,9 @@ pub use net::timers::Timers;
 pub use node::admission::{Bootstrap, admit};
 pub use node::{Node, NodeConfig, NodeError};
 pub use store::backend::{AnyOptions, Backend, Options, Settings, StoreConfig, backends, described};
-pub use store::config::{Autopilot, Compression, ConfigError, ElectionTimeout, Exchange, Payload, Site};
+pub use store::config::{
+    Autopilot, Compression, ConfigError, Delivery, ElectionTimeout, Exchange, Payload, Site,
+};
 pub use store::survivor::Survivor;
 pub use store::{
     AnyStore, CheckpointStore, CheckpointStoreExt, Confirmation, Context, Guarantee, Guarantees,

@@ -6,13 +6,13 @@ use std::fmt;
 
 use replication::store::settings::{Conditions, InvalidSetting, exact_ms};
 use replication::support::options::OptionValues;
-use replication::{Backend, Settings};
+use replication::{Backend, Delivery, Settings};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 /// The keys of the table. Each is the name of a store option with underscores, followed by the unit of its
 /// numbers, if they have one.
-pub(super) const KEYS: [&str; 7] = [
+pub(super) const KEYS: [&str; 9] = [
     "election_timeout_ms",
     "heartbeat_ms",
     "compression",
@@ -20,6 +20,8 @@ pub(super) const KEYS: [&str; 7] = [
     "voter_grace_s",
     "min_voters",
     "ignore_links",
+    "delivery",
+    "fan_out",
 ];
 
 /// The options whose default differs from the library's.
@@ -119,6 +121,11 @@ impl fmt::Display for StoreOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let common = &self.settings.common;
         write!(f, "{}, compression {}", common.timers(), common.compression)?;
+        match common.delivery {
+            Delivery::Relay => {}
+            Delivery::Direct => f.write_str(", direct delivery")?,
+            Delivery::Epidemic => write!(f, ", epidemic delivery, fan-out {}", common.fan_out)?,
+        }
         if common.fast_failover {
             f.write_str(", fast failover")?;
         }

@@ -604,7 +604,8 @@ async fn recover_from_one(nemesis: &mut Nemesis, auditor: &Auditor, auditing: Ab
 
 async fn run(store: &str, seed: u64) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    let cluster = Cluster::new(store, *[3, 3, 5].choose(&mut rng).unwrap(), seed);
+    let mut cluster = Cluster::new(store, *[3, 3, 5].choose(&mut rng).unwrap(), seed);
+    cluster.settings.common.delivery = replication::testkit::faults::delivery_of(seed);
     let jobs = ["plates", "cups"].map(|name| Job { name: name.parse().unwrap(), lineage: Arc::default() });
     let large_every = *[2, 10, 10, 10].choose(&mut rng).unwrap();
     let mut nemesis = Nemesis { cluster: cluster.clone(), jobs: jobs.clone(), rng };

@@ -1,7 +1,7 @@
 //! Chain replication (van Renesse and Schneider 2004), with the elections of Paxos instead of a master.
 //!
-//! The leader is the head of a chain through a majority of the nodes. It passes its whole list of records down
-//! the chain, and each node fetches the bytes that it lacks from its predecessor. A new leader collects promises
+//! The leader is the head of a chain through a majority of the nodes. It has the store deliver a checkpoint's
+//! bytes to these nodes, and then passes its whole list of records down the chain. A new leader collects promises
 //! from a majority and continues from the newest list among them, so it knows every acknowledged write.
 
 use std::fmt;
@@ -58,7 +58,6 @@ enum Message {
 struct Update {
     version: Version,
     records: Acknowledged,
-    under_way: Option<Digest>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -89,8 +88,8 @@ impl State {
         self.live.iter().cycle().skip(self.failures).take(length).copied().collect()
     }
 
-    fn update(&self, under_way: Option<Digest>) -> Update {
-        Update { version: self.version, records: self.retained.all().clone(), under_way }
+    fn update(&self) -> Update {
+        Update { version: self.version, records: self.retained.all().clone() }
     }
 }
 
@@ -237,7 +236,7 @@ impl Node {
         let promises = self.ask_majority(Message::Prepare { epoch, forced }).await?;
 
         let _writing = self.writing.lock().await;
-        let mut newest = self.enter(epoch).ok()?.update(None);
+        let mut newest = self.enter(epoch).ok()?.update();
         let voters: Vec<NodeId> = promises.iter().map(|(peer, _)| *peer).collect();
         for (_, reply) in promises {
             match reply {
@@ -256,10 +255,14 @@ impl Node {
         Some(())
     }
 
-    /// Fetches the bytes of `records` from `sources`, and makes the records durable unless newer ones are.
+    /// Fetches any missing bytes from `sources`, and makes the records durable unless newer ones are.
     async fn store(&self, update: Update, sources: &[NodeId]) -> Result<(), StoreError> {
-        let Update { version, records, under_way } = update;
-        let _pinned = self.context.fetch_all(&records, sources, under_way).await?;
+        let Update { version, records } = update;
+        let mut pinned = Vec::new();
+        for record in records.records() {
+            pinned.push(self.context.fetch(record, sources.iter().copied().collect(), None).await?);
+        }
+
         if self.enter(version.epoch)?.version < version {
             self.enter(version.epoch)?.retained.replace(records);
             // The records first: after a crash, a version must not promise more than the disk has.
@@ -279,16 +282,27 @@ impl Node {
     }
 
     /// Sends this node's records down a chain, until one has stored them. Returns the nodes of that chain.
-    async fn replicate(&self, epoch: Epoch, under_way: Option<Digest>) -> Result<Vec<NodeId>, StoreError> {
+    async fn replicate(
+        &self,
+        epoch: Epoch,
+        new: Option<&Checkpoint<PinnedBlob>>,
+    ) -> Result<Vec<NodeId>, StoreError> {
         loop {
             let (update, mut chain) = {
                 let state = self.enter(epoch)?;
-                (state.update(under_way), state.chain(self.needed()))
+                (state.update(), state.chain(self.needed()))
             };
 
             let bytes = update.records.records().map(|record| record.bytes).max().unwrap_or(0);
             let allowed = self.min_timeout() + processing_time(bytes) * chain.len() as u32;
-            let passing = self.pass_on(update, &chain);
+            let passing = async {
+                if let Some(checkpoint) = new {
+                    self.context
+                        .deliver(checkpoint, chain.iter().copied().collect(), chain.len() + 1)
+                        .await?;
+                }
+                self.pass_on(update, &chain).await
+            };
             if let Ok(Ok(())) = self.context.timers.transfer(None, allowed, passing).await {
                 chain.push(self.context.local());
                 chain.sort();
@@ -318,7 +332,7 @@ impl Node {
 
                 let promise = self.enter(epoch).map(|mut state| {
                     state.contact = Instant::now();
-                    Reply::Promise(state.update(None))
+                    Reply::Promise(state.update())
                 })?;
                 self.archive.flush_state().await?;
                 return Ok(promise);
@@ -354,7 +368,7 @@ impl Protocol for Node {
         self.archive.save_state(VERSION, &version);
         self.archive.flush_state().await?;
 
-        let replicas = self.replicate(id.epoch, self.context.under_way(checkpoint)).await?;
+        let replicas = self.replicate(id.epoch, Some(checkpoint)).await?;
         self.state().retained.acknowledge(id);
         Ok(Receipt { id, digest: checkpoint.digest(), guarantee: self.guarantees().acknowledged, replicas })
     }

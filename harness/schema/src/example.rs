@@ -41,6 +41,8 @@ pub fn plan(nodes: u64) -> Plan {
         options: Settings::named("raft", nodes).expect("the test links the protocols").options,
         common: CommonOptions {
             payload: Payload::Inline,
+            delivery: Default::default(),
+            fan_out: 2,
             exchange: Exchange::default(),
             compression: Default::default(),
             election_timeout_lo_ns: 1_000_000_000,

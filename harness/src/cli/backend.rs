@@ -8,7 +8,7 @@ use clap::{Arg, Args, Command};
 use external::{External, System};
 use replication::store::options::COMMON_OPTIONS;
 use replication::store::settings::{Conditions, Description};
-use replication::{Autopilot, Backend, Settings};
+use replication::{Autopilot, Backend, Delivery, Settings};
 use schema::exit::Usage;
 use schema::link::Link;
 use schema::plan::{MAX_SIMULATED_NODES, WorkloadPlan};
@@ -161,6 +161,9 @@ impl BackendArgs {
         }
 
         let mut settings = Settings::from_options(backend, &conditions, &given)?;
+        if link.shared_air && !given.contains("delivery") && settings.delivery() == Some(Delivery::Relay) {
+            settings.common.delivery = Delivery::Direct;
+        }
         if let Some(system) = self.backend.system()? {
             settings.options = External { system, host: None }.into();
         }

@@ -119,7 +119,7 @@ static SIMULATE: Help = Help {
 
 static ELECTION: Help = Help {
     command: "election",
-    hidden: &["exchange", "compression"],
+    hidden: &["delivery", "exchange", "compression"],
     options: &[
         ("nodes", "Number of nodes"),
         ("trials", "Number of elections"),

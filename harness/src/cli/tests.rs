@@ -196,7 +196,7 @@ fn every_backend_has_defaults_that_fit_it() {
     assert_eq!((raft.common.autopilot, subset.common.autopilot), (autopilot, autopilot));
     assert_eq!(subset.common.payload, Payload::Digest);
     let gossip = plan(&["--backend", "gossip"]);
-    assert_eq!(gossip.options, Gossip { replicas: 6, fan_out: 2, suspicion: Thousandths(6000) }.into());
+    assert_eq!(gossip.options, Gossip { replicas: 6, suspicion: Thousandths(6000) }.into());
     assert_eq!((gossip.common.payload, gossip.common.heartbeat_ns), (Payload::Digest, 250_000_000));
     assert_eq!(gossip.detection_ns().0, 1_500_000_000, "the middle of the election timeout");
     assert_eq!(plan(&["--backend", "local"]).options, Local::default().into());
@@ -283,7 +283,9 @@ fn options_of_another_backend_are_refused_with_the_remedy() {
             "--backend ledger --nodes 4 --min-voters 4",
             "--min-voters 4: no voter would lose its vote; also set",
         ),
-        ("--backend raft --fan-out 2", "--fan-out 2: not supported by --backend raft;"),
+        ("--backend raft --fan-out 2", "--fan-out 2: only epidemic delivery has a fan-out;"),
+        ("--backend gossip --fan-out 0", "--fan-out 0: no node would pass anything on;"),
+        ("--payload inline --delivery direct", "--delivery direct: the store delivers no bytes"),
         (
             "--backend none --payload digest",
             "--payload digest: not supported by --backend none: it does not replicate",
@@ -320,6 +322,8 @@ fn options_of_another_backend_are_refused_with_the_remedy() {
 fn the_repeat_command_round_trips_for_every_backend() {
     for words in [
         "--backend raft --heartbeat 90",
+        "--backend raft --delivery epidemic --fan-out 3",
+        "--backend gossip --delivery direct",
         "--backend ledger --compression on",
         "--backend none --heartbeat 90",
         "--backend local",

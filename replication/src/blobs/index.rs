@@ -555,7 +555,12 @@ impl Index {
         writes.chain(self.newest.get(&slot).copied()).max_by_key(|(id, _)| *id).map(|(_, digest)| digest)
     }
 
-    fn is_decided(&self, write: CheckpointId) -> bool {
+    /// Returns the last retained checkpoint that refers to `digest`.
+    pub(super) fn retained_for(&self, digest: Digest) -> Option<CheckpointId> {
+        self.retained.get(&digest).copied()
+    }
+
+    pub(super) fn is_decided(&self, write: CheckpointId) -> bool {
         self.newest.get(&write.slot).is_some_and(|(newest, _)| write <= *newest)
     }
 
@@ -659,6 +664,16 @@ impl Index {
             }
             _ => Vec::new(),
         }
+    }
+
+    /// Returns whether chunk `index` of the blob `digest` has yet to arrive.
+    pub(super) fn awaits_chunk(&self, digest: Digest, index: u32) -> bool {
+        let Some(entry) = self.blobs.get(&digest).filter(|entry| !entry.is_complete()) else { return false };
+        if let Content::Assembling { missing, .. } = &entry.content {
+            return missing.contains(&index);
+        }
+        let chunk = entry.manifest.as_ref().and_then(|manifest| manifest.chunks().get(index as usize));
+        chunk.is_some_and(|chunk| self.offset_of(chunk).is_none())
     }
 
     /// Returns whether no chunk of `digest` is missing. Unlike [`missing`](Self::missing), it is cheap enough

@@ -7,6 +7,7 @@
 //!   index    blobs, chunks and their references (no I/O)
 //!   promises blobs that a leader relies on (no I/O)
 //!   ahead    chunks that arrived before their manifest (no I/O)
+//!   outbound which blobs this node is sending to whom (no I/O)
 //!   space    free ranges of the chunk file (no I/O)
 //!   chunker  chunk boundaries (no I/O)
 //!   layout   positions of tensors in a file (no I/O)
@@ -27,6 +28,7 @@ mod ahead;
 mod chunker;
 mod index;
 mod layout;
+mod outbound;
 mod pinned;
 mod promises;
 mod space;
@@ -48,6 +50,8 @@ pub(crate) use self::index::FALLBACKS;
 use self::index::{CHUNKS, Content, Damage, Index, MANIFESTS, PLAIN, PROMISES};
 #[cfg(feature = "fuzz")]
 pub use self::layout::fuzz_layout;
+use self::outbound::Outbound;
+pub(crate) use self::outbound::Sender;
 pub(crate) use self::pinned::Incoming;
 pub use self::pinned::{Attempt, PinnedBlob};
 pub(crate) use self::promises::Promise;
@@ -57,7 +61,8 @@ pub use self::upload::{Upload, UploadError};
 use crate::blobs::storage::{Storage, StorageError};
 use crate::checkpoint::pool::Assembly;
 use crate::checkpoint::{
-    Blob, CheckpointId, Chunk, Digest, Epoch, MAX_CHUNK_BYTES, Manifest, Record, Slot, max_parameter_bytes,
+    Blob, CheckpointId, Chunk, Digest, Epoch, MAX_CHUNK_BYTES, Manifest, NodeId, Record, Slot,
+    max_parameter_bytes,
 };
 use crate::error::StoreError;
 use crate::support::changes::Changes;
@@ -122,7 +127,22 @@ struct Shared {
     /// Wakes the task that syncs and collects garbage.
     upkeep: Notify,
     repairs: watch::Sender<Repairs>,
-    announced: Mutex<Vec<Digest>>,
+    outbound: Mutex<Outbound>,
+    infections: Mutex<BTreeMap<Digest, u32>>,
+}
+
+/// The exclusive right to send one blob to one node, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    blobs: Blobs,
+    transfer: (Digest, NodeId),
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.blobs.outbound().sending.remove(&self.transfer);
+        self.blobs.0.changes.notify();
+    }
 }
 
 impl fmt::Debug for Blobs {
@@ -186,9 +206,29 @@ impl Blobs {
         self.0.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the blobs that a courier is sending to all nodes; see [`Courier::announce`](crate::Courier::announce).
-    pub(crate) fn announced(&self) -> MutexGuard<'_, Vec<Digest>> {
-        self.0.announced.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn outbound(&self) -> MutexGuard<'_, Outbound> {
+        self.0.outbound.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the blobs that this node is pulling for an epidemic, each with the number of its wave.
+    pub(crate) fn infections(&self) -> MutexGuard<'_, BTreeMap<Digest, u32>> {
+        self.0.infections.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Claims the transfer of `digest` to `node`, unless one is running.
+    pub(crate) fn try_claim(&self, digest: Digest, node: NodeId, sender: Sender) -> Option<Claim> {
+        let transfer = (digest, node);
+        let mut outbound = self.outbound();
+        if outbound.sending.contains_key(&transfer) {
+            return None;
+        }
+        outbound.sending.insert(transfer, sender);
+        Some(Claim { blobs: self.clone(), transfer })
+    }
+
+    /// Claims the transfer of `digest` to `node`, once no other one is running.
+    pub(crate) async fn claim(&self, digest: Digest, node: NodeId, sender: Sender) -> Claim {
+        self.until(|| self.try_claim(digest, node, sender)).await
     }
 
     /// Applies `change` to the index and queues the resulting database writes. Both happen under one lock, so
@@ -475,7 +515,7 @@ impl Blobs {
     /// For backends that accept a record only together with its bytes.
     ///
     /// Calls are not counted: one release ends the retention for all checkpoints with this digest.
-    pub fn retain_for_checkpoint(&self, id: CheckpointId, digest: Digest) {
+    pub(crate) fn retain_for_checkpoint(&self, id: CheckpointId, digest: Digest) {
         self.update(|index, now| index.retain_for_checkpoint(id, digest, now));
     }
 
@@ -569,6 +609,16 @@ impl Blobs {
     pub(crate) fn base(&self, slot: Slot, digest: Digest) -> Option<PinnedBlob> {
         let base = self.index().base(slot, digest)?;
         self.get(base)
+    }
+
+    /// Returns whether this node has accepted `write`, or a later write of its slot.
+    pub(crate) fn is_decided(&self, write: CheckpointId) -> bool {
+        self.index().is_decided(write)
+    }
+
+    /// Returns whether `digest` is retained for a checkpoint other than `write`.
+    pub(crate) fn is_retained_for_other(&self, write: CheckpointId, digest: Digest) -> bool {
+        self.index().retained_for(digest).is_some_and(|id| id != write)
     }
 
     /// Returns whether later checkpoints have replaced `write`, so that its bytes are no longer needed.

@@ -177,7 +177,13 @@ impl PinnedBlob {
     pub(crate) fn chunk(&self, index: u32) -> Option<Bytes> {
         let manifest = self.manifest()?;
         let chunk = manifest.chunks().get(index as usize)?;
-        let in_memory = self.bytes_in_memory().map(|bytes| bytes.slice(manifest.slice(index)));
+        let in_memory = match &self.0.blobs.index().entry(self.digest())?.content {
+            Content::Bytes(bytes) => Some(bytes.slice(manifest.slice(index))),
+            Content::Assembling { buffer, missing } if !missing.contains(&index) => {
+                buffer.part(manifest.slice(index))
+            }
+            _ => None,
+        };
         in_memory.or_else(|| self.0.blobs.read_chunk(chunk))
     }
 
@@ -295,6 +301,13 @@ impl Incoming {
     /// Returns the indices of the missing chunks, in ascending order.
     pub(crate) fn missing(&self) -> Vec<u32> {
         self.blobs().index().missing(self.0.digest())
+    }
+
+    /// Waits until the chunks `indices` have arrived. Returns a handle from which only those may be read.
+    pub(crate) async fn with_chunks(self, indices: &[u32]) -> PinnedBlob {
+        let awaits = |index: &u32| self.blobs().index().awaits_chunk(self.0.digest(), *index);
+        self.blobs().until(|| (!indices.iter().any(awaits)).then_some(())).await;
+        self.0
     }
 
     /// Reads every stored chunk, so that damaged ones are marked as missing.

@@ -142,6 +142,19 @@ impl Assembly {
         }
     }
 
+    /// Returns the part that was written to `range`.
+    pub(crate) fn part(&self, range: std::ops::Range<usize>) -> Option<Bytes> {
+        match &self.0 {
+            Parts::Copied(buffer) => buffer.get(range).map(Bytes::copy_from_slice),
+            Parts::Pooled { pool, start, others, .. } => {
+                match others.iter().find(|(at, _)| *at == range.start) {
+                    Some((_, part)) => Some(part.clone()),
+                    None => start.map(|start| pool.bytes.slice(start + range.start..start + range.end)),
+                }
+            }
+        }
+    }
+
     /// Returns the content.
     #[must_use]
     pub fn finish(self) -> Bytes {

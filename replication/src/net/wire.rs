@@ -24,6 +24,8 @@ pub const ECHO: u8 = 29;
 pub const PROBE: u8 = 30;
 
 // The messages of the blob transfer protocol; see `transfer::protocol`.
+pub const BLOB_RUMOUR: u8 = 14;
+pub const BLOB_UNDER_WAY: u8 = 15;
 pub const BLOB_OFFER: u8 = 16;
 pub const BLOB_PULL: u8 = 17;
 pub const BLOB_AWAIT: u8 = 18;

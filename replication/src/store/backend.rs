@@ -13,7 +13,9 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
 
-use super::config::{Autopilot, Compression, Config, ElectionTimeout, InvalidSetting, Opening, Payload};
+use super::config::{
+    Autopilot, Compression, Config, Delivery, ElectionTimeout, InvalidSetting, Opening, Payload,
+};
 use super::protocol::{Context, Protocol};
 use super::refill::Refill;
 use super::settings::{
@@ -301,6 +303,13 @@ impl Settings {
         self
     }
 
+    /// Sets how checkpoint bytes reach the replicas.
+    #[must_use]
+    pub fn with_delivery(mut self, delivery: Delivery) -> Self {
+        self.common.delivery = delivery;
+        self
+    }
+
     /// Sets the election timeout, and the heartbeat interval that goes with it. For another interval, call
     /// [`with_heartbeat_ms`](Self::with_heartbeat_ms) afterwards.
     #[must_use]
@@ -374,6 +383,9 @@ impl Settings {
         self.common.check_timers(self.rules())?;
         self.rules().check(&self.common, nodes)?;
         self.common.autopilot.map_or(Ok(()), |autopilot| autopilot.check(&self.common))?;
+        if self.common.fan_out == 0 {
+            return Err(InvalidSetting::new("fan-out", 0, "no node would pass anything on", "use 1 or more"));
+        }
         if self.common.payload == Payload::Inline && self.description().payload == Payload::Digest {
             let problem = format!("{} does not carry checkpoints in its own messages", self.name());
             return Err(InvalidSetting::new("payload", Payload::Inline, problem, "use --payload digest"));
@@ -391,6 +403,15 @@ impl Settings {
         self.rules().detection_ns(&self.common)
     }
 
+    /// Returns how the store delivers checkpoints. `None` if they are not replicated, or if the log or an external
+    /// system carries them.
+    #[must_use]
+    pub fn delivery(&self) -> Option<Delivery> {
+        let backend = self.description();
+        let delivers = backend.elects && !backend.is_external && self.common.payload == Payload::Digest;
+        delivers.then_some(self.common.delivery)
+    }
+
     /// Returns a one-line summary of the effective settings.
     #[must_use]
     pub fn describe(&self) -> String {
@@ -406,7 +427,16 @@ impl Settings {
             let fate = if self.description().replaces_voters { "replaced" } else { "demoted" };
             format!("; dead voters {fate} after {}", exact_ms(autopilot.voter_grace_ns))
         });
-        format!("backend {}, payload {}{compression}: {summary}{autopilot}", self.name(), self.common.payload)
+        let delivery = match self.delivery() {
+            Some(Delivery::Epidemic) => format!("; epidemic delivery, fan-out {}", self.common.fan_out),
+            Some(delivery) => format!("; {delivery} delivery"),
+            None => String::new(),
+        };
+        format!(
+            "backend {}, payload {}{compression}: {summary}{autopilot}{delivery}",
+            self.name(),
+            self.common.payload
+        )
     }
 
     /// Checks whether enough nodes are alive to acknowledge writes. If not, returns how many are alive and
@@ -458,6 +488,8 @@ impl StoreConfig {
         Config {
             nodes: self.nodes.clone(),
             payload: common.payload,
+            delivery: common.delivery,
+            fan_out: common.fan_out,
             election_timeout: common.election_timeout(),
             heartbeat_ms: common.heartbeat_ms(),
             min_put_timeout_ms: self.min_put_timeout_ms,

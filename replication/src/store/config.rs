@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blobs::Blobs;
 use crate::blobs::storage::{Storage, StorageError};
-pub use crate::blobs::transfer::{Compression, Exchange};
+pub use crate::blobs::transfer::{Compression, Delivery, Exchange};
 use crate::blobs::transfer::{Setup, Transfers};
 use crate::checkpoint::NodeId;
 use crate::event::Observer;
@@ -45,7 +45,7 @@ pub struct Site {
     /// The liveness connection, which reports a crash of the aggregator immediately. Without it, only the
     /// failure detector notices a crash.
     pub liveness: Option<Arc<dyn Liveness>>,
-    /// How this node distributes a blob that several nodes need.
+    /// How this node's courier sends a blob that several nodes need.
     pub exchange: Exchange,
     /// When this node compresses the chunks that it sends or requests.
     pub compression: Compression,
@@ -95,7 +95,7 @@ impl Site {
     }
 
     /// Opens the chunk store, and prepares for transfers on the replication plane.
-    pub(crate) fn transfers(&self, makes_promises: bool) -> Result<Arc<Transfers>, StorageError> {
+    pub(crate) fn transfers(&self, makes_promises: bool) -> Result<Transfers, StorageError> {
         Ok(Transfers::open(Setup {
             transport: self.transport.clone(),
             timers: Timers::of_store(self.transport.clone(), self.carrier.clone(), self.adaptive),
@@ -121,6 +121,10 @@ pub struct Config {
     pub nodes: BTreeSet<NodeId>,
     /// Whether records carry their bytes.
     pub payload: Payload,
+    /// How the store delivers the bytes otherwise.
+    pub delivery: Delivery,
+    /// Number of peers to which a node passes news on.
+    pub fan_out: u32,
     /// How long a node waits for the leader before it suspects a failure.
     pub election_timeout: ElectionTimeout,
     /// The heartbeat interval.
@@ -144,6 +148,8 @@ impl Config {
         Self {
             nodes: (1..=nodes).map(NodeId).collect(),
             payload: Payload::Digest,
+            delivery: Delivery::Relay,
+            fan_out: 2,
             election_timeout: ElectionTimeout { from_ms: 300, to_ms: 600 },
             heartbeat_ms: 100,
             min_put_timeout_ms: 1000,

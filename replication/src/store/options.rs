@@ -1,7 +1,7 @@
 //! The options that all backends share, and the step from a user's options to validated [`Settings`].
 
 use super::backend::{Backend, Settings, backends};
-use super::config::Autopilot;
+use super::config::{Autopilot, Delivery};
 use super::settings::{CommonOptions, Conditions, Description};
 use crate::support::duration::{Bare, exact_ms, parse_ns, parse_range_ns};
 use crate::support::options::{
@@ -66,9 +66,25 @@ pub static COMMON_OPTIONS: OptionTable<CommonOptions> = OptionTable {
             get: |common| one(common.payload),
         },
         OptionSpec {
+            name: "delivery",
+            syntax: Syntax::OneOf(&["direct", "relay", "epidemic"]),
+            about: "How a checkpoint's bytes reach the replicas: from the writer, through relays where that is \
+                    faster, or between random peers [default: relay; direct on a shared radio channel; \
+                    epidemic with gossip]",
+            set: |common, text| parse_word(text).map(|delivery| common.delivery = delivery),
+            get: |common| one(common.delivery),
+        },
+        OptionSpec {
+            name: "fan-out",
+            syntax: Syntax::Value("N"),
+            about: "Peers to which each node passes a checkpoint on, with epidemic delivery [default: 2]",
+            set: |common, text| parse(text).map(|fan_out| common.fan_out = fan_out),
+            get: |common| one(common.fan_out),
+        },
+        OptionSpec {
             name: "exchange",
             syntax: Syntax::OneOf(&["star", "swarm"]),
-            about: "Whether the aggregator sends a large model to every node (star), or nodes relay and \
+            about: "Whether the aggregator sends a large model to every worker (star), or nodes relay and \
                     average it in parts where that is faster [default: swarm; star on a shared radio channel]",
             set: |common, text| parse_word(text).map(|exchange| common.exchange = exchange),
             get: |common| one(word(common.exchange)),
@@ -144,6 +160,13 @@ impl Settings {
         let mut settings = Self { options, common };
         settings.drop_unsupported_autopilot(conditions.nodes, given)?;
         settings.check(conditions.nodes)?;
+        for name in ["delivery", "fan-out"] {
+            if let Some(value) = given.get(name)
+                && let Some(problem) = settings.why_unused(name)
+            {
+                return Err(InvalidSetting::new(name, value, problem, "leave it out"));
+            }
+        }
         Ok(settings)
     }
 
@@ -152,8 +175,20 @@ impl Settings {
     pub fn to_options(&self) -> Vec<Argument> {
         let mut arguments = COMMON_OPTIONS.print(&self.common);
         arguments.retain(|(name, _)| self.description().elects || !NEED_REPLICATION.contains(name));
+        arguments.retain(|(name, _)| self.why_unused(name).is_none());
         arguments.extend(self.options.flags().map(|(name, value)| (name, Some(value))));
         arguments
+    }
+
+    /// Returns why the option `name` has no effect on the delivery, if it is about the delivery and has none.
+    fn why_unused(&self, name: &str) -> Option<&'static str> {
+        match (name, self.delivery()) {
+            ("delivery", None) => Some("the store delivers no bytes with this backend and payload"),
+            ("fan-out", None | Some(Delivery::Direct | Delivery::Relay)) => {
+                Some("only epidemic delivery has a fan-out")
+            }
+            _ => None,
+        }
     }
 
     /// Turns the autopilot off if it cannot work, and rejects those of its options that have no effect.

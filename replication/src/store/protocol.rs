@@ -19,11 +19,11 @@ use super::config::{Config, Site};
 use super::contract::{Confirmation, Guarantees, Receipt, Status};
 use super::members::{Answer, Request};
 use super::suitability::Resources;
-use crate::acknowledged::{Acknowledged, Query};
+use crate::acknowledged::Query;
 use crate::blobs::storage::{Storage, StorageError};
-use crate::blobs::transfer::{Transfers, provision_timeout, stall_timeout};
+use crate::blobs::transfer::{Transfers, stall_timeout};
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Checkpoint, Digest, Epoch, MAX_CHECKPOINT_BYTES, NodeId, Record};
+use crate::checkpoint::{Checkpoint, Epoch, MAX_CHECKPOINT_BYTES, NodeId, Record};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent, publish_epoch};
 use crate::net::liveness::Liveness;
@@ -35,7 +35,7 @@ use crate::support::supervisor::Supervisor;
 /// A replication protocol on one node. It elects a leader and decides which records are acknowledged.
 ///
 /// The [`Store`](crate::Store) that owns the protocol checks limits, fences and forwards writes, applies
-/// timeouts, serves checkpoint bytes to peers, drives joining and leaving, and watches the disk.
+/// timeouts, [delivers](Context::deliver) checkpoint bytes, drives joining and leaving, and watches the disk.
 /// docs/ADD-A-PROTOCOL.md builds a protocol step by step.
 ///
 /// The store may cancel any of the asynchronous methods by dropping its future.
@@ -139,9 +139,10 @@ impl fmt::Debug for Context {
 }
 
 impl Context {
-    pub(super) fn new(config: Config, site: Site, transfers: Arc<Transfers>, tasks: &Arc<Tasks>) -> Self {
+    pub(super) fn new(config: Config, site: Site, transfers: Transfers, tasks: &Arc<Tasks>) -> Self {
         let Site { transport, observer, storage, resources, liveness, supervisor, joins, replaces, .. } =
             site;
+        let transfers = Arc::new(transfers.delivering(config.delivery, config.fan_out, config.seed));
         Self {
             config: Arc::new(config),
             transport,
@@ -303,33 +304,73 @@ impl Context {
         })
     }
 
-    /// Returns the digest of `checkpoint` if the application is already sending its bytes to all nodes, as the
-    /// federated job does. Replicas should then wait for them; see [`fetch_all`](Self::fetch_all).
-    #[must_use]
-    pub fn under_way(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Option<Digest> {
-        self.transfers.spread(checkpoint, Vec::new()).then(|| checkpoint.digest())
-    }
-
-    /// Fetches the bytes of all `records` that this node lacks from `sources`. They stay while the result exists.
-    /// The bytes that are [`under_way`](Self::under_way) are fetched only if their transfer stalls.
+    /// Delivers the bytes of `checkpoint` to all `receivers`, in the [configured way](crate::Delivery). Returns the
+    /// nodes that store them, in ascending order, as soon as there are `copies` of those. This node counts as one,
+    /// and must flush its copy itself.
+    ///
+    /// The other receivers are then served in the background. Dropping the future earlier cancels the delivery.
     ///
     /// # Errors
-    /// As [`Transfers::fetch`].
-    pub async fn fetch_all(
+    /// If all transfers have ended and too few have succeeded: [`StoreError::DiskFull`] if a receiver reported a
+    /// full disk, otherwise [`StoreError::Unavailable`].
+    pub fn deliver<'a>(
+        &'a self,
+        checkpoint: &'a Checkpoint<PinnedBlob>,
+        receivers: BTreeSet<NodeId>,
+        copies: usize,
+    ) -> BoxFuture<'a, Result<Vec<NodeId>, StoreError>> {
+        Box::pin(self.transfers.deliver(checkpoint, receivers, copies))
+    }
+
+    /// Returns the bytes of `record`, which stay while the result exists. If this node lacks them, fetches them now
+    /// from `replicas`: from `first` if that is one of them, and then in random order.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`] if no replica serves them, or an error of this node's disk.
+    pub fn fetch<'a>(
+        &'a self,
+        record: &'a Record,
+        replicas: BTreeSet<NodeId>,
+        first: Option<NodeId>,
+    ) -> BoxFuture<'a, Result<PinnedBlob, StoreError>> {
+        Box::pin(self.transfers.fetch_from_any(record, replicas.into_iter().collect(), first))
+    }
+
+    /// Like [`fetch`](Self::fetch), for bytes that no reader waits for. Fetches them only once `writer`, if given, is
+    /// no longer [delivering](Self::deliver) them to this node, after newer checkpoints of the slot, and if they are
+    /// still `needed`.
+    ///
+    /// # Errors
+    /// As `fetch`, and [`StoreError::Missing`] if the bytes are no longer needed.
+    pub async fn receive(
         &self,
-        records: &Acknowledged,
-        sources: &[NodeId],
-        under_way: Option<Digest>,
-    ) -> Result<Vec<PinnedBlob>, StoreError> {
-        let mut pinned = Vec::new();
-        for record in records.records() {
-            if under_way == Some(record.digest) {
-                let idle = provision_timeout(record.bytes, self.config.nodes.len());
-                self.transfers.is_overdue(record.digest, idle, || true).await;
+        record: &Record,
+        writer: Option<NodeId>,
+        replicas: impl Fn() -> BTreeSet<NodeId>,
+        needed: impl Fn() -> bool,
+    ) -> Result<PinnedBlob, StoreError> {
+        let digest = record.digest;
+        let fetching = async {
+            let queued = self.transfers.enqueue(self.local(), record.id, record.bytes);
+            let mut first = None;
+            match writer {
+                Some(writer) => first = self.transfers.await_delivery(writer, digest, &needed).await,
+                // Let the records that have arrived together with this one enter the queue.
+                None => tokio::time::sleep(Duration::from_millis(1)).await,
             }
-            pinned.push(self.transfers.fetch(record, sources).await?);
+
+            queued.turn().await;
+            if !needed() {
+                return Err(StoreError::Missing { digest });
+            }
+            self.fetch(record, replicas(), first).await
+        };
+
+        tokio::select! {
+            biased;
+            blob = self.blobs().arrival(digest) => Ok(blob),
+            fetched = fetching => fetched,
         }
-        Ok(pinned)
     }
 
     /// Like [`read_from`](Self::read_from) the current `leader`, but retries for the put timeout.

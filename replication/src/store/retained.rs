@@ -71,7 +71,30 @@ impl Retained {
     /// Marks a pending write as acknowledged, and discards the checkpoints that it replaces.
     pub fn acknowledge(&mut self, id: CheckpointId) {
         self.pending.remove(&id);
-        let released = self.records.replace_older(id, self.context.config.retained);
+        self.discard_before(id, self.context.config.retained);
+    }
+
+    /// Adds a record whose bytes are on this node, for protocols whose records arrive in any order. The newest
+    /// record of the slot may not be acknowledged yet, so only the one before it makes older ones expire.
+    pub fn merge(&mut self, record: &Record) {
+        let slot = record.id.slot;
+        self.records.merge(record.clone());
+        self.added(record);
+        self.save([slot], Vec::new());
+
+        let previous = self.records.newest_first(slot).nth(1).map(|previous| previous.id);
+        if let Some(previous) = previous {
+            self.discard_before(previous, Self::capacity(self.context.config.retained) - 1);
+        }
+    }
+
+    /// Discards the checkpoints that `id` replaces. Keeps `retained` of them, counting `id`, or those that its
+    /// metadata lists.
+    pub fn discard_before(&mut self, id: CheckpointId, retained: usize) {
+        if self.records.find(id).is_none() {
+            return;
+        }
+        let released = self.records.replace_older(id, retained);
         if !released.is_empty() {
             self.save([id.slot], released);
         }

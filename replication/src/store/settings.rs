@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::NodeId;
 pub use crate::store::config::InvalidSetting;
-use crate::store::config::{Autopilot, Compression, ElectionTimeout, Exchange, Payload};
+use crate::store::config::{Autopilot, Compression, Delivery, ElectionTimeout, Exchange, Payload};
 use crate::support::duration::NS_PER_MS;
 pub use crate::support::duration::exact_ms;
 
@@ -64,8 +64,8 @@ pub struct Description {
     pub stores_signatures: bool,
     /// Whether the store forwards a worker's writes to the leader. If not, the worker proposes them itself.
     pub forwards_writes: bool,
-    /// Whether the protocol answers peers' requests for checkpoint bytes, to limit its uploads.
-    pub limits_uploads: bool,
+    /// The default delivery.
+    pub delivery: Delivery,
     /// Whether other processes do the replication, over their own connections. Such a backend cannot be simulated.
     pub is_external: bool,
 }
@@ -93,7 +93,7 @@ impl Description {
             is_byzantine_tolerant: false,
             stores_signatures: false,
             forwards_writes: true,
-            limits_uploads: false,
+            delivery: Delivery::Relay,
             is_external: false,
         }
     }
@@ -147,7 +147,13 @@ impl Conditions {
 pub struct CommonOptions {
     /// Whether checkpoint bytes are replicated in the log or separately.
     pub payload: Payload,
-    /// How bytes that are not part of the log are distributed to several nodes.
+    /// How bytes that are not part of the log reach the replicas.
+    #[serde(default)]
+    pub delivery: Delivery,
+    /// Number of peers to which a node passes a checkpoint on under [`Delivery::Epidemic`]. At least 1.
+    #[serde(default = "default_fan_out")]
+    pub fan_out: u32,
+    /// How the application's own blobs are sent to several nodes.
     pub exchange: Exchange,
     /// When large checkpoints are sent as compressed deltas.
     pub compression: Compression,
@@ -170,6 +176,10 @@ pub struct CommonOptions {
     /// Whether the leader and the voters keep their roles however slow their links are.
     #[serde(default)]
     pub ignore_links: bool,
+}
+
+fn default_fan_out() -> u32 {
+    2
 }
 
 /// The default grace period of a voter is at least this many nanoseconds.
@@ -225,6 +235,8 @@ impl CommonOptions {
         let election_timeout_lo_ns = stretched_ns.max(5 * conditions.answered_ns());
         Self {
             payload: backend.payload,
+            delivery: backend.delivery,
+            fan_out: default_fan_out(),
             exchange: Exchange::default(),
             compression: Compression::default(),
             election_timeout_lo_ns,

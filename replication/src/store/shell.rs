@@ -297,7 +297,6 @@ impl Handler for StoreInner {
             wire::LINKS => Box::pin(self.pilot.answer(from, wire::decode(&request.head)?)).await,
             wire::ECHO => Ok(Frame { body: request.body, ..Frame::default() }),
             wire::PROBE => Ok(self.prober.on_probe()),
-            wire::BLOB_PULL if self.description.limits_uploads => self.protocol.handle(from, request).await,
             tag if Transfers::takes(tag) => Box::pin(self.context.transfers.handle(from, request)).await,
             _ => self.protocol.handle(from, request).await,
         }
@@ -384,6 +383,12 @@ impl CheckpointStore for Store {
         if let Some(storage) = &context.storage {
             storage.close().await;
         }
+    }
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        self.transfers().close();
     }
 }
 

@@ -45,8 +45,8 @@ fn raft_among(options: impl Into<replication::AnyOptions>, payload: Payload) -> 
 /// gets no CPU time for a second, because the QUIC tests run in real time and share the cores with other
 /// tests.
 pub(crate) fn gossip(replicas: u32, interval_ms: u64) -> StoreConfig {
-    let settings = Settings::new(Gossip { replicas, fan_out: 2, suspicion: Thousandths(8000) })
-        .with_heartbeat_ms(interval_ms);
+    let settings =
+        Settings::new(Gossip { replicas, suspicion: Thousandths(8000) }).with_heartbeat_ms(interval_ms);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
 }
 

@@ -22,8 +22,8 @@ fn nodes() -> std::collections::BTreeSet<NodeId> {
 }
 
 fn gossip(replicas: u32, seed: u64) -> StoreConfig {
-    let settings = Settings::new(Gossip { replicas, fan_out: 2, suspicion: Thousandths(6000) })
-        .with_heartbeat_ms(HEARTBEAT_MS);
+    let settings =
+        Settings::new(Gossip { replicas, suspicion: Thousandths(6000) }).with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
 }
 

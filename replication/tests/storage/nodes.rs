@@ -51,8 +51,7 @@ pub(crate) fn raft(payload: Payload) -> StoreConfig {
 
 /// Returns a gossip configuration in which two of three nodes hold every acknowledged checkpoint.
 pub(crate) fn gossip() -> StoreConfig {
-    let settings = Settings::new(Gossip { replicas: 2, fan_out: 2, suspicion: Thousandths(4000) })
-        .with_heartbeat_ms(100);
+    let settings = Settings::new(Gossip { replicas: 2, suspicion: Thousandths(4000) }).with_heartbeat_ms(100);
     StoreConfig {
         min_put_timeout_ms: PUT_TIMEOUT_MS,
         retained: RETAINED,

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 mod autopilot;
+mod delivery;
 mod detectors;
 mod example;
 mod gossip;
@@ -13,4 +14,3 @@ mod outages;
 mod raft;
 mod settings;
 mod subset;
-mod swarm;

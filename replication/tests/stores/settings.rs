@@ -11,6 +11,8 @@ fn plan(options: impl Into<replication::AnyOptions>) -> Settings {
         common: CommonOptions {
             adaptive: false,
             payload: Payload::Inline,
+            delivery: replication::Delivery::Relay,
+            fan_out: 2,
             exchange: Exchange::Star,
             compression: Default::default(),
             election_timeout_lo_ns: 1_000_000_000,
@@ -40,7 +42,7 @@ fn subset() -> AnyOptions {
     RaftSubset { voters: 3 }.into()
 }
 fn gossip() -> AnyOptions {
-    Gossip { replicas: 6, fan_out: 2, suspicion: Thousandths(6000) }.into()
+    Gossip { replicas: 6, suspicion: Thousandths(6000) }.into()
 }
 
 #[test]

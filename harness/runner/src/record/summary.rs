@@ -4,7 +4,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use replication::Payload;
+use replication::{Delivery, Payload};
 use runtime::flower_memory::FlowerMemory;
 use schema::results::QuorumLoss;
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,8 @@ pub struct RunSummary {
     pub backend: String,
     /// How checkpoint bytes were replicated. `None` if they were not.
     pub payload: Option<Payload>,
+    /// How the store delivered the bytes of checkpoints, if it did.
+    pub delivery: Option<Delivery>,
     pub seed: u64,
     /// Nodes that were started.
     pub nodes: u64,

@@ -131,6 +131,7 @@ impl Controller {
             results: self.recorder.dir().to_path_buf(),
             workload: plan.workload.settings().name().into(),
             backend: plan.server(),
+            delivery: plan.backend.delivery(),
             payload: Some(plan.backend.common.payload)
                 .filter(|_| plan.system().is_none() && plan.backend.description().elects),
             seed: plan.seed(),

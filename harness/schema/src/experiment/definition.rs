@@ -19,8 +19,8 @@ const MAX_TRIALS: u64 = 20_000;
 /// Maximum length of an experiment's name, which becomes that of a folder.
 const MAX_NAME_BYTES: usize = 100;
 /// The common options that a backend without replication refuses.
-const REPLICATION_OPTIONS: [&str; 5] =
-    ["payload", "compression", "fast-failover", "voter-grace", "min-voters"];
+const REPLICATION_OPTIONS: [&str; 7] =
+    ["payload", "delivery", "fan-out", "compression", "fast-failover", "voter-grace", "min-voters"];
 /// The options that inject faults, which the baseline does not get.
 const FAULT_OPTIONS: [&str; 4] = ["fault", "member", "availability", "availability-speed"];
 

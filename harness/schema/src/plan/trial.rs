@@ -287,7 +287,7 @@ mod tests {
         let disk = Durability::Disk { dir: None };
         assert_eq!(Trial { durability: disk.clone(), ..restart }.validate(), Ok(()));
         let mut other = Trial { durability: disk, ..trial("kill@node:4,round:3") };
-        other.plan.backend.options = Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(6000) }.into();
+        other.plan.backend.options = Gossip { replicas: 3, suspicion: Thousandths(6000) }.into();
         other.plan.backend.common.payload = Payload::Digest;
         assert_eq!(other.validate(), Ok(()));
         other.plan.backend.options = Memory::default().into();
@@ -338,7 +338,7 @@ mod tests {
         let mut shrinks = trial(&["leave@worker,round:1"]);
         job(&mut shrinks.plan).min_fit_clients = 1;
         shrinks.plan.backend.common.payload = Payload::Digest;
-        let gossip = |replicas| Gossip { replicas, fan_out: 2, suspicion: Thousandths(6000) };
+        let gossip = |replicas| Gossip { replicas, suspicion: Thousandths(6000) };
         shrinks.plan.backend.options = gossip(3).into();
         let message = refused(&shrinks);
         assert!(message.contains("it leaves 2 nodes, but a checkpoint needs 3 replicas"), "{message}");

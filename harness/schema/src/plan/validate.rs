@@ -258,9 +258,8 @@ mod tests {
             })
         };
         let subset = |voters| RaftSubset { voters }.into();
-        let gossip = |replicas, fan_out, suspicion_milli| {
-            Gossip { replicas, fan_out, suspicion: Thousandths(suspicion_milli) }.into()
-        };
+        let gossip =
+            |replicas, suspicion_milli| Gossip { replicas, suspicion: Thousandths(suspicion_milli) }.into();
         assert_eq!(
             refused(|plan| plan.backend = plan.backend.clone().with_voter_grace(Duration::from_millis(1))),
             "--voter-grace 1ms: one late heartbeat would cost a voter its vote; use 200ms or more"
@@ -268,15 +267,14 @@ mod tests {
         for (options, expected) in [
             (subset(0), "--voters 0: no node would vote; use 1 to 4"),
             (subset(5), "--voters 5: there are only 4 nodes; use 1 to 4"),
-            (gossip(0, 2, 6000), "--replicas 0:"),
-            (gossip(5, 2, 6000), "--replicas 5:"),
-            (gossip(3, 4, 6000), "--fan-out 4:"),
-            (gossip(3, 2, 1999), "--heartbeat 100ms: one late probe"),
+            (gossip(0, 6000), "--replicas 0:"),
+            (gossip(5, 6000), "--replicas 5:"),
+            (gossip(3, 1999), "--heartbeat 100ms: one late probe"),
         ] {
             let message = with(options);
             assert!(message.starts_with(expected), "{message}");
         }
-        let message = refused(|plan| plan.backend.options = gossip(3, 2, 6000));
+        let message = refused(|plan| plan.backend.options = gossip(3, 6000));
         assert!(message.starts_with("--payload inline: gossip does not carry"), "{message}");
     }
 

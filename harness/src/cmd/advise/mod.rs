@@ -7,7 +7,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use replication::checkpoint::MAX_CHUNK_BYTES;
 use report::Table;
 use report::comparison::{Cell, Sweep};
 use report::study::{Experiment, Trial};
@@ -35,8 +34,6 @@ const UNCHECKED_LINK: &str = "Warning: real processes cannot run on this network
     compared with them here. Do not rely on differences in time.";
 const FAST_LINK: &str = "Warning: on so fast a link the processor limits a put, and the simulator leaves it out. \
     Confirm differences in time on real processes.";
-const SHARED_TRANSFER: &str = "Note: at this size Raft and gossip mostly use the same transfer code, so similar \
-    values say little about the protocols.";
 
 pub(super) fn run(args: &AdviseArgs) -> anyhow::Result<Exit> {
     let Job { definition, impossible } = Job::new(args)?;
@@ -108,9 +105,6 @@ fn caveats(args: &AdviseArgs, schedule: &Schedule, trials: &[Trial]) -> Vec<Stri
         LinkKind::SimulatedOnly => caveats.push(UNCHECKED_LINK.into()),
         LinkKind::Fast => caveats.push(FAST_LINK.into()),
         _ => {}
-    }
-    if plan.job().is_some_and(|job| job.parameter_bytes > MAX_CHUNK_BYTES as u64) {
-        caveats.push(SHARED_TRANSFER.into());
     }
     if let Some(trace) = &args.availability
         && faults_injected(trials) == 0

@@ -109,8 +109,7 @@ fn backends() -> [(&'static str, StoreConfig); 6] {
     let retained = DEFAULT_RETAINED;
     let seed = 1;
     let subset = RaftSubset { voters: 3 };
-    let settings =
-        Settings::new(Gossip { replicas: 3, fan_out: 2, suspicion: Thousandths(8000) }).with_heartbeat_ms(50);
+    let settings = Settings::new(Gossip { replicas: 3, suspicion: Thousandths(8000) }).with_heartbeat_ms(50);
     let gossip =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
     let settings =

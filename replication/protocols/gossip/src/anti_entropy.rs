@@ -100,10 +100,7 @@ impl Core {
             let leadership = update.leadership;
             let missing = core.apply(peer, update);
             for rumour in &missing {
-                // Spare the writer for now: other replicas may become known before the periodic fetch.
-                if rumour.carried || rumour.announced.writer() != peer {
-                    core.fetch(rumour.announced, rumour.carried);
-                }
+                core.fetch(rumour.announced);
             }
 
             // While this node lacks a checkpoint it keeps asking, because that is how it finds replicas.
@@ -131,8 +128,6 @@ impl Core {
             only_here.truncate(MAX_UPDATED);
         }
 
-        let timeout = state.suspicions.timeout();
-        let carried = state.carried.filter(|(_, at)| at.elapsed() < timeout).map(|(digest, _)| digest);
         drop(state);
 
         let has_news = theirs.leadership > leadership || !profiles.is_empty() || !only_theirs.is_empty();
@@ -140,7 +135,7 @@ impl Core {
             self.exchange(from, None);
         }
 
-        let rumour = |announced: Announcement| self.rumour(announced, carried == Some(announced.digest));
+        let rumour = |announced: Announcement| self.rumour(announced);
         Update { leadership, profiles, holds: only_here.into_iter().map(rumour).collect() }
     }
 

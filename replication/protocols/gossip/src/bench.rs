@@ -12,13 +12,11 @@ use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::wire;
 use replication::store::config::Site;
 use tokio::runtime::Runtime;
-use tokio::time::Instant;
 
 use super::Gossip;
 use super::announce::{Announcement, metadata_digest};
 use super::config::GossipConfig;
 use super::core::{Core, Peer};
-use super::fetch::{Fetch, Step};
 use super::messages::Update;
 use super::recovery::Recovered;
 
@@ -56,15 +54,14 @@ impl Neighbourhood {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let Ok(runtime) = runtime else { panic!("no runtime") };
         let all: BTreeSet<NodeId> = (1..=nodes).map(NodeId).collect();
-        let gossip =
-            Gossip { replicas: nodes as u32 / 2 + 1, fan_out: 2, suspicion: super::Thousandths(8000) };
+        let gossip = Gossip { replicas: nodes as u32 / 2 + 1, suspicion: super::Thousandths(8000) };
         let config =
             GossipConfig { options: gossip, common: replication::store::config::Config::example(nodes) };
         let core = runtime.block_on(async {
             let transport = ChannelNetwork::new(1, LinkSpec::default(), [LOCAL, WRITER]).join(LOCAL);
             let site = Site::new(transport, Arc::new(Silent));
             let context = Context::detached(config.common.clone(), site).expect("no storage, no error");
-            let recovered = Recovered::read(&config, LOCAL, false, None, context.blobs()).await;
+            let recovered = Recovered::read(&config, &context).await;
             let Ok(recovered) = recovered else { panic!("no storage, no error") };
             Arc::new(Core::new(config, context, recovered, 1))
         });
@@ -72,7 +69,7 @@ impl Neighbourhood {
             *peer = Peer { connected: true, seen: true, ..Peer::default() };
         }
         let holds = (1..=DEFAULT_RETAINED as u64)
-            .map(|round| core.rumour(announced(round, Digest::of(&round.to_le_bytes()), bytes), false))
+            .map(|round| core.rumour(announced(round, Digest::of(&round.to_le_bytes()), bytes)))
             .collect();
         let leadership = core.state().election.leadership();
         let update = wire::encode(&Update { leadership, profiles: Vec::new(), holds }).to_vec();
@@ -99,18 +96,10 @@ impl Neighbourhood {
         self
     }
 
-    /// Chooses a peer to fetch each missing checkpoint from. Returns for how many checkpoints it found a
-    /// peer.
+    /// Looks up the sources of each missing checkpoint. Returns how many checkpoints have one.
     #[must_use]
     pub fn plan(&self) -> usize {
-        let now = Instant::now();
-        let has_source = |announced: &Announcement| {
-            let replicas = self.core.sources(announced);
-            matches!(
-                Fetch::new(announced.writer()).next(&replicas, now, &mut self.core.state().rng),
-                Step::Ask { .. }
-            )
-        };
+        let has_source = |announced: &Announcement| !self.core.sources(announced).is_empty();
         self.core.missing().into_iter().filter(has_source).count()
     }
 }

@@ -2,9 +2,8 @@
 //! them. This module does no I/O.
 //!
 //! The checkpoints of a slot are sorted by epoch, round and phase, regardless of when this node hears of
-//! them. So a checkpoint of a later epoch supersedes those of earlier epochs, even of the same round. Only
-//! the newest few of each slot are kept. Even with a retention limit of one, the previous checkpoint stays
-//! until the new one is stored and [replaces it](Catalogue::replace_older).
+//! them. So a checkpoint of a later epoch supersedes those of earlier epochs, even of the same round. The
+//! store's `Retained` decides which of the held ones stay.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,19 +35,18 @@ pub(super) struct Entry {
     pub(super) acknowledged: BTreeSet<NodeId>,
 }
 
-impl Entry {
-    /// Returns the digests of the earlier checkpoints to keep along with this checkpoint, if its metadata
-    /// lists any.
-    fn retains(&self) -> Option<BTreeSet<Digest>> {
-        retained_digests(self.metadata.as_ref()?)
-    }
+/// Returns whether a checkpoint at `order` would be discarded on arrival, because enough newer ones are held, or
+/// one that lists what it retains.
+fn is_outdated(slot: &BTreeMap<Order, Entry>, order: Order, retained: usize) -> bool {
+    let mut newer = slot.range(order..).map(|(_, entry)| entry).filter(|entry| entry.held);
+    newer.clone().count() >= retained
+        || newer.next_back().and_then(|newest| retained_digests(newest.metadata.as_ref()?)).is_some()
 }
 
 /// The result of [`Catalogue::learn`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Learned {
-    /// The checkpoint is new. Contains the digests of evicted checkpoints whose bytes can now be released.
-    New(Vec<Digest>),
+    New,
     /// The checkpoint is tracked already, or there is room only for a newer one that has been announced.
     Known,
     /// The checkpoint was not recorded: a different one with the same id is known, it is too old to be kept,
@@ -72,7 +70,7 @@ impl Catalogue {
     /// Returns how many checkpoints of `slot` are kept. Slots other than the global one keep at least two:
     /// workers do not retry failed writes, so the newest checkpoint may never reach enough replicas. The
     /// global slot may keep just one, because its writes are retried until they are acknowledged.
-    fn retained_of(&self, slot: Slot) -> usize {
+    pub(super) fn retained_of(&self, slot: Slot) -> usize {
         if slot == Slot::Global { self.retained } else { self.retained.max(LEAST_KNOWN) }
     }
 
@@ -95,40 +93,27 @@ impl Catalogue {
             return Learned::Known;
         }
 
-        // The bytes of an announced checkpoint may never arrive. So an announcement never evicts the newest
-        // stored checkpoint, or the earlier checkpoints that its metadata lists as retained.
-        let here = slot.values().rfind(|entry| entry.held);
-        let listed = here.and_then(Entry::retains);
-        let here = here.map(|entry| entry.announced.order());
-        let oldest = slot.first_key_value().map(|(order, _)| *order);
-        let is_oldest = slot.len() >= most_known && oldest.is_some_and(|oldest| announced.order() < oldest);
-        // Refuse a checkpoint if enough newer ones are stored here. Otherwise this node would fetch a
-        // checkpoint again that it has just evicted.
-        let newer_here = slot.range(announced.order()..).filter(|(_, entry)| entry.held).count();
-        if is_oldest || newer_here >= if listed.is_some() { 1 } else { retained } {
+        let is_oldest = slot.first_key_value().is_some_and(|(oldest, _)| announced.order() < *oldest);
+        if (is_oldest && slot.len() >= most_known) || is_outdated(slot, announced.order(), retained) {
             return Learned::Refused;
         }
 
-        self.fingerprint = None;
         let replicas = replica.into_iter().collect();
         slot.insert(
             announced.order(),
             Entry { announced, metadata: None, held: false, replicas, acknowledged: BTreeSet::new() },
         );
 
-        let is_listed = |entry: &Entry| {
-            entry.held && listed.as_ref().is_some_and(|listed| listed.contains(&entry.announced.digest))
-        };
-        let mut unlisted = slot.iter().filter(|(_, entry)| !is_listed(entry)).map(|(order, _)| *order);
-        let is_full = unlisted.clone().count() > most_known;
-        let oldest = unlisted.find(|order| Some(*order) != here).filter(|_| is_full);
-        let discarded = oldest.and_then(|oldest| slot.remove(&oldest)).map(|entry| entry.announced.digest);
+        // The bytes of an announced checkpoint may never arrive, so it evicts only other announcements. One place
+        // is left for the newest held checkpoint.
+        let room = most_known - usize::from(slot.values().any(|entry| entry.held));
+        let evicted = slot.iter().filter(|(_, entry)| !entry.held).map(|(order, _)| *order).nth_back(room);
+        if let Some(evicted) = evicted {
+            slot.remove(&evicted);
+        }
 
         // Were it new at every hearing, nodes would pass its rumour around for ever, and multiply it.
-        if oldest == Some(announced.order()) {
-            return Learned::Known;
-        }
-        Learned::New(discarded.into_iter().filter(|digest| !self.refers_to(*digest)).collect())
+        if evicted == Some(announced.order()) { Learned::Known } else { Learned::New }
     }
 
     /// Records the metadata of a checkpoint. Returns false if the checkpoint is unknown or the metadata does
@@ -158,23 +143,18 @@ impl Catalogue {
         held
     }
 
-    /// Evicts the checkpoints older than `id` that exceed the retention limit. Returns the digests that are
-    /// no longer referenced.
-    pub(super) fn replace_older(&mut self, id: CheckpointId) -> Vec<Digest> {
+    /// Forgets the held checkpoints of `slot` that are no longer retained, and the outdated announcements.
+    pub(super) fn prune(&mut self, slot: Slot, is_retained: impl Fn(CheckpointId) -> bool) {
         self.fingerprint = None;
-        let retained = self.retained_of(id.slot);
-        let Some(slot) = self.slots.get_mut(&id.slot) else { return Vec::new() };
-        let mut older: Vec<Order> = slot.range(..order(id)).rev().map(|(order, _)| *order).collect();
-        match slot.get(&order(id)).and_then(Entry::retains) {
-            Some(mut listed) => {
-                older.retain(|order| !(slot[order].held && listed.remove(&slot[order].announced.digest)));
-            }
-            None => drop(older.drain(..older.len().min(retained - 1))),
-        }
-        let discarded = older.iter().rev().filter_map(|order| slot.remove(order));
-        let mut discarded: Vec<Digest> = discarded.map(|entry| entry.announced.digest).collect();
-        discarded.retain(|digest| !self.refers_to(*digest));
-        discarded
+        let retained = self.retained_of(slot);
+        let Some(entries) = self.slots.get_mut(&slot) else { return };
+        let is_gone = |entry: &&Entry| match entry.held {
+            true => !is_retained(entry.announced.id),
+            false => is_outdated(entries, entry.announced.order(), retained),
+        };
+        let gone: Vec<Order> =
+            entries.values().filter(is_gone).map(|entry| entry.announced.order()).collect();
+        entries.retain(|order, _| !gone.contains(order));
     }
 
     /// Forgets the checkpoints that are later than `newest` in the same slot, unless this node holds them.
@@ -235,10 +215,6 @@ impl Catalogue {
         self.slots.len() + self.retained <= limit
     }
 
-    pub(super) fn refers_to(&self, digest: Digest) -> bool {
-        self.entries().any(|entry| entry.announced.digest == digest)
-    }
-
     pub(super) fn find(&self, id: CheckpointId) -> Option<&Entry> {
         self.slots.get(&id.slot)?.get(&order(id))
     }
@@ -261,13 +237,10 @@ impl Catalogue {
         self.slots.values().flat_map(BTreeMap::values)
     }
 
-    /// The checkpoints of a slot that this node holds, oldest first.
-    pub(super) fn held(&self, slot: Slot) -> impl Iterator<Item = Record> {
-        let held = self.slots.get(&slot).into_iter().flat_map(BTreeMap::values).filter(|entry| entry.held);
-        held.filter_map(|Entry { announced, metadata, .. }| {
-            let Announcement { id, digest, bytes, .. } = *announced;
-            Some(Record { id, digest, bytes, metadata: metadata.clone()? })
-        })
+    /// Returns the record of the checkpoint `id`, if its metadata is known.
+    pub(super) fn record(&self, id: CheckpointId) -> Option<Record> {
+        let Entry { announced, metadata, .. } = self.find(id)?;
+        Some(Record { id, digest: announced.digest, bytes: announced.bytes, metadata: metadata.clone()? })
     }
 
     /// The newest global checkpoint that this node holds.
@@ -313,23 +286,13 @@ mod tests {
     #[test]
     fn a_later_epoch_supersedes_checkpoints_of_an_earlier_one() {
         let mut catalogue = Catalogue::new(4);
-        assert_eq!(catalogue.learn(announced(1, 7, b"old"), None), Learned::New(vec![]));
-        assert_eq!(catalogue.learn(announced(2, 5, b"new"), None), Learned::New(vec![]));
-        assert_eq!(catalogue.learn(announced(1, 6, b"late"), None), Learned::New(vec![]));
+        assert_eq!(catalogue.learn(announced(1, 7, b"old"), None), Learned::New);
+        assert_eq!(catalogue.learn(announced(2, 5, b"new"), None), Learned::New);
+        assert_eq!(catalogue.learn(announced(1, 6, b"late"), None), Learned::New);
         let rounds: Vec<u64> =
             catalogue.newest_first(Slot::Global).map(|entry| entry.announced.id.round).collect();
         assert_eq!(rounds, [5, 7, 6]);
         assert_eq!(catalogue.learn(announced(1, 7, b"other"), None), Learned::Refused);
-    }
-
-    #[test]
-    fn the_newest_checkpoints_are_kept_and_unreferenced_bytes_are_released() {
-        let mut catalogue = Catalogue::new(2);
-        catalogue.learn(announced(1, 1, b"a"), None);
-        catalogue.learn(announced(1, 2, b"a"), None);
-        assert_eq!(catalogue.learn(announced(1, 3, b"b"), None), Learned::New(vec![]));
-        assert_eq!(catalogue.learn(announced(1, 4, b"b"), None), Learned::New(vec![Digest::of(b"a")]));
-        assert_eq!(catalogue.learn(announced(1, 1, b"a"), None), Learned::Refused);
     }
 
     #[test]
@@ -353,40 +316,22 @@ mod tests {
         for counter in 2..9 {
             catalogue.learn(announced(counter, 2, &[counter as u8]), None);
         }
-        assert!(catalogue.refers_to(here.digest));
-        // The stored checkpoint is evicted only once a newer one is stored too.
-        let next = announced(9, 2, b"next");
-        catalogue.learn(next, None);
-        assert!(catalogue.describe(next.id, Metadata::new()));
-        catalogue.arrived(next.digest, NodeId(3));
-        assert_eq!(catalogue.learn(announced(10, 3, b"later"), None), Learned::New(vec![here.digest]));
+        assert!(catalogue.find(here.id).is_some());
+        assert_eq!(catalogue.entries().count(), 2);
     }
 
     #[test]
-    fn a_single_retained_checkpoint_stays_until_it_is_replaced() {
+    fn a_discarded_checkpoint_is_not_fetched_again() {
         let mut catalogue = Catalogue::new(1);
-        let arrive = |catalogue: &mut Catalogue, announced: Announcement| {
-            catalogue.learn(announced, None);
+        let [first, second] = [1, 2].map(|round| announced(1, round, &[round as u8]));
+        for announced in [first, second] {
+            assert_eq!(catalogue.learn(announced, None), Learned::New);
             assert!(catalogue.describe(announced.id, Metadata::new()));
-            assert_eq!(catalogue.arrived(announced.digest, NodeId(3)), vec![announced]);
-        };
-        let first = announced(1, 1, b"first");
-        let second = announced(1, 2, b"second");
-        arrive(&mut catalogue, first);
-        assert_eq!(catalogue.learn(second, None), Learned::New(vec![]), "it may never arrive");
-        arrive(&mut catalogue, second);
-        assert!(catalogue.refers_to(first.digest), "others may lack the second");
-        assert_eq!(catalogue.replace_older(second.id), vec![first.digest]);
-        assert_eq!(catalogue.learn(first, Some(NodeId(2))), Learned::Refused, "it would be fetched again");
-        // A worker's slot keeps both checkpoints, because the second may not have reached enough replicas.
-        let of_worker = |announced: Announcement| {
-            let slot = Slot::Worker { node: NodeId(2), part: 0 };
-            Announcement { id: CheckpointId { slot, ..announced.id }, ..announced }
-        };
-        arrive(&mut catalogue, of_worker(first));
-        arrive(&mut catalogue, of_worker(announced(1, 2, b"another")));
-        assert_eq!(catalogue.replace_older(of_worker(second).id), vec![]);
-        assert!(catalogue.refers_to(first.digest));
+            catalogue.arrived(announced.digest, NodeId(3));
+        }
+
+        catalogue.prune(Slot::Global, |id| id == second.id);
+        assert_eq!(catalogue.learn(first, Some(NodeId(2))), Learned::Refused);
     }
 
     #[test]

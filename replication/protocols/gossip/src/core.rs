@@ -9,7 +9,6 @@ use std::time::Duration;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 use replication::blobs::Blobs;
-use replication::checkpoint::MAX_CHUNK_BYTES;
 use replication::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId, Slot};
 use replication::event::{StoreEvent, publish_epoch};
 use replication::net::transport::{Class, Frame, TransportError};
@@ -18,6 +17,7 @@ use replication::store::Context;
 use replication::store::archive::Archive;
 use replication::store::handover::Handover;
 use replication::store::members::{Members, Place};
+use replication::store::retained::Retained;
 use replication::support::changes::Changes;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -29,9 +29,8 @@ use super::catalogue::{Catalogue, Entry, Learned};
 use super::config::GossipConfig;
 use super::detector::{Fingerprint, Health, Suspicions};
 use super::election::{Election, Followed, Profile, Quorum};
-use super::fetch::Uploads;
 use super::messages::{Have, MAX_RUMOUR_METADATA_BYTES, Rumour, RumourResponse, Yield};
-use super::recovery::{Recovered, keep_promises, keep_slot};
+use super::recovery::{Recovered, keep_promises};
 use super::tag;
 
 /// When two nodes lead at the same time, the pair is remembered so that it is reported only once. This is the
@@ -64,9 +63,6 @@ pub(super) struct Peer {
     /// The fingerprints of this node and of the peer at an exchange that brought nothing of use. The exchange
     /// is not repeated until one of them changes, because some differences are permanent.
     pub(super) settled: Option<(Fingerprint, Fingerprint)>,
-    /// The download progress counter that the peer last reported ([`RumourResponse::pulled`]). If the counter
-    /// changes, the peer is still receiving checkpoint bytes.
-    pub(super) pulled: u8,
 }
 
 impl Peer {
@@ -87,7 +83,7 @@ impl Peer {
 pub(super) struct State {
     pub(super) election: Election,
     pub(super) catalogue: Catalogue,
-    pub(super) uploads: Uploads,
+    pub(super) retained: Retained,
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) suspicions: Suspicions,
     pub(super) suspicions_changed_at: Option<Instant>,
@@ -100,8 +96,6 @@ pub(super) struct State {
     pub(super) slow_probe_due: Instant,
     /// The peers from which an update is being pulled.
     pub(super) exchanging: BTreeSet<NodeId>,
-    /// The last checkpoint whose bytes the application sends to all nodes, and when this node heard of it.
-    pub(super) carried: Option<(Digest, Instant)>,
     /// When this node last learned something that its peers may not know yet.
     pub(super) news_at: Option<Instant>,
     pub(super) profiles: BTreeMap<NodeId, Profile>,
@@ -165,6 +159,16 @@ impl State {
             .map(|entry| &entry.announced)
     }
 
+    /// Discards the checkpoints that `id` replaces, with their bytes.
+    pub(super) fn replace_older(&mut self, id: CheckpointId) {
+        self.retained.discard_before(id, self.catalogue.retained_of(id.slot));
+        self.forget_discarded(id.slot);
+    }
+
+    fn forget_discarded(&mut self, slot: Slot) {
+        self.catalogue.prune(slot, |id| self.retained.all().find(id).is_some());
+    }
+
     /// Returns whether a reachable node holds a newer global checkpoint than this node.
     pub(super) fn is_behind(&self) -> bool {
         let mut newer = self.catalogue.newest_first(Slot::Global).take_while(|entry| !entry.held);
@@ -218,7 +222,7 @@ impl Core {
     pub(super) fn new(config: GossipConfig, context: Context, recovered: Recovered, score: u32) -> Self {
         let local = context.local();
         let rng = context.rng();
-        let Recovered { archive, catalogue, promises, members, life } = recovered;
+        let Recovered { archive, retained, catalogue, promises, members, life } = recovered;
         let quorum = if config.linear() {
             Quorum::Majority
         } else {
@@ -230,7 +234,7 @@ impl Core {
         let mut state = State {
             election,
             catalogue,
-            uploads: Uploads::default(),
+            retained,
             peers: members
                 .nodes()
                 .iter()
@@ -244,7 +248,6 @@ impl Core {
             probe_failed_at: None,
             slow_probe_due: Instant::now(),
             exchanging: BTreeSet::new(),
-            carried: None,
             news_at: None,
             profiles: BTreeMap::new(),
             profiles_fingerprint: Fingerprint::default(),
@@ -330,7 +333,7 @@ impl Core {
     }
 
     /// Records that a checkpoint exists, along with its `metadata` and a peer that holds it (`replica`), if
-    /// given. Releases the bytes of any older checkpoint that this evicts.
+    /// given.
     pub(super) fn learn(
         self: &Arc<Self>,
         announced: Announcement,
@@ -349,17 +352,9 @@ impl Core {
             {
                 state.catalogue.describe(announced.id, metadata);
             }
-            if matches!(&learned, Learned::New(released) if !released.is_empty()) {
-                // Update the slot on disk first, so that no stored record refers to the bytes that are
-                // released below.
-                keep_slot(&self.archive, &state.catalogue, announced.id.slot);
-            }
             learned
         };
 
-        if let Learned::New(released) = &learned {
-            released.iter().for_each(|digest| self.blobs.release_from_checkpoints(*digest));
-        }
         self.bytes_arrived(announced.digest);
         self.changes.notify();
         learned
@@ -367,11 +362,7 @@ impl Core {
 
     /// [Learns](Self::learn) of the checkpoint that `rumour` announces.
     pub(super) fn hear(self: &Arc<Self>, rumour: &Rumour, replica: Option<NodeId>) -> Learned {
-        let learned = self.learn(rumour.announced, rumour.metadata.clone(), replica);
-        if rumour.carried && matches!(learned, Learned::New(_)) {
-            self.state().carried = Some((rumour.announced.digest, Instant::now()));
-        }
-        learned
+        self.learn(rumour.announced, rumour.metadata.clone(), replica)
     }
 
     /// If the bytes of `digest` are stored, marks their checkpoints as held and acknowledges them to their
@@ -382,36 +373,27 @@ impl Core {
             let mut state = self.state();
             let held = state.catalogue.arrived(digest, self.local);
             for announced in &held {
-                self.blobs.retain_for_checkpoint(announced.id, digest);
+                if let Some(record) = state.catalogue.record(announced.id) {
+                    state.retained.merge(&record);
+                }
+            }
+            for announced in &held {
                 // Evict older checkpoints, with two exceptions. If this node has promised a later epoch to a
                 // candidate, it keeps them because the candidate may still fetch them. If this node is the
                 // writer, it evicts them only once enough replicas have the new checkpoint.
                 let is_fenced = state.election.fences(announced.id.epoch).is_some();
                 if announced.writer() != self.local && !is_fenced {
-                    self.replace_older(&mut state, announced.id);
+                    state.replace_older(announced.id);
                 }
-                keep_slot(&self.archive, &state.catalogue, announced.id.slot);
+                state.forget_discarded(announced.id.slot);
             }
             held
         };
 
         for announced in held {
-            let Announcement { id, digest, bytes, .. } = announced;
-            self.context.observer.observe(StoreEvent::Applied { id, digest, bytes });
             self.acknowledge(&announced);
         }
         self.changes.notify();
-    }
-
-    /// Discards the checkpoints that `id` replaces, with their bytes.
-    pub(super) fn replace_older(&self, state: &mut State, id: CheckpointId) {
-        let released = state.catalogue.replace_older(id);
-        if !released.is_empty() {
-            // Update the slot on disk first, so that no stored record refers to the bytes that are released
-            // below.
-            keep_slot(&self.archive, &state.catalogue, id.slot);
-        }
-        released.into_iter().for_each(|digest| self.blobs.release_from_checkpoints(digest));
     }
 
     /// Acknowledges a checkpoint to its writer once it is durable, unless this node has promised a later
@@ -445,10 +427,10 @@ impl Core {
         keep_promises(&self.archive, state.election.promises());
     }
 
-    pub(super) fn rumour(&self, announced: Announcement, carried: bool) -> Rumour {
+    pub(super) fn rumour(&self, announced: Announcement) -> Rumour {
         let metadata = self.state().catalogue.find(announced.id).and_then(|entry| entry.metadata.clone());
         let small = |metadata: &Metadata| wire::encode(metadata).len() <= MAX_RUMOUR_METADATA_BYTES.get();
-        Rumour { announced, metadata: metadata.filter(small), carried }
+        Rumour { announced, metadata: metadata.filter(small) }
     }
 
     /// Up to `most` random connected peers that are not in `without`.
@@ -461,14 +443,11 @@ impl Core {
     /// Sends a rumour (the announcement of a new checkpoint) to random connected peers that are not in
     /// `without`.
     pub(super) fn spread(self: &Arc<Self>, rumour: &Rumour, without: &BTreeSet<NodeId>) {
-        // Normally only `fan_out` peers are told. But if the application itself is sending a large checkpoint
-        // to all nodes (`carried`), the writer tells every peer. A peer that heard of the checkpoint only by
-        // gossip would download bytes that are already on their way to it.
-        let by_writer = rumour.announced.writer() == self.local;
-        let is_large = rumour.announced.bytes > MAX_CHUNK_BYTES as u64;
-        let tells_all = rumour.carried && by_writer && is_large;
-        let fan_out = if tells_all { usize::MAX } else { self.config.options.fan_out as usize };
-        let peers = self.random_peers(fan_out, without);
+        self.tell(rumour, self.random_peers(self.config.common.fan_out as usize, without));
+    }
+
+    /// Sends a rumour to `peers`, in the background.
+    pub(super) fn tell(self: &Arc<Self>, rumour: &Rumour, peers: Vec<NodeId>) {
         let frame = Frame::new(tag::RUMOUR, wire::encode(rumour));
         for peer in peers {
             let core = self.clone();
@@ -477,19 +456,14 @@ impl Core {
             self.spawn(async move {
                 let request = core.context.transport.request(peer, Class::Digest, frame);
                 if let Ok(Ok(response)) = tokio::time::timeout(MESSAGE_TIMEOUT, request).await {
-                    core.on_rumour_response(peer, epoch, &response);
+                    core.on_rumour_response(epoch, &response);
                 }
             });
         }
     }
 
-    fn on_rumour_response(&self, from: NodeId, epoch: Epoch, response: &Frame) {
-        let Ok(RumourResponse { fenced_by, pulled }) = wire::decode(&response.head) else { return };
-        if let Some(peer) = self.state().peers.get_mut(&from)
-            && std::mem::replace(&mut peer.pulled, pulled) != pulled
-        {
-            self.context.timers.record_remote_progress();
-        }
+    fn on_rumour_response(&self, epoch: Epoch, response: &Frame) {
+        let Ok(RumourResponse { fenced_by }) = wire::decode(&response.head) else { return };
         if let Some(fenced_by) = fenced_by.filter(|by| *by > epoch) {
             self.state().election.fenced_by(fenced_by);
             self.changes.notify();

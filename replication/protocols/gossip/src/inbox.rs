@@ -30,7 +30,6 @@ impl Inbox {
             tag::SUMMARY => Ok(wire::response(&self.core.on_summary(from, &wire::decode(&request.head)?))),
             tag::RUMOUR => self.on_rumour(from, wire::decode(&request.head)?),
             tag::HAVE => self.on_have(from, wire::decode(&request.head)?),
-            wire::BLOB_PULL => self.core.on_pull(from, wire::decode(&request.head)?).await,
             tag::DESCRIBE => self.core.on_describe(&request),
             tag::PROMISE => self.on_promise_request(from, wire::decode(&request.head)?).await,
             tag::CLAIM => self.on_claim(from, wire::decode(&request.head)?),
@@ -54,18 +53,16 @@ impl Inbox {
     fn on_rumour(&self, from: NodeId, rumour: Rumour) -> Result<Frame, Refusal> {
         let announced = rumour.announced;
         let fenced_by = self.core.state().election.fences(announced.id.epoch);
-        let is_fetching = !self.core.state().fetching.is_empty();
-        let pulled = if is_fetching { self.core.context.transport.progress(None) as u8 } else { 0 };
-        let respond = |fenced_by| Ok(Frame::new(0, wire::encode(&RumourResponse { fenced_by, pulled })));
+        let respond = |fenced_by| Ok(Frame::new(0, wire::encode(&RumourResponse { fenced_by })));
         if fenced_by.is_some() {
             return respond(fenced_by);
         }
 
         match self.core.hear(&rumour, None) {
-            Learned::New(_) => {
+            Learned::New => {
                 let informed = BTreeSet::from([from, announced.writer(), self.core.local]);
                 self.core.spread(&rumour, &informed);
-                self.core.fetch(announced, rumour.carried);
+                self.core.fetch(announced);
             }
             // If the writer repeats a checkpoint that this node holds, the acknowledgement may have been
             // lost: send it again.
@@ -75,7 +72,7 @@ impl Inbox {
                         self.core.acknowledge(&announced);
                     }
                 } else {
-                    self.core.fetch(announced, rumour.carried);
+                    self.core.fetch(announced);
                 }
             }
             Learned::Refused => {}

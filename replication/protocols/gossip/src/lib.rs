@@ -1,7 +1,7 @@
 //! Checkpoint replication by gossip, configured by [`Gossip`].
 //!
-//! A new checkpoint is announced by a rumour, which each node passes on once, and nodes download its bytes
-//! from any replica. SWIM-style probes detect failures. They also show when two nodes' states differ, for
+//! A new checkpoint is announced by a rumour, which each node passes on once. The store delivers its
+//! bytes. SWIM-style probes detect failures. They also show when two nodes' states differ, for
 //! example because a rumour missed one of them, and anti-entropy then repairs the difference.
 //!
 //! A write is acknowledged once enough nodes hold it. A node counts only if it has not promised a later epoch
@@ -20,7 +20,6 @@ mod config;
 mod core;
 mod detector;
 mod election;
-mod fetch;
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
@@ -88,10 +87,10 @@ impl fmt::Display for GossipProtocol {
 
 impl GossipProtocol {
     async fn start(options: Gossip, context: Context) -> Result<Arc<dyn Protocol>, ConfigError> {
-        let Context { transfers, supervisor, resources, storage, liveness, joins, .. } = context.clone();
+        let Context { supervisor, resources, liveness, .. } = context.clone();
         let local = context.local();
         let config = GossipConfig { options, common: Config::clone(&context.config) };
-        let recovered = recovery::Recovered::read(&config, local, joins, storage, transfers.blobs()).await?;
+        let recovered = recovery::Recovered::read(&config, &context).await?;
         let core = Arc::new(Core::new(config, context.clone(), recovered, resources.score()));
         let inbox = inbox::Inbox { core: core.clone() };
 
@@ -277,9 +276,7 @@ impl Protocol for GossipProtocol {
 
     fn records(&self) -> Vec<Record> {
         let state = self.core.state();
-        let record = |&Announcement { id, digest, bytes, .. }: &Announcement| {
-            Some(Record { id, digest, bytes, metadata: state.catalogue.find(id)?.metadata.clone()? })
-        };
+        let record = |announced: &Announcement| state.catalogue.record(announced.id);
         let mut records: Vec<Record> =
             state.catalogue.slots().flat_map(|slot| state.newest_first(slot)).filter_map(record).collect();
         records.sort_by_key(|record| (record.id.slot, record.id));

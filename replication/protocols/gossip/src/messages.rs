@@ -13,9 +13,6 @@ use super::election::{Leadership, Profile};
 /// separately.
 pub(super) const MAX_RUMOUR_METADATA_BYTES: Limit<usize> = Limit::new("rumour metadata", 1024, 16);
 
-/// Maximum number of other replicas that a busy node suggests when it turns down a download.
-pub(super) const MAX_REFERRALS: usize = 16;
-
 /// A probe that checks that the receiver is alive. It carries short hashes (fingerprints) of the sender's
 /// state, from which the receiver can tell whether the two nodes need to exchange updates.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -67,9 +64,6 @@ pub(super) struct Rumour {
     pub(super) announced: Announcement,
     /// The checkpoint's metadata, if it is small. Otherwise the receiver requests it separately.
     pub(super) metadata: Option<Metadata>,
-    /// Whether the application that writes the checkpoint sends its bytes to all nodes itself. If so, the
-    /// receiver downloads them only if they do not arrive in time.
-    pub(super) carried: bool,
 }
 
 /// The response to a [`Rumour`]. `fenced_by` is set if the receiver rejects the checkpoint because it has
@@ -77,9 +71,6 @@ pub(super) struct Rumour {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct RumourResponse {
     pub(super) fenced_by: Option<Epoch>,
-    /// A counter that changes while the receiver is downloading bytes. The checkpoint's writer cannot see
-    /// downloads from other replicas, so this keeps it from timing out while they make progress.
-    pub(super) pulled: u8,
 }
 
 /// A replica's acknowledgement to the writer: the sender holds this checkpoint and has promised no later

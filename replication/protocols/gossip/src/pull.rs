@@ -1,33 +1,24 @@
-//! Fetches the bytes of announced checkpoints, and serves those that this node holds.
+//! Completes announced checkpoints: asks peers for their metadata, and the store for their bytes.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
 
 use rand::seq::IndexedRandom;
 use replication::blobs::PinnedBlob;
-use replication::blobs::transfer::protocol::{Pull, Pulled};
-use replication::blobs::transfer::{PullError, processing_time, provision_timeout, stall_timeout};
-use replication::checkpoint::{CheckpointId, Metadata, NodeId};
-use replication::event::StoreEvent;
+use replication::checkpoint::{CheckpointId, Metadata, NodeId, Record};
+use replication::error::StoreError;
 use replication::net::transport::{Class, Frame, Refusal};
 use replication::net::wire;
-use tokio::time::Instant;
 
 use super::announce::Announcement;
 use super::core::{Core, MESSAGE_TIMEOUT};
-use super::fetch::{Fetch, Step};
-use super::messages::MAX_REFERRALS;
 use super::tag;
-
-/// Minimum pause before a busy replica is asked again.
-const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
 impl Core {
     /// Fetches all missing checkpoints that a reachable node holds.
     pub(super) fn fetch_missing(self: &Arc<Self>) {
         for announced in self.missing().into_iter().rev() {
-            self.fetch(announced, false);
+            self.fetch(announced);
         }
     }
 
@@ -44,10 +35,9 @@ impl Core {
         wanted.map(|entry| entry.announced).collect()
     }
 
-    /// Starts to fetch a checkpoint, unless its bytes are held or being fetched. `carried` means that the
-    /// application sends the bytes to all nodes itself. They are then downloaded only if they do not arrive
-    /// in time.
-    pub(super) fn fetch(self: &Arc<Self>, announced: Announcement, carried: bool) {
+    /// Starts to wait for the bytes of a checkpoint, unless they are held or awaited. They are fetched if their
+    /// writer does not deliver them.
+    pub(super) fn fetch(self: &Arc<Self>, announced: Announcement) {
         let digest = announced.digest;
         {
             let mut state = self.state();
@@ -58,23 +48,13 @@ impl Core {
         }
 
         let core = self.clone();
-        let queued = self.context.transfers.enqueue(self.local, announced.id, announced.bytes);
         self.spawn(async move {
-            if carried {
-                let timeout = provision_timeout(announced.bytes, core.state().members.len());
-                let known = || core.state().catalogue.find(announced.id).is_some();
-                core.context.transfers.is_overdue(digest, timeout, known).await;
+            if let Some(record) = core.describe(&announced).await {
+                let asked = OnceLock::new();
+                let sources = || asked.get_or_init(|| core.sources(&announced)).clone();
+                let receiving = core.context.receive(&record, Some(announced.writer()), sources, || true);
+                core.complete(&announced, &asked, receiving).await;
             }
-
-            // Pins the downloaded bytes, so that they are not discarded before the catalogue refers to them.
-            let mut _pinned = None;
-            if core.describe(&announced).await && !core.blobs.holds(digest) {
-                queued.turn().await;
-                let timeout = stall_timeout(announced.bytes) * (core.state().members.len() as u32).max(1);
-                _pinned = core.context.timers.transfer(None, timeout, core.pull(&announced)).await.ok();
-            }
-
-            core.bytes_arrived(digest);
             core.state().fetching.remove(&digest);
             core.changes.notify();
         });
@@ -99,15 +79,15 @@ impl Core {
         }
     }
 
-    /// Fetches the metadata of a checkpoint from its replicas, unless it is already known. Returns false if
-    /// no replica provides it.
-    async fn describe(&self, announced: &Announcement) -> bool {
+    /// Returns the record of a checkpoint, after fetching its metadata if necessary. Returns `None` if no replica
+    /// provides that.
+    async fn describe(&self, announced: &Announcement) -> Option<Record> {
         let known = |core: &Self| {
             core.state().catalogue.find(announced.id).is_some_and(|entry| entry.metadata.is_some())
         };
         let mut left: Vec<NodeId> = self.sources(announced).into_iter().collect();
         while !known(self) {
-            let Some(peer) = left.choose(&mut self.state().rng).copied() else { return false };
+            let peer = *left.choose(&mut self.state().rng)?;
             left.retain(|other| *other != peer);
             let request = Frame::new(tag::DESCRIBE, wire::encode(&announced.id));
             let request = self.context.transport.request(peer, Class::Digest, request);
@@ -122,100 +102,40 @@ impl Core {
                 Err(_) => {}
             }
         }
-        true
+        self.state().catalogue.record(announced.id)
     }
 
-    /// Pulls from one replica after another until all bytes have arrived or no replica is left.
-    async fn pull(self: &Arc<Self>, announced: &Announcement) -> Option<PinnedBlob> {
-        let Announcement { id, digest, bytes, .. } = *announced;
-        let pulling = async {
-            let mut fetch = Fetch::new(announced.writer());
-            loop {
-                let replicas = self.sources(announced);
-                let step = fetch.next(&replicas, Instant::now(), &mut self.state().rng);
-                match step {
-                    Step::Stuck => return None,
-                    Step::WaitUntil(until) => tokio::time::sleep_until(until).await,
-                    Step::Ask { peer, insist } => {
-                        let pulled = self
-                            .unless_suspected(
-                                peer,
-                                self.context.transfers.pull(peer, (id, digest, bytes), insist),
-                            )
-                            .await;
-                        match pulled.unwrap_or(Err(PullError::Unanswered)) {
-                            Ok(blob) => return Some(blob),
-                            Err(PullError::Storage(_)) => return None,
-                            Err(error) => self.on_pull_error(announced, &mut fetch, peer, error),
-                        }
-                    }
-                }
-            }
+    /// Awaits the `bytes` of a checkpoint and marks it as held. Gives up if the checkpoint is replaced, or if all
+    /// nodes that were `asked` for the bytes become unreachable.
+    async fn complete(
+        self: &Arc<Self>,
+        announced: &Announcement,
+        asked: &OnceLock<BTreeSet<NodeId>>,
+        bytes: impl Future<Output = Result<PinnedBlob, StoreError>>,
+    ) {
+        let is_futile = || {
+            let state = self.state();
+            state.closed
+                || state.catalogue.find(announced.id).is_none()
+                || asked.get().is_some_and(|asked| state.reachable_of(asked.clone()).is_empty())
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = bytes => outcome,
+            () = self.changes.until(|| is_futile().then_some(())) => return,
         };
 
-        let is_replaced = || self.state().catalogue.find(id).is_none().then_some(());
-        tokio::select! {
-            biased;
-            // Stop if the bytes arrive by another route first: from the application itself, or from a swarm
-            // transfer, in which peers exchange chunks.
-            blob = self.blobs.arrival(digest) => Some(blob),
-            () = self.changes.until(is_replaced) => None,
-            pulled = pulling => pulled,
-        }
-    }
-
-    fn on_pull_error(&self, announced: &Announcement, fetch: &mut Fetch, peer: NodeId, error: PullError) {
-        let mut state = self.state();
-        if let PullError::Busy(replicas) = error {
-            fetch.defer(peer, Instant::now(), BUSY_PAUSE + processing_time(announced.bytes), &mut state.rng);
-            for replica in replicas.into_iter().take(MAX_REFERRALS) {
-                if state.peers.contains_key(&replica) && !fetch.is_banned(replica) {
-                    state.catalogue.held_by(announced.id, replica);
+        match outcome {
+            Ok(_pinned) => self.bytes_arrived(announced.digest),
+            // Anti-entropy names a node again if it does hold the checkpoint.
+            Err(StoreError::Missing { digest }) => {
+                let mut state = self.state();
+                for node in state.reachable_of(asked.get().cloned().unwrap_or_default()) {
+                    state.catalogue.not_held_by(digest, node);
                 }
             }
-            return;
+            Err(_) => {}
         }
-
-        fetch.ban(peer);
-        if error != PullError::Unanswered {
-            state.catalogue.not_held_by(announced.digest, peer);
-        }
-
-        // The peer claimed to hold the checkpoint but does not. Report that only if no newer checkpoint is
-        // known, because otherwise the peer may simply have evicted this one.
-        let newest =
-            state.catalogue.newest_first(announced.id.slot).next().map(|newest| newest.announced.order());
-        drop(state);
-        if error == PullError::NotHere && newest <= Some(announced.order()) {
-            self.context.observer.observe(StoreEvent::FalseClaim { from: peer, digest: announced.digest });
-        }
-    }
-
-    /// Sends the requested bytes to a peer. If this node has reached its upload limits, answers "busy" with a
-    /// list of other replicas instead.
-    pub(super) async fn on_pull(&self, from: NodeId, pull: Pull) -> Result<Frame, Refusal> {
-        if let Some(total) = self.blobs.get(pull.digest).map(|blob| blob.size()) {
-            let mut state = self.state();
-            let upload = (from, pull.digest);
-            let mut replicas = state.catalogue.replicas(pull.digest);
-            replicas.retain(|replica| *replica != from && *replica != self.local);
-            let left = pull.left_bytes.min(total);
-            if !state.uploads.admit(
-                upload,
-                (left, total),
-                (!replicas.is_empty(), pull.insist),
-                Instant::now(),
-            ) {
-                // A random choice, so that the peers that are turned away do not all go to the same replicas.
-                let replicas =
-                    Vec::from_iter(replicas).sample(&mut state.rng, MAX_REFERRALS).copied().collect();
-                return Ok(Frame::new(0, wire::encode(&Pulled::Busy { replicas })));
-            }
-            if pull.is_last {
-                state.uploads.finished(upload);
-            }
-        }
-        self.context.transfers.on_pull(from, pull).await
     }
 
     /// Answers a peer's request for the metadata of a checkpoint, with `None` if the metadata is unknown.
@@ -228,14 +148,9 @@ impl Core {
     /// Returns the bytes of a checkpoint, after fetching them if necessary. Returns `None` if the fetch
     /// fails.
     pub(super) async fn bytes(self: &Arc<Self>, announced: &Announcement) -> Option<PinnedBlob> {
-        self.fetch(*announced, false);
-        self.changes
-            .until(|| {
-                let state = self.state();
-                let held = state.catalogue.find(announced.id).is_none_or(|entry| entry.held);
-                (held || state.closed || !state.fetching.contains(&announced.digest)).then_some(())
-            })
-            .await;
+        let record = self.describe(announced).await?;
+        let sources = self.sources(announced);
+        self.complete(announced, &sources.clone().into(), self.context.fetch(&record, sources, None)).await;
         let held = self.state().catalogue.find(announced.id).is_some_and(|entry| entry.held);
         if held { self.blobs.get(announced.digest) } else { None }
     }

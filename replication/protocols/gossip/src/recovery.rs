@@ -3,13 +3,12 @@
 //!
 //! This module does not use the network, and stores the promises without interpreting them.
 
-use std::collections::VecDeque;
-
-use replication::blobs::Blobs;
+use replication::Context;
 use replication::blobs::storage::{Storage, StorageError};
-use replication::checkpoint::{NodeId, Slot};
-use replication::store::archive::{Archive, Opened};
+use replication::checkpoint::NodeId;
+use replication::store::archive::Archive;
 use replication::store::members::{self, Members};
+use replication::store::retained::Retained;
 
 use super::announce::Announcement;
 use super::catalogue::Catalogue;
@@ -24,7 +23,7 @@ const LIFE: &str = "life";
 /// The state that a node starts with.
 pub(super) struct Recovered {
     pub(super) archive: Archive,
-
+    pub(super) retained: Retained,
     pub(super) catalogue: Catalogue,
     pub(super) promises: Promises,
     pub(super) members: Members,
@@ -34,18 +33,12 @@ pub(super) struct Recovered {
 }
 
 impl Recovered {
-    /// Reads the state of `local` from `storage` and increments its restart counter.
+    /// Reads this node's state from its disk and increments its restart counter.
     ///
     /// # Errors
     /// [`StorageError`]: a file of another node or cluster, inconsistent rows, or a disk that cannot be
     /// written.
-    pub(super) async fn read(
-        config: &GossipConfig,
-        local: NodeId,
-        joins: bool,
-        storage: Option<Storage>,
-        blobs: &Blobs,
-    ) -> Result<Self, StorageError> {
+    pub(super) async fn read(config: &GossipConfig, context: &Context) -> Result<Self, StorageError> {
         let nodes: Vec<String> = config.common.nodes.iter().map(NodeId::to_string).collect();
         // This label is compared with the one on disk, so its wording must not change.
         let cluster =
@@ -53,23 +46,23 @@ impl Recovered {
         // A store that was rebuilt from its peers has lost its restart counter, but the peers remember the
         // old values. The new counter must exceed those values, so its upper 32 bits hold the number of
         // rebuilds (`incarnation`).
-        let incarnation = storage.as_ref().map_or(Ok(0), Storage::incarnation)?;
-        let Opened { archive, rows } = Archive::open(storage, blobs, local, &cluster).await?;
+        let incarnation = context.storage.as_ref().map_or(Ok(0), Storage::incarnation)?;
+        let (retained, archive) = Retained::open(context, &cluster).await?;
 
         let mut catalogue = Catalogue::new(config.common.retained);
-        for record in rows.into_values().flatten() {
+        for record in retained.records() {
             let announced = Announcement::from(&record);
             catalogue.learn(announced, None);
             catalogue.describe(announced.id, record.metadata);
-            if !blobs.holds(record.digest) {
+            if !context.blobs().holds(record.digest) {
                 return Err(archive.damaged(format!("the bytes of {} are gone", record.id)));
             }
-            catalogue.arrived(record.digest, local);
+            catalogue.arrived(record.digest, context.local());
         }
 
         let promises = archive.load_state(PROMISES)?.unwrap_or_default();
         let initial =
-            || if joins { Members::unknown() } else { Members::initial(config.common.nodes.clone()) };
+            || if context.joins { Members::unknown() } else { Members::initial(config.common.nodes.clone()) };
         let members = archive.load_state(members::STATE_KEY)?.unwrap_or_else(initial);
         let life = if archive.is_durable() {
             archive.load_state::<u64>(LIFE)?.unwrap_or(u64::from(incarnation) << 32) + 1
@@ -79,7 +72,7 @@ impl Recovered {
 
         archive.save_state(LIFE, &life);
         archive.flush_state().await?;
-        Ok(Self { archive, catalogue, promises, members, life })
+        Ok(Self { archive, retained, catalogue, promises, members, life })
     }
 }
 
@@ -91,12 +84,4 @@ pub(super) fn keep_promises(archive: &Archive, promises: Promises) {
 /// Queues the membership configuration for writing to disk. It is durable after the next flush.
 pub(super) fn keep_members(archive: &Archive, members: &Members) {
     archive.save_state(members::STATE_KEY, members);
-}
-
-/// Updates the on-disk list of the checkpoints that this node holds in `slot`.
-pub(super) fn keep_slot(archive: &Archive, catalogue: &Catalogue, slot: Slot) {
-    if archive.is_durable() {
-        let records: VecDeque<_> = catalogue.held(slot).collect();
-        archive.keep(slot, Some(&records));
-    }
 }

@@ -10,7 +10,7 @@ use replication::store::settings::{
     CommonOptions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, exact_ms,
     majority_of,
 };
-use replication::{Context, Options, Protocol};
+use replication::{Context, Delivery, Options, Protocol};
 use serde::{Deserialize, Serialize};
 
 use super::config::GossipConfig;
@@ -59,9 +59,6 @@ impl TryFrom<f64> for Thousandths {
 pub struct Gossip {
     /// Number of nodes that must hold a checkpoint before it is acknowledged, including the writer.
     pub replicas: u32,
-    /// Number of peers to which a node passes on updates, such as a new checkpoint, in each heartbeat
-    /// interval.
-    pub fan_out: u32,
     /// Mean time to detect a failure, in heartbeat intervals; at least 2. By default it is the middle of the
     /// election timeout.
     pub suspicion: Thousandths,
@@ -71,34 +68,23 @@ replication::register!(Gossip);
 
 impl Options for Gossip {
     const DESCRIPTION: Description = Description {
-        flags: &[
-            Flag {
-                name: "replicas",
-                value: "K",
-                about: "Nodes that store a checkpoint before it is acknowledged, including the writer [default: a majority].",
-            },
-            Flag {
-                name: "fan-out",
-                value: "N",
-                about: "Peers that a node passes news to per interval [default: 2].",
-            },
-        ],
+        flags: &[Flag {
+            name: "replicas",
+            value: "K",
+            about: "Nodes that store a checkpoint before it is acknowledged, including the writer [default: a majority].",
+        }],
         position: 4,
         heartbeat_ns: 250_000_000,
         ranks_nodes: true,
         demotes_voters: true,
         changes_members: true,
         forwards_writes: false,
-        limits_uploads: true,
-        ..Description::new("gossip", "Checkpoints are announced by gossip and pulled from any replica.")
+        delivery: Delivery::Epidemic,
+        ..Description::new("gossip", "Checkpoints spread between random peers.")
     };
 
     fn defaults(common: &CommonOptions, &Conditions { nodes, .. }: &Conditions) -> Self {
-        Self {
-            replicas: majority_of(nodes as usize) as u32,
-            fan_out: nodes.saturating_sub(1).min(2) as u32,
-            suspicion: Thousandths(middle_milli(common)),
-        }
+        Self { replicas: majority_of(nodes as usize) as u32, suspicion: Thousandths(middle_milli(common)) }
     }
 
     fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>> {
@@ -122,7 +108,6 @@ impl Rules for Gossip {
     fn check(&self, common: &CommonOptions, nodes: u64) -> Result<(), InvalidSetting> {
         let none = "no node would store a checkpoint";
         InvalidSetting::check_count("replicas", self.replicas, nodes, nodes, none)?;
-        InvalidSetting::check_count("fan-out", self.fan_out, nodes - 1, nodes, "no node would gossip")?;
         if self.suspicion.0 < MIN_SUSPICION_MILLI {
             let problem = "one late probe would declare a node dead";
             let remedy = "use at most half of the mean election timeout";
@@ -152,10 +137,7 @@ impl Rules for Gossip {
     fn describe(&self, common: &CommonOptions) -> String {
         let timeout = exact_ms(self.detection_ns(common).0);
         let interval = exact_ms(common.heartbeat_ns);
-        format!(
-            "{} replicas, fan-out {}, probe every {interval}, failure detected after about {timeout}",
-            self.replicas, self.fan_out,
-        )
+        format!("{} replicas, probe every {interval}, failure detected after about {timeout}", self.replicas,)
     }
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use replication::acknowledged::may_write;
 use replication::blobs::PinnedBlob;
-use replication::checkpoint::MAX_CHUNK_BYTES;
 use replication::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, NodeId, Slot};
 use replication::error::StoreError;
 use replication::net::transport::{Class, Frame};
@@ -35,9 +34,7 @@ impl Core {
         // A handover may have written the slot during the wait.
         self.admit(&announced)?;
 
-        let carried = epoch.node == self.local
-            && self.context.transfers.spread_instead_of_pulls(checkpoint, self.candidates());
-        self.hear(&Rumour { announced, metadata: Some(record.metadata), carried }, None);
+        self.learn(announced, Some(record.metadata), None);
 
         let deposed = self.changes.until(|| {
             let state = self.state();
@@ -45,7 +42,7 @@ impl Core {
         });
         let receipt = tokio::select! {
             biased;
-            receipt = self.hold_and_replicate(announced, carried) => receipt,
+            receipt = self.hold_and_replicate(announced, checkpoint) => receipt,
             closed = deposed => Err(if closed {
                 StoreError::Closed { reason: "a write was interrupted".into() }
             } else {
@@ -90,7 +87,7 @@ impl Core {
     async fn hold_and_replicate(
         self: &Arc<Self>,
         announced: Announcement,
-        carried: bool,
+        checkpoint: &Checkpoint<PinnedBlob>,
     ) -> Result<Receipt, StoreError> {
         let held = async {
             self.archive.flush().await?;
@@ -98,13 +95,13 @@ impl Core {
             self.changes.notify();
             Ok::<_, StoreError>(())
         };
-        let ((), receipt) = futures_util::try_join!(held, self.replicate(announced, carried))?;
+        let ((), receipt) = futures_util::try_join!(held, self.replicate(announced, checkpoint))?;
         // Rebuild the receipt so that it lists this node too, in case the peers acknowledged before the local
         // flush.
         let receipt = self.receipt(announced.id, announced.digest).unwrap_or(receipt);
         // Older checkpoints can be evicted now, because any future aggregator will find this checkpoint or a
         // newer one.
-        self.replace_older(&mut self.state(), announced.id);
+        self.state().replace_older(announced.id);
         Ok(receipt)
     }
 
@@ -131,13 +128,16 @@ impl Core {
     async fn replicate(
         self: &Arc<Self>,
         announced: Announcement,
-        carried: bool,
+        checkpoint: &Checkpoint<PinnedBlob>,
     ) -> Result<Receipt, StoreError> {
         let Announcement { id, digest, .. } = announced;
-        let mut rumour = self.rumour(announced, carried);
+        let rumour = self.rumour(announced);
         if id.epoch.node != self.local {
             self.ask_aggregator(&rumour, id.epoch).await?;
         }
+
+        // In the background, because the acknowledgements may end this call before the delivery has reported.
+        self.spawn(self.clone().deliver(checkpoint.clone(), rumour.clone()));
 
         loop {
             let receipt = self.receipt(id, digest);
@@ -154,17 +154,23 @@ impl Core {
                 return Err(StoreError::Unavailable { reason });
             }
 
-            let progress = self.context.timers.progress(None);
             let enough = self.changes.until(|| self.receipt(id, digest));
             if let Ok(receipt) = tokio::time::timeout(self.config.interval(), enough).await {
                 return Ok(receipt);
             }
-
-            // If the application was to deliver the bytes (`carried`) and that has stalled, tell the peers to
-            // fetch them instead. Large checkpoints are exempt, because transferring them twice is expensive.
-            rumour.carried &=
-                announced.bytes > MAX_CHUNK_BYTES as u64 || self.context.timers.progress(None) != progress;
         }
+    }
+
+    /// Has the store deliver the bytes to the live members. Then announces the checkpoint to the first replicas, in
+    /// case its rumour has missed them.
+    async fn deliver(self: Arc<Self>, checkpoint: Checkpoint<PinnedBlob>, rumour: Rumour) {
+        let receivers = self.state().live_members(self.local);
+        let copies = receivers.len().min(self.state().replicas(&self.config) as usize);
+        // After a failure, the nodes that hear of the checkpoint fetch it themselves.
+        let mut replicas = self.context.deliver(&checkpoint, receivers, copies).await.unwrap_or_default();
+        let acknowledged = self.acknowledged(checkpoint.id());
+        replicas.retain(|node| *node != self.local && !acknowledged.contains(node));
+        self.tell(&rumour, replicas);
     }
 
     /// Announces a worker's write to the aggregator before the other peers, to check that `epoch` is still
@@ -179,8 +185,8 @@ impl Core {
             }
         };
         match response {
-            Ok(RumourResponse { fenced_by: None, .. }) => Ok(()),
-            Ok(RumourResponse { fenced_by, .. }) => Err(StoreError::Fenced { epoch, current: fenced_by }),
+            Ok(RumourResponse { fenced_by: None }) => Ok(()),
+            Ok(RumourResponse { fenced_by }) => Err(StoreError::Fenced { epoch, current: fenced_by }),
             Err(refusal) => Err(StoreError::Unavailable { reason: refusal.0 }),
         }
     }

@@ -54,7 +54,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use replication::acknowledged::Query;
 use replication::blobs::PinnedBlob;
-use replication::blobs::transfer::Distribution;
 use replication::checkpoint::{Checkpoint, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use replication::error::StoreError;
 use replication::net::liveness::Follower;
@@ -101,7 +100,6 @@ impl LedgerProtocol {
         let (events, queued) = mpsc::channel(MAX_EVENTS);
         let (caught, caught_up) = mpsc::channel(MAX_EVENTS);
         let node = Arc::new(Node {
-            distribution: Distribution::new(context.transfers.clone(), context.heartbeat()),
             heights: watch::Sender::new(chain.height()),
             context,
             signer,
@@ -240,7 +238,6 @@ impl Protocol for LedgerProtocol {
 
     async fn close(&self) {
         self.node.aggregator.send_replace(None);
-        self.node.distribution.close();
         // Fail the pending writes by closing the channels on which they wait.
         self.node.state().waiting.clear();
         self.node.journal.close().await;

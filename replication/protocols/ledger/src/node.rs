@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use arc_malachitebft_core_types::Round;
 use replication::acknowledged::Admission;
-use replication::blobs::transfer::{Distribution, provision_timeout};
 use replication::blobs::{Attempt, PinnedBlob};
 use replication::checkpoint::{Epoch, NodeId, Record};
 use replication::error::StoreError;
@@ -88,7 +87,6 @@ pub(super) struct State {
 pub(super) struct Node {
     pub(super) context: Context,
     pub(super) signer: Arc<dyn Signer>,
-    pub(super) distribution: Distribution,
     pub(super) journal: Journal,
     pub(super) aggregator: watch::Sender<Option<Epoch>>,
     /// The greatest chain height that a peer has reported, and that peer. If this node's chain is shorter, it
@@ -345,28 +343,29 @@ impl Node {
     /// Fetches the bytes of an acknowledged checkpoint, unless another node sends them to this node first.
     fn complete(self: &Arc<Self>, record: Record) -> impl Future<Output = ()> + use<> {
         let node = self.clone();
-        let queued = self.context.transfers.enqueue(self.context.local(), record.id, record.bytes);
         async move {
             let needed = || node.state().chain.acknowledged().refers_to(record.digest);
-            queued.turn().await;
+            node.receive(&record, node.context.heartbeat() * 10, needed).await;
+        }
+    }
 
-            // Writers send the bytes only to members, so a joining node has nothing to wait for.
-            let is_member = node.state().chain.members().contains(&node.context.local());
-            if !is_member && needed() && node.bytes(&record).await.is_ok() {
+    /// Waits for the bytes of `record` while they are `needed`, with a `pause` after each failed fetch.
+    async fn receive(&self, record: &Record, pause: Duration, needed: impl Fn() -> bool) {
+        loop {
+            // Bytes are delivered only to members. A deposed writer may be Byzantine, and promise them for ever.
+            let is_member = self.state().chain.members().contains(&self.context.local());
+            let leads = || self.current() == Some(record.id.epoch);
+            let writer = (is_member && leads()).then_some(record.id.epoch.node);
+            let goes_on = || needed() && (writer.is_none() || leads());
+            if self.context.receive(record, writer, || self.peers(), goes_on).await.is_ok() || !needed() {
                 return;
             }
-            while node
-                .context
-                .transfers
-                .is_overdue(record.digest, node.context.heartbeat() * 10, needed)
-                .await
-                && node.bytes(&record).await.is_err()
-            {}
+            tokio::time::sleep(pause).await;
         }
     }
 
     pub(super) async fn bytes(&self, record: &Record) -> Result<PinnedBlob, StoreError> {
-        self.context.transfers.bytes_of(record, self.peers(), self.current(), self.context.config.seed).await
+        self.context.fetch(record, self.peers(), self.current().map(|epoch| epoch.node)).await
     }
 
     /// Promises to keep the checkpoint bytes of a proposed block until the block is decided. Returns whether
@@ -384,14 +383,8 @@ impl Node {
         let missing = |record: &&Record| !self.context.blobs().holds(record.digest);
         let content = &proposal.value.block().content;
         for record in content.puts.iter().filter(missing) {
-            // The writer pushes the bytes to every member, so wait for that before pulling them.
-            let mut wait = provision_timeout(record.bytes, self.context.config.nodes.len());
             let undecided = || self.state().chain.height() < height;
-            while self.context.transfers.is_overdue(record.digest, wait, undecided).await
-                && self.bytes(record).await.is_err()
-            {
-                wait = self.context.heartbeat();
-            }
+            self.receive(record, self.context.heartbeat(), undecided).await;
             if !undecided() {
                 return;
             }

@@ -1,11 +1,8 @@
 //! Performs a write on the aggregator: sends the checkpoint's bytes to a quorum, then commits its record in a
 //! block.
 
-use std::collections::BTreeSet;
-
 use replication::blobs::PinnedBlob;
-use replication::blobs::transfer::Known;
-use replication::checkpoint::{Checkpoint, NodeId};
+use replication::checkpoint::Checkpoint;
 use replication::error::StoreError;
 use replication::store::{Guarantee, Receipt};
 use tokio::sync::oneshot;
@@ -31,11 +28,9 @@ impl Node {
         let attempt = checkpoint.blob().attempt(id);
         let flushed = blobs.flush();
 
-        let known = Known::of(&record, self.state().chain.acknowledged());
         let peers = self.peers();
         let quorum = quorum_of(peers.len() + 1);
-        let enough = |replicas: &BTreeSet<NodeId>| replicas.len() >= quorum;
-        let replicas = self.distribution.distribute(checkpoint, known, &peers, enough).await?;
+        let replicas = self.context.deliver(checkpoint, peers.clone(), quorum).await?;
         flushed.await?;
 
         let (outcome, decided) = oneshot::channel();

@@ -62,7 +62,6 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::VoteRequest;
 use replication::acknowledged::Query;
 use replication::blobs::PinnedBlob;
-use replication::blobs::transfer::{Distribution, Queued, provision_timeout, stall_timeout};
 use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use replication::error::StoreError;
 use replication::net::liveness::Follower;
@@ -172,7 +171,6 @@ impl RaftProtocol {
             aggregator,
             config: config.clone(),
             group: GroupView::new(raft.clone()),
-            distribution: Distribution::new(transfers, context.heartbeat()),
             changing: Mutex::default(),
             retiring: std::sync::Mutex::default(),
             voters_stay: tokio::sync::RwLock::default(),
@@ -415,7 +413,6 @@ impl Protocol for RaftProtocol {
     }
 
     async fn close(&self) {
-        self.proposer.distribution.close();
         if let Err(error) = self.proposer.raft.shutdown().await {
             tracing::warn!(%error, "raft did not shut down cleanly");
         }
@@ -467,17 +464,14 @@ async fn complete(proposer: Arc<Proposer>, mut missing: mpsc::UnboundedReceiver<
     let mut fetching = FuturesUnordered::new();
     loop {
         tokio::select! {
-            // Queue all missing checkpoints before the first fetch starts, so that the newest goes first.
-            biased;
-            record = missing.recv() => match record {
-                Some(record) => {
-                    let queued = proposer.context.transfers.enqueue(proposer.context.local(), record.id, record.bytes);
-                    fetching.push(complete_one(&proposer, record, queued));
+                    // Queue all missing checkpoints before the first fetch starts, so that the newest goes first.
+                    biased;
+                    record = missing.recv() => match record {
+        Some(record) => fetching.push(complete_one(&proposer, record)),
+                        None => return,
+                    },
+                    Some(()) = fetching.next(), if !fetching.is_empty() => {}
                 }
-                None => return,
-            },
-            Some(()) = fetching.next(), if !fetching.is_empty() => {}
-        }
     }
 }
 
@@ -505,39 +499,16 @@ async fn send_heartbeats(proposer: Arc<Proposer>) {
     }
 }
 
-/// Obtains the bytes of one acknowledged checkpoint. The leader that wrote it pushes the bytes to every
-/// voter, so this function first waits for that push. It fetches the bytes from other replicas once the push
-/// is overdue or the leader changes.
-async fn complete_one(proposer: &Proposer, record: Record, queued: Queued) {
-    let mut aggregator = proposer.aggregator.clone();
-    let writer = record.id.epoch;
+/// Obtains the bytes of one acknowledged checkpoint, unless retention drops it first.
+async fn complete_one(proposer: &Proposer, record: Record) {
+    let context = &proposer.context;
     let needed = || proposer.machine.read(|acknowledged| acknowledged.refers_to(record.digest));
-
-    // Bytes are pushed only to voters, and only if the log does not carry them.
-    if proposer.group.votes() && proposer.config.common.payload == Payload::Digest {
-        let overdue = async {
-            // Give the leader time to notice a failed push before this node fetches the bytes itself.
-            tokio::time::sleep(stall_timeout(0)).await;
-            let idle = provision_timeout(record.bytes, 1);
-            proposer.context.transfers.is_overdue(record.digest, idle, needed).await
-        };
-        tokio::select! {
-            biased;
-            _ = proposer.context.blobs().arrival(record.digest) => return,
-            _ = overdue => {}
-            _ = aggregator.wait_for(|now| *now != Some(writer)) => {}
-        }
-    }
-
-    queued.turn().await;
-    while needed() {
-        match proposer.bytes(&record).await {
-            Ok(_) => return,
-            Err(error) => tracing::debug!(%error, id = %record.id, "no replica serves the bytes yet"),
-        }
-        let pause = Duration::from_millis(proposer.config.common.heartbeat_ms * 10);
-        if tokio::time::timeout(pause, proposer.context.blobs().arrival(record.digest)).await.is_ok() {
-            return;
-        }
+    // Bytes are delivered only to voters.
+    let writer = proposer.group.votes().then_some(record.id.epoch.node);
+    while let Err(error) = context.receive(&record, writer, || proposer.group.voters(), needed).await
+        && needed()
+    {
+        tracing::debug!(%error, id = %record.id, "no replica serves the bytes yet");
+        tokio::time::sleep(context.heartbeat() * 10).await;
     }
 }

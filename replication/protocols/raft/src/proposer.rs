@@ -1,14 +1,13 @@
 //! Writes a checkpoint on the leader: proposes a log entry and waits until it is committed. If the entry does
 //! not carry the checkpoint's bytes (payload mode `digest`), they are first sent to a majority of the voters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
-use replication::blobs::transfer::{Distribution, Known};
 use replication::blobs::{Attempt, PinnedBlob};
 use replication::checkpoint::{Checkpoint, Epoch, MAX_PARAMETER_BYTES, NodeId, Record};
 use replication::error::StoreError;
@@ -40,7 +39,6 @@ pub(crate) struct Proposer {
     pub(super) aggregator: watch::Receiver<Option<Epoch>>,
     pub(super) config: RaftConfig,
     pub(super) group: GroupView,
-    pub(super) distribution: Distribution,
     /// Serializes changes of the membership on this leader.
     pub(super) changing: tokio::sync::Mutex<()>,
     /// Voters that are waiting for a spare to replace them.
@@ -119,7 +117,7 @@ impl Proposer {
             let log_id = self.commit(command, None).await?;
             self.majority_of(log_id).await?
         } else {
-            self.distribute_and_commit(checkpoint, command).await?
+            self.deliver_and_commit(checkpoint, command).await?
         };
 
         let guarantee = Guarantee::Majority { of: self.voters() };
@@ -127,14 +125,14 @@ impl Proposer {
     }
 
     /// Commits a `command` without bytes, once a majority of the voters has them. Returns those voters.
-    async fn distribute_and_commit(
+    async fn deliver_and_commit(
         &self,
         checkpoint: &Checkpoint<PinnedBlob>,
         command: Command,
     ) -> Result<Vec<NodeId>, StoreError> {
         let attempt = checkpoint.blob().attempt(checkpoint.id());
         let flushed = self.context.blobs().flush();
-        let mut replicas = self.distribute(checkpoint).await?;
+        let mut replicas = self.deliver(checkpoint).await?;
         flushed.await?;
 
         let _voters_stay = loop {
@@ -143,7 +141,7 @@ impl Proposer {
                 break guard;
             }
             drop(guard);
-            replicas = self.distribute(checkpoint).await?;
+            replicas = self.deliver(checkpoint).await?;
         };
 
         self.commit(command, Some(attempt)).await?;
@@ -165,9 +163,8 @@ impl Proposer {
 
     /// Sends the checkpoint's bytes to the voters until a majority has them. Returns the nodes that have
     /// them.
-    async fn distribute(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Vec<NodeId>, StoreError> {
+    async fn deliver(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Vec<NodeId>, StoreError> {
         loop {
-            let known = self.machine.read(|acknowledged| Known::of(checkpoint.record(), acknowledged));
             let voters = self.group.voters();
             let mut metrics = self.raft.server_metrics();
             // Start over if the voters change, because a majority of the old voters may not be a majority of
@@ -180,12 +177,27 @@ impl Proposer {
                 }
                 std::future::pending().await
             };
-            let enough = |replicas: &_| self.group.is_majority(replicas);
             tokio::select! {
                 biased;
-                replicas = self.distribution.distribute(checkpoint, known, &voters, enough) => return replicas,
+                replicas = self.deliver_to_majority(checkpoint, &voters) => return replicas,
                 () = voters_changed => {}
             }
+        }
+    }
+
+    async fn deliver_to_majority(
+        &self,
+        checkpoint: &Checkpoint<PinnedBlob>,
+        voters: &BTreeSet<NodeId>,
+    ) -> Result<Vec<NodeId>, StoreError> {
+        let mut copies = self.voters() as usize / 2 + 1;
+        loop {
+            let replicas = self.context.deliver(checkpoint, voters.clone(), copies).await?;
+            if self.group.is_majority(&replicas.iter().copied().collect()) {
+                return Ok(replicas);
+            }
+            // A joint configuration needs a majority of both the old and the new voters.
+            copies = replicas.len() + 1;
         }
     }
 
@@ -240,8 +252,8 @@ impl Proposer {
     }
 
     pub(super) async fn bytes(&self, record: &Record) -> Result<PinnedBlob, StoreError> {
-        let current = *self.aggregator.borrow();
-        self.context.transfers.bytes_of(record, self.group.voters(), current, self.config.common.seed).await
+        let leader = self.aggregator.borrow().map(|epoch| epoch.node);
+        self.context.fetch(record, self.group.voters(), leader).await
     }
 
     /// Index of the last applied log entry.

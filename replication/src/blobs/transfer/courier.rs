@@ -19,7 +19,7 @@ use super::pull::PullError;
 use super::strategy::Strategy;
 use super::{Classes, HEDGE_AFTER, Transfers, processing_time};
 use crate::blobs::storage::{Storage, StorageError};
-use crate::blobs::{Blobs, PinnedBlob, offload};
+use crate::blobs::{Blobs, PinnedBlob, Sender, offload};
 use crate::checkpoint::{Blob, Digest, NodeId, Slot};
 use crate::error::StoreError;
 use crate::event::Silent;
@@ -56,7 +56,7 @@ pub struct Announcement {
 
 impl Drop for Announcement {
     fn drop(&mut self) {
-        let mut announced = self.blobs.announced();
+        let announced = &mut self.blobs.outbound().announced;
         if let Some(at) = announced.iter().position(|digest| *digest == self.digest) {
             announced.swap_remove(at);
         }
@@ -160,9 +160,15 @@ impl Courier {
     #[must_use]
     pub fn spread(&self, blob: &PinnedBlob, receivers: Vec<NodeId>) -> Option<Transfer> {
         let transfers = &self.transfers;
-        let strategy = transfers.estimates(blob, &receivers).fastest();
-        (strategy != Strategy::Direct)
-            .then(|| transfers.start_transfer(transfers.outgoing(blob.clone(), None), receivers, strategy))
+        let strategy = transfers.estimates(transfers.exchange, blob, &receivers).fastest();
+        (strategy != Strategy::Direct).then(|| {
+            transfers.start_transfer(
+                transfers.outgoing(blob.clone(), None),
+                receivers,
+                strategy,
+                Sender::Courier,
+            )
+        })
     }
 
     /// Returns whether receivers may relay blobs to each other.
@@ -178,10 +184,18 @@ impl Courier {
     /// attaches the blob to its own message, which saves a round trip, and the receiver
     /// [imports](Blobs::import) it.
     pub async fn send(&self, blob: &Blob, receivers: Vec<NodeId>) -> Option<Transfer> {
-        blob.manifest()?;
+        if blob.manifest().is_none() {
+            self.blobs().outbound().attached = Some((blob.digest(), receivers));
+            return None;
+        }
         let blob = self.blobs().import(blob).await.ok()?;
-        let strategy = self.transfers.estimates(&blob, &receivers).fastest();
-        Some(self.transfers.start_transfer(self.transfers.outgoing(blob, None), receivers, strategy))
+        let strategy = self.transfers.estimates(self.transfers.exchange, &blob, &receivers).fastest();
+        Some(self.transfers.start_transfer(
+            self.transfers.outgoing(blob, None),
+            receivers,
+            strategy,
+            Sender::Courier,
+        ))
     }
 
     /// Returns the blob `digest` if it has arrived. From now on, only its handles and checkpoints keep it.
@@ -195,7 +209,7 @@ impl Courier {
     /// its replicas, and sends them only to those that do not get them in time.
     #[must_use]
     pub fn announce(&self, digest: Digest) -> Announcement {
-        self.blobs().announced().push(digest);
+        self.blobs().outbound().announced.push(digest);
         Announcement { blobs: self.blobs().clone(), digest }
     }
 
@@ -217,7 +231,7 @@ impl Courier {
                 return Ok(blob);
             }
             self.await_checkpoint().await;
-            let pull = Pull { base: base.map(PinnedBlob::digest), ..Pull::root(digest, bytes, true) };
+            let pull = Pull { base: base.map(PinnedBlob::digest), ..Pull::root(digest, bytes) };
             let incoming = self.transfers.pull_root(peer, &pull).await?;
             if incoming.manifest().is_some_and(|manifest| manifest.size() > bytes) {
                 return Err(PullError::Corrupt);
@@ -244,8 +258,11 @@ impl Courier {
         let idle = HEDGE_AFTER + processing_time(manifest.size());
         loop {
             let missing = incoming.missing().len();
-            let ended =
-                tokio::time::timeout(CHECKPOINT_SILENCE, store.is_overdue(digest, idle, || true)).await;
+            let ended = tokio::select! {
+                biased;
+                _ = self.blobs().arrival(digest) => return,
+                ended = tokio::time::timeout(CHECKPOINT_SILENCE, store.stalled(None, idle)) => ended,
+            };
             if ended.is_ok() || incoming.missing().len() == missing {
                 return;
             }

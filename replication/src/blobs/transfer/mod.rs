@@ -1,13 +1,17 @@
 //! The protocol that moves blobs between nodes, and the ways to use it.
 //!
 //! ```text
+//!   delivery      brings the bytes of a write to its replicas: by `direct`, `multicast` or `epidemic`
+//!   direct        the writer sends every copy, those of a quorum first
+//!   epidemic      every node passes the blob on to random peers
+//!   write         the steps that these share
+//!   quorum        decides when a write needs spare receivers (no I/O)
 //!   protocol      the messages and their handlers
 //!   push          sends a blob to one peer
 //!   multicast     sends a blob to many peers: directly, down a tree or in a swarm
 //!   tree          peers that have the whole blob pass it on
 //!   swarm         peers relay different chunks to each other
 //!   pull          fetches a blob from any node that has it
-//!   distribution  sends a write until a quorum has it
 //!   ahead         sends the chunks of an upload to the replicas before its write
 //!   courier       transfers an application's own blobs, on the learning plane
 //!   codec         encodes chunks for the wire: raw, or as a compressed delta (no I/O)
@@ -27,36 +31,43 @@
 pub(crate) mod ahead;
 mod codec;
 mod courier;
-mod distribution;
+mod delivery;
+mod direct;
+pub(crate) mod epidemic;
 mod multicast;
 mod options;
-pub mod protocol;
+pub(crate) mod protocol;
 mod pull;
 mod push;
+mod quorum;
 mod rate;
 mod strategy;
 mod swarm;
 pub(crate) mod tree;
 mod turns;
 mod uplink;
+mod write;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
 use tokio::time::Instant;
 
 pub use self::courier::{Announcement, BlobRef, Courier};
-pub use self::distribution::{Distribution, Known};
 pub use self::multicast::Transfer;
-pub use self::options::{Compression, Exchange};
-pub use self::pull::PullError;
+pub use self::options::{Compression, Delivery, Exchange};
+pub(crate) use self::pull::PullError;
+use self::quorum::History;
 use self::rate::{MIN_SAMPLE_BYTES, Rates};
 use self::swarm::Relay;
 use self::uplink::Uplink;
+use self::write::Write;
 use crate::blobs::{Blobs, PinnedBlob, Root};
-use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, NodeId, Record, Slot};
+use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, NodeId, Record};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
 use crate::net::timers::Timers;
@@ -163,7 +174,11 @@ pub struct Transfers {
     /// Whether a leader relies on this node to keep the blobs that it has acknowledged. That is so under
     /// backends with a log, which commit a record only after its bytes were acknowledged.
     makes_promises: bool,
-    /// The epoch in which this process last distributed a write.
+    delivery: Delivery,
+    fan_out: usize,
+    rng: Mutex<ChaCha8Rng>,
+    history: Mutex<History>,
+    /// The epoch in which this process last delivered a write.
     led_epoch: Mutex<Option<Epoch>>,
     rates: Mutex<Rates>,
     uplink: Mutex<Uplink>,
@@ -180,8 +195,8 @@ pub struct Transfers {
     leases: Mutex<BTreeMap<NodeId, (PinnedBlob, Instant)>>,
     relay: Relay,
     ahead_backoff: Mutex<ahead::Backoff>,
-    /// For each slot, the relayed transfers that distribute this node's writes, oldest first.
-    spreading: Mutex<BTreeMap<Slot, VecDeque<Transfer>>>,
+    /// The writes that this node is delivering.
+    writes: Mutex<Vec<Weak<Write>>>,
 }
 
 impl std::fmt::Debug for Transfers {
@@ -193,16 +208,23 @@ impl std::fmt::Debug for Transfers {
 impl Transfers {
     /// Prepares for the transfers of a store. It must run [`maintain`](Self::maintain), and pass every request for
     /// which [`takes`](Self::takes) returns true to [`handle`](Self::handle).
-    pub(crate) fn open(setup: Setup) -> Arc<Self> {
+    pub(crate) fn open(setup: Setup) -> Self {
         let Setup { transport, timers, blobs, observer, exchange, compression, makes_promises } = setup;
         let classes = Classes { control: Class::Digest, bulk: Class::Blob };
-        Arc::new(Self {
+        Self {
             timers,
             blobs,
             compression,
             makes_promises,
             ..Self::new(transport, classes, observer, exchange)
-        })
+        }
+    }
+
+    /// Sets how writes are delivered. `seed` is the cluster's.
+    pub(crate) fn delivering(self, delivery: Delivery, fan_out: u32, seed: u64) -> Self {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        rng.set_stream(self.transport.local().0);
+        Self { delivery, fan_out: fan_out as usize, rng: Mutex::new(rng), ..self }
     }
 
     fn new(
@@ -220,6 +242,10 @@ impl Transfers {
             exchange,
             compression: Compression::Off,
             makes_promises: false,
+            delivery: Delivery::Direct,
+            fan_out: 1,
+            rng: Mutex::new(ChaCha8Rng::seed_from_u64(0)),
+            history: Mutex::default(),
             led_epoch: Mutex::default(),
             rates: Mutex::default(),
             uplink: Mutex::default(),
@@ -230,7 +256,7 @@ impl Transfers {
             leases: Mutex::default(),
             relay: Relay::default(),
             ahead_backoff: Mutex::default(),
-            spreading: Mutex::default(),
+            writes: Mutex::default(),
         }
     }
 
@@ -275,7 +301,6 @@ impl Transfers {
     /// Stops all background transfers.
     pub(crate) fn close(&self) {
         self.relay.close();
-        locked(&self.spreading).clear();
         locked(&self.leases).clear();
     }
 
@@ -291,7 +316,7 @@ impl Transfers {
     ///
     /// # Errors
     /// [`StoreError::Corrupt`] if the attached bytes do not match the digest, or an error of
-    /// [`fetch`](Self::fetch).
+    /// [`Context::fetch`](crate::Context::fetch).
     pub async fn obtain(
         &self,
         from: NodeId,
@@ -339,11 +364,8 @@ impl Transfers {
     }
 
     /// Awaits the `response` to a request that carries `bytes` to `peer`, and uses its duration to estimate how fast
-    /// this node can send. A protocol that [attaches](Self::attach) blobs to its own messages calls this too.
-    ///
-    /// # Errors
-    /// Those of `response`.
-    pub async fn timed(
+    /// this node can send.
+    async fn timed(
         &self,
         peer: NodeId,
         bytes: usize,
@@ -399,34 +421,17 @@ impl Transfers {
         Ok(response)
     }
 
-    /// Waits for the blob `digest`, which another node may already be sending to this node. Returns true if
-    /// no data has arrived for `idle` and the blob is still missing; the caller then has to fetch it. Returns
-    /// false if the blob arrives, or if `needed` returns false.
-    pub async fn is_overdue(&self, digest: Digest, mut idle: Duration, needed: impl Fn() -> bool) -> bool {
-        let obsolete = async {
-            while needed() {
-                tokio::time::sleep(RECHECK_INTERVAL).await;
+    /// Waits until no data has moved to or from `peer`, or any peer if that is `None`, for at least `idle`.
+    async fn stalled(&self, peer: Option<NodeId>, mut idle: Duration) {
+        // Double the allowed pause as the transfer goes on. A long transfer indicates a slow link, on which
+        // retransmissions cause longer pauses.
+        while idle < TRANSFER_GRACE {
+            if tokio::time::timeout(idle * 2, self.timers.stalled(peer, idle)).await.is_ok() {
+                return;
             }
-        };
-
-        let stalled = async {
-            // Double the allowed pause as the transfer goes on. A long transfer indicates a slow link, on
-            // which retransmissions cause longer pauses.
-            while idle < TRANSFER_GRACE {
-                if tokio::time::timeout(idle * 2, self.timers.stalled(None, idle)).await.is_ok() {
-                    return;
-                }
-                idle *= 2;
-            }
-            self.timers.stalled(None, idle).await;
-        };
-
-        tokio::select! {
-            biased;
-            _ = self.blobs.arrival(digest) => false,
-            () = obsolete => false,
-            () = stalled => needed(),
+            idle *= 2;
         }
+        self.timers.stalled(peer, idle).await;
     }
 
     /// Waits until this node runs no other transfer of `digest` to `receiver`, and returns a guard that makes
@@ -438,7 +443,7 @@ impl Transfers {
 
     /// Adds the transfer of checkpoint `id` to the queue of `receiver`, which may be this node. A checkpoint
     /// whose size `bytes` fits into one chunk bypasses the queue.
-    pub fn enqueue(self: &Arc<Self>, receiver: NodeId, id: CheckpointId, bytes: u64) -> Queued {
+    pub(crate) fn enqueue(self: &Arc<Self>, receiver: NodeId, id: CheckpointId, bytes: u64) -> Queued {
         let key = (bytes > MAX_CHUNK_BYTES as u64).then_some((receiver, id));
         locked(&self.queued).extend(key);
         Queued { transfers: self.clone(), key }
@@ -466,7 +471,7 @@ impl Drop for Exclusive<'_> {
 
 /// A transfer's place in the queue of its receiver. Dropping it leaves the queue.
 #[derive(Debug)]
-pub struct Queued {
+pub(crate) struct Queued {
     transfers: Arc<Transfers>,
     key: Option<(NodeId, CheckpointId)>,
 }
@@ -475,7 +480,7 @@ impl Queued {
     /// Waits until no newer checkpoint of the same slot is queued for the receiver, so that the receiver gets
     /// the newest one first. A running transfer is not interrupted for a newer checkpoint, because on a slow
     /// link no transfer would ever finish.
-    pub async fn turn(&self) {
+    pub(crate) async fn turn(&self) {
         let Some((receiver, id)) = self.key else { return };
         let is_newer =
             |(to, other): &(NodeId, CheckpointId)| *to == receiver && other.slot == id.slot && *other > id;

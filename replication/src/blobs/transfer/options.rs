@@ -30,7 +30,35 @@ impl fmt::Display for Compression {
     }
 }
 
-/// How a blob is distributed when several nodes need it.
+/// How the bytes of a checkpoint get from their writer to the replicas, under any protocol.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Delivery {
+    /// The writer sends every copy itself, those of a quorum first.
+    Direct,
+    /// The replicas relay the bytes as the writer tells them, unless direct delivery should be about as fast.
+    #[default]
+    Relay,
+    /// Every node passes the bytes on to a few random peers.
+    Epidemic,
+}
+
+impl Delivery {
+    /// Every kind of delivery.
+    pub const ALL: [Self; 3] = [Self::Direct, Self::Relay, Self::Epidemic];
+}
+
+impl fmt::Display for Delivery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Direct => "direct",
+            Self::Relay => "relay",
+            Self::Epidemic => "epidemic",
+        })
+    }
+}
+
+/// How a [`Courier`](crate::Courier) sends an application's blob to several nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Exchange {

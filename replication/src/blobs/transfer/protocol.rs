@@ -10,6 +10,8 @@
 //! | `BLOB_ABANDONED` | a list of `Promise` | | for each, whether the leader has abandoned its write |
 //! | `BLOB_AHEAD` | `Batch` | its chunks | empty, once the rest of the chain has them |
 //! | `BLOB_FORWARD` | `Forward` | | the receivers that the node and its subtree could not reach |
+//! | `BLOB_RUMOUR` | `Rumour` | | `Spread`, once the infected nodes have the blob |
+//! | `BLOB_UNDER_WAY` | a digest and a node | | whether the blob is being delivered to that node |
 //!
 //! The root is a small blob's bytes or a large blob's manifest, and a piece is a batch of chunks. On a node
 //! with a disk, "stored" means that the blob has been flushed to that disk. Under a backend with a log, it also
@@ -77,7 +79,7 @@ pub(crate) enum Holding {
 /// The header of a message that carries a batch of a blob's chunks. The chunks' bytes are concatenated in the
 /// body of the frame.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Piece {
+pub(crate) struct Piece {
     pub(super) digest: Digest,
     /// The blob to which [`Encoding::Delta`] refers.
     base: Option<Digest>,
@@ -97,8 +99,8 @@ pub(crate) struct Await {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Pull {
-    pub digest: Digest,
+pub(crate) struct Pull {
+    pub(super) digest: Digest,
     /// Indices of the requested chunks. An empty list requests the manifest, or the whole blob if it is
     /// small.
     pub(super) chunks: Vec<u32>,
@@ -107,21 +109,17 @@ pub struct Pull {
     pub(super) compress: bool,
     pub(super) base: Option<Digest>,
     /// Bytes that the requester still needs, including this request.
-    pub left_bytes: u64,
+    pub(super) left_bytes: u64,
     /// Whether no further request follows.
-    pub is_last: bool,
-    /// No other source is available, so the source should serve the request even if it is busy.
-    pub insist: bool,
+    pub(super) is_last: bool,
+    /// Whether the source may still be receiving the blob. It then answers once it has the requested chunks.
+    pub(super) waits: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Pulled {
+pub(crate) enum Pulled {
     Root,
     Piece(Piece),
-    /// The source is busy with other peers: retry later, or ask one of these replicas.
-    Busy {
-        replicas: Vec<NodeId>,
-    },
     NotHere,
 }
 
@@ -137,14 +135,22 @@ pub(super) enum BadPiece {
 impl Pull {
     /// Builds the first request of a pull, for the blob `digest` of size `bytes`. It asks for the manifest,
     /// or for the whole blob if it is small.
-    pub(super) fn root(digest: Digest, bytes: u64, insist: bool) -> Self {
+    pub(super) fn root(digest: Digest, bytes: u64) -> Self {
         let is_last = bytes <= MAX_CHUNK_BYTES as u64;
-        Self { digest, chunks: Vec::new(), compress: false, base: None, left_bytes: bytes, is_last, insist }
+        Self {
+            digest,
+            chunks: Vec::new(),
+            compress: false,
+            base: None,
+            left_bytes: bytes,
+            is_last,
+            waits: false,
+        }
     }
 }
 
 impl Holding {
-    fn missing(indices: &[u32], has_base: bool) -> Self {
+    pub(super) fn missing(indices: &[u32], has_base: bool) -> Self {
         let runs = indices.chunk_by(|index, next| index + 1 == *next).take(MAX_RANGES.get());
         Self::Missing { chunks: runs.map(|run| run[0]..run[0] + run.len() as u32).collect(), has_base }
     }
@@ -262,7 +268,7 @@ fn response(head: &impl Serialize) -> Frame {
 impl Transfers {
     /// Whether a request with this tag is for [`handle`](Self::handle).
     pub(crate) fn takes(tag: u8) -> bool {
-        (wire::BLOB_OFFER..=wire::BLOB_FORWARD).contains(&tag)
+        (wire::BLOB_RUMOUR..=wire::BLOB_FORWARD).contains(&tag)
     }
 
     pub(crate) async fn handle(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
@@ -276,6 +282,8 @@ impl Transfers {
             wire::BLOB_ABANDONED => Ok(self.on_abandoned(wire::decode(&request.head)?)),
             wire::BLOB_AHEAD => self.on_ahead(request).await,
             wire::BLOB_FORWARD => self.on_forward(wire::decode(&request.head)?).await,
+            wire::BLOB_RUMOUR => Box::pin(self.on_rumour(from, wire::decode(&request.head)?)).await,
+            wire::BLOB_UNDER_WAY => Ok(self.on_under_way(wire::decode(&request.head)?)),
             unknown => Err(Refusal(format!("unknown message {unknown}"))),
         };
         if matches!(tag, wire::BLOB_OFFER | wire::BLOB_PIECE) {
@@ -303,6 +311,8 @@ impl Transfers {
         self.blobs.room().await;
         let incoming = self.blobs.receive(root).await;
         let incoming = incoming.ok_or_else(|| refusal("the blob is too large for a store without a disk"))?;
+        // The sender will push all missing chunks, so stop pulling them.
+        self.blobs.infections().remove(&digest);
         self.keep_for(from, write, &incoming);
         self.holding(&incoming, subject).await
     }
@@ -452,8 +462,12 @@ impl Transfers {
         self.blobs.flush().await.map(|()| Frame::default()).map_err(refusal)
     }
 
-    pub async fn on_pull(&self, from: NodeId, pull: Pull) -> Result<Frame, Refusal> {
-        let Some(blob) = self.blobs.get(pull.digest) else { return Ok(response(&Pulled::NotHere)) };
+    async fn on_pull(&self, from: NodeId, pull: Pull) -> Result<Frame, Refusal> {
+        let blob = match self.blobs.incoming(pull.digest).filter(|_| pull.waits) {
+            Some(incoming) => Some(incoming.with_chunks(&pull.chunks).await),
+            None => self.blobs.get(pull.digest),
+        };
+        let Some(blob) = blob else { return Ok(response(&Pulled::NotHere)) };
         self.lease(from, &blob, &pull);
         if pull.chunks.is_empty() {
             return Ok(response(&Pulled::Root).with_segment(blob.root()));

@@ -1,30 +1,30 @@
 //! Fetches a blob from the nodes that have it. The receiver asks only for the chunks that it lacks.
 
-use std::collections::BTreeSet;
-
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use rand::SeedableRng;
 use rand::seq::SliceRandom;
-use rand_chacha::ChaCha8Rng;
 
 use super::protocol::{BadPiece, Pull, Pulled, pieces};
-use super::{HEDGE_AFTER, PIECE_BYTES, PIECES_IN_FLIGHT, Transfers, processing_time};
+use super::{HEDGE_AFTER, PIECE_BYTES, PIECES_IN_FLIGHT, Transfers, locked, processing_time};
 use crate::blobs::storage::StorageError;
 use crate::blobs::{Incoming, PinnedBlob};
-use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId, Record};
+use crate::checkpoint::{CheckpointId, Digest, NodeId, Record};
 use crate::error::StoreError;
 use crate::net::transport::Frame;
 use crate::net::wire;
 
+/// A blob that is passed on while it arrives is pulled in about this many pieces.
+const STREAMED_PIECES: u64 = 128;
+const STREAMED_PIECES_IN_FLIGHT: usize = 16;
+/// The pieces in flight suffice for at least this rate: 200 Mbit/s.
+const STREAMED_BYTES_PER_S: f64 = 25e6;
+
 /// Why a pull from one peer did not complete the blob. The chunks received so far are kept for the next
 /// attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PullError {
+pub(crate) enum PullError {
     /// The peer does not have the blob, or not all of it.
     NotHere,
-    /// The peer is busy with other nodes and suggests these replicas.
-    Busy(Vec<NodeId>),
     /// The peer sent corrupt bytes.
     Corrupt,
     /// The peer did not answer.
@@ -40,32 +40,22 @@ impl From<StorageError> for PullError {
 }
 
 impl Transfers {
-    /// Returns the blob of an acknowledged checkpoint. If it is not local, pulls it from its writer or
-    /// another one of `replicas`.
-    ///
-    /// # Errors
-    /// The same as for [`fetch`](Self::fetch).
-    pub async fn bytes_of(
+    /// See [`Context::fetch`](crate::Context::fetch).
+    pub(crate) async fn fetch_from_any(
         &self,
         record: &Record,
-        replicas: BTreeSet<NodeId>,
-        aggregator: Option<Epoch>,
-        seed: u64,
+        mut replicas: Vec<NodeId>,
+        first: Option<NodeId>,
     ) -> Result<PinnedBlob, StoreError> {
         if let Some(blob) = self.blobs.get(record.digest) {
             return Ok(blob);
         }
-        let local = self.transport.local();
+
         let connected = self.transport.connected().borrow().clone();
-        let reachable = |replica: &NodeId| *replica != local && connected.contains(replica);
-        let mut replicas: Vec<NodeId> = replicas.into_iter().filter(reachable).collect();
-        // Spread the load, so that not all nodes ask the same replica first.
-        replicas.shuffle(&mut ChaCha8Rng::seed_from_u64(seed ^ local.0 ^ record.id.round));
-        // The writer certainly has the bytes, so ask it first while it is the aggregator. Otherwise it may
-        // have crashed, so ask it last.
-        let writer = record.id.epoch;
-        let leads = aggregator == Some(writer);
-        replicas.sort_by_key(|replica| if *replica == writer.node { if leads { 0 } else { 2 } } else { 1 });
+        replicas.retain(|replica| connected.contains(replica));
+        // Spread the load. The writer is the most likely node to be busy or to have crashed.
+        replicas.shuffle(&mut *locked(&self.rng));
+        replicas.sort_by_key(|replica| (Some(*replica) != first, *replica == record.id.epoch.node));
         self.fetch(record, &replicas).await.inspect(|_| self.blobs.flush_soon())
     }
 
@@ -74,7 +64,7 @@ impl Transfers {
     ///
     /// # Errors
     /// [`StoreError::Missing`] if no replica serves it, or an error of this node's disk.
-    pub async fn fetch(&self, record: &Record, replicas: &[NodeId]) -> Result<PinnedBlob, StoreError> {
+    pub(crate) async fn fetch(&self, record: &Record, replicas: &[NodeId]) -> Result<PinnedBlob, StoreError> {
         let Record { id, digest, bytes, .. } = *record;
         let pulling = async {
             let _one_at_a_time = self.exclusive(self.transport.local(), digest).await;
@@ -82,7 +72,7 @@ impl Transfers {
             let mut asked = FuturesUnordered::new();
             loop {
                 let more =
-                    next.next().inspect(|replica| asked.push(self.pull(*replica, (id, digest, bytes), true)));
+                    next.next().inspect(|replica| asked.push(self.pull(*replica, (id, digest, bytes))));
                 let answer = match more {
                     Some(_) => {
                         let hedge_after = HEDGE_AFTER + processing_time(bytes);
@@ -107,15 +97,13 @@ impl Transfers {
         }
     }
 
-    /// Fetches the missing chunks of checkpoint `id` from `peer`, and keeps the blob for that write. With
-    /// `insist`, asks the peer to serve the request even if it is busy.
-    pub async fn pull(
+    /// Fetches the missing chunks of checkpoint `id` from `peer`, and keeps the blob for that write.
+    pub(crate) async fn pull(
         &self,
         peer: NodeId,
         (id, digest, bytes): (CheckpointId, Digest, u64),
-        insist: bool,
     ) -> Result<PinnedBlob, PullError> {
-        let pull = Pull::root(digest, bytes, insist);
+        let pull = Pull::root(digest, bytes);
         let incoming = self.pull_root(peer, &pull).await?;
         incoming.stage(Some(id));
         let base = incoming.manifest().and_then(|_| self.blobs.base(id.slot, digest));
@@ -137,7 +125,7 @@ impl Transfers {
     /// Pulls the missing chunks of a damaged blob from any peer.
     pub(super) async fn repair(&self, damaged: Incoming) {
         let Some(digest) = damaged.manifest().map(|manifest| manifest.digest()) else { return };
-        let pull = Pull::root(digest, 0, true);
+        let pull = Pull::root(digest, 0);
         let peers = self.transport.connected().borrow().clone();
         for peer in peers {
             if self.pull_chunks(peer, &damaged, pull.clone()).await.is_ok()
@@ -159,9 +147,20 @@ impl Transfers {
         if let Some(manifest) = incoming.manifest() {
             let missing = incoming.missing();
             let mut left_bytes = manifest.size_of(&missing).unwrap_or(0);
-            // Request the last chunks first. If a peer is pushing the same blob to this node, it starts with
-            // the first chunks, so the two transfers meet halfway instead of carrying the same chunks.
-            let mut requests = pieces(manifest, missing, PIECE_BYTES.get()).into_iter().rev().map(|chunks| {
+            let (order, window) = if pull.waits {
+                (
+                    pieces(manifest, missing, self.streamed_piece_bytes(peer, left_bytes)),
+                    STREAMED_PIECES_IN_FLIGHT,
+                )
+            } else {
+                // Request the last chunks first. If a peer is pushing the same blob to this node, it starts with
+                // the first chunks, so the two transfers meet halfway instead of carrying the same chunks.
+                (
+                    pieces(manifest, missing, PIECE_BYTES.get()).into_iter().rev().collect(),
+                    PIECES_IN_FLIGHT.get(),
+                )
+            };
+            let mut requests = order.into_iter().map(|chunks| {
                 let before = left_bytes;
                 left_bytes -= manifest.size_of(&chunks).unwrap_or(0);
                 let compress = self.compresses(peer);
@@ -174,7 +173,7 @@ impl Transfers {
             loop {
                 // After an error, send no new requests. Still wait for those in flight, because their chunks
                 // need not be fetched again.
-                let room = if outcome.is_ok() { PIECES_IN_FLIGHT.get() - in_flight.len() } else { 0 };
+                let room = if outcome.is_ok() { window - in_flight.len() } else { 0 };
                 in_flight
                     .extend(requests.by_ref().take(room).map(|pull| self.pull_piece(peer, incoming, pull)));
                 let Some(pulled) = in_flight.next().await else { break };
@@ -184,6 +183,13 @@ impl Transfers {
         }
 
         incoming.complete().await?.ok_or(PullError::NotHere)
+    }
+
+    /// Returns the size of the pieces in which this node pulls `bytes` that it passes on. Each hop delays them by
+    /// one piece, so pieces are small, unless those in flight would then not fill a long link.
+    fn streamed_piece_bytes(&self, peer: NodeId, bytes: u64) -> u64 {
+        let window_bytes = (self.timers.round_trip(peer).as_secs_f64() * STREAMED_BYTES_PER_S) as u64;
+        (bytes / STREAMED_PIECES).max(window_bytes / STREAMED_PIECES_IN_FLIGHT as u64).min(PIECE_BYTES.get())
     }
 
     async fn pull_piece(&self, peer: NodeId, incoming: &Incoming, mut pull: Pull) -> Result<(), PullError> {
@@ -207,7 +213,6 @@ impl Transfers {
         let response = response.map_err(|_| PullError::Unanswered)?;
         match wire::decode(&response.head).map_err(|_| PullError::Unanswered)? {
             Pulled::NotHere => Err(PullError::NotHere),
-            Pulled::Busy { replicas } => Err(PullError::Busy(replicas)),
             pulled => Ok((pulled, response)),
         }
     }

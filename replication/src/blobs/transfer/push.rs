@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 
 use super::protocol::{Await, Holding, Piece, Subject, pieces};
-use super::{PIECE_BYTES, PIECES_IN_FLIGHT, TRANSFER_GRACE, Transfers, stall_timeout};
+use super::{PIECE_BYTES, PIECES_IN_FLIGHT, RETRY_PAUSE, TRANSFER_GRACE, Transfers, stall_timeout};
 use crate::blobs::{PinnedBlob, offload};
 use crate::checkpoint::{CheckpointId, NodeId};
 use crate::net::transport::{Frame, TransportError};
@@ -16,6 +16,16 @@ use crate::net::wire;
 /// A push repeatedly asks the peer which chunks it lacks, and sends them. The push fails if this many passes
 /// in a row do not reduce the number of missing chunks.
 const MAX_FUTILE_PASSES: u32 = 8;
+
+/// How a push finds out what its receiver lacks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Opening {
+    Offer,
+    /// The blob was offered before, and chunks may be on their way to the receiver.
+    Ask,
+    /// The receiver has just answered an offer.
+    Answered(Holding),
+}
 
 /// A blob to send.
 #[derive(Debug, Clone)]
@@ -91,17 +101,18 @@ impl Transfers {
     }
 
     /// Sends the blob `outgoing` to `peer` until the peer has stored it. While the peer is unreachable,
-    /// retries at intervals of `pause`. `is_offered` means that the blob was offered before, so chunks may
-    /// already be in transit to the peer. Returns false if the transfer stalls or is no longer needed.
+    /// retries. Returns false if the transfer stalls or is no longer needed.
     pub(super) async fn push(
         self: &Arc<Self>,
         peer: NodeId,
         outgoing: &Outgoing,
-        is_offered: bool,
-        pause: Duration,
+        mut opening: Opening,
     ) -> bool {
         let size = outgoing.blob.size();
         let queued = outgoing.subject.write.map(|write| self.enqueue(peer, write, size));
+        // In a swarm, other nodes may relay the chunks to the peer, so traffic with any node counts as
+        // progress.
+        let watched = Some(peer).filter(|_| opening != Opening::Ask);
         let pushing = async {
             // Allow only one push of a large blob per peer: when a peer reconnects, both a swarm and a write
             // may start to send it the same blob. For small blobs, sending a duplicate is cheaper than
@@ -111,17 +122,16 @@ impl Transfers {
                 None => None,
             };
 
-            let mut is_offered = is_offered;
             let mut fewest = usize::MAX;
             let mut futile = 0;
             while futile < MAX_FUTILE_PASSES {
                 if let Some(queued) = &queued {
                     queued.turn().await;
                 }
-                let holding = if is_offered {
-                    self.missing(peer, outgoing).await
-                } else {
-                    self.offer(peer, outgoing).await
+                let holding = match &opening {
+                    Opening::Offer => self.offer(peer, outgoing).await,
+                    Opening::Ask => self.missing(peer, outgoing).await,
+                    Opening::Answered(holding) => Ok(holding.clone()),
                 };
 
                 match holding {
@@ -129,7 +139,7 @@ impl Transfers {
                     Ok(Holding::Missing { chunks, has_base }) => {
                         let missing: Vec<u32> = chunks.into_iter().flatten().collect();
                         futile = if missing.len() < fewest { 0 } else { futile + 1 };
-                        is_offered = true;
+                        opening = Opening::Ask;
                         fewest = fewest.min(missing.len());
                         if self.send_all(peer, outgoing, missing, has_base).await {
                             return true;
@@ -139,7 +149,7 @@ impl Transfers {
                         }
                     }
                     Err(TransportError::Unreachable { .. } | TransportError::Interrupted { .. }) => {
-                        tokio::time::sleep(pause).await;
+                        tokio::time::sleep(RETRY_PAUSE).await;
                     }
                     Ok(Holding::Nothing) | Err(_) => return false,
                 }
@@ -147,9 +157,6 @@ impl Transfers {
             false
         };
 
-        // In a swarm, other nodes may relay the chunks to the peer, so traffic with any node counts as
-        // progress.
-        let watched = Some(peer).filter(|_| !is_offered);
         tokio::select! {
             biased;
             pushed = self.timers.transfer(watched, stall_timeout(size), pushing) => pushed.unwrap_or(false),

@@ -20,6 +20,9 @@ const RELAY_DELAY: Duration = Duration::from_millis(5);
 /// other nodes.
 const LEAST_SPEEDUP: f64 = 1.25;
 
+/// With fewer receivers, a tree reaches a majority no sooner than direct sends do.
+const LEAST_TREE_RECEIVERS: f64 = 5.0;
+
 /// How a blob gets from one node to several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Strategy {
@@ -92,7 +95,11 @@ impl Estimates {
         Self {
             direct_s,
             // A tree has many senders at once, which on a shared medium only lose packets.
-            tree_s: if exchange == Exchange::Turns { f64::INFINITY } else { tree_s },
+            tree_s: if exchange == Exchange::Turns || receivers < LEAST_TREE_RECEIVERS {
+                f64::INFINITY
+            } else {
+                tree_s
+            },
             swarm_s: if chunks > 1.0 { swarm_s } else { f64::INFINITY },
         }
     }
@@ -112,7 +119,7 @@ impl Estimates {
         Duration::try_from_secs_f64(self.swarm_s).unwrap_or_default()
     }
 
-    pub(super) fn swarm_beats_tree(self) -> bool {
+    fn swarm_beats_tree(self) -> bool {
         self.swarm_s < self.tree_s
     }
 }
@@ -142,7 +149,7 @@ mod tests {
             (248_000, 1, 99, slow, Tree),
             (248_000, 1, 99, Links::default(), Tree),
             (248_000, 1, 9, slow, Tree),
-            (248_000, 1, 2, slow, Direct),
+            (248_000, 1, 4, slow, Direct),
             (1000, 1, 99, slow, Direct),
             (600_000, 5, 9, slow, Swarm),
             (600_000, 5, 99, slow, Tree),

@@ -22,8 +22,9 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::options::Exchange;
 use super::protocol::{Holding, Piece};
-use super::push::Outgoing;
+use super::push::{Opening, Outgoing};
 use super::turns::Turns;
 use super::{Transfers, locked, stall_timeout};
 use crate::checkpoint::{Digest, NodeId};
@@ -86,7 +87,7 @@ impl Transfers {
         // for a long time. That must not count as a failure of the relays, or the sender would send it a whole copy.
         let chunks = outgoing.blob.manifest().map_or(0, |manifest| manifest.chunks().len());
         let relays_deadline = (receivers.len() > chunks)
-            .then(|| begun + 2 * self.estimates(&outgoing.blob, receivers).swarm_duration());
+            .then(|| begun + 2 * self.estimates(Exchange::Swarm, &outgoing.blob, receivers).swarm_duration());
 
         let serve = async |receiver: NodeId| {
             // Enter the receiver's queue, so that transfers of older checkpoints wait for this one.
@@ -116,7 +117,7 @@ impl Transfers {
                 }
                 _ => {}
             }
-            self.push_unless_gone(receiver, outgoing, true).await;
+            self.push_unless_gone(receiver, outgoing, Opening::Ask).await;
         };
 
         let served = receivers.iter().map(async |receiver| {

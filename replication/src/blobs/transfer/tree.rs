@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::protocol::{Subject, refusal};
-use super::push::Outgoing;
-use super::{HEDGE_AFTER, RETRY_PAUSE, Transfers, processing_time, stall_timeout};
+use super::push::{Opening, Outgoing};
+use super::{HEDGE_AFTER, Transfers, processing_time, stall_timeout};
 use crate::checkpoint::NodeId;
 use crate::net::transport::{Frame, Refusal};
 use crate::net::wire;
@@ -106,7 +106,7 @@ impl Transfers {
         tokio::select! {
             biased;
             _ = connected.wait_for(|peers| !peers.contains(&node)) => None,
-            is_stored = self.push(node, outgoing, false, RETRY_PAUSE) => is_stored.then(|| begun.elapsed()),
+            is_stored = self.push(node, outgoing, Opening::Offer) => is_stored.then(|| begun.elapsed()),
         }
     }
 

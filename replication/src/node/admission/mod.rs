@@ -94,7 +94,7 @@ pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64)
         let mut node = Applicant {
             gate: gate.clone(),
             timers: Timers::of_store(site.transport.clone(), site.carrier.clone(), site.adaptive),
-            transfers: Site { transport: gated(JoinSet::new()), ..site.clone() }.transfers(false)?,
+            transfers: Site { transport: gated(JoinSet::new()), ..site.clone() }.transfers(false)?.into(),
             mark: gate.mark(),
             nonce,
             fetched: BTreeMap::new(),
@@ -358,11 +358,9 @@ impl Applicant {
 
         let mut failure = PullError::NotHere;
         for (source, _) in sources {
-            match self.transfers.pull(*source, (record.id, record.digest, record.bytes), true).await {
+            match self.transfers.pull(*source, (record.id, record.digest, record.bytes)).await {
                 Err(PullError::NotHere) => {}
-                Err(error @ (PullError::Busy(_) | PullError::Corrupt | PullError::Unanswered)) => {
-                    failure = error
-                }
+                Err(error @ (PullError::Corrupt | PullError::Unanswered)) => failure = error,
                 outcome => return outcome,
             }
         }

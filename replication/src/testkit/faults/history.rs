@@ -16,7 +16,13 @@ pub(crate) const CHECKPOINT_BYTES: usize = 5000;
 /// Returns the checkpoint bytes that the aggregator of `epoch` writes in `round`. They are deterministic, so
 /// any read can be verified.
 pub(crate) fn content(epoch: Epoch, round: u64) -> Bytes {
-    parameters((round << 32) | (epoch.counter << 8) | epoch.node.0, CHECKPOINT_BYTES)
+    // Most are tiny, to keep the schedules fast. The others go to a quorum first, or travel in chunks.
+    let bytes = match round % 32 {
+        7 => 300_000,
+        3 | 11 | 19 | 27 => 33_000,
+        _ => CHECKPOINT_BYTES,
+    };
+    parameters((round << 32) | (epoch.counter << 8) | epoch.node.0, bytes)
 }
 
 /// One incarnation of a node, from its start until it crashes or stops.

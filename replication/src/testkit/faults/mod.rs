@@ -20,7 +20,7 @@ pub use self::disk::Disk;
 use self::history::{History, Recorder};
 pub use self::schedule::Kinds;
 use super::conformance;
-use crate::{DEFAULT_RETAINED, Guarantees, StoreConfig};
+use crate::{DEFAULT_RETAINED, Delivery, Guarantees, StoreConfig};
 
 /// Runs `backend` on nodes without disks.
 pub fn in_memory(backend: StoreConfig) -> Subject {
@@ -52,9 +52,17 @@ impl Drop for Replay {
     }
 }
 
+/// Returns the delivery with which the schedule of `seed` runs. Any three consecutive seeds cover all kinds.
+#[must_use]
+pub fn delivery_of(seed: u64) -> Delivery {
+    Delivery::ALL[seed as usize % Delivery::ALL.len()]
+}
+
 /// Runs one simulation, which is a function of `seed`.
 fn simulate(seed: u64, subject: &Subject, kinds: Kinds) -> (History, Guarantees) {
-    conformance::simulate(seed, async { cluster::run(seed, subject, kinds, Recorder::new()).await })
+    let mut subject = subject.clone();
+    subject.backend.settings.common.delivery = delivery_of(seed);
+    conformance::simulate(seed, async { cluster::run(seed, &subject, kinds, Recorder::new()).await })
 }
 
 /// Like [`simulate`], but if the run panics, returns the history up to that point.

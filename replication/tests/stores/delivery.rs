@@ -1,6 +1,5 @@
-//! Tests the swarm exchange, in which nodes forward pieces of a checkpoint to each other. A large checkpoint
-//! must reach all nodes in little more than the time to send one copy over one link, even if nodes fail
-//! during the transfer. A small checkpoint goes down a tree instead. The tests run on the simulated network in virtual time.
+//! Tests how fast each kind of delivery brings a checkpoint to a quorum and to all nodes, and with how many bytes,
+//! also if nodes are slow or fail. The tests run on the simulated network in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,11 +9,12 @@ use bytes::Bytes;
 use protocols::gossip::Thousandths;
 use protocols::{Gossip, Ledger, Raft, RaftSubset};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::net::transport::{Class, FrameCount, Transport};
+use replication::net::transport::{Class, Frame, FrameCount, Handler, Refusal, Transport};
 use replication::testkit::conformance::{parameters, simulate, until};
 use replication::{
-    AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt, DEFAULT_RETAINED, Digest, ElectionTimeout,
-    Epoch, Exchange, Metadata, NodeId, Phase, Settings, Silent, Site, Slot, StoreConfig, open,
+    AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt, Courier, DEFAULT_RETAINED, Delivery,
+    Digest, ElectionTimeout, Epoch, Exchange, Metadata, NodeId, Phase, Settings, Silent, Site, Slot,
+    StoreConfig, open,
 };
 use tokio::time::Instant;
 
@@ -34,8 +34,8 @@ fn backends() -> [(&'static str, StoreConfig); 2] {
         Settings::new(Raft).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(HEARTBEAT_MS);
     let raft =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
-    let settings = Settings::new(Gossip { replicas: 6, fan_out: 2, suspicion: Thousandths(8000) })
-        .with_heartbeat_ms(HEARTBEAT_MS);
+    let settings =
+        Settings::new(Gossip { replicas: 6, suspicion: Thousandths(8000) }).with_heartbeat_ms(HEARTBEAT_MS);
     let gossip =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
     [("raft", raft), ("gossip", gossip)]
@@ -49,7 +49,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start(backend: &StoreConfig, exchange: Exchange) -> Self {
+    async fn start(backend: &StoreConfig, delivery: Delivery) -> Self {
+        let backend =
+            StoreConfig { settings: backend.settings.clone().with_delivery(delivery), ..backend.clone() };
         let link = LinkSpec { bandwidth_bytes_per_s: Some(BYTES_PER_S), ..LinkSpec::default() };
         let network = ChannelNetwork::new(1, link, backend.nodes.iter().copied());
         let mut transports = BTreeMap::new();
@@ -57,7 +59,7 @@ impl Cluster {
         for node in backend.nodes.iter().copied() {
             let transport = network.join(node);
             transports.insert(node, transport.clone());
-            let site = Site { exchange, ..Site::new(transport, Arc::new(Silent)) };
+            let site = Site::new(transport, Arc::new(Silent));
             stores.insert(node, open(backend.clone(), site).await.unwrap());
         }
         let mut epoch = Epoch::default();
@@ -90,9 +92,9 @@ impl Cluster {
 
 /// Returns the time until a put is acknowledged and until all nodes have it. The unit is S/B (size over
 /// bandwidth), the time to send one copy over one link.
-fn copies_of(backend: &StoreConfig, exchange: Exchange) -> (f64, f64) {
+fn copies_of(backend: &StoreConfig, delivery: Delivery) -> (f64, f64) {
     simulate(1, async {
-        let cluster = Cluster::start(backend, exchange).await;
+        let cluster = Cluster::start(backend, delivery).await;
         let bytes = parameters(7, SIZE);
         let begun = Instant::now();
         cluster.put(1, bytes.clone()).await;
@@ -106,8 +108,8 @@ fn copies_of(backend: &StoreConfig, exchange: Exchange) -> (f64, f64) {
 #[test]
 fn a_checkpoint_reaches_all_nodes_in_about_one_and_a_half_transfer_times() {
     for (name, backend) in backends() {
-        let star = copies_of(&backend, Exchange::Star);
-        let swarm = copies_of(&backend, Exchange::Swarm);
+        let star = copies_of(&backend, Delivery::Direct);
+        let swarm = copies_of(&backend, Delivery::Relay);
         println!("{name}: put and everywhere in S/B: star {star:.2?}, swarm {swarm:.2?}");
         assert!(swarm.0 <= 1.5 && swarm.1 <= 1.7, "{name}: {swarm:?}");
         assert!(star.1 > 3.0 * swarm.1, "{name}: the star takes {star:?}");
@@ -118,7 +120,7 @@ fn a_checkpoint_reaches_all_nodes_in_about_one_and_a_half_transfer_times() {
 fn a_crash_or_partition_during_a_transfer_does_not_block_other_nodes() {
     for (name, backend) in backends() {
         simulate(2, async {
-            let cluster = Cluster::start(&backend, Exchange::Swarm).await;
+            let cluster = Cluster::start(&backend, Delivery::Relay).await;
             let others: Vec<NodeId> =
                 cluster.stores.keys().copied().filter(|node| *node != cluster.epoch.node).collect();
             let received = || cluster.copies(others[1], |blobs| blobs.received_bytes);
@@ -159,7 +161,7 @@ fn of_31_nodes(settings: Settings) -> StoreConfig {
 fn a_small_checkpoint_goes_down_a_tree_with_every_protocol_that_pushes() {
     for settings in [Settings::new(Raft), Settings::new(RaftSubset { voters: 29 }), Settings::new(Ledger)] {
         simulate(4, async {
-            let cluster = Cluster::start(&of_31_nodes(settings.clone()), Exchange::Swarm).await;
+            let cluster = Cluster::start(&of_31_nodes(settings.clone()), Delivery::Relay).await;
             // The first write knows nothing about the links; the later ones have measured them.
             for round in 1..=3 {
                 let begun = Instant::now();
@@ -181,7 +183,7 @@ fn a_tree_goes_around_nodes_that_crash_before_or_while_they_relay() {
     // The writer's first two receivers would get three quarters of the nodes as their subtrees.
     for crash_after in [Duration::ZERO, SMALL_COPY * 3 / 2, SMALL_COPY * 5 / 2] {
         simulate(5, async {
-            let cluster = Cluster::start(&of_31_nodes(Settings::new(Raft)), Exchange::Swarm).await;
+            let cluster = Cluster::start(&of_31_nodes(Settings::new(Raft)), Delivery::Relay).await;
             let others = cluster.stores.keys().copied().filter(|node| *node != cluster.epoch.node);
             let victims: Vec<NodeId> = others.take(2).collect();
             let bytes = parameters(1, SMALL);
@@ -195,6 +197,134 @@ fn a_tree_goes_around_nodes_that_crash_before_or_while_they_relay() {
             let sent = cluster.copies(cluster.epoch.node, |blobs| blobs.sent_bytes) * (SIZE / SMALL) as f64;
             println!("crashes after {crash_after:?}: {:?}, {sent:.1} copies", begun.elapsed());
             assert!(begun.elapsed() < Duration::from_secs(4) && sent < 12.0, "{:?}, {sent}", begun.elapsed());
+        });
+    }
+}
+
+/// A checkpoint of several chunks, and the time to send one copy of it.
+const MEDIUM: usize = 2_000_000;
+const MEDIUM_COPY: Duration = Duration::from_millis(320);
+
+impl Cluster {
+    fn followers(&self) -> Vec<NodeId> {
+        self.stores.keys().copied().filter(|node| *node != self.epoch.node).collect()
+    }
+
+    /// Returns how long a put of `size` bytes takes. Then waits until all nodes `but` some have it.
+    async fn timed_put(&self, round: u64, size: usize, but: &[NodeId]) -> Duration {
+        let bytes = parameters(round, size);
+        let begun = Instant::now();
+        self.put(round, bytes.clone()).await;
+        let took = begun.elapsed();
+        self.all_hold(Blob::new(bytes).digest(), but).await;
+        took
+    }
+
+    /// Returns how many copies of `size` bytes each node has sent.
+    fn sent(&self, size: usize) -> Vec<f64> {
+        let sent = |node: &NodeId| self.copies(*node, |blobs| blobs.sent_bytes) * (SIZE / size) as f64;
+        self.stores.keys().map(sent).collect()
+    }
+}
+
+#[test]
+fn direct_delivery_serves_a_quorum_first_and_all_from_the_writer() {
+    for (name, backend) in backends() {
+        simulate(6, async {
+            let cluster = Cluster::start(&backend, Delivery::Direct).await;
+            for round in 1..=2 {
+                let took = cluster.timed_put(round, MEDIUM, &[]).await;
+                assert!(took < MEDIUM_COPY * 11 / 2, "{name}: five copies took {took:?}");
+            }
+
+            let sent = cluster.sent(MEDIUM);
+            assert!(sent.iter().any(|copies| *copies >= 18.0), "{name}: {sent:?}");
+            assert!(sent.iter().sum::<f64>() < 18.1, "{name}: {sent:?}");
+        });
+    }
+}
+
+#[test]
+fn a_write_moves_on_from_receivers_that_become_slow_or_silent() {
+    let [(_, raft), _] = backends();
+    for delivery in Delivery::ALL {
+        for seed in 1..=2 {
+            simulate(seed, async {
+                let cluster = Cluster::start(&StoreConfig { seed, ..raft.clone() }, delivery).await;
+                cluster.timed_put(1, MEDIUM, &[]).await;
+
+                let bad = &cluster.followers()[..3];
+                cluster.network.pause(bad[0]);
+                bad[1..].iter().for_each(|node| cluster.network.set_bandwidth(*node, BYTES_PER_S / 100));
+                // A slow node needs the time of 100 copies. The second write knows whom to avoid.
+                for (round, copies) in [(2, 25), (3, 6)] {
+                    let took = cluster.timed_put(round, MEDIUM, bad).await;
+                    println!("{delivery}, seed {seed}, round {round}: {took:?}");
+                    assert!(took < MEDIUM_COPY * copies);
+                }
+            });
+        }
+    }
+}
+
+#[test]
+fn an_epidemic_follows_its_fan_out_at_every_size_and_sends_no_byte_twice() {
+    for (name, mut backend) in backends() {
+        for size in [SMALL, MEDIUM] {
+            let [one, two, nine] = [1, 2, 9].map(|fan_out| {
+                backend.settings.common.fan_out = fan_out;
+                simulate(7, async {
+                    let cluster = Cluster::start(&backend, Delivery::Epidemic).await;
+                    let took = cluster.timed_put(1, size, &[]).await;
+
+                    let sent = cluster.sent(size);
+                    let most = sent.iter().copied().fold(0.0, f64::max);
+                    assert!((most - f64::from(fan_out)).abs() < 0.1, "{name}, {size} B, {fan_out}: {sent:?}");
+                    assert!(sent.iter().sum::<f64>() < 9.1, "{name}, {size} B, {fan_out}: {sent:?}");
+                    took
+                })
+            });
+
+            assert!(two < nine, "{name}, {size} B: {two:?}, {nine:?}");
+            // Chunks are passed on at once, so a chain of five nodes takes little longer than one copy.
+            assert!(size == SMALL || one < MEDIUM_COPY * 3 / 2, "{name}: {one:?}");
+        }
+    }
+}
+
+struct CourierHandler(Arc<Courier>);
+
+#[async_trait::async_trait]
+impl Handler for CourierHandler {
+    async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        self.0.handle(from, request).await
+    }
+}
+
+#[test]
+fn the_store_sends_nothing_to_the_nodes_that_a_courier_is_serving() {
+    let [(_, raft), _] = backends();
+    for delivery in Delivery::ALL {
+        simulate(8, async {
+            let cluster = Cluster::start(&raft, delivery).await;
+            let link = LinkSpec { bandwidth_bytes_per_s: Some(BYTES_PER_S), ..LinkSpec::default() };
+            let learning = ChannelNetwork::new(2, link, raft.nodes.iter().copied());
+            let mut couriers = BTreeMap::new();
+            for (node, store) in &cluster.stores {
+                let transport = learning.join(*node);
+                let courier =
+                    Arc::new(Courier::new(transport.clone(), store.blobs().clone(), Exchange::Star));
+                transport.serve(Arc::new(CourierHandler(courier.clone())));
+                couriers.insert(*node, courier);
+            }
+
+            let model = Blob::new(parameters(1, MEDIUM));
+            let _transfer =
+                couriers[&cluster.epoch.node].send(&model, cluster.followers()[6..].to_vec()).await;
+            cluster.timed_put(1, MEDIUM, &[]).await;
+
+            let sent = cluster.sent(MEDIUM);
+            assert!(sent.iter().sum::<f64>() < 6.1, "{delivery}: {sent:?}");
         });
     }
 }

@@ -1,0 +1,209 @@
+//! Tracks a write on its way to a quorum, and decides when its receivers are too slow. This module does no I/O.
+//!
+//! Copies that share a link delay each other, so a write first goes to only as many receivers as it needs. If
+//! they take longer than expected, it also goes to spare ones, like a hedged request (Dean and Barroso 2013).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::checkpoint::NodeId;
+
+/// A write is late once it has taken this many times as long as the previous one suggests.
+const MAX_SLOWDOWN: f64 = 2.0;
+
+/// Added to every deadline, for the jitter of schedulers and disks.
+const SLACK: Duration = Duration::from_millis(10);
+
+/// For how many writes a node remembers that some receivers were late.
+const WARY_WRITES: u32 = 16;
+
+/// How fast a write reached its quorum.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Pace {
+    took: Duration,
+    copies: usize,
+    bytes: u64,
+}
+
+impl Pace {
+    /// Returns the expected duration of `copies` copies of `bytes`. Fewer bytes may take just as long, because
+    /// round trips may dominate.
+    fn predict(self, copies: usize, bytes: u64) -> Duration {
+        let growth = (copies as f64 * bytes as f64) / (self.copies as f64 * self.bytes as f64);
+        self.took.mul_f64(growth.max(1.0))
+    }
+
+    /// Returns the share of one copy of `bytes` in the duration of a write.
+    pub(super) fn per_copy(self, bytes: u64) -> Duration {
+        self.predict(self.copies, bytes) / self.copies as u32
+    }
+}
+
+/// What a node has learned from its earlier writes.
+#[derive(Debug, Clone, Default)]
+pub(super) struct History {
+    /// The receivers that were part of a quorum, those of the latest write first.
+    pub(super) fastest: Vec<NodeId>,
+    pub(super) pace: Option<Pace>,
+    /// Counts down the writes since the last one that needed spares.
+    wary_writes: u32,
+}
+
+impl History {
+    /// Learns from a write that has just reached its quorum.
+    pub(super) fn record(&mut self, quorum: &Quorum, now: Instant) {
+        if quorum.finishers.is_empty() {
+            return;
+        }
+
+        self.wary_writes = if quorum.spares > 0 { WARY_WRITES } else { self.wary_writes.saturating_sub(1) };
+        self.fastest.retain(|node| !quorum.finishers.contains(node));
+        self.fastest.splice(..0, quorum.finishers.iter().copied());
+        self.pace =
+            Some(Pace { took: now - quorum.begun, copies: quorum.finishers.len(), bytes: quorum.bytes });
+    }
+
+    pub(super) fn has_met_slow_nodes(&self) -> bool {
+        self.wary_writes > 0
+    }
+
+    /// Returns the position of `node` among the fastest receivers. Other nodes come last.
+    pub(super) fn rank(&self, node: NodeId) -> usize {
+        self.fastest.iter().position(|fast| *fast == node).unwrap_or(usize::MAX)
+    }
+}
+
+/// The receivers of one write. The writer is not among them.
+#[derive(Debug)]
+pub(super) struct Quorum {
+    needed: usize,
+    bytes: u64,
+    begun: Instant,
+    /// The receivers that have neither confirmed the write nor failed.
+    pub(super) pending: BTreeSet<NodeId>,
+    /// The pending receivers that get the bytes by another route, or have them already.
+    served: BTreeSet<NodeId>,
+    pub(super) confirmed: BTreeSet<NodeId>,
+    /// The receivers that needed a transfer and have confirmed it, in that order.
+    finishers: Vec<NodeId>,
+    /// When a transfer last finished, or spare receivers were added.
+    changed_at: Instant,
+    spares: usize,
+}
+
+impl Quorum {
+    pub(super) fn new(
+        receivers: BTreeSet<NodeId>,
+        served: BTreeSet<NodeId>,
+        needed: usize,
+        bytes: u64,
+        now: Instant,
+    ) -> Self {
+        Self {
+            needed,
+            bytes,
+            begun: now,
+            pending: receivers,
+            served,
+            confirmed: BTreeSet::new(),
+            finishers: Vec::new(),
+            changed_at: now,
+            spares: 0,
+        }
+    }
+
+    /// Records that `node` has confirmed the write, or has failed.
+    pub(super) fn finish(&mut self, node: NodeId, is_stored: bool, now: Instant) {
+        self.pending.remove(&node);
+        let was_served = self.served.remove(&node);
+        if is_stored {
+            self.confirmed.insert(node);
+        }
+        if is_stored && !was_served {
+            self.finishers.push(node);
+            self.changed_at = now;
+        }
+    }
+
+    fn shortfall(&self) -> usize {
+        self.needed.saturating_sub(self.confirmed.len())
+    }
+
+    pub(super) fn is_reached(&self) -> bool {
+        self.shortfall() == 0
+    }
+
+    /// Returns how many transfers should be running for the quorum.
+    pub(super) fn width(&self) -> usize {
+        if self.is_reached() { 0 } else { (self.shortfall() + self.spares).saturating_sub(self.served.len()) }
+    }
+
+    /// Returns how many transfers the quorum should have started, including the finished ones.
+    pub(super) fn copies(&self) -> usize {
+        self.width() + self.finishers.len()
+    }
+
+    /// Adds a spare for each receiver that is late.
+    pub(super) fn hedge(&mut self, now: Instant) {
+        let late = (self.shortfall() + self.spares).max(self.served.len());
+        self.spares = (self.spares + late).min(self.pending.len());
+        self.changed_at = now;
+    }
+
+    /// Returns when to [`hedge`](Self::hedge), or `None` if nothing tells how long a transfer takes.
+    /// `share_a_link` says that all copies leave through this node's link.
+    pub(super) fn deadline(&self, pace: Option<Pace>, share_a_link: bool) -> Option<Instant> {
+        let elapsed = self.changed_at - self.begun;
+        let wait = match self.finishers.len() {
+            0 => pace?.predict(self.width(), self.bytes).mul_f64(MAX_SLOWDOWN),
+            // The link has carried this many copies so far, so this is enough for all running ones.
+            finished if share_a_link => elapsed.mul_f64(self.width().max(1) as f64 / finished as f64),
+            _ => elapsed,
+        };
+        Some(self.changed_at + wait + SLACK)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn three_of_six(served: &[u64], now: Instant) -> Quorum {
+        Quorum::new((1..=6).map(NodeId).collect(), served.iter().copied().map(NodeId).collect(), 3, 1000, now)
+    }
+
+    #[test]
+    fn served_receivers_count_until_they_fail() {
+        let now = Instant::now();
+        let mut quorum = three_of_six(&[1, 2], now);
+        assert_eq!(quorum.width(), 1);
+
+        quorum.finish(NodeId(1), true, now);
+        quorum.finish(NodeId(2), false, now);
+        assert_eq!(quorum.width(), 2);
+        assert_eq!(quorum.deadline(None, true), None, "no transfer was timed");
+    }
+
+    #[test]
+    fn a_late_receiver_gets_a_spare_and_loses_its_rank() {
+        let now = Instant::now();
+        let mut history = History { fastest: [1, 2, 3].map(NodeId).into(), ..History::default() };
+        let mut quorum = three_of_six(&[], now);
+        quorum.finish(NodeId(2), true, now + SECOND * 2);
+        quorum.finish(NodeId(3), true, now + SECOND * 2);
+        assert_eq!(quorum.deadline(None, true), Some(now + SECOND * 3 + SLACK));
+
+        quorum.hedge(now + SECOND * 3);
+        assert_eq!(quorum.width(), 2);
+        quorum.finish(NodeId(4), true, now + SECOND * 4);
+        assert!(quorum.is_reached());
+
+        history.record(&quorum, now + SECOND * 4);
+        assert_eq!(history.fastest, [2, 3, 4, 1].map(NodeId));
+        assert_eq!(three_of_six(&[], now).deadline(history.pace, true), Some(now + SECOND * 8 + SLACK));
+    }
+}
