@@ -1,6 +1,6 @@
 //! Tests the ranking, the overview and the headline on made-up trials.
 
-use schema::experiment::{Definition, Setting, TrialOutcome, TrialRow};
+use schema::experiment::{Definition, Metric, Setting, TrialOutcome, TrialRow};
 use schema::link::LinkKind;
 
 use crate::comparison::Sweep;
@@ -87,6 +87,20 @@ fn an_interrupted_round_is_not_the_stores_cost() {
         row.repeated_ns = Some(300);
     };
     assert_eq!(winner(repeat), None);
+}
+
+#[test]
+fn a_retrained_round_is_the_stores_cost_and_is_averaged_over_all_trials() {
+    let experiment = experiment(|row| {
+        let retrained_ns = if row.seed == 0 { 1000 } else { 0 };
+        row.retrained_ns = Some(retrained_ns);
+        row.job_ns = Some(1000 + retrained_ns);
+    });
+
+    let sweeps = Sweep::all(&experiment);
+    let cell = sweeps[0].cells().find(|cell| cell.store == "b").unwrap();
+    assert_eq!(cell.show(Metric::Retrained), "5.0 %");
+    assert_eq!(cell.show(Metric::TimeAdded), "10 %");
 }
 
 #[test]

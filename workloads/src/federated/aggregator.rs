@@ -207,7 +207,7 @@ impl Leadership<'_> {
     ) -> Result<Option<Fitted>, Interruption> {
         let begun = fitted.map_or_else(Instant::now, |fitted| fitted.begun);
         let is_last = round == self.config().rounds;
-        let waits = is_last || self.config().wait_for_put;
+        let waits = is_last || !self.config().overlaps_put();
 
         // The put starts when one of the clones is first awaited.
         let storing = self.store_averaged(round, fitted).shared();
@@ -264,7 +264,7 @@ impl Leadership<'_> {
             Ok::<(), Interruption>(())
         };
         let training = async {
-            if self.config().wait_for_put {
+            if !self.config().overlaps_put() {
                 self.acknowledged().await;
             }
             self.aggregator.worker.forget_before(self.global.digest());

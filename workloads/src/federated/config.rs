@@ -162,6 +162,7 @@ pub struct Config {
     pub reuse: bool,
     /// Whether a round starts only after the previous round's checkpoint is acknowledged. Otherwise the workers
     /// train during the put, and a crash of the aggregator in that time costs one more round.
+    /// Profile `prototype` always waits.
     pub wait_for_put: bool,
     /// Whether the store is used only to elect the aggregator. No checkpoints are written, so a new
     /// aggregator restarts the job from round 1 (self-recovery level 2 in docs/RECOVERY.md).
@@ -229,6 +230,12 @@ impl Config {
     #[must_use]
     pub fn parameters(&self) -> usize {
         self.parameter_bytes as usize / size_of::<f32>()
+    }
+
+    /// Returns whether workers train during the previous round's put. With profile `prototype` they cannot,
+    /// because they first write the same bytes themselves, and every concurrent write would send them again.
+    pub(super) fn overlaps_put(&self) -> bool {
+        !self.wait_for_put && self.profile != Profile::Prototype
     }
 
     /// Returns whether the global parameters that a worker receives go into the chunk store of `store`, which

@@ -9,7 +9,8 @@ use super::job::{Job, config, raft, trains_for};
 
 const NODES: u64 = 5;
 const ROUNDS: u64 = 4;
-const PROFILES: [Profile; 4] = [Profile::Once, Profile::Paper, Profile::Prototype, Profile::Workers];
+/// The profiles that overlap their puts.
+const PROFILES: [Profile; 3] = [Profile::Once, Profile::Paper, Profile::Workers];
 
 /// Returns a job whose final model does not depend on the aggregator, because every round needs every node.
 fn all_train(profile: Profile) -> Config {
