@@ -50,8 +50,10 @@ struct Cluster {
 
 impl Cluster {
     async fn start(backend: &StoreConfig, delivery: Delivery) -> Self {
-        let backend =
+        let mut backend =
             StoreConfig { settings: backend.settings.clone().with_delivery(delivery), ..backend.clone() };
+        // Link probes would count as checkpoint bytes.
+        backend.settings.common.ignore_links = true;
         let link = LinkSpec { bandwidth_bytes_per_s: Some(BYTES_PER_S), ..LinkSpec::default() };
         let network = ChannelNetwork::new(1, link, backend.nodes.iter().copied());
         let mut transports = BTreeMap::new();
@@ -301,23 +303,32 @@ impl Handler for CourierHandler {
     }
 }
 
+type Couriers = BTreeMap<NodeId, Arc<Courier>>;
+
+/// Gives each node a courier on a second network.
+fn couriers(cluster: &Cluster) -> (Couriers, Vec<Arc<dyn Transport>>) {
+    let link = LinkSpec { bandwidth_bytes_per_s: Some(BYTES_PER_S), ..LinkSpec::default() };
+    let learning = ChannelNetwork::new(2, link, cluster.stores.keys().copied());
+    let mut transports = Vec::new();
+    let mut couriers = BTreeMap::new();
+    for (node, store) in &cluster.stores {
+        let transport = learning.join(*node);
+        let courier = Arc::new(Courier::new(transport.clone(), store.blobs().clone(), Exchange::Star));
+        transport.serve(Arc::new(CourierHandler(courier.clone())));
+        transports.push(transport);
+        couriers.insert(*node, courier);
+    }
+
+    (couriers, transports)
+}
+
 #[test]
 fn the_store_sends_nothing_to_the_nodes_that_a_courier_is_serving() {
     let [(_, raft), _] = backends();
     for delivery in Delivery::ALL {
         simulate(8, async {
             let cluster = Cluster::start(&raft, delivery).await;
-            let link = LinkSpec { bandwidth_bytes_per_s: Some(BYTES_PER_S), ..LinkSpec::default() };
-            let learning = ChannelNetwork::new(2, link, raft.nodes.iter().copied());
-            let mut couriers = BTreeMap::new();
-            for (node, store) in &cluster.stores {
-                let transport = learning.join(*node);
-                let courier =
-                    Arc::new(Courier::new(transport.clone(), store.blobs().clone(), Exchange::Star));
-                transport.serve(Arc::new(CourierHandler(courier.clone())));
-                couriers.insert(*node, courier);
-            }
-
+            let (couriers, _) = couriers(&cluster);
             let model = Blob::new(parameters(1, MEDIUM));
             let _transfer =
                 couriers[&cluster.epoch.node].send(&model, cluster.followers()[6..].to_vec()).await;
@@ -325,6 +336,29 @@ fn the_store_sends_nothing_to_the_nodes_that_a_courier_is_serving() {
 
             let sent = cluster.sent(MEDIUM);
             assert!(sent.iter().sum::<f64>() < 6.1, "{delivery}: {sent:?}");
+        });
+    }
+}
+
+#[test]
+fn a_courier_does_not_repeat_what_the_store_is_delivering() {
+    let [(_, raft), _] = backends();
+    for size in [SMALL, MEDIUM] {
+        simulate(9, async {
+            let cluster = Cluster::start(&raft, Delivery::Relay).await;
+            let (couriers, transports) = couriers(&cluster);
+            let model = Blob::new(parameters(1, size));
+            let worker = cluster.followers()[8];
+            let sending = async {
+                tokio::time::sleep(SMALL_COPY / 2).await;
+                let transfer = couriers[&cluster.epoch.node].send(&model, vec![worker]).await;
+                transfer.expect("nothing to attach").reached(worker).await;
+                assert!(couriers[&worker].received(model.digest()).is_some());
+            };
+            tokio::join!(cluster.timed_put(1, size, &[]), sending);
+
+            let sent: u64 = transports.iter().map(|transport| transport.traffic().bulk.sent_bytes).sum();
+            assert!(sent < 10_000, "{sent} of {size} bytes");
         });
     }
 }

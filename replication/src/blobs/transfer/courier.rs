@@ -180,12 +180,12 @@ impl Courier {
     /// Starts to send `receivers` the chunks of `blob` that they lack, through relays if that is faster. After
     /// [`Transfer::reached`], a receiver gets the blob from [`received`](Self::received).
     ///
-    /// Returns `None` if the blob fits into one chunk, or this node's disk has no room for it. The caller then
-    /// attaches the blob to its own message, which saves a round trip, and the receiver
-    /// [imports](Blobs::import) it.
+    /// Returns `None` if the blob fits into one chunk and the store does not bring it to the receivers, or if this
+    /// node's disk has no room for it. The caller then attaches the blob to its own message, which saves a round
+    /// trip, and the receiver [imports](Blobs::import) it.
     pub async fn send(&self, blob: &Blob, receivers: Vec<NodeId>) -> Option<Transfer> {
-        if blob.manifest().is_none() {
-            self.blobs().outbound().attached = Some((blob.digest(), receivers));
+        if blob.manifest().is_none() && !self.blobs().outbound().is_delivered(blob.digest(), &receivers) {
+            self.blobs().outbound().record_attached(blob.digest(), receivers);
             return None;
         }
         let blob = self.blobs().import(blob).await.ok()?;

@@ -62,6 +62,9 @@ impl Transfers {
             is_queued: AtomicBool::new(!others.is_empty()),
             changes: Changes::default(),
         });
+        if !write.is_tiny() {
+            self.blobs.outbound().written = Some((blob.digest(), receivers.clone()));
+        }
         locked(&self.writes).retain(|earlier| earlier.strong_count() > 0);
         locked(&self.writes).push(Arc::downgrade(&write));
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt, stream};
-use rand::seq::SliceRandom;
+use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -252,7 +252,10 @@ impl Transfers {
         let mut peers = self.transport.connected().borrow().clone();
         let susceptible: BTreeSet<&NodeId> = rumour.susceptible.iter().collect();
         peers.retain(|peer| susceptible.contains(peer));
-        peers.shuffle(&mut *locked(&self.rng));
+        // The order is random but lasting, because a connection that was used before has a large congestion window.
+        peers.sort_by_cached_key(|peer| {
+            *locked(&self.neighbours).entry(*peer).or_insert_with(|| locked(&self.rng).random())
+        });
         let peers = Mutex::new(peers);
 
         let infect_one = async |copies: usize| {

@@ -177,6 +177,8 @@ pub struct Transfers {
     delivery: Delivery,
     fan_out: usize,
     rng: Mutex<ChaCha8Rng>,
+    /// A random priority of each peer as a neighbour in epidemics.
+    neighbours: Mutex<BTreeMap<NodeId, u64>>,
     history: Mutex<History>,
     /// The epoch in which this process last delivered a write.
     led_epoch: Mutex<Option<Epoch>>,
@@ -245,6 +247,7 @@ impl Transfers {
             delivery: Delivery::Direct,
             fan_out: 1,
             rng: Mutex::new(ChaCha8Rng::seed_from_u64(0)),
+            neighbours: Mutex::default(),
             history: Mutex::default(),
             led_epoch: Mutex::default(),
             rates: Mutex::default(),

@@ -66,8 +66,13 @@ impl Transfers {
         let digest = outgoing.blob.digest();
         let (reached, watching) = watch::channel(BTreeSet::new());
         let idle = stall_timeout(outgoing.blob.size()) * receivers.len() as u32;
+        // The offer of a small blob carries all its bytes, so let the store go first and then ask.
+        let is_small = outgoing.blob.manifest().is_none();
+        let opening = if is_small { Opening::Ask } else { Opening::Offer };
+        let defers =
+            is_small && sender == Sender::Courier && self.blobs.outbound().is_delivered(digest, &receivers);
         let claim = |node: &NodeId| Some((*node, self.blobs.try_claim(digest, *node, sender)?));
-        let claims: BTreeMap<_, _> = receivers.iter().filter_map(claim).collect();
+        let claims: BTreeMap<_, _> = receivers.iter().filter(|_| !defers).filter_map(claim).collect();
         let (free, busy): (Vec<_>, Vec<_>) =
             receivers.into_iter().partition(|node| claims.contains_key(node));
 
@@ -81,7 +86,7 @@ impl Transfers {
             };
             let complete = async |node| {
                 let _claim = transfers.blobs.claim(digest, node, sender).await;
-                transfers.push_unless_gone(node, &outgoing, Opening::Offer).await;
+                transfers.push_unless_gone(node, &outgoing, opening.clone()).await;
                 on_reached(node);
             };
             let sending = join(

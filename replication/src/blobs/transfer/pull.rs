@@ -68,26 +68,29 @@ impl Transfers {
         let Record { id, digest, bytes, .. } = *record;
         let pulling = async {
             let _one_at_a_time = self.exclusive(self.transport.local(), digest).await;
-            let mut next = replicas.iter().copied();
             let mut asked = FuturesUnordered::new();
-            loop {
-                let more =
-                    next.next().inspect(|replica| asked.push(self.pull(*replica, (id, digest, bytes))));
-                let answer = match more {
-                    Some(_) => {
-                        let hedge_after = HEDGE_AFTER + processing_time(bytes);
-                        self.timers.transfer(more, hedge_after, asked.next()).await.ok().flatten()
+            for &replica in replicas {
+                asked.push(async move { (replica, self.pull(replica, (id, digest, bytes)).await) });
+                let hedge_after = HEDGE_AFTER + processing_time(bytes);
+                while let Ok(Some((from, pulled))) =
+                    self.timers.transfer(Some(replica), hedge_after, asked.next()).await
+                {
+                    match pulled {
+                        Ok(blob) => return Ok(blob),
+                        Err(PullError::Storage(error)) => return Err(error.into()),
+                        Err(_) if from == replica => break,
+                        // That replica had stalled, and has been replaced already.
+                        Err(_) => {}
                     }
-                    // No replica is left to ask: wait for the pending requests.
-                    None => Some(asked.next().await.ok_or(StoreError::Missing { digest })?),
-                };
-
-                match answer {
-                    Some(Ok(blob)) => return Ok(blob),
-                    Some(Err(PullError::Storage(error))) => return Err(error.into()),
-                    _ => {}
                 }
             }
+
+            while let Some((_, pulled)) = asked.next().await {
+                if let Ok(blob) = pulled {
+                    return Ok(blob);
+                }
+            }
+            Err(StoreError::Missing { digest })
         };
 
         tokio::select! {
