@@ -124,7 +124,6 @@ pub struct Context {
     pub(super) closed: Arc<AtomicBool>,
     pub(super) leaving: Arc<AtomicBool>,
     removed: Arc<Mutex<BTreeSet<NodeId>>>,
-    slow: Arc<Mutex<BTreeSet<NodeId>>>,
     /// Weak, so that dropping the store stops the tasks although they hold contexts.
     tasks: Weak<Tasks>,
 }
@@ -159,7 +158,6 @@ impl Context {
             closed: Arc::default(),
             leaving: Arc::default(),
             removed: Arc::default(),
-            slow: Arc::default(),
             tasks: Arc::downgrade(tasks),
         }
     }
@@ -247,11 +245,7 @@ impl Context {
     /// should prefer the others.
     #[must_use]
     pub fn slow_nodes(&self) -> BTreeSet<NodeId> {
-        self.slow.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    pub(super) fn set_slow_nodes(&self, nodes: BTreeSet<NodeId>) {
-        *self.slow.lock().unwrap_or_else(PoisonError::into_inner) = nodes;
+        self.transfers.slow_nodes()
     }
 
     /// Runs `task` until the store closes.

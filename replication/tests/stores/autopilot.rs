@@ -66,15 +66,19 @@ impl Cluster {
         self.epoch().map(|epoch| self.stores[&epoch.node].status().voters).unwrap_or_default()
     }
 
-    /// Writes the next round, after checking that the leader has the previous one.
     async fn put(&mut self) -> Result<(), StoreError> {
+        self.put_bytes(20_000).await
+    }
+
+    /// Writes the next round, after checking that the leader has the previous one.
+    async fn put_bytes(&mut self, bytes: usize) -> Result<(), StoreError> {
         until("a leader", || self.epoch().is_some()).await;
         let epoch = self.epoch().unwrap();
         let round = self.newest.map_or(1, |id| id.round + 1);
         let store = &self.stores[&epoch.node];
         let id = CheckpointId::of_round(round, epoch);
         assert_eq!(store.latest().await?.map(|latest| latest.id()), self.newest);
-        store.put(Checkpoint::new(id, parameters(round, 20_000), Metadata::new())).await?;
+        store.put(Checkpoint::new(id, parameters(round, bytes), Metadata::new())).await?;
         self.newest = Some(id);
         Ok(())
     }
@@ -247,7 +251,9 @@ async fn slow_nodes_give_way_until_a_quorum_is_fast_and_vote_again_once_they_rec
         assert!(!slow.contains(&cluster.leader()));
         assert_eq!(cluster.voters().len(), voters);
         assert_eq!(cluster.voters().iter().filter(|voter| !slow.contains(voter)).count(), 3);
-        cluster.put().await.unwrap();
+        let begun = Instant::now();
+        cluster.put_bytes(1_000_000).await.unwrap();
+        assert!(begun.elapsed() < Duration::from_secs(4), "a copy for a slow node takes 8 s");
 
         cluster.slow_down(&[]);
         sleep(Duration::from_secs(600)).await;
@@ -266,6 +272,18 @@ async fn fast_spares_replace_slow_voters() {
     let fast: Vec<NodeId> = cluster.present().into_iter().filter(|node| !slow.contains(node)).collect();
     assert_eq!(cluster.voters(), fast);
     cluster.put().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_voter_is_not_replaced_by_a_spare_that_turns_out_to_be_slow() {
+    let mut cluster = Cluster::start(5, unhurried(Settings::new(RaftSubset { voters: 3 }))).await;
+    cluster.slow_down(&[NodeId(4)]);
+    cluster.put_bytes(12_000_000).await.unwrap();
+    cluster.cut_off(cluster.follower());
+
+    // Node 4 is the first choice, and would need 96 s to catch up.
+    sleep(Duration::from_secs(80)).await;
+    assert!(cluster.voters().contains(&NodeId(5)), "{:?}", cluster.voters());
 }
 
 #[tokio::test(start_paused = true)]
@@ -301,15 +319,13 @@ async fn a_slow_write_moves_leadership_to_a_fit_node_and_no_vote_without_the_aut
     let mut settings = raft();
     settings.common.autopilot = None;
     for fit_place in [3, 4] {
-        let cluster = Cluster::start(5, settings.clone()).await;
+        let mut cluster = Cluster::start(5, settings.clone()).await;
         let nodes = cluster.leading_voters(5);
         nodes[..3].iter().for_each(|node| cluster.network.set_bandwidth(*node, SLOW_BYTES_PER_S));
         cluster.stores.iter().for_each(|(node, store)| store.set_fit(*node == nodes[fit_place]));
         sleep(GRACE).await;
 
-        let id = CheckpointId::of_round(2, cluster.epoch().unwrap());
-        let large = Checkpoint::new(id, parameters(2, 1_000_000), Metadata::new());
-        cluster.stores[&nodes[0]].put(large).await.unwrap();
+        cluster.put_bytes(1_000_000).await.unwrap();
         sleep(TWO_CHECKS).await;
         assert_eq!((cluster.leader(), cluster.voters()), (nodes[fit_place], cluster.present()));
     }

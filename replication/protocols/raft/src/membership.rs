@@ -225,12 +225,16 @@ impl VoterManager {
     }
 
     /// Waits until `successor` has applied log entry `added`, which made it a learner, and has the bytes of
-    /// all checkpoints. Returns false if `successor` stalls, `lost` is reachable again, or this node no
-    /// longer leads.
+    /// all checkpoints. Returns false if `successor` stalls or turns out to be slow, `lost` is reachable again,
+    /// or this node no longer leads.
     async fn caught_up(&mut self, successor: NodeId, lost: Option<NodeId>, added: u64) -> bool {
         let mut deadline = Instant::now() + CATCH_UP_TIMEOUT;
         let mut seen = 0;
-        while self.must_replace(lost) {
+        let context = self.proposer.context.clone();
+        let is_slow = || context.slow_nodes().contains(&successor);
+        let was_slow = is_slow();
+
+        while self.must_replace(lost) && (was_slow || !is_slow()) {
             let progress = self.proposer.context.timers.progress(Some(successor));
             if progress != seen {
                 deadline = Instant::now() + CATCH_UP_TIMEOUT;

@@ -94,6 +94,15 @@ impl Transfers {
         StoreError::Unavailable { reason: format!("only {stored} of {asked} nodes stored the bytes") }
     }
 
+    pub(crate) fn slow_nodes(&self) -> BTreeSet<NodeId> {
+        locked(&self.history).slow.clone()
+    }
+
+    /// Sets the nodes that a write uses for its quorum only if the others are too few.
+    pub(crate) fn set_slow_nodes(&self, nodes: BTreeSet<NodeId>) {
+        locked(&self.history).slow = nodes;
+    }
+
     /// Returns the writes that this node is delivering.
     pub(super) fn writes(&self) -> Vec<Arc<Write>> {
         locked(&self.writes).iter().filter_map(Weak::upgrade).collect()

@@ -47,6 +47,8 @@ pub(super) struct History {
     /// The receivers that were part of a quorum, those of the latest write first.
     pub(super) fastest: Vec<NodeId>,
     pub(super) pace: Option<Pace>,
+    /// The nodes whose links the store has measured to be slow.
+    pub(super) slow: BTreeSet<NodeId>,
     /// Counts down the writes since the last one that needed spares.
     wary_writes: u32,
 }
@@ -66,12 +68,15 @@ impl History {
     }
 
     pub(super) fn has_met_slow_nodes(&self) -> bool {
-        self.wary_writes > 0
+        self.wary_writes > 0 || !self.slow.is_empty()
     }
 
-    /// Returns the position of `node` among the fastest receivers. Other nodes come last.
+    /// Returns the position of `node` among the fastest receivers. Other nodes follow, and slow ones come last.
     pub(super) fn rank(&self, node: NodeId) -> usize {
-        self.fastest.iter().position(|fast| *fast == node).unwrap_or(usize::MAX)
+        if self.slow.contains(&node) {
+            return usize::MAX;
+        }
+        self.fastest.iter().position(|fast| *fast == node).unwrap_or(self.fastest.len())
     }
 }
 

@@ -204,8 +204,11 @@ impl Check {
         let mut confirmed = suspected.clone();
         confirmed.slow.retain(|node| self.known_slow.contains(node) || self.has_stayed_slow(*node, elapsed));
 
+        // Where spares replace voters, the ranking also decides which spare is next.
+        let is_useful =
+            group.slow_voters == SlowVoters::AreReplaced || group.next_change(&suspected).is_some();
         let is_final = confirmed == suspected
-            || group.next_change(&suspected).is_none()
+            || !is_useful
             || matches!(group.next_change(&confirmed), Some(Change::Transfer(_)))
             || elapsed > PATIENCE.div_f64(SLOW_RATIO);
         is_final.then_some(confirmed)

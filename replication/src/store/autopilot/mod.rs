@@ -355,7 +355,7 @@ impl Pilot {
                 }
                 () = Box::pin(self.watch_links(epoch)) => {}
             }
-            self.context.set_slow_nodes(BTreeSet::new());
+            self.context.transfers.set_slow_nodes(BTreeSet::new());
         }
     }
 
@@ -381,7 +381,7 @@ impl Pilot {
                 unchanged_checks += 1;
             } else {
                 unchanged_checks = 0;
-                self.context.set_slow_nodes(ranking.slow.clone());
+                self.context.transfers.set_slow_nodes(ranking.slow.clone());
                 self.context
                     .observer
                     .observe(StoreEvent::SlowLinks { nodes: ranking.slow.iter().copied().collect() });

@@ -47,7 +47,8 @@ const SLOW_BYTES_PER_S: u64 = 125_000;
 const EXPECTED_BYTES: u64 = 4_000_000;
 /// How long links are slow before the schedule begins. The leader gives way after about 35 s, and its successor
 /// demotes voters after about 70 s.
-const SLOW_LEAD_TIMES: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(62)];
+const SLOW_LEAD_TIMES: [Duration; 3] =
+    [Duration::from_secs(30), Duration::from_secs(66), Duration::from_secs(72)];
 
 /// A link without faults.
 const HEALTHY: LinkSpec = LinkSpec {
