@@ -45,10 +45,8 @@ const FALSIFIED: f64 = 0.2;
 /// The rate of a slow link, and the size of the checkpoints that the stores expect to send over it.
 const SLOW_BYTES_PER_S: u64 = 125_000;
 const EXPECTED_BYTES: u64 = 4_000_000;
-/// How long links are slow before the schedule begins. The leader gives way after about 35 s, and its successor
-/// demotes voters after about 70 s.
-const SLOW_LEAD_TIMES: [Duration; 3] =
-    [Duration::from_secs(30), Duration::from_secs(66), Duration::from_secs(72)];
+/// The time within which a leader and its successor must have found the slow links.
+const RANKING_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A link without faults.
 const HEALTHY: LinkSpec = LinkSpec {
@@ -111,10 +109,14 @@ pub(crate) async fn run(
     };
 
     cluster.tamper(kinds).await;
+    let events = events(seed, &bounds);
     if kinds == Kinds::SlowLinks {
         cluster.slow_down().await;
+        // The first fault strikes during the change that follows.
+        let first_fault = events.first().map_or(Duration::ZERO, |(at, _)| *at);
+        cluster.begun = Instant::now() - first_fault;
     }
-    for (at, next) in events(seed, &bounds) {
+    for (at, next) in events {
         sleep_until(cluster.begun + at).await;
         match next {
             Event::Fault(fault) => cluster.inject(fault).await,
@@ -175,6 +177,8 @@ impl Observer for AggregatorLog {
             self.recorder.history().votes_lost += 1;
         } else if let StoreEvent::TransferringLeadership { .. } = event {
             self.recorder.history().transfers += 1;
+        } else if let StoreEvent::SlowLinks { .. } = event {
+            self.recorder.history().rankings += 1;
         }
     }
 }
@@ -247,8 +251,9 @@ impl Cluster {
         }
     }
 
-    /// Slows down the links of a majority that includes the first leader, and postpones the schedule.
-    async fn slow_down(&mut self) {
+    /// Slows down the links of a majority that includes the first leader. Returns when that leader is about to give way,
+    /// or for every other seed, when its successor is about to demote voters.
+    async fn slow_down(&self) {
         let leader = || self.members[&NodeId(1)].store.aggregator().borrow().map(|epoch| epoch.node);
         until("the first leader", || leader().is_some()).await;
 
@@ -260,7 +265,12 @@ impl Cluster {
         }
         self.members.values().for_each(|member| member.store.expect_writes(EXPECTED_BYTES));
 
-        self.begun += SLOW_LEAD_TIMES[self.seed as usize % SLOW_LEAD_TIMES.len()];
+        let demotes = self.subject.backend.settings.common.autopilot.is_some() && self.seed % 2 == 1;
+        while self.recorder.history().rankings <= usize::from(demotes) {
+            assert!(self.begun.elapsed() < RANKING_TIMEOUT, "the slow links were not found");
+            sleep(Duration::from_millis(10)).await;
+        }
+        sleep(HEALTHY.delay * (self.seed % 16) as u32).await;
     }
 
     fn stop_tampering(&self, kinds: Kinds) {

@@ -96,6 +96,8 @@ pub(crate) struct History {
     pub(crate) reads: Vec<Read>,
     /// How often a node lost its vote.
     pub(crate) votes_lost: usize,
+    /// How often a leader reported slow links.
+    pub(crate) rankings: usize,
     /// How often a leader with a slow link started a leadership transfer.
     pub(crate) transfers: usize,
     pub(crate) learned: Vec<Learned>,

@@ -71,7 +71,7 @@ pub enum Kinds {
     /// The standard mix, in which a partition cuts off one more node every few seconds. To the rest, the fleet
     /// seems to shrink, while the nodes that were cut off may come to be a majority.
     Shrinking,
-    /// The standard mix, while the first leader and some other nodes have slow links. The faults begin shortly before
+    /// The standard mix, while the first leader and some other nodes have slow links. The faults begin while
     /// the store moves leadership and votes away from these nodes.
     SlowLinks,
 }
