@@ -331,6 +331,16 @@ fn sampled_clients_receive_fewer_models_so_the_store_sends_more() {
 }
 
 #[test]
+fn a_put_counts_the_copy_for_the_next_worker_towards_its_quorum() {
+    side_by_side(["raft", "gossip"], |backend| {
+        let job = "--nodes 5 --rounds 9 --fit-time 1s --fraction-train 0.25 --link rate_mbit_per_s=10";
+        let summary = finished(&format!("--backend {backend} {job}"));
+        // One copy takes 0.21 s.
+        assert!(figure(&summary, "/put_ns_median") < SECOND_NS * 3 / 10, "{summary}");
+    });
+}
+
+#[test]
 fn the_traffic_of_nodes_counts_before_they_are_first_sampled() {
     let options = "--backend gossip --nodes 10 --rounds 3 --fit-time 10s --fraction-train 0.12 --no-reuse";
     // Gossip sends each of three checkpoints (248,024 bytes) to nine nodes. Most copies are sent by nodes
