@@ -81,7 +81,13 @@ async fn upload_to(cluster: &Cluster, node: NodeId, bytes: &[u8]) -> Upload {
 fn chunks_are_replicated_while_the_upload_arrives() {
     for to_leader in [true, false] {
         simulate(1, async {
-            let cluster = Cluster::running("raft").await;
+            let mut cluster = Cluster::new("raft", 3, 1);
+            // Link probes would count as bytes of the checkpoint.
+            cluster.settings.common.ignore_links = true;
+            cluster.start_all();
+            cluster.put(1).await;
+            cluster.all_have(1).await;
+
             let bytes = parameters(1, 4 * SIZE);
             let leader = cluster.leader().await;
             let node = if to_leader { leader } else { cluster.others(leader)[0] };

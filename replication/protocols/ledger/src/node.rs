@@ -352,11 +352,11 @@ impl Node {
     /// Waits for the bytes of `record` while they are `needed`, with a `pause` after each failed fetch.
     async fn receive(&self, record: &Record, pause: Duration, needed: impl Fn() -> bool) {
         loop {
-            // Bytes are delivered only to members. A deposed writer may be Byzantine, and promise them for ever.
+            // Only members get deliveries. Trust only the leader: a deposed writer may promise them for ever.
             let is_member = self.state().chain.members().contains(&self.context.local());
-            let leads = || self.current() == Some(record.id.epoch);
-            let writer = (is_member && leads()).then_some(record.id.epoch.node);
-            let goes_on = || needed() && (writer.is_none() || leads());
+            let leader = self.current().unwrap_or(record.id.epoch).node;
+            let writer = is_member.then_some(leader);
+            let goes_on = || needed() && self.current().is_none_or(|epoch| epoch.node == leader);
             if self.context.receive(record, writer, || self.peers(), goes_on).await.is_ok() || !needed() {
                 return;
             }

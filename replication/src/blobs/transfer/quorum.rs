@@ -13,6 +13,9 @@ use crate::checkpoint::NodeId;
 /// A write is late once it has taken this many times as long as the previous one suggests.
 const MAX_SLOWDOWN: f64 = 2.0;
 
+/// Copies between peers may or may not share a channel. They get at most this multiple of the time so far.
+const MAX_RELAYED_WAIT: f64 = 3.0;
+
 /// Added to every deadline, for the jitter of schedulers and disks.
 const SLACK: Duration = Duration::from_millis(10);
 
@@ -161,11 +164,12 @@ impl Quorum {
     /// `share_a_link` says that all copies leave through this node's link.
     pub(super) fn deadline(&self, pace: Option<Pace>, share_a_link: bool) -> Option<Instant> {
         let elapsed = self.changed_at - self.begun;
-        let wait = match self.finishers.len() {
-            0 => pace?.predict(self.width(), self.bytes).mul_f64(MAX_SLOWDOWN),
-            // The link has carried this many copies so far, so this is enough for all running ones.
-            finished if share_a_link => elapsed.mul_f64(self.width().max(1) as f64 / finished as f64),
-            _ => elapsed,
+        let wait = if self.finishers.is_empty() {
+            pace?.predict(self.width(), self.bytes).mul_f64(MAX_SLOWDOWN)
+        } else {
+            // A link that has carried the finished copies needs this much longer for all running ones.
+            let factor = (self.shortfall() + self.spares) as f64 / self.finishers.len() as f64;
+            elapsed.mul_f64(if share_a_link { factor } else { factor.clamp(1.0, MAX_RELAYED_WAIT) })
         };
         Some(self.changed_at + wait + SLACK)
     }
