@@ -164,7 +164,12 @@ async fn initialize_remotely(proposer: &Proposer, chosen: &[NodeId]) {
             match proposer.context.timers.reply(REPORT_TIMEOUT, asked).await {
                 Ok(Ok(_)) => return,
                 Ok(Err(TransportError::Refused { reason, .. })) => {
-                    return tracing::info!(%first, reason, "the node refuses to initialize the group");
+                    tracing::info!(%first, reason, "the node refuses to initialize the group");
+                    // A node also refuses a request that was damaged in transit.
+                    let reports = reports(&proposer.context.transport, [*first]).await;
+                    if reports.values().any(|report| report.in_group) {
+                        return;
+                    }
                 }
                 Ok(Err(error)) => {
                     tracing::debug!(%error, "no answer: asking the next node to initialize the group")
