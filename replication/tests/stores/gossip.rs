@@ -421,6 +421,7 @@ async fn isolated_nodes_agree_again_without_deposing_each_other_in_turns() {
 /// Message tags of the wire format. They are repeated here because the test plays a misbehaving peer, which
 /// builds its own frames.
 const BLOB_RUMOUR: u8 = 14;
+const BLOB_UNDER_WAY: u8 = 15;
 const PULL: u8 = 17;
 const PING: u8 = 42;
 
@@ -451,6 +452,35 @@ impl Handler for FalseReplica {
             PULL => Ok(Frame::new(0, vec![2])),
             _ => Err(Refusal("a false replica".into())),
         }
+    }
+}
+
+/// A peer whose disk hangs: it accepts every blob, and says for ever that it is receiving it.
+struct StuckReplica;
+
+#[async_trait]
+impl Handler for StuckReplica {
+    async fn handle(&self, _from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        match request.tag {
+            PING => Ok(Frame::new(0, vec![0, 0])),
+            BLOB_UNDER_WAY => Ok(Frame::new(0, vec![1])),
+            _ => std::future::pending().await,
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_epidemic_that_is_stuck_at_one_node_does_not_block_the_write() {
+    for seed in 1..=8 {
+        let cluster = Cluster::start(2, with_fan_out(config(3, 2, seed), 1), 12_500_000).await;
+        let stuck = cluster.network.join(NodeId(3));
+        stuck.serve(Arc::new(StuckReplica));
+        let epoch = cluster.epoch().await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+
+        let put = cluster.members[&epoch.node].store.put(checkpoint(epoch, 1));
+        let outcome = tokio::time::timeout(Duration::from_secs(5), put).await;
+        assert!(matches!(outcome, Ok(Ok(_))), "seed {seed}: {outcome:?}");
     }
 }
 
@@ -486,6 +516,7 @@ async fn a_false_replica_is_reported_and_another_one_is_asked() {
             counts.extend(reports_of_a_false_replica(serves, seed).await);
         }
         assert!(counts.iter().any(|count| *count > 0), "{counts:?}");
+        assert!(counts.iter().all(|count| *count <= 1), "a false replica is not asked again: {counts:?}");
     }
 }
 

@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use super::protocol::{DISK_FULL, Pull, refusal};
 use super::pull::PullError;
 use super::write::Write;
-use super::{HEDGE_AFTER, Transfers, locked};
+use super::{HEDGE_AFTER, Transfers, locked, stall_timeout};
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{CheckpointId, Digest, NodeId};
 use crate::event::StoreEvent;
@@ -33,6 +33,9 @@ use crate::net::wire;
 
 /// A node gives up one of its infections after this many peers have declined.
 const MAX_DECLINES: usize = 8;
+
+/// Once the quorum has been late this often, the waves are probably stuck at a node, and the writer takes over.
+const MAX_HEDGES: u32 = 4;
 
 /// How often the writer checks that a wave is still moving, and how many nodes it asks at a time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -91,7 +94,7 @@ pub(super) async fn deliver(write: &Write, peers: Vec<NodeId>) {
     join_all(peers.into_iter().map(serve)).await;
 }
 
-/// Starts waves until all of `lacking` are infected, or a wave infects nobody.
+/// Starts waves until all of `lacking` are infected, a wave infects nobody, or the waves are stuck.
 async fn run_waves(write: &Write, mut lacking: BTreeSet<NodeId>) {
     let mut waves = FuturesUnordered::new();
     let mut idle = Vec::new();
@@ -118,6 +121,7 @@ async fn run_waves(write: &Write, mut lacking: BTreeSet<NodeId>) {
                 infected.iter().for_each(|node| write.transfers.blobs.outbound().record_sent(write.digest(), *node));
                 continue;
             }
+            () = write.until(|quorum| quorum.hedges >= MAX_HEDGES) => break,
             () = async {}, if is_for_all && waves.is_empty() => {}
             () = write.until(|quorum| !quorum.is_reached() && quorum.copies() > planned) => {}
             () = &mut committed, if !is_for_all => {
@@ -280,6 +284,10 @@ impl Transfers {
 
     pub(super) async fn on_rumour(&self, from: NodeId, rumour: Rumour) -> Result<Frame, Refusal> {
         let digest = rumour.digest;
+        // Otherwise a faulty peer could keep this node busy, so that it declines all honest ones.
+        if locked(&self.false_rumours).get(&from) == Some(&digest) {
+            return Err(refusal("the sender has failed to serve this blob"));
+        }
         if !rumour.susceptible.contains(&self.transport.local()) {
             let _pinned = self.blobs.get(digest).ok_or_else(|| refusal("this node lacks the blob"))?;
             return Ok(wire::response(&self.infect_peers(&rumour).await));
@@ -290,6 +298,9 @@ impl Transfers {
             return Ok(wire::response(&Spread::default()));
         };
         let spread = self.pull_and_pass_on(from, rumour, infection).await;
+        if matches!(spread, Err(PullError::NotHere | PullError::Corrupt)) {
+            locked(&self.false_rumours).insert(from, digest);
+        }
         if matches!(spread, Err(PullError::NotHere)) {
             self.observer.observe(StoreEvent::FalseClaim { from, digest });
         }
@@ -314,16 +325,20 @@ impl Transfers {
             let infection = infection;
             tokio::select! {
                 biased;
-                pulled = self.pull_chunks(from, &incoming, pull) => return pulled.is_ok(),
+                pulled = self.pull_chunks(from, &incoming, pull) => return pulled,
+                // The requests have their own timeouts, but a write to a hung disk has none.
+                () = self.timers.stalled(Some(from), stall_timeout(bytes)) => return Err(PullError::Unanswered),
                 () = infection.replaced() => {}
             }
-            self.timers.transfer(None, CHECK_INTERVAL, self.blobs.arrival(digest)).await.is_ok()
+            self.timers
+                .transfer(None, CHECK_INTERVAL, self.blobs.arrival(digest))
+                .await
+                .or(Err(PullError::Unanswered))
         };
-        let pulled = pulling.map(|is_complete| is_complete.then_some(()).ok_or(PullError::Unanswered));
 
         rumour.susceptible.retain(|node| *node != local);
         rumour.copies = rumour.copies.saturating_sub(1);
-        let ((), mut spread) = futures_util::try_join!(pulled, self.infect_peers(&rumour).map(Ok))?;
+        let (_, mut spread) = futures_util::try_join!(pulling, self.infect_peers(&rumour).map(Ok))?;
         if spread.infected.is_empty() {
             spread.idle.push(local);
         }

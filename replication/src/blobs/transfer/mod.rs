@@ -179,6 +179,8 @@ pub struct Transfers {
     rng: Mutex<ChaCha8Rng>,
     /// A random priority of each peer as a neighbour in epidemics.
     neighbours: Mutex<BTreeMap<NodeId, u64>>,
+    /// The last blob that each peer has spread a rumour of, and then failed to serve.
+    false_rumours: Mutex<BTreeMap<NodeId, Digest>>,
     history: Mutex<History>,
     /// The epoch in which this process last delivered a write.
     led_epoch: Mutex<Option<Epoch>>,
@@ -248,6 +250,7 @@ impl Transfers {
             fan_out: 1,
             rng: Mutex::new(ChaCha8Rng::seed_from_u64(0)),
             neighbours: Mutex::default(),
+            false_rumours: Mutex::default(),
             history: Mutex::default(),
             led_epoch: Mutex::default(),
             rates: Mutex::default(),

@@ -408,6 +408,7 @@ impl Transfers {
         let digest = piece.digest;
         let body = request.into_body();
         let ack_deadline = self.relay.ack_deadline(from);
+        let relay_time = if piece.relay_to.is_empty() { Duration::ZERO } else { ack_deadline };
         let incoming = self.blobs.incoming(digest).ok_or_else(|| refusal("the blob was not offered"))?;
         let chunks = self.unpack(from, &incoming, piece.clone(), body.clone()).await.map_err(refusal)?;
         // The sender's request times out after twice the stall timeout. Wait at most half of that for the
@@ -415,7 +416,7 @@ impl Transfers {
         let ack_deadline =
             ack_deadline.min(stall_timeout(incoming.manifest().map_or(0, |manifest| manifest.size())));
         let relayed = self.relay.pass_on(self, piece, body);
-        self.relay.arrived(digest);
+        self.relay.arrived(digest, relay_time);
         incoming.store(chunks).await.map_err(not_stored)?;
         let is_stored = self.finish(&incoming).await?;
         // Respond only after the piece has been relayed, so that the sender does not send faster than this

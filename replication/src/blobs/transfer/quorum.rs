@@ -99,6 +99,8 @@ pub(super) struct Quorum {
     /// When a transfer last finished, or spare receivers were added.
     changed_at: Instant,
     spares: usize,
+    /// How often the quorum was late.
+    pub(super) hedges: u32,
 }
 
 impl Quorum {
@@ -119,6 +121,7 @@ impl Quorum {
             finishers: Vec::new(),
             changed_at: now,
             spares: 0,
+            hedges: 0,
         }
     }
 
@@ -156,6 +159,7 @@ impl Quorum {
     /// Adds a spare for each receiver that is late.
     pub(super) fn hedge(&mut self, now: Instant) {
         let late = (self.shortfall() + self.spares).max(self.served.len());
+        self.hedges += 1;
         self.spares = (self.spares + late).min(self.pending.len());
         self.changed_at = now;
     }

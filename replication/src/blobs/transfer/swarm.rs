@@ -166,6 +166,8 @@ struct Pace {
     last: Instant,
     longest_gap: Duration,
     pieces: u64,
+    /// How long the relaying of a piece may take, judging by the pieces from the sender.
+    relay_time: Duration,
 }
 
 /// The receiver-side state of swarm transfers.
@@ -216,13 +218,14 @@ impl Relay {
         MAX_TURN.max(took * MAX_RELAY_SLOWDOWN)
     }
 
-    pub(super) fn arrived(&self, digest: Digest) {
+    pub(super) fn arrived(&self, digest: Digest, relay_time: Duration) {
         let mut paces = locked(&self.paces);
         let now = Instant::now();
         let known = paces.iter().position(|pace| pace.digest == digest).and_then(|at| paces.remove(at));
         let (longest_gap, pieces) =
             known.map_or_else(Default::default, |pace| (pace.longest_gap.max(now - pace.last), pace.pieces));
-        paces.push_front(Pace { digest, last: now, longest_gap, pieces: pieces + 1 });
+        let relay_time = known.map_or(relay_time, |pace| pace.relay_time.max(relay_time));
+        paces.push_front(Pace { digest, last: now, longest_gap, pieces: pieces + 1, relay_time });
         paces.truncate(PACES_REMEMBERED.get());
     }
 
@@ -233,17 +236,17 @@ impl Relay {
             paces
                 .iter()
                 .find(|pace| pace.digest == digest)
-                .map_or_else(Default::default, |pace| (pace.pieces, pace.longest_gap))
+                .map_or_else(Default::default, |pace| (pace.pieces, pace.longest_gap, pace.relay_time))
         };
         let blobs = transfers.blobs();
         while !blobs.holds(digest) {
-            let (pieces, longest_gap): (u64, Duration) = pace();
-            let has_new_piece = || matches!(pace(), (received, _) if received != pieces);
+            let (pieces, longest_gap, relay_time): (u64, Duration, Duration) = pace();
+            let has_new_piece = || matches!(pace(), (received, ..) if received != pieces);
             let next_piece = blobs.until(|| (has_new_piece() || blobs.holds(digest)).then_some(()));
             let rest = IDLE_AFTER.max(2 * longest_gap);
             // Limit the wait according to the gaps between earlier pieces. Otherwise unrelated traffic with a
             // slow node would count as progress and prolong the wait.
-            let limit = if longest_gap.is_zero() { stall_timeout(0) } else { rest * 2 };
+            let limit = if longest_gap.is_zero() { stall_timeout(0).max(relay_time) } else { rest * 2 };
             if !matches!(timeout(limit, transfers.timers.transfer(None, rest, next_piece)).await, Ok(Ok(())))
             {
                 return;
