@@ -26,7 +26,7 @@ pub const MAGIC: [u8; 2] = [0xC7, 0x1E];
 
 /// Version of this wire format. It is also part of the TLS application protocol name (ALPN), so nodes of
 /// different versions fail to connect.
-pub const VERSION: u8 = 8;
+pub const VERSION: u8 = 9;
 
 /// Size of the fixed header that precedes a frame's head and body.
 pub const HEADER_BYTES: usize = 22;
@@ -421,8 +421,8 @@ mod tests {
     #[test]
     fn a_version_mismatch_reports_both_versions() {
         let mut bytes = wire(Status::Request, Class::Election, &Frame::new(1, "vote"));
-        bytes[2] = 9;
-        assert_eq!(decode(&bytes, 64), Err(FrameError::Version { ours: VERSION, theirs: 9 }));
+        bytes[2] = VERSION + 1;
+        assert_eq!(decode(&bytes, 64), Err(FrameError::Version { ours: VERSION, theirs: VERSION + 1 }));
     }
 
     #[test]
