@@ -45,8 +45,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use replication::net::transport::{Frame, Handler, Refusal};
 use replication::{
-    AnyStore, BlobRef, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Digest, Epoch, Guarantee,
-    HeldCheckpoint, Node, NodeId, PinnedBlob, Query, Receipt, Record, Slot, StoreError, Timers,
+    AnyStore, BlobRef, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Digest, Epoch, HeldCheckpoint,
+    Node, NodeId, PinnedBlob, Query, Receipt, Record, Slot, StoreError, Timers,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -336,13 +336,7 @@ impl Jobs {
 
     /// How many nodes it takes to acknowledge a write.
     pub(crate) fn quorum(&self) -> usize {
-        let guarantees = self.store().guarantees();
-        let needed = match guarantees.acknowledged {
-            Guarantee::LocalMemory | Guarantee::LocalDisk => 1,
-            Guarantee::Majority { of } => of - guarantees.tolerated_losses,
-            Guarantee::Replicas { replicas } => replicas,
-        };
-        needed as usize
+        self.store().guarantees().quorum()
     }
 
     fn reaches_quorum(&self) -> bool {

@@ -120,7 +120,8 @@ fn the_replicas_drop_the_chunks_of_an_abandoned_upload() {
         let before = stored();
         let upload = upload_to(&cluster, leader, &parameters(1, SIZE)).await;
         sleep(Duration::from_secs(1)).await;
-        assert!(stored().iter().all(|bytes| *bytes > SIZE as u64 / 2), "{:?}", stored());
+        let receivers = stored().into_iter().filter(|bytes| *bytes > SIZE as u64 / 2).count();
+        assert_eq!(receivers, 1, "a quorum needs one follower: {:?}", stored());
         drop(upload);
         cluster.until("the chunks to be dropped", async || (stored() == before).then_some(())).await;
     });

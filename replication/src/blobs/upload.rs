@@ -14,7 +14,7 @@ use super::{Blobs, PinnedBlob, offload};
 use crate::blobs::storage::StorageError;
 use crate::checkpoint::{
     Anchor, Blob, Chunk, FileEntry, FileKind, InvalidPath, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES,
-    MAX_MANIFEST_BYTES, MAX_PARAMETER_BYTES, Manifest, Paths,
+    MAX_MANIFEST_BYTES, MAX_PARAMETER_BYTES, Manifest, NodeId, Paths,
 };
 
 /// Number of bytes that an upload buffers before it cuts them into chunks, hashes them and writes them.
@@ -57,8 +57,8 @@ pub enum UploadError {
 /// If a call fails or is cancelled, the upload cannot continue and must be dropped.
 pub struct Upload {
     state: Arc<Mutex<State>>,
-    /// The task that sends the new chunks to other nodes, if there is one.
-    forwarding: JoinSet<()>,
+    /// The task that sends the new chunks to other nodes, if there is one. It returns those that have them.
+    forwarding: JoinSet<Vec<NodeId>>,
 }
 
 impl fmt::Debug for Upload {
@@ -120,7 +120,7 @@ impl Upload {
     /// it, and dropping the upload cancels it.
     pub(crate) fn forward_new_chunks<F>(&mut self, forward: impl FnOnce(UnboundedReceiver<Chunk>) -> F)
     where
-        F: Future<Output = ()> + Send + 'static,
+        F: Future<Output = Vec<NodeId>> + Send + 'static,
     {
         let (sender, receiver) = mpsc::unbounded_channel();
         locked(&self.state).new_chunks = Some(sender);
@@ -219,8 +219,12 @@ impl Upload {
     pub async fn finish(mut self) -> Result<PinnedBlob, UploadError> {
         let blob = self.blocking(State::finish).await?;
         locked(&self.state).new_chunks = None;
-        if self.forwarding.join_next().await.is_some() {
-            locked(&self.state).blobs.index().uploaded = Some(blob.digest());
+        if let Some(receivers) = self.forwarding.join_next().await {
+            let blobs = locked(&self.state).blobs.clone();
+            blobs.index().uploaded = Some(blob.digest());
+            for receiver in receivers.unwrap_or_default() {
+                blobs.outbound().record_sent(blob.digest(), receiver);
+            }
         }
         Ok(blob)
     }

@@ -225,14 +225,22 @@ impl Node {
         })
     }
 
-    /// Makes `upload` send its chunks to the replicas while it is still running, so that its commit has little
+    /// Makes `upload` send its chunks to a quorum while it is still running, so that its commit has little
     /// left to transfer. Replicas drop the chunks after a minute if no commit follows.
     #[must_use]
     pub fn replicate_ahead(&self, mut upload: Upload) -> Upload {
         let leader = self.store.aggregator().borrow().map(|epoch| epoch.node);
-        let mut chain = self.store.status().receivers;
-        chain.retain(|node| self.planes.replication.connected().borrow().contains(node));
+        let status = self.store.status();
+        let counts = |node: &NodeId| status.voters.is_empty() || status.voters.contains(node);
+        let is_connected = |node: &NodeId| self.planes.replication.connected().borrow().contains(node);
+
+        let mut chain: Vec<NodeId> =
+            status.receivers.iter().copied().filter(counts).filter(is_connected).collect();
+        self.transfers.sort_by_speed(&mut chain);
         chain.sort_by_key(|node| Some(*node) != leader);
+        let own_copies = usize::from(counts(&self.id()));
+        chain.truncate(self.store.guarantees().quorum().saturating_sub(own_copies).max(1));
+
         self.transfers.send_ahead(&mut upload, chain);
         upload
     }

@@ -119,6 +119,17 @@ impl Guarantees {
         }
     }
 
+    /// Returns how many nodes it takes to acknowledge a write.
+    #[must_use]
+    pub fn quorum(&self) -> usize {
+        let nodes = match self.acknowledged {
+            Guarantee::LocalMemory | Guarantee::LocalDisk => 1,
+            Guarantee::Majority { of } => of - self.tolerated_losses,
+            Guarantee::Replicas { replicas } => replicas,
+        };
+        nodes as usize
+    }
+
     /// Returns whether the store replicates without a log. The unacknowledged write of an earlier epoch can
     /// then become the newest of its slot at any time, until a later epoch has written that slot.
     #[must_use]

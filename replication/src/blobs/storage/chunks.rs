@@ -222,12 +222,7 @@ impl ChunkFile {
         });
 
         if written.is_ok() {
-            let mut unsynced = locked(&self.unsynced);
-            match unsynced.last_mut().filter(|last| last.end <= offset && end - last.start <= WRITEBACK_BYTES)
-            {
-                Some(last) => last.end = end,
-                None => unsynced.push(offset..end),
-            }
+            self.record_unsynced(offset..end);
         }
 
         if let Err(error @ StorageError::Io { .. }) = &written {
@@ -241,6 +236,29 @@ impl ChunkFile {
             );
         }
         written
+    }
+
+    /// Adds `written` to the unsynced ranges. A range that cannot grow any more goes to the device at once, so that
+    /// the disk works during a transfer and its final sync has little left to do.
+    fn record_unsynced(&self, written: Range<u64>) {
+        let mut unsynced = locked(&self.unsynced);
+        let has_room =
+            |last: &&mut Range<u64>| last.end <= written.start && written.end - last.start <= WRITEBACK_BYTES;
+        if let Some(last) = unsynced.last_mut().filter(has_room) {
+            last.end = written.end;
+            return;
+        }
+
+        let complete = unsynced.last().cloned();
+        unsynced.push(written);
+        drop(unsynced);
+        if let Some(complete) = complete
+            && let Backing::File(file) = &self.backing
+        {
+            // This blocks while the device's queue is full.
+            let _running = self.begin();
+            start_writeback(file, &complete);
+        }
     }
 
     /// Makes all writes durable. After a failed sync all further changes are refused, because the kernel may

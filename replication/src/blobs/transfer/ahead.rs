@@ -4,8 +4,9 @@
 //!   client --upload--> this node --chunks--> leader --chunks--> next replica --> ...
 //! ```
 //!
-//! The replicas form a chain, so each link carries the upload once. They verify each chunk and keep it for a
-//! short time. The write that follows the upload is an ordinary one, which finds that no chunk is missing.
+//! As many replicas as a quorum needs form a chain, so each link carries the upload once. They verify each chunk
+//! and keep it for a short time. The write that follows the upload is an ordinary one, which finds that they miss
+//! no chunk. The other replicas get their copies after it is acknowledged.
 //!
 //! This only saves time: no guarantee depends on it. Before the manifest exists, chunks cannot be sent as
 //! differences, so they are sent ahead only over links that are too fast to gain from compression. If any
@@ -78,6 +79,12 @@ impl Backoff {
 }
 
 impl Transfers {
+    /// Sorts `nodes` so that the fastest receivers of this node's earlier writes come first.
+    pub(crate) fn sort_by_speed(&self, nodes: &mut [NodeId]) {
+        let history = locked(&self.history);
+        nodes.sort_by_key(|node| history.rank(*node));
+    }
+
     /// Sends the chunks of `upload` that are new to this node along `chain`, as they are cut.
     pub(crate) fn send_ahead(self: &Arc<Self>, upload: &mut Upload, chain: Vec<NodeId>) {
         // A node that keeps no checkpoints cannot tell which chunks the replicas already have.
@@ -86,17 +93,21 @@ impl Transfers {
             return;
         }
         let transfers = self.clone();
-        upload.forward_new_chunks(|chunks| async move { transfers.forward(chunks, &chain).await });
+        upload.forward_new_chunks(|chunks| async move {
+            let has_succeeded = transfers.forward(chunks, &chain).await;
+            if has_succeeded { chain } else { Vec::new() }
+        });
     }
 
-    async fn forward(self: &Arc<Self>, mut chunks: UnboundedReceiver<Chunk>, chain: &[NodeId]) {
+    /// Returns whether all nodes of `chain` have received all `chunks`.
+    async fn forward(self: &Arc<Self>, mut chunks: UnboundedReceiver<Chunk>, chain: &[NodeId]) -> bool {
         let mut first: Vec<Chunk> = Vec::new();
         while size_of_all(&first) < MIN_BYTES.get() {
-            let Some(chunk) = chunks.recv().await else { return };
+            let Some(chunk) = chunks.recv().await else { return false };
             first.push(chunk);
         }
         if !locked(&self.ahead_backoff).admits() {
-            return;
+            return false;
         }
 
         // Start with a single chunk, so that little is wasted if the link is slow.
@@ -131,6 +142,7 @@ impl Transfers {
             let chain = chain.to_vec();
             self.relay.spawn(async move { _ = transfers.send_batch(Vec::new(), &chain).await });
         }
+        has_succeeded
     }
 
     async fn send_batch(&self, chunks: Vec<Chunk>, chain: &[NodeId]) -> Result<(), Refusal> {
