@@ -519,7 +519,7 @@ impl Blobs {
         self.update(|index, now| index.retain_for_checkpoint(id, digest, now));
     }
 
-    /// Like [`Self::retain_for_checkpoint`], for backends with a log, where a record can arrive before its
+    /// Keeps the blob of `record`, for backends with a log, where a record can arrive before its
     /// bytes. The slot's newest complete checkpoint is kept until a newer one is complete, even if it is
     /// released.
     pub fn apply(&self, record: &Record) {

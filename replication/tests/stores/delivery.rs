@@ -247,6 +247,37 @@ fn direct_delivery_serves_a_quorum_first_and_all_from_the_writer() {
 }
 
 #[test]
+fn the_first_write_of_a_single_chunk_serves_a_quorum_first() {
+    let [(_, raft), _] = backends();
+    simulate(6, async {
+        let cluster = Cluster::start(&raft, Delivery::Direct).await;
+        let took = cluster.timed_put(1, SMALL, &[]).await;
+        assert!(took < SMALL_COPY * 6, "five copies took {took:?}");
+    });
+}
+
+#[test]
+fn a_quorum_of_equally_slow_receivers_is_replaced() {
+    let [(_, raft), _] = backends();
+    let raft = StoreConfig::new(raft.settings, (1..=5).map(NodeId));
+    // The milder slowdown misses no deadline, so only the copies beyond the quorum reveal it.
+    for slowdown in [8, 100] {
+        simulate(6, async {
+            let cluster = Cluster::start(&raft, Delivery::Direct).await;
+            for node in &cluster.followers()[..2] {
+                cluster.network.set_bandwidth(*node, BYTES_PER_S / slowdown);
+            }
+
+            let first = cluster.timed_put(1, SMALL, &[]).await;
+            assert!((SMALL_COPY * 7..SMALL_COPY * 25).contains(&first), "{slowdown}: {first:?}");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let second = cluster.timed_put(2, SMALL, &[]).await;
+            assert!(second < SMALL_COPY * 3, "{slowdown}: {second:?}");
+        });
+    }
+}
+
+#[test]
 fn a_write_moves_on_from_receivers_that_become_slow_or_silent() {
     let [(_, raft), _] = backends();
     for delivery in Delivery::ALL {
@@ -361,4 +392,26 @@ fn a_courier_does_not_repeat_what_the_store_is_delivering() {
             assert!(sent < 10_000, "{sent} of {size} bytes");
         });
     }
+}
+
+#[test]
+fn copies_of_an_older_write_do_not_start_between_a_courier_and_the_next_write() {
+    let [(_, raft), _] = backends();
+    simulate(10, async {
+        let cluster = Cluster::start(&raft, Delivery::Direct).await;
+        let (couriers, _) = couriers(&cluster);
+        cluster.put(1, parameters(1, MEDIUM)).await;
+
+        let model = Blob::new(parameters(2, MEDIUM));
+        let workers = cluster.followers()[..3].to_vec();
+        let transfer = couriers[&cluster.epoch.node].send(&model, workers.clone()).await.unwrap();
+        for worker in workers {
+            transfer.reached(worker).await;
+        }
+        // The workers evaluate the model.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+
+        let took = cluster.timed_put(2, MEDIUM, &[]).await;
+        assert!(took < MEDIUM_COPY * 5 / 2, "two copies took {took:?}");
+    });
 }

@@ -52,7 +52,7 @@ pub fn serve_over(
 async fn run_node(start: Start, outbox: Outbox, commands: mpsc::Receiver<Command>) -> anyhow::Result<()> {
     let capture = node::capture(&start, &outbox)?;
     let outcome = match start.plan.workload {
-        WorkloadPlan::Federated(_) => federated::run(start, outbox, commands).await,
+        WorkloadPlan::Federated(_) => Box::pin(federated::run(start, outbox, commands)).await,
         #[cfg(not(feature = "flower"))]
         WorkloadPlan::Flower(_) => Err(without_flower().into()),
         #[cfg(feature = "flower")]

@@ -1,7 +1,8 @@
 //! Direct delivery: the writer sends every copy itself, those of a quorum first.
 //!
 //! The quorum's copies run at the same time, which fills a link of any length. They go to the receivers that were
-//! fastest last time. A node that has not written yet lets all receivers race for the first few chunks instead.
+//! fastest last time. A node that has not written yet lets all receivers race for the first few chunks instead,
+//! or starts with the nearest ones if there is only one chunk.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -49,15 +50,14 @@ struct Direct<'a> {
 }
 
 pub(super) async fn deliver(write: &Write, mut peers: Vec<NodeId>) {
-    let races = write.history.fastest.is_empty();
-    let cannot_rank = races && write.outgoing.blob.manifest().is_none();
-    if write.is_tiny() || cannot_rank || peers.len() <= write.quorum().width() {
+    if write.is_tiny() || peers.len() <= write.quorum().width() {
         write.is_queued.store(false, Ordering::Relaxed);
         join_all(peers.into_iter().map(async |peer| write.finish(peer, write.send(peer, None).await))).await;
         return;
     }
 
     peers.sort_by_cached_key(|peer| (write.history.rank(*peer), write.transfers.timers.round_trip(*peer)));
+    let races = write.history.fastest.is_empty() && write.outgoing.blob.manifest().is_some();
     let waiting = if races { Vec::new() } else { peers.clone() };
     let direct = Direct { write, races, queue: Mutex::new(Queue { waiting, ..Queue::default() }) };
     tokio::select! {
@@ -146,7 +146,15 @@ impl Direct<'_> {
 
         let answered_at = Instant::now();
         write.until(|_| locked(&self.queue).running.contains(&peer)).await;
-        Some(write.send(peer, answer.filter(|_| answered_at.elapsed() < HEDGE_AFTER)).await)
+        let is_extra = write.quorum().is_reached();
+        let is_served = write.transfers.blobs.outbound().is_served(write.digest(), peer);
+
+        let begun = Instant::now();
+        let is_stored = write.send(peer, answer.filter(|_| answered_at.elapsed() < HEDGE_AFTER)).await;
+        if is_stored && is_extra && !is_served {
+            locked(&write.transfers.history).record_extra_copy(peer, write.bytes(), begun.elapsed());
+        }
+        Some(is_stored)
     }
 
     /// Sends `peer` its first missing chunks, and then queues it. Returns what it has now.

@@ -22,6 +22,9 @@ const SLACK: Duration = Duration::from_millis(10);
 /// For how many writes a node remembers that some receivers were late.
 const WARY_WRITES: u32 = 16;
 
+/// The rate that is expected of a write that nothing can be compared with: 10 Mbit/s.
+const ASSUMED_BYTES_PER_S: f64 = 1.25e6;
+
 /// How fast a write reached its quorum.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pace {
@@ -31,6 +34,11 @@ pub(super) struct Pace {
 }
 
 impl Pace {
+    /// Returns a guess for `bytes`, for a node that has not measured a write yet.
+    pub(super) fn assumed(bytes: u64) -> Self {
+        Self { took: Duration::from_secs_f64(bytes as f64 / ASSUMED_BYTES_PER_S), copies: 1, bytes }
+    }
+
     /// Returns the expected duration of `copies` copies of `bytes`. Fewer bytes may take just as long, because
     /// round trips may dominate.
     fn predict(self, copies: usize, bytes: u64) -> Duration {
@@ -68,6 +76,15 @@ impl History {
         self.fastest.splice(..0, quorum.finishers.iter().copied());
         self.pace =
             Some(Pace { took: now - quorum.begun, copies: quorum.finishers.len(), bytes: quorum.bytes });
+    }
+
+    /// Learns from a copy beyond the quorum. If it was faster than the quorum's copies together, those were
+    /// limited by their receivers, so the next write prefers `node`.
+    pub(super) fn record_extra_copy(&mut self, node: NodeId, bytes: u64, took: Duration) {
+        if self.pace.is_some_and(|pace| took < pace.per_copy(bytes)) {
+            self.fastest.retain(|other| *other != node);
+            self.fastest.insert(0, node);
+        }
     }
 
     pub(super) fn has_met_slow_nodes(&self) -> bool {

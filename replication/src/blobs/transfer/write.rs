@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::protocol::Holding;
 use super::push::{Opening, Outgoing};
-use super::quorum::{History, Quorum};
+use super::quorum::{History, Pace, Quorum};
 use super::rate::MIN_SAMPLE_BYTES;
 use super::{
     HEDGE_AFTER, MAX_PROVISION_TIMEOUT, RETRY_PAUSE, Transfers, locked, processing_time, stall_timeout,
@@ -69,7 +69,11 @@ impl Write {
 
     /// Adds spare receivers whenever the current ones are late. Returns once the quorum is reached.
     pub(super) async fn hedge_until_quorum(&self, share_a_link: bool) {
-        let deadline = |quorum: &Quorum| quorum.deadline(self.history.pace, share_a_link);
+        // No race precedes a single chunk, so its first receivers may all be slow.
+        let is_blind = share_a_link && !self.is_tiny() && self.outgoing.blob.manifest().is_none();
+        let pace = self.history.pace.or_else(|| is_blind.then(|| Pace::assumed(self.bytes())));
+        let deadline = |quorum: &Quorum| quorum.deadline(pace, share_a_link);
+
         while !self.quorum().is_reached() {
             let current = deadline(&self.quorum());
             let has_transfers = self.quorum().width() > 0;
@@ -101,19 +105,26 @@ impl Write {
         let _ = self.transfers.timers.reply(HEDGE_AFTER, decided).await;
     }
 
-    /// Lets the application's transfers and newer writes of the slot go first, for a limited time.
+    /// Lets the quorums of newer writes of the slot go first. For a limited time, also lets their other copies
+    /// and the application's transfers go first.
     pub(super) async fn give_way(&self) {
-        let goes_first = |other: &Arc<Self>| {
-            other.id.slot == self.id.slot && other.id > self.id && other.is_queued.load(Ordering::Relaxed)
+        let any_newer = |condition: fn(&Self) -> bool| {
+            let writes = self.transfers.writes();
+            writes.iter().any(|other| other.id.slot == self.id.slot && other.id > self.id && condition(other))
         };
         let has_courier =
             || self.transfers.blobs.outbound().sending.values().any(|sender| *sender == Sender::Courier);
+        let is_busy = || has_courier() || any_newer(|other| other.is_queued.load(Ordering::Relaxed));
+
         let idle = async {
-            while has_courier() || self.transfers.writes().iter().any(goes_first) {
-                sleep(RETRY_PAUSE / 4).await;
+            while is_busy() {
+                wait_while(is_busy).await;
+                // The application often writes a blob one round trip after it has sent it.
+                sleep(self.transfers.timers.reply_timeout(RETRY_PAUSE)).await;
             }
         };
         let _ = timeout(stall_timeout(self.bytes()), idle).await;
+        wait_while(|| any_newer(|other| !other.quorum().is_reached())).await;
     }
 
     /// Waits until `peer` has got the bytes from any node, and has confirmed the write. Returns false if it
@@ -150,5 +161,11 @@ impl Write {
         let is_small = self.outgoing.blob.manifest().is_none();
         (is_small && self.transfers.wait_for_delivery(peer, &self.outgoing, Duration::ZERO).await)
             || self.transfers.push(peer, &self.outgoing, Opening::Offer).await
+    }
+}
+
+async fn wait_while(condition: impl Fn() -> bool) {
+    while condition() {
+        sleep(RETRY_PAUSE / 4).await;
     }
 }

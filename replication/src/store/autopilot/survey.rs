@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep};
 
 use super::links::{Check, Group, MAX_PROBE_BYTES, Ranking, SURVEY_PAUSE, Sample, screening_paths};
 use crate::checkpoint::NodeId;
-use crate::net::timers::TimedOut;
 use crate::net::transport::{Class, Frame};
 use crate::net::wire;
 use crate::store::protocol::Context;
@@ -117,7 +116,7 @@ pub(super) async fn measure(context: &Context, peer: NodeId, bytes: u64) -> Opti
         Some(loaded.saturating_sub(latency).max(MIN_ECHO_TIME))
     };
 
-    let time = context.timers.reply(TIMEOUT, timing).await.unwrap_or_else(|TimedOut| Some(TIMEOUT))?;
+    let time = context.timers.reply(TIMEOUT, timing).await.unwrap_or(Some(TIMEOUT))?;
     Some(bytes_per_s(2 * bytes, time))
 }
 
