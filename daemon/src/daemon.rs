@@ -10,15 +10,15 @@ use futures_util::future::{BoxFuture, LocalBoxFuture, OptionFuture};
 use replication::net::transport::identity;
 use replication::node::{Disk, LearningPlane, Network, QuicNetwork, Starting};
 use replication::{
-    AdmissionState, Bootstrap, CheckpointStoreExt as _, Node, NodeConfig, NodeId, Observer, Settings,
-    StoreConfig, StoreEvent,
+    AdmissionState, Bootstrap, CheckpointStoreExt as _, Delivery, Node, NodeConfig, NodeId, Observer,
+    Settings, StoreConfig, StoreEvent,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::network::bind_addresses;
-use crate::cluster::{Address, Cluster, ClusterFile, Local, Log, Status};
+use crate::cluster::{Address, Cluster, ClusterFile, Local, Log, Status, wifi};
 use crate::http::{self, Endpoint};
 use crate::jobs::{self, Jobs, Readiness};
 use crate::view::StatusLog;
@@ -257,9 +257,16 @@ impl Daemon {
         let events = Events { node, log: log.clone(), readiness: readiness.clone() };
         let members =
             roster.hosts.iter().filter(|host| !host.joining || host.node == node).map(|host| host.node);
+
+        let mut settings = self.file.store.settings();
+        // On a shared channel, relayed copies compete with those of the quorum.
+        if !self.file.store.sets_delivery() && wifi::is_shared_with_peers(roster, node).await {
+            settings.common.delivery = Delivery::Direct;
+            log("most hosts are in this host's Wi-Fi network, so it uses direct delivery".into());
+        }
         // Keep two records per slot. In practice this applies only to the roster (the list of hosts), because
         // each job sets its own retention.
-        let store = StoreConfig::new(self.file.store.settings(), members).retaining(2);
+        let store = StoreConfig::new(settings, members).retaining(2);
 
         let starting = Node::bind(NodeConfig {
             disk: Some(Disk::File(store_file(&self.store_dir, node))),

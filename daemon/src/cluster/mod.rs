@@ -6,7 +6,7 @@
 //!   survey    polls all hosts               health   derives the cluster's health from a poll
 //!   network   resolves names, and configures the peers of the transports
 //!   trainer   the credential file of a machine that only trains
-
+//!   wifi      detects that the hosts share a radio channel
 //! ```
 //!
 //! The roster is the list of the cluster's hosts. The leader commits each roster change to the replicated
@@ -22,6 +22,7 @@ mod options;
 mod roster;
 mod survey;
 mod trainer;
+pub(crate) mod wifi;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -41,6 +41,11 @@ impl StoreOptions {
     pub(crate) fn settings(&self) -> Settings {
         self.settings.clone()
     }
+
+    /// Returns whether the user has chosen a delivery.
+    pub(crate) fn sets_delivery(&self) -> bool {
+        self.table.contains_key("delivery")
+    }
 }
 
 impl Default for StoreOptions {
