@@ -347,3 +347,19 @@ async fn a_leader_whose_link_is_only_busy_stays() {
     assert!(tokio::time::timeout(3 * TWO_CHECKS, loads).await.is_err());
     assert_eq!(cluster.epoch(), epoch);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_slows_down_gives_way_although_earlier_checks_found_nothing() {
+    let mut cluster = Cluster::start(3, raft()).await;
+    let leader = cluster.leader();
+    cluster.stores.keys().for_each(|node| cluster.network.set_bandwidth(*node, 800_000));
+    for _ in 0..3 {
+        cluster.put_bytes(1_000_000).await.unwrap();
+        sleep(Duration::from_secs(10)).await;
+    }
+
+    cluster.network.set_bandwidth(leader, 40_000);
+    cluster.put_bytes(1_000_000).await.unwrap();
+    sleep(TWO_CHECKS).await;
+    assert_ne!(cluster.leader(), leader);
+}

@@ -18,7 +18,7 @@ const BACKOFF_FACTOR: u64 = 8;
 const MAX_BACKOFF: u64 = 64;
 
 /// A node becomes slow if the reference is this many times as fast.
-const SLOW_RATIO: f64 = 4.0;
+pub(super) const SLOW_RATIO: f64 = 4.0;
 /// A slow node has recovered if the reference is less than this many times as fast.
 const RECOVERED_RATIO: f64 = 2.0;
 /// A node that is `r` times slower must have been so for this time divided by `r`. Radio links often lose a small

@@ -20,7 +20,9 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep};
 
-use self::links::{Change, Group, MIN_BYTES_PER_CHECK, Ranking, SLOW_WRITE, SURVEY_PAUSE, SlowVoters};
+use self::links::{
+    Change, Group, MIN_BYTES_PER_CHECK, Ranking, SLOW_RATIO, SLOW_WRITE, SURVEY_PAUSE, SlowVoters,
+};
 use self::survey::{LinkRequest, Report};
 use self::voters::{Timeouts, VoterMonitor};
 use super::config::Autopilot;
@@ -63,11 +65,25 @@ struct State {
     expected_bytes: u64,
     /// The bytes of the slow writes since the last check of the links.
     slow_bytes: u64,
+    /// The time per byte of the last large write.
+    last_write_s_per_byte: Option<f64>,
+    /// Whether a write was far slower than the one before it, since the last check began.
+    has_slowed_down: bool,
     large_writes_in_flight: u32,
     is_unfit: bool,
     appointed_at: Option<Instant>,
     /// When the [`HOLD_DOWN`] of each node began.
     held_down: BTreeMap<NodeId, Instant>,
+}
+
+impl State {
+    fn record_large_write(&mut self, bytes: u64, took: Duration) {
+        let s_per_byte = took.as_secs_f64() / bytes as f64;
+        let previous = self.last_write_s_per_byte.replace(s_per_byte);
+        let is_far_slower = previous.is_some_and(|previous| s_per_byte > SLOW_RATIO * previous);
+        self.has_slowed_down |= is_far_slower && took >= SLOW_WRITE;
+        self.large_writes_in_flight -= 1;
+    }
 }
 
 /// Times a write on the leader until it is dropped.
@@ -83,7 +99,9 @@ impl Drop for TimedWrite<'_> {
         let is_slow = self.begun.elapsed() >= SLOW_WRITE;
         if is_large || is_slow {
             let mut state = self.pilot.state();
-            state.large_writes_in_flight -= u32::from(is_large);
+            if is_large {
+                state.record_large_write(self.bytes, self.begun.elapsed());
+            }
             state.slow_bytes += if is_slow { self.bytes } else { 0 };
             self.pilot.writes_changed.notify_waiters();
         }
@@ -374,6 +392,7 @@ impl Pilot {
         let mut rng = self.context.rng();
         let mut unchanged_checks = 0;
         loop {
+            self.state().has_slowed_down = false;
             let bytes = self.checkpoint_bytes();
             let ranking = survey::rank(&self.context, bytes, |fit| self.group(fit), &mut rng).await;
             self.state().slow_bytes = 0;
@@ -389,7 +408,7 @@ impl Pilot {
 
             let due_bytes = links::bytes_until_check(bytes, unchanged_checks);
             if ranking.slow.is_empty() {
-                self.until(|state| state.slow_bytes >= due_bytes).await;
+                self.until(|state| state.has_slowed_down || state.slow_bytes >= due_bytes).await;
             } else {
                 self.act_on(epoch, &ranking, due_bytes).await;
             }
