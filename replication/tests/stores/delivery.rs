@@ -325,6 +325,25 @@ fn an_epidemic_follows_its_fan_out_at_every_size_and_sends_no_byte_twice() {
     }
 }
 
+#[test]
+fn a_late_epidemic_turns_to_other_neighbours() {
+    let [(_, raft), _] = backends();
+    let raft = StoreConfig::new(raft.settings, (1..=5).map(NodeId));
+    for pair in [[0, 1], [0, 2], [0, 3], [1, 2], [1, 3], [2, 3]] {
+        simulate(11, async {
+            let cluster = Cluster::start(&raft, Delivery::Epidemic).await;
+            let usual = cluster.timed_put(1, MEDIUM, &[]).await;
+            let silent = pair.map(|place| cluster.followers()[place]);
+            silent.iter().for_each(|node| cluster.network.pause(*node));
+
+            // At worst the first spare is silent too. The second one starts after three times the usual time.
+            let took = cluster.timed_put(2, MEDIUM, &silent).await;
+            println!("{silent:?}: {took:?} instead of {usual:?}");
+            assert!(took < usual * 4);
+        });
+    }
+}
+
 struct CourierHandler(Arc<Courier>);
 
 #[async_trait::async_trait]

@@ -23,6 +23,7 @@ use tokio::time::sleep;
 
 use super::protocol::{DISK_FULL, Pull, refusal};
 use super::pull::PullError;
+use super::quorum::Quorum;
 use super::write::Write;
 use super::{HEDGE_AFTER, Transfers, locked, stall_timeout};
 use crate::blobs::{Blobs, PinnedBlob};
@@ -121,7 +122,7 @@ async fn run_waves(write: &Write, mut lacking: BTreeSet<NodeId>) {
                 infected.iter().for_each(|node| write.transfers.blobs.outbound().record_sent(write.digest(), *node));
                 continue;
             }
-            () = write.until(|quorum| quorum.hedges >= MAX_HEDGES) => break,
+            () = write.until(|quorum| is_stuck(write, quorum)) => break,
             () = async {}, if is_for_all && waves.is_empty() => {}
             () = write.until(|quorum| !quorum.is_reached() && quorum.copies() > planned) => {}
             () = &mut committed, if !is_for_all => {
@@ -155,6 +156,13 @@ async fn run_waves(write: &Write, mut lacking: BTreeSet<NodeId>) {
     write.is_queued.store(false, Ordering::Relaxed);
     let confirmed = write.until(|quorum| quorum.pending.is_subset(&lacking));
     let _ = write.transfers.timers.reply(HEDGE_AFTER, confirmed).await;
+}
+
+/// Returns whether the writer should take over from the waves. That gains nothing if it is the source of all
+/// pending nodes already.
+fn is_stuck(write: &Write, quorum: &Quorum) -> bool {
+    let is_neighbour = |node: &NodeId| locked(&write.transfers.running).contains(&(*node, write.digest()));
+    quorum.hedges >= MAX_HEDGES && !quorum.pending.iter().all(is_neighbour)
 }
 
 fn rumour(write: &Write, wave: u32, lacking: &BTreeSet<NodeId>, copies: usize) -> Rumour {
@@ -260,11 +268,13 @@ impl Transfers {
         peers.sort_by_cached_key(|peer| {
             *locked(&self.neighbours).entry(*peer).or_insert_with(|| locked(&self.rng).random())
         });
-        let peers = Mutex::new(peers);
+        // A peer that is still busy with this node's earlier rumour may be why the quorum is late.
+        let reserve = |peer| Some((peer, self.try_exclusive(peer, rumour.digest)?));
+        let peers = Mutex::new(peers.into_iter().rev());
 
         let infect_one = async |copies: usize| {
             for _ in 0..MAX_DECLINES {
-                let Some(peer) = locked(&peers).pop() else { break };
+                let Some((peer, _reserved)) = locked(&peers).find_map(reserve) else { break };
                 let spread = self.tell(peer, rumour, copies).await;
                 if !spread.infected.is_empty() {
                     return spread;

@@ -188,8 +188,8 @@ pub struct Transfers {
     uplink: Mutex<Uplink>,
     /// The peers whose last response reported a full disk.
     full: Mutex<BTreeSet<NodeId>>,
-    /// The receiver and digest of each running push or fetch, so that a blob is not sent to one node twice at
-    /// the same time.
+    /// The receiver and digest of each running push, fetch or infection, so that a blob is not sent to one node
+    /// twice at the same time.
     running: Mutex<BTreeSet<(NodeId, Digest)>>,
     /// Transfers of large checkpoints that are waiting or running, by receiver.
     queued: Mutex<Vec<(NodeId, CheckpointId)>>,
@@ -443,8 +443,13 @@ impl Transfers {
     /// Waits until this node runs no other transfer of `digest` to `receiver`, and returns a guard that makes
     /// later such transfers wait. For a fetch, `receiver` is this node.
     async fn exclusive(&self, receiver: NodeId, digest: Digest) -> Exclusive<'_> {
-        self.changes.until(|| locked(&self.running).insert((receiver, digest)).then_some(())).await;
-        Exclusive(self, (receiver, digest))
+        self.changes.until(|| self.try_exclusive(receiver, digest)).await
+    }
+
+    /// Like [`exclusive`](Self::exclusive), but returns `None` instead of waiting.
+    fn try_exclusive(&self, receiver: NodeId, digest: Digest) -> Option<Exclusive<'_>> {
+        let is_free = locked(&self.running).insert((receiver, digest));
+        is_free.then(|| Exclusive(self, (receiver, digest)))
     }
 
     /// Adds the transfer of checkpoint `id` to the queue of `receiver`, which may be this node. A checkpoint
