@@ -19,10 +19,11 @@ use crate::lock;
 /// Interval of probes to each peer.
 const INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of recent samples kept per peer. The minimum is taken as the round-trip time, since the others
-/// include CPU scheduling delays. A peer is ignored until it has this many samples, because at startup all
-/// nodes are busy with handshakes.
-const SAMPLES: usize = 8;
+/// Number of recent samples kept per peer: a minute's worth. Their minimum is the round-trip time, so they must
+/// outlast the queues that a round's transfers build up, above all at the aggregator.
+const MAX_SAMPLES: usize = 240;
+/// A peer is ignored until it has this many samples, because at startup all nodes are busy with handshakes.
+const MIN_SAMPLES: usize = 8;
 /// How long a peer has to answer to count as reachable.
 pub(super) const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -85,7 +86,7 @@ impl Probes {
             let mut samples = self.samples();
             let samples = samples.entry(peer).or_default();
             samples.push_back(begun.elapsed());
-            if samples.len() > SAMPLES {
+            if samples.len() > MAX_SAMPLES {
                 samples.pop_front();
             }
         }
@@ -94,7 +95,7 @@ impl Probes {
     /// Returns the round-trip time to each connected peer that has enough samples, sorted by peer.
     pub(crate) fn round_trips(&self) -> Vec<(NodeId, Duration)> {
         let samples = self.samples();
-        let enough = samples.iter().filter(|(_, times)| times.len() == SAMPLES);
+        let enough = samples.iter().filter(|(_, times)| times.len() >= MIN_SAMPLES);
         enough.filter_map(|(peer, times)| Some((*peer, *times.iter().min()?))).collect()
     }
 
