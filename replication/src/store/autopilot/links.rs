@@ -32,6 +32,8 @@ pub(super) const SURVEY_PAUSE: Duration = Duration::from_secs(5);
 /// A smaller probe would pass a rate limiter as one burst.
 const MIN_PROBE_BYTES: u64 = 16 * 1024;
 pub(super) const MAX_PROBE_BYTES: u64 = 1024 * 1024;
+/// The size of a probe that also exceeds a large burst.
+const THOROUGH_PROBE_BYTES: u64 = 128 * 1024;
 /// A probe starts as this fraction of a checkpoint, and may grow to the second one.
 const FIRST_PROBES_PER_CHECKPOINT: u64 = 256;
 const LEAST_PROBES_PER_CHECKPOINT: u64 = 8;
@@ -112,6 +114,12 @@ impl Check {
             best: BTreeMap::new(),
             paths: BTreeMap::new(),
         }
+    }
+
+    /// Starts with larger probes, which cost more but are not fooled by the burst of a rate limiter.
+    pub(super) fn make_thorough(&mut self) {
+        let affordable = self.checkpoint_bytes / LEAST_PROBES_PER_CHECKPOINT;
+        self.probe_bytes = self.probe_bytes.max(affordable.min(THOROUGH_PROBE_BYTES));
     }
 
     pub(super) fn probe_bytes(&self) -> u64 {

@@ -392,9 +392,12 @@ impl Pilot {
         let mut rng = self.context.rng();
         let mut unchanged_checks = 0;
         loop {
-            self.state().has_slowed_down = false;
+            // From the third check on, checks are rare enough for large probes.
+            let has_slowed_down = std::mem::take(&mut self.state().has_slowed_down);
+            let is_thorough = has_slowed_down || unchanged_checks >= 2;
             let bytes = self.checkpoint_bytes();
-            let ranking = survey::rank(&self.context, bytes, |fit| self.group(fit), &mut rng).await;
+            let ranking =
+                survey::rank(&self.context, bytes, is_thorough, |fit| self.group(fit), &mut rng).await;
             self.state().slow_bytes = 0;
             if ranking.slow == self.context.slow_nodes() {
                 unchanged_checks += 1;

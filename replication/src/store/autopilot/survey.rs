@@ -138,6 +138,7 @@ async fn probe(context: &Context, paths: Vec<[NodeId; 2]>, bytes: u64) -> Vec<Sa
 pub(super) async fn rank(
     context: &Context,
     checkpoint_bytes: u64,
+    is_thorough: bool,
     group: impl Fn(BTreeSet<NodeId>) -> Group,
     rng: &mut ChaCha8Rng,
 ) -> Ranking {
@@ -147,6 +148,9 @@ pub(super) async fn rank(
     let known_slow = context.slow_nodes();
     let is_leader_fast = !known_slow.is_empty() && !known_slow.contains(&context.local());
     let mut check = Check::new(&first_group, checkpoint_bytes, known_slow);
+    if is_thorough {
+        check.make_thorough();
+    }
 
     if !is_leader_fast {
         let mut nodes: Vec<NodeId> = first_reports.keys().copied().collect();
