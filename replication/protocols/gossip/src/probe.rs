@@ -243,6 +243,11 @@ impl Core {
                 state.helpers(peer)
             };
             self.changes.notify();
+
+            // If a suspicion has arisen meanwhile, the helpers probe the peer anyway.
+            if self.state().suspicions.is_suspected(peer) {
+                return;
+            }
             if timeout(step, self.probe_through(helpers, peer)).await.is_err() {
                 self.suspect(peer, began);
             }
