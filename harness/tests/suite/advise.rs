@@ -21,7 +21,7 @@ fn advise(options: &str) -> (String, Vec<String>) {
 
 #[test]
 fn the_recommended_command_finishes_the_job() {
-    let (text, command) = advise("--nodes 5 --round-every 5s");
+    let (text, command) = advise("--nodes 5 --round-every 5s --link rate_mbit_per_s=100");
     assert!(text.contains("raft 1/1") && text.contains("gossip 1/1"), "{text}");
     assert!(!text.contains("The risk") && !text.contains("Warning"), "{text}");
     assert!(text.contains("Not gossip-2: it can lose checkpoints"), "{text}");
