@@ -145,11 +145,16 @@ fn the_cost_of_a_gossip_checkpoint_is_linear_in_the_number_of_nodes() {
 /// One link of the chain loses most frames, so answers over it are often late. A detector that does not learn this
 /// keeps raising suspicions, and broadcasts each of them.
 #[test]
-fn a_bad_link_costs_gossip_less_traffic_than_raft() {
-    let job = "--topology chain --rounds 1 --fit-time 20s --parameter-bytes 1000";
+fn a_bad_link_costs_gossip_less_traffic_than_raft_once_it_has_adapted() {
+    let job = "--topology chain --rounds 1 --parameter-bytes 1000";
     let [raft, gossip] = ["raft", "gossip"].map(|backend| {
-        let runs = (1..=3).map(|seed| finished(&format!("{job} --backend {backend} --seed {seed}")));
-        runs.map(|summary| figure(&summary, "/cost/replication_bytes")).sum::<u64>()
+        // The difference leaves out the first half minute, in which the detector learns.
+        let [short, long] = ["20s", "80s"].map(|fit_time| {
+            let job = format!("{job} --backend {backend} --fit-time {fit_time}");
+            let runs = (1..=3).map(|seed| finished(&format!("{job} --seed {seed}")));
+            runs.map(|summary| figure(&summary, "/cost/replication_bytes")).sum::<u64>()
+        });
+        long - short
     });
 
     assert!(gossip < raft, "{gossip} B with gossip, {raft} B with Raft");
@@ -175,14 +180,13 @@ fn a_mesh_sets_the_number_of_nodes_and_counts_every_hop() {
 
 #[test]
 fn a_short_queue_on_a_slow_link_costs_retransmissions() {
-    let [short, long] = [50, 5000].map(|queue_ms| {
+    // The expected bytes come from real processes, with `harness run --placement netns --engine none`.
+    for (queue_ms, real_bytes) in [(50, 12.0e6), (300, 9.3e6)] {
         let job = "--backend none --nodes 5 --rounds 1 --parameter-bytes 1MB";
-        figure(&finished(&format!("{job} --link rate_mbit_per_s=1,queue_ms={queue_ms}")), "/cost/all_bytes")
-    });
-    // The expected ratio comes from runs with real processes, which send about a quarter more bytes with a
-    // queue of 50 ms than with a queue of 300 ms.
-    let ratio = short as f64 / long as f64;
-    assert!((1.15..1.4).contains(&ratio), "{ratio}");
+        let summary = finished(&format!("{job} --link rate_mbit_per_s=1,queue_ms={queue_ms}"));
+        let ratio = figure(&summary, "/cost/all_bytes") as f64 / real_bytes;
+        assert!((0.95..1.05).contains(&ratio), "{queue_ms} ms: {ratio}");
+    }
 }
 
 #[test]
