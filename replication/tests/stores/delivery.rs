@@ -247,6 +247,25 @@ fn direct_delivery_serves_a_quorum_first_and_all_from_the_writer() {
 }
 
 #[test]
+fn relays_follow_a_quorum_of_one_copy_unless_writes_overlap() {
+    let settings = Settings::new(Gossip { replicas: 2, suspicion: Thousandths(8000) });
+    let config = StoreConfig::new(settings, (1..=5).map(NodeId));
+    simulate(6, async {
+        let cluster = Cluster::start(&config, Delivery::Relay).await;
+        let sent = || cluster.copies(cluster.epoch.node, |blobs| blobs.sent_bytes) * (SIZE / MEDIUM) as f64;
+        let took = cluster.timed_put(1, MEDIUM, &[]).await;
+        assert!(took < MEDIUM_COPY * 6 / 5, "{took:?}");
+        assert!((2.0..2.3).contains(&sent()), "one copy for the quorum, and one for the swarm: {}", sent());
+
+        let before = sent();
+        for round in 2..=9 {
+            cluster.put(round, parameters(round, MEDIUM)).await;
+        }
+        assert!(sent() - before < 10.0, "eight writes took {} copies", sent() - before);
+    });
+}
+
+#[test]
 fn the_first_write_of_a_single_chunk_serves_a_quorum_first() {
     let [(_, raft), _] = backends();
     simulate(6, async {

@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use super::direct::Rest;
 use super::options::{Delivery, Exchange};
 use super::quorum::Quorum;
 use super::strategy::Strategy;
@@ -28,6 +29,9 @@ use crate::net::transport::Frame;
 use crate::net::wire;
 use crate::support::changes::Changes;
 
+/// A race of more receivers than this takes longer than a single copy saves over a swarm.
+const MAX_RACERS: usize = 4;
+
 impl Transfers {
     /// See [`Context::deliver`](crate::Context::deliver).
     pub(crate) async fn deliver(
@@ -41,6 +45,10 @@ impl Transfers {
         let local = self.transport.local();
         receivers.remove(&local);
         *locked(&self.led_epoch) = Some(id.epoch);
+        if blob.manifest().is_some() {
+            let overlaps = self.writes().iter().any(|earlier| earlier.outgoing.blob.manifest().is_some());
+            locked(&self.history).record_large_write(overlaps);
+        }
 
         let is_repeated = self.blobs.is_retained_for_other(id, blob.digest());
         let is_served = |peer: &NodeId| is_repeated || self.blobs.outbound().is_served(blob.digest(), *peer);
@@ -205,8 +213,14 @@ async fn send(write: &Write, peers: Vec<NodeId>) {
         Delivery::Relay => write.transfers.estimates(Exchange::Swarm, &write.outgoing.blob, &peers).fastest(),
         Delivery::Epidemic => return epidemic::deliver(write, peers).boxed().await,
     };
+    // No swarm beats a single copy, unless many receivers first have to race for it.
+    let needs_long_race = write.history.fastest.is_empty() && peers.len() > MAX_RACERS;
+    let needs_one_copy = write.quorum().width() == 1 && !needs_long_race;
     match strategy {
-        Strategy::Direct => direct::deliver(write, peers).boxed().await,
+        Strategy::Direct => direct::deliver(write, peers, Rest::Direct).boxed().await,
+        Strategy::Swarm if needs_one_copy && !write.history.is_crowded() => {
+            direct::deliver(write, peers, Rest::Swarm).boxed().await;
+        }
         Strategy::Tree | Strategy::Swarm => relay(write, peers, strategy).boxed().await,
     }
 }

@@ -13,8 +13,10 @@ use rand::seq::SliceRandom;
 use tokio::time::{Instant, timeout};
 
 use super::protocol::{Holding, pieces};
+use super::strategy::Strategy;
 use super::write::Write;
-use super::{HEDGE_AFTER, PIECE_BYTES, locked};
+use super::{HEDGE_AFTER, PIECE_BYTES, Transfer, locked};
+use crate::blobs::Sender;
 use crate::checkpoint::NodeId;
 
 /// The race is for one in this many bytes of a blob.
@@ -22,6 +24,13 @@ const RACE_SHARE: u64 = 32;
 
 /// Number of concurrent copies after the quorum. They leave most of a shared link to other traffic.
 const BACKGROUND_COPIES: usize = 2;
+
+/// How the receivers beyond the quorum get their copies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rest {
+    Direct,
+    Swarm,
+}
 
 #[derive(Default)]
 struct Queue {
@@ -49,7 +58,7 @@ struct Direct<'a> {
     queue: Mutex<Queue>,
 }
 
-pub(super) async fn deliver(write: &Write, mut peers: Vec<NodeId>) {
+pub(super) async fn deliver(write: &Write, mut peers: Vec<NodeId>, rest: Rest) {
     if write.is_tiny() || peers.len() <= write.quorum().width() {
         write.is_queued.store(false, Ordering::Relaxed);
         join_all(peers.into_iter().map(async |peer| write.finish(peer, write.send(peer, None).await))).await;
@@ -62,14 +71,14 @@ pub(super) async fn deliver(write: &Write, mut peers: Vec<NodeId>) {
     let direct = Direct { write, races, queue: Mutex::new(Queue { waiting, ..Queue::default() }) };
     tokio::select! {
         biased;
-        () = direct.schedule() => {}
+        () = direct.schedule(rest) => {}
         _ = join_all(peers.into_iter().map(|peer| direct.serve(peer))) => {}
     }
 }
 
 impl Direct<'_> {
     /// Starts the waiting copies. Runs until it is dropped.
-    async fn schedule(&self) {
+    async fn schedule(&self, rest: Rest) {
         let write = self.write;
         let has_room = |width| {
             let queue = locked(&self.queue);
@@ -89,6 +98,8 @@ impl Direct<'_> {
         }
 
         write.committed().await;
+        let _swarm = if rest == Rest::Swarm { self.start_swarm() } else { None };
+
         // If writes come faster than the link can carry all copies, every receiver should still get some.
         locked(&self.queue).waiting.shuffle(&mut *locked(&write.transfers.rng));
         let pace = locked(&write.transfers.history).pace;
@@ -103,6 +114,20 @@ impl Direct<'_> {
             let _ = timeout(patience, write.until(|_| has_room(BACKGROUND_COPIES))).await;
             write.give_way().await;
         }
+    }
+
+    /// Starts a swarm of the waiting receivers, if there are several. Their own copies then wait for it, and send
+    /// only what it has missed.
+    fn start_swarm(&self) -> Option<Transfer> {
+        let Write { transfers, outgoing, .. } = self.write;
+        let mut queue = locked(&self.queue);
+        if queue.waiting.len() < 2 {
+            return None;
+        }
+
+        let receivers = std::mem::take(&mut queue.waiting);
+        queue.running.extend(&receivers);
+        Some(transfers.start_transfer(outgoing.clone(), receivers, Strategy::Swarm, Sender::Store))
     }
 
     async fn serve(&self, peer: NodeId) {

@@ -19,7 +19,7 @@ const MAX_RELAYED_WAIT: f64 = 3.0;
 /// Added to every deadline, for the jitter of schedulers and disks.
 const SLACK: Duration = Duration::from_millis(10);
 
-/// For how many writes a node remembers that some receivers were late.
+/// For how many writes a node remembers that some receivers were late, or that writes overlapped.
 const WARY_WRITES: u32 = 16;
 
 /// The rate that is expected of a write that nothing can be compared with: 10 Mbit/s.
@@ -62,6 +62,8 @@ pub(super) struct History {
     pub(super) slow: BTreeSet<NodeId>,
     /// Counts down the writes since the last one that needed spares.
     wary_writes: u32,
+    /// Counts down the large writes since the last one that began before an earlier one had reached all receivers.
+    crowded_writes: u32,
 }
 
 impl History {
@@ -85,6 +87,15 @@ impl History {
             self.fastest.retain(|other| *other != node);
             self.fastest.insert(0, node);
         }
+    }
+
+    pub(super) fn record_large_write(&mut self, overlaps: bool) {
+        self.crowded_writes = if overlaps { WARY_WRITES } else { self.crowded_writes.saturating_sub(1) };
+    }
+
+    /// Returns whether writes follow each other so closely that an extra copy from the writer would delay the next.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.crowded_writes > 0
     }
 
     pub(super) fn has_met_slow_nodes(&self) -> bool {
