@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use checkpoint_store::jobs::Fence;
 use replication::CheckpointStoreExt as _;
 use replication::testkit::conformance::{parameters, simulate};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, STORES, value};
+use crate::cluster::{Cluster, STORES, job, value};
+use crate::leases::Trainer;
 
 /// In bytes per second.
 const QUARTER_MBIT_PER_S: u64 = 31_250;
@@ -63,6 +65,23 @@ fn a_put_over_a_slow_link_succeeds_at_once_and_sends_nothing_twice() {
             assert!((1.0..1.05).contains(&copies), "{store} sent {size} bytes {copies} times");
         });
     }
+}
+
+/// The trainer's host and the leader are a quorum, so only the leader's download is slow.
+#[test]
+fn a_slow_leader_gives_way_when_the_trainer_is_on_a_follower() {
+    simulate(1, async {
+        let cluster = Cluster::running("raft").await;
+        let epoch = cluster.epoch().unwrap();
+        let mut trainer = Trainer::on(&cluster, cluster.others(epoch.node)[0]).await;
+        let fence = Fence::Lease(trainer.token().await);
+        cluster.network(|plane| plane.set_bandwidth(epoch.node, 4 * QUARTER_MBIT_PER_S));
+        sleep(TRAINING).await;
+
+        trainer.jobs.put(&job(), 2, fence, parameters(2, 1_200_000)).await.unwrap();
+        sleep(3 * TRAINING).await;
+        assert_ne!(cluster.leader().await, epoch.node);
+    });
 }
 
 #[test]

@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 
 pub use self::network::{Addresses, Faults, LearningPlane, Network, Planes, QuicNetwork};
 use crate::blobs::storage::{SimulatedDisk, Storage, StorageError};
-use crate::blobs::transfer::{Courier, Transfers};
+use crate::blobs::transfer::Courier;
 use crate::blobs::{PinnedBlob, Upload};
 use crate::checkpoint::{NodeId, Record, Slot};
 use crate::error::StoreError;
@@ -162,7 +162,8 @@ pub struct Node {
     /// different clusters ignore each other.
     pub cluster_id: Option<ClusterId>,
     storage: Option<Storage>,
-    transfers: Arc<Transfers>,
+    /// `store` with its concrete type.
+    shell: Arc<Store>,
     supervisor: Supervisor,
 }
 
@@ -221,7 +222,9 @@ impl Node {
                 return Ok(blob);
             }
             self.store.blobs().require_space(record.bytes)?;
-            self.transfers.fetch(record, replicas).await
+            // A leader fetches what it is about to write, so a slow link shows here and not in the write.
+            let _timed = self.shell.time_write_if_leading(record.bytes);
+            self.shell.transfers().fetch(record, replicas).await
         })
     }
 
@@ -236,12 +239,12 @@ impl Node {
 
         let mut chain: Vec<NodeId> =
             status.receivers.iter().copied().filter(counts).filter(is_connected).collect();
-        self.transfers.sort_by_speed(&mut chain);
+        self.shell.transfers().sort_by_speed(&mut chain);
         chain.sort_by_key(|node| Some(*node) != leader);
         let own_copies = usize::from(counts(&self.id()));
         chain.truncate(self.store.guarantees().quorum().saturating_sub(own_copies).max(1));
 
-        self.transfers.send_ahead(&mut upload, chain);
+        self.shell.transfers().send_ahead(&mut upload, chain);
         upload
     }
 
@@ -250,7 +253,7 @@ impl Node {
     /// `slot` are not sent again.
     #[must_use]
     pub fn courier(&self, slot: Slot) -> Courier {
-        Courier::beside(self.transfers.clone(), slot, self.planes.learning.clone())
+        Courier::beside(self.shell.transfers().clone(), slot, self.planes.learning.clone())
     }
 
     /// Waits until a task that the store depends on has failed, and returns the reason. The store is then
@@ -293,7 +296,7 @@ impl Node {
     /// them.
     #[must_use]
     pub fn progress(&self) -> u64 {
-        self.transfers.timers().progress(None).wrapping_add(self.supervisor.disk().progress)
+        self.shell.transfers().timers().progress(None).wrapping_add(self.supervisor.disk().progress)
     }
 
     /// Returns whether the store of `peer` answers on the replication plane. There is no timeout.
@@ -398,8 +401,8 @@ impl Starting {
         let site = Site { blobs: Some(site.open_blobs().map_err(ConfigError::from)?), ..site };
         let cluster_id = storage.as_ref().map_or(Ok(None), cluster_of).map_err(ConfigError::from)?;
         let store = Store::open(self.config.store, site).await?;
-        let transfers = store.transfers().clone();
+        let shell = store.clone();
         tracing::info!(node = %self.planes.replication.local(), %store, "store open");
-        Ok(Node { planes: self.planes, store, cluster_id, storage, transfers, supervisor })
+        Ok(Node { planes: self.planes, store, cluster_id, storage, shell, supervisor })
     }
 }

@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-use super::autopilot::Pilot;
+use super::autopilot::{Pilot, TimedWrite};
 use super::backend::StoreConfig;
 use super::config::{ConfigError, Opening, Payload, Site};
 use super::contract::{
@@ -131,6 +131,11 @@ impl Store {
 
     pub(crate) fn transfers(&self) -> &Arc<Transfers> {
         &self.inner.context.transfers
+    }
+
+    pub(crate) fn time_write_if_leading(&self, bytes: u64) -> Option<TimedWrite<'_>> {
+        let pilot = &self.inner.pilot;
+        pilot.own_epoch().is_ok().then(|| pilot.time_write(bytes))
     }
 }
 

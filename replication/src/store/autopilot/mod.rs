@@ -44,6 +44,8 @@ const HOLD_DOWN: Duration = Duration::from_secs(600);
 const RANKING_LIFETIME: Duration = Duration::from_secs(600);
 /// An epoch that begins within this time of an [appointment](LinkRequest::Appoint) is taken to result from it.
 const APPOINTMENT_LIFETIME: Duration = Duration::from_secs(30);
+/// The factor by which each large write lowers the time of the slowest one, so that an outage is forgotten.
+const SLOWEST_WRITE_DECAY: f64 = 0.9;
 
 /// Makes one node's changes of leader and voters: its own, and those that peers or the application request.
 pub(super) struct Pilot {
@@ -65,9 +67,9 @@ struct State {
     expected_bytes: u64,
     /// The bytes of the slow writes since the last check of the links.
     slow_bytes: u64,
-    /// The time per byte of the last large write.
-    last_write_s_per_byte: Option<f64>,
-    /// Whether a write was far slower than the one before it, since the last check began.
+    /// The time per byte of the slowest recent large write.
+    slowest_s_per_byte: Option<f64>,
+    /// Whether a write was far slower than the recent ones, since the last check began.
     has_slowed_down: bool,
     large_writes_in_flight: u32,
     is_unfit: bool,
@@ -79,15 +81,17 @@ struct State {
 impl State {
     fn record_large_write(&mut self, bytes: u64, took: Duration) {
         let s_per_byte = took.as_secs_f64() / bytes as f64;
-        let previous = self.last_write_s_per_byte.replace(s_per_byte);
-        let is_far_slower = previous.is_some_and(|previous| s_per_byte > SLOW_RATIO * previous);
+        let is_far_slower = self.slowest_s_per_byte.is_some_and(|slowest| s_per_byte > SLOW_RATIO * slowest);
+        let remembered = self.slowest_s_per_byte.unwrap_or(0.0) * SLOWEST_WRITE_DECAY;
+        self.slowest_s_per_byte = Some(remembered.max(s_per_byte));
+
         self.has_slowed_down |= is_far_slower && took >= SLOW_WRITE;
         self.large_writes_in_flight -= 1;
     }
 }
 
 /// Times a write on the leader until it is dropped.
-pub(super) struct TimedWrite<'a> {
+pub(crate) struct TimedWrite<'a> {
     pilot: &'a Pilot,
     bytes: u64,
     begun: Instant,
