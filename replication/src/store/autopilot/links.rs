@@ -39,6 +39,8 @@ const FIRST_PROBES_PER_CHECKPOINT: u64 = 256;
 const LEAST_PROBES_PER_CHECKPOINT: u64 = 8;
 /// A probe that takes less time does not show a slow link, because a busy processor can cause such a delay.
 const MIN_PROBE_TIME: Duration = Duration::from_millis(100);
+/// A probe that takes longer only burdens its slow link.
+const MAX_PROBE_TIME: Duration = Duration::from_secs(2);
 /// Up to this size, every path is screened, because two fast nodes are enough to make a difference.
 const MAX_FULLY_SCREENED_NODES: usize = 6;
 /// In a larger cluster, only a sample of the nodes is screened.
@@ -180,12 +182,16 @@ impl Check {
         *best = bytes_per_s.max(*best);
     }
 
-    /// Doubles the probes if they are too short to confirm a suspect.
+    /// Doubles the probes if they are too short to confirm a suspect, and halves them if they are needlessly long.
     pub(super) fn adapt_probes(&mut self) {
         let limit =
             (self.checkpoint_bytes / LEAST_PROBES_PER_CHECKPOINT).clamp(MIN_PROBE_BYTES, MAX_PROBE_BYTES);
-        if self.suspected().slow.iter().any(|node| self.probe_time(*node) < MIN_PROBE_TIME) {
-            self.probe_bytes = limit.min(2 * self.probe_bytes);
+        match self.suspected().slow.iter().map(|node| self.probe_time(*node)).min() {
+            Some(time) if time < MIN_PROBE_TIME => self.probe_bytes = limit.min(2 * self.probe_bytes),
+            Some(time) if time > MAX_PROBE_TIME => {
+                self.probe_bytes = MIN_PROBE_BYTES.max(self.probe_bytes / 2)
+            }
+            _ => {}
         }
     }
 

@@ -67,6 +67,8 @@ struct State {
     expected_bytes: u64,
     /// The bytes of the slow writes since the last check of the links.
     slow_bytes: u64,
+    /// The size of the last large write, which may have no record yet.
+    written_bytes: u64,
     /// The time per byte of the slowest recent large write.
     slowest_s_per_byte: Option<f64>,
     /// Whether a write was far slower than the recent ones, since the last check began.
@@ -86,6 +88,7 @@ impl State {
         self.slowest_s_per_byte = Some(remembered.max(s_per_byte));
 
         self.has_slowed_down |= is_far_slower && took >= SLOW_WRITE;
+        self.written_bytes = bytes;
         self.large_writes_in_flight -= 1;
     }
 }
@@ -358,10 +361,11 @@ impl Pilot {
         self.group(BTreeSet::new()).may_promote(node, &self.context.slow_nodes())
     }
 
-    /// Returns the size of the largest checkpoint that is retained or announced.
+    /// Returns the size of the largest checkpoint that is retained, announced or being written.
     fn checkpoint_bytes(&self) -> u64 {
         let expected = self.state().expected_bytes;
-        self.protocol.records().iter().map(|record| record.bytes).fold(expected, u64::max)
+        let written = self.state().written_bytes;
+        self.protocol.records().iter().map(|record| record.bytes).fold(expected.max(written), u64::max)
     }
 
     /// Moves leadership and votes away from slow nodes whenever this node leads.

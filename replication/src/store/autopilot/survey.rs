@@ -69,12 +69,21 @@ fn bytes_per_s(bytes: u64, time: Duration) -> u64 {
     (bytes as f64 / time.as_secs_f64()) as u64
 }
 
+/// Returns how long a probe of `bytes` may take. A large one gets more time, because a probe that times out makes
+/// its link look faster than it is.
+fn probe_timeout(bytes: u64) -> Duration {
+    const BYTES_PER_TIMEOUT: u64 = 32 * 1024;
+    const MAX_TIMEOUTS: u64 = 4;
+    TIMEOUT * (bytes / BYTES_PER_TIMEOUT).clamp(1, MAX_TIMEOUTS) as u32
+}
+
 pub(super) async fn ask<T: DeserializeOwned>(
     context: &Context,
     peer: NodeId,
     request: LinkRequest,
 ) -> Option<T> {
-    let timeout = if let LinkRequest::Measure { .. } = request { 2 * TIMEOUT } else { TIMEOUT };
+    let timeout =
+        if let LinkRequest::Measure { bytes, .. } = request { 2 * probe_timeout(bytes) } else { TIMEOUT };
     let answer =
         context.transport.request(peer, Class::Election, Frame::new(wire::LINKS, wire::encode(&request)));
     wire::decode(&context.timers.reply(timeout, answer).await.ok()?.ok()?.head).ok()
@@ -116,7 +125,8 @@ pub(super) async fn measure(context: &Context, peer: NodeId, bytes: u64) -> Opti
         Some(loaded.saturating_sub(latency).max(MIN_ECHO_TIME))
     };
 
-    let time = context.timers.reply(TIMEOUT, timing).await.unwrap_or(Some(TIMEOUT))?;
+    let timeout = probe_timeout(bytes);
+    let time = context.timers.reply(timeout, timing).await.unwrap_or(Some(timeout))?;
     Some(bytes_per_s(2 * bytes, time))
 }
 
