@@ -6,7 +6,7 @@
 //!   daemon    one host, from start to stop     http      the local API and the status page
 //!   jobs      checkpoints and leases           cluster   the cluster file, membership, secrets, health
 //!   flower    runs a Flower app on the hosts    folder    checkpoints on a local disk, and as tar
-//!   view      what operators see of hosts and jobs
+//!   view      what operators see               durable   writes that survive a power cut
 //! ```
 //!
 //! Replication itself is in the crate `replication`. The daemon always uses Raft, but `jobs` and `flower` run on
@@ -16,6 +16,7 @@ pub mod cli;
 mod client;
 pub mod cluster;
 pub mod daemon;
+mod durable;
 mod error;
 pub mod flower;
 mod folder;
