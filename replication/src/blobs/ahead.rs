@@ -29,6 +29,10 @@ pub(super) struct Ahead {
 }
 
 impl Ahead {
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     pub(super) fn has_room(&self, chunk: &Chunk) -> bool {
         self.bytes + u64::from(chunk.bytes) <= MAX_BYTES.get()
     }

@@ -63,6 +63,20 @@ pub(super) enum Content {
     Chunks { present: usize },
 }
 
+/// For how many further checkpoints of a [reserved](super::Blobs::reserve_for) slot a node keeps room. After its
+/// first checkpoint, a slot needs room for a second one, and for a third before the first is dropped.
+const RESERVED_CHECKPOINTS: u64 = 2;
+
+/// Whether a blob that is being received [fits](super::capacity) on the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fit {
+    /// Its chunks are stored as long as they leave this much space.
+    Leaves {
+        spare_bytes: u64,
+    },
+    TooLarge,
+}
+
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) manifest: Option<Arc<Manifest>>,
@@ -71,6 +85,7 @@ pub(super) struct Entry {
     /// Whether the blob has a row in the database. A blob in the chunk file gets its row once all its chunks
     /// are durable.
     saved: bool,
+    fit: Fit,
 }
 
 impl Entry {
@@ -157,6 +172,10 @@ pub(super) struct Index {
     complete: BTreeMap<Slot, Complete>,
     /// The applied checkpoints whose bytes have not arrived yet, by digest.
     awaited: BTreeMap<Digest, Vec<Record>>,
+    /// The retained blobs that are [lost](super::Blobs::must_fetch).
+    lost: BTreeSet<Digest>,
+    /// See [`Blobs::reserve_for`](super::Blobs::reserve_for).
+    pub(super) reserved_slots: BTreeSet<Slot>,
     /// The chunks of complete blobs that were found damaged, and are not repaired yet.
     damaged: BTreeSet<Digest>,
     /// The damaged chunks that could not be read, with their offsets. The error may pass, so such a chunk
@@ -265,7 +284,13 @@ impl Index {
             self.retain_chunks(manifest.chunks());
         }
         let entry = match self.blobs.entry(digest) {
-            MapEntry::Vacant(place) => place.insert(Entry { manifest, content, pins: 0, saved: false }),
+            MapEntry::Vacant(place) => place.insert(Entry {
+                manifest,
+                content,
+                pins: 0,
+                saved: false,
+                fit: Fit::Leaves { spare_bytes: 0 },
+            }),
             MapEntry::Occupied(known) => {
                 let known = known.into_mut();
                 if matches!((&known.content, &content), (Content::Assembling { .. }, Content::Bytes(_))) {
@@ -289,6 +314,18 @@ impl Index {
     /// Like [`holds`](Self::holds), but false while one of the blob's chunks is known to be damaged.
     pub(super) fn is_intact(&self, digest: Digest) -> bool {
         self.holds(digest) && (self.damaged.is_empty() || self.missing(digest).is_empty())
+    }
+
+    pub(super) fn must_fetch(&self, digest: Digest) -> bool {
+        !self.holds(digest) && !self.lost.contains(&digest)
+    }
+
+    pub(super) fn set_lost(&mut self, digest: Digest, is_lost: bool) {
+        if is_lost && self.retained.contains_key(&digest) {
+            self.lost.insert(digest);
+        } else {
+            self.lost.remove(&digest);
+        }
     }
 
     /// The complete blobs.
@@ -491,6 +528,77 @@ impl Index {
         self.release_chunks(&ahead);
     }
 
+    /// Returns `None` unless the blob `digest` is being received onto the disk.
+    pub(super) fn fit(&self, digest: Digest) -> Option<Fit> {
+        self.blobs.get(&digest).filter(|entry| self.on_disk && !entry.is_complete()).map(|entry| entry.fit)
+    }
+
+    pub(super) fn set_fit(&mut self, digest: Digest, fit: Fit) {
+        if let Some(entry) = self.blobs.get_mut(&digest) {
+            entry.fit = fit;
+        }
+    }
+
+    /// Returns the manifest of `entry` if some of its chunks have yet to arrive.
+    fn partial<'a>(&self, entry: &'a Entry) -> Option<&'a Arc<Manifest>> {
+        let manifest = entry.manifest.as_ref().filter(|_| !entry.is_complete())?;
+        manifest.chunks().iter().any(|chunk| self.offset_of(chunk).is_none()).then_some(manifest)
+    }
+
+    /// Marks the partial blob `digest` as too large, and frees those of its chunks that only partial blobs refer to.
+    pub(super) fn refuse(&mut self, digest: Digest) {
+        let Some(manifest) = self.blobs.get(&digest).and_then(|entry| self.partial(entry)).cloned() else {
+            return;
+        };
+        self.set_fit(digest, Fit::TooLarge);
+
+        let stored = manifest.chunks().iter().filter(|chunk| self.offset_of(chunk).is_some());
+        let mut partial_references: BTreeMap<Digest, u32> = stored.map(|chunk| (chunk.digest, 0)).collect();
+        for chunk in
+            self.blobs.values().filter_map(|entry| self.partial(entry)).flat_map(|other| other.chunks())
+        {
+            partial_references.entry(chunk.digest).and_modify(|count| *count += 1);
+        }
+
+        for (digest, count) in partial_references {
+            let Some(stored) = self.chunks.get_mut(&digest).filter(|stored| stored.references == count)
+            else {
+                continue;
+            };
+            let bytes = stored.bytes;
+            if let Some(offset) = stored.offset.take() {
+                self.discard(offset, bytes);
+            }
+        }
+    }
+
+    /// Returns the disk space that the missing chunks of `digest` will take.
+    pub(super) fn missing_bytes(&self, digest: Digest) -> u64 {
+        let Some(manifest) = self.blobs.get(&digest).and_then(|entry| entry.manifest.as_ref()) else {
+            return 0;
+        };
+        let chunks = self.missing(digest).into_iter().map(|index| manifest.chunks()[index as usize]);
+        chunks.map(|chunk| extent(0, chunk.bytes.into()).end).sum()
+    }
+
+    /// Returns the disk space that the next checkpoints of the reserved slots are expected to take.
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        let newest = self.reserved_slots.iter().filter_map(|slot| self.newest.get(slot));
+        let held =
+            newest.filter_map(|(_, digest)| self.blobs.get(digest)).filter(|entry| entry.is_complete());
+        RESERVED_CHECKPOINTS * held.map(Entry::size).sum::<u64>()
+    }
+
+    /// Returns how much of the chunk file holds chunks.
+    pub(super) fn used_bytes(&self) -> u64 {
+        let garbage_bytes = self.garbage.iter().map(|range| range.end - range.start).sum();
+        self.space.taken_bytes().saturating_sub(garbage_bytes)
+    }
+
+    pub(super) fn ahead_bytes(&self) -> u64 {
+        self.ahead.bytes()
+    }
+
     /// Keeps `chunk` until a manifest lists it or it expires. Returns false if too many chunks are waiting.
     pub(super) fn keep_ahead(&mut self, chunk: Chunk, now: Instant) -> bool {
         let has_room = self.ahead.has_room(&chunk);
@@ -594,6 +702,7 @@ impl Index {
     /// Checkpoints with the same bytes share a blob, so the caller must have dropped all of them, in every slot.
     pub(super) fn release_from_checkpoints(&mut self, digest: Digest, now: Instant) {
         self.retained.remove(&digest);
+        self.lost.remove(&digest);
         // A blob that is still arriving stays awaited. On a slow link, retention may drop every checkpoint
         // before its transfer ends.
         if !self.blobs.contains_key(&digest) {

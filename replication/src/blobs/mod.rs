@@ -7,6 +7,7 @@
 //!   index    blobs, chunks and their references (no I/O)
 //!   promises blobs that a leader relies on (no I/O)
 //!   ahead    chunks that arrived before their manifest (no I/O)
+//!   capacity refuses blobs that would fill the disk
 //!   outbound which blobs this node is sending to whom (no I/O)
 //!   space    free ranges of the chunk file (no I/O)
 //!   chunker  chunk boundaries (no I/O)
@@ -25,6 +26,7 @@
 //! 3. A range of the chunk file is reused only after the removal of its row is durable.
 
 mod ahead;
+mod capacity;
 mod chunker;
 mod index;
 mod layout;
@@ -272,6 +274,19 @@ impl Blobs {
         self.index().is_intact(digest)
     }
 
+    /// Returns whether this node has yet to fetch the retained blob `digest`. That is not so if it
+    /// [holds](Self::holds) the blob, or if the blob is *lost*: at the last attempt, all reachable replicas lacked
+    /// it, and they were a majority.
+    #[must_use]
+    pub fn must_fetch(&self, digest: Digest) -> bool {
+        self.index().must_fetch(digest)
+    }
+
+    /// Records whether the retained blob `digest` is [lost](Self::must_fetch).
+    pub(crate) fn set_lost(&self, digest: Digest, is_lost: bool) {
+        self.index().set_lost(digest, is_lost);
+    }
+
     /// Returns a handle that protects the blob `digest` from deletion, or `None` if this node does not have
     /// all its bytes.
     #[must_use]
@@ -332,10 +347,15 @@ impl Blobs {
     fn write_blob(&self, blob: &Blob) -> Result<PinnedBlob, StorageError> {
         let Some(manifest) = blob.manifest() else { unreachable!("plain blobs are inserted") };
         let incoming = self.begin(manifest.clone());
-        for (chunk, index) in manifest.chunks().iter().zip(0..) {
-            self.write_chunk(*chunk, &blob.bytes()[manifest.slice(index)])?;
-        }
-        incoming.finish()
+        let write =
+            |(chunk, index): (&Chunk, u32)| self.write_chunk(*chunk, &blob.bytes()[manifest.slice(index)]);
+
+        // Without references of its own, this write could lose its chunks when a transfer is refused.
+        self.index().retain_chunks(manifest.chunks());
+        let written =
+            manifest.chunks().iter().zip(0..).try_for_each(write).and_then(|()| incoming.clone().finish());
+        self.update(|index, _| index.release_chunks(manifest.chunks()));
+        written
     }
 
     /// Starts or resumes receiving the blob that `root` describes. Chunks that this node already has in other
@@ -365,7 +385,11 @@ impl Blobs {
             if !chunk.matches(&bytes) {
                 return Err("a chunk does not match its digest");
             }
-            if !blobs.is_on_disk() || !blobs.update(|index, now| index.keep_ahead(chunk, now)) {
+
+            // The size of the upload is not known yet, so it gets at most half of the free space.
+            let spare_bytes = blobs.update(|index, _| index.ahead_bytes() + index.reserved_bytes());
+            let fits = blobs.is_on_disk() && blobs.require_room(u64::from(chunk.bytes) + spare_bytes).is_ok();
+            if !fits || !blobs.update(|index, now| index.keep_ahead(chunk, now)) {
                 return Err("this node has no room for chunks that are sent ahead");
             }
             blobs.write_chunk(chunk, &bytes).map_err(|_| {

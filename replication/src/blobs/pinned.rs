@@ -317,12 +317,17 @@ impl Incoming {
         offload(count > 0, move || (0..count as u32).for_each(|index| drop(blob.chunk(index)))).await;
     }
 
-    /// Stores verified `chunks`, each with its index.
+    /// Stores verified `chunks`, each with its index. If they do not fit, also frees those received earlier.
     pub(crate) async fn store(&self, chunks: Vec<(u32, Bytes)>) -> Result<(), StorageError> {
         let blobs = self.blobs().clone();
         let digest = self.0.digest();
         let Some(manifest) = self.manifest().cloned() else { return Ok(()) };
         let write = move || {
+            if !chunks.is_empty() {
+                blobs.set_lost(digest, false);
+            }
+            blobs.admit_piece(digest, chunks.iter().map(|(_, bytes)| bytes.len() as u64).sum())?;
+
             for (at, bytes) in chunks {
                 blobs.write_chunk(manifest.chunks()[at as usize], &bytes)?;
                 if let Some(Entry { content: Content::Assembling { buffer, missing }, .. }) =
@@ -336,7 +341,12 @@ impl Incoming {
             blobs.0.changes.notify();
             Ok(())
         };
-        self.blobs().offload_write(write).await
+
+        let stored = self.blobs().offload_write(write).await;
+        if matches!(stored, Err(StorageError::Full { .. })) {
+            self.blobs().refuse(digest);
+        }
+        stored
     }
 
     /// Marks the blob as complete and returns it, or returns `None` if a chunk is still missing. A complete

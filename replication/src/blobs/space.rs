@@ -36,6 +36,10 @@ impl Space {
         self.end
     }
 
+    pub(super) fn taken_bytes(&self) -> u64 {
+        self.end - self.by_offset.values().sum::<u64>()
+    }
+
     /// Takes the smallest free range that fits `bytes`, and returns its offset.
     pub(super) fn allocate(&mut self, bytes: u64) -> u64 {
         let needed = extent(0, bytes).end;

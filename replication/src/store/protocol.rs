@@ -32,6 +32,11 @@ use crate::net::transport::{Class, Frame, Refusal, Transport};
 use crate::net::wire;
 use crate::support::supervisor::Supervisor;
 
+/// After a fetch that did not fit, a node pauses this many times as long as the fetch took. A quota shows only
+/// when a write fails, so each attempt may fill it again.
+const FULL_DISK_PAUSE_FACTOR: u32 = 20;
+const MAX_FULL_DISK_PAUSE: Duration = Duration::from_secs(600);
+
 /// A replication protocol on one node. It elects a leader and decides which records are acknowledged.
 ///
 /// The [`Store`](crate::Store) that owns the protocol checks limits, fences and forwards writes, applies
@@ -357,7 +362,14 @@ impl Context {
             if !needed() {
                 return Err(StoreError::Missing { digest });
             }
-            self.fetch(record, replicas(), first).await
+
+            let begun = Instant::now();
+            let fetched = self.fetch(record, replicas(), first).await;
+            drop(queued);
+            if matches!(fetched, Err(StoreError::DiskFull { .. })) {
+                tokio::time::sleep(MAX_FULL_DISK_PAUSE.min(FULL_DISK_PAUSE_FACTOR * begun.elapsed())).await;
+            }
+            fetched
         };
 
         tokio::select! {

@@ -224,7 +224,8 @@ impl Protocol for LedgerProtocol {
     async fn join_request(&self) -> Option<Request> {
         let chain = &self.node.state().chain;
         let context = &self.node.context;
-        let complete = chain.acknowledged().records().all(|record| context.blobs().holds(record.digest));
+        let complete =
+            chain.acknowledged().records().all(|record| !context.blobs().must_fetch(record.digest));
         let holds = chain.acknowledged().latest().map(|record| record.id);
         let progress = Progress { applied: Some(chain.height()), complete, holds };
         Request::to_join(chain.members(), context.local(), context.replaces, progress)

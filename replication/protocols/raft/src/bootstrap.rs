@@ -36,7 +36,7 @@ pub(crate) struct Report {
     pub(crate) in_group: bool,
     /// Index of the last log entry that it has applied.
     pub(crate) applied: Option<u64>,
-    /// Whether it has the bytes of every acknowledged checkpoint.
+    /// Whether it has the bytes of every acknowledged checkpoint that is not lost.
     pub(crate) complete: bool,
     /// Whether the node is leaving the cluster. A leaving node must not be chosen as a voter.
     pub(crate) leaving: bool,
@@ -188,8 +188,9 @@ impl Proposer {
         // Read `applied` before `complete`, so that `complete` covers at least the entries up to `applied`.
         let applied = self.applied();
         let blobs = self.context.blobs();
-        let complete =
-            self.machine.read(|acknowledged| acknowledged.records().all(|record| blobs.holds(record.digest)));
+        let complete = self
+            .machine
+            .read(|acknowledged| acknowledged.records().all(|record| !blobs.must_fetch(record.digest)));
         let leaving = self.context.is_leaving();
         Report { resources: self.context.resources, in_group, applied, complete, leaving }
     }

@@ -7,7 +7,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
@@ -27,6 +27,9 @@ pub const RESERVED_BYTES: u64 = 8 * 1024 * 1024;
 /// megabytes as one request. Under a cgroup's I/O limit that request is held back as a whole, so the device
 /// would seem to complete nothing, and the watchdog would report it as hung.
 const WRITEBACK_BYTES: u64 = 1024 * 1024;
+
+/// The unit of `st_blocks` in stat(2).
+const STAT_BLOCK_BYTES: u64 = 512;
 
 #[derive(Debug)]
 enum Backing {
@@ -85,10 +88,14 @@ fn explain(file: &str, error: &io::Error) -> StorageError {
     }
 }
 
-fn require_reserve(file: &File) -> io::Result<()> {
+/// Returns the free space on the file system of `file`, or `None` if that reports a total size of 0, as some do.
+fn free_bytes(file: &File) -> io::Result<Option<u64>> {
     let space = fstatvfs(file)?;
-    // Some file systems report a total size of 0. Do not treat them as full.
-    let is_full = space.f_blocks > 0 && space.f_bavail.saturating_mul(space.f_frsize) < RESERVED_BYTES;
+    Ok((space.f_blocks > 0).then(|| space.f_bavail.saturating_mul(space.f_frsize)))
+}
+
+fn require_reserve(file: &File) -> io::Result<()> {
+    let is_full = free_bytes(file)?.is_some_and(|free| free < RESERVED_BYTES);
     if is_full { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
 }
 
@@ -170,6 +177,20 @@ impl ChunkFile {
         let space = require_reserve(file).map_err(|error| explain(&self.name, &error));
         self.full.store(matches!(space, Err(StorageError::Full { .. })), Ordering::Relaxed);
         space
+    }
+
+    /// Fails if `bytes` of new chunks are known not to fit. `used_bytes` returns how much of the file holds chunks.
+    /// Its other blocks count as free: they are about to be discarded, or the file system has no holes.
+    pub(crate) fn require_room(&self, bytes: u64, used_bytes: impl Fn() -> u64) -> Result<(), StorageError> {
+        let Backing::File(file) = &self.backing else { return Ok(()) };
+        let Ok(Some(free_bytes)) = free_bytes(file) else { return Ok(()) };
+
+        let short_bytes = (bytes + RESERVED_BYTES).saturating_sub(free_bytes);
+        let allocated_bytes = || file.metadata().map_or(0, |file| file.blocks() * STAT_BLOCK_BYTES);
+        if short_bytes > 0 && allocated_bytes() < used_bytes() + short_bytes {
+            return Err(StorageError::Full { file: self.name.clone() });
+        }
+        Ok(())
     }
 
     pub(super) fn failure(&self) -> Option<&StorageError> {

@@ -391,6 +391,7 @@ impl Transfers {
             // If no chunk is missing, the last one arrived just after `finish` checked, so try `finish`
             // again.
             if !missing.is_empty() {
+                self.blobs.admit(subject.digest).map_err(not_stored)?;
                 let has_base = subject.base.is_some_and(|base| self.blobs.holds(base));
                 return Ok(response(&Holding::missing(&missing, has_base)));
             }
@@ -454,7 +455,9 @@ impl Transfers {
         let arrival =
             self.blobs.until(|| match self.blobs.incoming(digest).filter(|_| self.blobs.is_intact(digest)) {
                 Some(blob) => Some(Ok(blob)),
-                None => self.blobs.is_full().then(|| Err(refusal(DISK_FULL))),
+                None => {
+                    (self.blobs.is_full() || self.blobs.is_too_large(digest)).then(|| Err(refusal(DISK_FULL)))
+                }
             });
         let arrived = tokio::time::timeout(timeout, arrival).await;
         let blob = arrived.map_err(|_| Refusal(format!("this node does not hold {digest}")))??;

@@ -51,12 +51,20 @@ impl Transfers {
             return Ok(blob);
         }
 
+        let majority = replicas.len() / 2 + 1;
+        let is_replica = replicas.contains(&self.transport.local());
         let connected = self.transport.connected().borrow().clone();
         replicas.retain(|replica| connected.contains(replica));
         // Spread the load. The writer is the most likely node to be busy or to have crashed.
         replicas.shuffle(&mut *locked(&self.rng));
         replicas.sort_by_key(|replica| (Some(*replica) != first, *replica == record.id.epoch.node));
-        self.fetch(record, &replicas).await.inspect(|_| self.blobs.flush_soon())
+        let mut lacking = 0;
+        let fetched = self.fetch_counting(record, &replicas, &mut lacking).await;
+
+        // A majority has stored every acknowledged write. So a minority that lacks it may only be behind.
+        let is_lost = lacking == replicas.len() && lacking + usize::from(is_replica) >= majority;
+        self.blobs.set_lost(record.digest, is_lost);
+        fetched.inspect(|_| self.blobs.flush_soon())
     }
 
     /// Returns the blob of `record`. If this node lacks the blob, pulls it from `replicas` and keeps it for
@@ -65,6 +73,16 @@ impl Transfers {
     /// # Errors
     /// [`StoreError::Missing`] if no replica serves it, or an error of this node's disk.
     pub(crate) async fn fetch(&self, record: &Record, replicas: &[NodeId]) -> Result<PinnedBlob, StoreError> {
+        self.fetch_counting(record, replicas, &mut 0).await
+    }
+
+    /// Like [`fetch`](Self::fetch), and counts in `lacking` the replicas that answer that they lack the blob.
+    async fn fetch_counting(
+        &self,
+        record: &Record,
+        replicas: &[NodeId],
+        lacking: &mut usize,
+    ) -> Result<PinnedBlob, StoreError> {
         let Record { id, digest, bytes, .. } = *record;
         let pulling = async {
             let _one_at_a_time = self.exclusive(self.transport.local(), digest).await;
@@ -75,6 +93,7 @@ impl Transfers {
                 while let Ok(Some((from, pulled))) =
                     self.timers.transfer(Some(replica), hedge_after, asked.next()).await
                 {
+                    *lacking += usize::from(pulled == Err(PullError::NotHere));
                     match pulled {
                         Ok(blob) => return Ok(blob),
                         Err(PullError::Storage(error)) => return Err(error.into()),
@@ -86,6 +105,7 @@ impl Transfers {
             }
 
             while let Some((_, pulled)) = asked.next().await {
+                *lacking += usize::from(pulled == Err(PullError::NotHere));
                 if let Ok(blob) = pulled {
                     return Ok(blob);
                 }
@@ -148,6 +168,7 @@ impl Transfers {
         pull: Pull,
     ) -> Result<PinnedBlob, PullError> {
         if let Some(manifest) = incoming.manifest() {
+            self.blobs.admit(manifest.digest())?;
             let missing = incoming.missing();
             let mut left_bytes = manifest.size_of(&missing).unwrap_or(0);
             let (order, window) = if pull.waits {

@@ -22,6 +22,12 @@ pub struct ClusterId {
     nonce: u32,
 }
 
+impl std::fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}-{:08x}", self.generation, self.nonce)
+    }
+}
+
 impl ClusterId {
     /// Returns the id that follows this one after a disaster recovery.
     pub(super) fn recovered(self, nonce: u32) -> Self {
