@@ -83,13 +83,17 @@ class StoreTest(DaemonTest):
         with self.assertRaises(TooLarge):
             self.store.put(1, bytes(32 << 20))
 
+    def test_a_metric_that_is_not_finite_is_left_out(self) -> None:
+        for number, metric in enumerate((math.nan, -math.inf), 1):
+            with self.assertLogs("checkpoint_store", "WARNING"):
+                self.assertIsNone(self.store.put(number, b"model", metric=metric).metric)
+
     def test_bad_input_is_refused_with_a_remedy_before_any_request(self) -> None:
         store: Any = self.store
         calls: list[tuple[Callable[[], object], str]] = [
             (lambda: store.put(0, b""), "add 1"),
             (lambda: store.put(1.0, b""), "use an integer"),
             (lambda: store.put_in_background(1, "model.pt"), "pathlib.Path"),
-            (lambda: store.put(1, b"", metric=math.nan), "finite number, or None"),
             (lambda: store.set_retention(last=0), "last >= 1"),
             (lambda: store.set_retention(mode="best"), '"min" or "max"'),
             (lambda: store.acquire(progress_timeout_s=0), "positive number"),

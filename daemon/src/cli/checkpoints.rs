@@ -189,18 +189,38 @@ pub(super) struct PutArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=MAX_ROUND))]
     round: Option<u64>,
     /// A score for the checkpoint, such as its loss. `retain --best` ranks checkpoints by it.
-    #[arg(long, value_name = "X", allow_negative_numbers = true)]
-    metric: Option<f64>,
+    ///
+    /// If it is nan or infinite, the checkpoint is stored without a score.
+    #[arg(long, value_name = "X", allow_hyphen_values = true)]
+    metric: Option<String>,
     #[command(flatten)]
     exclude: Exclude,
 }
 
 impl PutArgs {
+    /// Returns the metric if it can rank the checkpoint. A diverged or missing loss must not stop a trainer.
+    fn metric(&self) -> Result<Option<f64>, BadInput> {
+        let Some(text) = &self.metric else { return Ok(None) };
+        match text.trim().parse::<f64>() {
+            Ok(metric) if metric.is_finite() => Ok(Some(metric)),
+            Err(_) if self.job.lease().is_none() => {
+                Err(BadInput(format!("--metric {text:?}: use a number, such as 0.31")))
+            }
+            _ => {
+                let _ = writeln!(
+                    std::io::stderr(),
+                    "checkpoint-store: warning: ignoring --metric {text:?}: not a finite number"
+                );
+                Ok(None)
+            }
+        }
+    }
+
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let client = self.job.connection.client();
         let job = &self.job.job;
         let bar = progress_bar();
-        let put = Put { round: self.round, lease: self.job.lease(), metric: self.metric };
+        let put = Put { round: self.round, lease: self.job.lease(), metric: self.metric()? };
         let exclude = self.exclude.with_environment()?;
         if put.lease.is_some() {
             check_resumable(&self.path)?;

@@ -175,7 +175,7 @@ fn bad_input_gets_one_line_with_a_remedy_and_changes_nothing() {
         ("finish --job a", 2, "use `stop`"),
         ("run --job a --dir new -- no-such-program", 2, "not an executable program"),
         ("put --job a linked", 2, "--exclude"),
-        ("put --job a --metric inf large", 2, "finite"),
+        ("put --job a --metric low large", 2, "use a number"),
         ("put --job a --round 4 mine", 1, "use a later round"),
         ("get --job a mine", 2, "name a new path"),
         ("get --job a --round 4 new", 1, "it retains 5"),

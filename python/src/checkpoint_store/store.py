@@ -397,12 +397,10 @@ class Store:
         if defer:
             self._require_lease("put_in_background")
             query["defer"] = "true"
-        if metric is not None:
-            if not math.isfinite(metric):
-                raise Refused(
-                    f"metric={metric!r}: pass a finite number, or None to store the checkpoint without a metric"
-                )
+        if metric is not None and math.isfinite(metric):
             query["metric"] = float(metric)
+        elif metric is not None:
+            _log.warning("round %s of job %s is stored without its metric, which is %s", round, self.job, metric)
         self.wait()
         if self._epoch is not None:
             query["epoch"] = self._epoch
