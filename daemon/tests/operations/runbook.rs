@@ -86,9 +86,10 @@ impl Site {
         match event.split(' ').collect::<Vec<_>>()[..] {
             ["power", "off", ref names @ ..] => {
                 if names.len() > 1 {
-                    // Make the surviving host 6 the leader first, because only the leader is certain to have
-                    // every acknowledged checkpoint.
+                    // Only a leader is certain to have the checkpoints that it acknowledges. It may still lack the
+                    // last one of its predecessor, until it reads that.
                     self.hosts.lead(6);
+                    self.check(6);
                 }
                 for host in names.iter().map(|name| host(name)) {
                     drop((self.hosts.daemons.remove(&host), self.trainers.remove(&host)));
