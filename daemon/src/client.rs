@@ -23,9 +23,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use crate::BadInput;
-use crate::folder::{self, Checksummed, Exclude, OWN_FILES, PIECE_BYTES, Source};
+use crate::folder::{self, Checksums, Exclude, OWN_FILES, PIECE_BYTES, Source};
 use crate::http::{CheckpointInfo, Code, Endpoint, JSON, Problem, TAR, archive};
-use crate::jobs::{JobName, JobStatus, LeaseState, Terms};
+use crate::jobs::{Identity, JobName, JobStatus, LeaseState, Terms};
 
 /// Pause before a request is repeated.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -161,6 +161,10 @@ impl Client {
         let found = self.jobs().await?.into_iter().find(|status| status.job == *job);
         Ok(found
             .ok_or_else(|| BadInput(format!("there is no job {job}; `checkpoint-store jobs` lists them")))?)
+    }
+
+    pub(crate) async fn identity(&self, job: &JobName) -> anyhow::Result<Identity> {
+        self.get(&format!("/v1/jobs/{job}/identity")).await
     }
 
     /// Requests the lease of `job`. Dropping the returned claim withdraws the request or releases the lease.
@@ -348,7 +352,8 @@ pub(crate) struct Download {
     pub(crate) round: u64,
     pub(crate) is_folder: bool,
     pub(crate) digest: String,
-    bytes: u64,
+    /// The size of the file, or of the tar archive of the folder.
+    pub(crate) bytes: u64,
     body: BoxStream<'static, io::Result<Bytes>>,
 }
 
@@ -375,24 +380,35 @@ impl Download {
     pub(crate) async fn stage_in(self, parent: &Path, bar: &ProgressBar) -> anyhow::Result<Staged> {
         let context = || format!("cannot write the checkpoint to {}", parent.display());
         let staging = tempfile::Builder::new().prefix(OWN_FILES).tempdir_in(parent).with_context(context)?;
+        let path = staging.path().join("checkpoint");
+        let Self { is_folder, bytes, .. } = self;
+        let write = move |body: &mut dyn Read| {
+            if is_folder {
+                folder::unpack(body, &path)?;
+            } else {
+                folder::write_file(&path, &FileEntry { bytes, ..FileEntry::default() }, body)?;
+            }
+            Ok(Staged { _folder: staging, path })
+        };
+        self.read_with(bar, write).await.with_context(context)
+    }
+
+    /// Reads a checkpoint that is a folder, without writing it anywhere.
+    pub(crate) async fn checksums(self) -> io::Result<Checksums> {
+        self.read_with(&ProgressBar::hidden(), |archive| Checksums::of_archive(archive)).await
+    }
+
+    /// Passes the file, or the tar archive of the folder, to `read`, which may block.
+    pub(crate) async fn read_with<T: Send + 'static>(
+        self,
+        bar: &ProgressBar,
+        read: impl FnOnce(&mut dyn Read) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
         bar.reset();
         bar.set_length(self.bytes);
         let body = Blocking { runtime: Handle::current(), pieces: self.body, current: Bytes::new() };
-        let body = bar.wrap_read(body);
-        let path = staging.path().join("checkpoint");
-        let write = move || {
-            let entries = if self.is_folder {
-                folder::unpack(body, &path)?
-            } else {
-                vec![folder::write_file(
-                    &path,
-                    FileEntry { bytes: self.bytes, ..FileEntry::default() },
-                    body,
-                )?]
-            };
-            io::Result::Ok(Staged { folder: staging, path, entries })
-        };
-        tokio::task::spawn_blocking(write).await?.with_context(context)
+        let mut body = bar.wrap_read(body);
+        tokio::task::spawn_blocking(move || read(&mut body)).await?
     }
 }
 
@@ -400,8 +416,6 @@ impl Download {
 #[derive(Debug)]
 pub(crate) struct Staged {
     /// The temporary folder, which is deleted on drop.
-    pub(crate) folder: tempfile::TempDir,
+    _folder: tempfile::TempDir,
     pub(crate) path: PathBuf,
-    /// What was written.
-    pub(crate) entries: Vec<Checksummed>,
 }

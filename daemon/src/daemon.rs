@@ -85,7 +85,7 @@ pub fn jobs_on(node: &Node, settings: &Settings, observer: jobs::Observer) -> an
     let random = identity::secret()?;
     let lease_timeout = Duration::from_nanos(settings.common.election_timeout_hi_ns);
     let nonce = u64::from_le_bytes(std::array::from_fn(|index| random[index]));
-    let clock = || std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
+    let clock = Arc::new(|| std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64));
     Ok(Arc::new(Jobs::new(node.clone(), lease_timeout, nonce, clock, observer)))
 }
 

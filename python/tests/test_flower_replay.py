@@ -598,6 +598,9 @@ class ProcessTest(unittest.TestCase):
             with Hosts(1, run_config="kind='long' nodes=1", start=False) as other:
                 other.start(1)
                 other.command(1, "restore", str(hosts.folder / "copy"))
+                # The restored rounds are cut into other chunks, but still belong to the same job.
+                for command in ("restore", "backup"):
+                    other.command(1, command, str(hosts.folder / "copy"))
                 other.command(1, "rollback", "--job", "kinds", str(selective.LONG_ROUNDS - 1))
                 other.command(1, "resume", "--job", "kinds")
                 other.kill(1)

@@ -62,6 +62,8 @@ pub struct HostStatus {
     pub rounds: BTreeMap<String, u64>,
     /// The total size of the retained checkpoints that the host has yet to fetch.
     pub missing_bytes: Option<u64>,
+    /// The jobs with a retained checkpoint that does not fit on the host's disk.
+    pub no_room_for: Vec<String>,
     /// The free space on the disk that holds the host's checkpoints.
     pub free_disk_bytes: Option<u64>,
 }
@@ -162,6 +164,14 @@ impl Status {
                     _ => vec![format!("nodes {} are not working", failed.join(", "))],
                 };
 
+                for host in hosts.iter().filter(|host| host.problem.is_none()) {
+                    let Some(job) = host.no_room_for.first() else { continue };
+                    problems.push(format!("node {} has no room for job {job}", host.node));
+                    // The job's writes need a quorum without this host.
+                    tolerates =
+                        tolerates.saturating_sub(matches!(host.role, Role::Leader | Role::Follower).into());
+                }
+
                 let works = |node| hosts.iter().any(|host| host.node == node && host.problem.is_none());
                 if copies.is_none() {
                     tolerates = 0;
@@ -218,6 +228,7 @@ mod tests {
             version: None,
             rounds: BTreeMap::new(),
             missing_bytes: None,
+            no_room_for: Vec::new(),
             free_disk_bytes: None,
         };
         let hosts = (1..).zip(hosts.chars()).map(host).collect();

@@ -48,6 +48,7 @@ pub(super) struct Report {
     problem: Option<String>,
     rounds: BTreeMap<String, u64>,
     missing_bytes: u64,
+    no_room_for: Vec<String>,
     free_disk_bytes: Option<u64>,
     /// The numbers of the trainers that are connected to the host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -100,6 +101,7 @@ impl Cluster {
         let jobs = self.jobs();
         let mut rounds = BTreeMap::new();
         let mut missing_bytes = 0;
+        let mut no_room_for = Vec::new();
         if let Ok(store) = jobs.as_ref().map(|jobs| jobs.store()) {
             let held = |catalog: Catalog| {
                 let newest = catalog
@@ -116,6 +118,10 @@ impl Cluster {
                 .filter(|content| !store.blobs().is_intact(content.digest))
                 .map(|content| content.bytes)
                 .sum();
+            let is_too_large = |catalog: &&Catalog| {
+                catalog.checkpoints.iter().any(|stored| store.blobs().is_too_large(stored.content.digest))
+            };
+            no_room_for.extend(catalogs.iter().filter(is_too_large).map(|catalog| catalog.job.to_string()));
             rounds.extend(catalogs.into_iter().filter_map(held));
         }
 
@@ -127,6 +133,7 @@ impl Cluster {
             problem: jobs.as_ref().map_or_else(|error| Some(error.to_string()), |jobs| jobs.problem()),
             rounds,
             missing_bytes,
+            no_room_for,
             free_disk_bytes: jobs.as_ref().ok().and_then(|jobs| jobs.node().free_disk_bytes()),
             trainers: self
                 .planes
@@ -144,7 +151,7 @@ impl Cluster {
         self.file.borrow().store.clone()
     }
 
-    fn cluster_id(&self) -> Option<ClusterId> {
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         self.jobs().ok()?.node().cluster_id
     }
 
@@ -244,6 +251,7 @@ impl Cluster {
                 .map(|time| time.as_micros() as u64),
             free_disk_bytes: report.as_ref().and_then(|report| report.free_disk_bytes),
             missing_bytes: report.as_ref().map(|report| report.missing_bytes),
+            no_room_for: report.iter().flat_map(|report| report.no_room_for.clone()).collect(),
             version: report.as_ref().map(|report| report.version.clone()),
             rounds: report.map(|report| report.rounds).unwrap_or_default(),
             address: host.address,

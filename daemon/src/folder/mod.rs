@@ -3,19 +3,21 @@
 //! ```text
 //!   exclude   which paths are left out     source   reads a file or folder that may be in use
 //!   tar       the archive format           unpack   writes a file or folder
+//!   checksums compares folders by content  parts    writes a stream as files that fit any disk
 //! ```
 
+mod checksums;
 mod exclude;
+mod parts;
 mod source;
 pub(crate) mod tar;
 mod unpack;
 
 use std::io::{self, Read};
 
-use replication::FileEntry;
-use serde::{Deserialize, Serialize};
-
+pub(crate) use self::checksums::Checksums;
 pub(crate) use self::exclude::{Exclude, Ignored, OWN_FILES};
+pub(crate) use self::parts::{Part, part_path, write_parts};
 pub(crate) use self::source::Source;
 pub(crate) use self::unpack::{unpack, write_file};
 
@@ -23,16 +25,6 @@ pub(crate) use self::unpack::{unpack, write_file};
 pub(crate) const PIECE_BYTES: usize = 256 * 1024;
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
-
-/// An entry of a checkpoint as a backup records it. A checkpoint that is a file has one entry, without a path.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Checksummed {
-    #[serde(flatten)]
-    entry: FileEntry,
-    /// The checksum of a regular file, as `b3sum` prints it.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    blake3: String,
-}
 
 /// A reader that hashes what is read from it.
 struct Hashing<'a, R>(R, &'a mut blake3::Hasher);

@@ -4,14 +4,14 @@ use std::fs::{File, Metadata};
 use std::io::{self, BufReader, Read, Seek as _, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::sync::LazyLock;
 
 use anyhow::{Context as _, ensure};
 use indicatif::ProgressBar;
 use replication::{FileEntry, FileKind, Paths};
 
 use super::exclude::Pattern;
-use super::{Checksummed, Exclude, Hashing, NANOS_PER_SECOND, PIECE_BYTES, tar};
+use super::{Exclude, Hashing, NANOS_PER_SECOND, PIECE_BYTES, Part, part_path, tar};
 use crate::BadInput;
 
 /// The files that may grow while they are stored. They are recognised by name, because a half-written
@@ -33,6 +33,8 @@ pub(crate) struct Changed(PathBuf);
 #[derive(Debug)]
 pub(crate) struct Source {
     pub(crate) is_folder: bool,
+    /// Whether the items are the entries of a tar archive. Otherwise their bytes are sent as they are.
+    needs_headers: bool,
     /// Sorted by path, so that equal folders get equal digests.
     items: Vec<Item>,
 }
@@ -53,6 +55,12 @@ enum Check {
     Log,
     /// They have this BLAKE3 hash.
     Checksum(String),
+}
+
+pub(super) fn is_log(relative: &Path) -> bool {
+    static PATTERNS: LazyLock<Vec<Pattern>> =
+        LazyLock::new(|| LOGS.split(' ').flat_map(str::parse).collect());
+    PATTERNS.iter().any(|log| log.matches(relative))
 }
 
 fn modified_ns(metadata: &Metadata) -> u64 {
@@ -78,10 +86,9 @@ impl Source {
         if !metadata.is_dir() {
             ensure!(metadata.is_file(), BadInput(format!("{} is not a file or a folder", root.display())));
             let item = Item::new(root.into(), String::new(), FileKind::File, &metadata);
-            return Ok(Self { is_folder: false, items: vec![item] });
+            return Ok(Self { is_folder: false, needs_headers: false, items: vec![item] });
         }
 
-        let logs: Vec<Pattern> = LOGS.split(' ').flat_map(str::parse).collect();
         let mut items = Vec::new();
         let mut paths = Paths::default();
         let mut pending = vec![root.to_owned()];
@@ -113,7 +120,7 @@ impl Source {
                 };
 
                 let mut item = Item::new(path.clone(), text(relative)?, kind, &metadata);
-                if logs.iter().any(|log| log.matches(relative)) {
+                if is_log(relative) {
                     item.check = Check::Log;
                 }
                 paths.insert(&item.entry).map_err(|invalid| refuse(invalid.problem))?;
@@ -122,36 +129,22 @@ impl Source {
         }
 
         items.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(Self { is_folder: true, items })
+        Ok(Self { is_folder: true, needs_headers: true, items })
     }
 
-    /// Describes the copy at `root` of a checkpoint with the recorded `entries`. Only the content of regular
-    /// files is read from the copy, which therefore need not have kept anything else.
-    pub(crate) fn recorded(root: &Path, is_folder: bool, entries: Vec<Checksummed>) -> anyhow::Result<Self> {
-        ensure!(is_folder || entries.len() == 1, "a file must have one entry");
-        let mut items = Vec::new();
-        let mut paths = Paths::default();
-        for Checksummed { entry, blake3 } in entries {
-            let path =
-                if is_folder { paths.insert(&entry).map(|()| root.join(&entry.path))? } else { root.into() };
-            items.push(Item { path, entry, check: Check::Checksum(blake3) });
-        }
-        Ok(Self { is_folder, items })
+    /// Describes a file, or the tar archive of a folder, that was written as `parts` from the path `first` on.
+    pub(crate) fn of_parts(first: &Path, is_folder: bool, parts: Vec<Part>) -> Self {
+        let item = |(number, Part { bytes, blake3 })| Item {
+            path: part_path(first, number),
+            entry: FileEntry { bytes, ..FileEntry::default() },
+            check: Check::Checksum(blake3),
+        };
+        Self { is_folder, needs_headers: false, items: parts.into_iter().enumerate().map(item).collect() }
     }
 
     /// Reads all files, and fails if one is not intact.
     pub(crate) fn verify(&self) -> anyhow::Result<()> {
         self.write(io::sink(), &ProgressBar::hidden())
-    }
-
-    /// Returns whether all files have the sizes of their entries, and none was modified after `time`.
-    pub(crate) fn is_untouched_since(&self, time: SystemTime) -> bool {
-        self.files().all(|item| {
-            let found = item.path.metadata();
-            found.is_ok_and(|file| {
-                file.len() == item.entry.bytes && file.modified().is_ok_and(|at| at <= time)
-            })
-        })
     }
 
     fn files(&self) -> impl Iterator<Item = &Item> {
@@ -170,7 +163,7 @@ impl Source {
     /// [`Changed`], or an I/O error.
     pub(crate) fn write(&self, mut to: impl Write, bar: &ProgressBar) -> anyhow::Result<()> {
         for item in &self.items {
-            if self.is_folder {
+            if self.needs_headers {
                 to.write_all(&tar::header(&item.entry))?;
             }
             if item.entry.kind.has_content() {
@@ -183,7 +176,7 @@ impl Source {
                     _ => ensure!(is_intact, Changed(item.path.clone())),
                 }
             }
-            if self.is_folder {
+            if self.needs_headers {
                 to.write_all(tar::padding(&item.entry))?;
             }
         }
@@ -193,7 +186,7 @@ impl Source {
             return Err(Changed(item.path.clone()).into());
         }
 
-        if self.is_folder {
+        if self.needs_headers {
             to.write_all(tar::END)?;
         }
         Ok(to.flush()?)
@@ -244,5 +237,30 @@ impl Item {
             }
             Check::Checksum(expected) => sent.finalize().to_string() == *expected,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::folder::write_parts;
+
+    #[test]
+    fn parts_respect_their_limit_and_are_read_as_one_stream() {
+        for (bytes, count) in [(0, 1), (4, 1), (5, 2), (12, 3)] {
+            let folder = tempfile::tempdir().unwrap();
+            let first = folder.path().join("round.tar");
+            let content: Vec<u8> = (0..bytes).collect();
+            let parts = write_parts(&first, &content[..], bytes.into(), 4).unwrap();
+            assert_eq!(folder.path().read_dir().unwrap().count(), count);
+
+            let source = Source::of_parts(&first, true, parts);
+            let mut joined = Vec::new();
+            source.write(&mut joined, &ProgressBar::hidden()).unwrap();
+            assert_eq!(joined, content);
+
+            std::fs::remove_file(part_path(&first, count - 1)).unwrap();
+            assert!(source.verify().is_err());
+        }
     }
 }

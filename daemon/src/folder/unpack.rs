@@ -9,33 +9,31 @@ use std::path::Path;
 use replication::{FileEntry, FileKind, Paths};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
-use super::{Checksummed, Hashing, NANOS_PER_SECOND, PIECE_BYTES, tar};
+use super::{NANOS_PER_SECOND, PIECE_BYTES, tar};
 
 /// With more entries than this, syncing the whole file system once is faster than syncing each.
 const MAX_SYNCS: usize = 100;
 
 /// Writes `content` to the new file `path` and syncs it. Fails unless the content has `entry.bytes` bytes.
-pub(crate) fn write_file(path: &Path, entry: FileEntry, content: impl Read) -> io::Result<Checksummed> {
-    let (file, written) = write_unsynced(path, entry, content)?;
-    file.sync_all().map(|()| written)
+pub(crate) fn write_file(path: &Path, entry: &FileEntry, content: impl Read) -> io::Result<()> {
+    write_unsynced(path, entry, content)?.sync_all()
 }
 
-fn write_unsynced(path: &Path, entry: FileEntry, content: impl Read) -> io::Result<(File, Checksummed)> {
+fn write_unsynced(path: &Path, entry: &FileEntry, mut content: impl Read) -> io::Result<File> {
     let mode = if entry.kind == FileKind::Executable { 0o777 } else { 0o666 };
     let file = File::options().write(true).create_new(true).mode(mode).open(path)?;
     let mut file = BufWriter::with_capacity(PIECE_BYTES, file);
-    let mut hasher = blake3::Hasher::new();
-    if io::copy(&mut Hashing(content, &mut hasher), &mut file)? != entry.bytes {
+    if io::copy(&mut content, &mut file)? != entry.bytes {
         return Err(incomplete());
     }
     let file = file.into_inner()?;
-    set_time(path, &entry)?;
-    Ok((file, Checksummed { entry, blake3: hasher.finalize().to_string() }))
+    set_time(path, entry)?;
+    Ok(file)
 }
 
 /// Unpacks the tar stream `archive` into the new folder `root`, and syncs it. Fails if the archive is
 /// incomplete, or if a path or a link leaves the folder.
-pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<Vec<Checksummed>> {
+pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<()> {
     fs::create_dir(root)?;
     // `syncfs` reports the write errors that occur after the file was opened.
     let file_system = File::open(root)?;
@@ -55,18 +53,17 @@ pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<Vec<Checksum
             }
         }
 
-        entries.push(match entry.kind.has_content() {
-            true if entries.len() < MAX_SYNCS => write_file(&root.join(&entry.path), entry, content)?,
-            true => {
-                let (_, written) = write_unsynced(&root.join(&entry.path), entry, content)?;
-                written
+        if entry.kind.has_content() {
+            let file = write_unsynced(&root.join(&entry.path), &entry, content)?;
+            if entries.len() < MAX_SYNCS {
+                file.sync_all()?;
             }
-            false => Checksummed { entry, blake3: String::new() },
-        });
+        }
+        entries.push(entry);
     }
 
     // Links come last, so that nothing is written through one even where the file system ignores case.
-    for Checksummed { entry, .. } in &entries {
+    for entry in &entries {
         match &entry.kind {
             FileKind::Symlink(target) => symlink(target, root.join(&entry.path))?,
             FileKind::HardLink(target) => fs::hard_link(root.join(target), root.join(&entry.path))?,
@@ -75,7 +72,7 @@ pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<Vec<Checksum
     }
 
     // Creating an entry changes the time of its folder, so these times are set at the end.
-    for Checksummed { entry, .. } in &entries {
+    for entry in &entries {
         if matches!(entry.kind, FileKind::Folder | FileKind::Symlink(_)) {
             set_time(&root.join(&entry.path), entry)?;
         }
@@ -86,7 +83,7 @@ pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<Vec<Checksum
     } else {
         folders.iter().try_for_each(|folder| File::open(folder)?.sync_all())?;
     }
-    Ok(entries)
+    Ok(())
 }
 
 fn set_time(path: &Path, entry: &FileEntry) -> io::Result<()> {
@@ -100,7 +97,7 @@ fn set_time(path: &Path, entry: &FileEntry) -> io::Result<()> {
     Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
-fn incomplete() -> io::Error {
+pub(super) fn incomplete() -> io::Error {
     io::Error::other("the download is incomplete")
 }
 

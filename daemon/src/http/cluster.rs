@@ -66,12 +66,14 @@ async fn health(State(cluster): Shared) -> (StatusCode, String) {
 pub(crate) struct ClusterInfo {
     /// The `id` in the cluster file. It never changes, and is not secret.
     pub(crate) id: String,
+    /// Changes when the cluster starts again from empty stores, or is recovered. Null until this host has joined.
+    pub(crate) incarnation: Option<String>,
 }
 
 /// Get the id of the cluster that this host belongs to.
 #[utoipa::path(get, path = "/v1/cluster", responses((status = 200, body = ClusterInfo)))]
 async fn identity(State(cluster): Shared) -> Json<ClusterInfo> {
-    Json(ClusterInfo { id: cluster.id() })
+    Json(ClusterInfo { id: cluster.id(), incarnation: cluster.cluster_id().map(|id| id.to_string()) })
 }
 
 /// List the hosts of the cluster.

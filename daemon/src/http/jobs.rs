@@ -24,8 +24,8 @@ use super::extract::{Code, Empty, Json, LeaderInfo, Path, Problem, Query, Ready,
 use super::{Readiness, TAR, archive};
 use crate::Error;
 use crate::jobs::{
-    Activity, Catalog, Change, Control, Fence, JobName, JobStatus, Jobs, LeaseClaim, LeaseState, LogPart,
-    Release, Retention, Stored, Terms,
+    Activity, Catalog, Change, Control, Fence, Identity, JobName, JobStatus, Jobs, LeaseClaim, LeaseState,
+    LogPart, Release, Retention, Stored, Terms,
 };
 
 /// How often a streaming response repeats its last line, so that the client can distinguish an idle daemon
@@ -54,6 +54,7 @@ pub(super) fn routes() -> OpenApiRouter<Readiness> {
         .routes(routes!(stop))
         .routes(routes!(resume))
         .routes(routes!(retention, set_retention))
+        .routes(routes!(job_identity, restore_identity))
         .routes(routes!(rollback))
         .routes(routes!(history))
         .routes(routes!(download, upload))
@@ -416,6 +417,23 @@ async fn resume(
     Ok(StatusCode::NO_CONTENT)
 }
 
+/// Get what tells a job from others of the same name, for a backup.
+#[utoipa::path(get, path = "/v1/jobs/{job}/identity", params(OfJob), responses((status = 200, body = Identity)))]
+async fn job_identity(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Answer<Identity> {
+    Ok(Json(jobs.identity(&job).await?))
+}
+
+/// Give a job the identity that a backup has recorded, before its checkpoints are restored.
+#[utoipa::path(put, path = "/v1/jobs/{job}/identity", params(OfJob), request_body = Identity, responses((status = 204)))]
+async fn restore_identity(
+    Ready(jobs): Ready,
+    Path(OfJob { job }): Path<OfJob>,
+    Json(identity): Json<Identity>,
+) -> Result<StatusCode, Problem> {
+    jobs.restore_identity(&job, identity).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
 /// Get a job's retention policy, which selects the checkpoints to keep.
 #[utoipa::path(get, path = "/v1/jobs/{job}/retention", params(OfJob), responses((status = 200, body = Retention)))]
 async fn retention(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Answer<Retention> {
@@ -696,7 +714,8 @@ struct Writer {
     lease: Option<u64>,
     /// An alternative to `lease`: the write is accepted only if this node is the leader of this epoch.
     epoch: Option<String>,
-    /// A score, such as the loss, by which the job's retention policy selects the best checkpoints.
+    /// A score, such as the loss, by which the job's retention policy selects the best checkpoints. If it is not
+    /// finite, the checkpoint is stored without one.
     metric: Option<f64>,
     /// With `lease`: if the cluster is unavailable, keep the checkpoint on this host, answer 202, and store it
     /// when the quorum returns. It is dropped if a newer one replaces it, a standby takes over, or the daemon exits.
@@ -711,11 +730,6 @@ impl Writer {
             Some(Epoch { counter: counter.parse().ok()?, node: NodeId(node.parse().ok()?) })
         };
         match (self.lease, self.epoch.as_deref().map(parse)) {
-            // Reject NaN and infinity here, because the request is forwarded to the leader as JSON, which
-            // would turn them into null.
-            _ if self.metric.is_some_and(|metric| !metric.is_finite()) => {
-                Err(Problem::bad("the metric must be a finite number; leave it out otherwise"))
-            }
             (None, None) => Ok(Fence::Unleased),
             (Some(token), None) => Ok(Fence::Lease(token)),
             (None, Some(Some(epoch))) => Ok(Fence::Epoch(epoch)),
@@ -751,19 +765,19 @@ async fn upload(
         let job = &selected.job;
         let round = selected.round("next")?;
         let fence = writer.fence()?;
+        let metric = writer.metric.filter(|metric| metric.is_finite());
         let stored = async {
             let mut activity = jobs.begin(job, fence)?;
             if let Fence::Lease(token) = fence {
                 jobs.begin_upload(job, token)?;
             }
 
-            let blob =
-                receive(&jobs, &headers, &mut body.by_ref().inspect(|_| activity.moved_bytes())).await?;
+            let blob = receive(&jobs, &headers, &mut activity.receiving(&mut body)).await?;
             let stored = match fence {
                 Fence::Lease(token) if writer.defer => {
-                    jobs.commit_or_defer(job, round, token, blob, writer.metric).await
+                    jobs.commit_or_defer(job, round, token, blob, metric).await
                 }
-                _ => jobs.commit(job, round, fence, &blob, writer.metric).await.map(Some),
+                _ => jobs.commit(job, round, fence, &blob, metric).await.map(Some),
             };
             stored.inspect(|_| activity.succeeded())
         };

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::JobName;
+use super::identity::Lineage;
 use super::register::Versioned;
 use crate::Error;
 
@@ -126,7 +127,11 @@ pub enum Change {
         /// Whether the data has the [`BASE_FILE`].
         #[serde(default)]
         is_base: bool,
+        /// A random number, from which the first put of a job derives its [`Lineage`].
+        nonce: u64,
     },
+    /// Gives a job without checkpoints the lineage of a backup.
+    Restore(Lineage),
     /// Pins or unpins a checkpoint. The retention policy never deletes a pinned checkpoint.
     Pin {
         /// The checkpoint's round.
@@ -160,9 +165,9 @@ pub struct Catalog {
     /// The time of the last put, in seconds since 1970, or 0 if it is unknown.
     #[serde(default, skip_serializing_if = "is_default")]
     pub put_unix_s: u64,
-    /// The time and version of the first put since the job was created or deleted.
-    #[serde(default)]
-    pub first_put: (u64, u64),
+    /// Tells the job from others of the same name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lineage: Option<Lineage>,
     /// The rounds of the retained checkpoints that have the [`BASE_FILE`], newest first.
     #[serde(default, skip_serializing_if = "is_default")]
     pub bases: Vec<u64>,
@@ -230,7 +235,7 @@ impl Catalog {
             version: 0,
             retention: Retention::default(),
             put_unix_s: 0,
-            first_put: (0, 0),
+            lineage: None,
             bases: Vec::new(),
             checkpoints: Vec::new(),
         }
@@ -294,7 +299,7 @@ impl Catalog {
     pub(super) fn apply(&self, change: Change, epoch: Epoch) -> Result<Self, Error> {
         let mut next = Self { version: self.version + 1, ..self.clone() };
         match change {
-            Change::Put { round, content, metric, unix_s, is_base } => {
+            Change::Put { round, content, metric, unix_s, is_base, nonce } => {
                 let newest = self.newest().map_or(0, |newest| newest.round);
                 let has_same_bytes = self.newest().is_some_and(|newest| newest.content == content);
                 let is_repeat = has_same_bytes && (metric.is_none() || metric == self.checkpoints[0].metric);
@@ -315,23 +320,35 @@ impl Catalog {
                         next.bases.insert(0, round);
                     }
                     next.put_unix_s = unix_s;
-                    if newest == 0 {
-                        next.first_put = (unix_s, self.version);
-                    }
+                    // The version tells apart the jobs that one daemon starts under the same name.
+                    next.lineage.get_or_insert(Lineage(nonce.wrapping_add(self.version)));
                 }
                 next.version = self.version + (round - newest);
             }
+            Change::Restore(lineage) => next.set_lineage(lineage)?,
             Change::Pin { round, pinned } => next.set_pinned(round, pinned)?,
             Change::Retain(retention) => next.set_retention(retention)?,
             Change::Rollback { round } => next.roll_back(round)?,
             Change::Delete => {
                 next.checkpoints.clear();
+                next.lineage = None;
                 next.retention = Retention::default();
             }
         }
 
         next.discard_unretained();
         Ok(next)
+    }
+
+    fn set_lineage(&mut self, lineage: Lineage) -> Result<(), Error> {
+        if self.newest().is_some() && self.lineage != Some(lineage) {
+            return Err(Error::Refused(format!(
+                "the cluster has a different job {}; delete it first",
+                self.job
+            )));
+        }
+        self.lineage = Some(lineage);
+        Ok(())
     }
 
     fn set_pinned(&mut self, round: u64, pinned: bool) -> Result<(), Error> {
@@ -399,7 +416,14 @@ mod tests {
 
     fn put(round: u64, metric: f64) -> Change {
         let content = Content { digest: Digest::of(&round.to_le_bytes()), bytes: u64::MAX, is_folder: true };
-        Change::Put { round: Some(round), content, metric: Some(metric), unix_s: u64::MAX, is_base: true }
+        Change::Put {
+            round: Some(round),
+            content,
+            metric: Some(metric),
+            unix_s: u64::MAX,
+            is_base: true,
+            nonce: 0,
+        }
     }
 
     #[test]
@@ -407,7 +431,7 @@ mod tests {
         let up_to = |last: u64| {
             (1..=last).map(|round| match put(round, 0.0) {
                 Change::Put { round: at, content, metric, unix_s, .. } => {
-                    Change::Put { round: at, content, metric, unix_s, is_base: round % 5 == 1 }
+                    Change::Put { round: at, content, metric, unix_s, is_base: round % 5 == 1, nonce: 0 }
                 }
                 other => other,
             })

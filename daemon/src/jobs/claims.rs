@@ -1,11 +1,12 @@
 //! Tracks the claims of this host's training processes. A claim is a request for a job's lease, and lasts
 //! while the process waits for the lease or holds it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use replication::PinnedBlob;
+use futures_util::{Stream, StreamExt as _, stream};
+use replication::{PinnedBlob, Slot};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -77,13 +78,21 @@ struct Entry {
     state: watch::Sender<LeaseState>,
     held: Held,
     progressed: Instant,
-    /// Number of the lease holder's requests in progress.
-    active: usize,
-    /// When such a request last moved bytes. That is progress only until the request fails, because a put
-    /// that fails repeatedly moves the same bytes each time.
-    moved: Instant,
+    /// The lease holder's requests in progress, by id.
+    requests: BTreeMap<u64, Running>,
     /// Whether the last request has failed.
     is_failing: bool,
+}
+
+/// A request of a lease holder.
+#[derive(Debug)]
+struct Running {
+    /// When the request last moved bytes. That is progress only until the request fails, because a put that fails
+    /// repeatedly moves the same bytes each time.
+    moved: Instant,
+    /// Whether the daemon waits for the trainer to send more. Nothing that happens in the cluster excuses that. A
+    /// request that waits for the cluster, on the other hand, shares its disks and links with other jobs.
+    awaits_trainer: bool,
 }
 
 /// The state of the host and its cluster, as far as it decides when leases end.
@@ -119,20 +128,29 @@ impl Entry {
     }
 
     fn lack_of_progress(&self, now: Instant) -> Option<String> {
-        let progressed = if self.active > 0 { self.progressed.max(self.moved) } else { self.progressed };
+        let progressed =
+            self.requests.values().map(|request| request.moved).fold(self.progressed, Instant::max);
         let limit = self.held.terms.progress_timeout.filter(|limit| now - progressed > *limit)?;
-        let cause =
-            if self.active > 0 || self.is_failing { ", because its requests hang or fail" } else { "" };
+        let cause = if !self.requests.is_empty() || self.is_failing {
+            ", because its requests hang or fail"
+        } else {
+            ""
+        };
         Some(format!("{NO_PROGRESS} for {limit:?}{cause}"))
     }
 
     fn expiry(&mut self, circumstances: &Circumstances, now: Instant) -> Option<String> {
         self.token()?;
-        if circumstances.has_moved_bytes {
-            self.moved = now;
+        let mut awaits_cluster = false;
+        for request in self.requests.values_mut().filter(|request| !request.awaits_trainer) {
+            awaits_cluster = true;
+            if circumstances.has_moved_bytes {
+                request.moved = now;
+            }
         }
+
         // A trainer that waits for a quorum is not hung, and no other trainer would do better.
-        if !circumstances.has_quorum && (self.active > 0 || self.is_failing || self.held.has_pending_work()) {
+        if !circumstances.has_quorum && (awaits_cluster || self.is_failing || self.held.has_pending_work()) {
             self.progressed = now;
         }
         let problem = circumstances.problem.as_ref().map(|problem| format!("{CANNOT_STORE}: {problem}"));
@@ -144,7 +162,7 @@ impl Entry {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Supplies both claim ids and the sequence numbers of reports to the leader.
+    /// Supplies the ids of claims and requests, and the sequence numbers of reports to the leader.
     counter: u64,
     entries: BTreeMap<u64, Entry>,
     ended: Vec<Claim>,
@@ -187,7 +205,7 @@ impl LocalClaims {
         let held = Held { terms, ..Held::default() };
         entries.insert(
             id,
-            Entry { job, state, held, progressed: now, active: 0, moved: now, is_failing: false },
+            Entry { job, state, held, progressed: now, requests: BTreeMap::new(), is_failing: false },
         );
         self.changed.notify_one();
         LeaseClaim { claims: self.clone(), id, state: watched }
@@ -211,10 +229,12 @@ impl LocalClaims {
 
     pub(super) fn activity(self: &Arc<Self>, job: &JobName, token: u64) -> Result<Activity, Error> {
         let mut state = lock(&self.state);
+        state.counter += 1;
+        let request = state.counter;
+
         let (id, entry) = state.holder(job, token)?;
-        entry.active += 1;
-        entry.moved = Instant::now();
-        Ok(Activity { claim: Some((self.clone(), *id)), is_active: true })
+        entry.requests.insert(request, Running { moved: Instant::now(), awaits_trainer: false });
+        Ok(Activity { claim: Some((self.clone(), *id)), request })
     }
 
     /// Reads or changes the state of a lease. Fails with [`Error::LeaseLost`] unless this host holds it.
@@ -260,6 +280,12 @@ impl LocalClaims {
 
     pub(super) fn holds_lease(&self) -> bool {
         lock(&self.state).entries.values().any(|entry| entry.token().is_some())
+    }
+
+    /// Returns the slots of the jobs that train on this host.
+    pub(super) fn leased_slots(&self) -> BTreeSet<Slot> {
+        let State { entries, .. } = &*lock(&self.state);
+        entries.values().filter(|entry| entry.token().is_some()).map(|entry| entry.job.slot()).collect()
     }
 
     /// Ends the leases that have expired, or that this host must give up.
@@ -370,7 +396,7 @@ impl Drop for Standby {
 pub struct Activity {
     /// The claim that holds the lease, or `None` for a request without a lease.
     claim: Option<(Arc<LocalClaims>, u64)>,
-    is_active: bool,
+    request: u64,
 }
 
 impl Activity {
@@ -382,17 +408,26 @@ impl Activity {
         }
     }
 
-    /// Records that the request has moved bytes.
-    pub fn moved_bytes(&self) {
-        self.update(|entry, now| entry.moved = now);
+    /// Wraps the `body` that the trainer sends. While the daemon waits for it, only its own bytes are progress.
+    pub fn receiving<S: Stream + Unpin>(&self, mut body: S) -> impl Stream<Item = S::Item> + Unpin {
+        stream::poll_fn(move |context| {
+            let polled = body.poll_next_unpin(context);
+            self.update(|entry, now| {
+                let Some(request) = entry.requests.get_mut(&self.request) else { return };
+                request.awaits_trainer = polled.is_pending();
+                if polled.is_ready() {
+                    request.moved = now;
+                }
+            });
+            polled
+        })
     }
 
     /// Records that the request has succeeded. Each further call restarts the progress timeout, for a
     /// response that is streamed.
     pub fn succeeded(&mut self) {
-        let ended = usize::from(std::mem::take(&mut self.is_active));
         self.update(|entry, now| {
-            entry.active -= ended;
+            entry.requests.remove(&self.request);
             entry.progressed = now;
             entry.is_failing = false;
         });
@@ -401,14 +436,14 @@ impl Activity {
 
 impl Drop for Activity {
     fn drop(&mut self) {
-        let Some((claims, id)) = self.claim.as_ref().filter(|_| self.is_active) else { return };
+        let Some((claims, id)) = &self.claim else { return };
         let State { entries, ended, .. } = &mut *lock(&claims.state);
         let Some(entry) = entries.get_mut(id) else { return };
-        entry.active -= 1;
+        let Some(request) = entry.requests.remove(&self.request) else { return };
         // A long put may fail once, for example in a failover, so the first attempt keeps its credit. After a
         // later one, check the timeout at once, before the next attempt moves bytes again.
         if !std::mem::replace(&mut entry.is_failing, true) {
-            entry.progressed = entry.progressed.max(entry.moved);
+            entry.progressed = entry.progressed.max(request.moved);
         } else if let Some(reason) = entry.token().and_then(|_| entry.lack_of_progress(Instant::now())) {
             entry.end(*id, reason, ended);
         }

@@ -11,11 +11,12 @@ use tokio::time::{Instant, timeout};
 
 use super::catalog::{Catalog, Change, Content};
 use super::history::{self, Batch, Index};
+use super::identity::{Identity, MAX_RESTORED_TOKEN};
 use super::lease::{Claim, Claims, Control, Holder, JobState, JobStatus, Lease, LeaseState, Release, Status};
 use super::outage::Outage;
 use super::queue::{self, Attachment, Kind, Submission};
 use super::register::{Register, Versioned as _};
-use super::{JobName, Observer, Use, fetch, read};
+use super::{Clock, JobName, Observer, Use, fetch, read};
 use crate::{Error, lock};
 
 /// How long the leader delays its answer to a host's lease report while it commits a newly granted lease. The
@@ -65,6 +66,7 @@ pub(super) struct Leader {
     predecessor: Option<NodeId>,
     lease_timeout: Duration,
     outage: Arc<Mutex<Outage>>,
+    clock: Clock,
     observer: Observer,
     jobs: Mutex<BTreeMap<JobName, Arc<Job>>>,
     /// The latest report of each host.
@@ -79,6 +81,7 @@ impl Leader {
         predecessor: Option<NodeId>,
         lease_timeout: Duration,
         outage: Arc<Mutex<Outage>>,
+        clock: Clock,
         observer: Observer,
     ) -> Self {
         Self {
@@ -88,6 +91,7 @@ impl Leader {
             predecessor,
             lease_timeout,
             outage,
+            clock,
             observer,
             jobs: Mutex::default(),
             hosts: Mutex::default(),
@@ -153,7 +157,6 @@ impl Leader {
             let standing_by = self.standing_by(&name);
             JobStatus {
                 round: catalog.and_then(Catalog::newest).map(|stored| stored.round),
-                lineage: catalog.map(|catalog| format!("{}-{}", catalog.first_put.0, catalog.first_put.1)),
                 checkpoint_age_s: put_unix_s.map(|time| unix_s.saturating_sub(time)),
                 ..lease.describe(name, self.is_held(&lease), &claimants, &standing_by, job.error_of(&lease))
             }
@@ -336,6 +339,25 @@ impl Leader {
         self.job(name).catalog.writer().await.confirm().await
     }
 
+    pub(super) async fn identity(&self, name: &JobName) -> Result<Identity, Error> {
+        let token = self.job(name).lease.read().await?.version();
+        let lineage = self.catalog(self.node.id(), name, None).await?.lineage;
+        Ok(Identity { lineage, token })
+    }
+
+    pub(super) async fn restore_identity(&self, name: &JobName, identity: Identity) -> Result<(), Error> {
+        if identity.token > MAX_RESTORED_TOKEN {
+            return Err(Error::Invalid(format!("the token must be at most {MAX_RESTORED_TOKEN}")));
+        }
+        let job = self.job(name);
+        self.authorize(&job, self.node.id(), None).await?;
+
+        if let Some(lineage) = identity.lineage {
+            self.change(self.node.id(), name, None, Change::Restore(lineage)).await?;
+        }
+        self.update_lease(&job, &|lease| lease.skip_past(identity.token)).await.map(drop)
+    }
+
     async fn authorize(&self, job: &Job, from: NodeId, token: Option<u64>) -> Result<(), Error> {
         let lease = job.lease.read().await?;
         match (token, lease.holder()) {
@@ -391,7 +413,7 @@ impl Leader {
                 Change::Put { .. } => self.authorize(&job, from, token).await?,
                 Change::Rollback { .. } => drop(self.update_lease(&job, &Lease::revoke).await?),
                 Change::Delete => self.delete_history_and_lease(&job).await?,
-                Change::Pin { .. } | Change::Retain(_) => {}
+                Change::Pin { .. } | Change::Retain(_) | Change::Restore(_) => {}
             }
 
             if let Some(receipt) = writer.receipt().filter(|_| next.version == current.version) {
@@ -421,7 +443,9 @@ impl Leader {
         match read(&self.node, current, newest).await {
             // The record then carries no data. Otherwise a pinned round that is lost could be neither
             // unpinned nor rolled back.
-            Err(Error::Lost(_)) if matches!(change, Change::Pin { .. } | Change::Retain(_)) => {
+            Err(Error::Lost(_))
+                if matches!(change, Change::Pin { .. } | Change::Retain(_) | Change::Restore(_)) =>
+            {
                 self.empty_blob().await
             }
             blob => blob,
@@ -611,7 +635,8 @@ impl Leader {
             return Some(state);
         }
 
-        let granted = lease.grant(&claim.job, claim.holder(from), self.epoch, job.error_of(&lease));
+        let granted =
+            lease.grant(&claim.job, claim.holder(from), self.epoch, job.error_of(&lease), (self.clock)());
         writer.write(granted.clone(), self.empty_blob().await.ok()?).await.ok()?;
         tracing::info!(job = %claim.job, node = %from, token = granted.token, "lease granted");
         granted.answer(from, &claim, self.epoch, |_| true)

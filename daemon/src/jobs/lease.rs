@@ -5,6 +5,9 @@
 //! replicated store, and the record's version is the fencing token. A lease therefore survives a failover.
 //! Safety does not depend on clocks: a timeout only decides when the lease goes to the next claimant.
 //!
+//! A token is also at least the time of its grant in milliseconds. So tokens keep growing when a restore or a
+//! recovery has lost the records of the latest grants.
+//!
 //! The same record says how the last lease ended, from which the [`JobState`] follows.
 
 use std::fmt;
@@ -77,14 +80,14 @@ impl JobState {
     /// All states.
     pub const ALL: [Self; 6] =
         [Self::Queued, Self::Waiting, Self::Running, Self::Stopped, Self::Failed, Self::Finished];
+}
 
-    /// Returns the [lasting](JobStatus::lasting_state) state of `job`, given the `records` of a store, oldest first.
-    pub(crate) fn recorded(job: &JobName, records: &[&Record]) -> Self {
-        let slot = job.lease_slot();
-        let lease =
-            records.iter().rfind(|record| record.id.slot == slot).and_then(|record| Lease::of(record));
-        lease.unwrap_or_default().describe(job.clone(), false, &[], &[], None).lasting_state()
-    }
+/// Returns the [lasting](JobStatus::lasting_state) state and the latest fencing token of `job`, given the `records`
+/// of a store, oldest first.
+pub(crate) fn recorded_lease(job: &JobName, records: &[&Record]) -> (JobState, u64) {
+    let record = records.iter().rfind(|record| record.id.slot == job.lease_slot());
+    let lease = record.and_then(|record| Lease::of(record)).unwrap_or_default();
+    (lease.describe(job.clone(), false, &[], &[], None).lasting_state(), lease.version())
 }
 
 impl fmt::Display for JobState {
@@ -123,8 +126,6 @@ pub struct JobStatus {
     pub restarts: u64,
     /// The most recent failure of a trainer or of a save.
     pub last_error: Option<String>,
-    /// Identifies the job's first checkpoint, and so tells the job from a deleted one of the same name.
-    pub lineage: Option<String>,
     /// The machines that train, while a Flower app is running.
     #[serde(default)]
     pub machines: Vec<Machine>,
@@ -231,7 +232,7 @@ pub(super) struct Lease {
     /// The job, which the name of the record's slot does not reveal. `None` if the job does not exist.
     pub(super) job: Option<JobName>,
     pub(super) token: u64,
-    /// The number of writes since `token` changed.
+    /// How far the record's version is ahead of `token`, because of writes that did not end the lease.
     amendments: u64,
     pub(super) status: Status,
     /// Whether an operator has stopped the job.
@@ -319,9 +320,11 @@ impl Lease {
         holder: Holder,
         epoch: Epoch,
         reported: Option<String>,
+        unix_ms: u64,
     ) -> Self {
         let is_repeat = self.holder() == Some(holder);
         Self {
+            token: unix_ms.max(self.version() + 1),
             job: Some(job.clone()),
             starts: self.starts + u64::from(!is_repeat),
             last_error: self.last_error(is_repeat, reported),
@@ -355,6 +358,11 @@ impl Lease {
             _ => amended,
         };
         Some(Self { job: Some(job.clone()), is_stopped: matches!(control, Control::Stop { .. }), ..next })
+    }
+
+    /// Returns the record after which all new tokens exceed `token`, or `None` if they already do.
+    pub(super) fn skip_past(&self, token: u64) -> Option<Self> {
+        (token > self.version()).then(|| Self { amendments: token - self.token, ..self.clone() })
     }
 
     /// Returns the record that ends the lease for a rollback, or `None` if nothing changes.
@@ -409,7 +417,6 @@ impl Lease {
             host,
             standbys,
             round: None,
-            lineage: None,
             machines: Vec::new(),
             checkpoint_age_s: None,
             restarts: self.starts.saturating_sub(1),

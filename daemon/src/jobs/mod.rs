@@ -14,6 +14,7 @@
 //!   fitness   whether this host can store checkpoints   monitor    checks that, and acts on it
 //!   copies    which hosts have a checkpoint's data      outage     when the cluster last had no quorum
 //!   holder    a lease holder's writes, which may wait for a quorum
+//!   identity  what makes a job the same job after a restore
 //!   history   a job's log, metrics and failovers        machines   who trains for a Flower app
 //!   queue     the order of submitted apps               runs       a host's requests about them
 //! ```
@@ -24,6 +25,7 @@ mod copies;
 mod fitness;
 mod history;
 mod holder;
+mod identity;
 mod leader;
 mod lease;
 mod machines;
@@ -43,6 +45,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use replication::blobs::storage::RESERVED_BYTES;
 use replication::net::transport::{Frame, Handler, Refusal};
 use replication::{
     AnyStore, BlobRef, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Digest, Epoch, HeldCheckpoint,
@@ -65,10 +68,11 @@ use self::fitness::Fitness;
 pub use self::history::{
     Failover, Journal, LogPart, MAX_LOG_BYTES, MAX_POINTS, MAX_SERIES, Metrics, Series, Source,
 };
+pub use self::identity::{Identity, Lineage};
 use self::leader::Leader;
 use self::lease::Claims;
-pub(crate) use self::lease::RELEASED;
 pub use self::lease::{Control, JobState, JobStatus, LeaseState, Release};
+pub(crate) use self::lease::{RELEASED, recorded_lease};
 pub use self::machines::{Machine, MachineState};
 pub use self::name::{JobName, MAX_NAME_BYTES};
 use self::outage::Outage;
@@ -119,8 +123,9 @@ pub enum Use {
 /// A callback that receives the jobs' checkpoint reads and writes, for measurements. It must not block.
 pub type Observer = Arc<dyn Fn(Use) + Send + Sync>;
 
-/// Returns the time in seconds since 1970. It is only shown to operators; no decision depends on it.
-pub type Clock = fn() -> u64;
+/// Returns the time in milliseconds since 1970. It is shown to operators, and is a lower bound of new fencing tokens.
+/// Within a cluster, a wrong clock does no harm.
+pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 /// The condition under which a checkpoint write is accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -152,6 +157,13 @@ enum Request {
         job: JobName,
         token: Option<u64>,
         change: Change,
+    },
+    Identity {
+        job: JobName,
+    },
+    RestoreIdentity {
+        job: JobName,
+        identity: Identity,
     },
     Claims(Claims),
     /// Asks any host whether it has an intact copy of each of these blobs.
@@ -264,6 +276,7 @@ async fn read(node: &Node, catalog: &Catalog, stored: &Stored) -> Result<PinnedB
 pub struct Jobs {
     node: Node,
     lease_timeout: Duration,
+    nonce: u64,
     clock: Clock,
     observer: Observer,
     outage: Arc<Mutex<Outage>>,
@@ -285,7 +298,7 @@ impl std::fmt::Debug for Jobs {
 
 impl Jobs {
     /// Creates the job service of `node`. If a lease holder's host does not report for `lease_timeout`, the
-    /// lease goes to another claimant. `nonce` seeds the claim ids and should be a new random number at every
+    /// lease goes to another claimant. `nonce` seeds the claim ids and lineages, and should be a new random number at every
     /// start.
     #[must_use]
     pub fn new(node: Node, lease_timeout: Duration, nonce: u64, clock: Clock, observer: Observer) -> Self {
@@ -293,6 +306,7 @@ impl Jobs {
             standing: Mutex::new(Standing { node: node.id(), accepts_runs: false, failure: None }),
             node,
             lease_timeout,
+            nonce,
             clock,
             observer,
             outage: Arc::default(),
@@ -312,6 +326,10 @@ impl Jobs {
 
     pub(crate) fn node(&self) -> &Node {
         &self.node
+    }
+
+    fn unix_s(&self) -> u64 {
+        Duration::from_millis((self.clock)()).as_secs()
     }
 
     pub(crate) fn connected(&self) -> watch::Receiver<Vec<NodeId>> {
@@ -368,6 +386,7 @@ impl Jobs {
                 predecessor,
                 self.lease_timeout,
                 self.outage.clone(),
+                self.clock.clone(),
                 self.observer.clone(),
             ))
         };
@@ -393,7 +412,16 @@ impl Jobs {
             Request::List => reply(leader()?.list().await?),
             Request::Catalog { job, token } => reply(leader()?.catalog(from, &job, token).await?),
             Request::Change { job, token, change } => {
-                reply(leader()?.change(from, &job, token, change).await?)
+                match leader()?.change(from, &job, token, change).await {
+                    Err(Error::DiskFull(_)) if Box::pin(self.yield_to_larger_disk()).await => {
+                        Err(Error::NotLeader { current: self.leader() })
+                    }
+                    changed => reply(changed?),
+                }
+            }
+            Request::Identity { job } => reply(leader()?.identity(&job).await?),
+            Request::RestoreIdentity { job, identity } => {
+                reply(Box::pin(leader()?.restore_identity(&job, identity)).await?)
             }
             Request::Claims(claims) => reply(leader()?.claims(from, claims).await),
             Request::Release { job, token, release } => {
@@ -402,7 +430,7 @@ impl Jobs {
             Request::Control { job, control } => reply(leader()?.control(&job, control).await?),
             Request::Statuses => reply(self.statuses_as(&*leader()?).await?),
             Request::Append { job, token, batch } => {
-                reply(leader()?.append(from, &job, token, batch, (self.clock)()).await?)
+                reply(leader()?.append(from, &job, token, batch, self.unix_s()).await?)
             }
             Request::Submit { job, id, app, replaces } => {
                 reply(Box::pin(leader()?.submit(from, &job, id, app, replaces)).await?)
@@ -428,7 +456,7 @@ impl Jobs {
             }
             status
         };
-        Ok(join_all(leader.statuses((self.clock)()).await?.into_iter().map(complete)).await)
+        Ok(join_all(leader.statuses(self.unix_s()).await?.into_iter().map(complete)).await)
     }
 
     async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {
@@ -485,6 +513,23 @@ impl Jobs {
             Fence::Epoch(epoch) => self.as_leader_of(epoch).map(|_| Activity::default()),
             Fence::Unleased => Ok(Activity::default()),
         }
+    }
+
+    /// Returns the identity of `job`. The result is never stale.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`].
+    pub async fn identity(&self, job: &JobName) -> Result<Identity, Error> {
+        self.call(Request::Identity { job: job.clone() }).await
+    }
+
+    /// Gives `job` the `identity` that a backup has recorded. Call this before storing the backup's checkpoints.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the job has checkpoints of another lineage, [`Error::Leased`] if it runs,
+    /// [`Error::Invalid`] or [`Error::Unavailable`].
+    pub async fn restore_identity(&self, job: &JobName, identity: Identity) -> Result<(), Error> {
+        self.call(Request::RestoreIdentity { job: job.clone(), identity }).await
     }
 
     /// Stops or resumes `job`.
@@ -547,6 +592,7 @@ impl Jobs {
             let asked = self.try_call::<BTreeMap<u64, LeaseState>>(Request::Claims(report));
             if let Ok(Some(Ok(answers))) = timeout(CLAIM_TIMEOUT, asked).await {
                 self.claims.update(answers);
+                self.store().blobs().reserve_for(self.claims.leased_slots());
                 is_idle = !has_claims && !is_recovering;
             }
 
@@ -605,7 +651,8 @@ impl Jobs {
         let content =
             Content { digest: blob.digest(), bytes: blob.size(), is_folder: blob.files().is_some() };
         let is_base = blob.range_of(BASE_FILE).is_some();
-        let change = Change::Put { round, content, metric, unix_s: (self.clock)(), is_base };
+        let change =
+            Change::Put { round, content, metric, unix_s: self.unix_s(), is_base, nonce: self.nonce };
         let catalog = match fence {
             Fence::Epoch(epoch) => {
                 Box::pin(self.as_leader_of(epoch)?.change(epoch.node, job, None, change)).await?
@@ -740,14 +787,32 @@ impl Jobs {
 
     /// Returns the least free space, in bytes, on the disks of this host and of the hosts that answer in time.
     pub async fn least_free_bytes(&self) -> Option<u64> {
+        self.free_bytes_of_peers().await.into_values().chain(self.node.free_disk_bytes()).min()
+    }
+
+    async fn free_bytes_of_peers(&self) -> BTreeMap<NodeId, u64> {
         let transport = &*self.node.planes.learning;
         let peers = self.connected().borrow().clone();
         let ask = async |peer| {
             let answer = rpc::send(transport, peer, rpc::encode(REQUEST_TAG, &Request::FreeBytes));
-            rpc::typed::<Option<u64>>(timeout(rpc::REPLY_TIMEOUT, answer).await.ok()?.ok()?).ok()?
+            let free_bytes =
+                rpc::typed::<Option<u64>>(timeout(rpc::REPLY_TIMEOUT, answer).await.ok()?.ok()?).ok()??;
+            Some((peer, free_bytes))
         };
-        let others = futures_util::future::join_all(peers.into_iter().map(ask)).await;
-        others.into_iter().chain([self.node.free_disk_bytes()]).flatten().min()
+        join_all(peers.into_iter().map(ask)).await.into_iter().flatten().collect()
+    }
+
+    /// Transfers leadership to the voter with the most free space, because a leader must store every checkpoint.
+    /// Returns whether it has. That voter must have clearly more, so that full hosts do not pass leadership around.
+    async fn yield_to_larger_disk(&self) -> bool {
+        let Some(own_bytes) = self.node.free_disk_bytes() else { return false };
+        let candidates = self.store().candidates();
+
+        let mut peers = self.free_bytes_of_peers().await;
+        peers
+            .retain(|peer, free_bytes| candidates.contains(peer) && *free_bytes > own_bytes + RESERVED_BYTES);
+        let successor = peers.into_iter().max_by_key(|(_, free_bytes)| *free_bytes).map(|(peer, _)| peer);
+        successor.is_some() && self.step_down(successor).await.is_ok()
     }
 
     /// Asks the leader to transfer leadership to this node, and waits until it has. Returns this node's

@@ -97,7 +97,7 @@ fn a_backup_outlives_all_hosts_and_a_copy_that_keeps_only_contents() {
     hosts.exits(3, BACKUP, 0, "job a: rounds 3, 2; copied 300");
     hosts.exits(3, BACKUP, 0, "job best: rounds 5, 2, 1; copied 0 ");
     assert_eq!(hosts.ok(1, "ls ../backup/jobs/a | cut -c 1 | xargs"), "2 2 3 3\n");
-    hosts.ok(1, "cmp ../round-3 ../backup/jobs/a/3-*[!n]");
+    hosts.ok(1, "cmp ../round-3 ../backup/jobs/a/3-*.data");
     let jobs = ["a", "best", "done"];
     let expected = jobs.map(|job| shown(&hosts, 1, job));
 
@@ -119,6 +119,77 @@ fn a_backup_outlives_all_hosts_and_a_copy_that_keeps_only_contents() {
     }
     put(&hosts, 4, "4");
     hosts.exits(4, BACKUP, 0, "job a: rounds 4, 3; copied 300");
+    put(&hosts, 5, "5 6");
+    hosts.exits(5, BACKUP, 0, "job a: rounds 6, 5;");
+
+    hosts.ok(5, "mkdir plain && cat ../backup/jobs/best/5-*.tar* | tar x -C plain");
+    assert_eq!(listing(&hosts, 5, "plain", ""), listing(&hosts, 5, "back", ""));
+}
+
+#[test]
+fn a_job_stays_the_same_through_backups_losses_and_restores() {
+    let mut hosts = Hosts::single();
+    let script = "echo $CHECKPOINT_STORE_LEASE >> tokens
+        for step in 1 2 3; do echo step >> ckpt/steps; checkpoint-store put ckpt; done";
+    let train = format!(
+        "checkpoint-store run --job a --dir ckpt -- sh -c '{script}' && checkpoint-store resume --job a"
+    );
+
+    for (round, keeps_cluster_file) in [(3, true), (6, false), (9, true)] {
+        hosts.ok(1, &train);
+        assert_eq!(hosts.read(1, "ckpt/steps").lines().count(), round);
+        hosts.exits(1, BACKUP, 0, &format!("job a: rounds {round}, "));
+
+        // The backup knows neither these rounds nor their token, and must not undo them.
+        hosts.ok(1, &train);
+        hosts.exits(1, RESTORE, 0, "already restored");
+
+        hosts.daemons.clear();
+        hosts.ok(1, "rm -r store serve.log");
+        if keeps_cluster_file {
+            hosts.start(1, "");
+            hosts.logs(1, "ready for jobs");
+        } else {
+            hosts.ok(1, "rm cluster.toml");
+            hosts.start_alone(1);
+        }
+        hosts.exits(1, RESTORE, 0, &format!("restored rounds {round}, "));
+        hosts.exits(1, BACKUP, 0, "copied 0 ");
+    }
+
+    let tokens: Vec<u64> = hosts.read(1, "tokens").lines().map(|token| token.parse().unwrap()).collect();
+    assert!(tokens.len() == 6 && tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
+}
+
+#[test]
+fn a_backup_needs_nothing_that_fat_or_a_windows_share_lacks() {
+    let mut hosts = Hosts::single();
+    hosts.start_alone(2);
+    hosts.ok(1, ORDINARY_FOLDER);
+    hosts.ok(1, "cd ckpt; for name in Model model 'loss:0.3?' end. nul ü; do echo $name > $name; done");
+    let jobs = ["run", "Run", "run.", "run_", "aux", "com1.x"];
+    for job in jobs {
+        hosts.ok(1, &format!("echo {job} > ckpt/job; checkpoint-store put --job {job} ckpt"));
+    }
+    hosts.ok(1, BACKUP);
+
+    let unusual = "-type l -o -type f -links +1 -o -name '*[!a-z0-9@._-]*' -o -name '*.' -o -name aux -o -name 'com1.*'";
+    assert_eq!(hosts.ok(1, &format!("LC_ALL=C find ../backup {unusual}")), "");
+    hosts.ok(2, RESTORE);
+    assert_eq!(jobs.map(|job| shown(&hosts, 2, job)), jobs.map(|job| shown(&hosts, 1, job)));
+}
+
+#[test]
+#[ignore = "needs user namespaces"]
+fn a_full_disk_fails_the_backup_and_keeps_the_earlier_one() {
+    let mut hosts = Hosts::single();
+    hosts.start_alone(2);
+    put(&hosts, 1, "1 2");
+    let script = "set -e; mkdir disk; mount -t tmpfs -o size=1m none disk; checkpoint-store backup disk
+        head -c 900000 /dev/urandom > large; checkpoint-store put --job a large; checkpoint-store put --job b ../round-1
+        checkpoint-store backup disk || cp -r disk ../backup";
+    hosts.exits(1, &format!("unshare --map-root-user --mount sh -c '{script}'"), 0, "No space left");
+    hosts.exits(2, RESTORE, 0, "job a: restored rounds 2, 1\njob b: restored round 1");
 }
 
 #[test]
@@ -217,7 +288,7 @@ fn rounds_that_are_dropped_or_replaced_during_a_backup_are_left_out() {
     request(u64::MAX);
     assert!(backup.process.wait().success());
     assert!(hosts.read(1, "intercepted.log").starts_with("job a: round 4;"));
-    hosts.ok(1, "cmp ../round-4 ../backup/jobs/a/4-*[!n]");
+    hosts.ok(1, "cmp ../round-4 ../backup/jobs/a/4-*.data");
 }
 
 #[test]
@@ -226,15 +297,18 @@ fn damage_in_a_backup_is_found_before_anything_is_restored_and_is_repaired() {
     hosts.start_alone(2);
     put(&hosts, 1, "1 2");
     hosts.ok(1, BACKUP);
-    let rot = "f=$(ls ../backup/jobs/a/2-*[!n]); dd if=../round-1 of=$f conv=notrunc";
+    let rot = "f=$(ls ../backup/jobs/a/2-*.data); dd if=../round-1 of=$f conv=notrunc";
     hosts.ok(1, &format!("{rot}; touch -r ../round-1 $f"));
     hosts.exits(2, RESTORE, 2, "round 2 of job a is damaged");
     hosts.exits(2, "checkpoint-store ls", 0, "no checkpoints");
     hosts.exits(2, &format!("{RESTORE} --skip-damaged"), 0, "job a: restored round 1\n");
-    hosts.exits(1, &format!("{BACKUP} --verify"), 0, "copied 300");
-    hosts.ok(1, "truncate -s 1 ../backup/jobs/a/1-*[!n]");
+    hosts.exits(1, BACKUP, 0, "copied 300");
+    hosts.ok(1, "truncate -s 1 ../backup/jobs/a/1-*.data");
     hosts.exits(1, BACKUP, 0, "copied 300");
     hosts.ok(2, &format!("{RESTORE} && checkpoint-store get --job a got && cmp got ../round-2"));
+
+    hosts.ok(1, &format!("checkpoint-store rm --job a; {rot}"));
+    hosts.exits(1, BACKUP, 1, "job a: round 2 is damaged");
 }
 
 #[test]
@@ -258,7 +332,7 @@ fn a_lost_round_fails_the_backup_but_displaces_no_intact_one() {
         1,
         "cannot copy round 4: this store has no",
     );
-    hosts.ok(1, "cmp ../round-1 ../rescued/jobs/a/1-*[!n]");
+    hosts.ok(1, "cmp ../round-1 ../rescued/jobs/a/1-*.data");
     hosts.start(1, "");
     wait_for("the daemon", || hosts.succeeds(1, "checkpoint-store ls").then_some(()));
     let output = hosts.exits(1, BACKUP, 1, "cannot copy round 4");

@@ -119,14 +119,15 @@ fn a_leader_is_removed_although_its_first_choice_of_successor_is_dead() {
 #[ignore = "needs user namespaces"]
 fn a_leader_with_a_full_disk_is_reported_and_replaced() {
     let mut hosts = Hosts::three("");
-    let _small = hosts.start_on_small_disk(1, "--node 1");
+    let small = hosts.start_on_small_disk(1, "--node 1");
     (2..=3).for_each(|host| hosts.start(host, &format!("--node {host}")));
     hosts.ok(1, "checkpoint-store status --wait 60");
     hosts.lead(1);
-    hosts.ok(2, "head -c 12000000 /dev/urandom > one && head -c 12000000 /dev/urandom > two && checkpoint-store put --job a one");
-    wait_for("a put beyond the leader's disk", || {
-        hosts.succeeds(2, "checkpoint-store put --job a two").then_some(())
+    hosts.ok(1, &format!("head -c 17000000 /dev/zero > /proc/{}/cwd/store/other", small.id()));
+    wait_for("another leader", || {
+        hosts.http(1, "GET", "/v1/leader").contains("\"here\":false").then_some(())
     });
+    hosts.ok(2, "head -c 1000000 /dev/urandom > one && checkpoint-store put --job a one");
     hosts.exits(
         2,
         "checkpoint-store status",

@@ -7,6 +7,7 @@ mod backup;
 mod cluster;
 mod folders;
 mod hosts;
+mod isolation;
 mod remedies;
 mod run;
 mod runbook;

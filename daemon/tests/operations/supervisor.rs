@@ -121,6 +121,58 @@ fn a_folder_of_another_cluster_is_refused_and_the_remedy_works() {
 }
 
 #[test]
+fn no_host_starts_from_nothing_after_all_stores_were_wiped() {
+    let mut hosts = Hosts::running("");
+    finishes(&hosts, "", "echo 500 > ckpt/step; checkpoint-store put ckpt");
+    let run = "checkpoint-store run --job j --dir ckpt -- cat ckpt/step";
+    hosts.exits(2, run, 0, "is finished");
+
+    hosts.daemons.clear();
+    for host in 1..=3 {
+        hosts.ok(host, "rm -r store");
+        hosts.start(host, &format!("--node {host}"));
+    }
+    hosts.exits(2, run, 2, "has lost its stores");
+    let message = hosts.exits(1, run, 2, "has lost its stores");
+
+    // A host that never had the job starts it anew, with a checkpoint of the same size.
+    assert!(start(&hosts, 3, "", "echo 001 > ckpt/step; checkpoint-store put ckpt").wait().success());
+    hosts.exits(1, run, 2, "before the cluster lost its stores");
+
+    hosts.ok(1, remedy(&message, "first run"));
+    for host in [1, 2] {
+        hosts.exits(host, &format!("checkpoint-store resume --job j && {run}"), 0, "500\n");
+    }
+    hosts.ok(1, "test ! -e ckpt.aside");
+}
+
+#[test]
+fn only_a_checkpoint_with_new_content_resets_the_count_of_failures() {
+    // The step that the command saves in its start number `n`, and the number of starts until `run` gives up.
+    for (step, starts) in [("7", 3), ("n % 2", 4), ("n >= 3", 5), ("n < 4 ? n : 4", 6)] {
+        let hosts = single();
+        let script = format!(
+            "echo >> ckpt/train.log; n=$(wc -l < ckpt/train.log)
+            echo $(({step})) > ckpt/step; checkpoint-store put ckpt; exit 1"
+        );
+        assert_eq!(start(&hosts, 1, "", &script).wait().code(), Some(1));
+        assert_eq!(hosts.read(1, "ckpt/train.log").len(), starts, "{step}");
+    }
+}
+
+#[test]
+fn a_metric_that_is_no_finite_number_costs_no_checkpoint_and_is_never_the_best() {
+    let hosts = single();
+    let script = r#"set -e; checkpoint-store retain --last 1 --best 1
+        for loss in 0.5 nan -nan -inf 1e999 None ''; do
+            echo "$loss" > ckpt/model; checkpoint-store put --metric "$loss" ckpt
+        done"#;
+    finishes(&hosts, "--max-failures 1", script);
+    assert!(hosts.http(1, "PUT", "/v1/jobs/j/checkpoints/next?metric=-inf").contains("\"metric\":null"));
+    hosts.exits(1, "checkpoint-store get --job j --round 2 out", 1, "it retains 8, 1");
+}
+
+#[test]
 fn a_damaged_round_is_skipped_with_a_warning() {
     let mut hosts = single();
     let save = "for r in 1 2; do yes round$r | head -c 600000 > ckpt/model; checkpoint-store put ckpt; done";

@@ -286,7 +286,9 @@ impl Cluster {
         };
         let running = Node::start(config).await?;
         let lease_timeout = Duration::from_nanos(self.settings.common.election_timeout_hi_ns);
-        let jobs = Arc::new(Jobs::new(running.clone(), lease_timeout, nonce << 32, || 0, Arc::new(drop)));
+        let begun = self.begun;
+        let clock = Arc::new(move || begun.elapsed().as_millis() as u64);
+        let jobs = Arc::new(Jobs::new(running.clone(), lease_timeout, nonce << 32, clock, Arc::new(drop)));
         learning.serve(jobs.clone());
         self.host(node).jobs = Some(jobs.clone());
         self.host(node).lost = false;

@@ -404,6 +404,46 @@ fn a_put_that_does_not_fit_leaves_no_disk_full() {
     }
 }
 
+/// A simulated disk is like a quota: its free space is unknown until a write fails.
+#[test]
+fn a_follower_frees_an_acknowledged_checkpoint_that_does_not_fit_and_fetches_it_later() {
+    for store in WITH_LOG {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            let small = cluster.others(cluster.leader().await)[0];
+            let blobs = cluster.ready(small).await.store().blobs().clone();
+            let before = blobs.total_bytes();
+            cluster.host(small).disk.limit_chunk_file(Some(1_000_000));
+
+            let digest = cluster.try_put(2, large(2)).await.unwrap().content.digest;
+            let is_freed = || blobs.is_too_large(digest) && blobs.total_bytes() == before;
+            cluster.until("free space", async || is_freed().then_some(())).await;
+            assert!(blobs.must_fetch(digest));
+
+            cluster.host(small).disk.limit_chunk_file(None);
+            cluster.until("the copy", async || blobs.is_intact(digest).then_some(())).await;
+        });
+    }
+}
+
+#[test]
+fn a_host_stops_waiting_for_a_round_only_while_a_majority_lacks_it() {
+    for store in WITH_LOG {
+        simulate(1, async {
+            let cluster = with_damaged_round(store).await;
+            let digest = Cluster::digest_of(&large(2)).await;
+            let new = cluster.others(cluster.leader().await)[0];
+            cluster.wipe(new);
+            cluster.start(new);
+
+            let blobs = cluster.ready(new).await.store().blobs().clone();
+            cluster.until("the loss", async || (!blobs.must_fetch(digest)).then_some(())).await;
+            cluster.network(|plane| plane.isolate(new));
+            cluster.until("doubt", async || blobs.must_fetch(digest).then_some(())).await;
+        });
+    }
+}
+
 /// The writes reach one follower but no quorum. That follower must neither keep all of them, nor refuse the
 /// next write once it is needed for the quorum.
 #[test]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use checkpoint_store::Error;
 use checkpoint_store::jobs::{Fence, LeaseState, Terms};
+use futures_util::{StreamExt as _, stream};
 use replication::NodeId;
 use replication::blobs::storage::DiskFault;
 use replication::testkit::conformance::{parameters, simulate};
@@ -259,6 +260,34 @@ fn a_put_that_hangs_or_keeps_failing_is_no_progress() {
             assert!(begun.elapsed() < PROGRESS_TIMEOUT + Duration::from_secs(1), "{:?}", begun.elapsed());
         });
     }
+}
+
+#[test]
+fn only_its_own_bytes_are_progress_for_an_upload() {
+    on_every_store(async |cluster, [_, one, _]| {
+        let mut holder = Trainer::of(cluster, one, job(), Some(PROGRESS_TIMEOUT)).await;
+        let token = holder.token().await;
+        let jobs = holder.jobs.clone();
+        let begun = Instant::now();
+
+        let activity = jobs.begin(&job(), Fence::Lease(token)).unwrap();
+        let slow_then_hung = stream::iter([PROGRESS_TIMEOUT / 2; 4]).then(sleep).chain(stream::pending());
+        let other_job = async {
+            for round in 1..100 {
+                let bytes = parameters(round, CHUNKED_BYTES);
+                jobs.put(&"cups".parse().unwrap(), round, Fence::Unleased, bytes).await.unwrap();
+                sleep(Duration::from_secs(1)).await;
+            }
+        };
+
+        tokio::select! {
+            biased;
+            _ = holder.until(LeaseState::is_final) => {}
+            _ = activity.receiving(slow_then_hung.boxed()).count() => {}
+            () = other_job => {}
+        }
+        assert_eq!(begun.elapsed().as_secs(), 3 * PROGRESS_TIMEOUT.as_secs());
+    });
 }
 
 #[test]

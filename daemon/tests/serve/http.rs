@@ -101,7 +101,7 @@ async fn the_leader_stream_reports_every_change_and_heartbeats() {
 async fn bad_input_is_refused_with_a_reason() {
     let [one, ..] = nodes().await;
     for (method, path, body, status, reason) in [
-        ("PUT", "/v1/jobs/a/checkpoints/1?metric=NaN", "", 400, "finite"),
+        ("PUT", "/v1/jobs/a/checkpoints/1?metric=low", "", 400, "metric"),
         ("PUT", "/v1/jobs/a/checkpoints/1?epoch=x", "", 400, "the epoch is invalid"),
         ("PUT", "/v1/jobs/a/retention", r#"{"last": 0}"#, 400, "last must be from 1"),
         ("POST", "/v1/jobs/a/lease", r#"{"progress_timeout_s": -1}"#, 400, "above 0"),

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use checkpoint_store::Error;
 use checkpoint_store::jobs::{
-    Change, Control, Fence, JobName, JobState, JobStatus, Jobs, LeaseClaim, LeaseState, Release, Terms,
+    Change, Control, Fence, Identity, JobName, JobState, JobStatus, Jobs, LeaseClaim, LeaseState, Release,
+    Terms,
 };
 use replication::NodeId;
 use replication::testkit::conformance::simulate;
@@ -78,8 +79,8 @@ fn jobs_on_different_hosts_disturb_neither_each_other_nor_the_leader() {
             [Trainer::on(cluster, one).await, Trainer::of(cluster, two, "cups".parse().unwrap(), None).await];
         for round in 2..30 {
             for trainer in &mut trainers {
-                assert_eq!(trainer.token().await, 1);
-                trainer.put(1, round).await.unwrap();
+                let token = trainer.token().await;
+                trainer.put(token, round).await.unwrap();
             }
             sleep(Duration::from_secs(1)).await;
         }
@@ -322,4 +323,31 @@ fn a_longer_lease_timeout_outlasts_a_cut_even_if_the_trainers_host_was_the_leade
             standby.token().await;
         });
     }
+}
+
+#[test]
+fn tokens_keep_growing_when_all_stores_are_lost() {
+    on_every_store(async |cluster, [_, one, _]| {
+        let first = Trainer::on(cluster, one).await.token().await;
+        let identity = cluster.ready(one).await.identity(&job()).await.unwrap();
+        let lose_all_stores = async || {
+            cluster.nodes.iter().for_each(|node| cluster.wipe(*node));
+            sleep(FAILOVER).await;
+            cluster.start_all();
+            cluster.ready(one).await
+        };
+
+        let jobs = lose_all_stores().await;
+        cluster.put(1).await;
+        assert!(matches!(jobs.restore_identity(&job(), identity).await, Err(Error::Refused(_))));
+        assert!(Trainer::on(cluster, one).await.token().await > first);
+
+        // This backup is from a cluster whose clocks were far ahead.
+        let ahead = Identity { token: 1 << 50, ..identity };
+        let jobs = lose_all_stores().await;
+        jobs.restore_identity(&job(), ahead).await.unwrap();
+        cluster.put(1).await;
+        assert_eq!(jobs.identity(&job()).await, Ok(ahead));
+        assert!(Trainer::on(cluster, one).await.token().await > ahead.token);
+    });
 }

@@ -1,18 +1,22 @@
 //! The layout of a backup on disk.
 //!
 //! ```text
-//!   backup.json                  the manifest: every job with its retention policy, state and rounds
-//!   jobs/JOB/ROUND-DIGEST        a checkpoint, as the file or folder that was stored
-//!   jobs/JOB/ROUND-DIGEST.json   its index: the entries with their times, modes, link targets and checksums
+//!   backup.json                  the manifest: every job with its identity, retention policy, state and rounds
+//!   jobs/JOB/ROUND-DIGEST.tar    a checkpoint that is a folder; a large one continues in .tar.001 and so on
+//!   jobs/JOB/ROUND-DIGEST.data   a checkpoint that is a file, split in the same way
+//!   jobs/JOB/ROUND-DIGEST.json   its index: the size and checksum of each part
 //! ```
+//!
+//! The layout needs only what every file system offers: regular files below 2 GiB, with lowercase ASCII names. It
+//! does not rely on links, modes or times. A copy counts only once it has been read back.
 //!
 //! A checkpoint is written before its index, the index before the manifest that names it, and nothing is deleted
 //! before a manifest without it is on disk. A backup that is killed at any point therefore stays usable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::{self, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
@@ -20,14 +24,20 @@ use indicatif::ProgressBar;
 use serde::{Deserialize, Serialize};
 
 use crate::BadInput;
-use crate::client::{Download, Staged};
-use crate::folder::{Checksummed, Exclude, OWN_FILES, Source};
+use crate::client::Download;
+use crate::durable::{self, IfExists};
+use crate::folder::{Exclude, OWN_FILES, Source, part_path, write_parts};
 use crate::http::CheckpointInfo;
-use crate::jobs::{JobName, JobState, Retention};
+use crate::jobs::{Identity, JobName, JobState, Retention};
 
 const MANIFEST: &str = "backup.json";
 const LOCK: &str = ".checkpoint-lock";
-const FORMAT: u32 = 1;
+const NOT_KEPT: &str = "the disk has not kept what was written, so use another one";
+const FORMAT: u32 = 2;
+/// The largest file of a backup. FAT32 allows 4 GiB, and some network file systems only 2 GiB.
+const PART_BYTES: u64 = 2_000_000_000;
+/// The names that Windows and its file servers reserve for devices, some of them with a digit at the end.
+const DEVICE_NAMES: [&str; 6] = ["con", "prn", "aux", "nul", "com", "lpt"];
 /// Number of hexadecimal digits of the digest in a checkpoint's name. They tell apart two checkpoints that have
 /// the same round because of a rollback.
 const DIGEST_DIGITS: usize = 16;
@@ -40,8 +50,7 @@ pub(super) struct Manifest {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Job {
-    /// Identifies the job's cluster and its first checkpoint there, unless it came from a stopped store.
-    pub(super) lineage: Option<String>,
+    pub(super) identity: Identity,
     pub(super) state: JobState,
     pub(super) retention: Retention,
     /// Newest first.
@@ -85,6 +94,17 @@ fn is_checkpoint_name(name: &str) -> bool {
     })
 }
 
+/// Returns the name of a job's folder. It is the job's name, unless a file system might refuse that name, or
+/// confuse it with another one because it ignores case or drops dots.
+fn folder_name(job: &JobName) -> String {
+    let name = job.to_string();
+    let plain = name.to_ascii_lowercase().replace('.', "_");
+    if plain == name && !DEVICE_NAMES.contains(&name.trim_end_matches(char::is_numeric)) {
+        return name;
+    }
+    format!("{plain}@{}", &blake3::hash(name.as_bytes()).to_hex()[..DIGEST_DIGITS])
+}
+
 /// A backup folder that no other process changes while this value exists.
 pub(super) struct Directory {
     root: PathBuf,
@@ -115,10 +135,19 @@ impl Directory {
         let unwritable =
             |error| BadInput(format!("{shown} cannot be written ({error}); name another folder"));
         DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(unwritable)?;
-        let lock = File::create(root.join(LOCK)).map_err(unwritable)?;
+        let lock = File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .custom_flags(libc::O_NOFOLLOW)
+            .open(root.join(LOCK))
+            .map_err(unwritable)?;
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => bail!(in_use(root)),
-            locked => locked.with_context(|| format!("cannot lock {shown}"))?,
+            Err(error) => {
+                eprintln!("warning: cannot lock {shown} ({error}); never run two backups into it at once")
+            }
+            Ok(()) => {}
         }
 
         let empty = Manifest { checkpoint_store_backup: FORMAT, jobs: BTreeMap::new() };
@@ -133,44 +162,40 @@ impl Directory {
         }
 
         if !root.join(MANIFEST).exists() {
-            directory.write_json(&root.join(MANIFEST), &directory.manifest)?;
-            sync(&root.join(".."))?;
+            write_json(&root.join(MANIFEST), &directory.manifest)?;
+            sync(root)?;
         }
         Ok(directory)
     }
 
     fn folder_of(&self, job: &JobName) -> PathBuf {
-        self.root.join("jobs").join(job.to_string())
+        self.root.join("jobs").join(folder_name(job))
     }
 
-    /// Returns the paths of a checkpoint and of its index.
+    /// Returns the paths of a checkpoint's first part and of its index.
     fn paths(&self, job: &JobName, checkpoint: &Checkpoint) -> (PathBuf, PathBuf) {
-        let path = self.folder_of(job).join(checkpoint.name());
-        (path.clone(), path.with_extension("json"))
+        let stem = self.folder_of(job).join(checkpoint.name());
+        (stem.with_extension(if checkpoint.folder { "tar" } else { "data" }), stem.with_extension("json"))
     }
 
-    /// Returns a checkpoint for reading, with the times, modes and links that its index records.
+    /// Returns a checkpoint for reading.
     pub(super) fn source(&self, job: &JobName, checkpoint: &Checkpoint) -> anyhow::Result<Source> {
-        let (path, index) = self.paths(job, checkpoint);
+        let (first, index) = self.paths(job, checkpoint);
         let read = || {
-            let entries: Vec<Checksummed> = serde_json::from_slice(&fs::read(&index)?)?;
-            let source = Source::recorded(&path, checkpoint.folder, entries)?;
-            ensure!(source.bytes() == checkpoint.bytes, "it lists other files than the checkpoint had");
+            let source =
+                Source::of_parts(&first, checkpoint.folder, serde_json::from_slice(&fs::read(&index)?)?);
+            ensure!(source.bytes() >= checkpoint.bytes, "it lists too few parts");
             Ok(source)
         };
         read().with_context(|| format!("cannot read {}", index.display()))
     }
 
-    /// Returns whether the backup has an intact copy of `checkpoint`. Without `verify`, trusts files that have
-    /// their recorded size and were not modified after their index.
-    pub(super) fn has(&self, job: &JobName, checkpoint: &Checkpoint, verify: bool) -> bool {
-        let Ok(source) = self.source(job, checkpoint) else { return false };
-        let (_, index) = self.paths(job, checkpoint);
-        let indexed = index.metadata().and_then(|index| index.modified());
-        (!verify && indexed.is_ok_and(|time| source.is_untouched_since(time))) || source.verify().is_ok()
+    /// Reads the copy of `checkpoint`, and fails unless it can be restored.
+    pub(super) fn verify(&self, job: &JobName, checkpoint: &Checkpoint) -> anyhow::Result<()> {
+        self.source(job, checkpoint)?.verify()
     }
 
-    /// Writes `download` as the copy of `checkpoint`, in place of any damaged one.
+    /// Writes `download` as the copy of `checkpoint`, in place of any damaged one, and verifies it.
     pub(super) async fn add(
         &self,
         job: &JobName,
@@ -178,52 +203,69 @@ impl Directory {
         download: Download,
         bar: &ProgressBar,
     ) -> anyhow::Result<()> {
-        let Staged { folder: _staging, path: staged, entries } = download.stage_in(&self.root, bar).await?;
-        let (path, index) = self.paths(job, checkpoint);
+        let (first, index) = self.paths(job, checkpoint);
+        let context = || format!("cannot write {}", first.display());
+
+        let staging =
+            tempfile::Builder::new().prefix(OWN_FILES).tempdir_in(&self.root).with_context(context)?;
+        let staged = staging.path().join("checkpoint");
+        let bytes = download.bytes;
+        let target = staged.clone();
+        let written = download.read_with(bar, move |body| write_parts(&target, body, bytes, PART_BYTES));
+        let parts = written.await.with_context(context)?;
+
         let folder = self.folder_of(job);
-        let context = || format!("cannot write {}", path.display());
         fs::create_dir_all(&folder).with_context(context)?;
-        remove(&path)?;
-        fs::rename(staged, &path).with_context(context)?;
-        folder.ancestors().take(3).try_for_each(sync)?;
-        self.write_json(&index, &entries)
+        for number in 0..parts.len() {
+            fs::rename(part_path(&staged, number), part_path(&first, number)).with_context(context)?;
+        }
+        sync(&folder)?;
+
+        write_json(&index, &parts)?;
+        self.verify(job, checkpoint).context(NOT_KEPT)
     }
 
     /// Replaces the manifest's entry of `job`, or removes it. Then deletes the job's other checkpoints.
     pub(super) fn commit(&mut self, name: &JobName, job: Option<Job>) -> anyhow::Result<()> {
-        let kept: BTreeSet<String> =
-            job.iter().flat_map(|job| &job.checkpoints).map(Checkpoint::name).collect();
         if self.manifest.jobs.get(name) != job.as_ref() {
             self.manifest.jobs.remove(name);
             self.manifest.jobs.extend(job.map(|job| (name.clone(), job)));
-            self.write_json(&self.root.join(MANIFEST), &self.manifest)?;
+            write_json(&self.root.join(MANIFEST), &self.manifest)?;
         }
+        self.prune(name, &[])
+    }
+
+    /// Deletes the checkpoints of a job that are neither in the manifest nor `wanted`, and temporary files.
+    pub(super) fn prune(&self, name: &JobName, wanted: &[Checkpoint]) -> anyhow::Result<()> {
+        let listed = self.manifest.jobs.get(name).into_iter().flat_map(|job| &job.checkpoints);
+        let kept: BTreeSet<String> = listed.chain(wanted).map(Checkpoint::name).collect();
+
         let folder = self.folder_of(name);
-        // In reverse order, so that an index goes before its checkpoint.
-        for found in names_in(&folder).into_iter().rev() {
+        for found in names_in(&folder) {
             let text = found.to_string_lossy();
-            let stem = text.strip_suffix(".json").unwrap_or(&text);
-            if is_checkpoint_name(stem) && !kept.contains(stem) {
+            let (stem, _) = text.split_once('.').unwrap_or_default();
+            if text.starts_with(OWN_FILES) || (is_checkpoint_name(stem) && !kept.contains(stem)) {
                 remove(&folder.join(&found))?;
             }
         }
-        // Fails unless the folder is empty.
-        let _ = fs::remove_dir(folder);
+
+        if kept.is_empty() {
+            // Fails unless the folder is empty.
+            let _ = fs::remove_dir(folder);
+        }
         Ok(())
     }
+}
 
-    /// Replaces the file `path` atomically and durably.
-    fn write_json(&self, path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
-        let write = || {
-            let temporary = self.root.join(format!("{OWN_FILES}json"));
-            let mut file = File::create(&temporary)?;
-            file.write_all(&serde_json::to_vec_pretty(value)?)?;
-            file.sync_all()?;
-            fs::rename(temporary, path)
-        };
-        write().with_context(|| format!("cannot write {}", path.display()))?;
-        path.parent().map_or(Ok(()), sync)
-    }
+/// Replaces the file `path` atomically and durably, and reads it back.
+fn write_json(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
+    let write = || {
+        let json = serde_json::to_vec_pretty(value)?;
+        durable::write(path, &json, IfExists::Replace)?;
+        ensure!(fs::read(path)? == json, NOT_KEPT);
+        Ok(())
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn in_use(root: &Path) -> anyhow::Error {
@@ -256,9 +298,7 @@ fn names_in(folder: &Path) -> BTreeSet<PathBuf> {
 }
 
 fn sync(folder: &Path) -> anyhow::Result<()> {
-    File::open(folder)
-        .and_then(|folder| folder.sync_all())
-        .with_context(|| format!("cannot sync {}", folder.display()))
+    durable::sync(folder).with_context(|| format!("cannot sync {}", folder.display()))
 }
 
 fn remove(path: &Path) -> anyhow::Result<()> {

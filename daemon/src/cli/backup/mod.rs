@@ -35,21 +35,15 @@ pub(super) struct BackupArgs {
     /// that has gone back to an earlier round or was started anew.
     #[arg(long, value_name = "JOB")]
     forget: Vec<JobName>,
-    /// Check the checksums of the checkpoints that are already in the backup, and copy damaged ones again.
-    #[arg(long)]
-    verify: bool,
     #[command(flatten)]
     connection: Connection,
 }
 
-/// Returns whether `new` continues the training in `old`, so that it may replace `old` in a backup. A job that
-/// was deleted, restarted in an empty cluster, or lost rounds in a recovery, does not.
+/// Returns whether `new` continues the training in `old`, so that it may replace `old` in a backup.
 fn continues(new: &Job, old: &Job) -> bool {
-    let newest = |job: &Job| job.checkpoints.first().map(|checkpoint| checkpoint.round);
-    let is_shared = |checkpoint: &Checkpoint| checkpoint.is_among(&new.checkpoints);
-    let is_same_job = new.lineage.is_some() && new.lineage == old.lineage;
-    old.checkpoints.first().is_none_or(is_shared)
-        || (newest(new) > newest(old) && (is_same_job || old.checkpoints.iter().any(is_shared)))
+    let Some(saved) = old.checkpoints.first() else { return true };
+    let follows = |newest: &Checkpoint| new.identity.continues(newest.round, &old.identity, saved.round);
+    saved.is_among(&new.checkpoints) || new.checkpoints.first().is_some_and(follows)
 }
 
 fn rounds(checkpoints: &[Checkpoint]) -> String {
@@ -103,7 +97,7 @@ impl BackupArgs {
                     print_line(format_args!(
                         "job {name}: no longer exists; keeping {kept} until you pass --forget {name}"
                     ));
-                    return Ok(true);
+                    return Ok(is_intact(directory, name, old));
                 }
                 Some(old) if !continues(&job, old) => {
                     explain_divergence(name, &job, old);
@@ -112,11 +106,15 @@ impl BackupArgs {
                 _ => {}
             }
 
+            // Rounds that an interrupted backup has left must not take the space of the new ones.
+            directory.prune(name, &job.checkpoints)?;
+
             let mut is_complete = true;
+            let mut has_newest = true;
             let mut copied_bytes = 0;
             // The newest comes first, because it matters most and a running job may drop it later.
             for (age, checkpoint) in std::mem::take(&mut job.checkpoints).into_iter().enumerate() {
-                match self.copy(origin, directory, name, &checkpoint).await {
+                match copy(origin, directory, name, &checkpoint).await {
                     Ok(Some(bytes)) => {
                         copied_bytes += bytes;
                         job.checkpoints.push(checkpoint);
@@ -127,41 +125,63 @@ impl BackupArgs {
                     Err(error) => {
                         eprintln!("job {name}: cannot copy round {}: {error:#}", checkpoint.round);
                         is_complete = false;
+                        has_newest &= age > 0;
+                        // The backup's own copy may be unreadable only for now.
+                        if old.as_ref().is_some_and(|old| checkpoint.is_among(&old.checkpoints)) {
+                            job.checkpoints.push(checkpoint);
+                        }
                     }
                 }
             }
 
-            let Some(newest) = job.checkpoints.first().map(|checkpoint| checkpoint.round) else {
+            // Unless it has copied a newer round, an update without the newest would only take rounds away.
+            let newest = |job: &Job| job.checkpoints.first().map(|checkpoint| checkpoint.round);
+            if !has_newest && newest(&job) <= old.as_ref().and_then(newest) {
+                if let Some(old) = &old {
+                    print_line(format_args!("job {name}: {}; not updated", rounds(&old.checkpoints)));
+                }
                 return Ok(false);
-            };
-            // If the newest rounds could not be copied, the backup may have newer ones than those that could.
-            let newer = old.into_iter().flat_map(|old| old.checkpoints).filter(|old| old.round > newest);
-            job.checkpoints.splice(..0, newer);
+            }
 
             let summary = format!("job {name}: {}; copied {}", rounds(&job.checkpoints), size(copied_bytes));
             directory.commit(name, Some(job))?;
             print_line(summary);
             return Ok(is_complete);
         }
-        bail!("it drops its checkpoints faster than they can be requested; keep more with `retain --last`")
-    }
 
-    /// Copies `checkpoint` unless the backup has it. Returns the number of bytes copied, or `None` if the job
-    /// has dropped the checkpoint.
-    async fn copy(
-        &self,
-        origin: &Origin,
-        directory: &Directory,
-        job: &JobName,
-        checkpoint: &Checkpoint,
-    ) -> anyhow::Result<Option<u64>> {
-        if directory.has(job, checkpoint, self.verify) {
-            return Ok(Some(0));
-        }
-        let Some(download) = origin.open(job, checkpoint).await? else { return Ok(None) };
-        directory.add(job, checkpoint, download, &progress_bar()).await?;
-        Ok(Some(checkpoint.bytes))
+        eprintln!(
+            "job {name}: it drops its checkpoints faster than they can be requested; keep more with `retain --last`"
+        );
+        Ok(false)
     }
+}
+
+/// Copies `checkpoint` unless the backup has it intact. Returns the number of bytes copied, or `None` if the job has
+/// dropped the checkpoint.
+async fn copy(
+    origin: &Origin,
+    directory: &Directory,
+    job: &JobName,
+    checkpoint: &Checkpoint,
+) -> anyhow::Result<Option<u64>> {
+    if directory.verify(job, checkpoint).is_ok() {
+        return Ok(Some(0));
+    }
+    let Some(download) = origin.open(job, checkpoint).await? else { return Ok(None) };
+    directory.add(job, checkpoint, download, &progress_bar()).await?;
+    Ok(Some(checkpoint.bytes))
+}
+
+/// Verifies a job that only the backup has, and reports its damaged rounds.
+fn is_intact(directory: &Directory, name: &JobName, job: &Job) -> bool {
+    let mut is_intact = true;
+    for checkpoint in &job.checkpoints {
+        if let Err(error) = directory.verify(name, checkpoint) {
+            eprintln!("job {name}: round {} is damaged: {error:#}", checkpoint.round);
+            is_intact = false;
+        }
+    }
+    is_intact
 }
 
 /// Tells the user why `job` cannot replace `old`, its earlier state in the backup.

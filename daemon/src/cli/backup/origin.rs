@@ -9,11 +9,11 @@ use replication::{StorageError, Survivor};
 use super::directory::{Checkpoint, Job};
 use crate::BadInput;
 use crate::client::{Client, Download, RETRY_TIMEOUT, code_of};
-use crate::http::{CheckpointInfo, ClusterInfo, Code};
-use crate::jobs::{Catalog, JobName, JobState, JobStatus};
+use crate::http::{CheckpointInfo, Code};
+use crate::jobs::{Catalog, Identity, JobName, JobState, JobStatus, recorded_lease};
 
 pub(super) enum Origin {
-    Cluster { client: Client, id: String, jobs: Vec<JobName> },
+    Cluster { client: Client, jobs: Vec<JobName> },
     Store { survivor: Box<Survivor>, catalogs: BTreeMap<JobName, Catalog> },
 }
 
@@ -36,8 +36,7 @@ impl Origin {
                 .context("a backup needs a leader; to copy only what this host has, stop it and use --store"),
             None => error,
         })?;
-        let id = client.get::<ClusterInfo>("/v1/cluster").await?.id;
-        Ok(Self::Cluster { client, id, jobs: statuses.into_keys().collect() })
+        Ok(Self::Cluster { client, jobs: statuses.into_keys().collect() })
     }
 
     /// Reads the store in the folder `path`, or the one whose database is the file `path`, without changing it.
@@ -87,22 +86,24 @@ impl Origin {
     /// Describes `job` as it is now. A job that does not exist has no checkpoints.
     pub(super) async fn describe(&self, job: &JobName) -> anyhow::Result<Job> {
         Ok(match self {
-            Self::Cluster { client, id, .. } => {
+            Self::Cluster { client, .. } => {
                 let path = format!("/v1/jobs/{job}/retention");
                 // The state is read first, so that a finished job has its last round.
                 let status = statuses(client).await?.remove(job);
                 Job {
                     state: status.as_ref().map_or(JobState::Waiting, JobStatus::lasting_state),
-                    lineage: status.and_then(|status| Some(format!("{id}-{}", status.lineage?))),
                     retention: client.retrying(RETRY_TIMEOUT).get(&path).await?,
                     checkpoints: checkpoints(client, job).await?,
+                    // Read last, so that the rounds of a job that has just started anew never pass for the old job's.
+                    identity: client.retrying(RETRY_TIMEOUT).identity(job).await?,
                 }
             }
             Self::Store { survivor, catalogs } => {
                 let catalog = catalogs.get(job);
+                let (state, token) = recorded_lease(job, &survivor.records());
                 Job {
-                    lineage: None,
-                    state: JobState::recorded(job, &survivor.records()),
+                    identity: Identity { lineage: catalog.and_then(|catalog| catalog.lineage), token },
+                    state,
                     retention: catalog.map(|catalog| catalog.retention).unwrap_or_default(),
                     checkpoints: catalog
                         .into_iter()

@@ -14,7 +14,7 @@ use super::rounds;
 use crate::BadInput;
 use crate::cli::{Connection, print_line, progress_bar};
 use crate::client::{Client, Put, RETRY_TIMEOUT};
-use crate::jobs::{JobName, JobState};
+use crate::jobs::{Identity, JobName, JobState};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RestoreArgs {
@@ -46,7 +46,7 @@ impl RestoreArgs {
         for (name, job) in &mut jobs {
             for checkpoint in std::mem::take(&mut job.checkpoints) {
                 let round = checkpoint.round;
-                match directory.source(name, &checkpoint).and_then(|source| source.verify()) {
+                match directory.verify(name, &checkpoint) {
                     Ok(()) => job.checkpoints.push(checkpoint),
                     Err(error) if self.skip_damaged => {
                         eprintln!("job {name}: skipping round {round}: {error:#}");
@@ -71,33 +71,22 @@ impl RestoreArgs {
         let states = statuses(&client).await?;
         let mut plan = Vec::new();
         for (name, job) in &jobs {
-            let present = checkpoints(&client, name).await?;
-            let remedy = "Nothing was restored; select other jobs with --job, or";
-            if !present
-                .iter()
-                .all(|checkpoint| checkpoint.is_among(&directory.manifest.jobs[name].checkpoints))
-            {
-                bail!(BadInput(format!(
-                    "the cluster has a different job {name}, with {}. {remedy} end its trainers and delete it with \
-                     `checkpoint-store rm --job {name}`",
-                    rounds(&present)
-                )));
-            }
-            let newest = present.first().map(|checkpoint| checkpoint.round);
-            let is_complete = newest >= job.checkpoints.first().map(|checkpoint| checkpoint.round);
-            match states.get(name).map(|status| &status.state) {
-                // An interrupted restore leaves the job stopped, so any other state is the job's own.
-                Some(state) if is_complete && *state != JobState::Stopped => {
-                    print_line(format_args!("job {name}: already restored, and {state}"));
-                }
-                Some(JobState::Running) => {
-                    bail!(BadInput(format!(
-                        "job {name} is running. {remedy} run `checkpoint-store stop --job {name}`"
-                    )));
-                }
-                _ => plan.push((name, job, newest)),
+            let present = Present {
+                checkpoints: checkpoints(&client, name).await?,
+                identity: client.retrying(RETRY_TIMEOUT).identity(name).await?,
+                state: states.get(name).map_or(JobState::Waiting, |status| status.state),
+            };
+            if present.needs_restore(name, &directory.manifest.jobs[name], job.checkpoints[0].round)? {
+                plan.push((name, job, present.newest()));
+            } else {
+                print_line(format_args!(
+                    "job {name}: already restored, and {} with {}",
+                    present.state,
+                    rounds(&present.checkpoints)
+                ));
             }
         }
+
         for (name, job, newest) in plan {
             let restored = restore(&client, &directory, name, job, newest).await;
             restored.with_context(|| {
@@ -116,6 +105,56 @@ impl RestoreArgs {
     }
 }
 
+/// What the cluster has under the name of a job in the backup.
+struct Present {
+    identity: Identity,
+    state: JobState,
+    checkpoints: Vec<Checkpoint>,
+}
+
+impl Present {
+    fn newest(&self) -> Option<u64> {
+        self.checkpoints.first().map(|checkpoint| checkpoint.round)
+    }
+
+    /// Returns whether the job `saved`, whose newest intact checkpoint is of `round`, has yet to be restored. Fails
+    /// if that would overwrite other work.
+    fn needs_restore(&self, name: &JobName, saved: &Job, round: u64) -> Result<bool, BadInput> {
+        // An interrupted restore leaves the job stopped, so any other state is the job's own.
+        let is_stopped = self.state == JobState::Stopped;
+        let is_complete =
+            self.newest().is_some_and(|newest| self.identity.continues(newest, &saved.identity, round));
+        if is_complete && (!is_stopped || self.newest() > Some(round)) {
+            return Ok(false);
+        }
+
+        // A restored checkpoint may be cut into other chunks than the original, and then has another digest.
+        let is_restored = |own: &Checkpoint| {
+            is_stopped
+                && saved.checkpoints.iter().any(|other| other.round == own.round && other.bytes == own.bytes)
+        };
+        let is_saved = |own: &Checkpoint| {
+            self.identity.lineage == saved.identity.lineage
+                && (own.is_among(&saved.checkpoints) || is_restored(own))
+        };
+
+        let remedy = "Nothing was restored; select other jobs with --job, or";
+        if !self.checkpoints.iter().all(is_saved) {
+            return Err(BadInput(format!(
+                "the cluster has a different job {name}, with {}. {remedy} end its trainers and delete it with \
+                 `checkpoint-store rm --job {name}`",
+                rounds(&self.checkpoints)
+            )));
+        }
+        if self.state == JobState::Running {
+            return Err(BadInput(format!(
+                "job {name} is running. {remedy} run `checkpoint-store stop --job {name}`"
+            )));
+        }
+        Ok(true)
+    }
+}
+
 /// Stores the checkpoints of `job` after the round `newest`, which an earlier attempt has reached.
 async fn restore(
     client: &Client,
@@ -131,6 +170,7 @@ async fn restore(
 
     // The job stays stopped if the restore is interrupted, so that no trainer resumes from an older round.
     call(Method::POST, "stop", json!({})).await?;
+    call(Method::PUT, "identity", json!(job.identity)).await?;
     call(Method::PUT, "retention", json!(job.retention)).await?;
 
     // Oldest first, because rounds only increase.

@@ -1,17 +1,19 @@
 //! `run`: keeps one instance of a command running somewhere in the cluster.
 //!
 //! ```text
-//!   check     mistakes in the command       workdir    the folder: its owner, and restores
+//!   check     mistakes in the command       workdir    the folder: its lock, and restores
+//!   owner     whose folder it is            failures   when to give up
 //!   process   the command's processes       stopping   signals, the grace period, and what an exit means
 //! ```
 
 mod check;
+mod failures;
+mod owner;
 mod process;
 mod stopping;
 mod workdir;
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -25,16 +27,17 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use self::failures::Failures;
 pub(super) use self::process::{KEEPER_COMMAND, keep};
 use self::process::{Process, Signals, kill_leftovers};
 use self::stopping::{Outcome, Stopping};
-use self::workdir::{Lock, Owner, Workdir};
+use self::workdir::{Lock, Workdir};
 use super::checkpoints::{DEFERRED, DIR_VARIABLE, JOB_VARIABLE, JobArgs, LEASE_VARIABLE, report_failed_put};
 use super::progress_bar;
 use crate::BadInput;
 use crate::client::{Claim, Client, NoAnswer, Put, RETRY_INTERVAL, Staged, code_of};
 use crate::folder::Exclude;
-use crate::http::{CheckpointInfo, ClusterInfo, Code, FileInfo};
+use crate::http::{CheckpointInfo, Code};
 use crate::jobs::{JobName, JobState, JobStatus, LeaseState, Terms};
 use crate::view::size;
 
@@ -49,6 +52,8 @@ const STANDBY_HEAD_START: Duration = Duration::from_secs(1);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The least progress timeout during a restore, whose work on the local disk the daemon does not see.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long `run` waits for the job's lineage before it exits.
+const LINEAGE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_SECONDS: f64 = 1e9;
 
 const AFTER_HELP: &str = "\
@@ -92,6 +97,8 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     lease_timeout: Option<Duration>,
     /// Give up after the command has failed or hung this many times in a row without a new checkpoint.
+    ///
+    /// A checkpoint is not new if only its times or its logs have changed.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     max_failures: u32,
     /// Keep this many of the newest folders in DIR.aside, and the largest.
@@ -156,7 +163,14 @@ impl RunArgs {
             Ok(lock) => lock?,
             Err(signal) => return Ok(exit_code(signal)),
         };
-        runner.keep_running(&lock, &mut signals).await
+
+        let code = tokio::select! {
+            code = runner.keep_running(&lock, &mut signals) => code,
+            never = runner.keep_recording_lineage(&lock) => match never {},
+        };
+        // The job's first checkpoint may be only a moment old.
+        let _ = timeout(LINEAGE_TIMEOUT, runner.record_lineage(&lock)).await;
+        code
     }
 }
 
@@ -187,7 +201,7 @@ impl Runner {
             bail!(in_use());
         }
         let owner = self.check_owner().await?;
-        let locked = self.dir.lock().and_then(|lock| lock.set_owner(&owner).map(|()| lock));
+        let locked = self.dir.lock().and_then(|lock| self.dir.set_owner(&lock, &owner).map(|()| lock));
         let lock = locked.map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => in_use(),
             _ => self.refuse(format_args!(
@@ -201,53 +215,8 @@ impl Runner {
         Ok(lock)
     }
 
-    /// Checks that the folder may hold this job's checkpoints, and returns its rightful owner. That is so if it
-    /// has done so before in this cluster, or if the store has all its files.
-    async fn check_owner(&self) -> anyhow::Result<Owner> {
-        let ClusterInfo { id } = self.client.retrying(Duration::MAX).get("/v1/cluster").await?;
-        let owner = Owner { job: self.job().clone(), cluster: id };
-        let previous = self.dir.owner();
-        if previous.as_ref() == Some(&owner) {
-            return Ok(owner);
-        }
-
-        let files = self.dir.files().map_err(|error| self.refuse(format_args!("cannot read it: {error}")))?;
-        if files.is_empty() {
-            return Ok(owner);
-        }
-
-        let listed = self.call::<Vec<FileInfo>>(Method::GET, "checkpoints/latest/files", json!({})).await;
-        let stored: BTreeMap<PathBuf, u64> = match listed {
-            Err(error) if error.is::<NoAnswer>() => return Err(error),
-            listed => {
-                listed.unwrap_or_default().into_iter().map(|file| (file.path.into(), file.bytes)).collect()
-            }
-        };
-        let Some((extra, _)) = files.iter().find(|(path, bytes)| stored.get(*path) != Some(bytes)) else {
-            return Ok(owner);
-        };
-
-        let job = &owner.job;
-        let extra = extra.display();
-        let problem = match previous {
-            Some(Owner { cluster, .. }) if cluster != owner.cluster => format!(
-                "it belongs to cluster {cluster}, but this host's daemon serves cluster {}; start `serve` in the \
-                 folder that has the first cluster's cluster.toml",
-                owner.cluster
-            ),
-            Some(Owner { job, .. }) => format!("it belongs to job {job}; use a new folder"),
-            None => format!("job {job} has not stored its file {extra}; use a new folder"),
-        };
-        let dir = self.args.dir.display();
-        let exclude = self.args.exclude.as_options();
-        bail!(self.refuse(format_args!(
-            "{problem}. To continue from its content instead, first run `checkpoint-store put --job {job}{exclude} {dir}`"
-        )))
-    }
-
     async fn keep_running(&self, lock: &Lock, signals: &mut Signals) -> anyhow::Result<u8> {
-        // One entry per failed run of the command: the round from which that run started.
-        let mut failures = Vec::new();
+        let mut failures = Failures::default();
         loop {
             let (claim, token) = match unless_stopped(signals, self.acquire(lock)).await {
                 Err(signal) => return Ok(exit_code(signal)),
@@ -257,8 +226,9 @@ impl Runner {
                 },
             };
 
-            let mut round = None;
-            let reason = match self.hold(claim, token, lock, &mut round, signals).await? {
+            let outcome = self.hold(claim, token, lock, signals).await?;
+            let has_failed = matches!(outcome, Outcome::Failed(_) | Outcome::Incomplete(_));
+            let reason = match outcome {
                 Outcome::Completed => break,
                 Outcome::FailedAfterFinish(reason) => {
                     bail!("job {} is finished, but then {reason}", self.job())
@@ -272,13 +242,16 @@ impl Runner {
                 }
                 Outcome::Stopped => continue,
                 Outcome::Lost(reason) => format!("the lease is lost: {reason}"),
-                Outcome::Failed(reason) => self.count_failure(&mut failures, round, reason)?,
-                Outcome::Incomplete(reason) => self.count_failure(
-                    &mut failures,
-                    round,
-                    format!("the job is not finished, because {reason}"),
-                )?,
+                Outcome::Failed(reason) => reason,
+                Outcome::Incomplete(reason) => format!("the job is not finished, because {reason}"),
             };
+
+            if has_failed {
+                match unless_stopped(signals, self.count_failure(&mut failures, &reason)).await {
+                    Ok(counted) => counted?,
+                    Err(signal) => return Ok(exit_code(signal)),
+                }
+            }
 
             log(reason);
             if let Err(signal) = unless_stopped(signals, sleep(STANDBY_HEAD_START)).await {
@@ -293,19 +266,14 @@ impl Runner {
         Ok(0)
     }
 
-    /// Returns `reason`, or an error if it is time to give up.
-    fn count_failure(
-        &self,
-        failures: &mut Vec<Option<u64>>,
-        round: Option<u64>,
-        reason: String,
-    ) -> anyhow::Result<String> {
-        failures.retain(|earlier| *earlier == round);
-        failures.push(round);
-        if failures.len() >= self.args.max_failures as usize {
-            bail!("giving up after {} failures without a new checkpoint: {reason}", failures.len());
+    /// Fails if it is time to give up. A new round alone is no progress, because a command may save what it has
+    /// just loaded.
+    async fn count_failure(&self, failures: &mut Failures, reason: &str) -> anyhow::Result<()> {
+        let count = failures.record(self.newest_checksums().await.ok().map(|files| files.state()));
+        if count >= self.args.max_failures {
+            bail!("giving up after {count} failures without a new checkpoint: {reason}");
         }
-        Ok(reason)
+        Ok(())
     }
 
     /// Waits for the job's lease. Returns `None` if the job is finished. If the local daemon stops answering,
@@ -315,10 +283,7 @@ impl Runner {
         let progress_timeout = progress_timeout.map(|limit| limit.max(RESTORE_TIMEOUT));
         let attempt = async || {
             // The daemon may have been replaced by one of another cluster.
-            let owner = self.check_owner().await?;
-            if self.dir.owner().as_ref() != Some(&owner) {
-                lock.set_owner(&owner)?;
-            }
+            self.dir.set_owner(lock, &self.check_owner().await?)?;
 
             let terms = Terms { progress_timeout, lease_timeout, folders_only: true };
             let mut claim = self.client.claim(self.job(), terms).await?;
@@ -370,17 +335,16 @@ impl Runner {
         std::future::pending().await
     }
 
-    /// Restores the checkpoint, whose round it sets, runs the command, and releases the lease.
+    /// Restores the checkpoint, runs the command, and releases the lease.
     async fn hold(
         &self,
         mut claim: Claim,
         token: u64,
         lock: &Lock,
-        round: &mut Option<u64>,
         signals: &mut Signals,
     ) -> anyhow::Result<Outcome> {
         let work = async {
-            *round = match unless_stopped(signals, self.restore(token)).await {
+            let round = match unless_stopped(signals, self.restore(token)).await {
                 Ok(restored) => restored?,
                 Err(signal) => return Ok(Outcome::Signalled(signal)),
             };
@@ -390,7 +354,7 @@ impl Runner {
                 self.call::<()>(Method::POST, &path, body).await?;
             }
 
-            let process = Process::spawn(&self.args.command, &self.environment(token, *round), &lock.tag)?;
+            let process = Process::spawn(&self.args.command, &self.environment(token, round), &lock.tag)?;
             match self.supervise(process, &mut claim, token, lock, signals).await? {
                 Outcome::Completed => match unless_stopped(signals, self.finish(token)).await {
                     Ok(finished) => finished.map(|()| Outcome::Completed),

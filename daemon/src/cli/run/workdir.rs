@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use serde::{Deserialize, Serialize};
 
 use crate::folder::{Exclude, PIECE_BYTES};
-use crate::jobs::JobName;
+use crate::jobs::{JobName, Lineage};
 
 /// The name, or suffix, of the file that names the folder's job and cluster. It is also the folder's lock.
 const OWNER_FILE: &str = ".checkpoint-job";
@@ -19,17 +20,21 @@ const STAGING: &str = ".checkpoint-restore";
 const OWNER_WRITE: u32 = 0o200;
 
 /// The job whose checkpoints a folder holds.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Owner {
     pub(super) job: JobName,
     pub(super) cluster: String,
+    /// See [`ClusterInfo::incarnation`](crate::http::ClusterInfo::incarnation).
+    pub(super) incarnation: String,
+    /// `None` until `run` has seen that the job has a checkpoint.
+    pub(super) lineage: Option<Lineage>,
 }
 
 #[derive(Debug)]
 pub(super) struct Workdir {
     pub(super) path: PathBuf,
     pub(super) exclude: Exclude,
-    owner_file: PathBuf,
+    pub(super) owner_file: PathBuf,
     /// Has a numbered folder for each time that files were moved aside.
     aside: PathBuf,
 }
@@ -40,14 +45,6 @@ pub(super) struct Lock {
     file: File,
     /// Identifies the lock's file, and so the folder, among all that are in use.
     pub(super) tag: String,
-}
-
-impl Lock {
-    pub(super) fn set_owner(&self, Owner { job, cluster }: &Owner) -> io::Result<()> {
-        self.file.set_len(0)?;
-        (&self.file).write_all(format!("{job}\n{cluster}\n").as_bytes())?;
-        self.file.sync_all()
-    }
 }
 
 struct Rename {
@@ -88,8 +85,17 @@ impl Workdir {
 
     pub(super) fn owner(&self) -> Option<Owner> {
         let text = fs::read_to_string(&self.owner_file).ok()?;
-        let (job, cluster) = text.trim_end().split_once('\n')?;
-        Some(Owner { job: job.parse().ok()?, cluster: cluster.into() })
+        text.lines().rev().find_map(|line| serde_json::from_str(line).ok())
+    }
+
+    /// Records `owner`, unless it is the owner already.
+    pub(super) fn set_owner(&self, lock: &Lock, owner: &Owner) -> io::Result<()> {
+        if self.owner().as_ref() == Some(owner) {
+            return Ok(());
+        }
+        // Append a line, so that a power cut leaves either the new owner or the previous one.
+        (&lock.file).write_all(format!("\n{}\n", serde_json::to_string(owner)?).as_bytes())?;
+        lock.file.sync_all()
     }
 
     pub(super) fn is_locked(&self) -> bool {

@@ -1,0 +1,57 @@
+//! Writes a stream as a series of files of limited size. All functions block.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Read};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Advice, fadvise};
+use serde::{Deserialize, Serialize};
+
+use super::unpack::incomplete;
+use super::{Hashing, PIECE_BYTES};
+
+/// One file of the series.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Part {
+    pub(super) bytes: u64,
+    /// The file's checksum, as `b3sum` prints it.
+    pub(super) blake3: String,
+}
+
+/// Returns the path of a part: `first`, `first.001`, `first.002` and so on, so that `cat first*` joins them.
+pub(crate) fn part_path(first: &Path, number: usize) -> PathBuf {
+    let mut path = first.as_os_str().to_owned();
+    if number > 0 {
+        path.push(format!(".{number:03}"));
+    }
+    path.into()
+}
+
+/// Writes `bytes` of `content` to new files of at most `part_bytes` each, and syncs them.
+pub(crate) fn write_parts(
+    first: &Path,
+    mut content: impl Read,
+    bytes: u64,
+    part_bytes: u64,
+) -> io::Result<Vec<Part>> {
+    let write = |number: u64| {
+        let left_bytes = bytes - number * part_bytes;
+        write_part(&part_path(first, number as usize), &mut content, left_bytes.min(part_bytes))
+    };
+    (0..bytes.div_ceil(part_bytes).max(1)).map(write).collect()
+}
+
+fn write_part(path: &Path, content: impl Read, bytes: u64) -> io::Result<Part> {
+    let mut file =
+        BufWriter::with_capacity(PIECE_BYTES, File::options().write(true).create_new(true).open(path)?);
+    let mut hasher = blake3::Hasher::new();
+    if io::copy(&mut Hashing(content.take(bytes), &mut hasher), &mut file)? != bytes {
+        return Err(incomplete());
+    }
+
+    let file = file.into_inner()?;
+    file.sync_all()?;
+    // Drop the file from the page cache, so that a verification reads what the disk has kept.
+    let _ = fadvise(&file, 0, None, Advice::DontNeed);
+    Ok(Part { bytes, blake3: hasher.finalize().to_string() })
+}
