@@ -7,17 +7,21 @@ Usage: `for epoch in resumable(range(100), "plates", model=model, optimizer=opti
 from __future__ import annotations
 
 import pickle
+import sys
 import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any, TypeVar
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from .errors import Refused
+from .plain import Original, has_state_dict
 from .state import Freezing, load, random_state, set_gradients, set_random_state
 from .store import Store
 from .training import Turn
+from .variables import Scope, UnsavedVariables
 
 __all__ = ["resumable"]
 
@@ -26,6 +30,7 @@ _T = TypeVar("_T")
 
 def resumable(
     steps: Sequence[_T],
+    /,
     job: str | Store | None = None,
     *,
     every: int = 1,
@@ -35,8 +40,10 @@ def resumable(
 ) -> Iterator[_T]:
     """Wait for the job's lease, restore `objects` and the random generators, and yield the steps that are left.
 
-    Each of `objects` must have `state_dict()` and `load_state_dict()`, or be a `torch.Generator`. They are saved in the
-    background every `every` steps, with the number of completed steps as the checkpoint's round.
+    `objects` are saved in the background every `every` steps, with the number of completed steps as the checkpoint's
+    round. Objects with `state_dict()`, random generators, collections, arrays and simple objects are restored in place.
+    Pass a number, or another value that the loop replaces, under the name of its variable, as in `lr=lr`: that variable
+    is then saved, and assigned when the job resumes. A warning names the variables that change but are not saved.
 
     After the last step, they are saved once more and the job is marked as finished. After SIGTERM or
     `checkpoint-store stop`, they are saved at the end of the step, and `Stopped` is raised. Leaving the loop early
@@ -51,20 +58,16 @@ def resumable(
         raise Refused(f"every={every!r}: use 1 or more steps between checkpoints")
     if not objects:
         raise Refused("nothing to save: pass model=model, optimizer=optimizer, and whatever else training changes")
-    for name, value in objects.items():
-        if not isinstance(value, torch.Generator) and not (
-            hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
-        ):
-            raise Refused(
-                f"{name}= cannot be saved: pass an object with state_dict() and load_state_dict(), or a torch.Generator"
-            )
+    saved = _Objects(objects, Scope(sys._getframe(1)))
     store = job if isinstance(job, Store) else Store(job)
-    return _run(steps, Turn(store, progress_timeout_s, lease_timeout_s), every, _Objects(objects))
+    return _run(steps, Turn(store, progress_timeout_s, lease_timeout_s), every, saved)
 
 
 def _run(steps: Sequence[_T], turn: Turn, every: int, objects: _Objects) -> Iterator[_T]:
     def save(step: int, early_stop: object = None) -> None:
         if step > turn.step:
+            if turn.ranks.rank == 0:
+                unsaved.check(objects.current())
             turn.save(
                 step,
                 {"step": step, "early_stop": early_stop, "random": random_state(), **objects.state(turn.ranks.rank)},
@@ -75,9 +78,11 @@ def _run(steps: Sequence[_T], turn: Turn, every: int, objects: _Objects) -> Iter
             save(done + 1, turn.early_stop(len(steps)))
             turn.finish(early=True)
 
+    objects.require_variables()
     with turn, register_optimizer_step_post_hook(torch.compiler.disable(objects.on_optimizer_step)):
         turn.catch_signals()
         done, early_stop = _restore(turn, objects)
+        unsaved = UnsavedVariables(objects.caller, objects.variables, objects.current())
         turn.step = done
         if turn.has_stopped_early(early_stop, len(steps)):
             turn.finish()
@@ -119,7 +124,10 @@ def _restore(turn: Turn, objects: _Objects) -> tuple[int, object]:
             ) from error
     if names != sorted(objects.by_name):
         raise Refused(f"{about} has {names}, not {sorted(objects.by_name)}: pass the same objects, {remedy}")
-    objects.load(state)
+    try:
+        objects.load(state)
+    except LookupError as error:
+        raise Refused(f"{about} has another structure ({error}): pass the same objects, {remedy}") from error
     set_random_state(state["random"])
     return int(state.get("step", round)), state.get("early_stop")
 
@@ -128,11 +136,38 @@ def _parameters_of(optimizer: Any) -> list[Any]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
+def _pack_plain(original: Original, current: object) -> dict[str, Any]:
+    packed = original.pack(current)
+    # Checkpoints are loaded on the CPU, and a tensor that the loop has made has no original to take its device from.
+    devices = [str(leaf.device) for leaf in tree_leaves(packed) if isinstance(leaf, torch.Tensor)]
+    return {"plain": packed, "devices": devices}
+
+
+def _restore_plain(original: Original, saved: dict[str, Any]) -> Any:
+    packed = saved["plain"]
+    if set(saved["devices"]) - {"cpu"}:
+        devices = iter(saved["devices"])
+        packed = tree_map_only(torch.Tensor, lambda tensor: tensor.to(next(devices)), packed)
+    return original.restore(packed)
+
+
 class _Objects:
     """What the loop trains, including the layers that it unfreezes and adds to an optimizer on the way."""
 
-    def __init__(self, by_name: dict[str, Any]) -> None:
+    def __init__(self, by_name: dict[str, Any], caller: Scope) -> None:
         self.by_name = by_name
+        self.caller = caller
+        self._plain = {
+            name: Original(value)
+            for name, value in by_name.items()
+            if isinstance(value, dict) or not has_state_dict(value)
+        }
+        # The plain values that were passed under the names of their variables.
+        self.variables = {
+            name for name, value in caller.read().items() if name in self._plain and value is by_name[name]
+        }
+        self.require_variables()
+
         self._models = {name: value for name, value in by_name.items() if isinstance(value, torch.nn.Module)}
         self._optimizers = {name: value for name, value in by_name.items() if isinstance(value, torch.optim.Optimizer)}
         self._freezing = {name: Freezing(model) for name, model in self._models.items()}
@@ -140,6 +175,20 @@ class _Objects:
         # The gradient that an optimizer has last applied to each parameter, and its version. Most loops leave these in
         # place until their next step, and saving them would make every checkpoint larger.
         self._applied: dict[int, tuple[weakref.ref[Any], int]] = {}
+
+    def require_variables(self) -> None:
+        """Raise `Refused` if a value can be restored neither in place nor by assigning its variable."""
+        self.variables &= self.caller.read().keys()
+        for name, original in self._plain.items():
+            if not original.is_mutable and name not in self.variables:
+                raise Refused(
+                    f"{name}= cannot be restored: pass a variable of the function that has the loop under its own "
+                    f"name, as in {name}={name}, or pass the dict or the object that holds the value"
+                )
+
+    def current(self) -> dict[str, Any]:
+        """Return the objects by name, with the present values of the variables."""
+        return self.by_name | {name: value for name, value in self.caller.read().items() if name in self.variables}
 
     def on_optimizer_step(self, optimizer: Any, *_: object) -> None:
         for parameter in _parameters_of(optimizer):
@@ -155,10 +204,10 @@ class _Objects:
         return gradient if gradient.is_sparse or gradient.any() else None
 
     def state(self, rank: int) -> dict[str, Any]:
-        own = {name: value for name, value in self.by_name.items() if rank == 0 or not self._is_replicated(value)}
+        own = {name: value for name, value in self.current().items() if rank == 0 or not self._is_replicated(value)}
         return {
             "objects": {
-                name: value.get_state() if isinstance(value, torch.Generator) else value.state_dict()
+                name: _pack_plain(self._plain[name], value) if name in self._plain else value.state_dict()
                 for name, value in own.items()
             },
             "freezing": {name: freezing.changes() for name, freezing in self._freezing.items()},
@@ -178,8 +227,10 @@ class _Objects:
                 if index >= len(self._optimizers[name].param_groups):
                     self._optimizers[name].add_param_group({"params": [parameters[key] for key in keys]})
         for name, value in self.by_name.items():
-            if isinstance(value, torch.Generator):
-                value.set_state(state["objects"][name])
+            if name in self._plain:
+                restored = _restore_plain(self._plain[name], state["objects"][name])
+                if name in self.variables:
+                    self.caller.assign(name, restored)
             else:
                 value.load_state_dict(state["objects"][name])
         for name, gradients in state.get("gradients", {}).items():

@@ -367,6 +367,63 @@ class TorchTest(Adapter):
         self.store.download(self.folder / "last")
         self.assertEqual(torch.load(self.folder / "last/checkpoint.pt")["gradients"], {"optimizer": [None] * 4})
 
+    def test_variables_and_plain_objects_are_restored(self) -> None:
+        def train(store: Store | None, on_step: jobs.OnStep) -> str:
+            model, data = jobs.begin()
+            lr = 0.5
+            best = model.state_dict()
+            scale = torch.ones(1, requires_grad=True)
+            recent = deque[float](maxlen=2)
+            state = {"recent": recent, "steps": 0}
+            saved = {"model": model, "lr": lr, "best": best, "scale": scale, "state": state}
+            for step in resumable(range(1, 9), store, **saved) if store else range(1, 9):
+                on_step(step)
+                parameters = [*model.parameters(), scale]
+                loss = scale * jobs.loss_of(model, *data.tensors)
+                for parameter, gradient in zip(parameters, torch.autograd.grad(loss, parameters), strict=True):
+                    parameter.data -= lr * gradient / 10
+                lr /= 2
+                recent.append(loss.item())
+                state["steps"] += 1
+                if step == 3:
+                    best = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+            return repr([jobs.digest(model), lr, best, scale, state])
+
+        self.train = train
+        with self.assertNoLogs("checkpoint_store.variables"):
+            self.check_resumes({2: 2, 5: 5, 8: 8})
+        self.store.forget()
+        self.check_finished()
+
+    def test_a_warning_names_what_changes_and_is_not_saved(self) -> None:
+        with self.assertNoLogs("checkpoint_store.variables"):
+            self.train(self.store, int, unfreeze=True)
+        self.store.forget()
+
+        model = torch.nn.Linear(1, 1)
+        average = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.Adam(model.parameters())
+        schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+        noise = 1.0
+        model.temperature = 1.0
+        with self.assertLogs("checkpoint_store.variables") as logs:
+            for _ in resumable(range(2), self.store, model=model, optimizer=optimizer):
+                model(noise * torch.randn(1)).backward()
+                optimizer.step()
+                schedule.step()
+                average.bias.data.lerp_(model.bias.data, 0.1)
+                noise /= 2
+                model.temperature /= 2
+        self.assertIn("Pass average=average, noise=noise, schedule=schedule to", logs.output[0])
+        self.assertIn("changes model.temperature, which", logs.output[1])
+
+    def test_a_variable_of_a_function_that_has_returned_is_refused(self) -> None:
+        def steps(lr: float) -> Iterator[int]:
+            return resumable(range(1), self.store, lr=lr)
+
+        with self.assertRaisesRegex(Refused, "lr= cannot be restored"):
+            next(steps(0.5))
+
     def test_a_container_that_cannot_be_allowed_has_another_remedy(self) -> None:
         for value, allowed in itertools.product((deque([1]), defaultdict(list, a=[1])), (False, True)):
             optimizer = torch.optim.SGD([{"params": torch.nn.Linear(1, 1).parameters(), "value": value}])
@@ -478,7 +535,7 @@ class TorchTest(Adapter):
             resumable(loader, self.store, model=model)
         with self.assertRaisesRegex(Refused, "pass model=model"):
             resumable(range(1), self.store)
-        with self.assertRaisesRegex(Refused, r"best= cannot be saved"):
+        with self.assertRaisesRegex(Refused, r"best= cannot be restored"):
             resumable(range(1), self.store, best=0.5)
         with (
             patch.dict(os.environ, {"LOCAL_RANK": "1", "WORLD_SIZE": "2"}),
