@@ -216,9 +216,7 @@ class FormatTest(SpoolTest):
             arrays = {
                 str(at): {"Array": ["float32", [1], "numpy.ndarray", ["npy", "a", "C"]]} for at in range(references)
             }
-            header = json.dumps(
-                {"content": {"RecordDict": {"arrays": {"ArrayRecord": arrays}}}, "has_state": [False, False]}
-            )
+            header = json.dumps({"content": {"RecordDict": {"arrays": {"ArrayRecord": arrays}}}, "version": None})
             replies: list[Message] = []
             hosts = Loopback(echo, 1, {})
             with patch.object(hosts.clients[1], "answer", lambda *_: (header, {MODEL: spool.keep(file, self.folder)})):

@@ -592,7 +592,7 @@ class ProcessTest(unittest.TestCase):
             hosts.command(1, "get", "--job", "kinds", "model")
             self.assertEqual(
                 sorted(os.listdir(hosts.folder / "model")),
-                ["model.safetensors", "results-0.jsonl", "run.json", "state.safetensors"],
+                ["metrics.csv", "model.safetensors", "results-0.jsonl", "run.json", "state.safetensors"],
             )
             hosts.command(1, "backup", "copy")
             with Hosts(1, run_config="kind='long' nodes=1", start=False) as other:

@@ -169,6 +169,7 @@ impl GetArgs {
             _ = stop_signal()? => bail!("interrupted"),
         };
         bar.finish_and_clear();
+        super::metrics::add_csv(&client, job, round, &staged.path).await?;
 
         std::fs::rename(&staged.path, &path).with_context(|| format!("cannot write {shown}"))?;
         print_line(format_args!("wrote round {round} of job {job} to {shown}"));

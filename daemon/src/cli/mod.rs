@@ -5,6 +5,7 @@ mod checkpoints;
 mod flower;
 mod jobs;
 mod logs;
+mod metrics;
 mod operate;
 mod recover;
 mod run;
@@ -84,7 +85,7 @@ enum Command {
     Finish(checkpoints::JobArgs),
     /// List each job's newest checkpoint, or all of one job.
     Ls(checkpoints::LsArgs),
-    /// Download a checkpoint.
+    /// Download a checkpoint, and a Flower app's metrics as CSV.
     Get(checkpoints::GetArgs),
     /// Store a file or a folder as a checkpoint.
     Put(checkpoints::PutArgs),

@@ -119,6 +119,14 @@ impl App {
         &self.project.code.job
     }
 
+    /// Returns where the app's files usually are: in the working directory, or next to its code.
+    pub(super) fn output_folders(&self) -> Vec<String> {
+        let resolved = [Path::new("."), &self.dir].into_iter().flat_map(Path::canonicalize);
+        let mut folders: Vec<String> = resolved.map(|folder| folder.display().to_string()).collect();
+        folders.dedup();
+        folders
+    }
+
     /// Returns whether the code in the folder is still the one that was read.
     pub(super) async fn has_same_code(&self) -> bool {
         let dir = self.dir.clone();

@@ -15,7 +15,7 @@ use crate::jobs::{JobName, Run, Source};
 pub const REQUEST_TAG: u8 = 0x72;
 
 /// The version of the protocol between the daemon and Python. It must equal `PROTOCOL` in `channel.py`.
-pub(super) const VERSION: u32 = 2;
+pub(super) const VERSION: u32 = 3;
 
 /// Maximum total size of the arrays in one message. The limit exists because Python holds them all in memory.
 pub(super) const MAX_ARRAY_BYTES: u64 = 16 << 30;
@@ -147,6 +147,8 @@ pub(super) enum FromPython {
     Save { round: u64, keep: BTreeMap<String, String>, forget: Vec<String> },
     /// Asks for these files of the newest checkpoint.
     Load { paths: Vec<String> },
+    /// Asks which checkpoints the job retains, because the clients keep their state for each of them.
+    ListRounds,
     /// Metrics of `round`, for the status page. `None` stands for NaN or infinity.
     Metrics { round: u64, source: Source, values: Vec<(String, Option<f64>)> },
     /// The ClientApp's reply. It has a `traceback` if the ClientApp has raised an exception.
@@ -181,6 +183,8 @@ pub(super) enum ToPython {
     Saved { room_bytes: u64 },
     /// The files that follow are those of the last `Load`.
     Loaded,
+    /// The answer to `ListRounds`.
+    Rounds { rounds: Vec<u64> },
     /// Runs the ClientApp on this message.
     Execute { header: String },
 }

@@ -474,6 +474,8 @@ impl Session {
             Ok(inputs) => inputs,
             Err(refusal) => return Ok(Ending::Hopeless(refusal)),
         };
+        self.output.journal.locate(self.host.app.output_folders());
+
         let warn = |line| self.log(line);
         let compare =
             inputs::compare_machines(&self.host, self.token, inputs, self.presences.subscribe(), &warn);
@@ -578,6 +580,11 @@ impl Session {
                     failures.reached(Some(round));
                     let room_bytes = archive.room_bytes(*lock(&self.free_bytes));
                     self.send(ToPython::Saved { room_bytes }, None).await;
+                }
+                (FromPython::ListRounds, _) => {
+                    let catalog = self.retry(|| jobs.catalog(job, Some(self.token))).await?;
+                    let rounds = catalog.checkpoints.iter().map(|stored| stored.round).collect();
+                    self.send(ToPython::Rounds { rounds }, None).await;
                 }
                 (FromPython::Metrics { round, source, values }, _) => {
                     self.output.journal.measure(round, source, &values);

@@ -25,7 +25,7 @@ use super::{Readiness, TAR, archive};
 use crate::Error;
 use crate::jobs::{
     Activity, Catalog, Change, Control, Fence, Identity, JobName, JobStatus, Jobs, LeaseClaim, LeaseState,
-    LogPart, Release, Retention, Stored, Terms,
+    LogPart, Metrics, Release, Retention, Stored, Terms,
 };
 
 /// How often a streaming response repeats its last line, so that the client can distinguish an idle daemon
@@ -51,6 +51,7 @@ pub(super) fn routes() -> OpenApiRouter<Readiness> {
         .routes(routes!(release))
         .routes(routes!(statuses))
         .routes(routes!(log))
+        .routes(routes!(job_metrics))
         .routes(routes!(stop))
         .routes(routes!(resume))
         .routes(routes!(retention, set_retention))
@@ -385,6 +386,12 @@ async fn log(
     Query(LogQuery { from }): Query<LogQuery>,
 ) -> Answer<LogPart> {
     Ok(Json(jobs.log(&job, from).await?))
+}
+
+/// Read the metrics of a job's Flower app, as the status page plots them. Long series are thinned.
+#[utoipa::path(get, path = "/v1/jobs/{job}/metrics", params(OfJob), responses((status = 200, body = Object)))]
+async fn job_metrics(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Answer<Metrics> {
+    Ok(Json(jobs.metrics(&job).await?))
 }
 
 #[derive(Deserialize, ToSchema)]

@@ -141,7 +141,7 @@ impl Leader {
         let catalogs = self.list().await?;
         let records = self.node.store.list().await?;
         let newest: BTreeMap<_, _> = records.iter().map(|record| (record.id.slot, record)).collect();
-        let leases = newest.into_values().filter_map(Lease::of);
+        let leases = newest.values().copied().filter_map(Lease::of);
         let mut leases: BTreeMap<_, _> =
             leases.filter_map(|lease| Some((lease.job.clone()?, lease))).collect();
         for catalog in &catalogs {
@@ -155,7 +155,9 @@ impl Leader {
             let put_unix_s = catalog.map(|catalog| catalog.put_unix_s).filter(|time| *time > 0);
             let claimants = self.claimants(&name);
             let standing_by = self.standing_by(&name);
+            let history = newest.get(&name.history_slot()).copied().and_then(Index::of);
             JobStatus {
+                output: history.and_then(|index| index.output),
                 round: catalog.and_then(Catalog::newest).map(|stored| stored.round),
                 checkpoint_age_s: put_unix_s.map(|time| unix_s.saturating_sub(time)),
                 ..lease.describe(name, self.is_held(&lease), &claimants, &standing_by, job.error_of(&lease))

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::register::Versioned;
-use super::{JobName, Machine};
+use super::{JobName, Machine, OutputLocation};
 use crate::error::error_line;
 
 /// The reason given when a lease ends because its holder has released it.
@@ -129,6 +129,8 @@ pub struct JobStatus {
     /// The machines that train, while a Flower app is running.
     #[serde(default)]
     pub machines: Vec<Machine>,
+    /// Where a Flower app has written its own files.
+    pub output: Option<OutputLocation>,
 }
 
 impl JobStatus {
@@ -418,6 +420,7 @@ impl Lease {
             standbys,
             round: None,
             machines: Vec::new(),
+            output: None,
             checkpoint_age_s: None,
             restarts: self.starts.saturating_sub(1),
             last_error: self.last_error(is_alive, reported),

@@ -66,7 +66,8 @@ use self::copies::Census;
 pub use self::copies::Copies;
 use self::fitness::Fitness;
 pub use self::history::{
-    Failover, Journal, LogPart, MAX_LOG_BYTES, MAX_POINTS, MAX_SERIES, Metrics, Series, Source,
+    Failover, Journal, LogPart, MAX_LOG_BYTES, MAX_POINTS, MAX_SERIES, Metrics, OutputLocation, Series,
+    Source,
 };
 pub use self::identity::{Identity, Lineage};
 use self::leader::Leader;

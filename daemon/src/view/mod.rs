@@ -10,7 +10,7 @@ use comfy_table::{ContentArrangement, presets};
 
 pub(crate) use self::log::StatusLog;
 use crate::cluster::{HostStatus, Status, TrainerStatus, Trainers};
-use crate::jobs::{JobStatus, Machine};
+use crate::jobs::{JobStatus, Machine, OutputLocation};
 
 /// Formats a size in decimal units, such as kB or MB.
 pub(crate) fn size(bytes: u64) -> String {
@@ -119,6 +119,12 @@ pub(crate) fn trainers(status: &Status) -> Table {
     Table::new(["Trainer", "Flower node ID", "State"], status.trainers.iter().map(row))
 }
 
+/// Says where the files of a Flower app are, once it no longer runs.
+fn output_note(status: &JobStatus) -> Option<String> {
+    let OutputLocation { node, folders } = status.output.as_ref().filter(|_| status.host.is_none())?;
+    Some(format!("files of {}: on node {node}, in {}", status.job, folders.join(" or ")))
+}
+
 /// The state of each job.
 pub(crate) fn jobs(jobs: &[JobStatus]) -> Table {
     let row = |status: &JobStatus| {
@@ -135,7 +141,8 @@ pub(crate) fn jobs(jobs: &[JobStatus]) -> Table {
     let note =
         |status: &JobStatus| Some(format!("last error of {}: {}", status.job, status.last_error.as_ref()?));
     let header = ["Job", "State", "Node", "Standbys", "Round", "Stored", "Restarts"];
-    Table { notes: jobs.iter().filter_map(note).collect(), ..Table::new(header, jobs.iter().map(row)) }
+    let notes = jobs.iter().filter_map(output_note).chain(jobs.iter().filter_map(note)).collect();
+    Table { notes, ..Table::new(header, jobs.iter().map(row)) }
 }
 
 /// The machines that train for the running Flower apps, if there are any.

@@ -23,6 +23,9 @@ pub(in crate::jobs) struct Batch {
     pub(super) content: Segment,
     /// Whether the process has ended, so that nothing will follow.
     pub(super) is_last: bool,
+    /// The folders in which the process writes its files. Only one batch has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) folders: Option<Vec<String>>,
 }
 
 impl Batch {
@@ -109,6 +112,11 @@ impl Journal {
     /// Records that the process continues after `round`, which is 0 if the job has no checkpoint.
     pub fn resume(&self, round: u64) {
         self.change(|_, batch| batch.content.metrics.rewind(round));
+    }
+
+    /// Records the folders of this host in which the process writes its files.
+    pub fn locate(&self, folders: Vec<String>) {
+        self.change(|_, batch| batch.folders = Some(folders));
     }
 
     /// Adds metrics of `round`. `None` stands for NaN or infinity.

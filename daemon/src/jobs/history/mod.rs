@@ -60,6 +60,16 @@ struct Extent {
     end_line: u64,
 }
 
+/// Where the ServerApp that ran last has left its own files, which are not replicated.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct OutputLocation {
+    /// The host.
+    #[schema(value_type = u64)]
+    pub node: NodeId,
+    /// The absolute paths of its working directory and, if that is another one, of the app's folder.
+    pub folders: Vec<String>,
+}
+
 /// An [`Index`] as a reader has found it.
 struct Snapshot {
     index: Index,
@@ -81,6 +91,8 @@ pub(super) struct Index {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     digests: Vec<Digest>,
     author: Option<Author>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) output: Option<OutputLocation>,
 }
 
 impl Versioned for Index {
@@ -108,7 +120,7 @@ impl Versioned for Index {
 impl Index {
     /// Numbers the lines of `batch`, and marks the start of a new lease. Returns `None` for a repeated batch.
     fn admit(&mut self, node: NodeId, token: u64, batch: Batch, unix_s: u64) -> Option<Segment> {
-        let Batch { sequence, line_count, content: Segment { lines, metrics }, is_last } = batch;
+        let Batch { sequence, line_count, content: Segment { lines, metrics }, is_last, folders } = batch;
         let mut segment = Segment { metrics, ..Segment::default() };
         let mut replaces = match self.author {
             Some(author) if author.token == token && author.sequence >= sequence => return None,
@@ -124,6 +136,9 @@ impl Index {
         }
         if let Some(round) = segment.metrics.resumed {
             segment.metrics.failovers.extend(replaces.take().map(|from| Failover { round, from, to: node }));
+        }
+        if let Some(folders) = folders {
+            self.output = Some(OutputLocation { node, folders });
         }
         self.version += 1;
         self.next_line += line_count;

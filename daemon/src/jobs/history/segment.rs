@@ -104,10 +104,14 @@ impl Metrics {
         Some(self.series.entry(name.into()).or_default().entry(source).or_default())
     }
 
+    /// Returns the name under which the metric `name` is kept.
+    pub(crate) fn series_name(name: &str) -> String {
+        name.chars().filter(|c| !c.is_control()).take(MAX_NAME_CHARS).collect()
+    }
+
     /// Adds or replaces a value.
     pub fn insert(&mut self, round: u64, source: Source, name: &str, value: Option<f64>) {
-        let name: String = name.chars().filter(|c| !c.is_control()).take(MAX_NAME_CHARS).collect();
-        if let Some(series) = self.entry(&name, source) {
+        if let Some(series) = self.entry(&Self::series_name(name), source) {
             series.insert(round, value.filter(|value| value.is_finite()));
         }
     }

@@ -6,7 +6,8 @@ A checkpoint is a folder:
     state.safetensors       the strategy's state, and what else a replay needs of the calls since the last checkpoint
     optimizer.safetensors   the part of that state that is needed only to continue the training
     run.json                what is known about the run as a whole
-    results-N.jsonl         the journal: one line for each call that has ended, with its result but without models
+    results-N.jsonl         the journal: one line for each call that has ended, with its result but without models,
+                            and a JSON object for each report of metrics, which `checkpoint-store get` turns into CSV
     .replay/N.*             the model and the state of the earlier checkpoint N, while the budget lasts
 """
 
@@ -21,7 +22,7 @@ from typing import Any
 from .packing import MODEL, Files, Json, about_of
 from .state import StatePacker, StateUnpacker
 
-FORMAT = 3
+FORMAT = 4
 STATE = "state.safetensors"
 OPTIMIZER = "optimizer.safetensors"
 RUN = "run.json"
@@ -107,7 +108,7 @@ class Checkpoints:
             if isinstance(line, int):
                 while unstored:
                     unstored.pop().checkpoint = line
-            else:
+            elif isinstance(line, list):
                 unstored.append(Entry(line[4]))
                 entries[line[0], line[1], line[2], line[3]] = unstored[-1]
         return entries
@@ -142,6 +143,10 @@ class Checkpoints:
         if packer.sources:
             details["file"] = b64encode(bytes(packer.take_file())).decode()
         self._append([*key, details])
+
+    def add_metrics(self, report: Json) -> None:
+        """Add a result of `metrics.report()` to the journal."""
+        self._append(report)
 
     def supersede_optimizer(self) -> None:
         """Do not keep the optimizer's state of the newest checkpoint, because the next one has its successor."""

@@ -30,9 +30,9 @@ _MIN_UNSEEN_BYTES = 1024
 _MAX_SCANNED_FILES = 5000
 _MAX_LOGGED_BYTES = 64 * 1024
 # CLOCK_REALTIME_COARSE, from which Linux takes the times of files.
-_FILE_CLOCK = 5
+FILE_CLOCK = 5
 _CODE = (types.FunctionType, types.ModuleType, type, property)
-_CACHES = {"__pycache__", ".cache", ".config"}
+CACHES = {"__pycache__", ".cache", ".config"}
 
 Snapshot = tuple[Container[str], dict[str, Any]]
 
@@ -160,7 +160,7 @@ def watching_files() -> Iterator[list[str]]:
     written: list[str] = []
     opened: list[str] = []
     thread = threading.get_ident()
-    started_ns = time.clock_gettime_ns(_FILE_CLOCK)
+    started_ns = time.clock_gettime_ns(FILE_CLOCK)
     sizes = _open_files()
     start_bytes = _written_bytes()
 
@@ -232,7 +232,7 @@ def _add_audit_hook() -> None:
             with suppress(OSError, TypeError, ValueError):
                 path, flags = (arguments[0], arguments[2]) if event == "open" else (arguments[1], os.O_WRONLY)
                 path = os.path.abspath(os.fsdecode(path))
-                if _CACHES.isdisjoint(path.split(os.sep)) and path not in runtime_files:
+                if CACHES.isdisjoint(path.split(os.sep)) and path not in runtime_files:
                     for listener in list(_file_listeners):
                         listener(path, flags)
 
@@ -283,7 +283,7 @@ def _modified_files(since_ns: int, max_bytes: int) -> Iterator[str]:
             with suppress(OSError), os.scandir(folder) as entries:
                 # One folder of a data set must not use up the search.
                 for entry in itertools.islice(entries, _MAX_SCANNED_FILES // 5):
-                    if entry.is_dir(follow_symlinks=False) and entry.name not in _CACHES:
+                    if entry.is_dir(follow_symlinks=False) and entry.name not in CACHES:
                         folders.append(entry.path)
                     yield entry
 

@@ -81,18 +81,18 @@ class Fidelity:
         first, _, known = self.foreseen.get(cause, (server_round, 0, []))
         known = list(dict.fromkeys([*known, *examples]))[: _MAX_EXAMPLES + 1]
         if cause not in self.foreseen:
-            log.warning("After a failover, a replay would not be faithful: %s", _with_examples(cause, known))
+            log.warning("After a failover, a replay would not be faithful: %s", with_examples(cause, known))
         self.foreseen[cause] = [first, server_round, known]
 
     def begin_replay(self) -> None:
         """Report the foreseen causes."""
         for cause, (first, last, examples) in self.foreseen.items():
-            self.report(_with_examples(cause, examples), range(first, last + 1))
+            self.report(with_examples(cause, examples), range(first, last + 1))
 
     def find(self, cause: str, server_round: int, examples: Iterable[str] = ()) -> None:
         """Report a cause in a round that is being replayed. Further rounds are reported when the replay ends."""
         if cause not in self._found:
-            self.report(_with_examples(cause, list(examples)), [server_round])
+            self.report(with_examples(cause, list(examples)), [server_round])
         self._found.setdefault(cause, []).append(server_round)
 
     def end_replay(self) -> None:
@@ -119,6 +119,7 @@ def describe_rounds(rounds: Iterable[int]) -> str:
     return f"round{'s' * (len(ordered) > 1)} {', '.join(texts)}" if ordered else ""
 
 
-def _with_examples(cause: str, examples: list[str]) -> str:
+def with_examples(cause: str, examples: list[str]) -> str:
+    """Return `cause`, followed by the first few `examples`."""
     listed = ", ".join(examples[:_MAX_EXAMPLES] + ["..."] * (len(examples) > _MAX_EXAMPLES))
     return f"{cause}. This concerns {listed}" if examples else cause

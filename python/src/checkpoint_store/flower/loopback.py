@@ -37,7 +37,7 @@ class Loopback:
     ) -> None:
         self.checkpoints: dict[int, Files] = {}
         self.clients = {
-            node: Client(client_app, {}, folder and folder / f"{node}.context") for node in range(1, nodes + 1)
+            node: Client(client_app, {}, folder and folder / f"{node}.states") for node in range(1, nodes + 1)
         }
         self._run_config = run_config
         self._folder = folder
@@ -77,6 +77,8 @@ class Loopback:
                 self.server.receive({"type": "saved", "room_bytes": self.room_bytes}, {})
             elif message["type"] == "load":
                 self.server.receive({"type": "loaded"}, {path: self._newest()[path] for path in message["paths"]})
+            elif message["type"] == "list_rounds":
+                self.server.receive({"type": "rounds", "rounds": list(self.checkpoints)}, {})
             elif message["type"] == "send":
                 arrays = self._arrays if message["same_arrays"] else files
                 self._arrays = arrays or self._arrays

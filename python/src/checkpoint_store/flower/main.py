@@ -12,7 +12,7 @@ import shlex
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,11 +21,12 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
 from ..errors import Refused, StoreError
-from . import compat, effects
+from . import compat, effects, recorder
 from .channel import PROTOCOL, Channel
+from .cleanup import JobFiles
 from .client import Client, format_traceback
 from .loopback import self_check
-from .packing import Json
+from .packing import Files, Json
 from .recorder import RoundFailed, log
 from .server import Server
 
@@ -47,6 +48,7 @@ def main() -> None:
     # Hide these arguments from the app, which may parse the command line itself.
     del sys.argv[1:]
     channel = Channel(given.state_dir)
+    job_files = JobFiles(given.state_dir / f"{given.job}.files")
     compat.color_only_terminals()
     try:
         if given.role != "client":
@@ -58,7 +60,8 @@ def main() -> None:
                 project = compat.read_project(given.app_dir)
                 run_config = compat.run_config(given.app_dir, given.overrides)
             _list_outputs(given.app_dir, given.state_dir / f"{given.job}.outputs")
-            app = _load(given.app_dir, project, given.role)
+            with closing(job_files.guard_import()):
+                app = _load(given.app_dir, project, given.role)
     except (Exception, SystemExit) as error:
         failure = _failure(error)
         if not isinstance(error, Refused):
@@ -67,9 +70,9 @@ def main() -> None:
     else:
         channel.send({"type": "ready", "protocol": PROTOCOL}, {})
         if given.role == "client":
-            _serve_client(channel, Client(app, node_config, given.state_dir / f"{given.job}.context"))
+            _serve_client(channel, Client(app, node_config, given.state_dir / f"{given.job}.states"), job_files)
         if given.role == "server":
-            channel.send(_run_server(channel, app, given.job, run_config), {})
+            channel.send(_run_server(channel, app, given.job, run_config, job_files), {})
     # Wait until the daemon terminates this process.
     threading.Event().wait()
 
@@ -182,27 +185,38 @@ def _failure(error: BaseException) -> Json:
     return {"type": "failed", "reason": f"{type(error).__name__}: {error}", "details": format_traceback(error)}
 
 
-def _serve_client(channel: Channel, client: Client) -> None:
+def _serve_client(channel: Channel, client: Client, job_files: JobFiles) -> None:
     # Lower the priority of every thread, because Linux sets priorities per thread. The BLAS library has
     # already started threads, which busy-wait for the main thread.
     for thread in map(int, os.listdir("/proc/self/task")):
         with suppress(OSError):
             os.setpriority(os.PRIO_PROCESS, thread, _CLIENT_NICENESS)
+
+    job_files.client_started()
     while True:
         message, files = channel.receive()
-        header, files = client.answer(message["header"], files)
+        with job_files.client_at_work(json.loads(message["header"])["run_id"]):
+            header, files = client.answer(message["header"], files)
         channel.send({"type": "reply", "header": header, "traceback": client.traceback}, files)
 
 
-def _run_server(channel: Channel, app: ServerApp, job: str, run_config: dict[str, Any]) -> Json:
+def _run_server(channel: Channel, app: ServerApp, job: str, run_config: dict[str, Any], job_files: JobFiles) -> Json:
     def forward() -> None:
         while True:
             server.receive(*channel.receive())
 
+    def send(message: Json, files: Files) -> None:
+        guard.put_back()
+        # Once its rounds need the clients again, the app no longer repeats what it has done before.
+        if message["type"] == "send" and recorder.active is not None and recorder.active.is_recording:
+            guard.close()
+        channel.send(message, files)
+
     try:
-        server = Server(job, run_config, *channel.receive(), channel.send)
+        server = Server(job, run_config, *channel.receive(), send)
         threading.Thread(target=forward, name="checkpoint-store replies", daemon=True).start()
-        server.run_app(app)
+        with closing(job_files.guard_server(server.run.run_id)) as guard:
+            server.run_app(app)
     except (Exception, SystemExit) as error:
         if not isinstance(error, SystemExit) or error.code:
             return _failure(error)

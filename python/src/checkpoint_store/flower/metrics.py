@@ -1,4 +1,4 @@
-"""Turns the results of a strategy's methods into the metrics that the daemon's status page plots."""
+"""Turns the results of a strategy's methods into the metrics of the status page and of `metrics.csv`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _MAX_VALUES = 301
 
 
 def report(server_round: int, method: str, result: Any) -> Json:
-    """Return the message to the daemon with the numbers in the `result` of `method`, or None if there are none."""
+    """Return a report of the numbers in the `result` of `method`, or None if there are none."""
     if method not in _SOURCES:
         return None
     loss = None
@@ -28,7 +28,7 @@ def report(server_round: int, method: str, result: Any) -> Json:
         result = result[-1]
     metrics = {**_items(result), **({} if loss is None else {"loss": loss})}
     values = list(itertools.islice(_numbers(metrics), _MAX_VALUES))
-    return {"type": "metrics", "round": server_round, "source": _SOURCES[method], "values": values} if values else None
+    return {"round": server_round, "source": _SOURCES[method], "values": values} if values else None
 
 
 def _items(result: Any) -> dict[str, Any]:

@@ -29,7 +29,7 @@ from flwr.common import Parameters
 from flwr.server.strategy import Strategy as LegacyStrategy
 
 from ..errors import Refused, StoreError
-from . import effects, fidelity
+from . import effects, fidelity, metrics
 from .calls import Call, Fit, checksum_of, copy_of, sort_replies
 from .checkpoints import FORMAT, OPTIMIZER, RUN, STATE, Checkpoints, Key, Storage
 from .fidelity import Fidelity
@@ -573,6 +573,8 @@ class Recorder:
             details["replies"] = described
         stored = None if name.startswith("configure") else list(result[1:]) if name == "aggregate_train" else result
         self.on_result(fit.job_round, name, stored)
+        if report := metrics.report(fit.job_round, name, stored):
+            self._checkpoints.add_metrics(report)
         try:
             self._checkpoints.add(key, result=stored, **details)
         except TypeError:

@@ -26,14 +26,12 @@ from .recorder import METHODS, Recorder, RoundFailed, log
 from .replay import Options
 from .spool import Collector
 from .state import STRATEGIES
+from .versions import Version, VersionIndex
 
 # Flower reserves small node ids, so host N gets the Flower node id 1000 + N. Trainers (machines that only run
 # the ClientApp) keep their ids, which are already large.
 _HOST_OFFSET = 1000
 _FIRST_TRAINER = 10_000_000_000
-# Each message tells the client the last stored round of this many recent servers. The client uses that list
-# to roll back its state after a failover.
-_LINEAGE = 8
 
 _GUARANTEES = """\
 After a failover, the ServerApp starts from its first line, and replays the stored rounds without the clients.
@@ -76,26 +74,26 @@ class Server(Grid):
         self._run_config = run_config
         self._send = send
         self._token = start["token"]
+        self._session = secrets.randbits(48)
         self._changed = threading.Condition()
         self._sending = threading.Lock()
         self._pending: dict[str, _Pending] = {}
         self._ids = itertools.count(1)
         self._last_sources: dict[str, Any] = {}
-        # The daemon's answer to the last `save` or `load`.
+        # The daemon's answer to the last `save`, `load` or `list_rounds`.
         self._answer: tuple[Json, Files] | None = None
         self._has_warned = False
         self._collector = Collector()
         options = Options(start["settings"]["replay_budget_bytes"], start["settings"]["replay"] == "fast")
         self._recorder = Recorder(job, Storage(start["stored"], files, self._load, self._write), options)
-        # Metadata that is stored with every checkpoint. `lineage` has the last round that each recent server
-        # stored. `partitions` has the node id that trains on each data partition. `stateful` lists the nodes
-        # whose `Context.state` is not empty.
+        # Metadata that is stored with every checkpoint. `partitions` has the node id that trains on each data
+        # partition. `versions` names the `Context.state` of each client.
         self._notes = self._recorder.notes = self._recorder.notes or {
             "run_id": secrets.randbits(63),
-            "lineage": [],
-            "stateful": [],
+            "versions": {},
             "partitions": [_flower_id(node) for node in start["trainers"]],
         }
+        self._versions = VersionIndex(self._notes["versions"])
         self._recorder.failures = start["failures"]
         self._recorder.on_result = self._report
         self._run = compat.make_run(self._notes["run_id"])
@@ -131,7 +129,7 @@ class Server(Grid):
             recorder.active = None
 
     def receive(self, message: Json, files: Files) -> None:
-        """Record a message from the daemon: a new node list, a completed save or load, or a client's reply.
+        """Record a message from the daemon: a new node list, the answer to a request, or a client's reply.
 
         Any thread may call this.
         """
@@ -139,7 +137,7 @@ class Server(Grid):
         with self._changed:
             if message["type"] == "nodes":
                 self._set_nodes(message)
-            elif message["type"] in ("saved", "loaded"):
+            elif message["type"] in ("saved", "loaded", "rounds"):
                 self._answer = message, files
             elif pending := self._pending.get(str(message["id"])):
                 pending.reply = message, files
@@ -234,6 +232,7 @@ class Server(Grid):
             self._pending[str(key)] = _Pending(
                 node_id, metadata.message_type, metadata.group_id, metadata.ttl, now + metadata.ttl
             )
+            versions = self._versions.of(node_id)
             partitions = self._notes["partitions"]
             defaults = (
                 {"partition-id": partitions.index(node_id), "num-partitions": len(partitions)}
@@ -247,7 +246,8 @@ class Server(Grid):
             "run_id": self._run.run_id,
             "token": self._token,
             "round": self._recorder.stored_round,
-            "lineage": self._notes["lineage"],
+            "session": self._session,
+            "versions": versions,
             "ttl_s": metadata.ttl,
             "task": {"kind": metadata.message_type, "group_id": metadata.group_id, "content": content},
             "run_config": self._run_config,
@@ -264,7 +264,7 @@ class Server(Grid):
             self._send({"type": "cancel", "ids": list(map(int, late))}, {})
 
     def _reply(self, key: str, pending: _Pending) -> Message:
-        body = self._body(pending)
+        body = self._body(int(key), pending)
         if isinstance(body, Error):
             self._recorder.errors[pending.node_id] = (
                 f"{_name_of(pending.node_id)}: {body.reason}",
@@ -275,7 +275,7 @@ class Server(Grid):
             body, self._run.run_id, route, (f"{key}-reply", key), pending.kind, pending.group_id, pending.ttl_s
         )
 
-    def _body(self, pending: _Pending) -> RecordDict | Error:
+    def _body(self, message_id: int, pending: _Pending) -> RecordDict | Error:
         if pending.reply is None:
             return Error(compat.MESSAGE_UNAVAILABLE, "no reply within the message's time to live")
         message, files = pending.reply
@@ -288,10 +288,11 @@ class Server(Grid):
         # cannot stop the server.
         try:
             header = json.loads(message["header"])
+            if "version" in header:
+                self._follow_state(pending.node_id, message_id, header)
             if "error" in header:
                 return Error(int(header["error"][0]), str(header["error"][1]))
             content = Unpacker(*files.values(), is_lazy=True, is_reply=True).unpack(header["content"])
-            self._follow_state(pending.node_id, *header["has_state"])
         except Exception:
             content = None
         return (
@@ -300,11 +301,20 @@ class Server(Grid):
             else Error(compat.CLIENT_APP_RAISED_EXCEPTION, "its reply is malformed")
         )
 
-    def _follow_state(self, node_id: int, before: bool, after: bool) -> None:
+    def _follow_state(self, node_id: int, message_id: int, reply: Json) -> None:
         with self._changed:
-            stateful = set(self._notes["stateful"])
-            self._notes["stateful"] = sorted(stateful | {node_id} if after else stateful - {node_id})
-        if node_id in stateful and not before:
+            self._versions.record(node_id, message_id, self._recorder.stored_round, Version.parse(reply["version"]))
+
+        if substitute := Version.parse(reply.get("substitute")):
+            log.warning(
+                "The ClientApp on %s no longer has its Context.state of round %s, and continues with that of round %s, "
+                "so the result may differ. Clients keep the states of the retained rounds only: "
+                "see `checkpoint-store retain` and `pin`",
+                _name_of(node_id),
+                self._recorder.stored_round,
+                substitute.round + 1,
+            )
+        elif "substitute" in reply:
             log.warning(
                 "The ClientApp on %s has lost its Context.state, and continues with an empty one", _name_of(node_id)
             )
@@ -332,14 +342,19 @@ class Server(Grid):
         self._ready = ready
 
     def _report(self, server_round: int, method: str, result: Any) -> None:
-        if message := metrics.report(server_round, method, result):
-            self._send(message, {})
+        if report := metrics.report(server_round, method, result):
+            self._send({"type": "metrics", **report}, {})
 
     def _write(self, server_round: int, pack: Callable[[], Files], keep: dict[str, str], forget: list[str]) -> int:
-        earlier = [entry for entry in self._notes["lineage"] if entry[0] != self._token]
-        self._notes["lineage"] = [*earlier, [self._token, server_round]][-_LINEAGE:]
         self._send({"type": "save", "round": server_round, "keep": keep, "forget": forget}, pack())
-        return int(self._await_answer()[0]["room_bytes"])
+        room_bytes = int(self._await_answer()[0]["room_bytes"])
+
+        if self._versions.entries:
+            self._send({"type": "list_rounds"}, {})
+            retained = self._await_answer()[0]["rounds"]
+            with self._changed:
+                self._versions.retain(retained)
+        return room_bytes
 
     def _load(self, paths: list[str]) -> Files:
         self._send({"type": "load", "paths": paths}, {})

@@ -31,6 +31,9 @@ def count_training(context: Context) -> int:
     config = context.run_config
     partition = context.node_config["partition-id"]
     context.state["calls"] = ConfigRecord({"count": count})
+    if config["output"]:
+        os.makedirs(str(config["output"]), exist_ok=True)
+        Path(str(config["output"]), str(count)).write_text("trained")
     print(f"partition {partition} of {context.node_config['num-partitions']} trains, call {count}")
     if config["fault"] == "raise" and count == 2:
         raise ValueError("no data")

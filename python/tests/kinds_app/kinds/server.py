@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import random
+import shutil
 from collections.abc import Callable
 from typing import Any
 
@@ -161,4 +162,6 @@ def summary(arrays: list[Any], metrics: Any) -> str:
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
+    if output := str(context.run_config["output"]):
+        shutil.rmtree(output, ignore_errors=True)
     print(summary(*(KINDS | selective.KINDS)[str(context.run_config["kind"])](grid, context)))

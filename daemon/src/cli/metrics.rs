@@ -1,0 +1,88 @@
+//! Writes the metrics of a Flower app as CSV, for `get`.
+//!
+//! A checkpoint's journal has all metrics up to its aggregation. The evaluation of its own round comes later, so
+//! that is taken from the job's history. The history alone would not do: it is thinned, and backups lack it.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader};
+use std::path::Path;
+
+use anyhow::Context as _;
+use serde::Deserialize;
+
+use crate::client::Client;
+use crate::jobs::{JobName, MAX_SERIES, Metrics, Source};
+
+const CSV_FILE: &str = "metrics.csv";
+
+/// A line of the journal that has metrics; see `checkpoints.py`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Report {
+    round: u64,
+    source: Source,
+    values: Vec<(String, Option<f64>)>,
+}
+
+/// The value of each round, source and metric. `None` stands for NaN or infinity.
+type Rows = BTreeMap<(u64, Source, String), Option<f64>>;
+
+/// Adds `metrics.csv` to the downloaded checkpoint of `round` at `path`, if it is that of a Flower app with metrics.
+pub(super) async fn add_csv(client: &Client, job: &JobName, round: u64, path: &Path) -> anyhow::Result<()> {
+    let is_of_flower = ["run.json", "results-0.jsonl"].iter().all(|name| path.join(name).is_file());
+    if !is_of_flower || path.join(CSV_FILE).symlink_metadata().is_ok() {
+        return Ok(());
+    }
+
+    let mut rows = read_journal(path).context("cannot read the checkpoint's metrics")?;
+    // The model is worth having without the history. The warning below covers that case.
+    let history: Metrics = client.get(&format!("/v1/jobs/{job}/metrics")).await.unwrap_or_default();
+    for (name, sources) in &history.series {
+        for (source, series) in sources {
+            if let Some(value) = series.points.get(&round) {
+                rows.entry((round, *source, name.clone())).or_insert(*value);
+            }
+        }
+    }
+
+    if history.has_more {
+        eprintln!("warning: the app has over {MAX_SERIES} metrics, so {CSV_FILE} may lack some");
+    }
+    let is_evaluated = |round| rows.keys().any(|(at, source, _)| *at == round && *source != Source::Train);
+    if is_evaluated(round.saturating_sub(1)) && !is_evaluated(round) {
+        eprintln!("warning: no evaluation of round {round} is stored, so {CSV_FILE} lacks it");
+    }
+
+    if rows.is_empty() {
+        return Ok(());
+    }
+    write_csv(&rows, &path.join(CSV_FILE)).with_context(|| format!("cannot write {CSV_FILE}"))
+}
+
+fn read_journal(folder: &Path) -> io::Result<Rows> {
+    let mut rows = Rows::new();
+    let paths = (0..u32::MAX).map(|index| folder.join(format!("results-{index}.jsonl")));
+    for path in paths.take_while(|path| path.is_file()) {
+        for line in BufReader::new(File::open(path)?).split(b'\n') {
+            let Ok(Report { round, source, values }) = serde_json::from_slice(&line?) else { continue };
+            for (name, value) in values {
+                rows.insert((round, source, Metrics::series_name(&name)), value);
+            }
+        }
+    }
+    Ok(rows)
+}
+
+fn write_csv(rows: &Rows, path: &Path) -> io::Result<()> {
+    let file = File::create_new(path)?;
+    let mut writer = csv::Writer::from_writer(&file);
+    writer.write_record(["round", "source", "metric", "value"])?;
+    for ((round, source, name), value) in rows {
+        // An untrusted trainer chooses names, and a spreadsheet would run one that looks like a formula.
+        let escape = if name.starts_with(['=', '+', '-', '@']) { "'" } else { "" };
+        writer.serialize((round, source, format!("{escape}{name}"), value.unwrap_or(f64::NAN)))?;
+    }
+    writer.flush()?;
+    file.sync_all()
+}

@@ -1,0 +1,296 @@
+"""Protects a job's files from the app's own cleanup, when the runtime runs that a second time.
+
+Many apps empty their output folder when they start. A resumed ServerApp does so again, in the working directory that it
+shares with its host's ClientApp. Separate directories would break relative paths to data, and not help with absolute
+ones. So the ClientApp's files are set aside just before they are deleted, and then put back.
+
+A file belongs to the ClientApp if it was last written while that processed a message. Unlike Python's audit events,
+this also covers compiled code, such as `torch.save()`, and child processes.
+"""
+
+from __future__ import annotations
+
+import bisect
+import fcntl
+import filecmp
+import glob
+import os
+import shlex
+import shutil
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from .effects import CACHES, FILE_CLOCK, runtime_files
+from .fidelity import log, with_examples
+
+_EVENTS = frozenset(["open", "os.remove", "os.rename", "shutil.rmtree", "os.system", "subprocess.Popen"])
+_PENDING = "pending-"
+_CLOCK_POLL_S = 0.0005
+
+
+class _Cause(NamedTuple):
+    """The parts of a warning."""
+
+    who: str
+    whose: str
+    remedy: str
+
+
+_RESUMED = _Cause("The resumed ServerApp", "of this host's ClientApp", "Give the two apps separate folders")
+_IMPORTED = _Cause("Importing the app again", "of its job", "Clean up in the ServerApp's main function instead")
+_KILLED = _Cause("An interrupted start of the app", "of its job", _RESUMED.remedy)
+
+
+def _boundary_ns() -> int:
+    """Return a time that is after those of all files written so far, and not after that of any later one."""
+    now_ns = time.time_ns()
+    # The clock of files advances only every few milliseconds. The second condition fails if the time is set back.
+    while time.clock_gettime_ns(FILE_CLOCK) < now_ns <= time.time_ns():
+        time.sleep(_CLOCK_POLL_S)
+    return now_ns
+
+
+class JobFiles:
+    """Knows which files on this machine a job has written. Its records, and the files set aside, are in `folder`.
+
+    The record of a run has a line for each time at which the ClientApp became busy (1) or idle (0).
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._times_ns: list[int] = []
+        self._is_busy: list[bool] = []
+        self._read_version: tuple[Path, int] | None = None
+
+    @contextmanager
+    def client_at_work(self, run_id: int) -> Iterator[None]:
+        """Attribute the files that are written during the block to the ClientApp."""
+        self._recover()
+        self._append(run_id, is_busy=True)
+        try:
+            yield
+        finally:
+            self._append(run_id, is_busy=False)
+
+    def client_started(self) -> None:
+        """Record that the ClientApp is idle, because its previous process may have been killed at work."""
+        for record in self._records():
+            self._append(int(record.stem), is_busy=False)
+
+    def guard_import(self) -> Guard:
+        """Protect all that the job has written so far. The runtime imports an app many times, even after its end."""
+        self._recover()
+        for record in self._records():
+            self._read(record)
+        now_ns = time.time_ns()
+        start_ns = min(self._times_ns, default=now_ns)
+        return Guard(self._folder, lambda time_ns: start_ns <= time_ns < now_ns, _IMPORTED, bool(self._times_ns))
+
+    def guard_server(self, run_id: int) -> Guard:
+        """Protect what the ClientApp has written in this run. A new run has another id, and so may delete anything."""
+        record = self._record(run_id)
+        has_taken_part = record.exists()
+        if not has_taken_part:
+            self._append(run_id, is_busy=False)
+
+        def is_of_client(time_ns: int) -> bool:
+            # The ClientApp may still be working on a message of the previous server.
+            self._read(record)
+            index = bisect.bisect_right(self._times_ns, time_ns)
+            return index > 0 and self._is_busy[index - 1]
+
+        return Guard(self._folder, is_of_client, _RESUMED, has_taken_part)
+
+    def _record(self, run_id: int) -> Path:
+        return self._folder / f"{run_id}.log"
+
+    def _records(self) -> list[Path]:
+        return list(self._folder.glob("[0-9]*.log"))
+
+    def _append(self, run_id: int, is_busy: bool) -> None:
+        record = self._record(run_id)
+        # A full disk must not stop an app that writes nothing.
+        with suppress(OSError):
+            if not record.exists():
+                self._folder.mkdir(mode=0o700, exist_ok=True)
+                for earlier in self._records():
+                    earlier.unlink()
+            with record.open("a") as file:
+                file.write(f"{_boundary_ns()} {is_busy:d}\n")
+
+    def _read(self, record: Path) -> None:
+        runtime_files.add(str(record))
+        with suppress(OSError):
+            version = record, record.stat().st_size
+            if version != self._read_version:
+                self._read_version = version
+                lines = (line.partition(b" ") for line in record.read_bytes().splitlines())
+                changes = sorted((int(time_ns), flag == b"1") for time_ns, _, flag in lines if time_ns.isdigit())
+                self._times_ns = [time_ns for time_ns, _ in changes]
+                self._is_busy = [is_busy for _, is_busy in changes]
+
+    def _recover(self) -> None:
+        """Put back the files that a killed process has set aside."""
+        for aside in self._folder.glob(f"{_PENDING}*"):
+            with suppress(OSError), _locked(aside):
+                _put_back(aside, _KILLED)
+
+
+class Guard:
+    """Sets files aside before this process deletes or overwrites them, if `protects` the time of their last write."""
+
+    def __init__(self, folder: Path, protects: Callable[[int], bool], cause: _Cause, is_active: bool) -> None:
+        self._folder = folder
+        self._protects = protects
+        self._cause = cause
+        self._is_active = is_active
+        self._aside: Path | None = None
+        self._unlock = ExitStack()
+        # The files that this process has written itself.
+        self._own = set[Path]()
+        self._mutex = threading.RLock()
+        self._is_working = False
+        self._pid = os.getpid()
+        if is_active:
+            sys.addaudithook(self._audit)
+
+    def put_back(self) -> None:
+        """Put back the files that were deleted, and warn about them."""
+        with self._working(), self._unlock:
+            if self._aside is not None:
+                _put_back(self._aside, self._cause)
+                self._aside = None
+
+    def close(self) -> None:
+        """Put back the files, and stop protecting them."""
+        self._is_active = False
+        self.put_back()
+
+    @contextmanager
+    def _working(self) -> Iterator[None]:
+        """Hide the guard's own operations from it."""
+        with self._mutex:
+            self._is_working = True
+            try:
+                yield
+            finally:
+                self._is_working = False
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if not self._is_active or event not in _EVENTS or os.getpid() != self._pid:
+            return
+        with self._mutex:
+            if self._is_working:
+                return
+            # An exception would fail the app's own call.
+            with self._working(), suppress(OSError, TypeError, ValueError):
+                for target in _targets(event, arguments):
+                    path = Path(os.path.abspath(os.fsdecode(target)))
+                    for file in _files_under(path):
+                        self._set_aside(file, may_link=event != "open")
+                    if event == "open":
+                        self._own.add(path)
+
+    def _set_aside(self, file: Path, may_link: bool) -> None:
+        if file in self._own or not CACHES.isdisjoint(file.parts) or self._folder in file.parents:
+            return
+        try:
+            status = file.lstat()
+            if not self._protects(status.st_mtime_ns) or not (may_link or status.st_size):
+                return
+            if self._aside is None:
+                self._aside = Path(tempfile.mkdtemp(prefix=_PENDING, dir=self._folder))
+                self._unlock.enter_context(_locked(self._aside))
+            _duplicate(file, self._aside / file.relative_to("/"), may_link)
+        except (FileNotFoundError, FileExistsError):
+            pass
+        except OSError as error:
+            who, whose, remedy = self._cause
+            log.warning("%s destroys the file %s %s, which cannot be kept (%s). %s", who, file, whose, error, remedy)
+
+
+def _targets(event: str, arguments: tuple[Any, ...]) -> list[Any]:
+    """Return the files and folders that the operation of an audit event may destroy or move."""
+    if event == "open":
+        return [arguments[0]] if arguments[2] & (os.O_TRUNC | os.O_EXCL) and not os.path.isdir(arguments[0]) else []
+    if event == "os.rename":
+        return list(arguments[:2])
+    if event in ("os.remove", "shutil.rmtree"):
+        # rmtree() removes each file relative to a descriptor, after the event for the whole folder.
+        return [arguments[0]] if arguments[1:] in ((), (None,), (-1,)) else []
+
+    command = [arguments[0]] if event == "os.system" else arguments[1]
+    words = list(map(os.fsdecode, command))
+    if event == "os.system" or "-c" in words:
+        words = shlex.split(words[-1].replace(";", " "))
+    if {"rm", "mv", "-delete"}.isdisjoint(map(os.path.basename, words)):
+        return []
+    return [path for word in words for path in glob.glob(os.path.expanduser(os.path.expandvars(word)))]
+
+
+def _files_under(path: Path) -> list[Path]:
+    """Return `path` if it is a file or a link, and otherwise those in it."""
+    tree = [] if path.is_symlink() else list(os.walk(path))
+    paths = [path, *(Path(parent, name) for parent, folders, files in tree for name in folders + files)]
+    return [path for path in paths if path.is_symlink() or path.is_file()]
+
+
+def _duplicate(source: Path, target: Path, may_link: bool = True) -> None:
+    """Create `target` with the content and the time of `source`. Raises `FileExistsError` if it exists."""
+    if os.path.lexists(target):
+        raise FileExistsError(target)
+    target.parent.mkdir(parents=True, exist_ok=True)
+    if may_link:
+        with suppress(OSError):
+            os.link(source, target, follow_symlinks=False)
+            return
+
+    runtime_files.update([str(source), str(target)])
+    try:
+        shutil.copy2(source, target, follow_symlinks=False)
+    except OSError:
+        target.unlink(missing_ok=True)
+        raise
+
+
+@contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    """Lock `folder` until the block ends or the process dies. Raises `OSError` if it is locked."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _put_back(aside: Path, cause: _Cause) -> None:
+    """Return the files in `aside` to their places. Those whose place is taken stay in a renamed folder."""
+    restored = []
+    displaced = []
+    for copy in sorted(_files_under(aside)):
+        file = "/" / copy.relative_to(aside)
+        with suppress(OSError):
+            if not os.path.lexists(file):
+                _duplicate(copy, file)
+                restored.append(str(file))
+            if os.path.samestat(copy.lstat(), file.lstat()) or filecmp.cmp(copy, file, shallow=False):
+                copy.unlink()
+        if os.path.lexists(copy):
+            displaced.append(str(file))
+
+    who, whose, remedy = cause
+    if restored:
+        log.warning("%s", with_examples(f"{who} has deleted files {whose}. They were put back. {remedy}", restored))
+    if displaced:
+        kept = aside.rename(aside.with_name(aside.name.replace(_PENDING, "replaced-")))
+        text = f"{who} has replaced files {whose}. Their earlier content is in {kept}. {remedy}"
+        log.warning("%s", with_examples(text, displaced))
+    else:
+        shutil.rmtree(aside, ignore_errors=True)
