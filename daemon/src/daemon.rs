@@ -58,7 +58,7 @@ pub(crate) struct Daemon {
     pub(crate) listen: Option<Endpoint>,
     /// An optional second address that serves the read-only status routes without authentication.
     pub(crate) monitor: Option<SocketAddr>,
-    /// How long the trainers on this host may take to save when the daemon is stopped.
+    /// How long a daemon that is stopped waits for the trainers that need it.
     pub(crate) grace: Duration,
 }
 
@@ -230,13 +230,16 @@ impl Daemon {
         Ok(())
     }
 
-    /// Gives this host's trainers the grace period to save and stop.
+    /// Gives the trainers that need this host the grace period to save and stop.
     async fn wait_for_trainers(&self, jobs: &Jobs, log: &Log) {
-        let Some(drained) = jobs.drain() else { return };
-        log(format!("waiting up to {:?} for this host's trainers to save and stop", self.grace));
+        let on_wait = |dependent| log(format!("waiting up to {:?} for {dependent}", self.grace));
         tokio::select! {
-            _ = timeout(self.grace, drained) => {}
+            _ = timeout(self.grace, jobs.drain(&on_wait)) => {}
             _ = tokio::signal::ctrl_c() => {}
+        }
+
+        for job in jobs.persist_all_deferred().await {
+            log(format!("only this host has the last checkpoint of job {job}; start it before the others"));
         }
     }
 

@@ -9,10 +9,11 @@ use axum::http::Method;
 use clap::Args;
 use serde_json::json;
 
-use super::{Connection, print_json, print_line, progress_bar, stop_signal};
+use super::{Connection, ignore_trainer_signals, print_json, print_line, progress_bar, stop_signal};
 use crate::BadInput;
 use crate::client::{Client, NoAnswer, Put, RETRY_TIMEOUT, code_of};
 use crate::cluster::{Role, Status};
+use crate::durable;
 use crate::folder::Exclude;
 use crate::http::{CheckpointInfo, Code};
 use crate::jobs::{JobName, MAX_RETAINED, MAX_ROUND, Mode, Retention};
@@ -171,7 +172,7 @@ impl GetArgs {
         bar.finish_and_clear();
         super::metrics::add_csv(&client, job, round, &staged.path).await?;
 
-        std::fs::rename(&staged.path, &path).with_context(|| format!("cannot write {shown}"))?;
+        durable::rename(&staged.path, &path).with_context(|| format!("cannot write {shown}"))?;
         print_line(format_args!("wrote round {round} of job {job} to {shown}"));
         Ok(())
     }
@@ -224,6 +225,7 @@ impl PutArgs {
         let put = Put { round: self.round, lease: self.job.lease(), metric: self.metric()? };
         let exclude = self.exclude.with_environment()?;
         if put.lease.is_some() {
+            ignore_trainer_signals();
             check_resumable(&self.path)?;
         }
 

@@ -19,6 +19,7 @@ use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::BadInput;
@@ -215,6 +216,17 @@ fn stop_signal() -> anyhow::Result<impl Future<Output = u8>> {
             _ = terminate.recv() => 143,
         }
     })
+}
+
+/// Makes this process, and those that it starts, ignore `signal`. A handler would not be inherited.
+fn ignore_signal(signal: Signal) {
+    // SAFETY: `SIG_IGN` runs no code, and no handler of this process is replaced.
+    unsafe { libc::signal(signal.as_raw(), libc::SIG_IGN) };
+}
+
+/// Ignores the signals that are meant for a trainer, but that Slurm and systemd send to all processes around it.
+fn ignore_trainer_signals() {
+    [Signal::HUP, Signal::USR1, Signal::USR2].into_iter().for_each(ignore_signal);
 }
 
 /// Prints a line. Ignores a closed standard output.

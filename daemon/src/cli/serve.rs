@@ -17,11 +17,12 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 use super::flower::{FlowerArgs, run_beside, trainer_file_name};
-use super::{print_line, stop_signal};
+use super::{ignore_trainer_signals, print_line, stop_signal};
 use crate::BadInput;
 use crate::cluster::network::{is_local, resolve};
 use crate::cluster::{Address, ClusterFile, Host, Roster, TrainerFile, Trainers};
 use crate::daemon::{Daemon, REJOIN};
+use crate::durable;
 use crate::flower::trainer::Trainer;
 use crate::flower::{App, Apps};
 use crate::http::{DEFAULT_PORT, Endpoint};
@@ -182,7 +183,9 @@ pub(super) struct ServeArgs {
     /// Also serve the status page, /v1/status, /health and /metrics at this address, without authentication.
     #[arg(long, value_name = "IP:PORT")]
     monitor: Option<SocketAddr>,
-    /// How long this host's trainers may take to save and stop after the daemon gets SIGTERM.
+    /// How long trainers may take to save and stop after the daemon gets SIGTERM.
+    ///
+    /// The daemon waits for this host's trainers, and for those on other hosts if they have no quorum without it.
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     grace: u32,
     /// Set the address at which other hosts will reach this host. Only for a cluster of one host.
@@ -208,6 +211,7 @@ impl ServeArgs {
     /// fails, if the cluster was recovered without this host, or if the Flower ServerApp keeps failing on
     /// this host.
     pub(super) fn run(&self) -> anyhow::Result<()> {
+        ignore_trainer_signals();
         if let Some(file) = &self.flower.trainer {
             let dir = self.host.store.clone().unwrap_or_else(|| file.with_extension("state"));
             return self
@@ -328,12 +332,18 @@ impl ServeArgs {
 }
 
 fn create_store_dir(dir: &Path) -> Result<(), BadInput> {
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| {
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.and_then(|()| durable::sync(dir)).map_err(|error| {
         BadInput(format!(
             "--store {}: cannot be created ({error}); name a folder that can be written",
             dir.display()
         ))
     })
+}
+
+/// Syncs a file without which this machine cannot start again. `cp` and `scp` do not sync their copies.
+fn sync_credentials(path: &Path) -> anyhow::Result<()> {
+    durable::sync(path).with_context(|| format!("cannot sync {}", path.display()))
 }
 
 async fn serve(daemon: &Daemon, writes_file: bool, app: Option<Apps<App>>) -> anyhow::Result<()> {
@@ -355,6 +365,8 @@ async fn serve(daemon: &Daemon, writes_file: bool, app: Option<Apps<App>>) -> an
             "wrote {path}: a single-host cluster; add hosts with `checkpoint-store member add`"
         ));
     }
+    sync_credentials(&daemon.file_path)?;
+
     let runtime = OnceLock::new();
     daemon
         .run(Box::pin(stop), print_line, Box::new(|running| Box::pin(run_beside(running, app, &runtime))))
@@ -367,10 +379,11 @@ async fn train(app: Apps<App>, file: PathBuf) -> anyhow::Result<()> {
     let mut stop = pin!(stop_signal()?.map(drop));
     let dir = app.environment().state_dir.clone();
     let trainer = tokio::select! {
-        loaded = Trainer::load(app, file) => loaded?,
+        loaded = Trainer::load(app, file.clone()) => loaded?,
         () = &mut stop => return Ok(()),
     };
     create_store_dir(&dir)?;
+    sync_credentials(&file)?;
     Box::pin(trainer.run(stop, Arc::new(print_line))).await
 }
 

@@ -1,7 +1,7 @@
 //! The cluster file: the secret, the hosts and the shared options. Every daemon keeps its copy up to date.
 
 use std::fmt::{self, Write as _};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 
 use replication::net::transport::identity::{self, Authority, Identity, IdentityError};
@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Address, Host, Ports, Roster, StoreOptions, Trainers, options};
 use crate::BadInput;
+use crate::durable::{self, IfExists};
 
 /// The name of the certificate authority. All clusters use the same name and differ only in their secrets.
 const AUTHORITY: &str = "cluster";
@@ -223,12 +224,7 @@ pub(super) fn parse_secret_toml<T: serde::de::DeserializeOwned>(text: &str) -> R
 pub(super) fn write_secret(path: &Path, text: &str, replace: bool) -> io::Result<()> {
     // Resolve symlinks, so that the target is replaced and not the link.
     let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
-    let folder = path.parent().unwrap_or(Path::new("/"));
-    let mut file = tempfile::NamedTempFile::new_in(folder)?;
-    file.write_all(text.as_bytes())?;
-    file.as_file().sync_all()?;
-    if replace { file.persist(&path) } else { file.persist_noclobber(&path) }?;
-    std::fs::File::open(folder)?.sync_all()
+    durable::write(&path, text.as_bytes(), if replace { IfExists::Replace } else { IfExists::Fail })
 }
 
 #[cfg(test)]

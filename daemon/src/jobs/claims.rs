@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
 use replication::{PinnedBlob, Slot};
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -45,6 +46,28 @@ pub(super) struct Upload {
     pub(super) round: Option<u64>,
     pub(super) blob: PinnedBlob,
     pub(super) metric: Option<f64>,
+}
+
+/// A deferred checkpoint, with all that another run of the daemon needs to store it.
+#[derive(Debug)]
+pub(super) struct Deferred {
+    /// The id of the claim that holds the lease.
+    pub(super) claim: u64,
+    pub(super) token: u64,
+    /// How to end the lease afterwards.
+    pub(super) release: Option<Release>,
+    pub(super) upload: Arc<Upload>,
+}
+
+/// What decides whether a host that was told to stop may exit.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct DrainState {
+    /// Whether the daemon is about to exit.
+    pub(super) is_draining: bool,
+    /// Whether the host holds a lease for a trainer, which may itself have ended.
+    pub(super) holds_lease: bool,
+    /// Whether such a trainer may still send a checkpoint.
+    pub(super) may_save: bool,
 }
 
 /// This host's state of a lease that one of its processes holds.
@@ -106,6 +129,16 @@ pub(super) struct Circumstances {
 }
 
 impl Entry {
+    fn new(job: JobName, state: watch::Sender<LeaseState>, held: Held) -> Self {
+        Self { job, state, held, progressed: Instant::now(), requests: BTreeMap::new(), is_failing: false }
+    }
+
+    fn abandon(&mut self) {
+        self.held.is_abandoned = true;
+        self.progressed = Instant::now();
+        self.held.terms.progress_timeout = Some(ABANDONED_TIMEOUT);
+    }
+
     fn token(&self) -> Option<u64> {
         match *self.state.borrow() {
             LeaseState::Held { token, .. } => Some(token),
@@ -198,17 +231,35 @@ impl LocalClaims {
 
     pub(super) fn add(self: &Arc<Self>, job: JobName, terms: Terms) -> LeaseClaim {
         let (state, watched) = watch::channel(LeaseState::Waiting);
-        let now = Instant::now();
         let State { counter, entries, .. } = &mut *lock(&self.state);
         *counter += 1;
         let id = self.process.wrapping_add(*counter);
         let held = Held { terms, ..Held::default() };
-        entries.insert(
-            id,
-            Entry { job, state, held, progressed: now, requests: BTreeMap::new(), is_failing: false },
-        );
+        entries.insert(id, Entry::new(job, state, held));
         self.changed.notify_one();
         LeaseClaim { claims: self.clone(), id, state: watched }
+    }
+
+    /// Adds the abandoned lease of an earlier run of the daemon.
+    pub(super) fn adopt(&self, job: JobName, Deferred { claim, token, release, upload }: Deferred) {
+        let state = watch::Sender::new(LeaseState::Held { token, stop: false });
+        let mut entry = Entry::new(job, state, Held { deferred: Some(upload), release, ..Held::default() });
+        entry.abandon();
+
+        lock(&self.state).entries.insert(claim, entry);
+        self.deferred.notify_one();
+    }
+
+    /// Returns the deferred checkpoint of this host's newest lease of `job`.
+    pub(super) fn deferred_of(&self, job: &JobName) -> Option<Deferred> {
+        let State { entries, .. } = &*lock(&self.state);
+        let of_job = entries.iter().filter(|(_, entry)| entry.job == *job);
+        let (claim, entry) = of_job.max_by_key(|(_, entry)| entry.token())?;
+
+        let held = &entry.held;
+        let may_finish = held.error.is_none() && !held.is_unsaved;
+        let release = held.release.clone().filter(|release| may_finish || *release != Release::Finished);
+        Some(Deferred { claim: *claim, token: entry.token()?, release, upload: held.deferred.clone()? })
     }
 
     pub(super) fn stand_by(self: &Arc<Self>, job: JobName) -> Standby {
@@ -267,15 +318,27 @@ impl LocalClaims {
         lock(&self.state).entries.is_empty()
     }
 
-    /// Takes no more leases, and asks the holders to stop. Returns the state of each holder's lease.
-    pub(super) fn drain(&self) -> Vec<watch::Receiver<LeaseState>> {
+    /// Takes no more leases, and asks the holders to stop.
+    pub(super) fn drain(&self) {
         let State { entries, is_draining, .. } = &mut *lock(&self.state);
         *is_draining = true;
-        let stop = |entry: &Entry| {
-            entry.state.send_replace(LeaseState::Held { token: entry.token()?, stop: true });
-            Some(entry.state.subscribe())
-        };
-        entries.values().filter_map(stop).collect()
+        for entry in entries.values() {
+            if let Some(token) = entry.token() {
+                entry.state.send_replace(LeaseState::Held { token, stop: true });
+            }
+        }
+    }
+
+    pub(super) fn drain_state(&self) -> DrainState {
+        let State { entries, standing_by, is_draining, .. } = &*lock(&self.state);
+        // The daemon's own application, which is what stands by, saves nothing when it is stopped.
+        let mut leases =
+            entries.values().filter(|entry| entry.token().is_some() && !standing_by.contains(&entry.job));
+        DrainState {
+            is_draining: *is_draining,
+            holds_lease: leases.clone().next().is_some(),
+            may_save: leases.any(|entry| !entry.held.is_abandoned && entry.held.release.is_none()),
+        }
     }
 
     pub(super) fn holds_lease(&self) -> bool {
@@ -326,6 +389,12 @@ impl LocalClaims {
                 continue;
             };
 
+            if let LeaseState::Lost { reason } = &state
+                && entry.held.deferred.is_some()
+            {
+                tracing::warn!(job = %entry.job, "dropped a deferred checkpoint, whose lease is lost: {reason}");
+            }
+
             let state = match state {
                 // The leader's reason may be that a standby holds the lease by now.
                 LeaseState::Lost { .. }
@@ -360,9 +429,7 @@ impl Drop for LeaseClaim {
         let State { entries, .. } = &mut *lock(&self.claims.state);
         match entries.get_mut(&self.id) {
             Some(entry) if entry.token().is_some() && entry.held.has_pending_work() => {
-                entry.held.is_abandoned = true;
-                entry.progressed = Instant::now();
-                entry.held.terms.progress_timeout = Some(ABANDONED_TIMEOUT);
+                entry.abandon();
                 self.claims.deferred.notify_one();
             }
             _ => {

@@ -9,7 +9,7 @@ use replication::PinnedBlob;
 use tokio::time::{Instant, sleep};
 
 use super::claims::{Held, Upload};
-use super::{CLAIM_INTERVAL, Fence, JobName, Jobs, LeaseState, Release, Request, Stored};
+use super::{CLAIM_INTERVAL, Fence, JobName, Jobs, Release, Request, Stored};
 use crate::error::error_line;
 use crate::{Error, lock};
 
@@ -65,12 +65,13 @@ impl Jobs {
             older.inspect(|older| held.settle(older, None));
             held.saved();
         });
+        self.persist_deferred(job).await?;
         Ok(stored)
     }
 
     /// Like [`commit`](Self::commit) under a lease. But if the cluster is unavailable, returns `None` and keeps
-    /// the checkpoint on this host, so that the trainer can continue or exit. The checkpoint is stored when the
-    /// quorum returns, unless a newer one has replaced it, a standby has taken over, or this daemon has exited.
+    /// the checkpoint on this host's disk, so that the trainer can continue or exit. The checkpoint is stored when
+    /// the quorum returns, even after a restart, unless a newer one has replaced it or a standby has taken over.
     ///
     /// # Errors
     /// See [`Error`].
@@ -106,7 +107,9 @@ impl Jobs {
             }
             Err(_) => held.settle(&upload, older),
         });
-        outcome
+        let stored = outcome?;
+        self.persist_deferred(job).await?;
+        Ok(stored)
     }
 
     /// Runs `request`, but gives up as soon as the cluster is known to have no quorum.
@@ -185,18 +188,6 @@ impl Jobs {
     /// [`Error::LeaseLost`].
     pub fn set_progress_timeout(&self, job: &JobName, token: u64, limit: Duration) -> Result<(), Error> {
         self.claims.with(job, token, |held| held.terms.progress_timeout = Some(limit))
-    }
-
-    /// Asks the lease holders on this host to save and stop, and takes no more leases. Returns a future that waits
-    /// for them, or `None` if there are none.
-    pub(crate) fn drain(&self) -> Option<impl Future<Output = ()>> {
-        let holders = self.claims.drain();
-        (!holders.is_empty()).then_some(async {
-            for mut state in holders {
-                // Waiting fails if the holder has closed its connection.
-                let _ = state.wait_for(LeaseState::is_final).await;
-            }
-        })
     }
 
     /// Stores the deferred checkpoint, and ends the lease. If the holder exits before the cluster is available,

@@ -22,6 +22,9 @@ use crate::{Error, lock};
 /// How long the leader delays its answer to a host's lease report while it commits a newly granted lease. The
 /// wait is short because the same answer renews the host's other leases.
 const GRANT_WAIT: Duration = Duration::from_millis(250);
+/// How long the first leader after a stop of all hosts waits for a holder's host. Hosts do not boot equally fast, and
+/// that one may have a deferred checkpoint.
+const COLD_START_GRACE: Duration = Duration::from_secs(15);
 /// Minimum lease timeout, in round-trip times between the leader and the lease holder.
 const MIN_LEASE_ROUND_TRIPS: u32 = 6;
 /// Maximum number of retries of a catalog change. The leader retries when it discovers a write of an earlier
@@ -542,6 +545,7 @@ impl Leader {
 
         let reported = lock(&self.hosts).get(&holder.node).map(|report| report.arrived);
         match (reported, holder.timeout_ms.map(Duration::from_millis)) {
+            (None, _) if self.predecessor.is_none() && self.since.elapsed() < COLD_START_GRACE => true,
             (_, Some(own)) => reported.unwrap_or(self.since).elapsed() < limit.max(own),
             (Some(at), None) => at.elapsed() < limit,
             // The holder's host has not reported to this new leader yet. A live host reports as soon as it

@@ -14,6 +14,7 @@
 //!   fitness   whether this host can store checkpoints   monitor    checks that, and acts on it
 //!   copies    which hosts have a checkpoint's data      outage     when the cluster last had no quorum
 //!   holder    a lease holder's writes, which may wait for a quorum
+//!   deferred  keeps those writes on disk                drain      when a stopping daemon may exit
 //!   identity  what makes a job the same job after a restore
 //!   history   a job's log, metrics and failovers        machines   who trains for a Flower app
 //!   queue     the order of submitted apps               runs       a host's requests about them
@@ -22,6 +23,8 @@
 mod catalog;
 mod claims;
 mod copies;
+mod deferred;
+mod drain;
 mod fitness;
 mod history;
 mod holder;
@@ -37,7 +40,7 @@ mod readiness;
 mod register;
 mod runs;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -64,6 +67,7 @@ pub use self::claims::{Activity, LeaseClaim, Standby, Terms};
 use self::claims::{LocalClaims, Upload};
 use self::copies::Census;
 pub use self::copies::Copies;
+pub use self::drain::Dependent;
 use self::fitness::Fitness;
 pub use self::history::{
     Failover, Journal, LogPart, MAX_LOG_BYTES, MAX_POINTS, MAX_SERIES, Metrics, OutputLocation, Series,
@@ -139,13 +143,15 @@ pub enum Fence {
     Unleased,
 }
 
-/// A request to the leader, except for `Condition`, `FreeBytes`, `Holds`, `Machines` and `Standing`.
+/// A request to the leader, except for `Condition`, `DrainState`, `FreeBytes`, `Holds`, `Machines` and `Standing`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Request {
     /// Transfer leadership to the sender.
     Lead,
     /// Asks any host whether it can store checkpoints.
     Condition,
+    /// Asks any host whether it is about to exit, and whether it has trainers.
+    DrainState,
     /// Asks any host for the free space on its disk.
     FreeBytes,
     List,
@@ -282,6 +288,8 @@ pub struct Jobs {
     observer: Observer,
     outage: Arc<Mutex<Outage>>,
     claims: Arc<LocalClaims>,
+    /// The jobs that may have a deferred checkpoint on this host's disk.
+    tagged: tokio::sync::Mutex<BTreeSet<JobName>>,
     leader: Mutex<Option<Arc<Leader>>>,
     /// The most recent leader other than this node.
     followed: Mutex<Option<NodeId>>,
@@ -303,7 +311,7 @@ impl Jobs {
     /// start.
     #[must_use]
     pub fn new(node: Node, lease_timeout: Duration, nonce: u64, clock: Clock, observer: Observer) -> Self {
-        Self {
+        let mut jobs = Self {
             standing: Mutex::new(Standing { node: node.id(), accepts_runs: false, failure: None }),
             node,
             lease_timeout,
@@ -312,11 +320,14 @@ impl Jobs {
             observer,
             outage: Arc::default(),
             claims: Arc::new(LocalClaims::new(nonce)),
+            tagged: tokio::sync::Mutex::default(),
             leader: Mutex::default(),
             followed: Mutex::default(),
             fitness: Mutex::default(),
             problem: watch::Sender::default(),
-        }
+        };
+        jobs.load_deferred();
+        jobs
     }
 
     /// The node's replica of the store.
@@ -403,6 +414,7 @@ impl Jobs {
         let leader = || self.as_leader().map_err(|_| Error::NotLeader { current: self.leader() });
         match request {
             Request::Condition => reply(self.condition()),
+            Request::DrainState => reply(self.claims.drain_state()),
             Request::FreeBytes => reply(self.node.free_disk_bytes()),
             Request::Lead => {
                 leader()?;
@@ -565,6 +577,7 @@ impl Jobs {
             never = Box::pin(self.monitor()) => never,
             never = self.report_claims() => never,
             never = Box::pin(self.store_deferred()) => never,
+            never = Box::pin(self.keep_persisting_deferred()) => never,
         }
     }
 

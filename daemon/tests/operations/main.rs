@@ -11,5 +11,6 @@ mod isolation;
 mod remedies;
 mod run;
 mod runbook;
+mod stops;
 mod supervisor;
 mod trainer;

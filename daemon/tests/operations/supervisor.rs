@@ -10,14 +10,14 @@ use crate::hosts::{Hosts, Process, wait_for};
 use crate::run::single;
 
 /// Saves and exits with 0 on any signal, as a well-behaved trainer does on a spot machine.
-const PREEMPTIBLE: &str = r#"
+pub(crate) const PREEMPTIBLE: &str = r#"
 save() { echo "$1" >> ckpt/saves; checkpoint-store put ckpt; exit 0; }
-for signal in TERM INT HUP USR1; do trap "save $signal" $signal; done
+for signal in TERM INT USR1; do trap "save $signal" $signal; done
 echo $$ > pid
 while :; do sleep 0.05; done
 "#;
 
-fn start(hosts: &Hosts, host: u8, options: &str, script: &str) -> Process {
+pub(crate) fn start(hosts: &Hosts, host: u8, options: &str, script: &str) -> Process {
     fs::write(hosts.dir(host).join("script"), script).unwrap();
     hosts.spawn(host, &format!("checkpoint-store run --job j --dir ckpt {options} -- sh script"), "run.log")
 }
@@ -27,7 +27,7 @@ fn finishes(hosts: &Hosts, options: &str, script: &str) {
 }
 
 /// Waits until a script has written a process id to `file`, and removes the file.
-fn take_pid(hosts: &Hosts, host: u8, file: &str) -> Pid {
+pub(crate) fn take_pid(hosts: &Hosts, host: u8, file: &str) -> Pid {
     let pid = wait_for(file, || hosts.read(host, file).strip_suffix('\n')?.parse().ok());
     fs::remove_file(hosts.dir(host).join(file)).unwrap();
     Pid::from_raw(pid).unwrap()
@@ -37,7 +37,7 @@ fn is_running(pid: Pid) -> bool {
     !fs::read(format!("/proc/{}/cmdline", pid.as_raw_pid())).unwrap_or_default().is_empty()
 }
 
-fn logs(hosts: &Hosts, host: u8, text: &str) {
+pub(crate) fn logs(hosts: &Hosts, host: u8, text: &str) {
     wait_for(text, || hosts.read(host, "run.log").contains(text).then_some(()));
 }
 
@@ -198,7 +198,7 @@ fn a_preempted_command_saves_and_its_job_is_not_finished() {
         assert_eq!(run.wait().code(), Some(128 + signal.as_raw()));
         shows(&hosts, &json!({ "state": "stopped", "round": round, "last_error": null }));
     }
-    assert_eq!(hosts.read(1, "ckpt/saves"), "TERM\nINT\nHUP\nUSR1\n");
+    assert_eq!(hosts.read(1, "ckpt/saves"), "TERM\nINT\nTERM\nUSR1\n");
 
     // The signal kills a wrapper, and must still reach the trainer inside.
     fs::write(hosts.dir(1).join("inner"), PREEMPTIBLE).unwrap();

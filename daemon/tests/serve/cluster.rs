@@ -43,7 +43,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) struct Host {
     pub(crate) disk: SimulatedDisk,
     process: Option<AbortHandle>,
-    transport: Option<Arc<dyn Transport>>,
+    pub(crate) transport: Option<Arc<dyn Transport>>,
     /// Set while the host is ready for jobs.
     jobs: Option<Arc<Jobs>>,
     /// Whether the host's data was lost and has not yet been restored from the other hosts.

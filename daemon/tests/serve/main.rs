@@ -18,6 +18,7 @@ mod leases;
 mod links;
 mod schedules;
 mod situations;
+mod stops;
 mod wear;
 mod writes;
 

@@ -216,7 +216,7 @@ class Lease:
             if self._deferred and type(failure) is Unavailable:
                 _log.warning(
                     "only this host has the last checkpoint of job %s: "
-                    "keep its daemon running until the quorum is back",
+                    "its daemon replicates it when the quorum is back",
                     self._job,
                 )
             elif self._deferred:

@@ -460,7 +460,7 @@ class TorchTest(Adapter):
         with self.assertLogs("checkpoint_store", "WARNING") as logs, self.assertRaises(Stopped):
             self.train(store, on_step)
         self.assertLess(time.monotonic() - started, 60)
-        self.assertIn("keep its daemon running", logs.output[-1])
+        self.assertIn("its daemon replicates it", logs.output[-1])
         cluster.start(2)
         self.assertEqual(
             self.steps_and_weights(cluster.store(self.job, 2)), (list(range(9, STEPS + 1)), self.train(None, int))

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::ahead::Ahead;
@@ -44,6 +45,8 @@ pub(super) const PROMISES: &str = "blob_promises";
 /// Name of the table that holds a slot's *fallback*: the record of its newest complete checkpoint, for as
 /// long as this node knows a newer checkpoint whose bytes it lacks. The key is the slot.
 pub(crate) const FALLBACKS: &str = "blob_fallbacks";
+/// Name of the table that holds each [`Tag`]. The key is its name.
+pub(super) const TAGS: &str = "blob_tags";
 
 /// How long a staged blob is kept after its last use, in case a write or a resumed transfer still needs it.
 const GRACE: Limit<Duration> = Limit::new("staging grace", 600_000, 2000);
@@ -144,6 +147,15 @@ struct Complete {
     is_saved: bool,
 }
 
+/// Pins a blob for the application.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Tag {
+    pub(super) digest: Digest,
+    pub(super) metadata: String,
+    /// The store's [incarnation](Storage::incarnation) when the tag was set.
+    pub(super) incarnation: u32,
+}
+
 #[derive(Debug)]
 struct Staged {
     digest: Digest,
@@ -167,6 +179,7 @@ pub(super) struct Index {
     /// The staged blobs, oldest first.
     staged: VecDeque<Staged>,
     pub(super) promises: Promises,
+    pub(super) tags: BTreeMap<String, Tag>,
     /// For each slot of a backend with a log, the newest complete checkpoint. It stays even if retention has
     /// dropped it, so that a node that lags behind can still be used for a disaster recovery.
     complete: BTreeMap<Slot, Complete>,
@@ -266,6 +279,38 @@ impl Index {
                 Some(_) => _ = self.complete.insert(record.id.slot, Complete { record, is_saved: true }),
                 None => self.rows.remove(FALLBACKS, Storage::encode(&record.id.slot)),
             }
+        }
+    }
+
+    /// Restores a row of the table [`TAGS`] at start-up.
+    pub(super) fn restore_tag(&mut self, name: String, tag: Tag) {
+        match self.pin(tag.digest) {
+            Some(_) => _ = self.tags.insert(name, tag),
+            None => self.rows.remove(TAGS, Storage::encode(&name)),
+        }
+    }
+
+    /// Sets or removes the tag `name`. The blob of a new tag must be complete.
+    pub(super) fn set_tag(&mut self, name: &str, tag: Option<Tag>, now: Instant) {
+        if self.tags.get(name) == tag.as_ref() {
+            return;
+        }
+
+        let replaced = self.tags.remove(name);
+        if let Some(tag) = tag {
+            self.pin(tag.digest);
+            self.save(tag.digest);
+            if self.on_disk {
+                self.rows.put(TAGS, Storage::encode(&name), Storage::encode(&tag));
+            }
+            self.tags.insert(name.to_owned(), tag);
+        } else if self.on_disk {
+            self.rows.remove(TAGS, Storage::encode(&name));
+        }
+
+        // This comes last, so that the row on disk never refers to a removed blob.
+        if let Some(replaced) = replaced {
+            self.unpin(replaced.digest, now);
         }
     }
 

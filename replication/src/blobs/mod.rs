@@ -6,6 +6,7 @@
 //!   upload   imports a file or a folder as a stream
 //!   index    blobs, chunks and their references (no I/O)
 //!   promises blobs that a leader relies on (no I/O)
+//!   tags     blobs that the application keeps under a name
 //!   ahead    chunks that arrived before their manifest (no I/O)
 //!   capacity refuses blobs that would fill the disk
 //!   outbound which blobs this node is sending to whom (no I/O)
@@ -35,6 +36,7 @@ mod pinned;
 mod promises;
 mod space;
 pub mod storage;
+mod tags;
 pub mod transfer;
 mod upkeep;
 mod upload;
@@ -49,7 +51,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 pub(crate) use self::index::FALLBACKS;
-use self::index::{CHUNKS, Content, Damage, Index, MANIFESTS, PLAIN, PROMISES};
+use self::index::{CHUNKS, Content, Damage, Index, MANIFESTS, PLAIN, PROMISES, TAGS};
 #[cfg(feature = "fuzz")]
 pub use self::layout::fuzz_layout;
 use self::outbound::Outbound;
@@ -58,6 +60,7 @@ pub(crate) use self::pinned::Incoming;
 pub use self::pinned::{Attempt, PinnedBlob};
 pub(crate) use self::promises::Promise;
 pub use self::promises::Renewal;
+pub use self::tags::Tagged;
 pub(crate) use self::upkeep::Repairs;
 pub use self::upload::{Upload, UploadError};
 use crate::blobs::storage::{Storage, StorageError};
@@ -201,6 +204,9 @@ impl Blobs {
         let promises = storage.load(PROMISES)?.into_iter().map(|(key, _)| storage.decode(&key));
         let fallbacks = storage.load(FALLBACKS)?.into_iter().map(|(_, record)| storage.decode(&record));
         index.restore(promises.collect::<Result<_, _>>()?, fallbacks.collect::<Result<_, _>>()?);
+        for (name, tag) in storage.load(TAGS)? {
+            index.restore_tag(storage.decode(&name)?, storage.decode(&tag)?);
+        }
         Ok(Self(Arc::new(Shared { index: Mutex::new(index), storage: Some(storage), ..Shared::default() })))
     }
 

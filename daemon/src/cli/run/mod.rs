@@ -37,7 +37,7 @@ use super::progress_bar;
 use crate::BadInput;
 use crate::client::{Claim, Client, NoAnswer, Put, RETRY_INTERVAL, Staged, code_of};
 use crate::folder::Exclude;
-use crate::http::{CheckpointInfo, Code};
+use crate::http::{CheckpointInfo, ClusterInfo, Code};
 use crate::jobs::{JobName, JobState, JobStatus, LeaseState, Terms};
 use crate::view::size;
 
@@ -63,8 +63,8 @@ next checkpoint, the command either runs `checkpoint-store put DIR`, or creates
 the file $CHECKPOINT_STORE_MARKER and leaves DIR unchanged until it is gone.
 
 If the command exits with 0 and was not told to stop, the job is finished.
-SIGTERM and SIGINT stop the command, which may save until --grace has passed.
-SIGHUP, SIGUSR1 and SIGUSR2 are passed on to it.";
+SIGTERM, SIGINT and SIGHUP stop the command, which may save until --grace has
+passed. SIGUSR1 and SIGUSR2 are passed on to it, and make a standby exit.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -143,6 +143,16 @@ async fn unless_stopped<T>(signals: &mut Signals, work: impl Future<Output = T>)
     }
 }
 
+/// Runs `work` that leads up to the start of the command. A scheduler's notice ends it too, because training must not
+/// start in an allocation that is ending.
+async fn unless_signalled<T>(signals: &mut Signals, work: impl Future<Output = T>) -> Result<T, Signal> {
+    tokio::select! {
+        biased;
+        signal = signals.next() => Err(signal),
+        done = work => Ok(done),
+    }
+}
+
 struct Runner {
     args: RunArgs,
     client: Client,
@@ -159,7 +169,7 @@ impl RunArgs {
         let runner =
             Runner { client: self.job.connection.client(), dir: dir.ok_or_else(unnamed)?, args: self };
         let mut signals = Signals::new()?;
-        let lock = match unless_stopped(&mut signals, runner.lock()).await {
+        let lock = match unless_signalled(&mut signals, runner.lock()).await {
             Ok(lock) => lock?,
             Err(signal) => return Ok(exit_code(signal)),
         };
@@ -194,12 +204,27 @@ impl Runner {
         self.client.retrying(Duration::MAX).call(method, &path, &body).await
     }
 
+    /// Waits until the daemon answers. At boot, it may start much later than `run`.
+    async fn wait_for_daemon(&self) {
+        let client = self.client.retrying(Duration::MAX);
+        let mut has_logged = false;
+        while let Err(error) = client.get::<ClusterInfo>("/v1/cluster").await
+            && error.is::<NoAnswer>()
+        {
+            if !std::mem::replace(&mut has_logged, true) {
+                log(format_args!("waiting, because {error}"));
+            }
+        }
+    }
+
     /// Takes the folder for this `run`, and kills what an earlier one has left running.
     async fn lock(&self) -> anyhow::Result<Lock> {
-        let in_use = || self.refuse("another `run` uses it; name another folder");
+        let in_use =
+            || self.refuse("another `run` uses it; give each its own folder, also on a shared file system");
         if self.dir.is_locked() {
             bail!(in_use());
         }
+        self.wait_for_daemon().await;
         let owner = self.check_owner().await?;
         let locked = self.dir.lock().and_then(|lock| self.dir.set_owner(&lock, &owner).map(|()| lock));
         let lock = locked.map_err(|error| match error.kind() {
@@ -218,7 +243,7 @@ impl Runner {
     async fn keep_running(&self, lock: &Lock, signals: &mut Signals) -> anyhow::Result<u8> {
         let mut failures = Failures::default();
         loop {
-            let (claim, token) = match unless_stopped(signals, self.acquire(lock)).await {
+            let (claim, token) = match unless_signalled(signals, self.acquire(lock)).await {
                 Err(signal) => return Ok(exit_code(signal)),
                 Ok(acquired) => match acquired? {
                     Some(lease) => lease,
@@ -247,14 +272,14 @@ impl Runner {
             };
 
             if has_failed {
-                match unless_stopped(signals, self.count_failure(&mut failures, &reason)).await {
+                match unless_signalled(signals, self.count_failure(&mut failures, &reason)).await {
                     Ok(counted) => counted?,
                     Err(signal) => return Ok(exit_code(signal)),
                 }
             }
 
             log(reason);
-            if let Err(signal) = unless_stopped(signals, sleep(STANDBY_HEAD_START)).await {
+            if let Err(signal) = unless_signalled(signals, sleep(STANDBY_HEAD_START)).await {
                 return Ok(exit_code(signal));
             }
         }
@@ -344,7 +369,7 @@ impl Runner {
         signals: &mut Signals,
     ) -> anyhow::Result<Outcome> {
         let work = async {
-            let round = match unless_stopped(signals, self.restore(token)).await {
+            let round = match unless_signalled(signals, self.restore(token)).await {
                 Ok(restored) => restored?,
                 Err(signal) => return Ok(Outcome::Signalled(signal)),
             };
@@ -397,8 +422,8 @@ impl Runner {
         let released = unless_stopped(signals, release).await;
         if !matches!(released, Ok(Ok(Ok(())))) {
             log(format_args!(
-                "warning: the cluster does not answer, so the last checkpoint may be only on this host. Keep its \
-                 daemon running until it can replicate it, or keep {}",
+                "warning: the cluster does not answer, so the last checkpoint may be only on this host. Its daemon \
+                 replicates it when it can, even after a restart. Until then, keep {}",
                 self.args.dir.display()
             ));
         }

@@ -28,6 +28,8 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::cli::ignore_signal;
+
 /// The hidden subcommand that runs the keeper.
 pub(in crate::cli) const KEEPER_COMMAND: &str = "keeper";
 /// The keeper's process name. It differs from the program's, so that `pkill checkpoint-store` spares it.
@@ -38,13 +40,24 @@ const TAG_VARIABLE: &str = "CHECKPOINT_STORE_RUN";
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 const KILL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The signals that `run` passes on to its command.
+/// The variables from which libraries conclude that they are one rank among the tasks of `srun`.
+const SLURM_RANK_VARIABLES: [&str; 7] = [
+    "SLURM_PROCID",
+    "SLURM_LOCALID",
+    "SLURM_NODEID",
+    "SLURM_NTASKS",
+    "SLURM_NPROCS",
+    "SLURM_NTASKS_PER_NODE",
+    "SLURM_STEP_NUM_TASKS",
+];
+
+/// The signals that `run` handles.
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     pub(super) fn new() -> io::Result<Self> {
         let wanted = [Signal::TERM, Signal::INT, Signal::HUP, Signal::USR1, Signal::USR2];
-        // Under `nohup`, SIGHUP must stay ignored, so that the command inherits that.
+        // Under `nohup`, SIGHUP must stay ignored.
         let wanted = wanted.into_iter().filter(|signal| *signal != Signal::HUP || !is_ignored(*signal));
         let listen = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
         wanted.map(listen).collect::<io::Result<_>>().map(Self)
@@ -72,9 +85,9 @@ impl Signals {
     }
 }
 
-/// Returns whether `signal` tells `run` to stop. Other signals are only passed on.
+/// Returns whether `signal` tells `run` to stop. The others are a scheduler's *notice* that it will stop the job soon.
 pub(super) fn stops(signal: Signal) -> bool {
-    signal == Signal::TERM || signal == Signal::INT
+    [Signal::TERM, Signal::INT, Signal::HUP].contains(&signal)
 }
 
 fn is_ignored(signal: Signal) -> bool {
@@ -144,6 +157,13 @@ impl Process {
             .envs(environment.iter().cloned())
             .env(TAG_VARIABLE, tag)
             .stdin(OwnedFd::from(theirs.into_std()?));
+
+        // The other tasks are standbys. A trainer that took itself for rank 1 would write no checkpoints and no logs.
+        if std::env::var("SLURM_STEP_NUM_TASKS").is_ok_and(|tasks| tasks != "1") {
+            for variable in SLURM_RANK_VARIABLES {
+                keeper.env_remove(variable);
+            }
+        }
         Ok(Self { keeper: keeper.spawn().context("cannot start a process")?, socket })
     }
 
@@ -180,6 +200,8 @@ pub(in crate::cli) async fn keep(command: Vec<OsString>) -> anyhow::Result<()> {
     process::setsid()?;
     process::set_child_subreaper(Some(process::getpid()))?;
     rustix::thread::set_name(KEEPER_NAME)?;
+    // At a shutdown, systemd sends a login's processes SIGHUP right after SIGTERM. That would kill a saving command.
+    ignore_signal(Signal::HUP);
     // Survive the signals that systemd and Slurm send to every process of a job.
     let _signals = Signals::new()?;
     let mut exits = unix::signal(SignalKind::child())?;

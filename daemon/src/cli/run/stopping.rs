@@ -11,7 +11,7 @@ use crate::jobs::{LeaseState, NO_PROGRESS, RELEASED};
 
 /// How long the processes that a command has left may take to exit, unless the command was told to stop.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(5);
-/// An exit within this time after SIGHUP or SIGUSR1/2, or within the grace period, is a reaction to that signal.
+/// An exit within this time after SIGUSR1 or SIGUSR2, or within the grace period, is a reaction to that signal.
 /// Schedulers send such a notice minutes before they stop a job.
 const NOTICE_PERIOD: Duration = Duration::from_secs(600);
 
@@ -51,6 +51,11 @@ pub(super) struct Stopping {
     status: Option<ExitStatus>,
 }
 
+/// Returns the signal with which `signal` is passed on. The command ignores SIGHUP.
+fn for_command(signal: Signal) -> Signal {
+    if signal == Signal::HUP { Signal::TERM } else { signal }
+}
+
 impl Stopping {
     pub(super) fn new(grace: Duration, explicit_finish: bool) -> Self {
         Self { grace, explicit_finish, ..Self::default() }
@@ -76,7 +81,7 @@ impl Stopping {
             self.deadline = Some(now);
         }
         self.signal.get_or_insert(signal);
-        self.stop(signal, now)
+        self.stop(for_command(signal), now)
     }
 
     pub(super) fn on_lease(&mut self, state: LeaseState, now: Instant) -> Option<Signal> {
@@ -105,7 +110,7 @@ impl Stopping {
             self.stop(signal, now);
         }
         self.deadline.get_or_insert(now + self.grace.min(LEFTOVER_GRACE));
-        Some(self.signal.unwrap_or(Signal::TERM))
+        Some(self.signal.map_or(Signal::TERM, for_command))
     }
 
     pub(super) fn outcome(self) -> Outcome {

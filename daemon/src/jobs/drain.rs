@@ -1,0 +1,94 @@
+//! Decides when a daemon that was told to stop may exit.
+//!
+//! It stays while a trainer needs it: a trainer on this host, or any trainer if the hosts that keep running are no
+//! quorum. Whether that trainer is stopping too does not matter, because its signal may come later, or may not reach
+//! its daemon.
+//!
+//! Each host marks itself as draining before it asks the others. So of two hosts that stop at once, at least one
+//! knows that it cannot count on the other.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use replication::{CheckpointStoreExt as _, NodeId};
+use tokio::time::sleep;
+
+use super::claims::DrainState;
+use super::{Jobs, REQUEST_TAG, Request};
+use crate::rpc;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The trainers that a draining host waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dependent {
+    /// Those on this host.
+    Local,
+    /// One on this other host, which would lose its quorum.
+    Remote(NodeId),
+}
+
+impl fmt::Display for Dependent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Local => f.write_str("this host's trainers to save and stop"),
+            Self::Remote(node) => write!(f, "the trainer on node {node}, whose quorum needs this host"),
+        }
+    }
+}
+
+/// Returns who still needs this host. `peers` are the reachable hosts, and `voters` the other hosts that vote.
+fn dependent(
+    own: DrainState,
+    peers: &BTreeMap<NodeId, DrainState>,
+    voters: &[NodeId],
+    quorum: usize,
+) -> Option<Dependent> {
+    let reachable = voters.iter().filter_map(|voter| peers.get(voter));
+    let has_quorum = reachable.clone().count() + 1 >= quorum;
+    let leaves_quorum = reachable.filter(|peer| !peer.is_draining).count() >= quorum;
+
+    if own.may_save || (own.holds_lease && has_quorum) {
+        return Some(Dependent::Local);
+    }
+    let (holder, _) = peers.iter().find(|(_, peer)| peer.holds_lease)?;
+    (has_quorum && !leaves_quorum).then_some(Dependent::Remote(*holder))
+}
+
+impl Jobs {
+    /// Asks the lease holders on this host to save and stop, takes no more leases, and waits until no trainer needs
+    /// this host. Calls `on_wait` whenever the reason for waiting changes. The caller must limit the time.
+    pub async fn drain(&self, on_wait: &(dyn Fn(Dependent) + Sync)) {
+        self.claims.drain();
+
+        let mut peers = BTreeMap::new();
+        let mut reported = None;
+        loop {
+            self.update_drain_states(&mut peers).await;
+            let voters = self.store().candidates();
+            let Some(dependent) = dependent(self.claims.drain_state(), &peers, &voters, self.quorum()) else {
+                return;
+            };
+
+            if reported.replace(dependent) != Some(dependent) {
+                on_wait(dependent);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Asks the connected hosts. One that is slow to answer, as during a large save, keeps its previous state.
+    async fn update_drain_states(&self, peers: &mut BTreeMap<NodeId, DrainState>) {
+        let connected = self.connected().borrow().clone();
+        peers.retain(|peer, _| connected.contains(peer));
+
+        let ask = |peer| async move {
+            let request = rpc::encode(REQUEST_TAG, &Request::DrainState);
+            let reply = rpc::ask(&self.node.planes.learning, peer, request, rpc::REPLY_TIMEOUT).await;
+            Some((peer, rpc::typed::<DrainState>(reply).ok()?))
+        };
+        peers.extend(join_all(connected.into_iter().map(ask)).await.into_iter().flatten());
+    }
+}
