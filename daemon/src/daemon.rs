@@ -353,6 +353,9 @@ impl Observer for Events {
                 format!("node {} is the leader (epoch {epoch})", epoch.node)
             }
             StoreEvent::AggregatorChanged { epoch: None } => "there is no leader".into(),
+            StoreEvent::VotersChanged { lost: Some(lost), joined: Some(joined), .. } => {
+                format!("node {joined} now votes in place of node {lost}")
+            }
             StoreEvent::VotersChanged { lost: Some(node), voters, .. } => {
                 format!("node {node} no longer votes; {} voters are left", voters.len())
             }

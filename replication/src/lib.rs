@@ -129,7 +129,7 @@ pub use store::backend::{AnyOptions, Backend, Options, Settings, StoreConfig, ba
 pub use store::config::{
     Autopilot, Compression, ConfigError, Delivery, ElectionTimeout, Exchange, Payload, Site,
 };
-pub use store::survivor::Survivor;
+pub use store::survivor::{LogEnd, Survivor};
 pub use store::{
     AnyStore, CheckpointStore, CheckpointStoreExt, Confirmation, Context, Guarantee, Guarantees,
     MemberChange, Protocol, Receipt, Status, Store, open,

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Connection, EXIT_FAILED, EXIT_UNAVAILABLE, print_json, print_line};
 use crate::client::{Client, RETRY_INTERVAL, RETRY_TIMEOUT};
-use crate::cluster::{Address, Health, Host, Status, Trainers};
+use crate::cluster::{Address, Health, Host, Role, Status, Trainers};
 use crate::http::NewMember;
 use crate::view::{self, Table};
 
@@ -59,7 +59,7 @@ impl StatusArgs {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum MemberCommand {
-    /// List the hosts.
+    /// List the hosts, and whether they vote.
     List(Connection),
     /// Add a host. It becomes a voter once it is running and has caught up.
     Add {
@@ -90,18 +90,7 @@ pub(super) enum MemberCommand {
 impl MemberCommand {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         match self {
-            Self::List(connection) => {
-                let row = |Host { node, address, joining, replaces }| {
-                    let state = if joining { "joining" } else { "member" };
-                    let replaces = replaces.map(|old| format!(", replaces node {old}")).unwrap_or_default();
-                    [node.to_string(), address.to_string(), format!("{state}{replaces}")]
-                };
-                print_line(Table::new(
-                    ["NODE", "ADDRESS", "STATE"],
-                    connection.client().get::<Vec<Host>>("/v1/members").await?.into_iter().map(row),
-                ));
-                Ok(())
-            }
+            Self::List(connection) => list(connection.client()).await,
             Self::Add { address, connection } => {
                 add(connection.client(), NewMember { address, replaces: None }).await
             }
@@ -119,6 +108,24 @@ impl MemberCommand {
             }
         }
     }
+}
+
+async fn list(client: Client) -> anyhow::Result<()> {
+    let hosts: Vec<Host> = client.get("/v1/members").await?;
+    let status: Status = client.get("/v1/status").await?;
+
+    let row = |Host { node, address, replaces, .. }| {
+        let state = match status.hosts.iter().find(|host| host.node == node).map(|host| host.role) {
+            Some(Role::Leader | Role::Follower) => "voter",
+            Some(Role::Joining) => "joining",
+            Some(Role::Demoted) => "demoted",
+            None => "removed",
+        };
+        let replaces = replaces.map(|old| format!(", replaces node {old}")).unwrap_or_default();
+        [node.to_string(), address.to_string(), format!("{state}{replaces}")]
+    };
+    print_line(Table::new(["NODE", "ADDRESS", "STATE"], hosts.into_iter().map(row)));
+    Ok(())
 }
 
 async fn add(client: Client, new: NewMember) -> anyhow::Result<()> {

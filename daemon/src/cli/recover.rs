@@ -6,14 +6,14 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use futures_util::FutureExt as _;
 use replication::node::recover::{StoreFile, preview, recover};
-use replication::{Bootstrap, NodeId, StorageError, Survivor};
+use replication::{Bootstrap, StorageError, Survivor};
 use tokio::time::sleep;
 
 use super::serve::HostArgs;
 use super::{print_line, stop_signal};
 use crate::BadInput;
 use crate::client::RETRY_INTERVAL;
-use crate::cluster::{ClusterFile, Health, running_peers};
+use crate::cluster::{ClusterFile, Health, Recovery, running_peers};
 use crate::daemon::{Daemon, Running, store_file};
 use crate::jobs::{Catalog, Stored};
 use crate::view::{Table, list, size};
@@ -54,49 +54,28 @@ impl RecoverArgs {
             }
         };
 
-        let keeps_hosts = can_keep_hosts(file, node, &survivor).await?;
+        let log = survivor.log().unwrap_or_default();
         show(&store, survivor);
 
-        match (self.accept_loss, keeps_hosts) {
-            (false, false) => print_line(
+        let peers = running_peers(file, node).await?;
+        let recovery = Recovery::decide(node, &log, &peers, file.roster.hosts.len()).map_err(|refused| {
+            BadInput(format!("other hosts are running (nodes: {}): {refused}", list(peers.keys())))
+        })?;
+
+        match (self.accept_loss, recovery) {
+            (false, Recovery::Alone) => print_line(
                 "Nothing was changed. If the other hosts are permanently lost, repeat this with\n\
                                    --accept-loss on the survivor with the highest rounds.",
             ),
-            (false, true) => print_line(
+            (false, Recovery::Refill) => print_line(
                 "Nothing was changed. Repeat this with --accept-loss to refill the running hosts\n\
                                   that have lost their stores.",
             ),
-            (true, false) => continue_alone(daemon, store).await?,
-            (true, true) => refill_peers(daemon).await?,
+            (true, Recovery::Alone) => continue_alone(daemon, store).await?,
+            (true, Recovery::Refill) => refill_peers(daemon).await?,
         }
         Ok(())
     }
-}
-
-/// Returns whether the running hosts are a majority together with `node`, so that they can stay in the cluster.
-/// Fails if those with an intact store are a majority too, because that needs no recovery.
-async fn can_keep_hosts(file: &ClusterFile, node: NodeId, survivor: &Survivor) -> anyhow::Result<bool> {
-    let mut peers = running_peers(file, node).await?;
-    let mut voters: Vec<_> =
-        file.roster.hosts.iter().filter(|host| !host.joining).map(|host| host.node).collect();
-    let mut remedy = "start this host again";
-    if let Some(log) = survivor.log().filter(|_| file.store.settings().common.autopilot.is_some()) {
-        // Demoted hosts cannot elect a leader, however many of them run.
-        voters = log.voters;
-        peers.retain(|peer| voters.contains(&peer.node));
-        remedy = "start this host again. If they elect no leader, repeat this on the host that failed last";
-    }
-
-    let own_vote = usize::from(voters.contains(&node));
-    let is_majority = |peers: usize| peers > 0 && 2 * (peers + own_vote) > voters.len();
-    let intact: Vec<_> = peers.iter().filter(|peer| peer.has_store).map(|peer| peer.node).collect();
-    if is_majority(intact.len()) {
-        bail!(BadInput(format!(
-            "other hosts are running (nodes: {}), and are a majority with this one; {remedy}",
-            list(intact)
-        )));
-    }
-    Ok(is_majority(peers.len()))
 }
 
 /// Prints the checkpoints that a recovery keeps, and those that it is known to lose.

@@ -1,10 +1,11 @@
 //! The state of a cluster as one host sees it, and whether that state is healthy, degraded or unavailable.
 //! This module does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use replication::NodeId;
+use replication::store::settings::majority_of;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -108,12 +109,22 @@ pub struct TrainerStatus {
     pub online: bool,
 }
 
-/// The quorum size and fault tolerance of the store.
+/// How many voters a write needs, and how many work.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Quorum {
-    /// The number of hosts that must acknowledge a write.
-    pub(super) needed: usize,
-    pub(super) tolerated_losses: usize,
+struct Quorum {
+    needed: usize,
+    working: usize,
+}
+
+impl Quorum {
+    /// Returns the quorum of that one of the `configurations` which tolerates the fewest failures.
+    fn tightest(configurations: &[BTreeSet<NodeId>], works: impl Fn(NodeId) -> bool) -> Option<Self> {
+        let quorums = configurations.iter().map(|voters| Self {
+            needed: majority_of(voters.len()),
+            working: voters.iter().filter(|voter| works(**voter)).count(),
+        });
+        quorums.min_by_key(|quorum| quorum.working.checked_sub(quorum.needed))
+    }
 }
 
 impl Status {
@@ -135,29 +146,29 @@ impl Status {
     }
 
     /// Computes the cluster's health, as seen by `node`, from the status of each host and the `copies` of all
-    /// retained checkpoints, if those are known. `quorum` is `None` if
-    /// `node` has not opened its store yet.
+    /// retained checkpoints, if those are known. `configurations` are the voters in the newest log, and are empty if
+    /// `node` has not joined its cluster yet.
     pub(super) fn new(
         node: NodeId,
         hosts: Vec<HostStatus>,
-        quorum: Option<Quorum>,
+        configurations: &[BTreeSet<NodeId>],
         copies: Option<&[Copies]>,
     ) -> Self {
         let working = |role| hosts.iter().filter(|host| host.role == role && host.problem.is_none()).count();
-        let voters = working(Role::Leader) + working(Role::Follower);
+        let works = |node| hosts.iter().any(|host| host.node == node && host.problem.is_none());
         let failed = hosts.iter().filter(|host| host.problem.is_some() && host.role != Role::Joining);
         let failed: Vec<String> = failed.map(|host| host.node.to_string()).collect();
 
         let unavailable = |why: String| (Health::Unavailable, 0, format!("unavailable: {why}"));
-        let (health, tolerates, verdict) = match quorum {
+        let (health, tolerates, verdict) = match Quorum::tightest(configurations, works) {
             None => unavailable("this host has not joined its cluster yet".into()),
-            Some(Quorum { needed, .. }) if voters < needed => {
+            Some(Quorum { needed, working: voters }) if voters < needed => {
                 let hosts = if working(Role::Demoted) > 0 { "hosts that vote" } else { "hosts" };
                 unavailable(format!("a write needs {needed} working {hosts}, and there are {voters}"))
             }
             Some(_) if working(Role::Leader) == 0 => unavailable("there is no working leader".into()),
-            Some(Quorum { needed, tolerated_losses }) => {
-                let mut tolerates = tolerated_losses.min(voters - needed);
+            Some(Quorum { needed, working: voters }) => {
+                let mut tolerates = voters - needed;
                 let mut problems = match &failed[..] {
                     [] => Vec::new(),
                     [one] => vec![format!("node {one} is not working")],
@@ -172,7 +183,6 @@ impl Status {
                         tolerates.saturating_sub(matches!(host.role, Role::Leader | Role::Follower).into());
                 }
 
-                let works = |node| hosts.iter().any(|host| host.node == node && host.problem.is_none());
                 if copies.is_none() {
                     tolerates = 0;
                     problems.push("the leader has not counted the checkpoints' copies in time".into());
@@ -210,12 +220,12 @@ mod tests {
 
     /// Returns the verdict for a cluster with one letter per host in `hosts`: l (leader), f (follower) or j
     /// (joining). Upper case means that the host works, lower case that it has failed.
-    fn verdict(hosts: &str, needed: usize, tolerated_losses: usize) -> String {
-        verdict_with(hosts, Quorum { needed, tolerated_losses }, &[])
+    fn verdict(hosts: &str) -> String {
+        verdict_with(hosts, &[])
     }
 
     /// Like [`verdict`], for a job whose round `n` is on the nodes `copies[n - 1]`.
-    fn verdict_with(hosts: &str, quorum: Quorum, copies: &[&[u64]]) -> String {
+    fn verdict_with(hosts: &str, copies: &[&[u64]]) -> String {
         let host = |(node, letter): (u64, char)| HostStatus {
             node: NodeId(node),
             address: "pi".parse().unwrap(),
@@ -231,41 +241,40 @@ mod tests {
             no_room_for: Vec::new(),
             free_disk_bytes: None,
         };
-        let hosts = (1..).zip(hosts.chars()).map(host).collect();
+        let hosts: Vec<_> = (1..).zip(hosts.chars()).map(host).collect();
+        let voters = hosts.iter().filter(|host| host.role != Role::Joining).map(|host| host.node).collect();
         let copies_of = |(round, nodes): (u64, &&[u64])| Copies {
             job: "plates".parse().unwrap(),
             round,
             hosts: nodes.iter().copied().map(NodeId).collect(),
         };
         let copies: Vec<Copies> = (1..).zip(copies).map(copies_of).collect();
-        Status::new(NodeId(1), hosts, Some(quorum), Some(&copies)).verdict
+        Status::new(NodeId(1), hosts, &[voters], Some(&copies)).verdict
     }
 
     #[test]
     fn the_checkpoint_with_the_fewest_copies_limits_the_tolerance() {
-        let three = Quorum { needed: 2, tolerated_losses: 1 };
-        let five = Quorum { needed: 3, tolerated_losses: 2 };
-        assert_eq!(verdict_with("LFF", three, &[&[1, 2, 3], &[1, 3]]), "healthy: tolerates 1 more failure");
+        assert_eq!(verdict_with("LFF", &[&[1, 2, 3], &[1, 3]]), "healthy: tolerates 1 more failure");
         assert_eq!(
-            verdict_with("LFF", three, &[&[1, 2, 3], &[1]]),
+            verdict_with("LFF", &[&[1, 2, 3], &[1]]),
             "degraded: only 1 working host has round 2 of job plates; tolerates no failure"
         );
         assert_eq!(
-            verdict_with("LFFFF", five, &[&[2, 4], &[1, 2, 3]]),
+            verdict_with("LFFFF", &[&[2, 4], &[1, 2, 3]]),
             "degraded: only 2 working hosts have round 1 of job plates; tolerates 1 more failure"
         );
         assert_eq!(
-            verdict_with("LFf", three, &[&[3], &[1, 2]]),
+            verdict_with("LFf", &[&[3], &[1, 2]]),
             "degraded: node 3 is not working; no working host has round 1 of job plates; tolerates no failure"
         );
     }
 
     #[test]
     fn only_working_voters_count() {
-        assert_eq!(verdict("LFFj", 2, 1), "healthy: tolerates 1 more failure");
-        assert_eq!(verdict("LFFFF", 2, 1), "healthy: tolerates 1 more failure", "only two hosts have a copy");
-        assert_eq!(verdict("LFfJ", 2, 1), "degraded: node 3 is not working; tolerates no failure");
-        assert_eq!(verdict("LffJ", 2, 1), "unavailable: a write needs 2 working hosts, and there are 1");
-        assert_eq!(verdict("FFl", 2, 1), "unavailable: there is no working leader");
+        assert_eq!(verdict("LFFj"), "healthy: tolerates 1 more failure");
+        assert_eq!(verdict("LFFF"), "healthy: tolerates 1 more failure");
+        assert_eq!(verdict("LFfJ"), "degraded: node 3 is not working; tolerates no failure");
+        assert_eq!(verdict("LffJ"), "unavailable: a write needs 2 working hosts, and there are 1");
+        assert_eq!(verdict("FFl"), "unavailable: there is no working leader");
     }
 }

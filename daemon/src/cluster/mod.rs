@@ -4,6 +4,7 @@
 //!   file      the cluster file              roster, address, options   the parts of that file
 //!   changes   adds and removes hosts, and rotates the secret, on the leader
 //!   survey    polls all hosts               health   derives the cluster's health from a poll
+//!   recovery  decides whether a stopped host may recover the cluster
 //!   network   resolves names, and configures the peers of the transports
 //!   trainer   the credential file of a machine that only trains
 //!   wifi      detects that the hosts share a radio channel
@@ -19,6 +20,7 @@ mod file;
 mod health;
 pub(crate) mod network;
 mod options;
+mod recovery;
 mod roster;
 mod survey;
 mod trainer;
@@ -40,6 +42,7 @@ pub(crate) use self::changes::Operation;
 pub use self::file::{ClusterFile, Secret, Secrets};
 pub use self::health::{Health, HostStatus, Role, Status, TrainerStatus};
 pub use self::options::StoreOptions;
+pub use self::recovery::{PeerState, Recovery, RecoveryRefused};
 pub use self::roster::{Host, MAX_HOSTS, Roster, Trainers};
 pub(crate) use self::survey::running_peers;
 pub use self::trainer::{Directory, TrainerFile};
@@ -58,6 +61,8 @@ pub type Log = Arc<dyn Fn(String) + Send + Sync>;
 enum Request {
     /// Sends the sender's roster, and asks for the receiver's roster and status.
     Survey(Roster),
+    /// Sent by `recover`: asks for the receiver's [`PeerState`].
+    State,
     /// Sent by the leader during a secret rotation: the secrets that the receiver must use from now on.
     Secrets(Secrets),
     /// Asks the leader to change the membership or to rotate the secret.
@@ -204,6 +209,7 @@ impl Cluster {
                 }
                 reply(self.report())
             }
+            Request::State => reply(Box::pin(self.state()).await),
             _ if !is_member => Err(Error::Refused(format!("node {from} is not a member"))),
             Request::Secrets(secrets) => reply(self.save(|file| file.secrets = secrets).await?),
             Request::Operate(operation) => reply(Box::pin(self.operate_as_leader(operation)).await?),

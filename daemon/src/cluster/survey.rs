@@ -5,19 +5,18 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all};
-use replication::NodeId;
-use replication::net::transport::Transport as _;
+use replication::net::transport::Transport;
 use replication::net::transport::identity::Plane;
 use replication::net::transport::quic::{ConnectFailure, QuicConfig, QuicTransport};
 use replication::node::admission::ClusterId;
+use replication::{LogEnd, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::health::Quorum;
 use super::network::{any_interface, resolve};
 use super::{
-    Cluster, ClusterFile, Host, HostStatus, REQUEST_TAG, Request, Role, Roster, Status, StoreOptions,
-    TrainerStatus, Trainers,
+    Cluster, ClusterFile, Host, HostStatus, PeerState, REQUEST_TAG, Request, Role, Roster, Status,
+    StoreOptions, TrainerStatus, Trainers,
 };
 use crate::jobs::Catalog;
 use crate::rpc;
@@ -29,8 +28,10 @@ const HEALTHY_INTERVAL: Duration = Duration::from_secs(60);
 /// [`UNHEALTHY_INTERVAL`].
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long [`running_peers`] waits for connections, and then for answers.
+/// How long [`running_peers`] waits for connections.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long it then waits for a host to tell the state of its store.
+const STATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const OTHER_CLUSTER: &str = "its store belongs to a different cluster; stop the host whose checkpoints you do not want, move its store away and start it again";
 
@@ -45,6 +46,9 @@ pub(super) struct Report {
     version: String,
     options: StoreOptions,
     cluster: Option<ClusterId>,
+    /// `None` until the host has opened its store.
+    log: Option<LogEnd>,
+    leads: bool,
     problem: Option<String>,
     rounds: BTreeMap<String, u64>,
     missing_bytes: u64,
@@ -55,16 +59,12 @@ pub(super) struct Report {
     trainers: Vec<u32>,
 }
 
-/// Another host whose daemon is running.
-pub(crate) struct RunningPeer {
-    pub(crate) node: NodeId,
-    /// False if the host reports that it still waits to be admitted, for example because its store is empty.
-    pub(crate) has_store: bool,
-}
-
 /// Returns the other hosts that are running, by connecting to each with the identity of `node`. The daemon of
 /// `node` itself must be stopped.
-pub(crate) async fn running_peers(file: &ClusterFile, node: NodeId) -> anyhow::Result<Vec<RunningPeer>> {
+pub(crate) async fn running_peers(
+    file: &ClusterFile,
+    node: NodeId,
+) -> anyhow::Result<BTreeMap<NodeId, PeerState>> {
     let roster = &file.roster;
     let peer = |host: &Host| {
         Some((
@@ -85,15 +85,24 @@ pub(crate) async fn running_peers(file: &ClusterFile, node: NodeId) -> anyhow::R
     let connected = transport.connected().borrow().clone();
 
     let ask = async |node| {
-        let sent = rpc::send(&*transport, node, rpc::encode(REQUEST_TAG, &Request::Survey(roster.clone())));
-        let report =
-            timeout(PROBE_TIMEOUT, sent).await.ok().and_then(|reply| rpc::typed::<Report>(reply.ok()?).ok());
-        RunningPeer { node, has_store: report.is_none_or(|report| report.cluster.is_some()) }
+        let state = timeout(STATE_TIMEOUT, known_state(&*transport, node)).await;
+        (node, state.unwrap_or(PeerState::Unknown))
     };
     let peers = join_all(connected.into_iter().map(ask)).await;
 
     transport.close().await;
-    Ok(peers)
+    Ok(peers.into_iter().collect())
+}
+
+/// Asks `peer` until it knows the state of its store.
+async fn known_state(transport: &dyn Transport, peer: NodeId) -> PeerState {
+    loop {
+        let reply = rpc::send(transport, peer, rpc::encode(REQUEST_TAG, &Request::State)).await;
+        match reply.and_then(rpc::typed) {
+            Ok(PeerState::Unknown) | Err(_) => sleep(MIN_INTERVAL).await,
+            Ok(state) => return state,
+        }
+    }
 }
 
 impl Cluster {
@@ -130,6 +139,8 @@ impl Cluster {
             version: env!("CARGO_PKG_VERSION").into(),
             options: self.options(),
             cluster: self.cluster_id(),
+            log: jobs.as_ref().ok().map(|jobs| jobs.log_end()),
+            leads: jobs.as_ref().is_ok_and(|jobs| jobs.leads_in(jobs.leader())),
             problem: jobs.as_ref().map_or_else(|error| Some(error.to_string()), |jobs| jobs.problem()),
             rounds,
             missing_bytes,
@@ -145,6 +156,27 @@ impl Cluster {
                 .filter_map(Trainers::number)
                 .collect(),
         }
+    }
+
+    /// Answers a host that wants to recover the cluster. That host may be unable to reach the leader itself.
+    pub(super) async fn state(&self) -> PeerState {
+        let is_starting = self.local.jobs.is_starting();
+        let Ok(jobs) = self.jobs() else {
+            return if is_starting { PeerState::Unknown } else { PeerState::Lost };
+        };
+
+        let leader = jobs.leader().map(|epoch| epoch.node);
+        let report = OptionFuture::from(leader.map(|leader| self.ask(leader))).await.flatten();
+        let answers = report.is_some_and(|report| report.leads);
+        PeerState::Intact { log: jobs.log_end(), leader: leader.filter(|_| answers) }
+    }
+
+    /// Returns the newest log of this host's cluster among `reports`, unless all are empty. It says who votes.
+    fn newest_log(&self, reports: &[Option<Report>]) -> Option<LogEnd> {
+        let own = self.cluster_id();
+        let members = reports.iter().flatten().filter(|report| own.is_none() || report.cluster == own);
+        let logs = members.filter_map(|report| report.log.as_ref());
+        logs.filter(|log| !log.configurations.is_empty()).max_by_key(|log| log.position()).cloned()
     }
 
     fn options(&self) -> StoreOptions {
@@ -222,13 +254,12 @@ impl Cluster {
         let leader = jobs.as_ref().and_then(|jobs| jobs.leader()).map(|epoch| epoch.node);
         let settings = self.options().settings();
         let round_trips: BTreeMap<_, _> = self.planes.replication.round_trips().into_iter().collect();
-        let voters = jobs.iter().flat_map(|jobs| jobs.store().status().voters).collect::<BTreeSet<_>>();
-        let is_demoted =
-            |node| settings.common.autopilot.is_some() && !voters.is_empty() && !voters.contains(&node);
+        let log = self.newest_log(&reports);
+        let is_demoted = |node| log.as_ref().is_some_and(|log| !log.votes(node));
 
         let describe = |(host, report): (Host, Option<Report>)| HostStatus {
             node: host.node,
-            role: if leader == Some(host.node) {
+            role: if leader == Some(host.node) && !is_demoted(host.node) {
                 Role::Leader
             } else if host.joining {
                 Role::Joining
@@ -263,11 +294,8 @@ impl Cluster {
             trainers.map(|number| TrainerStatus { number, online: online.contains(&number) }).collect();
 
         let hosts = hosts.into_iter().zip(reports).map(describe).collect();
-        let quorum = jobs.map(|jobs| Quorum {
-            needed: jobs.quorum(),
-            tolerated_losses: jobs.store().guarantees().tolerated_losses as usize,
-        });
-        let status = Status::new(local, hosts, quorum, copies.flatten().as_deref());
+        let configurations = jobs.and(log).map(|log| log.configurations).unwrap_or_default();
+        let status = Status::new(local, hosts, &configurations, copies.flatten().as_deref());
         Status { trainers, ..status }
     }
 

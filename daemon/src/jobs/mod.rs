@@ -344,6 +344,12 @@ impl Jobs {
         Duration::from_millis((self.clock)()).as_secs()
     }
 
+    /// Returns the end of this host's log, with the voters that it knows.
+    #[must_use]
+    pub fn log_end(&self) -> replication::LogEnd {
+        self.node.log_end().unwrap_or_default()
+    }
+
     pub(crate) fn connected(&self) -> watch::Receiver<Vec<NodeId>> {
         self.node.planes.replication.connected()
     }

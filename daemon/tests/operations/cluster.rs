@@ -89,6 +89,40 @@ fn dead_hosts_lose_their_vote_and_get_it_back() {
 }
 
 #[test]
+fn the_log_says_who_votes_whatever_a_host_remembers_or_its_options_say() {
+    let mut hosts = Hosts::new();
+    hosts.ok(1, &format!("checkpoint-store cluster {0}1 {0}2 {0}3 {0}4 {0}5", hosts.network));
+    hosts.ok(1, "sed -i '/^\\[store]/a voter_grace_s = 2' cluster.toml");
+    (2..=5).for_each(|host| hosts.copy_file(1, host));
+    (1..=5).for_each(|host| hosts.start(host, &format!("--node {host}")));
+    hosts.ok(1, "checkpoint-store status --wait 60");
+    hosts.lead(1);
+    hosts.ok(1, "checkpoint-store put --job a cluster.toml");
+    hosts.ok(5, "checkpoint-store status --wait 60");
+    let await_two_demoted = |hosts: &Hosts, host| {
+        wait_for("two demoted hosts", || {
+            (hosts.output(host, "checkpoint-store member list").matches("demoted").count() == 2).then_some(())
+        });
+    };
+
+    hosts.daemons.retain(|host, _| *host <= 3);
+    await_two_demoted(&hosts, 1);
+    hosts.exits(5, "checkpoint-store recover --accept-loss", 2, "leads a running cluster");
+
+    // Host 1 restarts alone and without the option. Host 5 still remembers five voters.
+    hosts.daemons.clear();
+    (1..=5).for_each(|host| drop(hosts.ok(host, "sed -i '/^voter_grace_s/d' cluster.toml")));
+    hosts.start(1, "");
+    await_two_demoted(&hosts, 1);
+    hosts.exits(5, "checkpoint-store recover --accept-loss", 2, "node 1 is running with a newer log");
+    hosts.start(5, "");
+    await_two_demoted(&hosts, 5);
+
+    (2..=4).for_each(|host| hosts.start(host, ""));
+    hosts.exits(1, "checkpoint-store status --wait 60", 0, "healthy: tolerates 2 more failures");
+}
+
+#[test]
 fn a_stopped_leader_transfers_leadership() {
     // The election timeout is set to ten minutes, so a new leader can only come from a leadership transfer.
     let mut hosts = Hosts::three("");
@@ -194,7 +228,7 @@ fn two_wiped_hosts_name_the_recovery_command_and_wait_for_it() {
     hosts.ok(3, "checkpoint-store status --wait 60");
     hosts.daemons.remove(&3);
     put(&hosts, 1, 12);
-    hosts.exits(3, "checkpoint-store recover --accept-loss", 2, "are a majority with this one");
+    hosts.exits(3, "checkpoint-store recover --accept-loss", 2, "leads a running cluster");
 }
 
 /// The test's store file has format 1. Revision 3f31e44 wrote it.

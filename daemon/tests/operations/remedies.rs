@@ -41,7 +41,7 @@ fn a_host_moves_to_a_new_address_and_rejoins_after_its_removal() {
     hosts.start(3, &advertise);
     let members = check(&hosts, 3);
     assert!(
-        members.contains(&format!("4     {}9  member", hosts.network)) && !members.contains("\n3"),
+        members.contains(&format!("4     {}9  voter", hosts.network)) && !members.contains("\n3"),
         "{members}"
     );
 

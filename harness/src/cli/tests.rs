@@ -192,8 +192,8 @@ fn every_backend_has_defaults_that_fit_it() {
     assert_eq!((raft.common.election_timeout_hi_ns, raft.common.heartbeat_ns), (2_000_000_000, 100_000_000));
     let subset = plan(&["--backend", "raft-subset"]);
     assert_eq!(subset.options, RaftSubset { voters: 3 }.into());
-    let autopilot = Some(Autopilot { voter_grace_ns: 10_000_000_000, min_voters: 3 });
-    assert_eq!((raft.common.autopilot, subset.common.autopilot), (autopilot, autopilot));
+    assert_eq!(raft.common.autopilot, Some(Autopilot { voter_grace_ns: 10_000_000_000, min_voters: 3 }));
+    assert_eq!(subset.common.autopilot, Some(Autopilot { voter_grace_ns: 3_000_000_000, min_voters: 3 }));
     assert_eq!(subset.common.payload, Payload::Digest);
     let gossip = plan(&["--backend", "gossip"]);
     assert_eq!(gossip.options, Gossip { replicas: 6, suspicion: Thousandths(6000) }.into());

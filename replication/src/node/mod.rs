@@ -29,6 +29,7 @@ use crate::store::backend::StoreConfig;
 use crate::store::config::{ConfigError, Site};
 use crate::store::settings::InvalidSetting;
 use crate::store::suitability::Resources;
+use crate::store::survivor::LogEnd;
 use crate::store::{AnyStore, Store};
 use crate::support::supervisor::Supervisor;
 
@@ -184,6 +185,12 @@ impl Node {
             let site = starting.admit(starting.site().await?).await?;
             starting.open(site).await
         })
+    }
+
+    /// Returns the end of this node's Raft log, with its voters, or `None` under another protocol.
+    #[must_use]
+    pub fn log_end(&self) -> Option<LogEnd> {
+        self.shell.log_end()
     }
 
     /// Validates the settings and binds the network. This is the first half of [`Node::start`].

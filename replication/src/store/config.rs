@@ -203,7 +203,8 @@ pub struct ElectionTimeout {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Autopilot {
     /// How long a voter may be unreachable before it loses its vote, in nanoseconds. At least two heartbeat
-    /// intervals. A value below the maximum election timeout is raised to it.
+    /// intervals. A value below the maximum election timeout is raised to it. Where spares replace voters, long round
+    /// trips and outages raise it up to 10 s.
     pub voter_grace_ns: u64,
     /// The number of voters below which the cluster does not shrink. At least 1.
     pub min_voters: u32,

@@ -94,6 +94,9 @@ pub enum Request {
     Demote,
     /// Give the sender its vote back, once its progress shows that it has caught up.
     Promote(Progress),
+    /// Like `Promote`, but demote the dead `voter` first or in the same step, so that the quorum never grows. The
+    /// leader makes this request on behalf of the node.
+    Swap { voter: NodeId, progress: Progress },
 }
 
 /// How far a joining node has caught up. Each protocol fills in the fields that it needs.
@@ -112,7 +115,9 @@ impl Request {
     #[must_use]
     pub fn progress(self) -> Option<Progress> {
         match self {
-            Self::Join { progress, .. } | Self::Promote(progress) => Some(progress),
+            Self::Join { progress, .. } | Self::Promote(progress) | Self::Swap { progress, .. } => {
+                Some(progress)
+            }
             Self::Leave | Self::MayLeave | Self::Demote => None,
         }
     }
@@ -170,7 +175,7 @@ pub enum Step {
     Done,
     /// The change cannot be made yet, for example because the joining node has not caught up.
     Wait,
-    /// Change to this configuration, which differs by one node.
+    /// Change to this configuration, which differs by one node, or by two for a [`Request::Swap`].
     Change(BTreeSet<NodeId>),
     /// Refuse the request, because too few live members would remain; see [`Answer::TooFew`].
     TooFew { left: u32, needed: u32 },
@@ -204,9 +209,12 @@ pub fn step(
     match request {
         Request::Leave | Request::Demote if !inside => Step::Done,
         Request::Leave | Request::Demote => without(from),
-        Request::Promote(_) if inside => Step::Done,
+        Request::Promote(_) | Request::Swap { .. } if inside => Step::Done,
         Request::Promote(_) if living.contains(&from) => with_it(),
-        Request::Promote(_) => Step::Wait,
+        Request::Swap { voter, .. } if caught_up && living.contains(&from) => {
+            Step::Change(members.nodes.iter().copied().filter(|node| *node != voter).chain([from]).collect())
+        }
+        Request::Promote(_) | Request::Swap { .. } => Step::Wait,
         Request::MayLeave => match without(from) {
             Step::Change(_) => Step::Wait,
             too_few => too_few,

@@ -34,6 +34,7 @@ pub mod suitability;
 pub mod survivor;
 mod watchdog;
 
+pub use self::autopilot::VoterChange;
 pub use self::contract::{
     AnyStore, CheckpointStore, CheckpointStoreExt, Confirmation, Guarantee, Guarantees, MemberChange,
     Receipt, Status,

@@ -100,8 +100,8 @@ pub static COMMON_OPTIONS: OptionTable<CommonOptions> = OptionTable {
             name: "voter-grace",
             syntax: Syntax::Value("DURATION|never"),
             about: "How long a voter may be unreachable before it loses its vote, or is replaced with \
-                    raft-subset [default: 10s, or twice the longest election timeout if longer; never with \
-                    ledger]",
+                    raft-subset [default: 10s, or twice the longest election timeout if longer; 3s with \
+                    raft-subset, which waits up to 10s on unsteady links; never with ledger]",
             set: |common, text| {
                 if text == NEVER {
                     common.autopilot = None;

@@ -3,11 +3,14 @@
 //! A protocol reports a suspicion with [`Timers::suspect`](crate::Timers::suspect). The store then probes the
 //! suspect. If the same process answers, and only after a delay, the link was down and a longer timeout would have
 //! outlasted the outage. A node that has crashed never answers, or answers as a new process, and so teaches nothing.
+//! Neither does a pause of either process, as by SIGSTOP or swapping: it says nothing about the links, and a leader
+//! that stalls should be replaced.
 //!
 //! While the timeout is lengthened, the store keeps probing the leader. Further outages, which no longer cause
 //! suspicions, thus keep the timeout from decaying. On a link without outages, no probe is sent until the leader fails.
 
 use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -24,18 +27,45 @@ use crate::net::wire;
 /// An answer counts as delayed if it takes this much longer than two round trips.
 const ANSWER_SLACK: Duration = Duration::from_millis(10);
 
+/// For how long this process has run without a pause.
+#[derive(Debug)]
+struct Uptime {
+    since: Instant,
+    last_tick: Instant,
+}
+
 /// Sends and answers one node's probes.
 pub(super) struct Prober {
     context: Context,
     leader: watch::Receiver<Option<Epoch>>,
     /// The shortest time after which the protocol is configured to suspect the leader.
     timeout: Duration,
-    started: Instant,
+    uptime: Mutex<Uptime>,
 }
 
 impl Prober {
     pub(super) fn new(context: Context, leader: watch::Receiver<Option<Epoch>>, timeout: Duration) -> Self {
-        Self { context, leader, timeout, started: Instant::now() }
+        let now = Instant::now();
+        Self { context, leader, timeout, uptime: Mutex::new(Uptime { since: now, last_tick: now }) }
+    }
+
+    /// Records that this process runs now. Returns the time since its start or its last pause.
+    fn tick(&self) -> Duration {
+        let now = Instant::now();
+        let mut uptime = self.uptime.lock().unwrap_or_else(PoisonError::into_inner);
+        if now - uptime.last_tick > self.timeout {
+            uptime.since = now;
+        }
+        uptime.last_tick = now;
+        now - uptime.since
+    }
+
+    /// Ticks often enough that only a pause leaves a gap. Runs until the future is dropped.
+    pub(super) async fn detect_pauses(&self) {
+        while !self.timeout.is_zero() {
+            sleep(self.timeout / 2).await;
+            self.tick();
+        }
     }
 
     /// Returns the node whose link to this one is watched: the leader, or on the leader the peer after `previous`.
@@ -109,12 +139,12 @@ impl Prober {
         // A node that answers at once was silent for another reason, for example because it had lost its quorum.
         let was_cut_off = begun.elapsed() > usual && outage >= self.timeout / 2;
         // The margin allows for `silence` being an estimate.
-        let has_restarted = uptime < outage + self.timeout;
-        (was_cut_off && !has_restarted).then_some(outage)
+        let was_stopped = uptime.min(self.tick()) < outage + self.timeout;
+        (was_cut_off && !was_stopped).then_some(outage)
     }
 
-    /// Answers a probe with this store's uptime in milliseconds.
+    /// Answers a probe with this store's [`Uptime`] in milliseconds.
     pub(super) fn on_probe(&self) -> Frame {
-        wire::response(&(self.started.elapsed().as_millis() as u64))
+        wire::response(&(self.tick().as_millis() as u64))
     }
 }

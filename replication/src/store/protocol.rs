@@ -18,7 +18,9 @@ use tokio::time::Instant;
 use super::config::{Config, Site};
 use super::contract::{Confirmation, Guarantees, Receipt, Status};
 use super::members::{Answer, Request};
+use super::settings::majority_of;
 use super::suitability::Resources;
+use super::survivor::LogEnd;
 use crate::acknowledged::Query;
 use crate::blobs::storage::{Storage, StorageError};
 use crate::blobs::transfer::{Transfers, stall_timeout};
@@ -81,6 +83,16 @@ pub trait Protocol: Any + fmt::Display + Send + Sync {
 
     /// On a node that was started to join or was demoted, returns its request, or `None` while it votes.
     async fn join_request(&self) -> Option<Request> {
+        None
+    }
+
+    /// Returns how many of `voters` nodes it would take to acknowledge a write. By default, a majority.
+    fn quorum_of(&self, voters: usize) -> usize {
+        majority_of(voters)
+    }
+
+    /// Returns the end of this node's log, if the protocol has a [`READ_LOG`](crate::Options::READ_LOG).
+    fn log_end(&self) -> Option<LogEnd> {
         None
     }
 
@@ -211,6 +223,11 @@ impl Context {
     #[must_use]
     pub fn heartbeat(&self) -> Duration {
         Duration::from_millis(self.config.heartbeat_ms)
+    }
+
+    /// Returns how long a voter may be silent before a change of the voters no longer counts on it.
+    pub(super) fn unresponsive_after(&self) -> Duration {
+        self.timers.reply_timeout(Duration::from_millis(self.config.election_timeout.to_ms))
     }
 
     /// Returns how long the write of a checkpoint of size `bytes` may make no progress.

@@ -113,6 +113,9 @@ pub struct Seed {
     pub complete: bool,
     /// The highest epoch counter that a donor knows.
     pub epoch_counter: u64,
+    /// The voters of the donors' newest membership: one set, or two during a joint change. If there is none, all
+    /// nodes vote.
+    pub voters: Vec<BTreeSet<NodeId>>,
 }
 
 impl Seed {
@@ -151,6 +154,7 @@ impl Seed {
         let known = node_states::<Members>(donors, members::STATE_KEY)?;
         let Some(newest) = known.into_iter().max_by_key(Members::place) else { return Ok(initial.clone()) };
         self.rows.put(NODE_STATE, members::STATE_KEY, wire::encode(&newest));
+        self.voters = vec![newest.nodes().clone()];
         Ok(newest.nodes().clone())
     }
 }

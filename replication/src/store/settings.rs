@@ -50,7 +50,7 @@ pub struct Description {
     /// Whether the backend selects nodes by their [resources](crate::store::suitability::Resources).
     pub ranks_nodes: bool,
     /// Whether the backend supports the [`Autopilot`]: it reports [`Status::voters`](crate::Status::voters), and
-    /// handles [`Request::Demote`](crate::store::members::Request::Demote).
+    /// handles [`Request::Demote`](crate::store::members::Request::Demote), `Promote` and `Swap`.
     pub demotes_voters: bool,
     /// Whether a spare node takes the place of a demoted voter.
     pub replaces_voters: bool,
@@ -182,8 +182,11 @@ fn default_fan_out() -> u32 {
     2
 }
 
-/// The default grace period of a voter is at least this many nanoseconds.
-const LEAST_GRACE_NS: u64 = 10_000 * NS_PER_MS;
+/// The default grace period before a demotion is at least this many nanoseconds.
+pub(super) const DEMOTION_GRACE_NS: u64 = 10_000 * NS_PER_MS;
+/// The same before a replacement. It is shorter, because few voters soon lose their majority, and because a needless
+/// replacement costs only traffic.
+const REPLACEMENT_GRACE_NS: u64 = 3_000 * NS_PER_MS;
 
 impl Autopilot {
     /// Returns the default settings for `backend`. They leave time for an election before a voter is demoted, and
@@ -191,10 +194,12 @@ impl Autopilot {
     #[must_use]
     pub fn of(backend: &Description, election_timeout_hi_ns: u64, losses: u64) -> Self {
         let voters_per_loss = if backend.is_byzantine_tolerant { 3 } else { 2 };
-        Self {
-            voter_grace_ns: LEAST_GRACE_NS.max(election_timeout_hi_ns.saturating_mul(2)),
-            min_voters: (voters_per_loss * losses.max(1) + 1) as u32,
-        }
+        let voter_grace_ns = if backend.replaces_voters {
+            REPLACEMENT_GRACE_NS.max(election_timeout_hi_ns)
+        } else {
+            DEMOTION_GRACE_NS.max(election_timeout_hi_ns.saturating_mul(2))
+        };
+        Self { voter_grace_ns, min_voters: (voters_per_loss * losses.max(1) + 1) as u32 }
     }
 
     pub(crate) fn check(self, common: &CommonOptions) -> Result<(), InvalidSetting> {

@@ -21,6 +21,7 @@ use super::members::{self, Answer, Request};
 use super::probe::Prober;
 use super::protocol::{Context, Protocol, Tasks};
 use super::settings::Description;
+use super::survivor::LogEnd;
 use super::{forward, watchdog};
 use crate::acknowledged::{Query, may_write};
 use crate::blobs::transfer::{Transfers, frame_timeout, stall_timeout};
@@ -98,6 +99,7 @@ impl Store {
 
         context.transport.serve(inner.clone());
         inner.spawn_tasks();
+        inner.pilot.spawn_tasks(supports_autopilot);
 
         let store = Arc::new(Self { inner, tasks, closing: Mutex::default() });
         store.watch_for_failures();
@@ -129,6 +131,10 @@ impl Store {
         (&*self.inner.protocol as &dyn Any).downcast_ref()
     }
 
+    pub(crate) fn log_end(&self) -> Option<LogEnd> {
+        self.inner.protocol.log_end()
+    }
+
     pub(crate) fn transfers(&self) -> &Arc<Transfers> {
         &self.inner.context.transfers
     }
@@ -146,7 +152,8 @@ impl StoreInner {
         context.spawn(context.transfers.clone().maintain());
         let inner = self.clone();
         context.spawn(async move { inner.prober.run().await });
-        self.pilot.spawn_tasks();
+        let inner = self.clone();
+        context.spawn(async move { inner.prober.detect_pauses().await });
     }
 
     fn ensure_open(&self) -> Result<(), StoreError> {
@@ -291,7 +298,9 @@ impl Handler for StoreInner {
             wire::RECORDS => Ok(Frame::default().with_segment(wire::encode(&self.protocol.records()))),
             wire::MEMBERSHIP => {
                 let answer = match wire::decode(&request.head)? {
-                    Request::Demote => Answer::Rejected("only the leader demotes a voter".into()),
+                    Request::Demote | Request::Swap { .. } => {
+                        Answer::Rejected("only the leader demotes a voter".into())
+                    }
                     request => Box::pin(self.pilot.step(from, request)).await,
                 };
                 if let Answer::Rejected(reason) = &answer {

@@ -1,12 +1,15 @@
 //! What is left of a cluster in the storage of one surviving node. [`recover`](crate::node::recover) reads it.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
 
 use super::records::Slots;
 use super::refill::Salvaged;
+use super::settings::majority_of;
 use crate::blobs::storage::{Batch, Storage, StorageError};
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{Digest, HeldCheckpoint, NodeId, Record, Slot};
@@ -28,8 +31,11 @@ pub trait LogState: fmt::Debug + Send + Sync {
     fn alone(&self, storage: &Storage, records: &Slots, node: NodeId) -> Result<Batch, StorageError>;
 }
 
-/// The end of a surviving node's log.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The end of a node's log, and the voters at that point.
+///
+/// A node that was away knows outdated voters. Of several logs, the one with the highest [`position`](Self::position)
+/// has every committed change that any of them has, so it alone says who votes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEnd {
     /// The term of the last entry.
     pub last_term: u64,
@@ -37,8 +43,30 @@ pub struct LogEnd {
     pub last_index: u64,
     /// The newest term that the node has seen. All epochs of a new cluster are later.
     pub term: u64,
-    /// The voters, in ascending order.
-    pub voters: Vec<NodeId>,
+    /// The voters: one set, two during a joint change, and none if the log is empty.
+    pub configurations: Vec<BTreeSet<NodeId>>,
+}
+
+impl LogEnd {
+    /// Returns the term and the index of the last entry.
+    #[must_use]
+    pub fn position(&self) -> (u64, u64) {
+        (self.last_term, self.last_index)
+    }
+
+    /// Returns whether `node` is a voter.
+    #[must_use]
+    pub fn votes(&self, node: NodeId) -> bool {
+        self.configurations.iter().any(|voters| voters.contains(&node))
+    }
+
+    /// Returns whether the nodes for which `counts` holds are a majority of each configuration.
+    pub fn has_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let has_majority = |voters: &BTreeSet<NodeId>| {
+            voters.iter().filter(|voter| counts(**voter)).count() >= majority_of(voters.len())
+        };
+        !self.configurations.is_empty() && self.configurations.iter().all(has_majority)
+    }
 }
 
 /// The state of a cluster as found in the storage of one surviving node.
@@ -67,7 +95,7 @@ impl Survivor {
     pub fn position(&self) -> (u64, u64) {
         let states = self.records().into_iter().filter(|record| record.id.slot.is_state());
         let newest = states.map(|record| (record.id.epoch.counter, record.id.round)).max();
-        self.log().map(|log| (log.last_term, log.last_index)).or(newest).unwrap_or_default()
+        self.log().map(|log| log.position()).or(newest).unwrap_or_default()
     }
 
     /// Returns the checkpoints whose bytes are available, grouped by slot, oldest first.

@@ -331,7 +331,7 @@ async fn a_new_group_resumes_from_one_survivor_when_the_majority_is_gone() {
         let survivor = Survivor::read(&storage).await.unwrap().unwrap();
         assert_eq!(survivor.newest().unwrap().id, id(epoch, 12));
         let log = survivor.log().unwrap();
-        assert_eq!((log.term, log.voters.len()), (epoch.counter, 3));
+        assert_eq!((log.term, log.configurations[0].len()), (epoch.counter, 3));
         assert!(survivor.lacking().is_empty());
 
         let storage = Storage::inline_on(disk.clone()).unwrap();

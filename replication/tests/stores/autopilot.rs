@@ -199,6 +199,63 @@ async fn a_removed_node_does_not_get_its_vote_back() {
     }
 }
 
+/// Returns a cluster with the fewest voters that `backend` allows, and the demoted node, which is still cut off.
+async fn with_one_demoted(backend: &str) -> (Cluster, NodeId) {
+    let nodes = if backend == "ledger" { 5 } else { 4 };
+    let settings = backends(nodes).into_iter().find(|settings| settings.description().name == backend);
+    let mut cluster = Cluster::start(nodes, settings.unwrap()).await;
+    let demoted = cluster.follower();
+    cluster.cut_off(demoted);
+    cluster.await_voters(cluster.present()).await;
+    (cluster, demoted)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_returns_beside_a_dead_voter_never_takes_the_quorum_with_it() {
+    for backend in ["raft", "raft-subset", "gossip", "ledger"] {
+        for stays_s in [3, 7, 12, 30] {
+            let (mut cluster, visitor) = with_one_demoted(backend).await;
+            let dead = cluster.follower();
+            cluster.repair();
+            cluster.cut_off(dead);
+            sleep(Duration::from_secs(stays_s)).await;
+            if stays_s == 30 {
+                assert_eq!(cluster.voters(), cluster.present(), "it has taken the dead voter's place");
+            }
+
+            cluster.cut_off(visitor);
+            cluster.put().await.unwrap();
+            cluster.repair();
+            cluster.await_voters(cluster.present()).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_voter_that_dies_just_before_a_promotion_prevents_it() {
+    for backend in ["raft", "gossip", "ledger"] {
+        let (mut cluster, visitor) = with_one_demoted(backend).await;
+        let dead = cluster.follower();
+        cluster.repair();
+        sleep(GRACE - Duration::from_millis(100)).await;
+
+        cluster.cut_off(dead);
+        sleep(GRACE / 2).await;
+        cluster.cut_off(visitor);
+        cluster.put().await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn five_voters_survive_a_death_every_four_seconds() {
+    let mut cluster = Cluster::start(9, Settings::new(RaftSubset { voters: 5 })).await;
+    for voter in cluster.leading_voters(5).split_off(1) {
+        cluster.network.crash(voter);
+        sleep(Duration::from_secs(4)).await;
+    }
+    cluster.put().await.unwrap();
+}
+
 const SLOW_BYTES_PER_S: u64 = 125_000;
 const FAST_BYTES_PER_S: u64 = 12_500_000;
 /// Long enough for a leader and its successor to check the links.
@@ -259,6 +316,22 @@ async fn slow_nodes_give_way_until_a_quorum_is_fast_and_vote_again_once_they_rec
         sleep(Duration::from_secs(600)).await;
         cluster.await_voters(cluster.present()).await;
         assert_eq!(cluster.epoch(), epoch);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_voter_stays_while_the_cluster_needs_it_to_survive_a_failure() {
+    let all_vote = (Settings::new(Raft), 5, 2);
+    let three_vote = (Settings::new(RaftSubset { voters: 3 }), 3, 1);
+    for (settings, count, slow) in [all_vote, three_vote] {
+        let mut cluster = Cluster::start(5, unhurried(settings).with_voter_grace(2 * TWO_CHECKS)).await;
+        let before = cluster.voters();
+        let voters = cluster.leading_voters(count);
+        cluster.cut_off(voters[count - 1]);
+        cluster.slow_down(&voters[1..=slow]);
+
+        sleep(TWO_CHECKS).await;
+        assert_eq!(cluster.voters(), before);
     }
 }
 

@@ -104,6 +104,24 @@ fn crashes_and_long_partitions_do_not_slow_the_next_failover() {
 }
 
 #[test]
+fn a_pause_of_the_process_does_not_slow_the_next_failover() {
+    for backend in BACKENDS {
+        simulate(3, async {
+            let mut cluster = Cluster::start(backend, true).await;
+            cluster.network.isolate(cluster.epoch().node);
+            sleep(USUAL_FAILOVER).await;
+            // No task runs while the clock jumps.
+            tokio::time::advance(USUAL_FAILOVER).await;
+            cluster.network.repair();
+            sleep(Duration::from_secs(15)).await;
+
+            let took = cluster.failover().await;
+            assert!(took < USUAL_FAILOVER, "{backend}: {took:?}");
+        });
+    }
+}
+
+#[test]
 fn the_timeout_stays_long_while_outages_recur_and_decays_when_they_end() {
     for backend in ["raft-subset", "gossip"] {
         simulate(4, async {

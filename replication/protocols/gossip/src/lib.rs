@@ -331,6 +331,10 @@ impl Protocol for GossipProtocol {
         Request::to_join(state.members.nodes(), self.core.local, self.core.context.replaces, progress)
     }
 
+    fn quorum_of(&self, voters: usize) -> usize {
+        self.core.config.replicas_among(voters) as usize
+    }
+
     fn guarantees(&self) -> Guarantees {
         let (replicas, of) = {
             let state = self.core.state();

@@ -335,7 +335,29 @@ impl Core {
         let living = if request.progress().is_some() { live } else { self.answering(epoch).await };
         let needed = |members| self.config.replicas_among(members);
         let step = step(&before, from, request, &living, caught_up, needed);
-        self.carry_out(epoch, from, before, step).await
+        match (request, step) {
+            (Request::Swap { .. }, Step::Change(nodes)) => self.swap(epoch, from, before, nodes).await,
+            (_, step) => self.carry_out(epoch, from, before, step).await,
+        }
+    }
+
+    /// Changes to `nodes`, in which `from` has the place of a dead member. That takes two configurations. The removal
+    /// comes first, so that the quorum never grows.
+    async fn swap(
+        self: &Arc<Self>,
+        epoch: Epoch,
+        from: NodeId,
+        before: Members,
+        nodes: BTreeSet<NodeId>,
+    ) -> Answer {
+        let between = before.with_nodes(before.nodes() & &nodes, 0);
+        let is_removed = self.commit_members(epoch, from).await == Commit::Done
+            && self.commit_change(epoch, &before, between.clone(), from).await;
+        if is_removed {
+            self.carry_out(epoch, from, between, Step::Change(nodes)).await
+        } else {
+            Answer::UnderWay
+        }
     }
 
     async fn carry_out(self: &Arc<Self>, epoch: Epoch, from: NodeId, before: Members, step: Step) -> Answer {

@@ -140,13 +140,13 @@ impl Chain {
         }
 
         let change_by_one = |members: &BTreeSet<NodeId>| {
-            members.symmetric_difference(&self.members).count() == 1
-                && members.len() >= LEAST_MEMBERS
-                && members.contains(&epoch.node)
+            let added = members.difference(&self.members).count();
+            let removed = self.members.difference(members).count();
+            added.max(removed) == 1 && members.len() >= LEAST_MEMBERS && members.contains(&epoch.node)
         };
         match members {
             Some(members) if !change_by_one(members) || !puts.is_empty() => {
-                Err("it must add or remove exactly one member other than the aggregator")
+                Err("it must add, remove or replace exactly one member other than the aggregator")
             }
             _ => Ok(()),
         }

@@ -231,6 +231,10 @@ impl Protocol for LedgerProtocol {
         Request::to_join(chain.members(), context.local(), context.replaces, progress)
     }
 
+    fn quorum_of(&self, voters: usize) -> usize {
+        quorum_of(voters)
+    }
+
     fn guarantees(&self) -> Guarantees {
         let of = self.node.state().chain.members().len();
         let majority = Guarantees::of_majority(of as u32, self.node.journal.is_durable());

@@ -1,5 +1,5 @@
-//! Membership changes. Each adds or removes one node, is decided in its own block, and takes effect from the
-//! next block.
+//! Membership changes. Each adds, removes or replaces one node, is decided in its own block, and takes effect
+//! from the next block.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +36,7 @@ impl Node {
         let caught_up = match request {
             Request::Leave | Request::MayLeave | Request::Demote => true,
             // A new member needs the bytes as well as the blocks, because the old members may leave next.
-            Request::Join { progress, .. } | Request::Promote(progress) => {
+            Request::Join { progress, .. } | Request::Promote(progress) | Request::Swap { progress, .. } => {
                 let height = state.chain.height();
                 let target = *state.catch_up_heights.entry(from).or_insert(height);
 

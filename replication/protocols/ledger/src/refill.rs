@@ -71,6 +71,7 @@ impl Refill for LedgerRefill {
         }
         let members = position.as_ref().map_or(&self.0.nodes, |(.., members)| members);
         let answered = members.iter().filter(|node| donors.contains_key(node)).count();
+        seed.voters = vec![members.clone()];
         seed.complete = agreed(state) && answered >= quorum_of(members.len());
         Ok(seed)
     }

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use openraft::async_runtime::WatchReceiver;
+use openraft::{EmptyNode, Membership};
 use replication::checkpoint::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -38,6 +39,11 @@ impl Notice {
 /// Returns the voters of a membership; for a joint configuration, the union of both sets.
 pub(crate) fn voters(membership: &StoredMembership) -> BTreeSet<NodeId> {
     membership.voter_ids().map(NodeId).collect()
+}
+
+/// Returns the sets of voters of a membership: two for a joint configuration.
+pub(crate) fn configurations(membership: &Membership<u64, EmptyNode>) -> Vec<BTreeSet<NodeId>> {
+    membership.get_joint_config().iter().map(|voters| voters.iter().copied().map(NodeId).collect()).collect()
 }
 
 fn newest_voters(own: &StoredMembership, notice: Option<&Notice>) -> BTreeSet<NodeId> {

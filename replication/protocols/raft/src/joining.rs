@@ -14,10 +14,10 @@
 //! A request applies to the node named in the sender's certificate, so a node can only add or remove itself.
 //! Followers reply with the current leader and do not forward requests.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, EmptyNode};
 use replication::checkpoint::NodeId;
@@ -112,6 +112,14 @@ impl Members {
         Step::Change(ChangeMembers::Batch(change))
     }
 
+    /// Returns the next step for a demoted `node`, which takes the vote of `dead` if that is given.
+    fn promoting(&self, node: NodeId, dead: Option<NodeId>, progress: Progress) -> Step {
+        match self.joining(node, dead.filter(|dead| self.votes(*dead)), progress.applied, progress.complete) {
+            Step::AddLearner => Step::Refuse(format!("node {node} was removed from the cluster")),
+            step => step,
+        }
+    }
+
     /// Returns the next step for a leaving `node`. `living` are the nodes that respond; `spare` is true if
     /// one of them could replace `node` as a voter.
     fn leaving(&self, node: NodeId, living: &BTreeSet<NodeId>, spare: bool) -> Step {
@@ -172,21 +180,53 @@ impl Proposer {
 
     /// Returns the next step for a leaving `node`.
     async fn leaving(&self, node: NodeId) -> Step {
+        if self.config.electorate != Electorate::AllNodes && !self.spares(self.outsiders()).await.is_empty() {
+            return self.members().leaving(node, &BTreeSet::new(), true);
+        }
+
         let connected = self.context.transport.connected().borrow().clone();
         // Being connected does not prove that a peer is alive, so ask every peer for its status and count
         // those that answer.
         let reports = reports(&self.context.transport, connected).await;
-        let members = self.members();
-        let chosen = self.config.electorate != Electorate::AllNodes;
-        let spare =
-            reports.iter().any(|(other, report)| self.is_spare(*other, report) && !members.votes(*other));
         let living = reports.into_keys().chain([self.context.local()]).collect();
-        members.leaving(node, &living, chosen && spare)
+        self.members().leaving(node, &living, false)
     }
 
-    /// Returns whether `node`, which has sent `report`, may be chosen as a voter.
-    pub(super) fn is_spare(&self, node: NodeId, report: &Report) -> bool {
-        !report.leaving && !self.context.was_removed(node)
+    /// Returns the connected nodes that do not vote.
+    pub(super) fn outsiders(&self) -> BTreeSet<NodeId> {
+        let members = self.members();
+        self.context
+            .transport
+            .connected()
+            .borrow()
+            .iter()
+            .copied()
+            .filter(|peer| !members.votes(*peer))
+            .collect()
+    }
+
+    /// Returns the reports of those `nodes` that may be chosen as voters.
+    ///
+    /// Once a fast one has answered, the others get only a heartbeat interval. Nodes that have just died are still
+    /// connected, and waiting for them would delay a replacement when it is most urgent.
+    pub(super) async fn spares(&self, nodes: BTreeSet<NodeId>) -> BTreeMap<NodeId, Report> {
+        let context = &self.context;
+        let asked: FuturesUnordered<_> =
+            nodes.into_iter().map(|node| reports(&context.transport, [node])).collect();
+        let mut answers = asked
+            .flat_map(stream::iter)
+            .filter(|(node, report)| std::future::ready(!report.leaving && !context.was_removed(*node)));
+
+        let mut spares = BTreeMap::new();
+        while let Some((node, report)) = answers.next().await {
+            spares.insert(node, report);
+            if !context.slow_nodes().contains(&node) {
+                break;
+            }
+        }
+        let others: Vec<_> = answers.take_until(tokio::time::sleep(context.heartbeat())).collect().await;
+        spares.extend(others);
+        spares
     }
 
     /// Returns the next step for a dead or slow voter.
@@ -200,9 +240,7 @@ impl Proposer {
         }
         let min_voters = self.config.common.autopilot.map_or(1, |autopilot| autopilot.min_voters);
         let left = self.group.size().saturating_sub(1);
-        let has_outsider =
-            self.context.transport.connected().borrow().iter().any(|peer| !members.votes(*peer));
-        if left < min_voters && !has_outsider {
+        if left < min_voters && self.outsiders().is_empty() {
             return Step::Wait;
         }
         match self.leaving(node).await {
@@ -251,19 +289,15 @@ impl Proposer {
 
     async fn next_step(&self, from: NodeId, request: Request) -> Step {
         match request {
-            Request::Join { .. } | Request::Promote(_) if self.config.electorate != Electorate::AllNodes => {
+            _ if request.progress().is_some() && self.config.electorate != Electorate::AllNodes => {
                 Step::Refuse("nodes cannot ask to vote: this group selects its own voters".into())
             }
             Request::Join { replaces: Some(gone), .. } if self.is_connected(gone) => Step::Wait,
             Request::Join { replaces, progress } => {
                 self.members().joining(from, replaces, progress.applied, progress.complete)
             }
-            Request::Promote(progress) => {
-                match self.members().joining(from, None, progress.applied, progress.complete) {
-                    Step::AddLearner => Step::Refuse(format!("node {from} was removed from the cluster")),
-                    step => step,
-                }
-            }
+            Request::Promote(progress) => self.members().promoting(from, None, progress),
+            Request::Swap { voter, progress } => self.members().promoting(from, Some(voter), progress),
             Request::Demote => self.demoting(from).await,
             Request::Leave => self.leaving(from).await,
             Request::MayLeave => match self.leaving(from).await {
@@ -301,7 +335,8 @@ impl Proposer {
                 self.retiring().insert(from, why);
             }
             Step::Change(change) => {
-                let removed = if request == Request::Demote { self.demoted() } else { Removed::Dropped };
+                let demotes = matches!(request, Request::Demote | Request::Swap { .. });
+                let removed = if demotes { self.demoted() } else { Removed::Dropped };
                 self.change(change, removed).await;
             }
         }
@@ -335,9 +370,11 @@ impl Proposer {
 
     /// Returns what becomes of a demoted voter. Outside a group of the most suitable nodes, it is a spare.
     pub(super) fn demoted(&self) -> Removed {
-        let returns =
-            self.config.electorate == Electorate::AllNodes && self.config.common.autopilot.is_some();
-        if returns { Removed::KeptAsLearners } else { Removed::Dropped }
+        if self.config.electorate == Electorate::AllNodes {
+            Removed::KeptAsLearners
+        } else {
+            Removed::Dropped
+        }
     }
 
     /// Changes the membership. Removes a voter only if a majority of the remaining voters has all checkpoint

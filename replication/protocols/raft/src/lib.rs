@@ -71,6 +71,7 @@ use replication::store::config::Config;
 use replication::store::config::ConfigError;
 use replication::store::config::Payload;
 use replication::store::members::{Answer, Request};
+use replication::store::survivor::LogEnd;
 use replication::store::{Confirmation, Guarantees, Receipt};
 use replication::store::{Context, Protocol, Status};
 use replication::support::limit::Limit;
@@ -338,6 +339,18 @@ impl Protocol for RaftProtocol {
             last_contact: self.proposer.last_contact(),
             candidates,
         }
+    }
+
+    fn log_end(&self) -> Option<LogEnd> {
+        let last = self.log.last();
+        let metrics = self.proposer.raft.server_metrics();
+        let configurations = group::configurations(metrics.borrow_watched().membership_config.membership());
+        Some(LogEnd {
+            last_term: last.map_or(0, |last| last.committed_leader_id().term),
+            last_index: last.map_or(0, |last| last.index),
+            term: self.log.term(),
+            configurations,
+        })
     }
 
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {

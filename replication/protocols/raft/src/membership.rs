@@ -16,11 +16,14 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::{ChangeMembers, EmptyNode};
 use replication::checkpoint::NodeId;
 use replication::event::StoreEvent;
+use replication::store::VoterChange;
+use replication::store::settings::majority_of;
 use replication::store::suitability::ranked;
 use tokio::time::Instant;
 
 use super::bootstrap::reports;
 use super::config::Electorate;
+use super::group::configurations;
 use super::proposer::{Proposer, Retirement};
 use super::types::TypeConfig;
 
@@ -143,11 +146,7 @@ impl VoterManager {
             }
         });
         Some(GroupState {
-            configurations: membership
-                .get_joint_config()
-                .iter()
-                .map(|voters| voters.iter().copied().map(NodeId).collect())
-                .collect(),
+            configurations: configurations(membership),
             learners: membership.non_write_voter_ids().map(NodeId).collect(),
             retiring: retiring.keys().copied().collect(),
             committed: server.membership_config == server.committed_membership_config,
@@ -185,10 +184,14 @@ impl VoterManager {
     /// later `tick` removes the leftover learner and tries again.
     async fn replace(&mut self, lost: Option<NodeId>, state: &GroupState) {
         let Some(voters) = state.configurations.first() else { return };
-        let Some(successor) = self.successor(voters).await else {
+        let Some(successor) = self.successor().await else {
             // The request to remove the voter is repeated, and may then succeed without a replacement.
-            return self.proposer.retiring().retain(|voter, _| Some(*voter) != lost);
+            return self.postpone(lost);
         };
+        let swap = VoterChange { voters: voters.clone(), added: Some(successor), removed: lost };
+        if !self.is_safe(&swap).await {
+            return self.postpone(lost);
+        }
 
         let timeout = Duration::from_millis(self.proposer.config.common.min_put_timeout_ms);
         let adding = self.proposer.raft.add_learner(successor.0, EmptyNode {}, false);
@@ -204,22 +207,38 @@ impl VoterManager {
         if !self.caught_up(successor, lost, added).await {
             return;
         }
+        // Another voter may have failed while the successor caught up.
+        if !self.is_safe(&swap).await {
+            return self.postpone(lost);
+        }
 
         let mut change = vec![ChangeMembers::AddVoterIds([successor.0].into())];
         change.extend(lost.map(|lost| ChangeMembers::RemoveVoters([lost.0].into())));
         self.change(ChangeMembers::Batch(change)).await;
     }
 
-    async fn successor(&mut self, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let connected = self.proposer.context.transport.connected().borrow().clone();
-        let outside: BTreeSet<NodeId> = connected.into_iter().filter(|peer| !voters.contains(peer)).collect();
+    /// Leaves the voter `lost` in place until its replacement is requested again.
+    fn postpone(&self, lost: Option<NodeId>) {
+        self.proposer.retiring().retain(|voter, _| Some(*voter) != lost);
+    }
+
+    /// Returns whether `change` may be made. A voter that is dead or wants to leave may always be replaced.
+    async fn is_safe(&self, change: &VoterChange) -> bool {
+        let context = &self.proposer.context;
+        let must_go = change.removed.is_some_and(|voter| {
+            let leaves = self.proposer.retiring().get(&voter) == Some(&Retirement::Leaves);
+            leaves || !context.slow_nodes().contains(&voter)
+        });
+        must_go || change.is_safe(context, &self.proposer.last_contact(), majority_of).await
+    }
+
+    async fn successor(&mut self) -> Option<NodeId> {
+        let outside = self.proposer.outsiders();
         if outside.is_subset(&self.failed) {
             self.failed.clear();
         }
-        let reports =
-            reports(&self.proposer.context.transport, outside.difference(&self.failed).copied()).await;
-        let candidates = reports.iter().filter(|(node, report)| self.proposer.is_spare(**node, report));
-        let by_hardware = ranked(candidates.map(|(node, report)| (*node, report.resources.score())));
+        let spares = self.proposer.spares(&outside - &self.failed).await;
+        let by_hardware = ranked(spares.iter().map(|(node, report)| (*node, report.resources.score())));
         let slow = self.proposer.context.slow_nodes();
         by_hardware.into_iter().min_by_key(|node| slow.contains(node))
     }

@@ -21,6 +21,7 @@ use replication::store::refill::Salvaged;
 use replication::store::survivor::{LogEnd, LogState, Survivor};
 use tokio::sync::mpsc;
 
+use super::group::configurations;
 use super::log::{ENTRIES, PURGED, RaftLog, STATE, VOTE};
 use super::machine::{APPLIED, CHECKPOINTS, Machine};
 use super::types::{Answer, LogId, StoredMembership, Vote};
@@ -78,7 +79,7 @@ impl LogState for RaftState {
             last_term: self.applied.committed_leader_id().term,
             last_index: self.applied.index,
             term: self.term,
-            voters: self.membership.membership().voter_ids().map(NodeId).collect(),
+            configurations: configurations(self.membership.membership()),
         }
     }
 

@@ -12,6 +12,7 @@ use replication::store::refill::{Donor, Donors, Refill, Seed, intersects_quorums
 use replication::store::settings::majority_of;
 
 use super::config::{Electorate, RaftConfig};
+use super::group::configurations;
 use super::log::{ENTRIES, PURGED, STATE, VOTE};
 use super::machine::{APPLIED, CHECKPOINTS};
 use super::types::{Entry, LogId, StoredMembership, Vote};
@@ -86,26 +87,25 @@ impl Refill for RaftConfig {
         seed.copy(best.donor, APPLIED);
         seed.keep(CHECKPOINTS, best.donor.records(CHECKPOINTS)?, usize::MAX);
 
-        let mut configurations = best.membership.get_joint_config().clone();
+        seed.voters = configurations(best.membership.membership());
+        let mut since_applied = seed.voters.clone();
         for mut entry in best.unapplied {
             match &mut entry.payload {
                 EntryPayload::Normal(command) => {
                     command.inline &= !lacking.contains(&command.record.digest);
                     seed.unapplied.push(command.record.clone());
                 }
-                EntryPayload::Membership(next) => configurations.extend_from_slice(next.get_joint_config()),
+                EntryPayload::Membership(next) => {
+                    seed.voters = configurations(next);
+                    since_applied.extend_from_slice(&seed.voters);
+                }
                 EntryPayload::Blank => {}
             }
             seed.rows.put(ENTRIES, entry.log_id.index.to_be_bytes().to_vec(), wire::encode(&entry));
         }
 
-        seed.complete = configurations.iter().all(|voters| {
-            intersects_quorums(
-                donors,
-                &voters.iter().copied().map(NodeId).collect(),
-                majority_of(voters.len()),
-            )
-        });
+        seed.complete =
+            since_applied.iter().all(|voters| intersects_quorums(donors, voters, majority_of(voters.len())));
         Ok(seed)
     }
 }

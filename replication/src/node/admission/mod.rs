@@ -65,8 +65,9 @@ pub enum Bootstrap {
     /// Form a new cluster if a majority is reachable and all reachable stores are empty. The operator must be
     /// sure that the stores of the unreachable nodes are empty too.
     Majority,
-    /// Disaster recovery: if a majority is reachable but too few stores are intact, form a new cluster from
-    /// the intact stores. Writes that none of these stores has are lost. All other stores of the old cluster
+    /// Disaster recovery: if this node and the reachable nodes that have lost their stores are a majority of the
+    /// voters, but too few stores are intact to refill them, form a new cluster from the intact stores.
+    /// Writes that none of these stores has are lost. All other stores of the old cluster
     /// are shut out of the new one.
     Recover,
 }
@@ -241,10 +242,23 @@ impl Applicant {
                 .await;
         }
         donors.insert(survey.local, self.gate.donor().await?);
-        let has_quorum = self.seed(&donors, &BTreeSet::new()).is_some_and(|seed| seed.complete);
-        if is_intact && (has_quorum || new.invited.is_empty()) {
+        let Some(seed) = self.seed(&donors, &BTreeSet::new()) else { return Ok(false) };
+        let unreachable = survey.unreachable();
+        let can_elect = survey.is_majority(&seed.voters, |voter| donors.contains_key(voter));
+        let can_refill = seed.complete && (can_elect || unreachable.is_empty());
+        if is_intact && (can_refill || (can_elect && new.invited.is_empty())) {
             return Ok(true);
         }
+
+        // The other intact stores are fenced, so the new cluster needs a majority of the voters without them. That
+        // also proves that no leader among them still commits writes.
+        if !survey
+            .is_majority(&seed.voters, |voter| *voter == survey.local || new.invited.contains_key(voter))
+        {
+            self.gate.report(AdmissionState::Connecting { unreachable });
+            return Ok(false);
+        }
+
         let recovered = self.refill(survey, &donors, new, Loss::Accepted).await?;
         if recovered {
             self.gate.observe(StoreEvent::Admission { state: AdmissionState::Recovered });

@@ -150,7 +150,7 @@ impl Survey<'_> {
         if let Some(old) = own.filter(|_| bootstrap == Bootstrap::Recover) {
             let id = old.recovered(nonce as u32);
             let recover = Step::Recover { old, new: Cluster { id, invited: self.tickets() } };
-            return if has_majority {
+            return if heard_enough {
                 recover
             } else {
                 Step::Wait(AdmissionState::Connecting { unreachable })
@@ -204,6 +204,14 @@ impl Survey<'_> {
         // concurrently choose the same cluster id.
         let lowest = invited.range(..self.local).next().map_or(ticket, |(_, ticket)| *ticket);
         Cluster { id: ClusterId { generation: 0, nonce: lowest as u32 }, invited }
+    }
+
+    /// Returns whether the nodes for which `counts` holds are a majority of each set of `voters`, or of all nodes if
+    /// there is no set.
+    pub(super) fn is_majority(&self, voters: &[BTreeSet<NodeId>], counts: impl Fn(&NodeId) -> bool) -> bool {
+        let all = [self.peers.iter().copied().chain([self.local]).collect()];
+        let sets = if voters.is_empty() { &all } else { voters };
+        sets.iter().all(|set| set.iter().filter(|voter| counts(voter)).count() >= majority_of(set.len()))
     }
 
     pub(super) fn unreachable(&self) -> Vec<NodeId> {

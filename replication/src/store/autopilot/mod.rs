@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   voters   decides when a voter is dead
+//!   change   checks that a change of the voters makes the cluster depend on no further node
 //!   links    decides which nodes are slow, and whether the leader or a voter gives way
 //!   survey   measures the links
 //! ```
@@ -9,6 +10,7 @@
 //! The [`Pilot`] carries the decisions out, one at a time. The protocol makes each change safe by its own rules, so a
 //! wrong measurement cannot lose a checkpoint.
 
+mod change;
 mod links;
 pub(crate) mod survey;
 mod voters;
@@ -20,15 +22,15 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep};
 
+pub use self::change::VoterChange;
 use self::links::{
     Change, Group, MIN_BYTES_PER_CHECK, Ranking, SLOW_RATIO, SLOW_WRITE, SURVEY_PAUSE, SlowVoters,
 };
 use self::survey::{LinkRequest, Report};
-use self::voters::{Timeouts, VoterMonitor};
-use super::config::Autopilot;
-use super::members::{self, Answer, Request};
+use self::voters::{Presence, Timeouts, VoterMonitor};
+use super::members::{self, Answer, Progress, Request};
 use super::protocol::{Context, Protocol};
-use super::settings::Description;
+use super::settings::{DEMOTION_GRACE_NS, Description};
 use crate::checkpoint::{Epoch, NodeId};
 use crate::error::StoreError;
 use crate::event::StoreEvent;
@@ -37,6 +39,14 @@ use crate::net::wire;
 
 /// How often per grace period the leader looks for dead voters, and a node checks whether it was demoted.
 const CHECKS_PER_GRACE: u32 = 10;
+/// The longest pause between two of those checks, unless heartbeats are rarer.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Before a replacement, an outage of this many round trips is expected even if none has been seen yet. Mobile
+/// links with round trips of 70 ms fall silent for 6 s.
+const ROUND_TRIPS_PER_OUTAGE: u32 = 100;
+/// How long a demoted node must have been back before its vote may raise the quorum, unless the grace period is
+/// shorter. Consul's `server_stabilization_time` has the same default.
+const STABILIZATION: Duration = Duration::from_secs(10);
 
 /// For how long a node is not chosen for its link, after it has stepped down or this node has asked it to lead.
 const HOLD_DOWN: Duration = Duration::from_secs(600);
@@ -78,6 +88,10 @@ struct State {
     appointed_at: Option<Instant>,
     /// When the [`HOLD_DOWN`] of each node began.
     held_down: BTreeMap<NodeId, Instant>,
+    /// On the leader, the dead voter that has been silent longest.
+    dead_voter: Option<NodeId>,
+    /// The demoted nodes that have asked this node for their votes.
+    returned: BTreeMap<NodeId, Presence>,
 }
 
 impl State {
@@ -133,13 +147,16 @@ impl Pilot {
     }
 
     /// Starts the tasks that run until the store closes.
-    pub(super) fn spawn_tasks(self: &Arc<Self>) {
+    ///
+    /// A store that `supports_autopilot` gives votes back even while the autopilot is off, because nodes may have
+    /// been demoted under earlier settings.
+    pub(super) fn spawn_tasks(self: &Arc<Self>, supports_autopilot: bool) {
         let context = &self.context;
-        if context.joins || context.config.autopilot.is_some() {
-            context.spawn(self.clone().request_vote());
+        if context.joins || supports_autopilot {
+            context.spawn(self.clone().request_vote(supports_autopilot));
         }
-        if let Some(autopilot) = context.config.autopilot {
-            context.spawn(self.clone().demote_dead_voters(autopilot));
+        if supports_autopilot {
+            context.spawn(self.clone().watch_voters());
         }
         if self.measures_links() {
             context.spawn(self.clone().avoid_slow_links());
@@ -193,37 +210,85 @@ impl Pilot {
     /// Performs the next step of the request of `node`, if this node leads.
     pub(super) async fn step(&self, node: NodeId, request: Request) -> Answer {
         let Ok(epoch) = self.own_epoch() else { return Answer::Elsewhere(self.current()) };
+        let is_stable = matches!(request, Request::Promote(_)) && self.record_presence(node);
+
         // One change at a time. A node that is turned away repeats its request.
         let Ok(_changing) = self.changing.try_lock() else { return Answer::UnderWay };
         match request {
-            Request::Promote(_) if self.context.was_removed(node) => {
-                return Answer::Rejected(format!("node {node} was removed from the cluster"));
-            }
-            Request::Promote(_) if !self.may_promote(node) => return Answer::UnderWay,
+            Request::Promote(progress) => return self.promote(epoch, node, progress, is_stable).await,
             Request::Join { .. } => self.context.set_removed(node, false),
             _ => {}
         }
         self.protocol.change_members(epoch, node, request).await
     }
 
+    /// Records that the demoted `node` asks for its vote. Returns whether it has done so for the [`STABILIZATION`].
+    fn record_presence(&self, node: NodeId) -> bool {
+        let now = Instant::now();
+        let max_gap = self.check_interval() + self.context.unresponsive_after();
+        let present_for =
+            self.state().returned.entry(node).or_insert(Presence::new(now)).record(max_gap, now);
+        present_for >= STABILIZATION.min(self.dead_after())
+    }
+
+    /// Performs the next step of giving `node` its vote back. If one more voter would be unsafe, the node takes the
+    /// vote of a dead one.
+    async fn promote(&self, epoch: Epoch, node: NodeId, progress: Progress, is_stable: bool) -> Answer {
+        if self.context.was_removed(node) {
+            return Answer::Rejected(format!("node {node} was removed from the cluster"));
+        }
+        if !self.group(BTreeSet::new()).may_promote(node, &self.context.slow_nodes()) {
+            return Answer::UnderWay;
+        }
+
+        let voters = self.protocol.status().voters;
+        let raises_quorum = self.protocol.quorum_of(voters.len() + 1) > self.protocol.quorum_of(voters.len());
+        let dead_voter = self.state().dead_voter;
+        let request = if voters.contains(&node) || !raises_quorum {
+            Request::Promote(progress)
+        } else if !is_stable {
+            return Answer::UnderWay;
+        } else if self.is_safe(Some(node), None).await {
+            Request::Promote(progress)
+        } else if let Some(voter) = dead_voter
+            && self.is_safe(Some(node), Some(voter)).await
+        {
+            Request::Swap { voter, progress }
+        } else {
+            return Answer::UnderWay;
+        };
+        self.protocol.change_members(epoch, node, request).await
+    }
+
+    async fn is_safe(&self, added: Option<NodeId>, removed: Option<NodeId>) -> bool {
+        let status = self.protocol.status();
+        let change = VoterChange { voters: status.voters.into_iter().collect(), added, removed };
+        change.is_safe(&self.context, &status.last_contact, |voters| self.protocol.quorum_of(voters)).await
+    }
+
+    fn grace(&self) -> Option<Duration> {
+        self.context.config.autopilot.map(|autopilot| Duration::from_nanos(autopilot.voter_grace_ns))
+    }
+
     /// Returns the pause between two checks of the autopilot.
-    fn check_interval(&self, autopilot: Autopilot) -> Duration {
-        self.context.heartbeat().max(Duration::from_nanos(autopilot.voter_grace_ns) / CHECKS_PER_GRACE)
+    fn check_interval(&self) -> Duration {
+        let interval = self.grace().map_or(MAX_CHECK_INTERVAL, |grace| grace / CHECKS_PER_GRACE);
+        interval.min(MAX_CHECK_INTERVAL).max(self.context.heartbeat())
     }
 
     /// Asks the leader for a vote whenever this node lacks one: at first to join, and later after a demotion.
-    async fn request_vote(self: Arc<Self>) {
+    async fn request_vote(self: Arc<Self>, supports_autopilot: bool) {
         let context = &self.context;
         let mut has_joined = !self.context.joins;
         loop {
-            let autopilot = context.config.autopilot.filter(|_| has_joined);
+            let may_be_demoted = has_joined && supports_autopilot;
             let request = match self.protocol.join_request().await {
                 None => {
                     has_joined = true;
                     None
                 }
                 Some(_) if context.is_leaving() => None,
-                Some(request) if autopilot.is_some() => {
+                Some(request) if may_be_demoted => {
                     self.current().and(request.progress()).map(Request::Promote)
                 }
                 request => request,
@@ -236,32 +301,36 @@ impl Pilot {
                 return tracing::error!(reason, "the cluster rejects this node");
             }
 
-            let pause = autopilot.map_or(context.heartbeat(), |autopilot| self.check_interval(autopilot));
-            sleep(pause).await;
+            sleep(if may_be_demoted { self.check_interval() } else { context.heartbeat() }).await;
         }
     }
 
-    /// Takes the vote from dead voters whenever this node leads.
-    async fn demote_dead_voters(self: Arc<Self>, autopilot: Autopilot) {
+    /// Looks for dead voters whenever this node leads, and demotes them if the settings allow it.
+    async fn watch_voters(self: Arc<Self>) {
         while let Some(epoch) = self.await_own_epoch().await {
             let mut monitor = VoterMonitor::new(self.context.local(), Instant::now());
             while self.current() == Some(epoch) {
-                let pause = self.demote_one(epoch, autopilot, &mut monitor).await;
+                let pause = self.demote_one(epoch, &mut monitor).await;
                 sleep(pause).await;
             }
+            self.state().dead_voter = None;
         }
     }
 
     /// Performs the next step of demoting a dead voter, if there is one. Returns the time until the next check.
-    async fn demote_one(&self, epoch: Epoch, autopilot: Autopilot, monitor: &mut VoterMonitor) -> Duration {
+    async fn demote_one(&self, epoch: Epoch, monitor: &mut VoterMonitor) -> Duration {
         let context = &self.context;
-        let unresponsive = self.unresponsive_after();
+        let unresponsive = context.unresponsive_after();
         let dead = self.dead_after();
         let status = self.protocol.status();
-        let may_demote =
-            status.voters.len() > autopilot.min_voters as usize || self.description.replaces_voters;
         let voter = monitor.dead_voter(&status, Timeouts { unresponsive, dead }, Instant::now());
-        let Some(voter) = voter.filter(|_| may_demote) else { return self.check_interval(autopilot) };
+        self.state().dead_voter = voter;
+
+        let may_demote = context.config.autopilot.is_some_and(|autopilot| {
+            status.voters.len() > autopilot.min_voters as usize || self.description.replaces_voters
+        });
+        let Some(voter) = voter.filter(|_| may_demote) else { return self.check_interval() };
+
         // Queue for the lock, so that the repeated requests of other nodes cannot starve this change.
         let _changing = self.changing.lock().await;
         match self.protocol.change_members(epoch, voter, Request::Demote).await {
@@ -273,13 +342,15 @@ impl Pilot {
 
     /// Returns [`Timeouts::dead`].
     fn dead_after(&self) -> Duration {
-        let grace_ns = self.context.config.autopilot.map_or(0, |autopilot| autopilot.voter_grace_ns);
-        self.unresponsive_after().max(Duration::from_nanos(grace_ns))
-    }
+        let grace = self.grace().unwrap_or_default().max(self.context.unresponsive_after());
+        if !self.description.replaces_voters {
+            return grace;
+        }
 
-    /// Returns [`Timeouts::unresponsive`].
-    fn unresponsive_after(&self) -> Duration {
-        self.context.timers.reply_timeout(Duration::from_millis(self.context.config.election_timeout.to_ms))
+        // The short grace period of a replacement would not outlast the outages of a mobile link.
+        let timers = &self.context.timers;
+        let outage = timers.learned_timeout().max(timers.median_round_trip() * ROUND_TRIPS_PER_OUTAGE);
+        grace.max(outage.min(Duration::from_nanos(DEMOTION_GRACE_NS)))
     }
 }
 
@@ -329,6 +400,10 @@ impl Pilot {
                 }
                 Ok(wire::response(&survey::measure(&self.context, peer, bytes).await))
             }
+            LinkRequest::Ping => match self.context.supervisor.disk().trouble {
+                Some(_) => Err(Refusal("the disk cannot store checkpoints".into())),
+                None => Ok(wire::response(&())),
+            },
             // The transfer may overtake this request, so its sender need not be the leader any more.
             LinkRequest::Appoint => {
                 self.state().appointed_at = Some(Instant::now());
@@ -355,10 +430,6 @@ impl Pilot {
         };
         let is_byzantine_tolerant = self.description.is_byzantine_tolerant;
         Group { leader, candidates: status.candidates, live_voters, fit, slow_voters, is_byzantine_tolerant }
-    }
-
-    fn may_promote(&self, node: NodeId) -> bool {
-        self.group(BTreeSet::new()).may_promote(node, &self.context.slow_nodes())
     }
 
     /// Returns the size of the largest checkpoint that is retained, announced or being written.
@@ -448,8 +519,11 @@ impl Pilot {
                 }
                 Some(Change::Demote(voter)) => {
                     let _changing = self.changing.lock().await;
-                    self.protocol.change_members(epoch, voter, Request::Demote).await;
-                    self.unresponsive_after()
+                    // A protocol that replaces the voter checks the change itself, once it has chosen a spare.
+                    if self.description.replaces_voters || self.is_safe(None, Some(voter)).await {
+                        self.protocol.change_members(epoch, voter, Request::Demote).await;
+                    }
+                    self.context.unresponsive_after()
                 }
                 None => SURVEY_PAUSE,
             };

@@ -37,6 +37,8 @@ pub(crate) enum LinkRequest {
     Measure { peer: NodeId, bytes: u64 },
     /// Announces that the application has named the receiver as the next leader, whatever its link.
     Appoint,
+    /// Asks for an empty answer, which a node refuses if its disk cannot store checkpoints.
+    Ping,
 }
 
 /// What a node tells the leader about itself.

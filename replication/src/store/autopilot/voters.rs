@@ -55,6 +55,28 @@ impl VoterMonitor {
     }
 }
 
+/// A demoted node's uninterrupted series of requests for its vote.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Presence {
+    since: Instant,
+    last_request: Instant,
+}
+
+impl Presence {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { since: now, last_request: now }
+    }
+
+    /// Records a request, and returns for how long requests have arrived at most `max_gap` apart.
+    pub(super) fn record(&mut self, max_gap: Duration, now: Instant) -> Duration {
+        if now - self.last_request > max_gap {
+            self.since = now;
+        }
+        self.last_request = now;
+        now - self.since
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
