@@ -272,9 +272,15 @@ fn a_round_waits_for_its_stragglers_until_the_deadline() {
 }
 
 #[test]
-fn checkpoints_count_as_lost_when_all_stores_are_wiped_and_the_job_starts_again() {
+fn a_run_fails_if_all_stores_are_wiped_and_the_job_starts_again() {
     let wipes = [1, 2, 3].map(|node| format!("--fault wipe@node:{node},time:2500ms")).join(" ");
-    let summary = finished(&format!("--backend raft --nodes 3 --fit-time 1s {wipes}"));
+    let words = format!("simulate --seed 5 --json --backend raft --nodes 3 --fit-time 1s {wipes}");
+    let dir = tempfile::tempdir().unwrap();
+    let printed = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
+
+    let summary: Value = serde_json::from_str(&printed.out).unwrap();
+    assert_eq!(summary["exit_code"], 1, "{summary}");
+    assert!(printed.err.contains("lost 2 of its acknowledged checkpoints"), "{}", printed.err);
     assert_eq!(summary["checkpoints_lost"], 2, "{summary}");
 }
 

@@ -313,11 +313,28 @@ impl Federated {
         Ok(None)
     }
 
+    /// Fails a job that has reached its last round, if its store has lost checkpoints that it promises to keep.
+    fn judge_losses(&self, run: &Controller) -> Ending {
+        let plan = &run.trial.plan;
+        let resumes = !matches!(plan.level(), 0 | 2);
+        let promises_to_keep = resumes && plan.backend.rules().is_partition_safe(plan.initial_members);
+        let lost = self.history.lost(run.cluster.last.map(|last| last.id));
+        if lost == 0 || !promises_to_keep {
+            return Ending::Completed;
+        }
+        Ending::Failed(format!(
+            "the job reached its last round, but lost {lost} of its acknowledged checkpoints"
+        ))
+    }
+
     /// Returns why the run has ended, or `None` if it continues.
     fn judge(&mut self, run: &Controller) -> Option<Ending> {
         let now = self.now();
         if let Some(completed) = self.completed {
-            return judge_settling(run, now.saturating_sub(completed));
+            return match judge_settling(run, now.saturating_sub(completed))? {
+                Ending::Completed => Some(self.judge_losses(run)),
+                ending => Some(ending),
+            };
         }
         if let Some(failure) = run.start_failure() {
             return Some(Ending::Failed(failure));
