@@ -60,6 +60,16 @@ pub(crate) struct Host {
     pub(crate) panics: bool,
     /// How often the host has been started.
     pub(crate) starts: u64,
+    /// The settings of the host's next start, if they are not the cluster's.
+    pub(crate) settings: Option<Settings>,
+    /// Whether the host starts as one that `member add` has added.
+    pub(crate) joins: bool,
+}
+
+impl Host {
+    pub(crate) fn is_running(&self) -> bool {
+        self.process.is_some() && self.failure.is_none()
+    }
 }
 
 #[derive(Clone)]
@@ -270,16 +280,16 @@ impl Cluster {
     async fn serve(&self, node: NodeId, bootstrap: Bootstrap, nonce: u64) -> Result<String, NodeError> {
         let [transport, learning] = self.planes.each_ref().map(|plane| plane.join(node));
         self.host(node).transport = Some(transport.clone());
-        let store = StoreConfig {
-            seed: self.seed,
-            retained: 2,
-            ..StoreConfig::new(self.settings.clone(), self.nodes.clone())
-        };
+        let settings = self.host(node).settings.clone().unwrap_or_else(|| self.settings.clone());
+        let joins = self.host(node).joins;
+        let store =
+            StoreConfig { seed: self.seed, retained: 2, ..StoreConfig::new(settings, self.nodes.clone()) };
         let transport = Intercepted::new(transport, Lagging(self.lagging.subscribe()));
         let planes = Planes::new(learning.clone(), transport, None);
         let config = NodeConfig {
             disk: Some(Disk::Simulated(self.host(node).disk.clone())),
             bootstrap,
+            joins,
             observer: Arc::new(Events(self.clone(), node)),
             nonce: Some(nonce),
             ..NodeConfig::new(store, Network::Provided(planes))

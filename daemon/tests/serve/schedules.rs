@@ -12,11 +12,15 @@
 //!   [`BOUND`](crate::cluster::BOUND), and every host can read it.
 //! - **Recovery:** after the loss of all hosts but one, the jobs continue from what that host had.
 //!
+//! The module [`operations`] adds what an operator does.
+//!
 //! `SIM_ALL=1` runs 2,000 schedules per backend, and `SIM_SEEDS=FIRST-LAST` any other range. `SIM_SEED=N`
 //! replays one and prints its events.
 
+mod operations;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::panic::catch_unwind;
+use std::panic::{RefUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -58,6 +62,8 @@ struct Version {
     made_at: Instant,
     /// The hosts that its receipt names. Empty unless it was acknowledged.
     replicas: Vec<NodeId>,
+    /// Whether an operator has accepted its loss.
+    may_be_lost: bool,
 }
 
 impl Version {
@@ -77,7 +83,14 @@ struct Lineage(Vec<Version>);
 impl Lineage {
     fn add(&mut self, parent: Option<usize>) -> (usize, u64) {
         let round = parent.map_or(1, |parent| self.0[parent].round + 1);
-        self.0.push(Version { round, parent, digest: None, made_at: Instant::now(), replicas: Vec::new() });
+        self.0.push(Version {
+            round,
+            parent,
+            digest: None,
+            made_at: Instant::now(),
+            replicas: Vec::new(),
+            may_be_lost: false,
+        });
         (self.0.len() - 1, round)
     }
 
@@ -105,7 +118,9 @@ impl Lineage {
     fn lost(&self) -> Vec<u64> {
         let kept = self.ancestry();
         let lost =
-            self.0.iter().enumerate().filter(|(at, version)| version.is_acknowledged() && !kept.contains(at));
+            self.0.iter().enumerate().filter(|(at, version)| {
+                version.is_acknowledged() && !version.may_be_lost && !kept.contains(at)
+            });
         lost.map(|(_, version)| version.round).collect()
     }
 }
@@ -115,9 +130,15 @@ impl Lineage {
 struct Job {
     name: JobName,
     lineage: Arc<Mutex<Lineage>>,
+    /// The fencing tokens that its trainers were granted.
+    tokens: Arc<Mutex<Vec<u64>>>,
 }
 
 impl Job {
+    fn new(name: &str) -> Self {
+        Self { name: name.parse().unwrap(), lineage: Arc::default(), tokens: Arc::default() }
+    }
+
     fn lineage(&self) -> MutexGuard<'_, Lineage> {
         self.lineage.lock().unwrap()
     }
@@ -184,6 +205,8 @@ impl Trainer {
             }
             None => (Fence::Epoch(jobs.own_epoch()?), None),
         };
+        self.job.tokens.lock().unwrap().extend(token);
+
         let mut parent = read(jobs, &self.job.name, None, token).await?.map(|(_, bytes)| index_of(&bytes));
         loop {
             sleep(Duration::from_millis(*[100, 1500, 4000, 8000].choose(&mut self.rng).unwrap())).await;
@@ -208,7 +231,8 @@ impl Trainer {
                     outcome => break outcome?,
                 }
             };
-            assert!(stored.replicas.len() >= 2, "acknowledged without a replica: {stored:?}");
+            let may_be_alone = self.cluster.nodes.iter().any(|node| self.cluster.host(*node).joins);
+            assert!(stored.replicas.len() >= 2 || may_be_alone, "acknowledged without a replica: {stored:?}");
             self.job.lineage().0[index].replicas = stored.replicas;
             parent = Some(index);
         }
@@ -606,7 +630,7 @@ async fn run(store: &str, seed: u64) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut cluster = Cluster::new(store, *[3, 3, 5].choose(&mut rng).unwrap(), seed);
     cluster.settings.common.delivery = replication::testkit::faults::delivery_of(seed);
-    let jobs = ["plates", "cups"].map(|name| Job { name: name.parse().unwrap(), lineage: Arc::default() });
+    let jobs = ["plates", "cups"].map(Job::new);
     let large_every = *[2, 10, 10, 10].choose(&mut rng).unwrap();
     let mut nemesis = Nemesis { cluster: cluster.clone(), jobs: jobs.clone(), rng };
     nemesis.repair().await;
@@ -663,6 +687,11 @@ async fn run(store: &str, seed: u64) {
 }
 
 fn check(test: &str) {
+    let store = test.replace('_', "-");
+    check_seeds(test, GATE_SEEDS, |seed| simulate(seed, run(&store, seed)));
+}
+
+fn check_seeds(test: &str, gate_seeds: u64, schedule: impl Fn(u64) + RefUnwindSafe) {
     let seeds = match std::env::var("SIM_SEED") {
         Ok(seed) => seed.parse().map(|seed| seed..=seed).unwrap(),
         Err(_) if let Ok(range) = std::env::var("SIM_SEEDS") => {
@@ -670,13 +699,10 @@ fn check(test: &str) {
             first.parse().unwrap()..=last.parse().unwrap()
         }
         Err(_) if std::env::var_os("SIM_ALL").is_some() => 1..=SOAK_SEEDS,
-        Err(_) => 1..=GATE_SEEDS,
+        Err(_) => 1..=gate_seeds,
     };
-    let store = test.replace('_', "-");
     let failed: Vec<u64> = seeds
-        .filter(|seed| {
-            catch_unwind(|| with_random_limits(*seed, || simulate(*seed, run(&store, *seed)))).is_err()
-        })
+        .filter(|seed| catch_unwind(|| with_random_limits(*seed, || schedule(*seed))).is_err())
         .collect();
     assert!(
         failed.is_empty(),
@@ -726,4 +752,9 @@ fn gossip_2() {
 #[test]
 fn ledger() {
     check("ledger");
+}
+
+#[test]
+fn operations() {
+    check_seeds("operations", operations::GATE_SEEDS, |seed| simulate(seed, operations::run(seed)));
 }
