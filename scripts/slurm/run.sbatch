@@ -7,6 +7,7 @@
 # was submitted.
 #SBATCH --job-name=harness
 #SBATCH --ntasks-per-node=1
+#SBATCH --exclusive
 #SBATCH --time=01:00:00
 set -eu
 program=$(command -v "${HARNESS:-harness}")

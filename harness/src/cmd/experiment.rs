@@ -195,6 +195,10 @@ fn print_overview(dir: &Path) -> anyhow::Result<()> {
 
 fn merge(args: &ExperimentMergeArgs) -> anyhow::Result<Exit> {
     let parts = Parts::read(&args.dirs)?;
+    for dir in &parts.superseded {
+        eprintln!("leaving out {}: another folder has at least as many trials of its part", dir.display());
+    }
+
     let first = parts.first();
     let schedule = Schedule::new(first.definition.clone(), &first.manifest.folder)?;
 

@@ -46,6 +46,13 @@ impl Folder {
         Ok(())
     }
 
+    /// Returns whether `other` is another attempt at the same part that got further, or as far but later.
+    fn is_superseded_by(&self, other: &Self) -> bool {
+        let rank =
+            |folder: &Self| (folder.rows.len(), folder.manifest.started_utc.clone(), folder.dir.clone());
+        self.manifest.part.is_some() && self.manifest.part == other.manifest.part && rank(self) < rank(other)
+    }
+
     fn refuse(&self, problem: &str, remedy: &str) -> Usage {
         Usage(format!("{}: {problem}; {remedy}", self.dir.display()))
     }
@@ -62,17 +69,25 @@ fn is_same_build(a: &Program, b: &Program) -> bool {
 #[derive(Debug)]
 pub(crate) struct Parts {
     folders: Vec<Folder>,
+    /// The folders that are left out, because their part was run again, as by a scheduler that requeues a task.
+    pub(crate) superseded: Vec<PathBuf>,
 }
 
 impl Parts {
     /// Reads `dirs`. Fails if one does not match the others.
     pub(crate) fn read(dirs: &[PathBuf]) -> anyhow::Result<Self> {
-        let folders = dirs.iter().map(|dir| Folder::read(dir)).collect::<anyhow::Result<Vec<_>>>()?;
+        let mut folders = dirs.iter().map(|dir| Folder::read(dir)).collect::<anyhow::Result<Vec<_>>>()?;
         let first = folders.first().context("no folder was named")?;
+        folders.iter().try_for_each(|folder| folder.check_matches(first))?;
+
+        // Attempts are not combined, because the trials of a repetition must come from one machine.
+        let is_superseded = |folder: &&Folder| folders.iter().any(|other| folder.is_superseded_by(other));
+        let superseded: Vec<_> =
+            folders.iter().filter(is_superseded).map(|folder| folder.dir.clone()).collect();
+        folders.retain(|folder| !superseded.contains(&folder.dir));
 
         let mut dirs_by_trial = BTreeMap::new();
         for folder in &folders {
-            folder.check_matches(first)?;
             for row in &folder.rows {
                 if let Some(other) = dirs_by_trial.insert(row.trial, &folder.dir) {
                     let problem = format!("trial {} is in {}, too", row.trial, other.display());
@@ -80,7 +95,7 @@ impl Parts {
                 }
             }
         }
-        Ok(Self { folders })
+        Ok(Self { folders, superseded })
     }
 
     pub(crate) fn first(&self) -> &Folder {

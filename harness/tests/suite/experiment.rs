@@ -222,6 +222,17 @@ fn parts_from_several_machines_are_merged_into_one_folder() {
     assert_eq!((&sources[0]["part"], &sources[1]["part"]), (&"2/2".into(), &"1/2".into()));
     assert_eq!(sources[1]["trials"].as_array().unwrap().len(), 2);
 
+    // A scheduler has stopped an earlier attempt at the first part after one trial.
+    let stopped = place.0.path().join("stopped");
+    assert!(
+        std::process::Command::new("cp").args(["-r", &parts[0]]).arg(&stopped).status().unwrap().success()
+    );
+    let trials = fs::read_to_string(stopped.join("trials.csv")).unwrap();
+    fs::write(stopped.join("trials.csv"), trials.split_inclusive('\n').take(2).collect::<String>()).unwrap();
+    let output = place.output(&["merge", "stopped", &parts[0], &parts[1], "--out", "requeued"]);
+    assert!(output.status.success() && text(&output).contains("leaving out stopped"), "{}", text(&output));
+    assert_whole(&only("requeued"));
+
     // A failed trial in one part fails the merged experiment too.
     let table = Path::new(&parts[1]).join("trials.csv");
     fs::write(&table, fs::read_to_string(&table).unwrap().replacen(",completed,", ",failed,", 1)).unwrap();

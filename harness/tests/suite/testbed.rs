@@ -300,8 +300,13 @@ impl Testbed {
 
     /// Signals a host's processes as an orderly shutdown would.
     pub(crate) fn shut_down(&self, host: u64) {
+        self.signal_all(host, Signal::TERM);
+    }
+
+    /// Signals a host's processes, except for its sshd and slurmd.
+    pub(crate) fn signal_all(&self, host: u64, signal: Signal) {
         for (pid, _) in self.processes(host) {
-            let _ = kill_process(Pid::from_raw(pid).unwrap(), Signal::TERM);
+            let _ = kill_process(Pid::from_raw(pid).unwrap(), signal);
         }
     }
 }
