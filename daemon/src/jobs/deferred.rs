@@ -52,8 +52,7 @@ impl Jobs {
     /// Takes over the checkpoints that an earlier daemon has deferred. This must precede the first report to the
     /// leader, which would otherwise end their leases.
     pub(super) fn load_deferred(&mut self) {
-        // A disk that has failed stops the node.
-        let tags = self.store().blobs().tags().unwrap_or_default();
+        let tags = self.store().blobs().tags();
         for (job, deferred) in tags.into_iter().filter_map(decode) {
             tracing::info!(%job, "found a deferred checkpoint; storing it once there is a quorum");
             self.tagged.get_mut().insert(job.clone());

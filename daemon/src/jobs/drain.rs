@@ -12,7 +12,7 @@ use std::fmt;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::{CheckpointStoreExt as _, NodeId};
+use replication::{LogEnd, NodeId};
 use tokio::time::sleep;
 
 use super::claims::DrainState;
@@ -39,16 +39,15 @@ impl fmt::Display for Dependent {
     }
 }
 
-/// Returns who still needs this host. `peers` are the reachable hosts, and `voters` the other hosts that vote.
+/// Returns who still needs the host `local`. `peers` are the other reachable hosts, and `log` says who votes.
 fn dependent(
+    local: NodeId,
     own: DrainState,
     peers: &BTreeMap<NodeId, DrainState>,
-    voters: &[NodeId],
-    quorum: usize,
+    log: &LogEnd,
 ) -> Option<Dependent> {
-    let reachable = voters.iter().filter_map(|voter| peers.get(voter));
-    let has_quorum = reachable.clone().count() + 1 >= quorum;
-    let leaves_quorum = reachable.filter(|peer| !peer.is_draining).count() >= quorum;
+    let has_quorum = log.has_quorum(|voter| voter == local || peers.contains_key(&voter));
+    let leaves_quorum = log.has_quorum(|voter| peers.get(&voter).is_some_and(|peer| !peer.is_draining));
 
     if own.may_save || (own.holds_lease && has_quorum) {
         return Some(Dependent::Local);
@@ -67,8 +66,8 @@ impl Jobs {
         let mut reported = None;
         loop {
             self.update_drain_states(&mut peers).await;
-            let voters = self.store().candidates();
-            let Some(dependent) = dependent(self.claims.drain_state(), &peers, &voters, self.quorum()) else {
+            let own = self.claims.drain_state();
+            let Some(dependent) = dependent(self.node.id(), own, &peers, &self.log_end()) else {
                 return;
             };
 

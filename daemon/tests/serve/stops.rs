@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use checkpoint_store::jobs::{Change, JobState, Release};
-use replication::NodeId;
 use replication::testkit::conformance::{parameters, simulate};
+use replication::{Bootstrap, NodeId};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
@@ -122,6 +122,21 @@ fn a_put_and_a_finish_that_got_no_answer_are_completed_after_a_restart() {
 }
 
 #[test]
+fn a_deferred_checkpoint_survives_a_recovery_from_its_host() {
+    with_trainer_on_each_host(3, async |cluster, host, trainer, token| {
+        // The grant of the lease must have reached this host.
+        sleep(SECOND).await;
+        cluster.others(host).into_iter().for_each(|node| cluster.wipe(node));
+        assert!(!save(&trainer, token, &value(2)).await);
+        cluster.kill(host);
+
+        cluster.start_with(host, Bootstrap::Recover);
+        cluster.start_all();
+        cluster.all_have(2).await;
+    });
+}
+
+#[test]
 fn a_deferred_checkpoint_never_comes_back_after_a_newer_one() {
     for restores_disk in [false, true] {
         with_trainer_on_each_host(3, async |cluster, host, trainer, token| {
@@ -158,7 +173,7 @@ fn a_deferred_checkpoint_does_not_undo_a_rollback_and_its_space_is_freed() {
 
         cluster.start(host);
         let jobs = cluster.ready(host).await;
-        let is_untagged = async || jobs.store().blobs().tags().unwrap().is_empty().then_some(());
+        let is_untagged = async || jobs.store().blobs().tags().is_empty().then_some(());
         cluster.until("the checkpoint to be dropped", is_untagged).await;
         let (newest, _) = latest(&other, &job()).await.unwrap().unwrap();
         assert_eq!(newest.round, 1);

@@ -152,8 +152,6 @@ struct Complete {
 pub(super) struct Tag {
     pub(super) digest: Digest,
     pub(super) metadata: String,
-    /// The store's [incarnation](Storage::incarnation) when the tag was set.
-    pub(super) incarnation: u32,
 }
 
 #[derive(Debug)]

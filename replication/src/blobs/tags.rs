@@ -1,7 +1,7 @@
 //! Tags: names under which the application keeps blobs on this node, also across restarts. They are not replicated.
 
 use super::index::Tag;
-use super::storage::{Storage, StorageError};
+use super::storage::StorageError;
 use super::{Blobs, PinnedBlob};
 
 /// A blob that is kept by a [tag](Blobs::tag).
@@ -23,7 +23,7 @@ impl Blobs {
     /// The disk is full, or has failed.
     pub fn tag(&self, name: &str, blob: &PinnedBlob, metadata: String) -> Result<(), StorageError> {
         self.require_space(blob.size())?;
-        let tag = Tag { digest: blob.digest(), metadata, incarnation: self.incarnation()? };
+        let tag = Tag { digest: blob.digest(), metadata };
         self.update(|index, now| index.set_tag(name, Some(tag), now));
         Ok(())
     }
@@ -33,26 +33,15 @@ impl Blobs {
         self.update(|index, now| index.set_tag(name, None, now));
     }
 
-    /// Returns all tags. Those from before a refill are removed instead, because a disk that was restored from a
-    /// backup brings back tags that the application has since removed.
-    ///
-    /// # Errors
-    /// The disk has failed.
-    pub fn tags(&self) -> Result<Vec<Tagged>, StorageError> {
-        let tags = self.index().tags.clone();
-        let mut current = Vec::new();
-        for (name, Tag { digest, metadata, incarnation }) in tags {
-            match self.get(digest) {
-                Some(blob) if incarnation == self.incarnation()? => {
-                    current.push(Tagged { name, blob, metadata })
-                }
-                _ => self.untag(&name),
-            }
-        }
-        Ok(current)
+    pub(crate) fn untag_all(&self) {
+        self.tags().iter().for_each(|tagged| self.untag(&tagged.name));
     }
 
-    fn incarnation(&self) -> Result<u32, StorageError> {
-        self.0.storage.as_ref().map_or(Ok(0), Storage::incarnation)
+    /// Returns all tags. A store that was refilled from its peers has none from before.
+    #[must_use]
+    pub fn tags(&self) -> Vec<Tagged> {
+        let tags = self.index().tags.clone();
+        let pin = |(name, Tag { digest, metadata })| Some(Tagged { name, blob: self.get(digest)?, metadata });
+        tags.into_iter().filter_map(pin).collect()
     }
 }

@@ -310,6 +310,10 @@ impl Applicant {
         }
         rows.append(seed.rows);
         rows.set_incarnation(survey.next_incarnation(cluster.id));
+        // A disk that was rolled back has tags that the application has since removed. That of a survivor does not.
+        if loss == Loss::Refused {
+            self.transfers.blobs().untag_all();
+        }
         self.gate.commit(Standing::Member(cluster), rows).await?;
         self.mark = self.gate.mark();
         Ok(true)
