@@ -43,6 +43,8 @@ enum Operation {
     StopAll,
     /// `recover --accept-loss` runs on a host, whether or not the cluster needs it.
     Recover,
+    /// It runs on a demoted host, when the live voters are a bare quorum.
+    RecoverDemoted,
     /// Most hosts or their disks are lost, and then `recover --accept-loss` runs.
     Disaster,
     Backup,
@@ -52,11 +54,11 @@ enum Operation {
 
 const OPERATIONS: [Operation; 9] = [
     Operation::Shrink,
-    Operation::Shrink,
     Operation::Visit,
     Operation::ChangeOptions,
     Operation::StopAll,
     Operation::Recover,
+    Operation::RecoverDemoted,
     Operation::Disaster,
     Operation::Backup,
     Operation::Restore,
@@ -152,7 +154,10 @@ impl Operator {
     async fn perform(&mut self, operation: Operation) {
         self.cluster.log(format_args!("OPERATION {operation:?}"));
         match operation {
-            Operation::Shrink => self.shrink().await,
+            Operation::Shrink => {
+                let left = self.nemesis.rng.random_range(2..=3);
+                self.shrink(left).await;
+            }
             Operation::Visit => self.visit().await,
             Operation::ChangeOptions => self.change_options().await,
             Operation::StopAll => self.stop_all().await,
@@ -160,15 +165,19 @@ impl Operator {
                 let node = self.shuffled(self.cluster.nodes.clone())[0];
                 self.recover(node).await;
             }
+            Operation::RecoverDemoted => {
+                if let Some(demoted) = self.shrink_to_bare_quorum().await {
+                    self.recover(demoted).await;
+                }
+            }
             Operation::Disaster => self.disaster().await,
             Operation::Backup => self.back_up().await,
             Operation::Restore => self.restore().await,
         }
     }
 
-    /// Leaves two or three hosts running.
-    async fn shrink(&mut self) {
-        let left = self.nemesis.rng.random_range(2..=3);
+    /// Kills hosts until only `left` are running, or one is not demoted.
+    async fn shrink(&mut self, left: usize) {
         for node in self.shuffled(self.running()).into_iter().skip(left) {
             self.cluster.kill(node);
             let is_demoted =
@@ -180,19 +189,28 @@ impl Operator {
         }
     }
 
-    async fn visit(&mut self) {
+    /// Kills hosts until the jobs need every live voter. Returns a demoted host, if there is one and the jobs run.
+    async fn shrink_to_bare_quorum(&mut self) -> Option<NodeId> {
+        self.shrink(3).await;
+        if !self.stores_checkpoints().await {
+            return None;
+        }
+
         let mut voters = self.shuffled(self.voters());
         let running = self.running();
         let is_away = |node: &NodeId| !voters.contains(node) && !running.contains(node);
-        let Some(visitor) = self.cluster.nodes.iter().copied().find(is_away) else { return };
+        let demoted = self.cluster.nodes.iter().copied().find(is_away)?;
 
         let quorum = voters.len() / 2 + 1;
         voters.retain(|voter| running.contains(voter));
+        let all_vote = voters.len() == running.len();
         voters.into_iter().skip(quorum).for_each(|voter| self.cluster.kill(voter));
-        if !self.stores_checkpoints().await {
-            return;
-        }
+        // A running host that does not vote yet could be promoted at this very moment.
+        all_vote.then_some(demoted)
+    }
 
+    async fn visit(&mut self) {
+        let Some(visitor) = self.shrink_to_bare_quorum().await else { return };
         self.cluster.start(visitor);
         self.nemesis.wait_up_to(20_000).await;
         self.cluster.kill(visitor);
@@ -200,6 +218,11 @@ impl Operator {
     }
 
     async fn change_options(&mut self) {
+        let demotes_first = self.nemesis.rng.random_ratio(1, 2);
+        if demotes_first {
+            self.shrink(3).await;
+        }
+
         let mut settings = self.cluster.settings.clone();
         match [None, None, Some(2), Some(60)].choose(&mut self.nemesis.rng).unwrap() {
             Some(grace_s) => settings = settings.with_voter_grace(Duration::from_secs(*grace_s)),
@@ -212,6 +235,11 @@ impl Operator {
             self.cluster.kill(node);
             self.cluster.start(node);
             self.nemesis.wait_up_to(most_apart_ms).await;
+        }
+
+        // A later restore or recovery would hide that the demoted hosts never vote again.
+        if demotes_first {
+            self.settle().await;
         }
     }
 
