@@ -345,6 +345,31 @@ fn an_epidemic_follows_its_fan_out_at_every_size_and_sends_no_byte_twice() {
 }
 
 #[test]
+fn a_late_epidemic_prefers_the_spare_that_was_fast_before() {
+    let settings = Settings::new(Gossip { replicas: 2, suspicion: Thousandths(8000) });
+    let gossip = StoreConfig::new(settings.with_heartbeat_ms(HEARTBEAT_MS), (1..=4).map(NodeId));
+    // The random order of the two spares is the same both times, so it starts with the slow one once.
+    for slow in 0..2 {
+        simulate(12, async {
+            let cluster = Cluster::start(&gossip, Delivery::Epidemic).await;
+            cluster.timed_put(1, SMALL, &[]).await;
+            cluster.put(2, parameters(2, SMALL)).await;
+            let has_both = |node: &NodeId| cluster.stores[node].held().is_some_and(|held| held.id.round == 2);
+            let (quorum, spares): (Vec<_>, Vec<_>) = cluster.followers().into_iter().partition(has_both);
+
+            cluster.all_hold(Blob::new(parameters(2, SMALL)).digest(), &[]).await;
+            cluster.network.set_bandwidth(spares[slow], BYTES_PER_S / 10);
+            cluster.timed_put(3, SMALL, &[]).await;
+
+            // The write is late after the time of two copies, and the fast spare takes that of one more.
+            cluster.network.pause(quorum[0]);
+            let took = cluster.timed_put(4, SMALL, &quorum).await;
+            assert!((SMALL_COPY * 3..SMALL_COPY * 5).contains(&took), "spare {slow} is slow: {took:?}");
+        });
+    }
+}
+
+#[test]
 fn a_late_epidemic_turns_to_other_neighbours() {
     let [(_, raft), _] = backends();
     let raft = StoreConfig::new(raft.settings, (1..=5).map(NodeId));

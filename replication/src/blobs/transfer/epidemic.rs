@@ -89,6 +89,10 @@ pub(super) async fn deliver(write: &Write, peers: Vec<NodeId>) {
             () = confirmed => true,
             () = waves.clone() => false,
         };
+        if is_stored && !write.is_tiny() {
+            locked(&write.transfers.history).record_arrival(peer, &write.quorum().pending);
+        }
+
         // The writer itself serves the nodes that no wave has reached.
         write.finish(peer, is_stored || write.send(peer, None).await);
     };
@@ -161,16 +165,26 @@ async fn run_waves(write: &Write, mut lacking: BTreeSet<NodeId>) {
 /// Returns whether the writer should take over from the waves. That gains nothing if it is the source of all
 /// pending nodes already.
 fn is_stuck(write: &Write, quorum: &Quorum) -> bool {
-    let is_neighbour = |node: &NodeId| locked(&write.transfers.running).contains(&(*node, write.digest()));
-    quorum.hedges >= MAX_HEDGES && !quorum.pending.iter().all(is_neighbour)
+    quorum.hedges >= MAX_HEDGES && !quorum.pending.iter().all(|node| is_neighbour(write, *node))
+}
+
+/// Returns whether `node` is getting the bytes from the writer itself.
+fn is_neighbour(write: &Write, node: NodeId) -> bool {
+    locked(&write.transfers.running).contains(&(node, write.digest()))
 }
 
 fn rumour(write: &Write, wave: u32, lacking: &BTreeSet<NodeId>, copies: usize) -> Rumour {
     let digest = write.digest();
     let mut susceptible: Vec<NodeId> = lacking.intersection(&write.quorum().pending).copied().collect();
     susceptible.retain(|node| !write.transfers.blobs.outbound().is_served(digest, *node));
-    if wave == 1 && write.history.has_met_slow_nodes() {
+
+    // Beyond its neighbours, the writer does not know which nodes are late, and might choose them as spares.
+    let earlier_copies = write.quorum().copies().saturating_sub(copies);
+    let is_late = wave == 2 && !write.quorum().is_reached();
+    let can_choose_spares = is_late && earlier_copies <= write.transfers.fan_out;
+    if can_choose_spares || (wave == 1 && write.history.has_met_slow_nodes()) {
         // A slow node would hold up all nodes that it infects.
+        susceptible.retain(|node| !is_neighbour(write, *node));
         susceptible.sort_by_cached_key(|node| write.history.rank(*node));
         susceptible.truncate(copies);
     }

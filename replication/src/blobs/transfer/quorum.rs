@@ -55,7 +55,7 @@ impl Pace {
 /// What a node has learned from its earlier writes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct History {
-    /// The receivers that were part of a quorum, those of the latest write first.
+    /// The receivers of earlier writes, starting with the quorum of the latest one.
     pub(super) fastest: Vec<NodeId>,
     pub(super) pace: Option<Pace>,
     /// The nodes whose links the store has measured to be slow.
@@ -75,7 +75,9 @@ impl History {
 
         self.wary_writes = if quorum.spares > 0 { WARY_WRITES } else { self.wary_writes.saturating_sub(1) };
         self.fastest.retain(|node| !quorum.finishers.contains(node));
-        self.fastest.splice(..0, quorum.finishers.iter().copied());
+        // A receiver that needed no transfer has not lost to the finishers.
+        let unbeaten = self.fastest.iter().take_while(|node| quorum.confirmed.contains(node)).count();
+        self.fastest.splice(unbeaten..unbeaten, quorum.finishers.iter().copied());
         self.pace =
             Some(Pace { took: now - quorum.begun, copies: quorum.finishers.len(), bytes: quorum.bytes });
     }
@@ -87,6 +89,13 @@ impl History {
             self.fastest.retain(|other| *other != node);
             self.fastest.insert(0, node);
         }
+    }
+
+    /// Learns that `node` got a blob before the `pending` receivers, which had the same chance.
+    pub(super) fn record_arrival(&mut self, node: NodeId, pending: &BTreeSet<NodeId>) {
+        let overtaken = self.fastest.iter().position(|other| *other == node || pending.contains(other));
+        self.fastest.retain(|other| *other != node);
+        self.fastest.insert(overtaken.unwrap_or(self.fastest.len()), node);
     }
 
     pub(super) fn record_large_write(&mut self, overlaps: bool) {
@@ -227,6 +236,28 @@ mod tests {
         quorum.finish(NodeId(2), false, now);
         assert_eq!(quorum.width(), 2);
         assert_eq!(quorum.deadline(None, true), None, "no transfer was timed");
+    }
+
+    #[test]
+    fn a_receiver_passes_only_those_that_it_has_overtaken() {
+        let mut history = History { fastest: [1, 2, 3].map(NodeId).into(), ..History::default() };
+        history.record_arrival(NodeId(3), &[NodeId(2), NodeId(4)].into());
+        history.record_arrival(NodeId(4), &[NodeId(2)].into());
+        history.record_arrival(NodeId(5), &BTreeSet::new());
+        assert_eq!(history.fastest, [1, 3, 4, 2, 5].map(NodeId));
+    }
+
+    #[test]
+    fn a_receiver_that_needed_no_transfer_keeps_its_rank() {
+        let now = Instant::now();
+        let mut history = History { fastest: [1, 2, 3].map(NodeId).into(), ..History::default() };
+        let mut quorum = three_of_six(&[1, 3], now);
+        for node in [1, 3, 4] {
+            quorum.finish(NodeId(node), true, now + SECOND);
+        }
+
+        history.record(&quorum, now + SECOND);
+        assert_eq!(history.fastest, [1, 4, 2, 3].map(NodeId));
     }
 
     #[test]
