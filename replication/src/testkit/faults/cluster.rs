@@ -429,8 +429,10 @@ impl Cluster {
     }
 
     async fn close(self) {
-        for member in self.members.values() {
+        for (node, member) in &self.members {
             member.store.close().await;
+            // The network and the store refer to each other until then, which over a soak would leak many GB.
+            self.network.crash(*node);
         }
     }
 }
