@@ -266,6 +266,27 @@ fn relays_follow_a_quorum_of_one_copy_unless_writes_overlap() {
 }
 
 #[test]
+fn among_three_nodes_the_first_replica_relays_the_second_copy() {
+    let config = StoreConfig::new(Settings::new(Raft), (1..=3).map(NodeId));
+    simulate(6, async {
+        let cluster = Cluster::start(&config, Delivery::Relay).await;
+        let took = cluster.timed_put(1, MEDIUM, &[]).await;
+        assert!(took < MEDIUM_COPY * 6 / 5, "{took:?}");
+
+        let sent = cluster.sent(MEDIUM);
+        assert!(sent.iter().all(|copies| *copies < 1.2), "{sent:?}");
+
+        for round in 2..=8 {
+            // The training between the writes.
+            tokio::time::sleep(MEDIUM_COPY).await;
+            cluster.timed_put(round, MEDIUM, &[]).await;
+        }
+        let most = cluster.sent(MEDIUM).into_iter().fold(0.0, f64::max);
+        assert!((9.0..9.3).contains(&most), "the eighth write measures the other receiver: {most}");
+    });
+}
+
+#[test]
 fn the_first_write_of_a_single_chunk_serves_a_quorum_first() {
     let [(_, raft), _] = backends();
     simulate(6, async {

@@ -216,11 +216,17 @@ async fn send(write: &Write, peers: Vec<NodeId>) {
     // No swarm beats a single copy, unless many receivers first have to race for it.
     let needs_long_race = write.history.fastest.is_empty() && peers.len() > MAX_RACERS;
     let needs_one_copy = write.quorum().width() == 1 && !needs_long_race;
+    let can_relay_later = needs_one_copy && !write.history.is_crowded();
+    // The second of two large copies is as fast from the first replica, and leaves the writer's link to the application.
+    let has_last_copy = write.transfers.delivery == Delivery::Relay
+        && peers.len() == 2
+        && write.outgoing.blob.manifest().is_some();
+    if can_relay_later && (strategy == Strategy::Swarm || has_last_copy) {
+        return direct::deliver(write, peers, Rest::Relayed).boxed().await;
+    }
+
     match strategy {
         Strategy::Direct => direct::deliver(write, peers, Rest::Direct).boxed().await,
-        Strategy::Swarm if needs_one_copy && !write.history.is_crowded() => {
-            direct::deliver(write, peers, Rest::Swarm).boxed().await;
-        }
         Strategy::Tree | Strategy::Swarm => relay(write, peers, strategy).boxed().await,
     }
 }

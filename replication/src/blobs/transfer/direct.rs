@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use rand::seq::SliceRandom;
@@ -14,6 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use super::protocol::{Holding, pieces};
 use super::strategy::Strategy;
+use super::tree::push_limit;
 use super::write::Write;
 use super::{HEDGE_AFTER, PIECE_BYTES, Transfer, locked};
 use crate::blobs::Sender;
@@ -29,7 +31,7 @@ const BACKGROUND_COPIES: usize = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rest {
     Direct,
-    Swarm,
+    Relayed,
 }
 
 #[derive(Default)]
@@ -98,12 +100,15 @@ impl Direct<'_> {
         }
 
         write.committed().await;
-        let _swarm = if rest == Rest::Swarm { self.start_swarm() } else { None };
+        let pace = locked(&write.transfers.history).pace;
+        let per_copy = pace.map_or(write.pause(), |pace| pace.per_copy(write.bytes()));
+        let _swarm = match rest {
+            Rest::Direct => None,
+            Rest::Relayed => self.relay(per_copy).await,
+        };
 
         // If writes come faster than the link can carry all copies, every receiver should still get some.
         locked(&self.queue).waiting.shuffle(&mut *locked(&write.transfers.rng));
-        let pace = locked(&write.transfers.history).pace;
-        let per_copy = pace.map_or(write.pause(), |pace| pace.per_copy(write.bytes()));
         loop {
             start_next();
             write.is_queued.store(has_room(usize::MAX), Ordering::Relaxed);
@@ -116,18 +121,38 @@ impl Direct<'_> {
         }
     }
 
-    /// Starts a swarm of the waiting receivers, if there are several. Their own copies then wait for it, and send
-    /// only what it has missed.
-    fn start_swarm(&self) -> Option<Transfer> {
+    /// Has other nodes send the waiting copies. The writer's own copies follow, and send only what is still missing.
+    async fn relay(&self, per_copy: Duration) -> Option<Transfer> {
+        let waiting = locked(&self.queue).waiting.clone();
+        match waiting[..] {
+            [] => None,
+            [_] if self.write.history.is_comparison_due() => None,
+            [peer] => {
+                self.forward(peer, per_copy).await;
+                None
+            }
+            _ => Some(self.start_swarm()),
+        }
+    }
+
+    /// Has a replica pass the bytes on to `peer`. Gives up if that is much slower than a copy from the writer.
+    async fn forward(&self, peer: NodeId, per_copy: Duration) {
+        let write = self.write;
+        let Write { transfers, outgoing, .. } = write;
+        let Some(replica) = write.quorum().confirmed.first().copied() else { return };
+        let Some(_claim) = transfers.blobs.try_claim(write.digest(), peer, Sender::Store) else { return };
+
+        let forwarding = transfers.hand_over(replica, outgoing, vec![peer], per_copy);
+        let _ = timeout(push_limit(write.bytes(), per_copy), forwarding).await;
+        transfers.blobs.outbound().record_sent(write.digest(), peer);
+    }
+
+    fn start_swarm(&self) -> Transfer {
         let Write { transfers, outgoing, .. } = self.write;
         let mut queue = locked(&self.queue);
-        if queue.waiting.len() < 2 {
-            return None;
-        }
-
         let receivers = std::mem::take(&mut queue.waiting);
         queue.running.extend(&receivers);
-        Some(transfers.start_transfer(outgoing.clone(), receivers, Strategy::Swarm, Sender::Store))
+        transfers.start_transfer(outgoing.clone(), receivers, Strategy::Swarm, Sender::Store)
     }
 
     async fn serve(&self, peer: NodeId) {

@@ -22,6 +22,9 @@ const SLACK: Duration = Duration::from_millis(10);
 /// For how many writes a node remembers that some receivers were late, or that writes overlapped.
 const WARY_WRITES: u32 = 16;
 
+/// One in this many large writes checks whether another receiver has become faster than the quorum's.
+const WRITES_PER_COMPARISON: u64 = 8;
+
 /// The rate that is expected of a write that nothing can be compared with: 10 Mbit/s.
 const ASSUMED_BYTES_PER_S: f64 = 1.25e6;
 
@@ -64,6 +67,7 @@ pub(super) struct History {
     wary_writes: u32,
     /// Counts down the large writes since the last one that began before an earlier one had reached all receivers.
     crowded_writes: u32,
+    large_writes: u64,
 }
 
 impl History {
@@ -99,12 +103,18 @@ impl History {
     }
 
     pub(super) fn record_large_write(&mut self, overlaps: bool) {
+        self.large_writes += 1;
         self.crowded_writes = if overlaps { WARY_WRITES } else { self.crowded_writes.saturating_sub(1) };
     }
 
     /// Returns whether writes follow each other so closely that an extra copy from the writer would delay the next.
     pub(super) fn is_crowded(&self) -> bool {
         self.crowded_writes > 0
+    }
+
+    /// Returns whether the writer should send a copy beyond the quorum itself, to measure its receiver.
+    pub(super) fn is_comparison_due(&self) -> bool {
+        self.large_writes.is_multiple_of(WRITES_PER_COMPARISON)
     }
 
     pub(super) fn has_met_slow_nodes(&self) -> bool {

@@ -31,7 +31,7 @@ use crate::net::wire;
 const MAX_SLOWDOWN: u32 = 3;
 
 /// Returns the time after which a push of `bytes` counts as too slow, if pushes usually take `step`.
-fn push_limit(bytes: u64, step: Duration) -> Duration {
+pub(super) fn push_limit(bytes: u64, step: Duration) -> Duration {
     (HEDGE_AFTER + processing_time(bytes)).max(step * MAX_SLOWDOWN)
 }
 
@@ -118,7 +118,7 @@ impl Transfers {
     }
 
     /// Has `node` pass the blob on to `receivers`. Returns those that it reached, and the others.
-    async fn hand_over(
+    pub(super) async fn hand_over(
         &self,
         node: NodeId,
         outgoing: &Outgoing,
