@@ -13,7 +13,7 @@ use super::serve::HostArgs;
 use super::{print_line, stop_signal};
 use crate::BadInput;
 use crate::client::RETRY_INTERVAL;
-use crate::cluster::{ClusterFile, Health, Recovery, running_peers};
+use crate::cluster::{ClusterFile, Discovery, Health, Recovery};
 use crate::daemon::{Daemon, Running, store_file};
 use crate::jobs::{Catalog, Stored};
 use crate::view::{Table, list, size};
@@ -33,7 +33,8 @@ pub(super) struct RecoverArgs {
 impl RecoverArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let file = ClusterFile::read(&self.host.file_path())?;
-        let node = self.host.own_host(&file.roster)?.node;
+        let own = self.host.own_host(&file.roster)?.clone();
+        let node = own.node;
         let daemon = self.host.daemon(file, node)?;
         let file = &daemon.file;
         let path = store_file(&daemon.store_dir, node);
@@ -57,7 +58,16 @@ impl RecoverArgs {
         let log = survivor.log().unwrap_or_default();
         show(&store, survivor);
 
-        let peers = running_peers(file, node).await?;
+        let discovery = Discovery::start(file, &own, daemon.bind.as_ref()).await?;
+        if self.accept_loss && discovery.is_alone() {
+            let seconds = Discovery::LISTEN_TIME.as_secs();
+            print_line(format_args!(
+                "No host answers. Listening for {seconds} s for hosts that have joined since."
+            ));
+            discovery.listen().await;
+        }
+
+        let peers = discovery.finish().await;
         let recovery = Recovery::decide(node, &log, &peers, file.roster.hosts.len()).map_err(|refused| {
             BadInput(format!("other hosts are running (nodes: {}): {refused}", list(peers.keys())))
         })?;

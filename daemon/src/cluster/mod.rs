@@ -5,6 +5,7 @@
 //!   changes   adds and removes hosts, and rotates the secret, on the leader
 //!   survey    polls all hosts               health   derives the cluster's health from a poll
 //!   recovery  decides whether a stopped host may recover the cluster
+//!   discovery finds the running hosts for that decision
 //!   network   resolves names, and configures the peers of the transports
 //!   trainer   the credential file of a machine that only trains
 //!   wifi      detects that the hosts share a radio channel
@@ -16,6 +17,7 @@
 
 mod address;
 mod changes;
+mod discovery;
 mod file;
 mod health;
 pub(crate) mod network;
@@ -39,12 +41,12 @@ use tokio::sync::watch;
 
 pub use self::address::{Address, Ports};
 pub(crate) use self::changes::Operation;
+pub(crate) use self::discovery::Discovery;
 pub use self::file::{ClusterFile, Secret, Secrets};
 pub use self::health::{Health, HostStatus, Role, Status, TrainerStatus};
 pub use self::options::StoreOptions;
 pub use self::recovery::{PeerState, Recovery, RecoveryRefused};
 pub use self::roster::{Host, MAX_HOSTS, Roster, Trainers};
-pub(crate) use self::survey::running_peers;
 pub use self::trainer::{Directory, TrainerFile};
 use crate::Error;
 use crate::jobs::{self, Jobs, Readiness};

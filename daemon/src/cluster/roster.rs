@@ -171,8 +171,12 @@ impl Roster {
     /// learn of its removal. An unused id may belong to a new host that this roster does not list yet.
     /// Removed hosts and unused ids may only exchange rosters.
     pub(super) fn guests(&self) -> impl Iterator<Item = NodeId> {
-        let later = (self.next_node().0..u32::MAX.into()).take(MAX_HOSTS).map(NodeId);
-        self.removed.iter().copied().chain(later).chain(self.trainers.nodes())
+        self.removed.iter().copied().chain(self.later_nodes()).chain(self.trainers.nodes())
+    }
+
+    /// Returns the ids that the next hosts will get, or have got in a newer roster.
+    pub(super) fn later_nodes(&self) -> impl Iterator<Item = NodeId> {
+        (self.next_node().0..u32::MAX.into()).take(MAX_HOSTS).map(NodeId)
     }
 
     fn member(&self, node: NodeId) -> Result<&Host, Error> {

@@ -1,22 +1,19 @@
 //! Polls the status of all hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all};
-use replication::net::transport::Transport;
 use replication::net::transport::identity::Plane;
-use replication::net::transport::quic::{ConnectFailure, QuicConfig, QuicTransport};
+use replication::net::transport::quic::ConnectFailure;
 use replication::node::admission::ClusterId;
 use replication::{LogEnd, NodeId};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use super::network::{any_interface, resolve};
 use super::{
-    Cluster, ClusterFile, Host, HostStatus, PeerState, REQUEST_TAG, Request, Role, Roster, Status,
-    StoreOptions, TrainerStatus, Trainers,
+    Cluster, Host, HostStatus, PeerState, REQUEST_TAG, Request, Role, Roster, Status, StoreOptions,
+    TrainerStatus, Trainers,
 };
 use crate::jobs::Catalog;
 use crate::rpc;
@@ -28,10 +25,6 @@ const HEALTHY_INTERVAL: Duration = Duration::from_secs(60);
 /// [`UNHEALTHY_INTERVAL`].
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long [`running_peers`] waits for connections.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long it then waits for a host to tell the state of its store.
-const STATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const OTHER_CLUSTER: &str = "its store belongs to a different cluster; stop the host whose checkpoints you do not want, move its store away and start it again";
 
@@ -57,52 +50,6 @@ pub(super) struct Report {
     /// The numbers of the trainers that are connected to the host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     trainers: Vec<u32>,
-}
-
-/// Returns the other hosts that are running, by connecting to each with the identity of `node`. The daemon of
-/// `node` itself must be stopped.
-pub(crate) async fn running_peers(
-    file: &ClusterFile,
-    node: NodeId,
-) -> anyhow::Result<BTreeMap<NodeId, PeerState>> {
-    let roster = &file.roster;
-    let peer = |host: &Host| {
-        Some((
-            host.node,
-            SocketAddr::new(
-                *resolve(host.address.host()).first()?,
-                host.address.ports(roster.ports).learning,
-            ),
-        ))
-    };
-
-    let identity = file.secrets.identity(node, roster)?;
-    let config = QuicConfig::new(identity, Plane::Learning, SocketAddr::new(any_interface(), 0));
-    let transport =
-        QuicTransport::bind(QuicConfig { peers: roster.hosts.iter().filter_map(peer).collect(), ..config })?;
-
-    let _ = timeout(PROBE_TIMEOUT, transport.ready(&transport.peers())).await;
-    let connected = transport.connected().borrow().clone();
-
-    let ask = async |node| {
-        let state = timeout(STATE_TIMEOUT, known_state(&*transport, node)).await;
-        (node, state.unwrap_or(PeerState::Unknown))
-    };
-    let peers = join_all(connected.into_iter().map(ask)).await;
-
-    transport.close().await;
-    Ok(peers.into_iter().collect())
-}
-
-/// Asks `peer` until it knows the state of its store.
-async fn known_state(transport: &dyn Transport, peer: NodeId) -> PeerState {
-    loop {
-        let reply = rpc::send(transport, peer, rpc::encode(REQUEST_TAG, &Request::State)).await;
-        match reply.and_then(rpc::typed) {
-            Ok(PeerState::Unknown) | Err(_) => sleep(MIN_INTERVAL).await,
-            Ok(state) => return state,
-        }
-    }
 }
 
 impl Cluster {

@@ -123,6 +123,23 @@ fn the_log_says_who_votes_whatever_a_host_remembers_or_its_options_say() {
 }
 
 #[test]
+fn no_host_recovers_a_cluster_whose_members_were_all_replaced_while_it_was_off() {
+    let mut hosts = Hosts::running("");
+    hosts.stop(3);
+    for host in [4, 5] {
+        hosts.ok(1, &format!("checkpoint-store member add {}{host}", hosts.network));
+        hosts.copy_file(1, host);
+        hosts.start(host, &format!("--node {host}"));
+        hosts.logs(host, &format!("{}{host}) has joined", hosts.network));
+    }
+    hosts.lead(4);
+    hosts.ok(4, "checkpoint-store member remove 1 && checkpoint-store member remove 2");
+    hosts.daemons.retain(|host, _| *host > 3);
+
+    hosts.exits(3, "checkpoint-store recover --accept-loss", 2, "leads a running cluster");
+}
+
+#[test]
 fn a_stopped_leader_transfers_leadership() {
     // The election timeout is set to ten minutes, so a new leader can only come from a leadership transfer.
     let mut hosts = Hosts::three("");

@@ -70,7 +70,9 @@ pub const MAX_BACKOFF: Duration = Duration::from_millis(500);
 /// of the outage divided by this number. This saves traffic, because each attempt to reach a silent host
 /// sends several kilobytes. A peer that restarts dials this node itself, so it need not wait for the pause.
 const OUTAGE_PER_BACKOFF: u32 = 8;
-const MAX_OUTAGE_BACKOFF: Duration = Duration::from_secs(20);
+
+/// The longest pause between connection attempts.
+pub const MAX_OUTAGE_BACKOFF: Duration = Duration::from_secs(20);
 
 /// How long requests may continue on an old connection after a new connection between the same two processes
 /// has replaced it.

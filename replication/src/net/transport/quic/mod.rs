@@ -59,7 +59,7 @@ use endpoint::{Bound, Running};
 use handshakes::HandshakeTimers;
 pub use link::{
     FIRST_BACKOFF, HANDSHAKE_TIMEOUT, HIGHER_ID_DELAY, MAX_BACKOFF, MAX_FIRST_ATTEMPTS, MAX_HANDSHAKES,
-    RETIREMENT,
+    MAX_OUTAGE_BACKOFF, RETIREMENT,
 };
 use pool::{Pool, lock};
 use quinn::AsyncUdpSocket;
