@@ -15,7 +15,7 @@ use crate::BadInput;
 use crate::client::RETRY_INTERVAL;
 use crate::cluster::{ClusterFile, Discovery, Health, Recovery};
 use crate::daemon::{Daemon, Running, store_file};
-use crate::jobs::{Catalog, Stored};
+use crate::jobs::{Catalog, Stored, surviving_catalogs};
 use crate::view::{Table, list, size};
 
 #[derive(Debug, Args)]
@@ -98,7 +98,7 @@ fn show(store: &StoreFile, survivor: Survivor) {
     print_line(format_args!("node {} has the log up to term {term}, index {index}", store.node));
     print_line(Table::new(
         ["JOB", "ROUND", "SIZE"],
-        Catalog::all(survivor.records()).into_iter().filter_map(row),
+        surviving_catalogs(&survivor).into_values().filter_map(row),
     ));
     for catalog in Catalog::all(survivor.lacking()) {
         if let Some(Stored { round, .. }) = catalog.newest() {

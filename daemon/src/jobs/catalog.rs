@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
-use replication::{CheckpointId, Digest, Epoch, Metadata, NodeId, RETAIN_KEY, Record};
+use replication::{CheckpointId, Digest, Epoch, Metadata, NodeId, PinnedBlob, RETAIN_KEY, Record};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -85,6 +85,12 @@ pub struct Content {
     /// Whether the checkpoint is a folder rather than a single file.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_folder: bool,
+}
+
+impl Content {
+    pub(super) fn of(blob: &PinnedBlob) -> Self {
+        Self { digest: blob.digest(), bytes: blob.size(), is_folder: blob.files().is_some() }
+    }
 }
 
 /// A retained checkpoint.

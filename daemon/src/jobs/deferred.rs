@@ -3,17 +3,19 @@
 //! Each is a tag in the chunk store, named after its job. After a restart, the host claims the same lease again on
 //! behalf of its former holder. The lease's token then decides, as for any write, whether the checkpoint is stored.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use replication::StoreError;
 use replication::blobs::Tagged;
+use replication::{Epoch, StoreError, Survivor};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::claims::{Deferred, Upload};
-use super::{JobName, Jobs, Release};
+use super::lease::Lease;
+use super::{Catalog, Content, JobName, Jobs, Release, Stored};
 use crate::Error;
 
 /// How often the checkpoints that still wait for the leader are made durable. Most are committed sooner, and so
@@ -46,6 +48,41 @@ fn decode(Tagged { name, blob, metadata }: Tagged) -> Option<(JobName, Deferred)
     let Metadata { claim, token, release, round, metric } = serde_json::from_str(&metadata).ok()?;
     let upload = Arc::new(Upload { round, blob, metric });
     Some((name.parse().ok()?, Deferred { claim, token, release, upload }))
+}
+
+/// Returns the checkpoints of each job in the store of a stopped host. A deferred checkpoint is the newest of its job,
+/// unless its lease has ended.
+pub(crate) fn surviving_catalogs(survivor: &Survivor) -> BTreeMap<JobName, Catalog> {
+    let committed = Catalog::all(survivor.records());
+    let mut catalogs: BTreeMap<_, _> =
+        committed.into_iter().map(|catalog| (catalog.job.clone(), catalog)).collect();
+
+    for (job, deferred) in survivor.tags().iter().cloned().filter_map(decode) {
+        if Lease::recorded(&job, &survivor.records()).token <= deferred.token {
+            let catalog = catalogs.entry(job.clone()).or_insert_with(|| Catalog::empty(job));
+            add_newest(catalog, &deferred.upload);
+        }
+    }
+    catalogs
+}
+
+/// Adds `upload` to `catalog`, unless it was committed after all.
+fn add_newest(catalog: &mut Catalog, upload: &Upload) {
+    let content = Content::of(&upload.blob);
+    let newest_round = catalog.newest().map_or(0, |newest| newest.round);
+    let round = upload.round.unwrap_or(newest_round + 1);
+
+    if round > newest_round && catalog.newest().is_none_or(|newest| newest.content != content) {
+        let stored = Stored {
+            round,
+            epoch: Epoch::default(),
+            content,
+            metric: upload.metric,
+            pinned: false,
+            replicas: Vec::new(),
+        };
+        catalog.checkpoints.insert(0, stored);
+    }
 }
 
 impl Jobs {

@@ -85,8 +85,7 @@ impl JobState {
 /// Returns the [lasting](JobStatus::lasting_state) state and the latest fencing token of `job`, given the `records`
 /// of a store, oldest first.
 pub(crate) fn recorded_lease(job: &JobName, records: &[&Record]) -> (JobState, u64) {
-    let record = records.iter().rfind(|record| record.id.slot == job.lease_slot());
-    let lease = record.and_then(|record| Lease::of(record)).unwrap_or_default();
+    let lease = Lease::recorded(job, records);
     (lease.describe(job.clone(), false, &[], &[], None).lasting_state(), lease.version())
 }
 
@@ -265,6 +264,12 @@ impl Versioned for Lease {
 }
 
 impl Lease {
+    /// Returns the newest lease of `job` in `records`, which are ordered oldest first.
+    pub(super) fn recorded(job: &JobName, records: &[&Record]) -> Self {
+        let record = records.iter().rfind(|record| record.id.slot == job.lease_slot());
+        record.and_then(|record| Self::of(record)).unwrap_or_default()
+    }
+
     /// Returns the record that ends the current lease.
     fn next(&self, status: Status) -> Self {
         Self { token: self.version() + 1, amendments: 0, status, ..self.clone() }

@@ -67,6 +67,7 @@ pub use self::claims::{Activity, LeaseClaim, Standby, Terms};
 use self::claims::{LocalClaims, Upload};
 use self::copies::Census;
 pub use self::copies::Copies;
+pub(crate) use self::deferred::surviving_catalogs;
 pub use self::drain::Dependent;
 use self::fitness::Fitness;
 pub use self::history::{
@@ -668,8 +669,7 @@ impl Jobs {
     /// Has the leader commit `upload`.
     async fn send(&self, job: &JobName, fence: Fence, upload: &Upload) -> Result<Stored, Error> {
         let Upload { round, ref blob, metric } = *upload;
-        let content =
-            Content { digest: blob.digest(), bytes: blob.size(), is_folder: blob.files().is_some() };
+        let content = Content::of(blob);
         let is_base = blob.range_of(BASE_FILE).is_some();
         let change =
             Change::Put { round, content, metric, unix_s: self.unix_s(), is_base, nonce: self.nonce };

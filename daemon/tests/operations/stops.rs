@@ -53,6 +53,14 @@ fn a_save_without_a_quorum_survives_the_stop_of_its_daemon() {
     hosts.logs(1, "only this host has the last checkpoint of job j");
     drop(run);
 
+    hosts.exits(1, "checkpoint-store recover | tr -s ' '", 0, "\nj 1 ");
+    hosts.exits(
+        1,
+        "checkpoint-store backup rescued --store store && tar xOf rescued/jobs/j/1-*.tar",
+        0,
+        "last\n",
+    );
+
     (1..=3).for_each(|host| hosts.start(host, ""));
     hosts.exits(2, RESUME, 0, "last\n");
 }

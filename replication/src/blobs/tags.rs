@@ -5,7 +5,7 @@ use super::storage::StorageError;
 use super::{Blobs, PinnedBlob};
 
 /// A blob that is kept by a [tag](Blobs::tag).
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Tagged {
     /// The name of the tag.
     pub name: String,

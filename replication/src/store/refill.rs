@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::acknowledged::discard_before;
 use crate::blobs::storage::{Batch, Tables};
-use crate::blobs::{Blobs, FALLBACKS, PinnedBlob};
+use crate::blobs::{Blobs, FALLBACKS, PinnedBlob, Tagged};
 use crate::checkpoint::{Digest, Epoch, NodeId, Record, Slot};
 use crate::net::transport::Refusal;
 use crate::net::wire;
@@ -86,6 +86,8 @@ pub struct Salvaged {
     pub bytes: BTreeMap<Digest, PinnedBlob>,
     /// The acknowledged checkpoints whose bytes are missing or damaged.
     pub lacking: Vec<Record>,
+    /// The intact blobs that the application has [tagged](Blobs::tag).
+    pub tags: Vec<Tagged>,
 }
 
 impl Salvaged {
@@ -94,9 +96,13 @@ impl Salvaged {
         let lacking = records.iter().filter(|record| !blobs.is_intact(record.digest));
         let lacking = lacking.cloned().collect();
         let slots = salvage(records, fallbacks, |digest| blobs.is_intact(digest));
+        let mut tags = blobs.tags();
+        tags.retain(|tagged| blobs.is_intact(tagged.blob.digest()));
+
         let digests = slots.values().flatten().map(|record| record.digest);
+        let digests = digests.chain(tags.iter().map(|tagged| tagged.blob.digest()));
         let bytes = digests.filter_map(|digest| Some((digest, blobs.get(digest)?))).collect();
-        Self { slots, bytes, lacking }
+        Self { slots, bytes, lacking, tags }
     }
 }
 

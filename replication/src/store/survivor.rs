@@ -11,7 +11,7 @@ use super::records::Slots;
 use super::refill::Salvaged;
 use super::settings::majority_of;
 use crate::blobs::storage::{Batch, Storage, StorageError};
-use crate::blobs::{Blobs, PinnedBlob};
+use crate::blobs::{Blobs, PinnedBlob, Tagged};
 use crate::checkpoint::{Digest, HeldCheckpoint, NodeId, Record, Slot};
 
 /// Reads a protocol's log from a node's storage, without changing it. Returns `None` if there is no such log.
@@ -114,6 +114,12 @@ impl Survivor {
     #[must_use]
     pub fn bytes(&self, digest: Digest) -> Option<&PinnedBlob> {
         self.checkpoints.bytes.get(&digest)
+    }
+
+    /// Returns the intact blobs that the application has [tagged](Blobs::tag).
+    #[must_use]
+    pub fn tags(&self) -> &[Tagged] {
+        &self.checkpoints.tags
     }
 
     /// Returns the known checkpoints whose bytes are missing. The new cluster starts without them.

@@ -10,7 +10,7 @@ use super::directory::{Checkpoint, Job};
 use crate::BadInput;
 use crate::client::{Client, Download, RETRY_TIMEOUT, code_of};
 use crate::http::{CheckpointInfo, Code};
-use crate::jobs::{Catalog, Identity, JobName, JobState, JobStatus, recorded_lease};
+use crate::jobs::{Catalog, Identity, JobName, JobState, JobStatus, recorded_lease, surviving_catalogs};
 
 pub(super) enum Origin {
     Cluster { client: Client, jobs: Vec<JobName> },
@@ -60,10 +60,7 @@ impl Origin {
 
         // Include the records without data, so that the rounds that this store lacks are reported. If a newest
         // checkpoint is missing, its catalog may no longer list the older one that the store has kept instead.
-        let mut catalogs: BTreeMap<_, _> = Catalog::all(survivor.records())
-            .into_iter()
-            .map(|catalog| (catalog.job.clone(), catalog))
-            .collect();
+        let mut catalogs = surviving_catalogs(&survivor);
         for lacking in Catalog::all(survivor.lacking()) {
             let catalog = catalogs.entry(lacking.job.clone()).or_insert_with(|| lacking.clone());
             if lacking.version > catalog.version {
