@@ -779,7 +779,7 @@ async fn upload(
                 jobs.begin_upload(job, token)?;
             }
 
-            let blob = receive(&jobs, &headers, &mut activity.receiving(&mut body)).await?;
+            let blob = receive(&jobs, job, &headers, &mut activity.receiving(&mut body)).await?;
             let stored = match fence {
                 Fence::Lease(token) if writer.defer => {
                     jobs.commit_or_defer(job, round, token, blob, metric).await
@@ -807,13 +807,18 @@ async fn upload(
 /// Streams a request's body into the chunk store.
 async fn receive(
     jobs: &Jobs,
+    job: &JobName,
     headers: &HeaderMap,
     body: &mut (impl Stream<Item = Result<Bytes, axum::Error>> + Unpin),
 ) -> Result<PinnedBlob, Error> {
     if has_content_type(headers, TAR) {
-        return archive::read(body, jobs.replicate_ahead(jobs.store().blobs().upload_folder())).await;
+        return archive::read(
+            body,
+            jobs.replicate_ahead(jobs.store().blobs().upload_folder().of_slot(job.slot())),
+        )
+        .await;
     }
-    let mut upload = jobs.replicate_ahead(jobs.store().blobs().upload_file());
+    let mut upload = jobs.replicate_ahead(jobs.store().blobs().upload_file().of_slot(job.slot()));
     while let Some(bytes) = body.next().await {
         upload.write(&bytes.map_err(archive::incomplete)?).await?;
     }

@@ -64,3 +64,35 @@ fn a_host_goes_without_a_checkpoint_that_would_leave_its_own_job_no_room() {
         hosts.ok(2, "checkpoint-store status --wait 60");
     }
 }
+
+#[test]
+#[ignore = "needs user namespaces"]
+fn a_new_disk_is_refilled_without_the_checkpoint_that_does_not_fit() {
+    let mut hosts = Hosts::running("");
+    hosts.ok(2, &format!("checkpoint-store put --job own cluster.toml && {}", put_large(30)));
+    hosts.ok(2, "checkpoint-store status --wait 60");
+    hosts.stop(1);
+    hosts.ok(1, "rm -r store");
+
+    let _small = hosts.start_on_small_disk(1, "--node 1");
+    status_shows(&hosts, 2, "node 1 has no room for job large");
+    hosts.exits(1, "date > model && checkpoint-store put --job own model", 0, "stored round 2");
+}
+
+#[test]
+#[ignore = "needs user namespaces"]
+fn a_large_put_leaves_room_for_the_job_that_trains_on_its_host() {
+    let hosts = Hosts::new();
+    let _small = hosts.start_on_small_disk(1, &format!("--advertise {}1", hosts.network));
+    let script = "head -c 2500000 /dev/urandom > ckpt/model; checkpoint-store put ckpt
+        until [ -e go ]; do sleep 0.05; done";
+    let mut run =
+        hosts.spawn(1, &format!("checkpoint-store run --job own --dir ckpt -- sh -c '{script}'"), "run.log");
+    wait_for("a checkpoint", || hosts.read(1, "run.log").contains("stored round 1").then_some(()));
+
+    hosts.exits(1, &put_large(9), 1, "is full");
+
+    hosts.ok(1, "touch go");
+    assert!(run.wait().success());
+    wait_for("the room to be released", || hosts.succeeds(1, &put_large(9)).then_some(()));
+}

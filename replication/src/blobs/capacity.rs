@@ -34,7 +34,7 @@ impl Blobs {
         }
 
         let missing_bytes = self.index().missing_bytes(digest);
-        let spare_bytes = self.index().reserved_bytes().min(missing_bytes);
+        let spare_bytes = self.index().reserved_bytes(None).min(missing_bytes);
         self.require_room(missing_bytes + spare_bytes).inspect_err(|_| self.refuse(digest))?;
 
         self.index().set_fit(digest, Fit::Leaves { spare_bytes });

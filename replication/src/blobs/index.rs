@@ -624,9 +624,10 @@ impl Index {
         chunks.map(|chunk| extent(0, chunk.bytes.into()).end).sum()
     }
 
-    /// Returns the disk space that the next checkpoints of the reserved slots are expected to take.
-    pub(super) fn reserved_bytes(&self) -> u64 {
-        let newest = self.reserved_slots.iter().filter_map(|slot| self.newest.get(slot));
+    /// Returns the disk space that the next checkpoints of the reserved slots, `except` one, are expected to take.
+    pub(super) fn reserved_bytes(&self, except: Option<Slot>) -> u64 {
+        let slots = self.reserved_slots.iter().filter(|slot| Some(**slot) != except);
+        let newest = slots.filter_map(|slot| self.newest.get(slot));
         let held =
             newest.filter_map(|(_, digest)| self.blobs.get(digest)).filter(|entry| entry.is_complete());
         RESERVED_CHECKPOINTS * held.map(Entry::size).sum::<u64>()

@@ -393,7 +393,7 @@ impl Blobs {
             }
 
             // The size of the upload is not known yet, so it gets at most half of the free space.
-            let spare_bytes = blobs.update(|index, _| index.ahead_bytes() + index.reserved_bytes());
+            let spare_bytes = blobs.update(|index, _| index.ahead_bytes() + index.reserved_bytes(None));
             let fits = blobs.is_on_disk() && blobs.require_room(u64::from(chunk.bytes) + spare_bytes).is_ok();
             if !fits || !blobs.update(|index, now| index.keep_ahead(chunk, now)) {
                 return Err("this node has no room for chunks that are sent ahead");

@@ -14,7 +14,7 @@ use super::{Blobs, PinnedBlob, offload};
 use crate::blobs::storage::StorageError;
 use crate::checkpoint::{
     Anchor, Blob, Chunk, FileEntry, FileKind, InvalidPath, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES,
-    MAX_MANIFEST_BYTES, MAX_PARAMETER_BYTES, Manifest, NodeId, Paths,
+    MAX_MANIFEST_BYTES, MAX_PARAMETER_BYTES, Manifest, NodeId, Paths, Slot,
 };
 
 /// Number of bytes that an upload buffers before it cuts them into chunks, hashes them and writes them.
@@ -78,6 +78,10 @@ struct State {
     /// one chunk.
     packed: usize,
     size: u64,
+    /// The size of the chunks that the chunk store did not have before.
+    new_bytes: u64,
+    /// The disk space that other slots need.
+    spare_bytes: u64,
     /// The chunks cut so far. If the store has a disk, the upload holds a reference to each, so that they are
     /// not garbage-collected.
     chunks: Vec<Chunk>,
@@ -107,6 +111,8 @@ impl Upload {
             cut: 0,
             packed: 0,
             size: 0,
+            new_bytes: 0,
+            spare_bytes: 0,
             chunks: Vec::new(),
             files: is_folder.then(Vec::new),
             paths: Paths::default(),
@@ -114,6 +120,17 @@ impl Upload {
             new_chunks: None,
         };
         Self { state: Arc::new(Mutex::new(state)), forwarding: JoinSet::new() }
+    }
+
+    /// Declares this upload a checkpoint of `slot`. It then fails rather than take the space that is
+    /// [reserved](Blobs::reserve_for) for other slots, if it is larger than that space.
+    #[must_use]
+    pub fn of_slot(self, slot: Slot) -> Self {
+        let mut state = locked(&self.state);
+        let spare_bytes = state.blobs.index().reserved_bytes(Some(slot));
+        state.spare_bytes = spare_bytes;
+        drop(state);
+        self
     }
 
     /// Runs `forward` on the chunks that this upload adds to the chunk store. [`finish`](Self::finish) waits for
@@ -336,6 +353,13 @@ impl State {
         if self.blobs.is_on_disk() {
             let is_new = self.blobs.index().offset_of(&chunk).is_none();
             self.blobs.index().retain_chunks(&[chunk]);
+            if is_new && self.spare_bytes > 0 {
+                self.new_bytes += u64::from(chunk.bytes);
+                if self.new_bytes > self.spare_bytes {
+                    self.blobs.require_room(self.spare_bytes)?;
+                }
+            }
+
             self.blobs.write_chunk(chunk, bytes)?;
             if let Some(new_chunks) = self.new_chunks.as_ref().filter(|_| is_new) {
                 // Fails if the forwarding has stopped, which does not affect the upload.

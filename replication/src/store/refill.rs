@@ -206,6 +206,12 @@ pub trait Refill: Send + Sync {
         0
     }
 
+    /// Returns whether a node keeps the record of a checkpoint whose bytes it lacks. Only then may a refill leave out
+    /// bytes that do not fit on the disk.
+    fn keeps_records_without_bytes(&self) -> bool {
+        false
+    }
+
     /// For a disaster recovery, removes the checkpoints with `lost` bytes from `donor`, so that each slot
     /// continues from the newest checkpoint that still exists. Backends that store a record only together
     /// with its bytes have nothing to remove.

@@ -55,6 +55,10 @@ impl Refill for RaftConfig {
         &[ENTRIES, STATE, APPLIED, CHECKPOINTS]
     }
 
+    fn keeps_records_without_bytes(&self) -> bool {
+        true
+    }
+
     fn salvage(&self, donor: &mut Donor, lost: &BTreeSet<Digest>) -> Result<(), Refusal> {
         // Changing an entry is safe here, because the recovered cluster shuts out every other copy of the log.
         for row in donor.tables.get_mut(ENTRIES).into_iter().flat_map(|rows| rows.values_mut()) {

@@ -323,8 +323,10 @@ impl Applicant {
     /// its checkpoints. Returns `None` if one of these peers fails.
     ///
     /// A checkpoint is skipped if no peer has its bytes any more. That happens when a newer checkpoint has
-    /// replaced it since the peers' tables were read.
+    /// replaced it since the peers' tables were read. So are bytes that do not fit on the disk, if the backend allows it.
     async fn download(&mut self, mut donors: Donors, loss: Loss) -> Result<Option<Seed>, StorageError> {
+        // A recovery gives up what it skips, so it must not skip bytes that still exist.
+        let may_skip_bytes = loss == Loss::Refused && self.gate.backend.keeps_records_without_bytes();
         let mut lacking = BTreeSet::new();
         loop {
             let salvage = |donor| self.gate.backend.salvage(donor, &lacking);
@@ -341,6 +343,9 @@ impl Applicant {
                     match self.fetch(record, &donors).await {
                         Ok(blob) => drop(self.fetched.insert(record.digest, blob)),
                         Err(PullError::NotHere) => lacking.extend([record.digest]),
+                        Err(PullError::Storage(StorageError::Full { .. })) if may_skip_bytes => {
+                            lacking.extend([record.digest])
+                        }
                         Err(PullError::Storage(error)) => return Err(error),
                         Err(_) => return Ok(None),
                     }
