@@ -337,6 +337,13 @@ fn a_lost_round_fails_the_backup_but_displaces_no_intact_one() {
     wait_for("the daemon", || hosts.succeeds(1, "checkpoint-store ls").then_some(()));
     let output = hosts.exits(1, BACKUP, 1, "cannot copy round 4");
     assert!(output.contains("job a: rounds 2, 1;"), "{output}");
+
+    hosts.exits(1, RESTORE, 2, "no running host has round 4 of job a intact");
+    hosts.exits(1, &format!("checkpoint-store rm --job a && {RESTORE}"), 0, "restored rounds 2, 1");
+
+    hosts.ok(1, "checkpoint-store unpin --job a 1");
+    put(&hosts, 1, "3");
+    hosts.exits(1, RESTORE, 0, "the pinned round 1 of job a is only in the backup");
 }
 
 #[test]

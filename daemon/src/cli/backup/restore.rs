@@ -14,6 +14,7 @@ use super::rounds;
 use crate::BadInput;
 use crate::cli::{Connection, print_line, progress_bar};
 use crate::client::{Client, Put, RETRY_TIMEOUT};
+use crate::http::CheckpointInfo;
 use crate::jobs::{Identity, JobName, JobState};
 
 #[derive(Debug, Args)]
@@ -76,7 +77,11 @@ impl RestoreArgs {
                 identity: client.retrying(RETRY_TIMEOUT).identity(name).await?,
                 state: states.get(name).map_or(JobState::Waiting, |status| status.state),
             };
-            if present.needs_restore(name, &directory.manifest.jobs[name], job.checkpoints[0].round)? {
+            let needs_restore =
+                present.needs_restore(name, &directory.manifest.jobs[name], job.checkpoints[0].round)?;
+            check_intact(&client, name, job).await?;
+
+            if needs_restore {
                 plan.push((name, job, present.newest()));
             } else {
                 print_line(format_args!(
@@ -103,6 +108,35 @@ impl RestoreArgs {
         }
         Ok(())
     }
+}
+
+/// Fails if the cluster lists the job as restored, but could resume it only from before the backup. Warns of pinned
+/// rounds that only the backup has. Rounds only increase, so neither can be added to the job as it is.
+async fn check_intact(client: &Client, name: &JobName, saved: &Job) -> anyhow::Result<()> {
+    let path = format!("/v1/jobs/{name}/checkpoints?replicas=true");
+    let listed: Vec<CheckpointInfo> = client.retrying(RETRY_TIMEOUT).get(&path).await?;
+    let Some(newest) = listed.first().map(|info| info.round) else { return Ok(()) };
+    let intact: Vec<u64> =
+        listed.iter().filter(|info| !info.replicas.is_empty()).map(|info| info.round).collect();
+
+    let round = saved.checkpoints[0].round;
+    ensure!(
+        newest < round || intact.iter().any(|intact| *intact >= round),
+        BadInput(format!(
+            "no running host has round {newest} of job {name} intact. Nothing was restored; start all hosts, or \
+             first delete the job with `checkpoint-store rm --job {name}`"
+        ))
+    );
+
+    for Checkpoint { round, pinned, .. } in &saved.checkpoints {
+        if *pinned && *round < newest && !intact.contains(round) {
+            eprintln!(
+                "warning: the pinned round {round} of job {name} is only in the backup, whose next update may drop it. \
+                 To restore it, first delete the job with `checkpoint-store rm --job {name}`"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// What the cluster has under the name of a job in the backup.
