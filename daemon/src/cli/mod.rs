@@ -7,6 +7,7 @@ mod jobs;
 mod logs;
 mod metrics;
 mod operate;
+mod put;
 mod recover;
 mod run;
 mod serve;
@@ -89,7 +90,7 @@ enum Command {
     /// Download a checkpoint, and a Flower app's metrics as CSV.
     Get(checkpoints::GetArgs),
     /// Store a file or a folder as a checkpoint.
-    Put(checkpoints::PutArgs),
+    Put(put::PutArgs),
     /// Delete the checkpoints after a round, and resume the job from that round.
     Rollback(checkpoints::RoundArgs),
     /// Protect a checkpoint from automatic deletion (see `retain`).

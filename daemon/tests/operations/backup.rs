@@ -127,6 +127,26 @@ fn a_backup_outlives_all_hosts_and_a_copy_that_keeps_only_contents() {
 }
 
 #[test]
+fn a_put_of_its_folder_continues_a_job_whose_stores_were_wiped() {
+    let mut hosts = Hosts::single();
+    let train = |dir| {
+        format!(
+            "checkpoint-store run --job a --dir {dir} -- sh -c 'echo >> {dir}/steps; checkpoint-store put {dir}'"
+        )
+    };
+    hosts.ok(1, &format!("{} && {BACKUP}", train("ckpt")));
+
+    hosts.daemons.clear();
+    hosts.ok(1, "rm -r store serve.log");
+    hosts.start(1, "");
+    hosts.logs(1, "ready for jobs");
+
+    hosts.ok(1, &format!("checkpoint-store put --job a ckpt && {}", train("other")));
+    hosts.ok(1, &format!("checkpoint-store resume --job a && {}", train("ckpt")));
+    hosts.exits(1, BACKUP, 0, "job a: rounds 3, 2;");
+}
+
+#[test]
 fn a_job_stays_the_same_through_backups_losses_and_restores() {
     let mut hosts = Hosts::single();
     let script = "echo $CHECKPOINT_STORE_LEASE >> tokens

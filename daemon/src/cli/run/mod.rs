@@ -28,6 +28,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::failures::Failures;
+pub(super) use self::owner::restore_lineage;
 pub(super) use self::process::{KEEPER_COMMAND, keep};
 use self::process::{Process, Signals, kill_leftovers};
 use self::stopping::{Outcome, Stopping};

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::bail;
@@ -14,11 +14,12 @@ use axum::http::Method;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::workdir::{Lock, Owner};
+use super::workdir::{Lock, Owner, Workdir};
 use super::{Runner, log};
-use crate::client::{NoAnswer, RETRY_INTERVAL};
-use crate::folder::Checksums;
+use crate::client::{Client, NoAnswer, RETRY_INTERVAL, RETRY_TIMEOUT};
+use crate::folder::{Checksums, Exclude};
 use crate::http::{CheckpointInfo, ClusterInfo, FileInfo};
+use crate::jobs::{Identity, JobName};
 
 /// How often `run` asks for the job's lineage until the job has one.
 const FIRST_LINEAGE_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,6 +27,28 @@ const FIRST_LINEAGE_INTERVAL: Duration = Duration::from_secs(1);
 const LINEAGE_INTERVAL: Duration = Duration::from_secs(30);
 /// After how many attempts `run` says that it waits for its daemon to join the cluster.
 const SILENT_ATTEMPTS: u64 = 20;
+
+/// If `run` has used `folder` for a `job` that the cluster has since lost, makes the next put continue that job.
+pub(in crate::cli) async fn restore_lineage(
+    client: &Client,
+    job: &JobName,
+    folder: &Path,
+) -> anyhow::Result<()> {
+    let owner = Workdir::new(folder, Exclude::default()).and_then(|dir| dir.owner());
+    let Some(owner) = owner.filter(|owner| owner.job == *job && owner.lineage.is_some()) else {
+        return Ok(());
+    };
+
+    let client = client.retrying(RETRY_TIMEOUT);
+    let current = client.identity(job).await?;
+    let ClusterInfo { incarnation, .. } = client.get("/v1/cluster").await?;
+    if current.lineage.is_some() || incarnation == Some(owner.incarnation) {
+        return Ok(());
+    }
+
+    let identity = Identity { lineage: owner.lineage, ..current };
+    client.call(Method::PUT, &format!("/v1/jobs/{job}/identity"), &identity).await
+}
 
 impl Runner {
     /// Checks that the folder may hold this job's checkpoints, and returns its rightful owner.
