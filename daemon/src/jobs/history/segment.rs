@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-use replication::NodeId;
+use replication::{Digest, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// A log keeps its newest lines up to this total size.
@@ -13,6 +13,7 @@ pub const MAX_SERIES: usize = 300;
 /// A series with more points is thinned to at most half as many.
 pub const MAX_POINTS: usize = 500;
 const MAX_NAME_CHARS: usize = 100;
+const NAME_HASH_DIGITS: usize = 8;
 /// Only this many of the newest failovers are kept.
 const MAX_FAILOVERS: usize = 100;
 /// What a line costs besides its text, so that empty lines are limited too.
@@ -104,9 +105,15 @@ impl Metrics {
         Some(self.series.entry(name.into()).or_default().entry(source).or_default())
     }
 
-    /// Returns the name under which the metric `name` is kept.
+    /// Returns the name under which the metric `name` is kept. A long name is shortened, and ends with its hash.
     pub(crate) fn series_name(name: &str) -> String {
-        name.chars().filter(|c| !c.is_control()).take(MAX_NAME_CHARS).collect()
+        let printable = || name.chars().filter(|c| !c.is_control());
+        if printable().count() <= MAX_NAME_CHARS {
+            return printable().collect();
+        }
+
+        let start: String = printable().take(MAX_NAME_CHARS - NAME_HASH_DIGITS - 1).collect();
+        format!("{start}~{}", &Digest::of(name.as_bytes()).to_hex()[..NAME_HASH_DIGITS])
     }
 
     /// Adds or replaces a value.
@@ -213,6 +220,14 @@ mod tests {
         let rounds = rounds(&metrics);
         assert!(rounds.len() <= MAX_POINTS && rounds.last() == Some(&19_999), "{rounds:?}");
         assert!(rounds[0] == 1 && rounds.windows(2).all(|pair| pair[1] - pair[0] < 200), "{rounds:?}");
+    }
+
+    #[test]
+    fn long_names_stay_distinct() {
+        let [first, second] = ["a", "b"].map(|end| Metrics::series_name(&("x".repeat(MAX_NAME_CHARS) + end)));
+        assert_ne!(first, second);
+        assert_eq!(first.len(), MAX_NAME_CHARS);
+        assert_eq!(Metrics::series_name(&first), first);
     }
 
     #[test]
