@@ -359,7 +359,7 @@ fn a_lost_round_fails_the_backup_but_displaces_no_intact_one() {
     assert!(output.contains("job a: rounds 2, 1;"), "{output}");
 
     hosts.exits(1, RESTORE, 2, "no running host has round 4 of job a intact");
-    hosts.exits(1, &format!("checkpoint-store rm --job a && {RESTORE}"), 0, "restored rounds 2, 1");
+    hosts.exits(1, &format!("checkpoint-store rm --job a --force && {RESTORE}"), 0, "restored rounds 2, 1");
 
     hosts.ok(1, "checkpoint-store unpin --job a 1");
     put(&hosts, 1, "3");
