@@ -174,8 +174,13 @@ impl Present {
 
         let remedy = "Nothing was restored; select other jobs with --job, or";
         if !self.checkpoints.iter().all(is_saved) {
+            let what = if self.identity.lineage == saved.identity.lineage {
+                "another state of"
+            } else {
+                "a different"
+            };
             return Err(BadInput(format!(
-                "the cluster has a different job {name}, with {}. {remedy} end its trainers and delete it with \
+                "the cluster has {what} job {name}, with {}. {remedy} end its trainers and delete it with \
                  `checkpoint-store rm --job {name}`",
                 rounds(&self.checkpoints)
             )));
