@@ -94,9 +94,15 @@ impl Jobs {
             let _turn = committing.lock().await;
             self.send(job, Fence::Lease(token), &upload).await
         };
-        let outcome = match self.unless_outage(commit).await {
-            Err(Error::Unavailable(_)) => Ok(None),
-            outcome => outcome.map(Some),
+        // A follower keeps naming its last leader while none can be elected, so each of its puts would time out.
+        let is_still_unavailable = older.is_some() && !lock(&self.fitness).cluster_has_quorum();
+        let outcome = if is_still_unavailable {
+            Ok(None)
+        } else {
+            match self.unless_outage(commit).await {
+                Err(Error::Unavailable(_)) => Ok(None),
+                outcome => outcome.map(Some),
+            }
         };
 
         let _ = self.claims.with(job, token, |held| match outcome {

@@ -82,6 +82,20 @@ fn hosts_that_stop_together_or_in_turn_keep_the_quorum_until_the_trainer_has_sav
 }
 
 #[test]
+fn only_the_first_save_of_an_outage_waits() {
+    for (count, survivors) in [(3, 0), (5, 1)] {
+        with_trainer_on_each_host(count, async |cluster, host, trainer, token| {
+            cluster.others(host).into_iter().skip(survivors).for_each(|node| cluster.kill(node));
+            assert!(!save(&trainer, token, b"first").await);
+
+            let begun = tokio::time::Instant::now();
+            assert!(!save(&trainer, token, b"second").await);
+            assert!(begun.elapsed() < SECOND, "node {host} of {count} waited {:?}", begun.elapsed());
+        });
+    }
+}
+
+#[test]
 fn a_deferred_checkpoint_survives_power_cuts_and_precedes_a_standby_that_boots_sooner() {
     for bytes in [value(3), parameters(3, 600_000)] {
         with_trainer_on_each_host(3, async |cluster, host, trainer, token| {
