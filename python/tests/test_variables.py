@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import argparse
 import copy
+import dataclasses
+import itertools
+import pickle
 import random
 import re
 import sys
@@ -25,6 +28,11 @@ calls = 0
 class Stopper:
     def __init__(self) -> None:
         self.patience = 3
+
+
+@dataclasses.dataclass(slots=True)
+class Progress:
+    steps: int = 0
 
 
 def count_call() -> None:
@@ -84,6 +92,28 @@ class PlainTest(unittest.TestCase):
         restored = Original({"best": weights}).restore(first.pack(first.value))
         self.assertEqual((restored["best"][0], weights[0]), (1, 0))
 
+    def test_functions_outputs_and_cycles_stay_as_the_program_has_built_them(self) -> None:
+        def build(patience: int) -> Original:
+            trainer = argparse.Namespace(patience=patience, decay=lambda: 1, output=sys.stderr)
+            trainer.hooks = [trainer]
+            return Original(trainer)
+
+        first = build(1)
+        restored = build(3).restore(pickle.loads(pickle.dumps(first.pack(first.value))))
+        self.assertEqual((restored.patience, restored.decay(), restored.output), (1, 1, sys.stderr))
+        self.assertIs(restored.hooks[0], restored)
+
+    def test_slots_and_the_variables_of_a_class_are_restored_in_place(self) -> None:
+        class Config:
+            steps = 0
+
+        for holder in (Config, Progress()):
+            original = Original(holder)
+            saved = copy.deepcopy(original.pack(holder))
+            holder.steps = 5
+            original.restore(saved)
+            self.assertEqual(holder.steps, 0)
+
 
 class ScopeTest(unittest.TestCase):
     def test_local_enclosed_and_global_variables_are_assigned(self) -> None:
@@ -140,6 +170,29 @@ class WarningTest(unittest.TestCase):
         )
         self.assertIn("stopper.patience", logs.output[0])
 
+    def test_state_in_other_places_than_a_variable_of_the_loop_is_named(self) -> None:
+        class Config:
+            lr = 1.0
+
+        module = sys.modules[__name__]
+        progress = Progress()
+        batches = itertools.count()
+        rate = 0
+        with self.assertLogs("checkpoint_store", "WARNING") as logs:
+            for step in watched():
+                try:
+                    rate = [1, 2][step]
+                except IndexError:
+                    module.calls += 1
+                if step == 0:
+                    first = next(batches)
+                Config.lr /= rate + first
+                progress.steps += 1
+
+        for text in ("Config.lr", "module.calls", "progress.steps", "rate=rate", "advances batches", "creates first"):
+            with self.subTest(text):
+                self.assertIn(text, str(logs.output))
+
     def test_temporaries_timestamps_and_saved_values_are_not_named(self) -> None:
         step = loss = total = sign = None
         started = time.time()
@@ -149,8 +202,13 @@ class WarningTest(unittest.TestCase):
             for step in watched(lr=lr, state={"history": history}):
                 total = 0
                 for batch in range(2):
-                    loss = batch + step
-                    total += loss
+                    try:
+                        loss = batch + step
+                    except OverflowError:
+                        continue
+                    if lr > 0:
+                        weight = 1
+                    total += weight * loss
                 if step % 2:
                     sign = 1
                 else:

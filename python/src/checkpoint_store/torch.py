@@ -42,8 +42,8 @@ def resumable(
 
     `objects` are saved in the background every `every` steps, with the number of completed steps as the checkpoint's
     round. Objects with `state_dict()`, random generators, collections, arrays and simple objects are restored in place.
-    Pass a number, or another value that the loop replaces, under the name of its variable, as in `lr=lr`: that variable
-    is then saved, and assigned when the job resumes. A warning names the variables that change but are not saved.
+    Pass a number, or other plain data that the loop replaces, under the name of its variable, as in `lr=lr`: that
+    variable is then saved, and assigned when the job resumes. A warning names variables that change but are not saved.
 
     After the last step, they are saved once more and the job is marked as finished. After SIGTERM or
     `checkpoint-store stop`, they are saved at the end of the step, and `Stopped` is raised. Leaving the loop early
@@ -138,8 +138,13 @@ def _parameters_of(optimizer: Any) -> list[Any]:
 
 def _pack_plain(original: Original, current: object) -> dict[str, Any]:
     packed = original.pack(current)
+    tensors = [leaf for leaf in tree_leaves(packed) if isinstance(leaf, torch.Tensor)]
+    # A sum of losses would be loaded as a leaf that requires a gradient, to which the loop could not add.
+    if not all(tensor.is_leaf for tensor in tensors):
+        packed = tree_map_only(torch.Tensor, lambda tensor: tensor if tensor.is_leaf else tensor.detach(), packed)
+
     # Checkpoints are loaded on the CPU, and a tensor that the loop has made has no original to take its device from.
-    devices = [str(leaf.device) for leaf in tree_leaves(packed) if isinstance(leaf, torch.Tensor)]
+    devices = [str(tensor.device) for tensor in tensors]
     return {"plain": packed, "devices": devices}
 
 
@@ -168,13 +173,22 @@ class _Objects:
         }
         self.require_variables()
 
-        self._models = {name: value for name, value in by_name.items() if isinstance(value, torch.nn.Module)}
-        self._optimizers = {name: value for name, value in by_name.items() if isinstance(value, torch.optim.Optimizer)}
+        trained = by_name | self._nested()
+        self._models = {name: value for name, value in trained.items() if isinstance(value, torch.nn.Module)}
+        self._optimizers = {name: value for name, value in trained.items() if isinstance(value, torch.optim.Optimizer)}
         self._freezing = {name: Freezing(model) for name, model in self._models.items()}
         self._initial_groups = {name: len(optimizer.param_groups) for name, optimizer in self._optimizers.items()}
         # The gradient that an optimizer has last applied to each parameter, and its version. Most loops leave these in
         # place until their next step, and saving them would make every checkpoint larger.
         self._applied: dict[int, tuple[weakref.ref[Any], int]] = {}
+
+    def _nested(self) -> dict[str, Any]:
+        """Return the models and optimizers inside the plain values, each under a name of its own."""
+        nested: dict[str, Any] = {}
+        for name, original in self._plain.items():
+            found = (it for it in original.objects() if isinstance(it, (torch.nn.Module, torch.optim.Optimizer)))
+            nested |= {f"{name}[{index}]": value for index, value in enumerate(found)}
+        return nested
 
     def require_variables(self) -> None:
         """Raise `Refused` if a value can be restored neither in place nor by assigning its variable."""

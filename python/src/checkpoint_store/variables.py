@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import ctypes
+import enum
 import inspect
 import itertools
 import linecache
@@ -19,7 +20,7 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any
 
-from .plain import generator_accessors, has_state_dict, is_instance, is_record
+from .plain import attributes_of, generator_accessors, has_state_dict, is_instance
 
 _log = logging.getLogger(__name__)
 
@@ -93,10 +94,10 @@ class Scope:
 
 
 class UnsavedVariables:
-    """Warns about variables that exist before a loop, change in it, and are not saved.
+    """Warns about variables that carry a change into later iterations of a loop, and are not saved.
 
     Create it in the generator that the loop iterates over. `names` are the saved variables of `caller`, and `saved`
-    are all saved objects. A variable that the loop itself creates needs no warning: losing it raises a `NameError`.
+    are all saved objects.
     """
 
     def __init__(self, caller: Scope, names: Collection[str], saved: dict[str, Any]) -> None:
@@ -109,7 +110,12 @@ class UnsavedVariables:
 
         variables = self._scope.read()
         is_same_scope = frame is caller.frame() or not frame.f_code.co_flags & inspect.CO_OPTIMIZED
-        ignored = _temporaries(frame) | set(names if is_same_scope else ())
+        found = _find_loop(frame)
+        # Objects with `state_dict()` are saved themselves, whatever their variables refer to later.
+        self._objects = {name: it for name, it in saved.items() if name not in names and variables.get(name) is it}
+        ignored = {*(_temporaries(*found) if found else ()), *(names if is_same_scope else ()), *self._objects}
+        # A resumed job lacks these variables, because only an earlier iteration has created them.
+        self._created = _created(found[0]) - variables.keys() if found else set()
         covered = _ids_within(saved.values())
         # The loop may replace a saved value while another variable still refers to it, which is no change.
         self._first_saved = list(saved.values())
@@ -120,10 +126,39 @@ class UnsavedVariables:
             if name not in ignored and not name.startswith("__")
         }
 
+        if found and (iterators := _iterators(found[0], saved)):
+            _log.warning(
+                "the loop at %s advances %s, which a resumed job would start from the beginning. "
+                "If the position matters, derive it from the step that resumable() yields",
+                self._place,
+                ", ".join(iterators),
+            )
+
     def check(self, saved: dict[str, Any]) -> None:
         """Warn once about each variable that has changed since the loop began."""
         self._check_variables(saved)
         self._check_attributes(saved)
+        self._check_assignments()
+
+    def _check_assignments(self) -> None:
+        variables = self._scope.read()
+        for name in [name for name, value in self._objects.items() if variables.get(name, value) is not value]:
+            del self._objects[name]
+            _log.warning(
+                "the loop at %s replaces %s, but only the first object is saved. "
+                "Change that in place, as with load_state_dict(), or create and pass both before the loop",
+                self._place,
+                name,
+            )
+
+        for name in sorted(self._created & variables.keys()):
+            self._created.remove(name)
+            _log.warning(
+                "the loop at %s creates %s, which a resumed job would lack. "
+                "If later iterations need it, assign it before the loop and pass it to resumable()",
+                self._place,
+                name,
+            )
 
     def _check_variables(self, saved: dict[str, Any]) -> None:
         variables = self._scope.read()
@@ -159,12 +194,15 @@ class UnsavedVariables:
 
 
 def _numeric_attributes(saved: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield the path and the text of each plain number in the saved models, such as a dropout rate."""
+    """Yield the path and the text of each plain number or tensor in the saved models, such as a dropout rate."""
     for name, model in saved.items():
         for path, module in model.named_modules(prefix=name) if is_instance(model, "torch.nn", "Module") else ():
             for key, value in vars(module).items():
                 if isinstance(value, (int, float)) and not isinstance(value, bool) and not key.startswith("_"):
                     yield f"{path}.{key}", repr(value)
+                # Pruning and weight normalization compute a plain tensor anew in a hook.
+                elif is_instance(value, "torch", "Tensor") and not (key.startswith("_") or module._forward_pre_hooks):
+                    yield f"{path}.{key}", repr(_sample(key, value, ()))
 
 
 def _parts(value: Any) -> Iterable[tuple[str, Any]]:
@@ -179,9 +217,8 @@ def _parts(value: Any) -> Iterable[tuple[str, Any]]:
         return ((f"[{index}]", item) for index, item in enumerate(value))
     if is_instance(value, "torch.nn", "Module"):
         return ((f".{name}", item) for name, item in itertools.chain(value.named_parameters(), value.named_buffers()))
-    if is_record(value) or has_state_dict(kind):
-        return ((f".{name}", item) for name, item in vars(value).items())
-    return ()
+    attributes = vars(value) if has_state_dict(kind) else attributes_of(value) or {}
+    return ((f".{name}", item) for name, item in attributes.items())
 
 
 def _identity(value: Any) -> int:
@@ -206,7 +243,7 @@ def _walk(name: str, value: object, skipped: Collection[int] = ()) -> Iterator[t
 
 
 def _is_scalar(value: object) -> bool:
-    return issubclass(type(value), (numbers.Number, str, bytes, os.PathLike, type(None))) or is_instance(
+    return issubclass(type(value), (numbers.Number, str, bytes, os.PathLike, enum.Enum, type(None))) or is_instance(
         value, "numpy", "generic"
     )
 
@@ -277,12 +314,42 @@ def _find_loop(frame: FrameType) -> tuple[ast.For, ast.AST] | None:
     return None
 
 
-def _temporaries(frame: FrameType) -> set[str]:
-    """Return the variables that the loop in `frame` assigns, and whose values no later iteration needs."""
-    if (found := _find_loop(frame)) is None:
-        return set()
-    loop, around = found
+def _inherited(loop: ast.For) -> set[str]:
+    """Return the variables that an iteration may read before it assigns them."""
+    carried = set[str]()
+    _follow([loop.target, *loop.body], set(), carried)
+    return carried
 
+
+def _created(loop: ast.For) -> set[str]:
+    """Return the variables that only certain steps assign, such as the first, and that others may read."""
+    step = _names(ast.walk(loop.target), ast.Store)
+    assigned = set()
+    for node in ast.walk(loop):
+        if isinstance(node, ast.If) and step & _names(ast.walk(node.test), ast.Load):
+            assigned |= _names(ast.walk(node), ast.Store)
+    return assigned & _inherited(loop)
+
+
+def _iterators(loop: ast.For, saved: Collection[str]) -> list[str]:
+    """Return the iterators that advance along with `loop`. Sampling cannot see their positions."""
+    found = set()
+    for node in ast.walk(loop.iter):
+        match node:
+            case ast.Call(func=ast.Name(id="zip" | "enumerate" as name)) if "resumable(" in ast.unparse(node):
+                found.add(f"{name}()")
+
+    unsaved = _inherited(loop) - set(saved)
+    for node in ast.walk(loop):
+        match node:
+            case ast.Call(func=ast.Name(id="next"), args=[ast.Name() | ast.Attribute() as iterator, *_]):
+                if _names(ast.walk(iterator), ast.Load) & unsaved:
+                    found.add(ast.unparse(iterator))
+    return sorted(found)
+
+
+def _temporaries(loop: ast.For, around: ast.AST) -> set[str]:
+    """Return the variables that `loop` assigns, and whose values no later iteration needs."""
     carried = set[str]()
     always_assigned = _follow([loop.target, *loop.body], set(), carried)
     if any(isinstance(node, ast.Continue) for part in loop.body if isinstance(part, ast.If) for node in ast.walk(part)):
@@ -305,6 +372,16 @@ def _names(nodes: Iterable[ast.AST], use: type[ast.expr_context]) -> set[str]:
     return {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, use)}
 
 
+def _follow_branches(branches: list[list[ast.stmt]], assigned: set[str], carried: set[str]) -> set[str]:
+    """Like `_follow()`, for code that runs one of `branches`."""
+    outcomes = []
+    for branch in branches:
+        outcome = _follow(branch, assigned, carried)
+        if not (branch and isinstance(branch[-1], (ast.Raise, ast.Return, ast.Continue, ast.Break))):
+            outcomes.append(outcome)
+    return set.intersection(*outcomes) if outcomes else assigned
+
+
 def _follow(nodes: Iterable[ast.AST], assigned: set[str], carried: set[str]) -> set[str]:
     """Return the names that are certainly assigned after `nodes`, assuming that inner loops run at least once.
 
@@ -324,7 +401,10 @@ def _follow(nodes: Iterable[ast.AST], assigned: set[str], carried: set[str]) -> 
                 assigned = _follow([value, node.target], assigned, carried)
             case ast.If():
                 assigned = _follow([node.test], assigned, carried)
-                assigned = _follow(node.body, assigned, carried) & _follow(node.orelse, assigned, carried)
+                assigned = _follow_branches([node.body, node.orelse], assigned, carried)
+            case ast.Try():
+                branches = [node.body + node.orelse, *(handler.body for handler in node.handlers)]
+                assigned = _follow(node.finalbody, _follow_branches(branches, assigned, carried), carried)
             case ast.ExceptHandler() | ast.match_case() | ast.FunctionDef():
                 _follow(ast.iter_child_nodes(node), assigned, carried)
             case ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():

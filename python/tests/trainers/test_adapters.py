@@ -417,6 +417,41 @@ class TorchTest(Adapter):
         self.assertIn("Pass average=average, noise=noise, schedule=schedule to", logs.output[0])
         self.assertIn("changes model.temperature, which", logs.output[1])
 
+    def test_objects_inside_a_dict_resume_like_those_that_are_passed_by_name(self) -> None:
+        def train(store: Store | None, on_step: jobs.OnStep) -> str:
+            model, data = jobs.begin()
+            next(model.parameters()).requires_grad_(False)
+            optimizer = torch.optim.SGD(model.parameters(), 0.1)
+            loader = torch.utils.data.DataLoader(data, 2, shuffle=True, generator=torch.Generator().manual_seed(1))
+            state = {"model": model, "optimizer": optimizer, "loader": loader, "total": 0}
+            for step in resumable(range(1, 9), store, state=state) if store else range(1, 9):
+                on_step(step)
+                loss = jobs.loss_of(model, *next(iter(loader)))
+                loss.backward()
+                state["total"] += loss
+                if step % 2 == 0:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                if step == 2:
+                    model.requires_grad_(True)
+            return repr([jobs.digest(model), state["total"].item()])
+
+        self.train = train
+        with self.assertNoLogs("checkpoint_store.variables"):
+            self.check_resumes({4: 4, 7: 7})
+
+    def test_a_warning_names_what_cannot_be_saved_by_passing_it(self) -> None:
+        model = torch.nn.Linear(1, 1)
+        model.center = torch.zeros(1)
+        optimizer = torch.optim.SGD(model.parameters())
+        with self.assertLogs("checkpoint_store.variables") as logs:
+            for index, _ in enumerate(resumable(range(2), self.store, model=model, optimizer=optimizer)):
+                optimizer.step()
+                optimizer = torch.optim.ASGD(model.parameters())
+                model.center = model.center + index
+        self.assertRegex(str(logs.output), "advances enumerate.*replaces optimizer.*changes model.center")
+        self.assertNotIn("optimizer=optimizer", str(logs.output))
+
     def test_a_variable_of_a_function_that_has_returned_is_refused(self) -> None:
         def steps(lr: float) -> Iterator[int]:
             return resumable(range(1), self.store, lr=lr)
