@@ -140,6 +140,25 @@ class CleanupTest(InFolder):
                     self.assertEqual(files_in(self.out), self.of_client)
                     self.assertEqual(os.listdir("job.files"), ["1.log"])
 
+    def test_a_copy_with_an_old_time_survives_repeated_cleanups(self) -> None:
+        with self.files.client_at_work(run_id=1):
+            shutil.copy2(__file__, self.out)
+        expected = files_in(self.out)
+
+        for guard in [lambda: self.files.guard_server(run_id=1), self.files.guard_import] * 2:
+            with self.assertLogs(LOGGER, "WARNING"), closing(guard()):
+                shutil.rmtree("out")
+            self.assertEqual(files_in(self.out).keys(), expected.keys())
+
+    def test_the_deleted_files_of_another_client_in_a_shared_folder_are_named(self) -> None:
+        (self.out / "replayed").touch()
+        other_host = JobFiles(self.folder / "other.files")
+        with self.assertLogs(LOGGER, "WARNING") as logs, closing(other_host.guard_server(1, is_resumed=True)):
+            shutil.rmtree("out")
+            self.out.mkdir()
+            (self.out / "replayed").touch()
+        self.assertRegex(logs.output[0], "not put back.*client/head$")
+
     def test_a_new_run_deletes_the_files_of_an_earlier_one(self) -> None:
         with closing(self.files.guard_server(run_id=2)):
             shutil.rmtree("out")

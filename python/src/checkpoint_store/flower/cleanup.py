@@ -5,7 +5,8 @@ shares with its host's ClientApp. Separate directories would break relative path
 ones. So the ClientApp's files are set aside just before they are deleted, and then put back.
 
 A file belongs to the ClientApp if it was last written while that processed a message. Unlike Python's audit events,
-this also covers compiled code, such as `torch.save()`, and child processes.
+this also covers compiled code, such as `torch.save()`, and child processes. A file that was copied or unpacked during
+the run may have an older time. Its writer is unknown, so it is kept too.
 """
 
 from __future__ import annotations
@@ -45,6 +46,10 @@ class _Cause(NamedTuple):
 _RESUMED = _Cause("The resumed ServerApp", "of this host's ClientApp", "Give the two apps separate folders")
 _IMPORTED = _Cause("Importing the app again", "of its job", "Clean up in the ServerApp's main function instead")
 _KILLED = _Cause("An interrupted start of the app", "of its job", _RESUMED.remedy)
+_NOT_PUT_BACK = (
+    "The resumed ServerApp has deleted files that this host's ClientApp has not written. They are not put back. "
+    "If other ClientApps write there, give them separate folders"
+)
 
 
 def _boundary_ns() -> int:
@@ -90,22 +95,28 @@ class JobFiles:
             self._read(record)
         now_ns = time.time_ns()
         start_ns = min(self._times_ns, default=now_ns)
-        return Guard(self._folder, lambda time_ns: start_ns <= time_ns < now_ns, _IMPORTED, bool(self._times_ns))
 
-    def guard_server(self, run_id: int) -> Guard:
+        def is_of_job(status: os.stat_result) -> bool:
+            return start_ns <= status.st_ctime_ns and status.st_mtime_ns < now_ns
+
+        return Guard(self._folder, is_of_job, _IMPORTED, bool(self._times_ns))
+
+    def guard_server(self, run_id: int, is_resumed: bool = False) -> Guard:
         """Protect what the ClientApp has written in this run. A new run has another id, and so may delete anything."""
         record = self._record(run_id)
         has_taken_part = record.exists()
         if not has_taken_part:
             self._append(run_id, is_busy=False)
 
-        def is_of_client(time_ns: int) -> bool:
+        def is_of_client(status: os.stat_result) -> bool:
             # The ClientApp may still be working on a message of the previous server.
             self._read(record)
-            index = bisect.bisect_right(self._times_ns, time_ns)
-            return index > 0 and self._is_busy[index - 1]
+            index = bisect.bisect_right(self._times_ns, status.st_mtime_ns)
+            if index > 0:
+                return self._is_busy[index - 1]
+            return bool(self._times_ns) and self._times_ns[0] <= status.st_ctime_ns
 
-        return Guard(self._folder, is_of_client, _RESUMED, has_taken_part)
+        return Guard(self._folder, is_of_client, _RESUMED, has_taken_part or is_resumed)
 
     def _record(self, run_id: int) -> Path:
         return self._folder / f"{run_id}.log"
@@ -143,9 +154,11 @@ class JobFiles:
 
 
 class Guard:
-    """Sets files aside before this process deletes or overwrites them, if `protects` the time of their last write."""
+    """Sets files aside before this process deletes or overwrites them, if `protects` accepts their status."""
 
-    def __init__(self, folder: Path, protects: Callable[[int], bool], cause: _Cause, is_active: bool) -> None:
+    def __init__(
+        self, folder: Path, protects: Callable[[os.stat_result], bool], cause: _Cause, is_active: bool
+    ) -> None:
         self._folder = folder
         self._protects = protects
         self._cause = cause
@@ -154,6 +167,9 @@ class Guard:
         self._unlock = ExitStack()
         # The files that this process has written itself.
         self._own = set[Path]()
+        # The earlier files that it may have deleted, and that are not protected.
+        self._unprotected = set[Path]()
+        self._start_ns = _boundary_ns()
         self._mutex = threading.RLock()
         self._is_working = False
         self._pid = os.getpid()
@@ -171,6 +187,12 @@ class Guard:
         """Put back the files, and stop protecting them."""
         self._is_active = False
         self.put_back()
+
+        # The replay has written the ServerApp's own files again by now.
+        missing = sorted(str(file) for file in self._unprotected if not os.path.lexists(file))
+        self._unprotected.clear()
+        if missing and self._cause is _RESUMED:
+            log.warning("%s", with_examples(_NOT_PUT_BACK, missing))
 
     @contextmanager
     def _working(self) -> Iterator[None]:
@@ -202,7 +224,11 @@ class Guard:
             return
         try:
             status = file.lstat()
-            if not self._protects(status.st_mtime_ns) or not (may_link or status.st_size):
+            if not self._protects(status):
+                if status.st_ctime_ns < self._start_ns:
+                    self._unprotected.add(file)
+                return
+            if not (may_link or status.st_size):
                 return
             if self._aside is None:
                 self._aside = Path(tempfile.mkdtemp(prefix=_PENDING, dir=self._folder))

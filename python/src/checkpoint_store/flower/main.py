@@ -215,7 +215,7 @@ def _run_server(channel: Channel, app: ServerApp, job: str, run_config: dict[str
     try:
         server = Server(job, run_config, *channel.receive(), send)
         threading.Thread(target=forward, name="checkpoint-store replies", daemon=True).start()
-        with closing(job_files.guard_server(server.run.run_id)) as guard:
+        with closing(job_files.guard_server(server.run.run_id, server.is_resumed)) as guard:
             server.run_app(app)
     except (Exception, SystemExit) as error:
         if not isinstance(error, SystemExit) or error.code:

@@ -98,7 +98,8 @@ class Server(Grid):
         self._recorder.on_result = self._report
         self._run = compat.make_run(self._notes["run_id"])
         self._ready: list[int] = []
-        if self._recorder.stored_round:
+        self.is_resumed = bool(self._recorder.stored_round)
+        if self.is_resumed:
             log.info("Job %s resumes after round %s", job, self._recorder.stored_round)
         else:
             log.info("Job %s has no checkpoint: starting with round 1", job)
