@@ -19,12 +19,16 @@ from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
 import numpy as np
+from flwr.app import ArrayRecord, Context, MetricRecord
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import FedAvg
 
 from checkpoint_store.flower import metrics
 from checkpoint_store.flower.loopback import Loopback
 from checkpoint_store.flower.packing import Files, Json
 from daemon import BINARY, TIMEOUT_S, stop, wait_until
 from flower_hosts import KINDS_APP, Hosts, client, config, server
+from test_flower_state import remember
 
 
 def get(url: str) -> str:
@@ -181,6 +185,24 @@ class MetricsTest(unittest.TestCase):
                 reported = {}
                 hosts.run(server.app)
                 self.assertEqual((len(first), reported), (count, first))
+
+    def test_a_second_start_leaves_the_last_evaluation_of_the_first(self) -> None:
+        class Observed(Loopback):
+            def send(self, message: Json, files: Files) -> None:
+                if message["type"] == "metrics" and message["round"] == 2:
+                    reported.update(message["values"])
+                super().send(message, files)
+
+        def app(grid: Grid, _: Context) -> None:
+            for _fold in range(2):
+                FedAvg().start(grid, ArrayRecord([np.zeros(1)]), 2, evaluate_fn=lambda at, _: MetricRecord({"at": at}))
+
+        logging.getLogger("flwr").setLevel(logging.CRITICAL)
+        hosts = Observed(remember, 2, {})
+        for run in ("first", "replayed"):
+            reported: dict[str, float] = {}
+            hosts.run(app)
+            self.assertEqual(reported, {"at": 2, "at (next start)": 0}, run)
 
     def test_only_numbers_are_reported(self) -> None:
         values = {

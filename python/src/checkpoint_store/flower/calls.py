@@ -64,6 +64,11 @@ class Fit:
         """Return the key of the next call of the method `name`."""
         return self.index, self.round, name, self.calls[name]
 
+    def reported_as(self, method: str) -> str:
+        """Return the name for `metrics.report()`. Until it trains, a later fit has the last round of the one before."""
+        shares_round = self.job_round and not self.round and not self.calls["configure_train"]
+        return "evaluate_initial" if method == "evaluate" and shares_round else method
+
     def take_key(self, name: str) -> Key:
         """Like `key()`, and count the call."""
         key = self.key(name)

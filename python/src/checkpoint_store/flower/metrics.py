@@ -10,7 +10,12 @@ from typing import Any
 
 from .packing import Json
 
-_SOURCES = {"aggregate_train": "train", "aggregate_evaluate": "client_evaluation", "evaluate": "server_evaluation"}
+_SOURCES = {
+    "aggregate_train": "train",
+    "aggregate_evaluate": "client_evaluation",
+    "evaluate": "server_evaluation",
+    "evaluate_initial": "server_evaluation",
+}
 # Each of the first items of a list, such as the accuracy of each class, is a metric of its own.
 _LIST_ITEMS = 10
 # One more than the daemon keeps, so that the page can say that some are missing.
@@ -27,6 +32,8 @@ def report(server_round: int, method: str, result: Any) -> Json:
         loss = result[0] if len(result) == 2 else None
         result = result[-1]
     metrics = {**_items(result), **({} if loss is None else {"loss": loss})}
+    if method == "evaluate_initial":
+        metrics = {f"{name} (next start)": value for name, value in metrics.items()}
     values = list(itertools.islice(_numbers(metrics), _MAX_VALUES))
     return {"round": server_round, "source": _SOURCES[method], "values": values} if values else None
 

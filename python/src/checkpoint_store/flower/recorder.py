@@ -572,8 +572,8 @@ class Recorder:
         if replies is not None and (fit.has_own_server or "failures" in details):
             details["replies"] = described
         stored = None if name.startswith("configure") else list(result[1:]) if name == "aggregate_train" else result
-        self.on_result(fit.job_round, name, stored)
-        if report := metrics.report(fit.job_round, name, stored):
+        self.on_result(fit.job_round, fit.reported_as(name), stored)
+        if report := metrics.report(fit.job_round, fit.reported_as(name), stored):
             self._checkpoints.add_metrics(report)
         try:
             self._checkpoints.add(key, result=stored, **details)

@@ -98,7 +98,7 @@ class Replay:
                 restore(packed, StateUnpacker(*[file] if file else []))
         if raised := entry.get("raised"):
             raise unpack_error(raised)
-        self._on_result(fit.job_round, name, entry.get("result"))
+        self._on_result(fit.job_round, fit.reported_as(name), entry.get("result"))
         return entry
 
     def correct_initial_model(self, fit: Fit, key: Key, model: Any) -> None:
@@ -173,7 +173,7 @@ class Replay:
             self._fidelity.find(fidelity.OTHER_EVALUATION, fit.job_round, differences)
         if raised:
             raise unpack_error(raised)
-        self._on_result(fit.job_round, "evaluate", recorded)
+        self._on_result(fit.job_round, fit.reported_as("evaluate"), recorded)
         return recorded
 
     def model(self, fit: Fit, key: Key) -> Any:
