@@ -33,7 +33,9 @@ _addresses = itertools.count(1)
 _jobs = itertools.count(1)
 
 
-def wait_until(condition: Callable[[], object], what: str, timeout_s: float = TIMEOUT_S) -> None:
+def wait_until(condition: Callable[[], object], what: str, timeout_s: float | None = None) -> None:
+    # Read now, because slow suites raise the default.
+    timeout_s = timeout_s or TIMEOUT_S
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:

@@ -281,8 +281,8 @@ fn an_experiment_whose_controller_is_killed_resumes_without_repeating_or_losing_
 
 #[test]
 fn a_failed_trial_is_recorded_and_sets_the_exit_code() {
-    // Two of three nodes die in the first round: there is no majority.
-    let faults = "[options]\nfault = ['kill@node:1,round:1', 'kill@node:2,round:1']";
+    // Two of three nodes die in the first round: there is no majority. Without training time, the job could end first.
+    let faults = "[options]\nfit-time = '2s'\nfault = ['kill@node:1,round:1', 'kill@node:2,round:1']";
     let place = Place::new(&SMALL.replace("[options]", faults));
     let output = place.output(&["run", "small.toml", "--repetitions", "1", "--set", "backend=raft"]);
     assert_eq!(output.status.code(), Some(1), "{}", text(&output));
