@@ -132,7 +132,7 @@ async fn check_intact(client: &Client, name: &JobName, saved: &Job) -> anyhow::R
         if *pinned && *round < newest && !intact.contains(round) {
             eprintln!(
                 "warning: the pinned round {round} of job {name} is only in the backup, whose next update may drop it. \
-                 To restore it, first delete the job with `checkpoint-store rm --job {name}`"
+                 To keep it, make further backups in another folder"
             );
         }
     }
