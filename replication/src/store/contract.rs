@@ -212,7 +212,8 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     /// reachable node still has.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if no reachable node serves the bytes.
+    /// [`StoreError::Missing`] if no reachable node serves the bytes. On a node that still considers itself the
+    /// aggregator, also the errors of [`confirm`](Self::confirm), because its answer could be stale.
     async fn open(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError>;
 
     /// Returns the retained checkpoints that this node knows locally, grouped by slot, oldest first.

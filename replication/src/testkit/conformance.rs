@@ -498,6 +498,9 @@ impl<C: Cluster> Suite<C> {
         let isolated =
             tokio::time::timeout(TIMEOUT, attempt).await.expect("the minority gives up").expect("no panic");
         assert!(isolated.is_err(), "the minority acknowledged {isolated:?}");
+
+        // The write can fail before the old aggregator has announced its successor. Until then, it must refuse to read.
+        self.aggregator(Some(epoch)).await;
         for node in self.live.clone() {
             self.serves(node, acknowledged.digest()).await;
         }
