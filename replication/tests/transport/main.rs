@@ -9,3 +9,4 @@ mod links;
 mod quic;
 mod suite;
 mod support;
+mod untrusted;

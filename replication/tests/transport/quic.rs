@@ -28,14 +28,14 @@ use crate::support::{
 /// IPv4 and UDP headers of a datagram.
 const HEADERS_BYTES: u64 = 28;
 
-async fn refused(refusals: &mut watch::Receiver<Refusals>, words: &str) {
+pub(crate) async fn refused(refusals: &mut watch::Receiver<Refusals>, words: &str) {
     let named = |refusals: &Refusals| refusals.last.as_ref().is_some_and(|last| last.contains(words));
     let seen = within(&format!("a refusal that says {words:?}"), refusals.wait_for(named)).await;
     drop(seen);
 }
 
 /// Opens a plain quinn connection, bypassing this crate's transport, so that a test can send arbitrary bytes.
-async fn dial(
+pub(crate) async fn dial(
     config: quinn::rustls::ClientConfig,
     addr: SocketAddr,
     name: &str,
@@ -48,7 +48,12 @@ async fn dial(
 
 /// Opens a plain quinn connection to the node `to` with a valid certificate, and sends the greeting that the
 /// transport expects first on every connection.
-async fn greeted(identity: &Identity, addr: SocketAddr, to: NodeId, lane: Lane) -> (Endpoint, Connection) {
+pub(crate) async fn greeted(
+    identity: &Identity,
+    addr: SocketAddr,
+    to: NodeId,
+    lane: Lane,
+) -> (Endpoint, Connection) {
     let config = identity.client_config(Plane::Replication, lane).unwrap();
     let (endpoint, connection) = dial(config, addr, &identity.name_of(to)).await.unwrap();
     let greeting =
@@ -58,7 +63,7 @@ async fn greeted(identity: &Identity, addr: SocketAddr, to: NodeId, lane: Lane) 
     (endpoint, connection)
 }
 
-async fn exchange(connection: &Connection, bytes: &[u8]) -> Vec<u8> {
+pub(crate) async fn exchange(connection: &Connection, bytes: &[u8]) -> Vec<u8> {
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
     // Ignore write errors, because the peer may stop reading an invalid request.
     let _ = send.write_all(bytes).await;
@@ -66,7 +71,7 @@ async fn exchange(connection: &Connection, bytes: &[u8]) -> Vec<u8> {
     within("an answer", recv.read_to_end(1 << 20)).await.unwrap()
 }
 
-fn decoded(bytes: &[u8]) -> (Status, Frame) {
+pub(crate) fn decoded(bytes: &[u8]) -> (Status, Frame) {
     let mut decoder = Decoder::new(MAX_BODY_BYTES);
     decoder.push(bytes).unwrap();
     let (header, frame) = decoder.finish().unwrap();

@@ -88,6 +88,9 @@ impl Drop for Courier {
 }
 
 impl Courier {
+    /// The tag of the only request that [`fetch`](Self::fetch) sends.
+    pub const PULL_TAG: u8 = wire::BLOB_PULL;
+
     /// Creates a courier among the peers of `transport`, which keeps its blobs in `blobs`. Pass the chunk store
     /// of this node's checkpoint store, so that they share their chunks.
     #[must_use]
@@ -139,7 +142,7 @@ impl Courier {
         let pull: Pull = wire::decode(&request.head).ok().filter(|_| request.tag == wire::BLOB_PULL)?;
         // Remove the delta base from the request if the peer may not read that blob, because a delta against
         // it would reveal its content.
-        let pull = Pull { base: pull.base.filter(|base| allowed(*base)), ..pull };
+        let pull = Pull { base: pull.base.filter(|base| allowed(*base)), waits: false, ..pull };
         allowed(pull.digest).then(|| Frame::new(wire::BLOB_PULL, wire::encode(&pull)))
     }
 
@@ -223,8 +226,23 @@ impl Courier {
     pub async fn fetch(
         &self,
         peer: NodeId,
+        blob: BlobRef,
+        base: Option<&PinnedBlob>,
+    ) -> Result<PinnedBlob, StoreError> {
+        self.fetch_within(peer, blob, base, None).await
+    }
+
+    /// Like [`fetch`](Self::fetch), but `max_root_bytes` limits the peer's first response, which has the list of
+    /// chunks or all of a small blob.
+    ///
+    /// # Errors
+    /// As [`fetch`](Self::fetch).
+    pub async fn fetch_within(
+        &self,
+        peer: NodeId,
         BlobRef { digest, bytes }: BlobRef,
         base: Option<&PinnedBlob>,
+        max_root_bytes: Option<u64>,
     ) -> Result<PinnedBlob, StoreError> {
         let pulled = async {
             if let Some(blob) = self.received(digest) {
@@ -232,7 +250,7 @@ impl Courier {
             }
             self.await_checkpoint().await;
             let pull = Pull { base: base.map(PinnedBlob::digest), ..Pull::root(digest, bytes) };
-            let incoming = self.transfers.pull_root(peer, &pull).await?;
+            let incoming = self.transfers.pull_root(peer, &pull, max_root_bytes).await?;
             if incoming.manifest().is_some_and(|manifest| manifest.size() > bytes) {
                 return Err(PullError::Corrupt);
             }

@@ -342,7 +342,7 @@ impl Transfers {
         let base = self.blobs.base(write.slot, digest);
         let pull =
             Pull { base: base.as_ref().map(PinnedBlob::digest), waits: true, ..Pull::root(digest, bytes) };
-        let incoming = self.pull_root(from, &pull).await?;
+        let incoming = self.pull_root(from, &pull, None).await?;
         incoming.stage(Some(write));
 
         let pulling = async {

@@ -390,12 +390,24 @@ impl Transfers {
     /// Sends a request to `peer`, and uses its duration to estimate the speed of the link. The timeout
     /// depends on `bytes`, the approximate amount of data involved, and on `hops`, which is 2 if the peer
     /// relays the data before it answers and 1 otherwise.
-    async fn request(
+    fn request(
         &self,
         peer: NodeId,
         request: Frame,
         bytes: u64,
         hops: u32,
+    ) -> impl Future<Output = Result<Frame, TransportError>> {
+        self.request_within(peer, request, bytes, hops, None)
+    }
+
+    /// Like [`request`](Self::request), with a limit on the response.
+    async fn request_within(
+        &self,
+        peer: NodeId,
+        request: Frame,
+        bytes: u64,
+        hops: u32,
+        max_response_bytes: Option<u64>,
     ) -> Result<Frame, TransportError> {
         let flight = (self.compression == Compression::Auto).then(|| {
             let round_trip = self.transport.round_trips().into_iter().find(|(node, _)| *node == peer);
@@ -405,8 +417,11 @@ impl Transfers {
         let sent = request.body_len();
         // The response to a relayed piece waits for other nodes, so it says little about this node's link.
         let timed_bytes = if hops == 1 { sent } else { 0 };
-        let response =
-            self.timed(peer, timed_bytes, self.transport.request(peer, self.classes.bulk, request));
+        let response = match max_response_bytes {
+            Some(limit) => self.transport.request_within(peer, self.classes.bulk, request, limit),
+            None => self.transport.request(peer, self.classes.bulk, request),
+        };
+        let response = self.timed(peer, timed_bytes, response);
         // Allow for a slow disk: the receiver answers the last piece only after a sync, which may also have
         // to write earlier pieces.
         let response = self.timers.transfer(Some(peer), stall_timeout(bytes) * hops, response).await;

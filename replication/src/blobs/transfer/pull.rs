@@ -19,6 +19,10 @@ const STREAMED_PIECES_IN_FLIGHT: usize = 16;
 /// The pieces in flight suffice for at least this rate: 200 Mbit/s.
 const STREAMED_BYTES_PER_S: f64 = 25e6;
 
+/// Upper bounds on what a response needs besides the bytes of its chunks: in all, and for each chunk.
+const PIECE_OVERHEAD_BYTES: u64 = 4096;
+const CHUNK_OVERHEAD_BYTES: u64 = 16;
+
 /// Why a pull from one peer did not complete the blob. The chunks received so far are kept for the next
 /// attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -127,7 +131,7 @@ impl Transfers {
         (id, digest, bytes): (CheckpointId, Digest, u64),
     ) -> Result<PinnedBlob, PullError> {
         let pull = Pull::root(digest, bytes);
-        let incoming = self.pull_root(peer, &pull).await?;
+        let incoming = self.pull_root(peer, &pull, None).await?;
         incoming.stage(Some(id));
         let base = incoming.manifest().and_then(|_| self.blobs.base(id.slot, digest));
         self.pull_chunks(peer, &incoming, Pull { base: base.as_ref().map(PinnedBlob::digest), ..pull }).await
@@ -135,11 +139,18 @@ impl Transfers {
 
     /// Starts receiving the blob that `pull` refers to, by requesting its manifest (or the whole blob, if it
     /// is small) from `peer`. Skips the request if an earlier transfer has already delivered that data.
-    pub(super) async fn pull_root(&self, peer: NodeId, pull: &Pull) -> Result<Incoming, PullError> {
+    pub(super) async fn pull_root(
+        &self,
+        peer: NodeId,
+        pull: &Pull,
+        max_root_bytes: Option<u64>,
+    ) -> Result<Incoming, PullError> {
         if let Some(incoming) = self.blobs.incoming(pull.digest) {
             return Ok(incoming);
         }
-        let (Pulled::Root, response) = self.ask(peer, pull).await? else { return Err(PullError::Corrupt) };
+        let (Pulled::Root, response) = self.ask(peer, pull, max_root_bytes).await? else {
+            return Err(PullError::Corrupt);
+        };
         let root = self.verify_root(peer, pull.digest, response.into_body()).ok_or(PullError::Corrupt)?;
         self.blobs.room().await;
         self.blobs.receive(root).await.ok_or(PullError::NotHere)
@@ -217,8 +228,12 @@ impl Transfers {
     }
 
     async fn pull_piece(&self, peer: NodeId, incoming: &Incoming, mut pull: Pull) -> Result<(), PullError> {
+        let overhead_bytes = PIECE_OVERHEAD_BYTES + CHUNK_OVERHEAD_BYTES * pull.chunks.len() as u64;
+        let chunk_bytes = incoming.manifest().and_then(|manifest| manifest.size_of(&pull.chunks));
+        let max_bytes = chunk_bytes.map(|bytes| bytes + overhead_bytes);
+
         loop {
-            let (Pulled::Piece(piece), response) = self.ask(peer, &pull).await? else {
+            let (Pulled::Piece(piece), response) = self.ask(peer, &pull, max_bytes).await? else {
                 return Err(PullError::Corrupt);
             };
             match self.unpack(peer, incoming, piece, response.into_body()).await {
@@ -231,9 +246,15 @@ impl Transfers {
         }
     }
 
-    async fn ask(&self, peer: NodeId, pull: &Pull) -> Result<(Pulled, Frame), PullError> {
+    async fn ask(
+        &self,
+        peer: NodeId,
+        pull: &Pull,
+        max_response_bytes: Option<u64>,
+    ) -> Result<(Pulled, Frame), PullError> {
         let request = Frame::new(wire::BLOB_PULL, wire::encode(pull));
-        let response = self.request(peer, request, pull.left_bytes.min(PIECE_BYTES.get()), 1).await;
+        let bytes = pull.left_bytes.min(PIECE_BYTES.get());
+        let response = self.request_within(peer, request, bytes, 1, max_response_bytes).await;
         let response = response.map_err(|_| PullError::Unanswered)?;
         match wire::decode(&response.head).map_err(|_| PullError::Unanswered)? {
             Pulled::NotHere => Err(PullError::NotHere),

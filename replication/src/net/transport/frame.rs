@@ -147,6 +147,12 @@ impl Header {
         Ok(header)
     }
 
+    /// Returns the announced size of the head and the body together.
+    #[must_use]
+    pub fn payload_bytes(&self) -> u64 {
+        self.body_bytes.saturating_add(self.head_bytes.into())
+    }
+
     /// The header without the checksum.
     fn fields(&self) -> [u8; FIELD_BYTES] {
         let mut bytes = [0; FIELD_BYTES];

@@ -195,7 +195,8 @@ pub enum TransportError {
     /// The peer received the request and refused it.
     #[error("node {peer} refused the request: {reason}")]
     Refused { peer: NodeId, reason: String },
-    /// The frame to send exceeds a limit; nothing was sent.
+    /// The request exceeds a limit, and was not sent. From [`Transport::request_within`], it can also mean that
+    /// the response exceeds the caller's limit, and was not read.
     #[error("a frame of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
         bytes: u64,
@@ -212,6 +213,17 @@ pub enum TransportError {
 #[error("{0}")]
 pub struct Refusal(pub String);
 
+/// What an untrusted peer may use of a [`quic`] endpoint. It shares none of this with other peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Budget {
+    /// Maximum number of connections that the peer has dialled, including new and replaced ones.
+    pub connections: usize,
+    /// Maximum number of requests handled concurrently on each lane. Further ones wait.
+    pub requests: usize,
+    /// How long a request may take to arrive, and how long its response may make no progress.
+    pub timeout: Duration,
+}
+
 /// Serves the requests that arrive at a [`Transport`].
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
@@ -221,6 +233,20 @@ pub trait Handler: Send + Sync + 'static {
     /// # Errors
     /// A refusal, which the peer sees as [`TransportError::Refused`].
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal>;
+
+    /// Returns the limits of `peer`, or `None` if it is trusted. The result for a peer must not change.
+    fn budget(&self, _peer: NodeId) -> Option<Budget> {
+        None
+    }
+
+    /// Decides whether a peer with a [`budget`](Self::budget) may send the request that begins with `header`.
+    /// The QUIC transport calls this before it reads the rest of the request or gives it a slot.
+    ///
+    /// # Errors
+    /// As [`handle`](Self::handle).
+    fn permit(&self, _from: NodeId, _header: &frame::Header) -> Result<(), Refusal> {
+        Ok(())
+    }
 }
 
 /// Counts the frames that this node sent and received. Sizes are those of the encoded frames, without QUIC,
@@ -277,6 +303,21 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// See [`TransportError`].
     async fn request(&self, to: NodeId, class: Class, request: Frame) -> Result<Frame, TransportError>;
+
+    /// Like [`request`](Self::request), but does not read a response whose head and body together exceed
+    /// `max_response_bytes`. A transport within one process may ignore the limit.
+    ///
+    /// # Errors
+    /// See [`TransportError`].
+    async fn request_within(
+        &self,
+        to: NodeId,
+        class: Class,
+        request: Frame,
+        _max_response_bytes: u64,
+    ) -> Result<Frame, TransportError> {
+        self.request(to, class, request).await
+    }
 
     /// Sets the handler for incoming requests. Requests that arrive earlier wait until the handler is set.
     /// Must be called only once.

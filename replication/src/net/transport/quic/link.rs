@@ -29,15 +29,16 @@ use quinn::rustls::pki_types::CertificateDer;
 use quinn::{Connection, ConnectionError, Endpoint, Incoming, SendStream, VarInt};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::admission::{HandshakeSlots, Verdict};
 use super::closing::{answers_pings, code};
 use super::demand::Usage;
 use super::pool::{Counting, Duplicate, Link, Origin, PoolEntry, lock};
 use super::silence::until_silent;
-use super::socket::{CONTROL_WINDOW_BYTES, MAX_CONTROL_STREAMS};
+use super::socket::{BULK_WINDOW_BYTES, MAX_CONTROL_STREAMS};
 use super::stream::answer;
 use super::{ConnectFailure, Shared};
 use crate::checkpoint::NodeId;
@@ -77,9 +78,6 @@ pub const MAX_OUTAGE_BACKOFF: Duration = Duration::from_secs(20);
 /// How long requests may continue on an old connection after a new connection between the same two processes
 /// has replaced it.
 pub const RETIREMENT: Duration = Duration::from_secs(1);
-
-/// Maximum number of concurrent incoming handshakes. Further ones are refused, and their diallers retry.
-pub const MAX_HANDSHAKES: usize = 256;
 
 /// Prefix of the reason with which a second process of a node is refused.
 const ALREADY_RUNNING: &str = "another process already runs as node";
@@ -358,17 +356,25 @@ fn close_on(connection: &Connection, failure: &Failure) {
 /// Accepts connections until the endpoint is closed.
 pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
     let mut serving = JoinSet::new();
-    let handshakes = Arc::new(tokio::sync::Semaphore::new(MAX_HANDSHAKES));
+    let mut handshakes = HandshakeSlots::default();
     while let Some(incoming) = endpoint.accept().await {
         while serving.try_join_next().is_some() {}
-        let Ok(slot) = handshakes.clone().try_acquire_owned() else {
-            incoming.refuse();
-            continue;
+        let addr = incoming.remote_address();
+        let slot = match handshakes.admit(addr.ip(), incoming.remote_address_validated()) {
+            Verdict::Accept(slot) => slot,
+            Verdict::Retry => {
+                // This fails only for an address that is already validated.
+                let _ = incoming.retry();
+                continue;
+            }
+            Verdict::Refuse => {
+                incoming.refuse();
+                continue;
+            }
         };
 
         let shared = shared.clone();
         serving.spawn(async move {
-            let addr = incoming.remote_address();
             let result = shared.handshakes.completion(accept_connection(&shared, incoming)).await;
             drop(slot);
 
@@ -380,7 +386,7 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
                     let _ = answer.write_all(&greeting.encode()).await;
                     let _ = answer.finish();
                     match admitted {
-                        Admitted::Peer(entry, replaced) => serve(shared, entry, replaced).await,
+                        Admitted::Peer(entry, replaced, _slot) => serve(shared, entry, replaced).await,
                         Admitted::Client(link, counting) => serve_client(shared, link, counting).await,
                     }
                 }
@@ -397,8 +403,8 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
 }
 
 enum Admitted {
-    /// A new connection to a peer, and the old connection that it replaces, if any.
-    Peer(PoolEntry, Option<Link>),
+    /// A new connection to a peer, the old connection that it replaces, and its slot if the peer is untrusted.
+    Peer(PoolEntry, Option<Link>, Option<OwnedSemaphorePermit>),
     Client(Link, Counting),
 }
 
@@ -414,8 +420,8 @@ async fn accept_connection(
 
     let (peer, lane) = identify(shared, &connection).inspect_err(|failure| close_on(&connection, failure))?;
     let counting = shared.pool.count(lane, connection.clone());
+    let slot = connection_slot(shared, peer).inspect_err(|failure| close_on(&connection, failure))?;
     if lane == Lane::Control {
-        connection.set_receive_window(VarInt::from_u32(CONTROL_WINDOW_BYTES));
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(MAX_CONTROL_STREAMS));
     }
 
@@ -438,7 +444,17 @@ async fn accept_connection(
         entry.link.connection.close(code::DUPLICATE, b"");
         Failure::Duplicate
     })?;
-    Ok((Admitted::Peer(entry, replaced), send))
+    if lane == Lane::Bulk {
+        entry.link.connection.set_receive_window(VarInt::from_u32(BULK_WINDOW_BYTES));
+    }
+    Ok((Admitted::Peer(entry, replaced, slot), send))
+}
+
+/// Counts a new connection against the budget of `peer`, if it has one.
+fn connection_slot(shared: &Shared, peer: NodeId) -> Result<Option<OwnedSemaphorePermit>, Failure> {
+    let budget = shared.handler.borrow().as_ref().and_then(|handler| handler.budget(peer));
+    let refusal = || Failure::Refused(format!("node {peer} has too many connections"));
+    budget.map(|budget| shared.slots.of(peer, budget).try_connect().ok_or_else(refusal)).transpose()
 }
 
 /// Refuses `link` if another process with the same node id is connected and still answers, for example

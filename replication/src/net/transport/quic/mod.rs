@@ -7,6 +7,7 @@
 //!   endpoint    the bound socket and its tasks
 //!   release     frees the socket early on close, and counts sent datagrams
 //!   link        dials, accepts, maintains the mesh
+//!   admission   slots for handshakes, connections and requests
 //!   handshakes  timers that follow the measured round trip
 //!   stream      one request and its response on one stream
 //!   demand      on-demand bulk connections
@@ -26,10 +27,11 @@
 //! [`Interrupted`](TransportError::Interrupted).
 //!
 //! Bulk data does not delay control messages, because they use separate connections. This module does not
-//! interpret frames and treats all peers alike.
+//! interpret frames. The handler says which peers are untrusted ([`Handler::budget`]).
 
 #[cfg(feature = "fuzz")]
 pub use link::greeting;
+mod admission;
 mod closing;
 pub(super) mod congestion;
 pub mod corrupt;
@@ -45,21 +47,22 @@ mod silence;
 mod socket;
 mod stream;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use admission::Slots;
 use async_trait::async_trait;
 use corrupt::Corruption;
 pub use demand::MAX_BULK_MESH;
 use endpoint::{Bound, Running};
 use handshakes::HandshakeTimers;
 pub use link::{
-    FIRST_BACKOFF, HANDSHAKE_TIMEOUT, HIGHER_ID_DELAY, MAX_BACKOFF, MAX_FIRST_ATTEMPTS, MAX_HANDSHAKES,
-    MAX_OUTAGE_BACKOFF, RETIREMENT,
+    FIRST_BACKOFF, HANDSHAKE_TIMEOUT, HIGHER_ID_DELAY, MAX_BACKOFF, MAX_FIRST_ATTEMPTS, MAX_OUTAGE_BACKOFF,
+    RETIREMENT,
 };
 use pool::{Pool, lock};
 use quinn::AsyncUdpSocket;
@@ -69,11 +72,11 @@ pub use socket::{
     BULK_WINDOW_BYTES, CONTROL_WINDOW_BYTES, MAX_BULK_STREAMS, MAX_CONTROL_STREAMS, SOCKET_BUFFER_BYTES,
     STREAM_WINDOW_BYTES,
 };
+use stream::Priorities;
 pub(super) use stream::SMALL_MESSAGE_BYTES;
-use stream::{HandlerSlots, Priorities};
-pub use stream::{MAX_BULK_HANDLERS, MAX_CONTROL_HANDLERS};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::count::FrameCounters;
 use super::identity::{self, Identity, IdentityError, Plane};
@@ -241,8 +244,10 @@ pub enum ConnectFailure {
     AlreadyRunning(String),
 }
 
-/// Maximum number of refused connections that are remembered, so that a repeated refusal is logged only once.
-const MAX_LOGGED_REFUSALS: usize = 256;
+/// Maximum number of refusals that are remembered, so that a repeated refusal is logged only once.
+const MAX_LOGGED_REFUSALS: usize = 64;
+/// How long a refusal is remembered at least. This limits the rate at which peers can cause log lines.
+const REFUSAL_MEMORY: Duration = Duration::from_secs(60);
 
 /// The state that the transport's tasks share.
 struct Shared {
@@ -261,11 +266,11 @@ struct Shared {
     /// notified only when a request finds no connection.
     bulk_needs: watch::Sender<BTreeMap<NodeId, u32>>,
     frames: FrameCounters,
-    handlers: HandlerSlots,
+    slots: Slots,
     probes: Semaphore,
     handler: watch::Sender<Option<Arc<dyn Handler>>>,
     refusals: watch::Sender<Refusals>,
-    logged_refusals: Mutex<BTreeSet<String>>,
+    logged_refusals: Mutex<BTreeMap<String, Instant>>,
     failures: Mutex<BTreeMap<NodeId, ConnectFailure>>,
     closed: AtomicBool,
 }
@@ -304,9 +309,10 @@ impl Shared {
     fn is_news(&self, who: &impl fmt::Display, reason: &str) -> bool {
         let mut logged = lock(&self.logged_refusals);
         if logged.len() >= MAX_LOGGED_REFUSALS {
-            logged.clear();
+            logged.retain(|_, at| at.elapsed() < REFUSAL_MEMORY);
         }
-        logged.insert(format!("{who}: {reason}"))
+        logged.len() < MAX_LOGGED_REFUSALS
+            && logged.insert(format!("{who}: {reason}"), Instant::now()).is_none()
     }
 
     fn refused_connection(&self, who: impl fmt::Display, reason: &str) {
@@ -324,7 +330,9 @@ impl Shared {
     }
 
     fn refused_frame(&self, peer: NodeId, reason: &str) {
-        tracing::warn!(%peer, reason, "frame refused");
+        if self.is_news(&peer, reason) {
+            tracing::warn!(%peer, reason, "frame refused");
+        }
         self.note(format!("node {peer}: {reason}"), |refusals| refusals.frames += 1);
     }
 
@@ -410,7 +418,7 @@ impl QuicTransport {
             pool: Arc::new(Pool::new()),
             bulk_needs: watch::Sender::default(),
             frames: FrameCounters::default(),
-            handlers: HandlerSlots::new(),
+            slots: Slots::new(),
             probes: Semaphore::new(probe::MAX_PROBES),
             handler: watch::Sender::new(None),
             refusals: watch::Sender::new(Refusals::default()),
@@ -546,6 +554,22 @@ impl QuicTransport {
     pub fn granted_buffer_bytes(&self) -> usize {
         self.shared.granted_buffer
     }
+
+    async fn exchange(
+        &self,
+        to: NodeId,
+        class: Class,
+        request: Frame,
+        max_response_bytes: u64,
+    ) -> Result<Frame, TransportError> {
+        let request = stream::request(&self.shared, to, class, request, max_response_bytes);
+        let mut open = self.shared.pool.requests(to).map(silence::Requests::open);
+        let response = probe::unless_ended(&self.shared, to, request).await;
+        if let Some(open) = &mut open {
+            open.answered = matches!(response, Ok(_) | Err(TransportError::Refused { .. }));
+        }
+        response
+    }
 }
 
 #[async_trait]
@@ -559,13 +583,17 @@ impl Transport for QuicTransport {
     }
 
     async fn request(&self, to: NodeId, class: Class, request: Frame) -> Result<Frame, TransportError> {
-        let request = stream::request(&self.shared, to, class, request);
-        let mut open = self.shared.pool.requests(to).map(silence::Requests::open);
-        let response = probe::unless_ended(&self.shared, to, request).await;
-        if let Some(open) = &mut open {
-            open.answered = matches!(response, Ok(_) | Err(TransportError::Refused { .. }));
-        }
-        response
+        self.exchange(to, class, request, u64::MAX).await
+    }
+
+    async fn request_within(
+        &self,
+        to: NodeId,
+        class: Class,
+        request: Frame,
+        max_response_bytes: u64,
+    ) -> Result<Frame, TransportError> {
+        self.exchange(to, class, request, max_response_bytes).await
     }
 
     fn serve(&self, handler: Arc<dyn Handler>) {

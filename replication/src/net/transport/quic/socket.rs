@@ -141,10 +141,13 @@ impl ConnectionConfigs {
     }
 
     /// Returns the parameters of an accepted connection. Its lane is known only after the handshake, so it
-    /// starts as a bulk connection, and `link` adjusts control connections later.
+    /// starts as a bulk connection, and `link` adjusts it later. Until it is admitted, its window is small.
     pub(super) fn accepting(&self, initial_rtt: Duration) -> ServerConfig {
+        let mut transport = self.transport(Lane::Bulk, initial_rtt);
+        transport.receive_window(VarInt::from_u32(CONTROL_WINDOW_BYTES));
+
         let mut server = self.server.clone();
-        server.transport_config(Arc::new(self.transport(Lane::Bulk, initial_rtt)));
+        server.transport_config(Arc::new(transport));
         server
     }
 

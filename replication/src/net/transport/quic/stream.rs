@@ -4,26 +4,22 @@
 //! request's future is dropped, the requester aborts both directions of the stream, and the peer then drops
 //! the future of its handler. The responder enforces the size limits and answers any invalid frame with a
 //! refusal, which ends the stream but not the connection.
+//!
+//! The request of an untrusted peer needs the handler's permission, uses that peer's own slots, and has deadlines.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, ConnectionError, ReadError, RecvStream, SendStream, VarInt, WriteError};
-use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
 
 use super::Shared;
 use super::closing::ended_unused;
 use crate::checkpoint::NodeId;
-use crate::net::transport::frame::{self, Decoder, FrameError, Header, Status};
-use crate::net::transport::{Class, Frame, Lane, TransportError};
-
-/// Maximum number of requests handled concurrently on the control lane, over all peers. Further ones wait
-/// before their body is read.
-pub const MAX_CONTROL_HANDLERS: usize = 1024;
-/// Maximum number of requests handled concurrently on the bulk lane. It is lower than
-/// [`MAX_CONTROL_HANDLERS`], because each bulk request may hold a large body in memory.
-pub const MAX_BULK_HANDLERS: usize = 64;
+use crate::net::transport::frame::{self, Decoder, FrameError, HEADER_BYTES, Header, Status};
+use crate::net::transport::{Budget, Class, Frame, Handler, Lane, Refusal, TransportError};
 
 /// Error code of a stream that the requester cancelled.
 const CANCELLED: VarInt = VarInt::from_u32(1);
@@ -35,27 +31,6 @@ const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Bulk messages up to this size, such as receipts and requests for chunks, overtake larger ones.
 pub(crate) const SMALL_MESSAGE_BYTES: u64 = 4096;
-
-/// Limits how many requests are handled at once. The control and bulk lanes have separate limits, so that
-/// bulk requests never delay a vote.
-#[derive(Debug)]
-pub(super) struct HandlerSlots {
-    control: Semaphore,
-    bulk: Semaphore,
-}
-
-impl HandlerSlots {
-    pub(super) fn new() -> Self {
-        Self { control: Semaphore::new(MAX_CONTROL_HANDLERS), bulk: Semaphore::new(MAX_BULK_HANDLERS) }
-    }
-
-    fn of(&self, lane: Lane) -> &Semaphore {
-        match lane {
-            Lane::Control => &self.control,
-            Lane::Bulk => &self.bulk,
-        }
-    }
-}
 
 /// Decides the order in which a connection sends its messages. Higher priorities go first.
 #[derive(Debug, Default)]
@@ -104,8 +79,21 @@ enum ReceiveError {
     Stream(ReadError),
 }
 
-async fn receive(recv: &mut RecvStream, max_body_bytes: u64) -> Result<(Header, Frame), ReceiveError> {
-    let mut decoder = Decoder::new(max_body_bytes);
+/// Reads only the header of a frame into `decoder`, which then has not allocated anything.
+async fn receive_header(recv: &mut RecvStream, decoder: &mut Decoder) -> Result<Header, ReceiveError> {
+    let mut missing = HEADER_BYTES;
+    while let Some(chunk) = recv.read_chunk(missing, true).await.map_err(ReceiveError::Stream)? {
+        decoder.push(&chunk.bytes).map_err(ReceiveError::Frame)?;
+        if let Some(header) = decoder.header() {
+            return Ok(*header);
+        }
+        missing -= chunk.bytes.len();
+    }
+    Err(ReceiveError::Frame(FrameError::Truncated { missing: missing as u64 }))
+}
+
+/// Reads what `decoder` still lacks of its frame.
+async fn receive(recv: &mut RecvStream, mut decoder: Decoder) -> Result<(Header, Frame), ReceiveError> {
     while let Some(chunk) = recv.read_chunk(CHUNK_BYTES, true).await.map_err(ReceiveError::Stream)? {
         decoder.push(&chunk.bytes).map_err(ReceiveError::Frame)?;
     }
@@ -118,6 +106,7 @@ pub(super) async fn request(
     peer: NodeId,
     class: Class,
     request: Frame,
+    max_response_bytes: u64,
 ) -> Result<Frame, TransportError> {
     let request = shared.config.corruption.falsified(&request, shared.signer.as_ref()).unwrap_or(request);
     let lane = class.lane();
@@ -129,7 +118,7 @@ pub(super) async fn request(
         shared.config.corruption.apply(&mut buffers);
         let connection = shared.connection(peer, lane).await;
         let connection = connection.ok_or_else(|| shared.gone(TransportError::Unreachable { peer }))?;
-        let answer = ask(shared, (peer, &connection), class, (&request, buffers)).await;
+        let answer = ask(shared, (peer, &connection), class, (&request, buffers), max_response_bytes).await;
         // Retry if the peer closed the connection as unused before it read the request. One retry is enough,
         // because the new connection cannot have been unused for long.
         if answer.is_ok() || repeated || !ended_unused(&connection) {
@@ -145,6 +134,7 @@ async fn ask(
     (peer, connection): (NodeId, &Connection),
     class: Class,
     (request, mut buffers): (&Frame, Vec<Bytes>),
+    max_response_bytes: u64,
 ) -> Result<Frame, TransportError> {
     let interrupted = |reason: String| shared.gone(TransportError::Interrupted { peer, reason });
     let (send, recv) =
@@ -166,11 +156,18 @@ async fn ask(
         Err(error) => return Err(interrupted(error.to_string())),
     }
 
-    let received = receive(&mut halves.recv, shared.config.max_body_bytes).await;
-    let (header, response) = received.map_err(|error| match error {
+    let failed = |error| match error {
         ReceiveError::Frame(error) => interrupted(format!("its response is invalid: {error}")),
         ReceiveError::Stream(error) => interrupted(describe(&error)),
-    })?;
+    };
+    let mut decoder = Decoder::new(shared.config.max_body_bytes);
+    if max_response_bytes < u64::MAX {
+        let bytes = receive_header(&mut halves.recv, &mut decoder).await.map_err(failed)?.payload_bytes();
+        if bytes > max_response_bytes {
+            return Err(TransportError::TooLarge { bytes, limit: max_response_bytes });
+        }
+    }
+    let (header, response) = receive(&mut halves.recv, decoder).await.map_err(failed)?;
     halves.done = true;
     shared.frames.received(class, frame::encoded_len(&response));
 
@@ -204,8 +201,6 @@ pub(super) async fn answer(
     send: SendStream,
     recv: RecvStream,
 ) {
-    // Acquiring cannot fail, because the semaphore is never closed.
-    let Ok(_slot) = shared.handlers.of(lane).acquire().await else { return };
     let cancelled = send.stopped();
     let mut halves = Halves { send, recv, done: false };
     tokio::select! {
@@ -216,36 +211,108 @@ pub(super) async fn answer(
     }
 }
 
-async fn exchange(shared: &Shared, peer: NodeId, lane: Lane, halves: &mut Halves) {
-    let (header, request) = match receive(&mut halves.recv, shared.config.max_body_bytes).await {
-        Ok(received) => received,
-        Err(ReceiveError::Stream(error)) => {
-            tracing::debug!(%peer, %error, "request not received");
-            return;
-        }
-        Err(ReceiveError::Frame(error)) => {
-            return refuse(shared, peer, &error.to_string(), halves).await;
-        }
-    };
+/// Why a request does not reach the handler.
+enum Rejection {
+    Refused(String),
+    Lost(ReadError),
+}
 
-    let class = header.class;
-    if header.status != Status::Request || class.lane() != lane {
-        return refuse(shared, peer, "not a request of this lane", halves).await;
+impl From<ReceiveError> for Rejection {
+    fn from(error: ReceiveError) -> Self {
+        match error {
+            ReceiveError::Frame(error) => Self::Refused(error.to_string()),
+            ReceiveError::Stream(error) => Self::Lost(error),
+        }
     }
-    shared.frames.received(class, frame::encoded_len(&request));
+}
 
+async fn exchange(shared: &Shared, peer: NodeId, lane: Lane, halves: &mut Halves) {
     let mut handler = shared.handler.subscribe();
-    let handler = match handler.wait_for(Option::is_some).await {
-        Ok(handler) => handler.clone(),
-        Err(_) => return,
-    };
+    let handler = handler.wait_for(Option::is_some).await.ok().and_then(|handler| handler.clone());
     let Some(handler) = handler else { return };
 
-    let (status, response) = match handler.handle(peer, request).await {
-        Ok(response) => (Status::Response, response),
-        Err(refusal) => (Status::Refusal, frame::refusal(&refusal.0)),
+    let responder = Responder { shared, handler: &*handler, peer, lane };
+    let served = match handler.budget(peer) {
+        // Boxed, so that its timers do not enlarge the task of every request.
+        Some(budget) => Box::pin(responder.serve_untrusted(budget, halves)).await,
+        None => responder.serve_trusted(halves).await,
     };
-    respond(shared, peer, class, status, &response, halves).await;
+
+    match served {
+        Ok(()) => {}
+        Err(Rejection::Refused(reason)) => refuse(shared, peer, &reason, halves).await,
+        Err(Rejection::Lost(error)) => tracing::debug!(%peer, %error, "request not received"),
+    }
+}
+
+/// Serves one request of `peer`.
+struct Responder<'a> {
+    shared: &'a Shared,
+    handler: &'a dyn Handler,
+    peer: NodeId,
+    lane: Lane,
+}
+
+impl Responder<'_> {
+    async fn serve_trusted(&self, halves: &mut Halves) -> Result<(), Rejection> {
+        let _slot = self.shared.slots.trusted.of(self.lane).acquire().await;
+        let decoder = Decoder::new(self.shared.config.max_body_bytes);
+        let (header, request) = receive(&mut halves.recv, decoder).await?;
+
+        let (status, response) = self.handle(header, request).await?;
+        respond(self.shared, self.peer, header.class, status, &response, halves).await;
+        Ok(())
+    }
+
+    async fn serve_untrusted(&self, budget: Budget, halves: &mut Halves) -> Result<(), Rejection> {
+        let late = |_| Rejection::Refused(format!("a request did not arrive within {:?}", budget.timeout));
+        let mut decoder = Decoder::new(self.shared.config.max_body_bytes);
+        let header = receive_header(&mut halves.recv, &mut decoder);
+        let header = timeout(budget.timeout, header).await.map_err(late)??;
+        self.check_lane(header)?;
+        self.handler.permit(self.peer, &header).map_err(|Refusal(reason)| Rejection::Refused(reason))?;
+
+        let slots = self.shared.slots.of(self.peer, budget);
+        let _slot = slots.requests.of(self.lane).acquire().await;
+        let (_, request) =
+            timeout(budget.timeout, receive(&mut halves.recv, decoder)).await.map_err(late)??;
+
+        let (status, response) = self.handle(header, request).await?;
+        tokio::select! {
+            biased;
+            () = respond(self.shared, self.peer, header.class, status, &response, halves) => {}
+            () = self.stalled(budget.timeout) => self.shared.refused_frame(self.peer, "it does not read a response"),
+        }
+        Ok(())
+    }
+
+    fn check_lane(&self, header: Header) -> Result<(), Rejection> {
+        let is_valid = header.status == Status::Request && header.class.lane() == self.lane;
+        is_valid.then_some(()).ok_or_else(|| Rejection::Refused("not a request of this lane".into()))
+    }
+
+    async fn handle(&self, header: Header, request: Frame) -> Result<(Status, Frame), Rejection> {
+        self.check_lane(header)?;
+        self.shared.frames.received(header.class, frame::encoded_len(&request));
+
+        Ok(match self.handler.handle(self.peer, request).await {
+            Ok(response) => (Status::Response, response),
+            Err(refusal) => (Status::Refusal, frame::refusal(&refusal.0)),
+        })
+    }
+
+    /// Waits until the connection has sent no data for `period`. On a slow link, a response may wait much longer
+    /// than that behind others.
+    async fn stalled(&self, period: Duration) {
+        let sent_frames = || Some(self.shared.pool.live(self.peer, self.lane)?.stats().frame_tx.stream);
+        loop {
+            let before = sent_frames();
+            sleep(period).await;
+            if sent_frames() == before {
+                return;
+            }
+        }
+    }
 }
 
 /// Refuses an invalid request. Neither the request nor the refusal appears in the frame counts, because an
