@@ -4,6 +4,8 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
+use replication::support::private;
+
 /// Prefix of the temporary file that a crash may leave next to the file that was being written.
 const TEMPORARY_PREFIX: &str = ".checkpoint-write";
 
@@ -18,7 +20,8 @@ pub(crate) enum IfExists {
 
 /// Writes the file `path` atomically. Only its owner can read it.
 pub(crate) fn write(path: &Path, content: &[u8], if_exists: IfExists) -> io::Result<()> {
-    let mut file = tempfile::Builder::new().prefix(TEMPORARY_PREFIX).tempfile_in(parent(path))?;
+    let mut file =
+        tempfile::Builder::new().prefix(TEMPORARY_PREFIX).make_in(parent(path), private::create_new)?;
     file.write_all(content)?;
     file.as_file().sync_all()?;
 

@@ -9,6 +9,7 @@ use std::io::{self, BufRead as _, BufReader};
 use std::path::Path;
 
 use anyhow::Context as _;
+use replication::support::private;
 use serde::Deserialize;
 
 use crate::client::Client;
@@ -75,7 +76,7 @@ fn read_journal(folder: &Path) -> io::Result<Rows> {
 }
 
 fn write_csv(rows: &Rows, path: &Path) -> io::Result<()> {
-    let file = File::create_new(path)?;
+    let file = private::create_new(path)?;
     let mut writer = csv::Writer::from_writer(&file);
     writer.write_record(["round", "source", "metric", "value"])?;
     for ((round, source, name), value) in rows {

@@ -1,7 +1,6 @@
 //! The `serve` and `cluster` subcommands.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -12,6 +11,7 @@ use clap::Args;
 use common::flower::MAX_TRAINERS;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
+use replication::support::private;
 use replication::{Bootstrap, NodeId};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
@@ -332,7 +332,7 @@ impl ServeArgs {
 }
 
 fn create_store_dir(dir: &Path) -> Result<(), BadInput> {
-    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    let created = private::create_dir_all(dir);
     created.and_then(|()| durable::sync(dir)).map_err(|error| {
         BadInput(format!(
             "--store {}: cannot be created ({error}); name a folder that can be written",

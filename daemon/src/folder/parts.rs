@@ -1,9 +1,9 @@
 //! Writes a stream as a series of files of limited size. All functions block.
 
-use std::fs::File;
 use std::io::{self, BufWriter, Read};
 use std::path::{Path, PathBuf};
 
+use replication::support::private;
 use rustix::fs::{Advice, fadvise};
 use serde::{Deserialize, Serialize};
 
@@ -42,8 +42,7 @@ pub(crate) fn write_parts(
 }
 
 fn write_part(path: &Path, content: impl Read, bytes: u64) -> io::Result<Part> {
-    let mut file =
-        BufWriter::with_capacity(PIECE_BYTES, File::options().write(true).create_new(true).open(path)?);
+    let mut file = BufWriter::with_capacity(PIECE_BYTES, private::create_new(path)?);
     let mut hasher = blake3::Hasher::new();
     if io::copy(&mut Hashing(content.take(bytes), &mut hasher), &mut file)? != bytes {
         return Err(incomplete());

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read};
-use std::os::unix::fs::{OpenOptionsExt as _, symlink};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 
+use replication::support::private;
 use replication::{FileEntry, FileKind, Paths};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
@@ -20,8 +21,12 @@ pub(crate) fn write_file(path: &Path, entry: &FileEntry, content: impl Read) -> 
 }
 
 fn write_unsynced(path: &Path, entry: &FileEntry, mut content: impl Read) -> io::Result<File> {
-    let mode = if entry.kind == FileKind::Executable { 0o777 } else { 0o666 };
-    let file = File::options().write(true).create_new(true).mode(mode).open(path)?;
+    let file = private::create_new(path)?;
+    if entry.kind == FileKind::Executable {
+        // Some file systems have no permissions.
+        let _ = file.set_permissions(private::owner_only());
+    }
+
     let mut file = BufWriter::with_capacity(PIECE_BYTES, file);
     if io::copy(&mut content, &mut file)? != entry.bytes {
         return Err(incomplete());
@@ -34,7 +39,7 @@ fn write_unsynced(path: &Path, entry: &FileEntry, mut content: impl Read) -> io:
 /// Unpacks the tar stream `archive` into the new folder `root`, and syncs it. Fails if the archive is
 /// incomplete, or if a path or a link leaves the folder.
 pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<()> {
-    fs::create_dir(root)?;
+    private::ensure_dir(root)?;
     // `syncfs` reports the write errors that occur after the file was opened.
     let file_system = File::open(root)?;
 
@@ -49,7 +54,7 @@ pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<()> {
         let parents = Path::new(&entry.path).ancestors().skip(usize::from(entry.kind != FileKind::Folder));
         for folder in parents.map(|folder| root.join(folder)) {
             if folders.insert(folder.clone()) {
-                fs::create_dir_all(folder)?;
+                private::create_dir_all(&folder)?;
             }
         }
 

@@ -258,7 +258,7 @@ def _require_replaceable(path: Path, folder: bool) -> None:
         )
 
 
-def _write_file(path: Path, pieces: Iterable[bytes], mode: int = 0o666) -> int:
+def _write_file(path: Path, pieces: Iterable[bytes], mode: int = 0o600) -> int:
     with open(path, "xb", opener=partial(os.open, mode=mode)) as file:
         file.writelines(pieces)
         file.flush()
@@ -271,7 +271,7 @@ def _unpack(folder: Path, pieces: Iterable[bytes]) -> int:
 
     Does not use `extractall`, which cannot reject unsafe paths before Python 3.11.4.
     """
-    folder.mkdir()
+    folder.mkdir(mode=0o700)
     size = 0
     stream = _Reader(pieces)
     entries: dict[PurePosixPath, tarfile.TarInfo] = {}
@@ -293,7 +293,7 @@ def _unpack(folder: Path, pieces: Iterable[bytes]) -> int:
                 raise tarfile.TarError(f"{entry.name!r} is not a file, folder or link inside the folder")
             (folder / (name if entry.isdir() else name.parent)).mkdir(parents=True, exist_ok=True)
             if entry.isreg() and (content := archive.extractfile(entry)):
-                mode = 0o777 if entry.mode & stat.S_IXUSR else 0o666
+                mode = 0o700 if entry.mode & stat.S_IXUSR else 0o600
                 size += _write_file(folder / name, iter(partial(content.read, PIECE_BYTES), b""), mode)
             entries[name] = entry
     # tarfile takes a cut between two entries for the end. Reading on lets the transport notice the cut.

@@ -5,5 +5,6 @@ pub mod duration;
 pub(crate) mod hash;
 pub mod limit;
 pub mod options;
+pub mod private;
 pub mod supervisor;
 pub mod work;

@@ -14,13 +14,13 @@
 //! before a manifest without it is on disk. A backup that is killed at any point therefore stays usable.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use indicatif::ProgressBar;
+use replication::support::private;
 use serde::{Deserialize, Serialize};
 
 use crate::BadInput;
@@ -31,6 +31,7 @@ use crate::http::CheckpointInfo;
 use crate::jobs::{Identity, JobName, JobState, Retention};
 
 const MANIFEST: &str = "backup.json";
+const JOBS: &str = "jobs";
 const LOCK: &str = ".checkpoint-lock";
 const NOT_KEPT: &str = "the disk has not kept what was written, so use another one";
 const FORMAT: u32 = 2;
@@ -115,7 +116,7 @@ pub(super) struct Directory {
 impl Directory {
     /// Opens a backup for reading. It may be on a read-only disk.
     pub(super) fn open(root: &Path) -> anyhow::Result<Self> {
-        let lock = File::open(root.join(LOCK)).ok();
+        let lock = private::open(&root.join(LOCK), File::options().read(true)).ok();
         if lock.as_ref().is_some_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock))) {
             bail!(in_use(root));
         }
@@ -134,14 +135,9 @@ impl Directory {
 
         let unwritable =
             |error| BadInput(format!("{shown} cannot be written ({error}); name another folder"));
-        DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(unwritable)?;
-        let lock = File::options()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .custom_flags(libc::O_NOFOLLOW)
-            .open(root.join(LOCK))
-            .map_err(unwritable)?;
+        private::create_dir_all(root).map_err(unwritable)?;
+        let lock =
+            private::open(&root.join(LOCK), File::options().write(true).create(true)).map_err(unwritable)?;
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => bail!(in_use(root)),
             Err(error) => {
@@ -169,7 +165,7 @@ impl Directory {
     }
 
     fn folder_of(&self, job: &JobName) -> PathBuf {
-        self.root.join("jobs").join(folder_name(job))
+        self.root.join(JOBS).join(folder_name(job))
     }
 
     /// Returns the paths of a checkpoint's first part and of its index.
@@ -215,7 +211,8 @@ impl Directory {
         let parts = written.await.with_context(context)?;
 
         let folder = self.folder_of(job);
-        fs::create_dir_all(&folder).with_context(context)?;
+        private::ensure_dir(&self.root.join(JOBS)).with_context(context)?;
+        private::ensure_dir(&folder).with_context(context)?;
         for number in 0..parts.len() {
             fs::rename(part_path(&staged, number), part_path(&first, number)).with_context(context)?;
         }

@@ -231,7 +231,7 @@ impl Runner {
         let lock = locked.map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => in_use(),
             _ => self.refuse(format_args!(
-                "cannot write to it or next to it ({error}); name a folder inside a writable one"
+                "cannot write to it or next to it ({error}); name a folder inside a writable one of your own"
             )),
         })?;
         let killed = kill_leftovers(&lock.tag).await?;

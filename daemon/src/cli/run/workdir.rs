@@ -7,6 +7,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use replication::support::private;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 
@@ -83,8 +84,12 @@ impl Workdir {
         Some(Self { path, exclude, owner_file, aside })
     }
 
+    fn open_owner_file(&self) -> io::Result<File> {
+        private::open(&self.owner_file, File::options().read(true))
+    }
+
     pub(super) fn owner(&self) -> Option<Owner> {
-        let text = fs::read_to_string(&self.owner_file).ok()?;
+        let text = self.open_owner_file().and_then(io::read_to_string).ok()?;
         text.lines().rev().find_map(|line| serde_json::from_str(line).ok())
     }
 
@@ -99,15 +104,19 @@ impl Workdir {
     }
 
     pub(super) fn is_locked(&self) -> bool {
-        File::open(&self.owner_file).is_ok_and(|file| file.try_lock().is_err())
+        self.open_owner_file().is_ok_and(|file| file.try_lock().is_err())
     }
 
     /// Creates the folder and locks it. The error is `WouldBlock` if another `run` has the lock.
     pub(super) fn lock(&self) -> io::Result<Lock> {
-        fs::create_dir_all(&self.path)?;
-        let file = File::options().create(true).append(true).open(&self.owner_file)?;
+        private::create_dir_all(&self.path)?;
+        let file = private::open(&self.owner_file, File::options().create(true).append(true))?;
         file.try_lock()?;
+
         let metadata = file.metadata()?;
+        if metadata.nlink() > 1 {
+            return Err(io::Error::other(format!("{} is a hard link", self.owner_file.display())));
+        }
         Ok(Lock { tag: format!("{}:{}", metadata.dev(), metadata.ino()), file })
     }
 
@@ -124,10 +133,14 @@ impl Workdir {
 
     /// Creates an empty folder for a download, which is removed when the result is dropped.
     pub(super) fn staging(&self) -> io::Result<tempfile::TempDir> {
-        fs::create_dir_all(&self.path)?;
+        private::create_dir_all(&self.path)?;
         // A killed `run` leaves it behind, with nothing in it that the store lacks.
         let _ = fs::remove_dir_all(self.path.join(STAGING));
-        tempfile::Builder::new().prefix(STAGING).rand_bytes(0).tempdir_in(&self.path)
+        tempfile::Builder::new()
+            .prefix(STAGING)
+            .rand_bytes(0)
+            .permissions(private::owner_only())
+            .tempdir_in(&self.path)
     }
 
     /// Replaces the folder's content with that of `staged`, which is inside [`staging`](Self::staging) and need
@@ -220,6 +233,13 @@ impl Swap<'_> {
         Ok(())
     }
 
+    fn create_parent(&self, path: &Path) -> io::Result<()> {
+        if path.starts_with(&self.aside) {
+            private::ensure_dir(&self.workdir.aside)?;
+        }
+        path.parent().map_or(Ok(()), private::create_dir_all)
+    }
+
     fn apply(&self) -> io::Result<()> {
         let set_modes = |extra| {
             for (folder, mode) in &self.read_only {
@@ -230,7 +250,7 @@ impl Swap<'_> {
 
         set_modes(OWNER_WRITE);
         for (done, Rename { from, to }) in self.renames.iter().enumerate() {
-            let renamed = to.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::rename(from, to));
+            let renamed = self.create_parent(to).and_then(|()| fs::rename(from, to));
             if let Err(error) = renamed {
                 self.renames[..done].iter().rev().for_each(|Rename { from, to }| _ = fs::rename(to, from));
                 set_modes(0);

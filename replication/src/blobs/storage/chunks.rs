@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::error::StorageError;
 use super::simulated::Gate;
+use crate::support::private;
 
 /// Free disk space that is kept for the database, in bytes. Chunks must not use it: even deleting a
 /// checkpoint writes to the database, so a completely full disk could not be cleaned up.
@@ -112,7 +113,7 @@ impl ChunkFile {
     pub(super) fn open(path: &Path) -> Result<Self, StorageError> {
         let name = path.display().to_string();
         let open = || {
-            let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+            let file = private::open(path, OpenOptions::new().read(true).write(true).create(true))?;
             super::sync_parent(path)?;
             Ok(Backing::File(file))
         };

@@ -27,6 +27,7 @@ use super::medium::SharedBackend;
 use super::overlay::Overlay;
 use super::wal::Changes;
 use super::wal::{LOG_BYTES, Logged, Space, Wal};
+use crate::support::private;
 
 /// Version of the table format.
 const FORMAT: u32 = 3;
@@ -125,7 +126,7 @@ impl Database {
         let file = path.display().to_string();
         let io = |error: std::io::Error| explain(&file, redb::Error::Io(error));
         // redb's locks need a file that is open for writing.
-        let opened = fs::OpenOptions::new().read(true).write(true).open(path).map_err(io)?;
+        let opened = private::open(path, fs::OpenOptions::new().read(true).write(true)).map_err(io)?;
         if opened.metadata().map_err(io)?.len() == 0 {
             return Err(StorageError::Damaged { file, reason: "it is empty".into() });
         }
@@ -152,7 +153,7 @@ impl Database {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(io(error)),
             _ => {}
         }
-        let made = fs::OpenOptions::new().read(true).write(true).create_new(true).open(&unfinished);
+        let made = private::open(&unfinished, fs::OpenOptions::new().read(true).write(true).create_new(true));
         let medium = SharedBackend::of_file(made.map_err(io)?).map_err(|error| explain(&file, error))?;
         drop(Self::on(medium, file.clone())?);
         fs::rename(&unfinished, path).map_err(io)?;

@@ -20,6 +20,7 @@ use super::RESERVED_BYTES;
 use super::error::StorageError;
 use super::simulated::Gate;
 use crate::checkpoint::MAX_CHUNK_BYTES;
+use crate::support::private;
 
 /// One page, so that the kernel need not read the old content first.
 const PROBE_BYTES: usize = 4096;
@@ -124,7 +125,7 @@ impl Probe {
 }
 
 fn write(path: &Path, bytes: usize) -> io::Result<()> {
-    let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
+    let file = private::open(path, OpenOptions::new().write(true).create(true))?;
     // Unlike `write_all_at`, this makes the system call even for zero bytes.
     if file.write_at(&[1; PROBE_BYTES][..bytes], 0)? < bytes {
         return Err(ErrorKind::StorageFull.into());
