@@ -786,7 +786,10 @@ async fn upload(
                 }
                 _ => jobs.commit(job, round, fence, &blob, metric).await.map(Some),
             };
-            stored.inspect(|_| activity.succeeded())
+            stored.inspect(|stored| match stored {
+                Some(stored) => activity.stored(stored.round),
+                None => activity.succeeded(),
+            })
         };
 
         Ok(match stored.await.map_err(|error| Problem::of(&jobs, error))? {

@@ -105,6 +105,8 @@ struct Entry {
     requests: BTreeMap<u64, Running>,
     /// Whether the last request has failed.
     is_failing: bool,
+    /// The rounds that the last two puts have returned.
+    put_rounds: [Option<u64>; 2],
 }
 
 /// A request of a lease holder.
@@ -130,7 +132,15 @@ pub(super) struct Circumstances {
 
 impl Entry {
     fn new(job: JobName, state: watch::Sender<LeaseState>, held: Held) -> Self {
-        Self { job, state, held, progressed: Instant::now(), requests: BTreeMap::new(), is_failing: false }
+        Self {
+            job,
+            state,
+            held,
+            progressed: Instant::now(),
+            requests: BTreeMap::new(),
+            is_failing: false,
+            put_rounds: [None; 2],
+        }
     }
 
     fn abandon(&mut self) {
@@ -488,6 +498,25 @@ impl Activity {
             });
             polled
         })
+    }
+
+    /// Records that the request was a put that has returned `round`. The same round again means that nothing was
+    /// stored. That counts as progress only once, because it may be a retry, or a final save after the last step.
+    pub(crate) fn stored(&mut self, round: u64) {
+        let Some((claims, id)) = &self.claim else { return };
+        let State { entries, ended, .. } = &mut *lock(&claims.state);
+        let Some(entry) = entries.get_mut(id) else { return };
+        entry.requests.remove(&self.request);
+        entry.is_failing = false;
+
+        let now = Instant::now();
+        if entry.put_rounds != [Some(round); 2] {
+            entry.put_rounds = [entry.put_rounds[1], Some(round)];
+            entry.progressed = now;
+        } else if let Some(reason) = entry.token().and_then(|_| entry.lack_of_progress(now)) {
+            // The periodic check may always find the next put moving bytes.
+            entry.end(*id, reason, ended);
+        }
     }
 
     /// Records that the request has succeeded. Each further call restarts the progress timeout, for a

@@ -275,6 +275,10 @@ async fn read(node: &Node, catalog: &Catalog, stored: &Stored) -> Result<PinnedB
             let census = Census::take(node, std::slice::from_ref(catalog)).await;
             Err(census.explain(catalog, stored).unwrap_or(error.into()))
         }
+        Err(StoreError::DiskFull { reason }) => Err(Error::DiskFull(format!(
+            "this host has no room for round {} of job {}, so read it on another host ({reason})",
+            stored.round, catalog.job
+        ))),
         fetched => Ok(fetched?),
     }
 }

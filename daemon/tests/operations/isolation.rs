@@ -77,6 +77,10 @@ fn a_new_disk_is_refilled_without_the_checkpoint_that_does_not_fit() {
     let _small = hosts.start_on_small_disk(1, "--node 1");
     status_shows(&hosts, 2, "node 1 has no room for job large");
     hosts.exits(1, "date > model && checkpoint-store put --job own model", 0, "stored round 2");
+
+    for read in ["get --job large large", "backup backup"] {
+        hosts.exits(1, &format!("checkpoint-store {read}"), 1, "read it on another host");
+    }
 }
 
 #[test]

@@ -416,3 +416,33 @@ fn the_quick_start_of_the_readme_works_when_it_is_pasted() {
     fs::write(hosts.dir(1).join("train"), "date > ckpt/model && checkpoint-store put ckpt").unwrap();
     hosts.exits(1, &format!("set -e; trap 'kill $!' EXIT\n{script}"), 0, "finished  ");
 }
+
+#[test]
+fn putting_an_unchanged_folder_again_and_again_is_no_progress() {
+    let hosts = Hosts::single();
+    let script = "date > ckpt/model; while :; do checkpoint-store put ckpt; done";
+    let _run = start(&hosts, 1, "--progress-timeout 1", script);
+    logs(&hosts, 1, "the trainer made no progress");
+}
+
+#[test]
+fn a_folder_is_kept_although_run_was_killed_before_it_recorded_the_lineage() {
+    let mut hosts = Hosts::single();
+    let script = "echo $$ > pid; until [ -e go ]; do sleep 0.05; done
+        echo 1 > ckpt/model; checkpoint-store put ckpt; echo 2 > ckpt/model; echo $$ > pid";
+    let run = start(&hosts, 1, "", script);
+    take_pid(&hosts, 1, "pid");
+    run.signal(Signal::STOP);
+    hosts.ok(1, "touch go");
+    take_pid(&hosts, 1, "pid");
+    drop(run);
+
+    hosts.stop(1);
+    hosts.ok(1, "rm -r store serve.log");
+    hosts.start(1, "");
+    hosts.logs(1, "ready for jobs");
+
+    let run = "checkpoint-store run --job j --dir ckpt -- grep 2 ckpt/model";
+    hosts.exits(1, run, 2, "`checkpoint-store put --job j ckpt`");
+    hosts.ok(1, &format!("checkpoint-store put --job j ckpt && {run}"));
+}
