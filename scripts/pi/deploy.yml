@@ -24,11 +24,22 @@
         state: directory
         mode: "0755"
 
-    - name: Copy the program
+    - name: Find the login user
+      ansible.builtin.command:
+        argv: ["id", "--user"]
+      become: false
+      vars:
+        ansible_become: false
+      register: login
+      changed_when: false
+
+    # Whoever can run the program can capture everybody's packets. The kernel drops the capabilities if its owner changes it.
+    - name: Copy the program, for the login user only
       ansible.builtin.copy:
         src: "{{ binary }}"
         dest: "{{ program }}"
-        mode: "0755"
+        owner: "{{ login.stdout }}"
+        mode: "0500"
 
     - name: Read the program's capabilities
       ansible.builtin.command:
@@ -61,7 +72,8 @@
       ansible.builtin.copy:
         src: "{{ shards }}/{{ inventory_hostname }}.tar.gz"
         dest: "{{ data_file }}"
-        mode: "0644"
+        owner: "{{ login.stdout }}"
+        mode: "0600"
       when: shards is defined
 
     - name: Print the version

@@ -2,6 +2,7 @@
 //! services, packages and CPU settings are not touched.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
@@ -76,6 +77,7 @@ impl Stage {
         assert!(strip.arg("-o").arg(&binary).arg(PROGRAM).status().unwrap().success());
         let deployed = json!({ "binary": binary });
         self.play("deploy.yml", &deployed);
+        assert_eq!(fs::metadata(self.program(1)).unwrap().mode() & 0o077, 0, "other users could capture");
         let again = self.play("deploy.yml", &deployed);
         assert_eq!(again.matches("changed=0").count() as u64, self.boards, "{again}");
     }
