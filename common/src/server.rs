@@ -1,5 +1,6 @@
 //! Serves HTTP on a TCP port or a Unix socket. Slow clients time out and the number of connections is
-//! limited, so that clients cannot use up the file descriptors that the store needs.
+//! limited, so that clients cannot use up the file descriptors that the store needs. A connection of a user who has
+//! no [`Access`] reaches no route, and does not count towards that limit.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -18,14 +19,15 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tower::ServiceExt as _;
 
-use super::peer::Peer;
+use crate::peer;
+use crate::user::{ROOT_UID, User, is_own_or_root, own_uid};
 
 /// How long a client may take to send a request's headers. An idle connection is also closed after this time.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,17 +42,70 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// holds or waits for a lease occupies one connection.
 pub const MAX_CONNECTIONS: usize = 512;
 
-/// A TCP or Unix socket connection.
-pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+/// How many refused connections are told why at once. Further ones are just closed.
+const MAX_REFUSALS: usize = 16;
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
+/// Who may use a [`Listener`].
+#[derive(Debug, Clone)]
+pub enum Access {
+    /// Everybody who can reach it.
+    Public,
+    /// These users of this machine. Each request carries its [`User`] as an extension.
+    Users(Vec<User>),
+}
+
+impl Access {
+    /// Admits this process's user, root, and `guests`.
+    #[must_use]
+    pub fn private(guests: &[User]) -> Self {
+        let mut users = vec![User::from_uid(own_uid()), User::from_uid(ROOT_UID)];
+        users.extend_from_slice(guests);
+        Self::Users(users)
+    }
+
+    fn socket_mode(&self) -> u32 {
+        match self {
+            Self::Users(users) if users.iter().all(|user| is_own_or_root(user.uid)) => 0o600,
+            _ => 0o666,
+        }
+    }
+}
+
+/// A TCP or Unix socket connection.
+pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {
+    /// Returns the user id of the client at the other end, if it is a process of this machine.
+    fn client_uid(&self) -> Option<u32>;
+
+    /// Returns the user id of the server at the other end, if it is a process of this machine.
+    fn server_uid(&self) -> Option<u32>;
+}
+
+impl Socket for TcpStream {
+    fn client_uid(&self) -> Option<u32> {
+        peer::socket_uid(self.peer_addr().ok()?, self.local_addr().ok()?)
+    }
+
+    fn server_uid(&self) -> Option<u32> {
+        peer::server_uid(self.peer_addr().ok()?, self.local_addr().ok()?)
+    }
+}
+
+impl Socket for UnixStream {
+    fn client_uid(&self) -> Option<u32> {
+        Some(self.peer_cred().ok()?.uid())
+    }
+
+    fn server_uid(&self) -> Option<u32> {
+        self.client_uid()
+    }
+}
 
 /// Where a daemon serves its HTTP interface: `http://IP:PORT` or `unix:PATH`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Endpoint {
-    /// A TCP port. On loopback, every user of the host can use it.
+    /// A TCP port.
     Tcp(SocketAddr),
-    /// A Unix socket, which only the daemon's user and root can use.
+    /// A Unix socket.
     Unix(PathBuf),
 }
 
@@ -87,10 +142,10 @@ impl Endpoint {
     ///
     /// # Errors
     /// The address is in use, or not available.
-    pub async fn bind(&self) -> anyhow::Result<Listener> {
+    pub async fn bind(&self, access: Access) -> anyhow::Result<Listener> {
         let bound = async {
             let path = match self {
-                Self::Tcp(address) => return TcpListener::bind(address).await.map(Listener::Tcp),
+                Self::Tcp(address) => return TcpListener::bind(address).await.map(Bound::Tcp),
                 Self::Unix(path) => path,
             };
             let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
@@ -101,18 +156,19 @@ impl Endpoint {
             }
 
             let listener = UnixListener::bind(path)?;
-            std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
-            Ok(Listener::Unix(listener))
+            std::fs::set_permissions(path, std::fs::Permissions::from_mode(access.socket_mode()))?;
+            Ok(Bound::Unix(listener))
         };
 
-        bound.await.map_err(|error| {
+        let socket = bound.await.map_err(|error| {
             let remedy = if error.kind() == ErrorKind::AddrInUse {
                 "stop the process that uses it, or choose"
             } else {
                 "choose"
             };
             anyhow::anyhow!("cannot serve HTTP at {self} ({error}); {remedy} another address")
-        })
+        })?;
+        Ok(Listener { socket, access })
     }
 
     /// Connects to the endpoint.
@@ -133,37 +189,46 @@ fn without_delay(stream: TcpStream) -> TcpStream {
 
 /// A socket that listens at an [`Endpoint`].
 #[derive(Debug)]
-pub enum Listener {
-    /// On a TCP port.
+pub struct Listener {
+    socket: Bound,
+    access: Access,
+}
+
+#[derive(Debug)]
+enum Bound {
     Tcp(TcpListener),
-    /// On a Unix socket.
     Unix(UnixListener),
 }
 
 impl Listener {
+    /// Admits everybody who can reach `listener`.
+    #[must_use]
+    pub fn public(listener: TcpListener) -> Self {
+        Self { socket: Bound::Tcp(listener), access: Access::Public }
+    }
+
     /// Serves the daemon's `routes` until the future is dropped. Requests have no time limit here, because
     /// the store itself aborts a stalled write.
     pub async fn serve(self, routes: Router) {
         self.serve_limited(routes, MAX_CONNECTIONS, Duration::MAX).await;
     }
 
-    async fn accept(&self) -> std::io::Result<(Box<dyn Socket>, Peer)> {
-        match self {
-            Self::Tcp(listener) => {
-                let (stream, client) = listener.accept().await?;
-                let peer = Peer::Tcp { client, server: stream.local_addr()? };
-                Ok((Box::new(without_delay(stream)), peer))
+    /// Waits for a connection that has access. Adds a task to `refusals` for the others.
+    async fn accept(&self, refusals: &mut JoinSet<()>) -> std::io::Result<(Box<dyn Socket>, Option<User>)> {
+        loop {
+            let stream: Box<dyn Socket> = match &self.socket {
+                Bound::Tcp(listener) => Box::new(without_delay(listener.accept().await?.0)),
+                Bound::Unix(listener) => Box::new(listener.accept().await?.0),
+            };
+            let Access::Users(users) = &self.access else { return Ok((stream, None)) };
+            let uid = stream.client_uid();
+            if let Some(user) = users.iter().find(|user| Some(user.uid) == uid) {
+                return Ok((stream, Some(user.clone())));
             }
-            Self::Unix(listener) => {
-                let (stream, _) = listener.accept().await?;
-                // Check the peer's user id: any user could have connected between binding the socket and
-                // restricting its permissions.
-                let peer = Peer::User(stream.peer_cred()?.uid());
-                if peer.is_trusted() {
-                    Ok((Box::new(stream), peer))
-                } else {
-                    Err(ErrorKind::PermissionDenied.into())
-                }
+
+            while refusals.try_join_next().is_some() {}
+            if refusals.len() < MAX_REFUSALS {
+                refusals.spawn(async move { drop(timeout(HEAD_TIMEOUT, refuse(stream, uid)).await) });
             }
         }
     }
@@ -173,14 +238,15 @@ impl Listener {
     pub async fn serve_limited(self, service: Router, max_connections: usize, within: Duration) {
         let places = Arc::new(Semaphore::new(max_connections));
         let mut served = JoinSet::new();
+        let mut refusals = JoinSet::new();
         // The semaphore is never closed.
         while let Ok(place) = places.clone().acquire_owned().await {
             while served.try_join_next().is_some() {}
-            match self.accept().await {
-                Ok((stream, peer)) => {
+            match self.accept(&mut refusals).await {
+                Ok((stream, user)) => {
                     let service = service.clone();
                     served.spawn(async move {
-                        serve_one(stream, peer, service, within).await;
+                        serve_one(stream, user, service, within).await;
                         drop(place);
                     });
                 }
@@ -193,9 +259,31 @@ impl Listener {
     }
 }
 
-async fn serve_one(stream: Box<dyn Socket>, peer: Peer, service: Router, within: Duration) {
+/// Answers the request of user `uid` with status 403, without parsing it.
+async fn refuse(mut stream: Box<dyn Socket>, uid: Option<u32>) -> std::io::Result<()> {
+    let reason = match uid {
+        Some(uid) => format!(
+            "this daemon belongs to another user; start your own with `checkpoint-store serve` and set \
+             CHECKPOINT_STORE_URL, or ask its owner for `serve --allow-user {uid}`"
+        ),
+        None => "cannot tell which user has connected; use `serve --listen unix:PATH`".into(),
+    };
+    let body = format!(r#"{{"error":"forbidden","reason":"{reason}"}}"#);
+    let head = "HTTP/1.1 403 Forbidden\r\nconnection: close\r\ncontent-type: application/json";
+    let response = format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+
+    // Clients reject a response that precedes their request, and lose it if the socket is closed with unread data.
+    stream.read_u8().await?;
+    stream.write_all(response.as_bytes()).await?;
+    stream.shutdown().await?;
+    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
+}
+
+async fn serve_one(stream: Box<dyn Socket>, user: Option<User>, service: Router, within: Duration) {
     let answer = service_fn(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(peer);
+        if let Some(user) = &user {
+            request.extensions_mut().insert(user.clone());
+        }
         respond(service.clone(), request, within)
     });
     let served = http1::Builder::new()
@@ -225,8 +313,6 @@ async fn respond(
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
     use super::*;
 
     async fn serving() -> (std::net::SocketAddr, JoinSet<()>) {
@@ -235,7 +321,7 @@ mod tests {
         let echo = |body: axum::body::Bytes| async move { body };
         let service = Router::new().route("/", axum::routing::post(echo));
         let mut task = JoinSet::new();
-        task.spawn(Listener::Tcp(listener).serve_limited(service, 1024, REQUEST_TIMEOUT));
+        task.spawn(Listener::public(listener).serve_limited(service, 1024, REQUEST_TIMEOUT));
         (at, task)
     }
 

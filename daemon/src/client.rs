@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use axum::body::Body;
 use axum::http::{Method, Request, Response, header};
 use bytes::{Buf as _, Bytes};
+use common::server::Socket;
+use common::user::{ROOT_UID, User, is_own_or_root, own_uid};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http_body_util::BodyExt as _;
@@ -33,6 +35,8 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a daemon may take from its start until it listens.
 const DAEMON_START: Duration = Duration::from_secs(5);
+/// The environment variable that names another user whose daemon may be used.
+const OWNER_VARIABLE: &str = "CHECKPOINT_STORE_OWNER";
 
 /// The daemon did not answer.
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +46,14 @@ pub(crate) struct NoAnswer(String);
 /// Returns the API error code, if `error` is an error response from the daemon.
 pub(crate) fn code_of(error: &anyhow::Error) -> Option<Code> {
     error.downcast_ref::<Problem>().map(|problem| problem.error)
+}
+
+/// Returns whether this process may use a daemon of user `uid`.
+fn is_trusted(uid: u32) -> bool {
+    let is_named_by = |variable| {
+        std::env::var(variable).is_ok_and(|name| name.parse().is_ok_and(|user: User| user.uid == uid))
+    };
+    is_own_or_root(uid) || is_named_by(OWNER_VARIABLE) || (own_uid() == ROOT_UID && is_named_by("SUDO_UID"))
 }
 
 #[derive(Debug, Clone)]
@@ -94,6 +106,36 @@ impl Client {
         NoAnswer(format!("the daemon at {} stopped answering ({error}); see its log", self.endpoint))
     }
 
+    /// Connects to the daemon, unless it is another user's, who could read the checkpoints and supply false ones.
+    async fn connect(&self) -> anyhow::Result<Box<dyn Socket>> {
+        let endpoint = &self.endpoint;
+        let socket = match endpoint.connect().await {
+            Ok(socket) => socket,
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => bail!(BadInput(format!(
+                "no permission to use {endpoint}; run this as the daemon's user, or set --url to your own daemon"
+            ))),
+            Err(error) => bail!(NoAnswer(format!(
+                "no daemon answers at {endpoint} ({error}); start `checkpoint-store serve` on this host, or set --url"
+            ))),
+        };
+
+        // The daemon may have exited a moment ago.
+        let unowned = || {
+            NoAnswer(format!(
+                "no process of this host owns {endpoint}; start `checkpoint-store serve`, or use a Unix socket"
+            ))
+        };
+        let uid = socket.server_uid().ok_or_else(unowned)?;
+        if !is_trusted(uid) {
+            let owner = User::from_uid(uid);
+            bail!(BadInput(format!(
+                "the daemon at {endpoint} belongs to user {owner}; start your own with `checkpoint-store serve` and set \
+                 CHECKPOINT_STORE_URL, or to trust this one, set {OWNER_VARIABLE}={owner}"
+            )));
+        }
+        Ok(socket)
+    }
+
     async fn send(
         &self,
         method: Method,
@@ -101,13 +143,7 @@ impl Client {
         content_type: &str,
         body: Body,
     ) -> anyhow::Result<Response<Incoming>> {
-        let socket = self.endpoint.connect().await.map_err(|error| {
-            let remedy = match error.kind() {
-                io::ErrorKind::PermissionDenied => "run this as the daemon's user, or as root",
-                _ => "start `checkpoint-store serve` on this host, or set --url",
-            };
-            NoAnswer(format!("no daemon answers at {} ({error}); {remedy}", self.endpoint))
-        })?;
+        let socket = self.connect().await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
         // The connection task exits when the response is dropped.
         tokio::spawn(connection);

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use common::server::Access;
+use common::user::User;
 use futures_util::future::{BoxFuture, LocalBoxFuture, OptionFuture};
 use replication::net::transport::identity;
 use replication::node::{Disk, LearningPlane, Network, QuicNetwork, Starting};
@@ -56,6 +58,8 @@ pub(crate) struct Daemon {
     pub(crate) bind: Option<Address>,
     /// The address of the HTTP interface that local programs use. `None` during `recover`.
     pub(crate) listen: Option<Endpoint>,
+    /// The other users of this machine who may use `listen`.
+    pub(crate) guests: Vec<User>,
     /// An optional second address that serves the read-only status routes without authentication.
     pub(crate) monitor: Option<SocketAddr>,
     /// How long a daemon that is stopped waits for the trainers that need it.
@@ -126,15 +130,17 @@ impl Daemon {
         log: Log,
         application: Application<'_>,
     ) -> anyhow::Result<()> {
-        let listener = OptionFuture::from(self.listen.as_ref().map(Endpoint::bind)).await.transpose()?;
+        let listener = self.listen.as_ref().map(|listen| listen.bind(Access::private(&self.guests)));
+        let listener = OptionFuture::from(listener).await.transpose()?;
         let (starting, cluster, readiness) = self.bind(log.clone()).await?;
 
         let mut tasks = JoinSet::new();
         if let Some(address) = self.monitor {
-            tasks.spawn(Endpoint::Tcp(address).bind().await?.serve(http::monitoring(cluster.clone())));
+            let monitor = Endpoint::Tcp(address).bind(Access::Public).await?;
+            tasks.spawn(monitor.serve(http::monitoring(cluster.clone())));
         }
         if let Some(listener) = listener {
-            tasks.spawn(listener.serve(http::daemon(readiness.clone(), cluster.clone())));
+            tasks.spawn(listener.serve(http::daemon(readiness.clone(), cluster.clone(), log.clone())));
         }
 
         let resolver = cluster.clone();

@@ -106,6 +106,8 @@ class FilesTest(DaemonTest):
         (self.source / "nested/best").symlink_to(self.file)
         self.file.chmod(self.source.stat().st_mode)
         os.utime(self.file, ns=(1, 1_700_000_000_000_000_001))
+        # Downloads are private.
+        subprocess.run(["chmod", "-R", "go=", self.source], check=True)
         expected = listing(self.source)
         write_tree(self.source, {"lost+found/x": b"", ".checkpoint-ready": b"", "a.tmp": b"", "logs/x": b""})
         os.mkfifo(self.source / "pipe")

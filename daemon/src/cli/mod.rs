@@ -153,7 +153,7 @@ impl Cli {
         ExitCode::from(self.command.run().unwrap_or_else(|error| {
             let _ = writeln!(std::io::stderr(), "error: {error:#}");
             match code_of(&error) {
-                Some(Code::BadRequest) => EXIT_BAD_INPUT,
+                Some(Code::BadRequest | Code::Forbidden) => EXIT_BAD_INPUT,
                 Some(Code::Unavailable | Code::NotReady) => EXIT_UNAVAILABLE,
                 _ if error.is::<BadInput>() => EXIT_BAD_INPUT,
                 _ if error.is::<NoAnswer>() => EXIT_UNAVAILABLE,

@@ -6,9 +6,11 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, anyhow};
 use clap::Args;
 use common::flower::MAX_TRAINERS;
+use common::peer::listener_uid;
+use common::user::{User, own_uid};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use replication::support::private;
@@ -122,6 +124,7 @@ impl HostArgs {
             bootstrap: Bootstrap::Unanimous,
             bind: self.bind.clone(),
             listen: None,
+            guests: Vec::new(),
             monitor: None,
             grace: Duration::ZERO,
         })
@@ -177,9 +180,14 @@ pub(super) struct ServeArgs {
     /// The address at which local programs reach the daemon: a loopback IP:PORT or unix:PATH [default:
     /// 127.0.0.1:9465].
     ///
-    /// Every user of this host can use a TCP port. Only the daemon's user and root can use a Unix socket.
+    /// Only the daemon's user and root can use it, and those named by --allow-user.
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<Endpoint>,
+    /// Let another user of this host read, change and delete all jobs. Can be repeated.
+    ///
+    /// That user must set CHECKPOINT_STORE_OWNER to your name, and cannot submit apps or change the cluster's machines.
+    #[arg(long, value_name = "USER")]
+    allow_user: Vec<User>,
     /// Also serve the status page, /v1/status, /health and /metrics at this address, without authentication.
     #[arg(long, value_name = "IP:PORT")]
     monitor: Option<SocketAddr>,
@@ -247,16 +255,13 @@ impl ServeArgs {
         // Nodes that share a machine each use their own loopback address.
         let default = SocketAddr::new(loopback.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), DEFAULT_PORT);
         let listen = self.listen.clone().unwrap_or(Endpoint::Tcp(default));
-        if let Endpoint::Tcp(address) = listen
-            && !address.ip().is_loopback()
-        {
-            bail!(BadInput(format!(
-                "--listen {address}: anyone on the network could replace checkpoints; use a loopback address, and --monitor for the status"
-            )));
+        if let Endpoint::Tcp(address) = listen {
+            check_listen(address, is_new)?;
         }
         let daemon = Daemon {
             bootstrap: if self.bootstrap { Bootstrap::Majority } else { Bootstrap::Unanimous },
             listen: Some(listen),
+            guests: self.allow_user.clone(),
             monitor: self.monitor,
             grace: Duration::from_secs(self.grace.into()),
             ..self.host.daemon(file, node)?
@@ -329,6 +334,31 @@ impl ServeArgs {
         roster.check().map_err(|problem| BadInput(format!("--advertise: {problem}")))?;
         Ok(true)
     }
+}
+
+/// Checks that the API can listen at `address`. `is_new` says that there is no cluster file yet.
+fn check_listen(address: SocketAddr, is_new: bool) -> Result<(), BadInput> {
+    if !address.ip().is_loopback() {
+        return Err(BadInput(format!(
+            "--listen {address}: the API is only for this host; use a loopback address, and --monitor for the status"
+        )));
+    }
+    let Some(owner) = listener_uid(address).filter(|uid| *uid != own_uid()) else { return Ok(()) };
+
+    // Suggest three ports that differ between users, below the ephemeral range.
+    let api_port = 10_000 + own_uid() % 3000 * 3;
+    let node_port = api_port + 1;
+    let rest = if is_new {
+        format!(" --advertise 127.0.0.1:{node_port}")
+    } else {
+        format!("\nYour cluster needs its own ports too: create it with addresses like HOST:{node_port}.")
+    };
+    Err(BadInput(format!(
+        "user {} already listens at {address}. To use other ports:\n  \
+         export CHECKPOINT_STORE_URL=http://127.0.0.1:{api_port}\n  \
+         checkpoint-store serve --listen 127.0.0.1:{api_port}{rest}",
+        User::from_uid(owner)
+    )))
 }
 
 fn create_store_dir(dir: &Path) -> Result<(), BadInput> {

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use common::user::{User, is_own_or_root};
 use replication::Epoch;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -93,7 +95,8 @@ impl Problem {
     }
 
     pub(super) fn with_status(self, status: StatusCode) -> Response {
-        (status, Json(self)).into_response()
+        // The extension is for the log of administrative changes.
+        (status, Extension(self.clone()), Json(self)).into_response()
     }
 }
 
@@ -150,6 +153,20 @@ impl FromRequestParts<Readiness> for Ready {
 
     async fn from_request_parts(_: &mut Parts, readiness: &Readiness) -> Result<Self, Problem> {
         Ok(Self(readiness.get()?))
+    }
+}
+
+/// An extractor that admits only the daemon's user and root, for requests that can lead to code being run.
+pub(super) struct OwnerOnly;
+
+impl<S: Send + Sync> FromRequestParts<S> for OwnerOnly {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        match parts.extensions.get::<User>() {
+            Some(user) if is_own_or_root(user.uid) => Ok(Self),
+            _ => Err(Problem::new(Code::Forbidden, "only the daemon's user and root may do this")),
+        }
     }
 }
 

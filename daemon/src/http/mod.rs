@@ -3,16 +3,17 @@
 //! ```text
 //!   jobs      checkpoints, leases and leadership     cluster   status, members, metrics
 //!   extract   request parsing and error responses    archive   folders as tar streams
-//!   server    TCP and Unix socket listeners          page      the status page
+//!   audit     who has changed what                   page      the status page
 //!   plot      the page's plots of metrics            runs      submitted Flower apps
-//!   peer      which user has sent a request          metrics   the OpenMetrics text
+//!   metrics   the OpenMetrics text
 //! ```
 //!
-//! The interface is meant for processes on the same host, and must not be usable by websites that are open in
+//! The listener refuses other users (see [`common::server::Access`]). The interface must not be usable by websites that are open in
 //! a local browser. A request is therefore refused if its `Origin` header names another site, or if its
 //! `Host` header is not local (which prevents DNS rebinding).
 
 pub(crate) mod archive;
+mod audit;
 mod cluster;
 mod extract;
 mod jobs;
@@ -27,9 +28,9 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, BodyDataStream};
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
-use axum::middleware::{Next, from_fn};
+use axum::middleware::{Next, from_extractor, from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::get;
 pub use common::server::Endpoint;
@@ -39,9 +40,10 @@ use utoipa::openapi::{ComponentsBuilder, Info, OpenApi, Paths};
 use utoipa::{PartialSchema as _, ToSchema as _};
 
 pub(crate) use self::cluster::{ClusterInfo, NewMember};
+use self::extract::OwnerOnly;
 pub(crate) use self::extract::{Code, Problem};
 pub(crate) use self::jobs::{CheckpointInfo, FileInfo};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Log};
 use crate::jobs::Readiness;
 
 /// The default TCP port of the HTTP interface.
@@ -102,17 +104,46 @@ pub fn jobs(readiness: Readiness) -> Router {
 }
 
 /// Returns the daemon's router, with both the job routes and the cluster routes.
-pub(crate) fn daemon(readiness: Readiness, cluster: Arc<Cluster>) -> Router {
+pub(crate) fn daemon(readiness: Readiness, cluster: Arc<Cluster>, log: Log) -> Router {
+    let changing = cluster::changing_routes().route_layer(from_extractor::<OwnerOnly>());
     let own: utoipa_axum::router::OpenApiRouter =
-        cluster::read_only_routes().merge(cluster::changing_routes()).with_state(cluster);
+        cluster::read_only_routes().merge(changing).with_state(cluster);
     let own = own.merge(runs::routes().with_state(readiness.clone()));
-    local_only(own.into()).reset_fallback().merge(jobs(readiness))
+    let all = local_only(own.into()).reset_fallback().merge(jobs(readiness));
+    all.route_layer(from_fn_with_state(log, audit::log_changes))
 }
 
 /// Returns a router with the read-only status routes. They expose no checkpoint data, so clients on any host
 /// may use them.
 pub(crate) fn monitoring(cluster: Arc<Cluster>) -> Router {
-    cluster::read_only_routes().with_state(cluster).into()
+    let routes = Router::from(cluster::read_only_routes().with_state(cluster.clone()));
+    routes.layer(from_fn_with_state(cluster, guard_monitoring))
+}
+
+/// Refuses a name that a website may have pointed at this host. Health checks often send none, but browsers do.
+async fn guard_monitoring(
+    State(cluster): State<Arc<Cluster>>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let is_known =
+        |host: &HeaderValue| host.to_str().is_ok_and(|host| is_known_name(name_in(host), &cluster));
+    if !request.headers().get(header::HOST).is_none_or(is_known) {
+        let reason =
+            "unknown host name; use this host's IP address, its hostname, or its name in the cluster file";
+        return Err(Problem::new(Code::Forbidden, reason));
+    }
+    Ok(next.run(request).await)
+}
+
+fn is_known_name(name: &str, cluster: &Cluster) -> bool {
+    let system = rustix::system::uname();
+    let hostname = system.nodename().to_string_lossy();
+    let is_name = |known: &str| name.eq_ignore_ascii_case(known);
+
+    name.parse::<IpAddr>().is_ok()
+        || ["localhost", &hostname, &format!("{hostname}.local")].into_iter().any(is_name)
+        || cluster.roster().hosts.iter().any(|host| is_name(host.address.host()))
 }
 
 fn local_only(router: Router) -> Router {
@@ -130,13 +161,19 @@ fn local_only(router: Router) -> Router {
         .layer(from_fn(guard))
 }
 
-/// Returns whether the value of a request's `Host` header is `localhost` or a loopback address.
-fn is_this_host(host: &str) -> bool {
+/// Returns the name or IP address in the value of a `Host` header.
+fn name_in(host: &str) -> &str {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
     };
-    let address = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
+    name.trim_start_matches('[').trim_end_matches(']')
+}
+
+/// Returns whether the value of a request's `Host` header is `localhost` or a loopback address.
+fn is_this_host(host: &str) -> bool {
+    let name = name_in(host);
+    let address = name.parse::<IpAddr>();
     name.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
 }
 

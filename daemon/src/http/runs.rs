@@ -1,17 +1,15 @@
 //! The routes for submitted Flower apps.
 
-use axum::Extension;
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse;
-use common::peer::Peer;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::extract::{Code, Json, Path, Problem, Query, Ready, has_content_type};
+use super::extract::{Code, Json, OwnerOnly, Path, Problem, Query, Ready, has_content_type};
 use super::jobs::OfJob;
 use super::{JSON, Readiness, TAR, archive};
 use crate::jobs::{MAX_APP_BYTES, Standing};
@@ -43,7 +41,7 @@ async fn submit(
     ready: Result<Ready, Problem>,
     Path(OfJob { job }): Path<OfJob>,
     Query(Submission { id, replaces }): Query<Submission>,
-    peer: Option<Extension<Peer>>,
+    owner: Result<OwnerOnly, Problem>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<StatusCode, Problem> {
@@ -56,10 +54,8 @@ async fn submit(
     });
 
     let answer = async {
-        if !peer.is_some_and(|Extension(peer)| peer.is_trusted()) {
-            let reason = "submitting executes code, so run this as the daemon's user, or as root";
-            return Err(Problem::new(Code::Forbidden, reason));
-        } else if !has_content_type(&headers, TAR) {
+        owner?;
+        if !has_content_type(&headers, TAR) {
             return Err(Problem::bad("the body has to be a folder: send content-type: application/x-tar"));
         }
 

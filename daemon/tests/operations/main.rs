@@ -14,3 +14,4 @@ mod runbook;
 mod stops;
 mod supervisor;
 mod trainer;
+mod users;

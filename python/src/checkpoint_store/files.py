@@ -291,7 +291,7 @@ def _unpack(folder: Path, pieces: Iterable[bytes]) -> int:
                 or not (entry.isreg() or entry.isdir() or is_safe_link)
             ):
                 raise tarfile.TarError(f"{entry.name!r} is not a file, folder or link inside the folder")
-            (folder / (name if entry.isdir() else name.parent)).mkdir(parents=True, exist_ok=True)
+            (folder / (name if entry.isdir() else name.parent)).mkdir(0o700, parents=True, exist_ok=True)
             if entry.isreg() and (content := archive.extractfile(entry)):
                 mode = 0o700 if entry.mode & stat.S_IXUSR else 0o600
                 size += _write_file(folder / name, iter(partial(content.read, PIECE_BYTES), b""), mode)

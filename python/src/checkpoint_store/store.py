@@ -472,6 +472,7 @@ _PLAIN_REFUSALS: dict[str, type[StoreError]] = {
     "bad_request": Refused,
     "checkpoint_lost": CheckpointLost,
     "disk_full": DiskFull,
+    "forbidden": Refused,
     "lease_lost": LeaseLost,
     "leased": Leased,
     "no_checkpoint": NoCheckpoint,

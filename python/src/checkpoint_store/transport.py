@@ -7,13 +7,13 @@ import selectors
 import socket
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from http.client import HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from . import files
+from . import files, peer
 from .errors import NoDaemon, Refused, StoreError, Unavailable
 
 _T = TypeVar("_T")
@@ -171,16 +171,20 @@ class Transport:
             raise Unavailable(f"{self.url} did not send a complete response: {error!r}") from error
 
     def connect(self, timeout_s: float) -> socket.socket:
-        """Open a connection to the daemon."""
+        """Open a connection to the daemon. Raises `Refused` if it is another user's."""
         try:
-            if not isinstance(self._address, str):
-                sock = socket.create_connection(self._address, timeout_s)
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with ExitStack() as on_error:
+                if isinstance(self._address, str):
+                    sock = on_error.enter_context(socket.socket(socket.AF_UNIX))
+                    sock.settimeout(timeout_s)
+                    sock.connect(self._address)
+                else:
+                    sock = on_error.enter_context(socket.create_connection(self._address, timeout_s))
+                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+                peer.check_owner(sock, self.url)
+                on_error.pop_all()
                 return sock
-            with socket.socket(socket.AF_UNIX) as sock:
-                sock.settimeout(timeout_s)
-                sock.connect(self._address)
-                return sock.dup()
         except PermissionError as error:
             raise Refused(
                 f"no permission to connect to {self.url}: run as the user of `checkpoint-store serve`"

@@ -27,6 +27,6 @@ pub(super) async fn serve(
     let listener = TcpListener::bind(at).await.with_context(|| format!("cannot serve HTTP at {at}"))?;
     let service = router(Arc::new(VoteService::new(server, transport, nonce)));
     let mut task = JoinSet::new();
-    task.spawn(Listener::Tcp(listener).serve_limited(service, MAX_CONNECTIONS, REQUEST_TIMEOUT));
+    task.spawn(Listener::public(listener).serve_limited(service, MAX_CONNECTIONS, REQUEST_TIMEOUT));
     Ok(task)
 }

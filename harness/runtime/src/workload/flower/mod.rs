@@ -14,6 +14,7 @@ use checkpoint_store::daemon::jobs_on;
 use checkpoint_store::flower::{self, App, Environment, Options, Participants, RunConfig, Runtime};
 use checkpoint_store::http::{self, Endpoint};
 use checkpoint_store::jobs::{self, Jobs, Readiness};
+use common::server::Access;
 use replication::NodeId;
 use replication::net::transport::{Frame, Handler, Refusal};
 use schema::plan::WorkloadPlan;
@@ -128,7 +129,7 @@ pub(crate) async fn run(
             let http = stock::loopback(plan, start.node, flower.http_port);
             let readiness = Readiness::default();
             readiness.open(jobs);
-            tasks.spawn(Endpoint::Tcp(http).bind().await?.serve(http::jobs(readiness)));
+            tasks.spawn(Endpoint::Tcp(http).bind(Access::private(&[])).await?.serve(http::jobs(readiness)));
             return stock::run(plan, start.node, &app, &flower.run_config(), http).await;
         };
         let nodes = plan
