@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster::network::bind_addresses;
 use crate::cluster::{Address, Cluster, ClusterFile, Local, Log, Status, wifi};
+use crate::flower::Gate;
 use crate::http::{self, Endpoint};
 use crate::jobs::{self, Jobs, Readiness};
 use crate::view::StatusLog;
@@ -290,7 +291,7 @@ impl Daemon {
         let local = Local { node, file_path: self.file_path.clone(), bind, jobs: readiness.clone(), log };
         let cluster = Arc::new(Cluster::new(local, self.file.clone(), starting.planes.clone()));
         cluster.connect()?;
-        starting.planes.learning.serve(cluster.clone());
+        starting.planes.learning.serve(Gate::new(cluster.clone()));
         Ok((starting, cluster, readiness))
     }
 }

@@ -7,6 +7,7 @@ use replication::{Courier, Digest, NodeId};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
+use super::gate::{self, Downloads, MAX_ANSWER_BYTES};
 use super::protocol::{REQUEST_TAG, Request};
 use super::worker::Worker;
 use super::{App, Observer, Participants};
@@ -30,12 +31,17 @@ pub(super) struct Host {
     /// For each node, the digests of the arrays in its most recent messages, oldest first. A training-only
     /// machine may fetch only these. Other hosts learn them from the server; see [`super::sharing`].
     pub(super) sent: Mutex<BTreeMap<NodeId, VecDeque<Digest>>>,
+    pub(super) downloads: Downloads,
 }
 
 impl Host {
     /// Sends `request` to the worker of `node`.
     pub(super) async fn ask<T: DeserializeOwned>(&self, node: NodeId, request: Request) -> Result<T, Error> {
         let own = self.jobs.node();
+        if gate::is_trainer(node) {
+            return Ok(gate::ask(&*own.planes.learning, node, &request, MAX_ANSWER_BYTES).await?);
+        }
+
         rpc::typed(if node == own.id() {
             self.worker.answer(node, request).await
         } else {
@@ -44,6 +50,7 @@ impl Host {
     }
 
     pub(super) fn record_sent(&self, node: NodeId, digest: Digest) {
+        self.downloads.renew(node);
         let mut sent = lock(&self.sent);
         let digests = sent.entry(node).or_default();
         digests.retain(|other| *other != digest);
@@ -55,6 +62,12 @@ impl Host {
     pub(super) fn sent_to(&self, node: NodeId) -> VecDeque<Digest> {
         let is_member = self.participants.borrow().nodes.contains(&node);
         lock(&self.sent).get(&node).filter(|_| is_member).cloned().unwrap_or_default()
+    }
+
+    /// Returns the blobs that `trainer` may download: the arrays of its recent messages, and the submitted app.
+    pub(super) fn readable_by(&self, trainer: NodeId) -> Vec<Digest> {
+        let app = self.app.run.as_ref().map(|run| run.app.digest);
+        self.sent_to(trainer).into_iter().chain(app).collect()
     }
 
     pub(super) fn has_sent(&self, node: NodeId, digest: Digest) -> bool {

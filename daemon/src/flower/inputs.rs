@@ -2,21 +2,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use replication::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::app::Project;
 use super::config::{RunConfig, summarize};
 use super::files::{Fingerprints, MAX_FINGERPRINTED, is_code, is_source};
+use super::gate::escape;
 use super::host::Host;
 use super::machines::Presences;
 use super::name_of;
 use super::protocol::{Presence, Request};
 use crate::Error;
+
+/// How long a machine may take to list its files. Those of the other machines are not recorded meanwhile.
+const LIST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The run config and the files with which a job was started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,13 +128,14 @@ pub(super) async fn compare_machines(
                 let now: BTreeSet<NodeId> =
                     presences.borrow().iter().filter(|(_, presence)| takes_part(presence)).map(|(node, _)| *node).collect();
                 for &node in now.difference(&present) {
-                    answers.push(async move { (node, host.ask::<Fingerprints>(node, Request::Files).await) });
+                    let answer = timeout(LIST_TIMEOUT, host.ask::<Fingerprints>(node, Request::Files));
+                    answers.push(async move { (node, answer.await) });
                 }
                 present = now;
             }
             Some((node, answer)) = answers.next() => {
-                if let Some(files) = answer.ok().filter(is_plausible) {
-                    if let Some(changes) = inputs.changed_files(node, &files) {
+                if let Some(files) = answer.ok().and_then(Result::ok).filter(is_plausible) {
+                    if let Some(changes) = inputs.changed_files(node, &files).as_deref().map(escape) {
                         warn(format!("warning: {} has other files than the job was started with: {changes}", name_of(node)));
                     }
                     is_unsaved |= inputs.add(node, &files);

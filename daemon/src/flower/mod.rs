@@ -15,7 +15,8 @@
 //!   output    copies what the ServerApp prints                        machines  their states, for operators
 //!   app       an app in a folder, with its config and files           inputs    what a job was started with
 //!   runs      runs submitted apps in turn                             package   packs and installs them
-//!   host      what the sessions on one host share
+//!   host      what the sessions on one host share                     gate      what a trainer may do to a host
+//!   reply_limit  how large a trainer's reply may be
 //! ```
 //!
 //! This module only transports messages and checkpoints. The Python package `checkpoint_store.flower`
@@ -26,6 +27,7 @@ mod archive;
 mod config;
 mod delivery;
 mod files;
+mod gate;
 mod host;
 mod inputs;
 mod machines;
@@ -33,6 +35,7 @@ mod output;
 pub(crate) mod package;
 mod process;
 pub mod protocol;
+mod reply_limit;
 mod runs;
 mod server;
 mod session;
@@ -52,6 +55,7 @@ use tokio::time::Instant;
 
 pub use self::app::{App, Environment, Options};
 pub use self::config::RunConfig;
+pub use self::gate::Gate;
 use self::host::Host;
 pub(crate) use self::inputs::Inputs;
 pub use self::package::extract_bundle;
@@ -193,6 +197,7 @@ impl Loaded {
             log,
             observer,
             sent: Default::default(),
+            downloads: Default::default(),
         };
         let server = Server::new(host, started);
         let runtime = Arc::new(Runtime { courier: courier.clone(), worker, server: server.clone() });
@@ -219,11 +224,9 @@ impl Runtime {
 #[async_trait]
 impl Handler for Runtime {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        if Trainers::number(from).is_some() {
-            let read = Courier::restrict(&request, |digest| self.server.may_read(from, digest));
-            let read = read
-                .ok_or_else(|| Refusal("a trainer may only read the messages that were sent to it".into()))?;
-            return self.courier.handle(from, read).await;
+        let host = &self.server.host;
+        if gate::is_trainer(from) {
+            return host.downloads.serve(&self.courier, from, &request, &host.readable_by(from)).await;
         } else if Courier::takes(&request) {
             return self.courier.handle(from, request).await;
         }
@@ -240,7 +243,8 @@ impl Handler for Runtime {
         let reply = self.worker.answer(from, request).await;
         // The worker refuses a server whose lease is outdated.
         if reply.is_ok() {
-            lock(&self.server.host.sent).extend(readers);
+            readers.iter().for_each(|(trainer, _)| host.downloads.renew(*trainer));
+            lock(&host.sent).extend(readers);
         }
         Ok(rpc::encode(protocol::REQUEST_TAG, &reply))
     }

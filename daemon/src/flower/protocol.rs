@@ -116,6 +116,13 @@ pub struct Letter {
     pub arrays: Option<BlobRef>,
 }
 
+impl Letter {
+    /// Returns whether this reply reports an error instead of a result. `client.py` puts that key first.
+    pub(super) fn is_error(&self) -> bool {
+        self.header.starts_with(r#"{"error":"#)
+    }
+}
+
 /// A message that the ServerApp asks the daemon to deliver to one node.
 #[derive(Debug, Deserialize)]
 pub(super) struct Outgoing {
@@ -134,7 +141,8 @@ pub(super) enum FromPython {
     /// The app cannot be imported, or the ServerApp has raised an exception. `details` is the traceback.
     Failed { reason: String, details: String },
     /// The ServerApp had to abandon the current round for a reason other than an error in the app.
-    Interrupted { reason: String },
+    /// `suspects` has the Flower ids of the nodes whose unusual replies were the probable reason.
+    Interrupted { reason: String, suspects: Vec<u64> },
     /// The ServerApp has returned.
     Finished,
     /// Asks the daemon to send messages that all carry the same arrays. The arrays are the files that follow
@@ -164,11 +172,13 @@ pub(super) enum ToPython {
     ///
     /// `trainers` lists the nodes that run a ClientApp or are expected to. `ready` lists the subset that
     /// accepts messages now. `failures` counts how often the ServerApp has failed since that checkpoint.
+    /// `suspects` are those of the earlier `Interrupted` messages.
     Start {
         token: u64,
         stored: BTreeMap<String, u64>,
         settings: Settings,
         failures: usize,
+        suspects: Vec<u64>,
         trainers: Vec<NodeId>,
         ready: Vec<NodeId>,
     },

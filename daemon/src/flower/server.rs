@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::{Digest, Epoch, NodeId};
-use serde_json::Value;
+use replication::Epoch;
+use serde::de::IgnoredAny;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -60,13 +60,6 @@ impl Server {
             failure: watch::Sender::default(),
             is_serving: watch::Sender::default(),
         })
-    }
-
-    /// Returns whether `node` may read the blob `digest`: the submitted app, or the arrays of a message that this
-    /// host has recently sent to it.
-    pub(super) fn may_read(&self, node: NodeId, digest: Digest) -> bool {
-        self.host.app.run.as_ref().is_some_and(|run| run.app.digest == digest)
-            || self.host.has_sent(node, digest)
     }
 
     /// Waits until this host gives up the ServerApp, and returns the reason.
@@ -170,7 +163,9 @@ impl Server {
             if status.is_none_or(|status| status.lasting_state() != JobState::Waiting) {
                 let nodes = host.participants.borrow().nodes.clone();
                 join_all(
-                    nodes.into_iter().map(|node| host.ask::<Value>(node, Request::End { job: job.clone() })),
+                    nodes
+                        .into_iter()
+                        .map(|node| host.ask::<IgnoredAny>(node, Request::End { job: job.clone() })),
                 )
                 .await;
             }

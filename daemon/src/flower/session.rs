@@ -16,16 +16,19 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::archive::Archive;
 use super::delivery::{Absence, Contacts};
+use super::gate::{self, AskError, Pace};
 use super::host::{Host, KEPT_MESSAGES};
 use super::machines::{Presences, Training};
 use super::output::Output;
 use super::process::{Process, Reader, Writer, is_closed};
 use super::protocol::{DECLINES, FromPython, Letter, Outgoing, Presence, Request, ToPython};
+use super::reply_limit::{ExpectedReply, ReplyLimit, message_bytes};
 use super::sharing::{Plan, Prefetched, Sharing};
 use super::worker::fetch;
 use super::{Event, Participants, inputs, name_of};
 use crate::cluster::{Directory, Trainers};
 use crate::jobs::{Fence, Release};
+use crate::view::size;
 use crate::{Error, lock};
 
 /// Before a session starts the ServerApp, it asks each node whether its ClientApp is ready, and waits this
@@ -82,6 +85,9 @@ impl From<Error> for Ending {
 pub(super) struct Failures {
     round: Option<u64>,
     reasons: Vec<String>,
+    /// The nodes whose unusual replies Python leaves out. They outlast checkpoints, but not a failure that occurs
+    /// without those replies.
+    suspects: Vec<u64>,
 }
 
 pub(super) struct FailureCount {
@@ -100,6 +106,7 @@ impl Failures {
 
     /// Records a failure.
     pub(super) fn record(&mut self, reason: &str) -> FailureCount {
+        self.suspects.clear();
         self.reasons.push(reason.into());
         FailureCount {
             identical: self.reasons.iter().filter(|other| *other == reason).count(),
@@ -138,6 +145,7 @@ struct Session {
     training: Training,
     output: Output,
     sharing: Sharing,
+    reply_limit: ReplyLimit,
     to_python: mpsc::Sender<(ToPython, Option<PinnedBlob>)>,
 }
 
@@ -160,6 +168,7 @@ pub(super) async fn run(
         contacts,
         free_bytes: Mutex::new(host.jobs.node().free_disk_bytes()),
         sharing: Sharing::new(host.clone(), token),
+        reply_limit: ReplyLimit::new(host.app.options.settings.max_reply_bytes),
         host,
         token,
         predecessor,
@@ -278,6 +287,7 @@ impl Session {
     async fn watch_node(&self, node: NodeId, directory: &Directory) -> Infallible {
         let mut connected = self.host.jobs.node().planes.learning.connected();
         let mut known = None;
+        let mut pace = Pace::default();
         loop {
             connected.mark_unchanged();
             let request = Request::Watch {
@@ -302,7 +312,10 @@ impl Session {
                 if let Some(away) = self.contacts.answered(node, known == Some(Presence::Ready), now) {
                     self.log(format!("{name} has reconnected after {} s", away.as_secs()));
                 }
-                self.record(node, answer);
+                self.record(node, answer.map(gate::escape_presence));
+                if gate::is_trainer(node) {
+                    pace.wait().await;
+                }
                 continue;
             };
 
@@ -489,6 +502,7 @@ impl Session {
                 token: self.token,
                 settings: self.host.app.options.settings,
                 failures: failures.reasons.len(),
+                suspects: failures.suspects.clone(),
                 trainers,
                 ready,
             },
@@ -595,14 +609,17 @@ impl Session {
                     return Ok(Ending::Finished);
                 }
                 (FromPython::Failed { reason, details }, _) => return Ok(Ending::Failed { reason, details }),
-                (FromPython::Interrupted { reason }, _) => return Ok(Ending::Interrupted(reason)),
+                (FromPython::Interrupted { reason, suspects }, _) => {
+                    failures.suspects.extend(suspects);
+                    return Ok(Ending::Interrupted(reason));
+                }
                 _ => anyhow::bail!("the ServerApp's process sent an unexpected message"),
             }
         }
     }
 
     /// Delivers `message` to its node, and passes the reply to Python.
-    async fn deliver(&self, message: Outgoing, arrays: Option<PinnedBlob>) {
+    async fn deliver(&self, message: Outgoing, arrays: Option<PinnedBlob>, expected: ExpectedReply) {
         let Outgoing { id, node, trains, header } = message;
         if let Some(arrays) = &arrays {
             self.host.record_sent(node, arrays.digest());
@@ -611,9 +628,30 @@ impl Session {
         let request =
             Request::Deliver { token: self.token, code: self.host.app.project.code.clone(), trains, letter };
         let attempt = || async {
-            let reply: Letter = self.host.ask(node, request.clone()).await?;
-            Ok((reply.header, fetch(&self.host.courier, node, reply.arrays, arrays.as_ref()).await?))
+            let is_trainer = gate::is_trainer(node);
+            let reply: Letter = if is_trainer {
+                self.ask_trainer(node, &request, &expected).await?
+            } else {
+                self.host.ask(node, request.clone()).await?
+            };
+
+            let bytes =
+                message_bytes(reply.header.len() as u64, reply.arrays.map_or(0, |arrays| arrays.bytes));
+            if !reply.is_error() {
+                expected.announce(bytes);
+            }
+
+            let courier = &self.host.courier;
+            let fetched = match reply.arrays {
+                Some(announced) if is_trainer => {
+                    self.admit(node, &expected, bytes).await?;
+                    Some(gate::fetch_arrays(courier, node, announced, arrays.as_ref()).await?)
+                }
+                announced => fetch(courier, node, announced, arrays.as_ref()).await?,
+            };
+            Ok((reply.header, fetched))
         };
+
         match self.contacts.persist(node, attempt).await {
             Ok((header, arrays)) => self.send(ToPython::Reply { id, header }, arrays).await,
             Err(error) => {
@@ -622,6 +660,38 @@ impl Session {
                 self.send(ToPython::NoReply { id, reason, is_crash }, None).await;
             }
         }
+    }
+
+    /// Delivers a message to `trainer`. If the header of the reply is large, it is read only once its size was
+    /// admitted. That repeats the request, but not the training.
+    async fn ask_trainer(
+        &self,
+        trainer: NodeId,
+        request: &Request,
+        expected: &ExpectedReply,
+    ) -> Result<Letter, Error> {
+        let transport = &*self.host.jobs.node().planes.learning;
+        match gate::ask(transport, trainer, request, self.reply_limit.header_bytes()).await {
+            Err(AskError::TooLarge { bytes }) => {
+                self.admit(trainer, expected, message_bytes(bytes, 0)).await?;
+                Ok(gate::ask(transport, trainer, request, bytes).await?)
+            }
+            reply => Ok(reply?),
+        }
+    }
+
+    async fn admit(&self, trainer: NodeId, expected: &ExpectedReply, bytes: u64) -> Result<(), Error> {
+        if expected.admits(bytes).await {
+            return Ok(());
+        }
+
+        let reason = format!(
+            "it needs {} of memory, and the limit is {}; if that is intended, set --max-reply",
+            size(bytes),
+            size(self.reply_limit.bytes())
+        );
+        self.log(format!("refused the reply of {}: {reason}", name_of(trainer)));
+        Err(Error::Refused(format!("its reply was refused: {reason}")))
     }
 }
 
@@ -688,6 +758,9 @@ impl Outbox {
             let previous = self.last.insert(node, waiting);
             let swarm = swarm.clone().filter(|_| relays.contains(&node));
             let previous = prefetched.remove(&node).or(previous);
+            let bytes =
+                message_bytes(message.header.len() as u64, arrays.as_ref().map_or(0, PinnedBlob::size));
+            let expected = session.reply_limit.sent(node, message.trains, bytes);
 
             let delivery = self.deliveries.spawn(async move {
                 let _answered = answered;
@@ -699,7 +772,7 @@ impl Outbox {
                 if let Some(previous) = previous {
                     let _ = previous.await;
                 }
-                Box::pin(session.deliver(message, arrays)).await;
+                Box::pin(session.deliver(message, arrays, expected)).await;
                 id
             });
             self.pending.insert(id, delivery);

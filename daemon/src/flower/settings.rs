@@ -30,6 +30,10 @@ pub struct Settings {
     /// How long a round waits for a machine that has lost its connection.
     #[arg(long = "reconnect-timeout", value_name = "SECONDS", default_value_t = DEFAULT_RECONNECT_TIMEOUT_S)]
     pub reconnect_timeout_s: u32,
+    /// The largest reply that a trainer may send [default: 2MB plus three times the model, or three times what most
+    /// machines send].
+    #[arg(long = "max-reply", value_name = "SIZE", value_parser = parse_bytes)]
+    pub max_reply_bytes: Option<u64>,
 }
 
 impl Default for Settings {
@@ -38,6 +42,7 @@ impl Default for Settings {
             replay: Replay::default(),
             replay_budget_bytes: DEFAULT_REPLAY_BUDGET_BYTES,
             reconnect_timeout_s: DEFAULT_RECONNECT_TIMEOUT_S,
+            max_reply_bytes: None,
         }
     }
 }

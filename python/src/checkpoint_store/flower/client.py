@@ -14,6 +14,7 @@ from typing import Any
 from flwr.app import Context, Message, RecordDict
 
 from . import compat
+from .forms import escape
 from .packing import MODEL, Files, Json, Packer, Unpacker, about_of
 from .spool import Collector, keep, parts_of
 from .versions import VersionStore
@@ -65,7 +66,7 @@ class Client:
             substitute = {"substitute": state.version} if state.is_substitute else {}
             text = json.dumps({**reply.header, "version": version, **substitute}, separators=(",", ":"))
         except Exception as error:
-            reason = f"{type(error).__name__}: {error}"
+            reason = escape(f"{type(error).__name__}: {error}")
             self.traceback = format_traceback(error)
             return json.dumps({"error": [compat.CLIENT_APP_RAISED_EXCEPTION, reason]}), {}
         self._collector.count(*files.values(), *reply.files.values(), reply.state)

@@ -94,17 +94,20 @@ class Variables(MutableMapping[str, Any]):
                 self._changed.pop(name, None)
         self._cells |= cells
 
-    def fingerprints(self) -> Snapshot:
-        """Return the names of the app's modules and classes, and the `fingerprint()` of each variable."""
+    def everything(self) -> dict[str, Any]:
+        """Return all variables that can have state, also those that have not changed."""
         values = {name: self[name] for name in self._cells if name in self}
-        scopes = _scopes(len(sys.modules))
-        for name, scope in scopes.items():
+        for name, scope in _scopes(len(sys.modules)).items():
             values |= {
                 f"{name}.{key}": value
                 for key, value in list(vars(scope).items())
                 if key[:2] != "__" and not issubclass(type(value), _CODE)
             }
-        return scopes, {name: fingerprint(value) for name, value in values.items() if not is_stateless(value)}
+        return {name: value for name, value in values.items() if not is_stateless(value)}
+
+    def fingerprints(self) -> Snapshot:
+        """Return the names of the app's modules and classes, and the `fingerprint()` of each variable."""
+        return _scopes(len(sys.modules)), {name: fingerprint(value) for name, value in self.everything().items()}
 
     def note_changes(self, before: Snapshot) -> None:
         """Store from now on the variables that have changed since `before`, except those of newly imported modules."""

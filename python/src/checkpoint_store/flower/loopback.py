@@ -42,6 +42,7 @@ class Loopback:
         self._run_config = run_config
         self._folder = folder
         self.settings = {"replay": "faithful", "replay_budget_bytes": 1 << 30}
+        self.suspects: list[int] = []
         self.room_bytes = 1 << 40
         self._tokens = itertools.count(1)
         self._arrays: Files = {}
@@ -52,6 +53,7 @@ class Loopback:
         start: Json = {
             "token": next(self._tokens),
             "failures": failures,
+            "suspects": self.suspects,
             "trainers": list(self.clients),
             "ready": list(self.clients),
         }

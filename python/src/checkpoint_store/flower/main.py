@@ -26,6 +26,7 @@ from .channel import PROTOCOL, Channel
 from .cleanup import JobFiles
 from .client import Client, format_traceback
 from .loopback import self_check
+from .outliers import UnusualReplies
 from .packing import Files, Json
 from .recorder import RoundFailed, log
 from .server import Server
@@ -179,7 +180,9 @@ def _is_installed(requirement: str) -> bool:
 
 def _failure(error: BaseException) -> Json:
     if isinstance(error, RoundFailed) and not error.is_app_fault:
-        return {"type": "interrupted", "reason": str(error)}
+        return {"type": "interrupted", "reason": str(error), "suspects": []}
+    if isinstance(error, UnusualReplies):
+        return {"type": "interrupted", "reason": str(error), "suspects": error.node_ids}
     if isinstance(error, StoreError):
         return {"type": "failed", "reason": str(error), "details": ""}
     return {"type": "failed", "reason": f"{type(error).__name__}: {error}", "details": format_traceback(error)}

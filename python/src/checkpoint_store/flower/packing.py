@@ -30,8 +30,12 @@ MODEL = "model.safetensors"
 
 # Byte strings of at least this size are stored as tensors. Shorter ones are embedded in the JSON as base64.
 _MIN_TENSOR_BYTES = 1024
-# Enough for about 100,000 arrays. Parsing a header takes many times its size in memory.
-_MAX_REPLY_HEADER_BYTES = 16 << 20
+# Parsing the index of a safetensors file takes many times its size in memory. A reply's JSON names each tensor too, and
+# the daemon limits that. So the index may be only this many times as long.
+_INDEX_BYTES_PER_JSON_BYTE = 8
+# Enough for about 100,000 arrays.
+_MAX_REPLY_INDEX_BYTES = 16 << 20
+_MAX_NAME_CHARS = 1000
 _METADATA_KEY = "checkpoint_store"
 _NPY_HEADER = re.compile(
     rb"\x93NUMPY\x01\x00(?P<length>..)"
@@ -205,13 +209,16 @@ class Unpacker:
 
     If `is_lazy`, an `Array` in a spooled file is not even read then, but whenever the app uses it.
 
-    A reply is untrusted. It may refer to each tensor only once, so that it cannot unpack to many times its size.
+    `reply_bytes` marks the input as an untrusted reply, whose JSON has that size. It may refer to each tensor only
+    once, so that it cannot unpack to many times its size. Its names must be fit for a log.
     """
 
-    def __init__(self, *files: File, is_lazy: bool = False, is_reply: bool = False) -> None:
+    def __init__(self, *files: File, is_lazy: bool = False, reply_bytes: int | None = None) -> None:
         self._is_lazy = is_lazy
-        self._is_reply = is_reply
-        limit = _MAX_REPLY_HEADER_BYTES if is_reply else MAX_HEADER_BYTES
+        self._is_reply = reply_bytes is not None
+        limit = MAX_HEADER_BYTES
+        if reply_bytes is not None:
+            limit = min(reply_bytes * _INDEX_BYTES_PER_JSON_BYTE, _MAX_REPLY_INDEX_BYTES)
         self._tensors = {name: tensor for file in files for name, tensor in index(file, limit)[0].items()}
 
     def unpack(self, packed: Json) -> Any:
@@ -232,6 +239,8 @@ class Unpacker:
         # Add the items one by one, because the constructor of `ArrayRecord` would read each array's data.
         record = _RECORDS[kind]()
         for key, item in content.items():
+            if self._is_reply and not (len(key) <= _MAX_NAME_CHARS and key.isprintable()):
+                raise ValueError("a name is too long or not printable")
             record[key] = self.unpack(item)
         return record
 
@@ -260,6 +269,19 @@ def about_of(file: File) -> Json:
     Raises `ValueError` or `KeyError` for other files.
     """
     return json.loads(index(file)[1][_METADATA_KEY])
+
+
+def layout_of(value: Array | bytes) -> tuple[str, tuple[int, ...]] | None:
+    """Return the dtype and the shape that the data really has, or None unless it is a NumPy array of real numbers."""
+    if isinstance(value, Array) and value.stype != "numpy.ndarray":
+        return None
+
+    array: Tensor | NDArray[Any] | None
+    if isinstance(value, _SpooledArray) and "data" not in vars(value):
+        array = value._stored.tensor if value._stored.kind == "npy" else None
+    else:
+        array = _view_npy(value.data if isinstance(value, Array) else value)
+    return None if array is None else (array.dtype.name, array.shape)
 
 
 def _view_npy(data: bytes) -> NDArray[Any] | None:

@@ -34,10 +34,12 @@ from .calls import Call, Fit, checksum_of, copy_of, sort_replies
 from .checkpoints import FORMAT, OPTIMIZER, RUN, STATE, Checkpoints, Key, Storage
 from .fidelity import Fidelity
 from .fidelity import log as log
+from .outliers import Aggregator
 from .packing import MODEL, Files, Json
 from .replay import Options, Replay
 from .replies import SortedClients, describe_replies, replay_workflow, stand_ins
 from .state import OPTIMIZER_ATTRIBUTES, Generators, StatePacker, Tracker, pack_error
+from .undo import Undo
 
 _T = TypeVar("_T")
 
@@ -102,6 +104,7 @@ class Recorder:
         # previous server may have died before it stored their metrics.
         self.on_result: Callable[[int, str, Any], None] = lambda *_: None
         self._options = options
+        self._aggregator = Aggregator(self._run)
         self._checkpoints = Checkpoints(storage, options.budget_bytes)
         self._context: Context | None = None
         self._variables = effects.Variables()
@@ -559,7 +562,11 @@ class Recorder:
         )
         try:
             with self._watching(fit, key, call.name) as files:
-                result = self._run(call)
+                if replies is None:
+                    result = self._run(call)
+                else:
+                    result, used = self._aggregator.aggregate(fit, call, replies, lambda: self._save_state(fit))
+                    described = described and [described[at] for at in used]
         except Exception as error:
             # The exception reaches a checkpoint only if the app catches it and continues, as after an early stop.
             self._checkpoints.add(key, raised=pack_error(error), **details)
@@ -582,6 +589,12 @@ class Recorder:
             if name != "evaluate":
                 self._foresee(fidelity.UNSTORABLE.format(method=call.name, name="its result"))
         return result
+
+    def _save_state(self, fit: Fit) -> Undo:
+        undo = Undo()
+        undo.add([fit.strategy(), self._context and self._context.state])
+        undo.add_variables(self._variables)
+        return undo
 
     @contextmanager
     def _watching(self, fit: Fit, key: Key, method: str) -> Iterator[list[str]]:

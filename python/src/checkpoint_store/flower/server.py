@@ -17,21 +17,20 @@ from typing import Any, cast
 from flwr.app import Context, Error, Message, RecordDict
 from flwr.serverapp import Grid
 
+from ..errors import StoreError
 from . import compat, metrics, recorder
 from .channel import Port
 from .checkpoints import Storage
 from .effects import is_app_code
+from .forms import escape
+from .nodes import daemon_id, flower_id, name_of
+from .outliers import Suspects
 from .packing import MODEL, Files, Json, Packer, Unpacker
 from .recorder import METHODS, Recorder, RoundFailed, log
 from .replay import Options
 from .spool import Collector
 from .state import STRATEGIES
 from .versions import Version, VersionIndex
-
-# Flower reserves small node ids, so host N gets the Flower node id 1000 + N. Trainers (machines that only run
-# the ClientApp) keep their ids, which are already large.
-_HOST_OFFSET = 1000
-_FIRST_TRAINER = 10_000_000_000
 
 _GUARANTEES = """\
 After a failover, the ServerApp starts from its first line, and replays the stored rounds without the clients.
@@ -42,14 +41,6 @@ _OWN_LOOP = (
     "and a failover starts it again from round 1. "
     "Add restore() and save() of checkpoint_store.flower to its loop."
 )
-
-
-def _flower_id(node: int) -> int:
-    return node if node >= _FIRST_TRAINER else node + _HOST_OFFSET
-
-
-def _name_of(node_id: int) -> str:
-    return f"trainer {node_id - _FIRST_TRAINER}" if node_id >= _FIRST_TRAINER else f"node {node_id - _HOST_OFFSET}"
 
 
 @dataclass
@@ -84,6 +75,7 @@ class Server(Grid):
         self._answer: tuple[Json, Files] | None = None
         self._has_warned = False
         self._collector = Collector()
+        self._suspects = Suspects(start["suspects"])
         options = Options(start["settings"]["replay_budget_bytes"], start["settings"]["replay"] == "fast")
         self._recorder = Recorder(job, Storage(start["stored"], files, self._load, self._write), options)
         # Metadata that is stored with every checkpoint. `partitions` has the node id that trains on each data
@@ -91,7 +83,7 @@ class Server(Grid):
         self._notes = self._recorder.notes = self._recorder.notes or {
             "run_id": secrets.randbits(63),
             "versions": {},
-            "partitions": [_flower_id(node) for node in start["trainers"]],
+            "partitions": [flower_id(node) for node in start["trainers"]],
         }
         self._versions = VersionIndex(self._notes["versions"])
         self._recorder.failures = start["failures"]
@@ -125,6 +117,10 @@ class Server(Grid):
             raise RoundFailed(
                 f"{error} (sample {self._recorder.failures + 1})", error.is_app_fault, error.clients
             ) from None
+        except Exception as error:
+            if not isinstance(error, StoreError):
+                self._suspects.blame(error)
+            raise
         finally:
             self._recorder.abandon()
             recorder.active = None
@@ -213,7 +209,7 @@ class Server(Grid):
         with self._changed:
             late = {key: self._pending.pop(key) for key in ids if key in self._pending}
         self._cancel(late)
-        return replies
+        return self._suspects.screen(replies)
 
     def _register(self, message: Message, content: Json) -> Json:
         metadata = message.metadata
@@ -254,21 +250,19 @@ class Server(Grid):
             "run_config": self._run_config,
             "node_config": defaults,
         }
-        # Convert Flower's node id to the daemon's. Ids that Flower reserves become 0, which no host has, so
-        # the daemon reports them as unreachable.
-        node = node_id if node_id >= _FIRST_TRAINER else max(node_id - _HOST_OFFSET, 0)
+        node = daemon_id(node_id)
         return {"id": key, "node": node, "trains": trains, "header": json.dumps(header, separators=(",", ":"))}
 
     def _cancel(self, late: dict[str, _Pending]) -> None:
         if late:
-            log.warning("No reply in time from %s", ", ".join(_name_of(pending.node_id) for pending in late.values()))
+            log.warning("No reply in time from %s", ", ".join(name_of(pending.node_id) for pending in late.values()))
             self._send({"type": "cancel", "ids": list(map(int, late))}, {})
 
     def _reply(self, key: str, pending: _Pending) -> Message:
         body = self._body(int(key), pending)
         if isinstance(body, Error):
             self._recorder.errors[pending.node_id] = (
-                f"{_name_of(pending.node_id)}: {body.reason}",
+                f"{name_of(pending.node_id)}: {body.reason}",
                 body.code != compat.NODE_UNAVAILABLE,
             )
         route = pending.node_id, compat.SERVER_NODE_ID
@@ -292,8 +286,9 @@ class Server(Grid):
             if "version" in header:
                 self._follow_state(pending.node_id, message_id, header)
             if "error" in header:
-                return Error(int(header["error"][0]), str(header["error"][1]))
-            content = Unpacker(*files.values(), is_lazy=True, is_reply=True).unpack(header["content"])
+                return Error(int(header["error"][0]), escape(str(header["error"][1])))
+            unpacker = Unpacker(*files.values(), is_lazy=True, reply_bytes=len(message["header"]))
+            content = unpacker.unpack(header["content"])
         except Exception:
             content = None
         return (
@@ -311,13 +306,13 @@ class Server(Grid):
                 "The ClientApp on %s no longer has its Context.state of round %s, and continues with that of round %s, "
                 "so the result may differ. Clients keep the states of the retained rounds only: "
                 "see `checkpoint-store retain` and `pin`",
-                _name_of(node_id),
+                name_of(node_id),
                 self._recorder.stored_round,
                 substitute.round + 1,
             )
         elif "substitute" in reply:
             log.warning(
-                "The ClientApp on %s has lost its Context.state, and continues with an empty one", _name_of(node_id)
+                "The ClientApp on %s has lost its Context.state, and continues with an empty one", name_of(node_id)
             )
 
     def _set_nodes(self, message: Json) -> None:
@@ -326,8 +321,8 @@ class Server(Grid):
         A new node inherits the `partition-id` of a removed node, or gets a new one if no node was removed.
         """
         partitions = self._notes["partitions"]
-        trainers = set(map(_flower_id, message["trainers"]))
-        ready = list(map(_flower_id, message["ready"]))
+        trainers = set(map(flower_id, message["trainers"]))
+        ready = list(map(flower_id, message["ready"]))
         for node_id in ready:
             if node_id not in partitions:
                 place = next(
@@ -336,17 +331,20 @@ class Server(Grid):
                 partitions[place : place + 1] = [node_id]
                 log.info(
                     "The default node config of %s is partition-id=%s num-partitions=%s",
-                    _name_of(node_id),
+                    name_of(node_id),
                     place,
                     len(partitions),
                 )
         self._ready = ready
 
     def _report(self, server_round: int, method: str, result: Any) -> None:
+        if method.startswith("aggregate"):
+            self._suspects.acquit()
         if report := metrics.report(server_round, method, result):
             self._send({"type": "metrics", **report}, {})
 
     def _write(self, server_round: int, pack: Callable[[], Files], keep: dict[str, str], forget: list[str]) -> int:
+        self._suspects.acquit()
         self._send({"type": "save", "round": server_round, "keep": keep, "forget": forget}, pack())
         room_bytes = int(self._await_answer()[0]["room_bytes"])
 

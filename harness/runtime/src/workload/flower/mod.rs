@@ -152,7 +152,10 @@ pub(crate) async fn run(
             flower::Event::GaveUp => giving_up.notify_one(),
         });
         let (runtime, running) = loaded.start(jobs.clone(), watched, log, observer);
-        node.inner.planes.learning.serve(Arc::new(Peer { jobs, runtime: runtime.clone() }));
+        node.inner
+            .planes
+            .learning
+            .serve(flower::Gate::new(Arc::new(Peer { jobs, runtime: runtime.clone() })));
         let report = async {
             gave_up.notified().await;
             let epoch = node.inner.store.aggregator().borrow().unwrap_or_default();
