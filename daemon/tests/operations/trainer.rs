@@ -6,11 +6,12 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use checkpoint_store::cluster::{ClusterFile, Directory, Ports, TrainerFile};
 use checkpoint_store::flower::protocol;
 use replication::net::transport::identity::{Authority, Identity, Plane};
 use replication::net::transport::quic::{QuicConfig, QuicTransport};
-use replication::net::transport::{Class, Frame, Transport};
+use replication::net::transport::{Class, Frame, Handler, Refusal, Transport};
 use replication::{BlobRef, Courier, Digest, NodeId};
 use serde_json::json;
 use tokio::time::timeout;
@@ -37,8 +38,8 @@ fn dial(hosts: &Hosts, identity: Identity, plane: Plane) -> Arc<QuicTransport> {
     QuicTransport::bind(QuicConfig { peers, ..config }).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_trainer_can_neither_vote_nor_use_the_store_nor_read_what_was_not_sent_to_it() {
+/// Starts two of three hosts. Host 1 runs an app.
+fn hosts_with_app() -> Hosts {
     let mut hosts = Hosts::three("--trainers 1");
     let dir = hosts.dir(1);
     fs::write(dir.join("python"), PYTHON).unwrap();
@@ -48,6 +49,39 @@ async fn a_trainer_can_neither_vote_nor_use_the_store_nor_read_what_was_not_sent
     hosts.start(1, "--node 1 --bootstrap --flower . --python ./python");
     hosts.start(2, "--node 2");
     hosts.logs(1, "runs the ServerApp");
+    hosts
+}
+
+/// Answers every request with a long error of two lines.
+struct Verbose;
+
+#[async_trait]
+impl Handler for Verbose {
+    async fn handle(&self, _: NodeId, _: Frame) -> Result<Frame, Refusal> {
+        let answer = json!({"Ok": {"Broken": format!("no data\nMARKER{}", "x".repeat(10_000))}});
+        Ok(Frame::default().with_segment(answer.to_string().into()))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trainer_can_neither_send_large_requests_nor_forge_log_lines() {
+    let hosts = hosts_with_app();
+    let trainer = TrainerFile::read(&hosts.dir(1).join("trainer-1.toml")).unwrap().identity;
+    let transport = dial(&hosts, trainer, Plane::Learning);
+    transport.serve(Arc::new(Verbose));
+
+    hosts.logs(1, r"trainer 1 cannot train: no data\nMARKER");
+    assert!(hosts.read(1, "serve.log").lines().all(|line| line.len() < 1200));
+
+    let large = Frame::new(Courier::PULL_TAG, "").with_segment(vec![0; 1_000_000].into());
+    let refusal = transport.request(HOST, Class::LearningBulk, large).await.unwrap_err();
+    assert!(refusal.to_string().contains("at most 65536 bytes"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trainer_can_neither_vote_nor_use_the_store_nor_read_what_was_not_sent_to_it() {
+    let hosts = hosts_with_app();
+    let dir = hosts.dir(1);
     hosts.ok(1, "checkpoint-store put --job other update");
 
     let cluster = ClusterFile::read(&dir.join("cluster.toml")).unwrap();
