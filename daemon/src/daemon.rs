@@ -10,10 +10,11 @@ use common::server::Access;
 use common::user::User;
 use futures_util::future::{BoxFuture, LocalBoxFuture, OptionFuture};
 use replication::net::transport::identity;
+use replication::net::transport::quic::BindError;
 use replication::node::{Disk, LearningPlane, Network, QuicNetwork, Starting};
 use replication::{
-    AdmissionState, Bootstrap, CheckpointStoreExt as _, Delivery, Node, NodeConfig, NodeId, Observer,
-    Settings, StoreConfig, StoreEvent,
+    AdmissionState, Bootstrap, CheckpointStoreExt as _, Delivery, Node, NodeConfig, NodeError, NodeId,
+    Observer, Settings, StoreConfig, StoreEvent,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -254,7 +255,7 @@ impl Daemon {
     async fn bind(&self, log: Log) -> anyhow::Result<(Starting, Arc<Cluster>, Readiness)> {
         let node = self.node;
         let roster = &self.file.roster;
-        let own = roster.host(node).ok_or(replication::NodeError::NoAddress(node))?;
+        let own = roster.host(node).ok_or(NodeError::NoAddress(node))?;
         let bind = bind_addresses(roster, own, self.bind.as_ref());
         let mut network = QuicNetwork::new(self.file.secrets.identity(node, roster)?, [].into(), 0, 0);
         // Only this host's own address matters here, so use it for every host. `Cluster::connect` sets the
@@ -286,13 +287,25 @@ impl Daemon {
             observer: Arc::new(events),
             ..NodeConfig::new(store, Network::Quic(Box::new(network)))
         })
-        .await?;
+        .await
+        .map_err(explain_bind_error)?;
 
         let local = Local { node, file_path: self.file_path.clone(), bind, jobs: readiness.clone(), log };
         let cluster = Arc::new(Cluster::new(local, self.file.clone(), starting.planes.clone()));
         cluster.connect()?;
         starting.planes.learning.serve(Gate::new(cluster.clone()));
         Ok((starting, cluster, readiness))
+    }
+}
+
+/// Adds the remedy for a port that is taken, as it is if another user of this machine runs a daemon.
+fn explain_bind_error(error: NodeError) -> anyhow::Error {
+    match error {
+        NodeError::Bind(BindError::AddressInUse { .. }) => anyhow!(
+            "{error}; stop it, or choose another port: with --advertise HOST:PORT for a single host, or else with \
+             addresses like HOST:PORT in the cluster file"
+        ),
+        _ => error.into(),
     }
 }
 

@@ -119,6 +119,8 @@ fn a_second_user_is_told_how_to_start_a_separate_daemon() {
     let message = machine.exits(OTHER, &serve, 2, "user 61001 already listens");
     assert_eq!(machine.hosts.ok(OTHER, "ls -A"), "");
 
+    machine.exits(OTHER, &format!("{serve} --listen unix:api.sock"), 1, "--advertise HOST:PORT");
+
     let message = message.replace("127.0.0.1", &machine.ip);
     let [_, export, serve] = message.lines().collect::<Vec<_>>()[..] else { panic!("{message}") };
     let _daemon = machine.hosts.spawn(OTHER, &as_user(OTHER, "", &format!("exec {serve}")), "serve.log");
