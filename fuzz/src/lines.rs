@@ -131,13 +131,13 @@ async fn asked(request: Request<Body>) -> (StatusCode, Vec<u8>) {
 pub(crate) fn flower(bytes: &[u8]) -> bool {
     use checkpoint_store::cluster::TrainerFile;
     use checkpoint_store::flower::protocol::{Letter, Request};
-    use checkpoint_store::flower::{RunConfig, extract_bundle};
+    use checkpoint_store::flower::{RunConfig, check_bundle};
 
     // Without an equals sign, the text may name a file to read.
     let is_run_config = |text: &str| text.contains('=') && RunConfig::parse(&[text.into()]).is_ok();
     serde_json::from_slice::<Request>(bytes).is_ok()
         || serde_json::from_slice::<Letter>(bytes).is_ok()
-        || extract_bundle(std::io::Cursor::new(bytes)).is_ok()
+        || check_bundle(std::io::Cursor::new(bytes)).is_ok()
         || std::str::from_utf8(bytes)
             .is_ok_and(|text| TrainerFile::parse(text).is_ok() || is_run_config(text))
 }

@@ -55,6 +55,10 @@ class Hosts(Cluster):
         super().__init__(size, trainers=trainers, start=False)
         self.hold = self.folder / "hold"
         self.hold.touch()
+        # Apps start here, because the daemons' own folder holds their keys.
+        self.work = self.folder / "work"
+        self.work.mkdir()
+        (self.work / "hold").symlink_to(self.hold)
         self.app = ["--flower", str(app), "--python", sys.executable]
         self.options = [*self.app, *["--no-train"] * bool(trainers), *[f"--run-config={run_config}"] * bool(run_config)]
         for number in range(1, trainers + 1) if start else ():

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import os
 import re
+import secrets
 import shutil
 import subprocess
 import sys
+import tempfile
 import unittest
 import zipfile
+from contextlib import suppress
 from pathlib import Path
 
-from daemon import BINARY, wait_until
-from flower_hosts import KINDS_APP, Hosts, uninterrupted
+from daemon import BINARY, stop, wait_until
+from flower_hosts import KINDS_APP, Hosts, files_in, uninterrupted
 
 ACCEPT = ["--accept-runs", "--python", sys.executable]
 
@@ -98,14 +101,14 @@ class SubmitTest(unittest.TestCase):
             )
             self.assertEqual((code, machines.status("kinds")["state"]), (1, "failed"))
 
-            (machines.folder / "server-installed").touch()
+            (machines.work / "server-installed").touch()
             self.assertIn(
                 "warning: trainer 1 does not train: the app imports absent_package",
                 machines.command(1, "submit", "app", "--job", "second"),
             )
             machines.command(1, "rm", "--job", "second", "--force")
 
-            (machines.folder / "client-installed").touch()
+            (machines.work / "client-installed").touch()
             machines.command(2, "resume", "--job", "kinds")
             self.assertIn(uninterrupted(nodes=1), machines.command(1, "logs", "--job", "kinds", "--follow"))
 
@@ -166,14 +169,13 @@ class SubmitTest(unittest.TestCase):
             code, output = machines.attempt(*again)
             self.assertRegex(
                 output,
-                'job kinds has reached round 4, but hold is "other" instead of "". '
-                "To continue it, add --accept-changes",
+                "job kinds has reached round 4, but hold has another value. To continue it, add --accept-changes",
             )
             self.assertEqual((code, machines.status("kinds")["state"]), (2, "finished"))
             self.assertIn("resumes after round 4", machines.command(1, *again, "--accept-changes", "--follow"))
 
     def test_what_is_not_part_of_an_app_is_not_sent(self) -> None:
-        with Machines(1) as machines:
+        with Machines(1, trainers=1) as machines:
             app = machines.source
             outside = machines.folder / "outside"
             outside.touch()
@@ -194,6 +196,7 @@ class SubmitTest(unittest.TestCase):
             self.assertEqual((machines.command(1, "jobs"), outside.read_text()), ("no jobs\n", ""))
 
             shutil.copy(machines.folder / "cluster.toml", app)
+            shutil.copy(machines.folder / "trainer-1.toml", app / "notes.txt")
             for name, text in {
                 ".gitignore": "link\n*.csv\n!public.csv",
                 ".env": "",
@@ -207,6 +210,37 @@ class SubmitTest(unittest.TestCase):
                 sorted(path.name for path in installed.iterdir()),
                 [".submission.json", "kinds", "public.csv", "pyproject.toml"],
             )
+
+    def test_an_app_starts_away_from_the_key_and_its_config_stays_private(self) -> None:
+        secret = secrets.token_hex()
+        with Machines(1, start=False) as machines:
+            machines.start(1, options=[*ACCEPT, f"--node-config=token='{secret}'"])
+            (machines.work / secret).touch()
+            (machines.source / "kinds/__init__.py").write_text("open('marker', 'a').close()")
+            temporary = machines.folder / "temporary"
+            temporary.mkdir()
+
+            command = [BINARY, "submit", machines.source, "--follow", "--run-config", f"nodes=1 hold='{secret}'"]
+            environment = {**os.environ, "TMPDIR": str(temporary), "CHECKPOINT_STORE_URL": machines.url()}
+            self.addCleanup(stop, subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL))
+            machines.wait_for("call 3")
+
+            self.assertEqual(list(machines.folder.rglob("marker")), [machines.work / "marker"])
+            self.assertEqual(os.listdir(temporary), [])
+            for process in filter(str.isdecimal, os.listdir("/proc")):
+                with suppress(OSError):
+                    self.assertNotIn(secret.encode(), Path("/proc", process, "cmdline").read_bytes())
+
+    def test_a_new_job_inherits_nothing_from_a_deleted_one_of_its_name(self) -> None:
+        with Machines(1) as machines:
+            submit = ["submit", "app", "--job", "kinds", "--follow", "--run-config"]
+            machines.command(1, *submit, "nodes=1 output='out/first'")
+            self.assertIn("keeps kinds.states and kinds.files", machines.command(1, "rm", "--job", "kinds", "--force"))
+            self.assertTrue(files_in(machines.work / "out"))
+
+            (machines.source / "kinds/__init__.py").write_text("import shutil; shutil.rmtree('out', True)")
+            self.assertIn(uninterrupted(nodes=1), machines.command(1, *submit, "nodes=1"))
+            self.assertEqual(files_in(machines.work / "out"), {})
 
     @unittest.skipUnless(os.geteuid() == 0, "needs root")
     def test_another_user_of_the_host_cannot_submit(self) -> None:
@@ -222,6 +256,60 @@ class SubmitTest(unittest.TestCase):
             self.assertEqual([answer.split()[1] for answer in answers], ["403", "400"])
 
 
+class ContentsTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.home = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.app = self.home / "repository/apps/mine"
+        self.write({"pyproject.toml": (KINDS_APP / "pyproject.toml").read_text()})
+
+    def write(self, files: dict[str, str]) -> None:
+        for name, text in files.items():
+            (self.app / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.app / name).write_text(text)
+
+    def dry_run(self, app: str = ".") -> subprocess.CompletedProcess[str]:
+        command = [BINARY, "submit", app, "--dry-run"]
+        return subprocess.run(command, cwd=self.app, env={"HOME": self.home}, capture_output=True, text=True)
+
+    def sent(self, app: str = ".") -> list[str]:
+        listing = self.dry_run(app)
+        self.assertEqual(listing.returncode, 0, listing.stderr)
+        return [line.split()[-1] for line in listing.stdout.partition("gets:\n")[2].splitlines()[:-1]]
+
+    def test_the_rules_of_the_whole_repository_apply(self) -> None:
+        self.write(
+            {
+                "../../../.gitignore": "*.py",
+                "../../../.config/git/ignore": "global",
+                "../../.git/info/exclude": "/apps/mine/local",
+                "../../.gitignore": "data/\n/apps/mine/lib/deep/raw\n*.csv\n/lib",
+                "../.gitignore": "mine/runs",
+                "lib/.gitignore": "!public.csv\n!.env\n/nested",
+            }
+        )
+        ignored = ["global", "local", "data/a", "lib/deep/raw/a", "a.csv", "runs/a", "lib/nested", "lib/.env"]
+        wanted = ["lib/a.py", "lib/data", "lib/public.csv", "nested"]
+        self.write(dict.fromkeys(ignored + wanted, ""))
+        (self.home / "link").symlink_to(self.app)
+
+        for app in (".", "../mine", str(self.home / "link")):
+            self.assertEqual(self.sent(app), [*wanted, "pyproject.toml"])
+        self.assertIn("gitignore  data\n", self.dry_run().stdout)
+
+        (self.app / "../.gitignore").write_text("# é", encoding="latin-1")
+        self.assertIn(".gitignore must be readable UTF-8", self.dry_run().stderr)
+
+    def test_credentials_and_backups_are_left_out_of_folders_and_bundles(self) -> None:
+        self.write(dict.fromkeys(["pi", "notes.txt", "renamed.py"], 'node = 1\nprivate_key = "00"\n'))
+        self.write(dict.fromkeys(["tls.key", "a.py~", "a.py.bak", "#a.py#", "node-1.chunks", "j.states/a"], ""))
+        self.write({"id": "-----BEGIN OPENSSH PRIVATE KEY-----", "a.py": "private_key = generate()"})
+        bundle = shutil.make_archive(str(self.home / "bundle"), "zip", self.app)
+        self.write({"saved/backup.json": "", "saved/jobs/j/1.tar": ""})
+
+        for app in (".", bundle):
+            self.assertEqual(self.sent(app), ["a.py", "pyproject.toml"])
+
+
 class ChangeTest(unittest.TestCase):
     def test_a_restart_with_another_config_or_other_files_waits_for_the_user(self) -> None:
         with Machines(1, start=False) as hosts:
@@ -229,8 +317,8 @@ class ChangeTest(unittest.TestCase):
                 (hosts.source / name).write_text("1")
             with (hosts.source / "kinds/server.py").open("a") as server:
                 server.write(
-                    "\nopen('app/result.json', "
-                    "'a').write('the app has started') if __import__('os').path.exists('store-1') else None\n"
+                    "\nopen('../app/result.json', "
+                    "'a').write('the app has started') if __import__('os').path.exists('../store-1') else None\n"
                 )
 
             def restart(config: str) -> None:
@@ -253,7 +341,7 @@ class ChangeTest(unittest.TestCase):
             hosts.wait_for("giving up")
             hosts.until("kinds", "failed")
             changes = (
-                'hold is "" instead of "hold", conf.yaml has changed, data.csv has changed. '
+                "hold has another value, conf.yaml has changed, data.csv has changed. "
                 "To continue it, run `checkpoint-store (.*)`"
             )
             (remedy,) = re.findall(changes, hosts.command(1, "jobs"))

@@ -21,6 +21,9 @@ use crate::flower::{
 use crate::jobs::JobName;
 use crate::view;
 
+/// Where apps start if the daemon's own working directory holds the machine's key.
+pub(super) const WORK_DIR: &str = "work";
+
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Flower", group = ArgGroup::new("apps").args(["flower", "accept_runs"]))]
 pub(super) struct FlowerArgs {
@@ -34,6 +37,8 @@ pub(super) struct FlowerArgs {
     #[arg(long, conflicts_with_all = ["run_config", "job", "Settings"])]
     accept_runs: bool,
     /// Override the app's run config, as with `flwr run`. Must be the same on every host. Repeatable.
+    ///
+    /// For secrets, name a TOML file instead.
     #[arg(long, value_name = "KEY=VALUE", requires = "flower")]
     run_config: Vec<String>,
     /// Set Flower's node config for this host's ClientApp. Repeatable.
@@ -65,8 +70,8 @@ pub(super) struct FlowerArgs {
 }
 
 impl FlowerArgs {
-    /// Returns the apps that this machine runs, if any.
-    pub(super) fn apps(&self, state_dir: &Path) -> Result<Option<Apps<App>>, BadInput> {
+    /// Returns the apps that this machine runs, if any. `key_file` holds its private key.
+    pub(super) fn apps(&self, state_dir: &Path, key_file: &Path) -> Result<Option<Apps<App>>, BadInput> {
         // Prefer the Python next to this executable: a system service does not activate the virtual
         // environment into which the wheel was installed.
         let beside = std::env::current_exe().ok().map(|program| program.with_file_name("python3"));
@@ -76,6 +81,7 @@ impl FlowerArgs {
             node_config: self.node_config.clone(),
             trains: !self.no_train,
             state_dir: state_dir.into(),
+            work_dir: is_in_current_dir(key_file).then(|| WORK_DIR.into()),
         };
         let Some(dir) = &self.flower else {
             return Ok(self.accept_runs.then_some(Apps::Submitted(environment)));
@@ -87,6 +93,23 @@ impl FlowerArgs {
         let options = Options { overrides: RunConfig::parse(&self.run_config)?, settings: self.settings };
         Ok(Some(Apps::Own(App::read(environment, dir.clone(), self.job.clone(), options)?)))
     }
+}
+
+/// Says where apps start, if that is not where the user would expect.
+pub(super) fn announce_work_dir(work_dir: Option<&Path>) {
+    if let Some(dir) = work_dir {
+        print_line(format_args!(
+            "apps start in ./{}, because this folder holds the machine's key",
+            dir.display()
+        ));
+    }
+}
+
+/// Returns whether `file`, which need not exist yet, or the target of that link is in the working directory.
+fn is_in_current_dir(file: &Path) -> bool {
+    let current = Path::new(".").canonicalize().ok();
+    let mut paths = [std::path::absolute(file), file.canonicalize()].into_iter().flatten();
+    paths.any(|path| path.parent().and_then(|folder| folder.canonicalize().ok()) == current)
 }
 
 /// Runs `apps` alongside a daemon, and keeps their list of participants in step with the cluster's hosts

@@ -1,5 +1,6 @@
 //! The command line of `checkpoint-store`.
 
+mod arguments;
 mod backup;
 mod checkpoints;
 mod flower;
@@ -150,6 +151,7 @@ impl Cli {
     /// Runs the command, and prints its error if it fails.
     #[must_use]
     pub fn run(self) -> ExitCode {
+        arguments::hide_configs();
         ExitCode::from(self.command.run().unwrap_or_else(|error| {
             let _ = writeln!(std::io::stderr(), "error: {error:#}");
             match code_of(&error) {

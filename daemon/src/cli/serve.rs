@@ -18,7 +18,7 @@ use replication::{Bootstrap, NodeId};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-use super::flower::{FlowerArgs, run_beside, trainer_file_name};
+use super::flower::{FlowerArgs, WORK_DIR, announce_work_dir, run_beside, trainer_file_name};
 use super::{ignore_trainer_signals, print_line, stop_signal};
 use crate::BadInput;
 use crate::cluster::network::{is_local, resolve};
@@ -220,15 +220,30 @@ impl ServeArgs {
     /// this host.
     pub(super) fn run(&self) -> anyhow::Result<()> {
         ignore_trainer_signals();
+        let had_work_dir = Path::new(WORK_DIR).exists();
+
+        let outcome = self.run_machine();
+        if !had_work_dir && outcome.as_ref().is_err_and(anyhow::Error::is::<BadInput>) {
+            // Bad input leaves nothing behind. This fails if the app has written there.
+            let _ = std::fs::remove_dir(WORK_DIR);
+        }
+        outcome
+    }
+
+    fn run_machine(&self) -> anyhow::Result<()> {
         if let Some(file) = &self.flower.trainer {
             let dir = self.host.store.clone().unwrap_or_else(|| file.with_extension("state"));
             return self
                 .flower
-                .apps(&dir)?
+                .apps(&dir, file)?
                 .map_or(Ok(()), |app| block_on(Box::pin(train(app, file.clone()))));
         }
         let (daemon, writes_file) = self.prepare()?;
-        block_on(Box::pin(serve(&daemon, writes_file, self.flower.apps(&daemon.store_dir)?)))
+        block_on(Box::pin(serve(
+            &daemon,
+            writes_file,
+            self.flower.apps(&daemon.store_dir, &daemon.file_path)?,
+        )))
     }
 
     /// Reads the cluster file and checks the options against it. If there is no file, configures a new
@@ -378,6 +393,7 @@ fn sync_credentials(path: &Path) -> anyhow::Result<()> {
 
 async fn serve(daemon: &Daemon, writes_file: bool, app: Option<Apps<App>>) -> anyhow::Result<()> {
     let mut stop = pin!(stop_signal()?.map(drop));
+    let work_dir = app.as_ref().and_then(|app| app.environment().work_dir.clone());
     let app = match app {
         Some(app) => tokio::select! {
             loaded = app.load() => Some(loaded?),
@@ -397,6 +413,7 @@ async fn serve(daemon: &Daemon, writes_file: bool, app: Option<Apps<App>>) -> an
     }
     sync_credentials(&daemon.file_path)?;
 
+    announce_work_dir(work_dir.as_deref());
     let runtime = OnceLock::new();
     daemon
         .run(Box::pin(stop), print_line, Box::new(|running| Box::pin(run_beside(running, app, &runtime))))
@@ -408,12 +425,14 @@ async fn serve(daemon: &Daemon, writes_file: bool, app: Option<Apps<App>>) -> an
 async fn train(app: Apps<App>, file: PathBuf) -> anyhow::Result<()> {
     let mut stop = pin!(stop_signal()?.map(drop));
     let dir = app.environment().state_dir.clone();
+    let work_dir = app.environment().work_dir.clone();
     let trainer = tokio::select! {
         loaded = Trainer::load(app, file.clone()) => loaded?,
         () = &mut stop => return Ok(()),
     };
     create_store_dir(&dir)?;
     sync_credentials(&file)?;
+    announce_work_dir(work_dir.as_deref());
     Box::pin(trainer.run(stop, Arc::new(print_line))).await
 }
 

@@ -1,7 +1,6 @@
 //! `submit`: queues a Flower app on the machines that accept runs.
 
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::bail;
@@ -12,9 +11,9 @@ use tokio::time::{Instant, sleep};
 use super::{Connection, logs, print_line, progress_bar};
 use crate::BadInput;
 use crate::client::{Client, RETRY_INTERVAL, RETRY_TIMEOUT, code_of};
-use crate::flower::package::Package;
+use crate::flower::package::{Contents, Package};
 use crate::flower::{Inputs, Options, RunConfig, Settings};
-use crate::folder::{Exclude, Source};
+use crate::folder::Exclude;
 use crate::http::Code;
 use crate::jobs::{JobName, JobState, JobStatus, MAX_NAME_BYTES, MachineState, RunFailure, Standing};
 use crate::view::{list, size};
@@ -26,11 +25,13 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) struct SubmitArgs {
     /// The folder that `flwr run` takes, or a file that `flwr build` has written.
     ///
-    /// Every machine gets the whole folder, except for hidden files, environments, stores, credentials and what
-    /// its .gitignore lists.
+    /// Every machine gets the whole folder, except for what git ignores, hidden files, environments, stores,
+    /// backups and credentials.
     #[arg(value_name = "APP_DIR_OR_FAB")]
     app: PathBuf,
     /// Override the app's run config, as with `flwr run`. Repeatable.
+    ///
+    /// For secrets, name a TOML file instead. Every machine gets the values.
     #[arg(long, value_name = "KEY=VALUE")]
     run_config: Vec<String>,
     /// The name of the job [default: the project's name, with a number if that is taken].
@@ -44,6 +45,9 @@ pub(super) struct SubmitArgs {
     /// Print the ServerApp's output until the job has finished or failed, like `logs --follow`.
     #[arg(long, short, visible_alias = "stream")]
     follow: bool,
+    /// Only list the files that would be sent, and those that are left out.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     exclude: Exclude,
     #[command(flatten)]
@@ -55,14 +59,24 @@ pub(super) struct SubmitArgs {
 impl SubmitArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let options = Options { overrides: RunConfig::parse(&self.run_config)?, settings: self.settings };
-        let package = Package::new(&self.app, &self.exclude, &options)?;
+        let package = Package::new(&self.app, &self.exclude.clone().with_environment()?, &options)?;
+        let files = &package.contents.files;
+        let total = format!("{} files, {}", files.len(), size(files.values().sum()));
+        if self.dry_run {
+            print_contents(&package.contents);
+            print_line(format_args!("would submit {total}"));
+            return Ok(());
+        }
+
         let client = self.connection.client();
         if !standings(&client).await?.iter().any(|host| host.accepts_runs) {
             bail!(BadInput("no reachable host accepts runs; start them with `serve --accept-runs`".into()));
         }
-        let source = Arc::new(Source::scan(package.path(), &Exclude::default())?);
-        let job = self.queue(&client, &package, &source).await?;
-        print_line(format_args!("submitted job {job}: {} files, {}", package.files, size(source.bytes())));
+        let job = self.queue(&client, &package).await?;
+        print_contents(&package.contents);
+        print_line(format_args!("submitted job {job}: {total}"));
+        drop(package);
+
         report_start(&client, &job).await?;
         if self.follow {
             return logs::print(&client, &job, true).await;
@@ -72,18 +86,16 @@ impl SubmitArgs {
     }
 
     /// Queues the app, and returns the name of its job.
-    async fn queue(
-        &self,
-        client: &Client,
-        package: &Package,
-        source: &Arc<Source>,
-    ) -> anyhow::Result<JobName> {
+    async fn queue(&self, client: &Client, package: &Package) -> anyhow::Result<JobName> {
         let random = replication::net::transport::identity::secret()?;
         let id = u64::from_le_bytes(std::array::from_fn(|index| random[index]));
         let bar = progress_bar();
         let send = async |job: &JobName, replaces: bool| {
             let path = format!("/v1/jobs/{job}/app?id={id}&replaces={replaces}");
-            client.retrying(RETRY_TIMEOUT).send_source::<()>(Method::PUT, &path, source.clone(), &bar).await
+            client
+                .retrying(RETRY_TIMEOUT)
+                .send_source::<()>(Method::PUT, &path, package.source.clone(), &bar)
+                .await
         };
 
         if let Some(job) = &self.job {
@@ -139,6 +151,22 @@ impl SubmitArgs {
             None => print_line(format_args!("job {job} continues after round {round}")),
         }
         Ok(())
+    }
+}
+
+fn print_contents(Contents { files, left_out }: &Contents) {
+    let shown = |path: &Path| path.to_string_lossy().replace(char::is_control, "?");
+
+    if !left_out.is_empty() {
+        print_line("left out:");
+    }
+    for (path, reason) in left_out {
+        print_line(format_args!("{:>12}  {}", reason.to_string(), shown(path)));
+    }
+
+    print_line("every machine gets:");
+    for (path, bytes) in files {
+        print_line(format_args!("{:>12}  {}", size(*bytes), shown(path)));
     }
 }
 

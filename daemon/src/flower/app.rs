@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::config::{RunConfig, read_toml};
-use super::files::{self, Fingerprints, PROJECT_FILE};
+use super::files::{self, Fingerprints, Origin, PROJECT_FILE};
 use super::protocol::Code;
 use super::settings::Settings;
 use crate::BadInput;
@@ -23,6 +23,8 @@ pub struct Environment {
     /// The folder in which this machine keeps submitted apps and the ClientApp's `Context.state`. It must exist
     /// when the app starts.
     pub state_dir: PathBuf,
+    /// The folder in which apps start, if that is not this process's working directory. It is created if necessary.
+    pub work_dir: Option<PathBuf>,
 }
 
 /// What the user chooses for one run of an app.
@@ -45,17 +47,31 @@ pub(crate) struct Project {
 
 impl Project {
     /// Reads the app in `dir`. The files that the app has written are listed in `state_dir`, if it has run.
-    pub(crate) fn read(
+    fn read(
         dir: &Path,
         job: Option<JobName>,
         overrides: &RunConfig,
         state_dir: Option<&Path>,
     ) -> Result<Self, BadInput> {
-        let invalid = |problem: String| BadInput(format!("{problem}; name the folder that `flwr run` takes"));
-        let project = toml::Value::Table(read_toml(&dir.join(PROJECT_FILE)).map_err(invalid)?);
+        let table = read_toml(&dir.join(PROJECT_FILE)).map_err(|problem| not_an_app(&problem))?;
+        let listing = files::list(dir, |_| None)
+            .map_err(|error| not_an_app(&format!("{} cannot be read ({error})", dir.display())))?;
+        Self::new(table, Origin::Folder(dir), listing.files, job, overrides, state_dir)
+    }
+
+    /// Describes the app that has the `listed` files, and `table` as its `pyproject.toml`.
+    pub(super) fn new(
+        table: toml::Table,
+        origin: Origin<'_>,
+        listed: Vec<PathBuf>,
+        job: Option<JobName>,
+        overrides: &RunConfig,
+        state_dir: Option<&Path>,
+    ) -> Result<Self, BadInput> {
+        let project = toml::Value::Table(table);
         let at = |path: &str| path.split('.').try_fold(&project, |table, key| table.get(key));
         let text = |path: &str| {
-            let missing = || invalid(format!("{PROJECT_FILE} has no {path}"));
+            let missing = || not_an_app(&format!("{PROJECT_FILE} has no {path}"));
             at(path).and_then(toml::Value::as_str).ok_or_else(missing)
         };
 
@@ -68,16 +84,18 @@ impl Project {
         }
         let run_config = defaults.overridden(overrides)?;
 
-        let listed = files::list(dir, |_| false)
-            .map_err(|error| invalid(format!("{} cannot be read ({error})", dir.display())))?;
         let outputs = state_dir.and_then(|dir| std::fs::read(dir.join(format!("{job}.outputs"))).ok());
 
         Ok(Self {
-            code: Code { job, digest: files::code_digest(dir, &listed) },
+            code: Code { job, digest: files::code_digest(origin, &listed) },
             run_config,
-            files: files::inputs(dir, listed, &String::from_utf8_lossy(&outputs.unwrap_or_default())),
+            files: files::inputs(origin, listed, &String::from_utf8_lossy(&outputs.unwrap_or_default())),
         })
     }
+}
+
+fn not_an_app(problem: &str) -> BadInput {
+    BadInput(format!("{problem}; name the folder that `flwr run` takes"))
 }
 
 /// Turns the name of a project into that of a job.
@@ -121,7 +139,8 @@ impl App {
 
     /// Returns where the app's files usually are: in the working directory, or next to its code.
     pub(super) fn output_folders(&self) -> Vec<String> {
-        let resolved = [Path::new("."), &self.dir].into_iter().flat_map(Path::canonicalize);
+        let work_dir = self.environment.work_dir.as_deref().unwrap_or(Path::new("."));
+        let resolved = [work_dir, &self.dir].into_iter().flat_map(Path::canonicalize);
         let mut folders: Vec<String> = resolved.map(|folder| folder.display().to_string()).collect();
         folders.dedup();
         folders
@@ -130,7 +149,8 @@ impl App {
     /// Returns whether the code in the folder is still the one that was read.
     pub(super) async fn has_same_code(&self) -> bool {
         let dir = self.dir.clone();
-        let digest = move || Some(files::code_digest(&dir, &files::list(&dir, |_| false).ok()?));
+        let digest =
+            move || Some(files::code_digest(Origin::Folder(&dir), &files::list(&dir, |_| None).ok()?.files));
         tokio::task::spawn_blocking(digest).await.ok().flatten().as_ref() == Some(&self.project.code.digest)
     }
 
@@ -143,7 +163,7 @@ impl App {
         let scan = move || {
             let outputs = std::fs::read(outputs).unwrap_or_default();
             files::inputs(
-                &dir,
+                Origin::Folder(&dir),
                 paths.into_iter().map(PathBuf::from).collect(),
                 &String::from_utf8_lossy(&outputs),
             )

@@ -65,11 +65,17 @@ impl RunConfig {
         Ok(self)
     }
 
-    /// Describes each key whose value differs from that in `old`.
+    /// Describes each key whose value differs from that in `old`. Strings may be secrets, and are not shown.
     pub(super) fn changes_from(&self, old: &Self) -> Vec<String> {
         let describe = |key: &String| {
             let [was, now] = [old, self].map(|config| config.0.get(key).map_or("unset", String::as_str));
-            (was != now).then(|| format!("{key} is {now} instead of {was}"))
+            if was == now {
+                None
+            } else if was.starts_with('"') || now.starts_with('"') {
+                Some(format!("{key} has another value"))
+            } else {
+                Some(format!("{key} is {now} instead of {was}"))
+            }
         };
         BTreeSet::from_iter(self.0.keys().chain(old.0.keys())).into_iter().filter_map(describe).collect()
     }
@@ -147,11 +153,8 @@ mod tests {
     }
 
     #[test]
-    fn changes_name_their_keys_and_both_values() {
+    fn changes_name_their_keys_and_all_values_but_strings() {
         let changes = parse("a=1 b=2 c=3").unwrap().changes_from(&parse("a=1 b=2.0 d=''").unwrap());
-        assert_eq!(
-            changes,
-            ["b is 2 instead of 2.0", "c is 3 instead of unset", "d is unset instead of \"\""]
-        );
+        assert_eq!(changes, ["b is 2 instead of 2.0", "c is 3 instead of unset", "d has another value"]);
     }
 }

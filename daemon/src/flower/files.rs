@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use crate::cluster::{ClusterFile, TrainerFile};
+use replication::FileEntry;
+
+use super::omit::{self, Reason};
+use crate::cluster::ClusterFile;
+use crate::folder::modified_ns;
 
 /// The file that describes an app.
 pub(crate) const PROJECT_FILE: &str = "pyproject.toml";
@@ -37,90 +40,134 @@ pub(super) fn is_source(path: impl AsRef<Path>) -> bool {
     is_code(&path) || has_extension(path.as_ref(), CONFIG_EXTENSIONS)
 }
 
-/// Returns whether `path` is a cluster file or a trainer's credential, or a copy of one.
-fn is_credential(path: &Path) -> bool {
-    let is_toml = path.file_name().is_some_and(|name| name.to_string_lossy().contains(".toml"));
-    let parses = |text: String| ClusterFile::parse(&text).is_ok() || TrainerFile::parse(&text).is_ok();
-    is_toml && fs::read_to_string(path).is_ok_and(parses)
+/// The relative paths in an app's folder.
+#[derive(Debug, Default)]
+pub(super) struct Listing {
+    pub(super) files: Vec<PathBuf>,
+    /// The files and folders that are no part of the app.
+    pub(super) left_out: BTreeMap<PathBuf, Reason>,
 }
 
-/// Returns the relative paths of the files of the app in `dir`, least nested first.
-///
-/// Leaves out hidden files, caches, Python environments, stores, credentials, and the paths for which `skips`
-/// holds. Links to folders are listed, but not followed.
-pub(crate) fn list(dir: &Path, skips: impl Fn(&Path) -> bool) -> io::Result<Vec<PathBuf>> {
-    let mut files = Vec::new();
+/// Lists the app in `dir`, without reading its files. `omits` may leave out further paths. Links to folders are
+/// listed, but not followed.
+pub(super) fn list(dir: &Path, omits: impl Fn(&Path) -> Option<Reason>) -> io::Result<Listing> {
+    let mut listing = Listing::default();
     let mut folders = VecDeque::from([PathBuf::new()]);
     while let Some(folder) = folders.pop_front() {
         let is_top = folder.as_os_str().is_empty();
-        let mut entries = match dir.join(&folder).read_dir() {
-            // The app cannot read such a folder either.
-            Err(_) if !is_top => continue,
+        let entries = match dir.join(&folder).read_dir() {
+            Err(_) if !is_top => {
+                listing.left_out.insert(folder, Reason::Unreadable);
+                continue;
+            }
             entries => entries?.collect::<io::Result<Vec<_>>>()?,
         };
 
-        let is_foreign = |entry: &fs::DirEntry| {
-            let name = entry.file_name();
-            name == "pyvenv.cfg" || name == "conda-meta" || has_extension(name.as_ref(), "redb")
-        };
-        if !is_top && entries.iter().any(is_foreign) {
+        let names: Vec<_> = entries.iter().map(fs::DirEntry::file_name).collect();
+        if !is_top && let Some(reason) = omit::by_entries(&names) {
+            listing.left_out.insert(folder, reason);
             continue;
         }
 
-        entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
-            let name = entry.file_name();
             let path = folder.join(entry.file_name());
-            if name.as_encoded_bytes().starts_with(b".") || is_foreign(&entry) || skips(&path) {
-                continue;
-            }
-
             let kind = entry.file_type()?;
-            if kind.is_dir() && name != "__pycache__" && path != Path::new("build") {
+            if let Some(reason) = omit::by_name(&path, kind.is_dir()).or_else(|| omits(&path)) {
+                listing.left_out.insert(path, reason);
+            } else if kind.is_dir() {
                 folders.push_back(path);
-            } else if (kind.is_file() || kind.is_symlink()) && !is_credential(&entry.path()) {
-                files.push(path);
+            } else if kind.is_file() || kind.is_symlink() {
+                listing.files.push(path);
             }
         }
     }
-    Ok(files)
+
+    listing.files.sort();
+    Ok(listing)
 }
 
-/// Returns the fingerprint of a file, or `None` if it is not a readable file.
-fn fingerprint(path: &Path) -> Option<String> {
-    let metadata = path.metadata().ok().filter(fs::Metadata::is_file)?;
-    let mut hasher = blake3::Hasher::new();
-    if is_source(path) {
+/// Reads as much of a file as [`fingerprint`] needs.
+pub(super) fn read_head(entry: &FileEntry, content: impl Read) -> io::Result<Vec<u8>> {
+    let limit_bytes = if is_source(&entry.path) { entry.bytes } else { MAX_HASHED_BYTES };
+    let mut head = Vec::new();
+    content.take(limit_bytes).read_to_end(&mut head)?;
+    Ok(head)
+}
+
+/// Returns whether the file that begins with `head` holds a private key, or is a cluster file.
+pub(super) fn is_credential(entry: &FileEntry, head: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(head);
+    entry.path != PROJECT_FILE
+        && (omit::has_key(&text, is_code(&entry.path)) || is_cluster_file(&entry.path, &text))
+}
+
+fn is_cluster_file(path: &str, text: &str) -> bool {
+    path.contains(".toml") && ClusterFile::parse(text).is_ok()
+}
+
+fn is_hashed(entry: &FileEntry) -> bool {
+    is_source(&entry.path) || entry.bytes <= MAX_HASHED_BYTES
+}
+
+/// Returns the fingerprint of the file that begins with `head`.
+pub(super) fn fingerprint(entry: &FileEntry, head: &[u8]) -> String {
+    let hash = if is_source(&entry.path) {
         // Line endings depend on the checkout.
-        hasher.update(&fs::read(path).ok()?.into_iter().filter(|byte| *byte != b'\r').collect::<Vec<_>>());
-    } else if metadata.len() <= MAX_HASHED_BYTES {
-        hasher.update_reader(File::open(path).ok()?).ok()?;
+        blake3::hash(&head.iter().copied().filter(|byte| *byte != b'\r').collect::<Vec<_>>())
+    } else if is_hashed(entry) {
+        blake3::hash(head)
     } else {
-        hasher
-            .update(format!("{} {} {}", metadata.len(), metadata.mtime(), metadata.mtime_nsec()).as_bytes());
+        blake3::hash(format!("{} {}", entry.bytes, entry.modified_ns).as_bytes())
+    };
+    hash.to_hex()[..16].into()
+}
+
+/// Where the fingerprints of an app's files come from.
+#[derive(Clone, Copy)]
+pub(super) enum Origin<'a> {
+    Folder(&'a Path),
+    Known(&'a Fingerprints),
+}
+
+impl Origin<'_> {
+    /// Returns `None` for a credential, and for anything but a readable file.
+    fn fingerprint(self, path: &str) -> Option<String> {
+        let file = match self {
+            Self::Known(known) => return known.get(path).cloned(),
+            Self::Folder(dir) => dir.join(path),
+        };
+        let metadata = file.metadata().ok().filter(fs::Metadata::is_file)?;
+        let entry = FileEntry {
+            path: path.into(),
+            bytes: metadata.len(),
+            modified_ns: modified_ns(&metadata),
+            ..FileEntry::default()
+        };
+
+        let head =
+            if is_hashed(&entry) { read_head(&entry, File::open(file).ok()?).ok()? } else { Vec::new() };
+        (!is_credential(&entry, &head)).then(|| fingerprint(&entry, &head))
     }
-    Some(hasher.finalize().to_hex()[..16].into())
+
+    fn fingerprints<'p>(self, paths: impl Iterator<Item = &'p PathBuf>) -> Fingerprints {
+        let entry = |path: &str| Some((path.to_owned(), self.fingerprint(path)?));
+        paths.filter_map(|path| entry(path.to_str()?)).collect()
+    }
 }
 
-/// Returns the fingerprints of those of `paths` that exist in `dir`.
-pub(super) fn fingerprints<P: AsRef<Path>>(dir: &Path, paths: impl IntoIterator<Item = P>) -> Fingerprints {
-    let entry = |path: P| Some((path.as_ref().to_str()?.into(), fingerprint(&dir.join(&path))?));
-    paths.into_iter().filter_map(entry).collect()
-}
-
-/// Returns a hash of the code among the `listed` files of `dir`.
-pub(super) fn code_digest(dir: &Path, listed: &[PathBuf]) -> String {
-    let code = fingerprints(dir, listed.iter().filter(|path| is_code(path)));
+/// Returns a hash of the code among the `listed` files.
+pub(super) fn code_digest(origin: Origin<'_>, listed: &[PathBuf]) -> String {
+    let code = origin.fingerprints(listed.iter().filter(|path| is_code(path)));
     blake3::hash(format!("{code:?}").as_bytes()).to_hex()[..16].into()
 }
 
 /// Returns the fingerprints of the `listed` files that may affect the app's results. `outputs` are the files
 /// that the app has written itself.
-pub(super) fn inputs(dir: &Path, mut listed: Vec<PathBuf>, outputs: &str) -> Fingerprints {
+pub(super) fn inputs(origin: Origin<'_>, mut listed: Vec<PathBuf>, outputs: &str) -> Fingerprints {
     let outputs: std::collections::BTreeSet<&Path> = outputs.lines().map(Path::new).collect();
     listed.retain(|path| !has_extension(path, UNTRACKED_EXTENSIONS) && !outputs.contains(path.as_path()));
-    listed.sort_by_key(|path| (!is_code(path), !is_source(path)));
-    fingerprints(dir, listed.into_iter().take(MAX_FINGERPRINTED))
+    listed.sort_by_cached_key(|path| (!is_code(path), !is_source(path), path.iter().count(), path.clone()));
+    origin.fingerprints(listed.iter().take(MAX_FINGERPRINTED))
 }
 
 #[cfg(test)]
@@ -136,10 +183,10 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "").unwrap();
         }
-        let cluster = ClusterFile::new(vec!["10.0.0.1".parse().unwrap()]).unwrap();
-        cluster.write(&dir.path().join("data/cluster.toml.old"), false).unwrap();
-        TrainerFile::issue(&cluster, 1).unwrap().write(&dir.path().join("pi.toml"), false).unwrap();
-        let listed = list(dir.path(), |_| false).unwrap();
-        assert_eq!(listed, ["z.toml", "app/a.py", "data/x.csv", "app/build/b.py"].map(PathBuf::from));
+        fs::write(dir.path().join("pi.toml"), "private_key = \"00\"").unwrap();
+
+        let listed = list(dir.path(), |_| None).unwrap().files;
+        let paths: Vec<_> = inputs(Origin::Folder(dir.path()), listed, "").into_keys().collect();
+        assert_eq!(paths, ["app/a.py", "app/build/b.py", "data/x.csv", "z.toml"]);
     }
 }

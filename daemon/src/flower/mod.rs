@@ -16,7 +16,7 @@
 //!   app       an app in a folder, with its config and files           inputs    what a job was started with
 //!   runs      runs submitted apps in turn                             package   packs and installs them
 //!   host      what the sessions on one host share                     gate      what a trainer may do to a host
-//!   reply_limit  how large a trainer's reply may be
+//!   reply_limit  how large a trainer's reply may be                   omit      what is no part of an app
 //! ```
 //!
 //! This module only transports messages and checkpoints. The Python package `checkpoint_store.flower`
@@ -31,6 +31,7 @@ mod gate;
 mod host;
 mod inputs;
 mod machines;
+mod omit;
 mod output;
 pub(crate) mod package;
 mod process;
@@ -58,7 +59,7 @@ pub use self::config::RunConfig;
 pub use self::gate::Gate;
 use self::host::Host;
 pub(crate) use self::inputs::Inputs;
-pub use self::package::extract_bundle;
+pub use self::package::check_bundle;
 use self::process::{Process, Role};
 pub(crate) use self::runs::{Bystander, Dispatcher};
 use self::server::Server;

@@ -3,22 +3,27 @@
 //! A package is the app's folder with one more file, which has the options of the run. It travels through the
 //! chunk store like a checkpoint, so no path and no link in it can leave the folder.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Read, Seek};
-use std::path::{Path, PathBuf};
+use std::io::{Read, Seek};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use indicatif::ProgressBar;
-use replication::PinnedBlob;
-use tempfile::TempDir;
+use replication::{FileEntry, FileKind, PinnedBlob};
 
 use super::app::{App, Environment, Options, Project};
-use super::files::{self, PROJECT_FILE};
+use super::files::{self, Fingerprints, Listing, Origin, PROJECT_FILE};
+use super::omit::{self, Reason};
 use crate::BadInput;
 use crate::client::Download;
-use crate::folder::{Exclude, Ignored};
+use crate::folder::{Exclude, Source, Spool, modified_ns};
 use crate::jobs::{MAX_APP_BYTES, Run};
 
+const EXCLUDE_IT: &str = "leave it out with --exclude";
 const NAME_AN_APP: &str = "name an app's folder, or a file that `flwr build` has written";
 const OPTIONS_FILE: &str = ".submission.json";
 /// The maximum number of files of an app.
@@ -26,12 +31,19 @@ const MAX_FILES: usize = 20_000;
 /// The folder, inside a machine's state folder, that has the installed apps.
 const APPS_FOLDER: &str = "apps";
 
-/// A copy of an app in a temporary folder, ready to be sent.
+/// A copy of an app, ready to be sent.
 pub(crate) struct Package {
-    folder: TempDir,
+    pub(crate) source: Arc<Source>,
     pub(crate) project: Project,
-    /// The number of the app's files.
-    pub(crate) files: usize,
+    pub(crate) contents: Contents,
+}
+
+/// What a package has of an app's folder.
+#[derive(Default)]
+pub(crate) struct Contents {
+    /// The size of each file in bytes.
+    pub(crate) files: BTreeMap<PathBuf, u64>,
+    pub(crate) left_out: BTreeMap<PathBuf, Reason>,
 }
 
 impl Package {
@@ -41,111 +53,177 @@ impl Package {
     /// [`BadInput`] if it is not a valid app, or if `options` do not fit it.
     pub(crate) fn new(app: &Path, exclude: &Exclude, options: &Options) -> anyhow::Result<Self> {
         let invalid = |error: anyhow::Error| BadInput(format!("{}: {error:#}", app.display()));
-        let bundle = (!app.is_dir()).then(|| extract(app)).transpose().map_err(invalid)?;
-        let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
-        let files =
-            copy(bundle.as_ref().map_or(app, TempDir::path), exclude, folder.path()).map_err(invalid)?;
-        let project = Project::read(folder.path(), None, &options.overrides, None)?;
-        fs::write(folder.path().join(OPTIONS_FILE), serde_json::to_vec(options)?)?;
-        Ok(Self { folder, project, files })
-    }
+        let mut packer = Packer::new()?;
+        packer.add_app(app, exclude).map_err(invalid)?;
+        let table = packer.project_table().map_err(invalid)?;
 
-    pub(crate) fn path(&self) -> &Path {
-        self.folder.path()
+        let Packer { mut spool, contents, fingerprints, .. } = packer;
+        let listed = contents.files.keys().cloned().collect();
+        let project =
+            Project::new(table, Origin::Known(&fingerprints), listed, None, &options.overrides, None)?;
+
+        let json = serde_json::to_vec(options)?;
+        spool.add(&new_entry(OPTIONS_FILE, json.len() as u64), &json[..])?;
+        Ok(Self { source: Arc::new(spool.finish()?), project, contents })
     }
 }
 
-fn extract(bundle: &Path) -> anyhow::Result<TempDir> {
-    let unreadable = |error| anyhow::anyhow!("it cannot be read ({error}); {NAME_AN_APP}");
-    extract_bundle(File::open(bundle).map_err(unreadable)?)
-}
-
-/// Extracts a Flower App Bundle (FAB), which is a zip archive, into a temporary folder.
+/// Reads a Flower App Bundle (FAB), which is a zip archive, as `submit` does.
 ///
 /// # Errors
 /// The archive is damaged or too large, or one of its entries is a link or leaves the folder.
-pub fn extract_bundle(bundle: impl Read + Seek) -> anyhow::Result<TempDir> {
-    let mut archive =
-        zip::ZipArchive::new(bundle).ok().with_context(|| format!("it is not a FAB; {NAME_AN_APP}"))?;
-    ensure!(archive.len() <= MAX_FILES, "it has more than {MAX_FILES} files");
-
-    let folder = tempfile::tempdir()?;
-    let mut left_bytes = MAX_APP_BYTES;
-    for index in 0..archive.len() {
-        let entry = archive.by_index(index)?;
-        let name = String::from_utf8_lossy(entry.name_raw()).into_owned();
-        let is_inside =
-            Path::new(&name).components().all(|part| matches!(part, std::path::Component::Normal(_)));
-        ensure!(is_inside && !entry.is_symlink(), "its entry {name:?} is a link or leaves the app's folder");
-        if entry.is_dir() {
-            continue;
-        }
-
-        // The sizes that an archive states need not be true.
-        let written = create(&folder.path().join(&name))
-            .and_then(|mut file| io::copy(&mut entry.take(left_bytes + 1), &mut file));
-        let written = written.with_context(|| format!("its entry {name:?} cannot be extracted"))?;
-        left_bytes =
-            left_bytes.checked_sub(written).with_context(|| format!("it exceeds {MAX_APP_BYTES} bytes"))?;
-    }
-    Ok(folder)
+pub fn check_bundle(bundle: impl Read + Seek) -> anyhow::Result<()> {
+    Packer::new()?.add_bundle(bundle, &Exclude::default())
 }
 
-fn create(path: &Path) -> io::Result<File> {
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    File::create_new(path)
+struct Packer {
+    spool: Spool,
+    contents: Contents,
+    fingerprints: Fingerprints,
+    project_file: Option<Vec<u8>>,
 }
 
-/// Copies the files of the app in `from` to `to`, and returns their number. Links become copies.
-fn copy(from: &Path, exclude: &Exclude, to: &Path) -> anyhow::Result<usize> {
-    ensure!(
-        from.join(PROJECT_FILE).is_file(),
-        "it has no {PROJECT_FILE}; name the folder that `flwr run` takes"
-    );
+impl Packer {
+    fn new() -> anyhow::Result<Self> {
+        Ok(Self {
+            spool: Spool::new().context("cannot create a temporary file")?,
+            contents: Contents::default(),
+            fingerprints: Fingerprints::new(),
+            project_file: None,
+        })
+    }
 
-    let root = from.canonicalize()?;
-    let remedy = "leave it out with --exclude";
-    let ignored = Ignored::parse(&fs::read_to_string(from.join(".gitignore")).unwrap_or_default());
-    let listed = files::list(from, |path| exclude.matches(path) || ignored.matches(path))?;
-    ensure!(
-        listed.iter().any(|path| path == Path::new(PROJECT_FILE)),
-        "--exclude or its .gitignore leaves out {PROJECT_FILE}, which every app needs"
-    );
-
-    let mut sources = Vec::new();
-    for path in &listed {
-        // A link must not bring in a file that is left out, such as a key.
-        match from.join(path).canonicalize().ok().filter(|source| source.is_file()) {
-            Some(source)
-                if source == root.join(path) || listed.iter().any(|own| source == root.join(own)) =>
-            {
-                sources.push((path, source.metadata()?, source));
-            }
-            _ => bail!("{} is a link, and not to a file of the app; {remedy}", path.display()),
+    fn add_app(&mut self, app: &Path, exclude: &Exclude) -> anyhow::Result<()> {
+        if app.is_dir() {
+            return self.add_folder(&app.canonicalize()?, exclude);
         }
+        let bundle =
+            File::open(app).map_err(|error| anyhow!("it cannot be read ({error}); {NAME_AN_APP}"))?;
+        self.add_bundle(bundle, exclude)
     }
 
-    let bytes: u64 = sources.iter().map(|(_, metadata, _)| metadata.len()).sum();
-    if let Some((largest, ..)) = sources.iter().max_by_key(|(_, metadata, _)| metadata.len()) {
-        ensure!(
-            bytes < MAX_APP_BYTES && sources.len() < MAX_FILES,
-            "it has {} files with {bytes} bytes, and the limits are {MAX_FILES} and {MAX_APP_BYTES}; its largest file \
-             is {}. Keep data on the machines, and {remedy}",
-            sources.len(),
-            largest.display()
-        );
-    }
+    /// Adds the app in the canonical folder `root`. Links become copies.
+    fn add_folder(&mut self, root: &Path, exclude: &Exclude) -> anyhow::Result<()> {
+        ensure!(root.join(PROJECT_FILE).is_file(), "it has no {PROJECT_FILE}; {NAME_AN_APP}");
 
-    for (path, metadata, source) in &sources {
-        let copied = || {
-            let mut copy = create(&to.join(path))?;
-            io::copy(&mut File::open(source)?, &mut copy)?;
-            copy.set_permissions(metadata.permissions()).and(copy.set_modified(metadata.modified()?))
+        let not_ignored = omit::not_ignored(root, exclude)?;
+        let omits = |path: &Path| {
+            let excluded = exclude.matches(path).then_some(Reason::Excluded);
+            excluded.or((!not_ignored.contains(path)).then_some(Reason::Ignored))
         };
-        copied()
-            .map_err(|error| anyhow::anyhow!("{} cannot be copied ({error}); {remedy}", path.display()))?;
+        let Listing { files, left_out } = files::list(root, omits)?;
+        self.contents.left_out = left_out;
+
+        let entries = files.iter().map(|path| describe(root, path, &files));
+        let entries = entries.collect::<anyhow::Result<Vec<_>>>()?;
+        check_limits(&entries)?;
+
+        for entry in &entries {
+            let mut add = || self.add_file(entry, File::open(root.join(&entry.path))?);
+            add().map_err(|error| anyhow!("{} cannot be copied ({error}); {EXCLUDE_IT}", entry.path))?;
+        }
+        Ok(())
     }
-    Ok(sources.len())
+
+    fn add_bundle(&mut self, bundle: impl Read + Seek, exclude: &Exclude) -> anyhow::Result<()> {
+        let mut archive =
+            zip::ZipArchive::new(bundle).ok().with_context(|| format!("it is not a FAB; {NAME_AN_APP}"))?;
+        ensure!(archive.len() < MAX_FILES, "it has {MAX_FILES} files or more");
+
+        let mut left_bytes = MAX_APP_BYTES;
+        for index in 0..archive.len() {
+            let file = archive.by_index(index)?;
+            let name = String::from_utf8_lossy(file.name_raw()).into_owned();
+            let path = Path::new(&name);
+            let is_inside = path.components().all(|part| matches!(part, Component::Normal(_)));
+            ensure!(
+                is_inside && !file.is_symlink(),
+                "its entry {name:?} is a link or leaves the app's folder"
+            );
+            if file.is_dir() {
+                continue;
+            }
+            if let Some(reason) =
+                omit::by_name(path, false).or(exclude.matches(path).then_some(Reason::Excluded))
+            {
+                self.contents.left_out.insert(path.into(), reason);
+                continue;
+            }
+
+            let entry = new_entry(&name, file.size());
+            left_bytes = left_bytes
+                .checked_sub(entry.bytes)
+                .with_context(|| format!("it exceeds {MAX_APP_BYTES} bytes"))?;
+            self.add_file(&entry, file).with_context(|| format!("its entry {name:?} cannot be extracted"))?;
+        }
+        Ok(())
+    }
+
+    fn add_file(&mut self, entry: &FileEntry, mut content: impl Read) -> anyhow::Result<()> {
+        let path = PathBuf::from(&entry.path);
+        let head = files::read_head(entry, &mut content)?;
+        if files::is_credential(entry, &head) {
+            self.contents.left_out.insert(path, Reason::Credential);
+            return Ok(());
+        }
+
+        self.spool.add(entry, head.as_slice().chain(content))?;
+        self.contents.files.insert(path, entry.bytes);
+        self.fingerprints.insert(entry.path.clone(), files::fingerprint(entry, &head));
+        if entry.path == PROJECT_FILE {
+            self.project_file = Some(head);
+        }
+        Ok(())
+    }
+
+    fn project_table(&self) -> anyhow::Result<toml::Table> {
+        if let Some(reason) = self.contents.left_out.get(Path::new(PROJECT_FILE)) {
+            bail!("a {reason} pattern leaves out {PROJECT_FILE}, which every app needs; change the pattern");
+        }
+        let Some(bytes) = &self.project_file else { bail!("it has no {PROJECT_FILE}; {NAME_AN_APP}") };
+
+        let invalid =
+            |error: toml::de::Error| anyhow!("{PROJECT_FILE} is not valid TOML ({})", error.message());
+        String::from_utf8_lossy(bytes).parse().map_err(invalid)
+    }
+}
+
+/// Returns the entry of a file that is created now.
+fn new_entry(path: &str, bytes: u64) -> FileEntry {
+    let modified_ns = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
+    FileEntry { path: path.into(), bytes, kind: FileKind::File, modified_ns }
+}
+
+/// Returns the entry of `path`, which is one of the sorted `files` of the app in `root`.
+fn describe(root: &Path, path: &Path, files: &[PathBuf]) -> anyhow::Result<FileEntry> {
+    // A link must not bring in a file that is left out, such as a key.
+    let is_listed = |target: &PathBuf| {
+        target.strip_prefix(root).is_ok_and(|own| files.binary_search(&own.into()).is_ok())
+    };
+    let Some(target) = root.join(path).canonicalize().ok().filter(is_listed) else {
+        bail!("{} is a link, and not to a file of the app; {EXCLUDE_IT}", path.display());
+    };
+
+    let metadata = target.metadata()?;
+    Ok(FileEntry {
+        path: path.to_str().with_context(|| format!("{} is not UTF-8; {EXCLUDE_IT}", path.display()))?.into(),
+        bytes: metadata.len(),
+        kind: if metadata.mode() & 0o100 == 0 { FileKind::File } else { FileKind::Executable },
+        modified_ns: modified_ns(&metadata),
+    })
+}
+
+fn check_limits(entries: &[FileEntry]) -> anyhow::Result<()> {
+    let Some(largest) = entries.iter().max_by_key(|entry| entry.bytes) else { return Ok(()) };
+    let bytes: u64 = entries.iter().map(|entry| entry.bytes).sum();
+    ensure!(
+        bytes < MAX_APP_BYTES && entries.len() < MAX_FILES,
+        "it has {} files with {bytes} bytes, and the limits are {MAX_FILES} and {MAX_APP_BYTES}; its largest file \
+         is {}. Keep data on the machines, and {EXCLUDE_IT}",
+        entries.len(),
+        largest.path
+    );
+    Ok(())
 }
 
 /// Unpacks the `package` of `run`, unless this machine has done so before, and reads the app.

@@ -21,6 +21,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::app::{App, Environment};
+use super::config::RunConfig;
 use super::output::Output;
 use super::protocol::{FromPython, ToPython, VERSION};
 use crate::BadInput;
@@ -91,19 +92,27 @@ impl Process {
     /// Starts Python, and waits until it has imported the app.
     pub(super) async fn start(app: &App, role: Role) -> Result<Self, BadInput> {
         let dir = std::path::absolute(&app.dir).unwrap_or_else(|_| app.dir.clone());
-        let arguments = [dir.into(), app.job().to_string().into(), app.options.overrides.to_json().into()];
-        Self::launch(&app.environment, role, &arguments).await
+        let arguments = [dir.into(), app.job().to_string().into()];
+        Self::launch(&app.environment, role, &arguments, &app.options.overrides).await
     }
 
-    /// `app` is the app's folder, its job and the overrides of its run config.
-    async fn launch(environment: &Environment, role: Role, app: &[OsString]) -> Result<Self, BadInput> {
+    /// `app` is the app's folder and its job.
+    async fn launch(
+        environment: &Environment,
+        role: Role,
+        app: &[OsString],
+        overrides: &RunConfig,
+    ) -> Result<Self, BadInput> {
         let refuse = |problem: &dyn std::fmt::Display| {
             let remedy = "install the package checkpoint-store[flower] there, or name another one";
             BadInput(format!("--python {}: {problem}; {remedy}", environment.python.display()))
         };
 
         let (mut group, socket, output) = spawn(environment, role, app).map_err(|error| refuse(&error))?;
-        let (reader, writer) = socket.into_split();
+        let (reader, mut writer) = socket.into_split();
+        // If Python has exited, the read below finds out why.
+        let _ = writer.write_all(config_frame(environment, overrides).as_bytes()).await;
+
         let mut reader = Reader(BufReader::with_capacity(READ_BUFFER_BYTES, reader));
         let first = reader.read(&Blobs::default()).await;
         output.catch_up().await;
@@ -129,8 +138,15 @@ impl Process {
 impl Environment {
     /// Checks that the interpreter has the runtime's packages, and that the node config is valid.
     pub(super) async fn checked(self) -> Result<Self, BadInput> {
-        Process::launch(&self, Role::Check, &[]).await.map(|_| self)
+        Process::launch(&self, Role::Check, &[], &RunConfig::default()).await.map(|_| self)
     }
+}
+
+/// Returns the first frame. The configs may hold secrets, and every user can read a process's arguments.
+fn config_frame(environment: &Environment, overrides: &RunConfig) -> String {
+    let configs =
+        serde_json::json!({ "overrides": overrides.to_json(), "node_config": environment.node_config });
+    format!("[{configs},[]]\n")
 }
 
 fn spawn(environment: &Environment, role: Role, app: &[OsString]) -> io::Result<(Group, UnixStream, Output)> {
@@ -152,7 +168,9 @@ fn spawn(environment: &Environment, role: Role, app: &[OsString]) -> io::Result<
         Role::Check => "check",
     };
     command.args(["-u", "-c", BOOTSTRAP, role]).arg(std::path::absolute(&environment.state_dir)?).args(app);
-    command.args(environment.node_config.iter().map(|change| format!("--node-config={change}")));
+    if let Some(dir) = &environment.work_dir {
+        command.arg("--work-dir").arg(dir);
+    }
     command.env("FLWR_TELEMETRY_ENABLED", "0");
 
     let child = command.stdin(OwnedFd::from(theirs)).process_group(0).spawn()?;

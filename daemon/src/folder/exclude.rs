@@ -38,22 +38,6 @@ impl Pattern {
     }
 }
 
-/// The rules of a `.gitignore` file, each with whether it ignores the paths that it matches.
-pub(crate) struct Ignored(Vec<(Pattern, bool)>);
-
-impl Ignored {
-    pub(crate) fn parse(text: &str) -> Self {
-        let rule =
-            |line: &str| Some((line.strip_prefix('!').unwrap_or(line).parse().ok()?, !line.starts_with('!')));
-        Self(text.lines().map(str::trim_end).filter(|line| !line.starts_with('#')).filter_map(rule).collect())
-    }
-
-    /// Returns whether the last rule that matches `relative` ignores it. Its parents are not considered.
-    pub(crate) fn matches(&self, relative: &Path) -> bool {
-        self.0.iter().rfind(|(pattern, _)| pattern.matches(relative)).is_some_and(|(_, ignores)| *ignores)
-    }
-}
-
 // The paths that are left out when a folder is stored. Not a doc comment, which clap would show as help.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct Exclude {

@@ -4,21 +4,24 @@
 //!   exclude   which paths are left out     source   reads a file or folder that may be in use
 //!   tar       the archive format           unpack   writes a file or folder
 //!   checksums compares folders by content  parts    writes a stream as files that fit any disk
+//!   spool     collects files to upload
 //! ```
 
 mod checksums;
 mod exclude;
 mod parts;
 mod source;
+mod spool;
 pub(crate) mod tar;
 mod unpack;
 
 use std::io::{self, Read};
 
 pub(crate) use self::checksums::Checksums;
-pub(crate) use self::exclude::{Exclude, Ignored, OWN_FILES};
+pub(crate) use self::exclude::{Exclude, OWN_FILES};
 pub(crate) use self::parts::{Part, part_path, write_parts};
-pub(crate) use self::source::Source;
+pub(crate) use self::source::{Source, modified_ns};
+pub(crate) use self::spool::Spool;
 pub(crate) use self::unpack::{unpack, write_file};
 
 /// Size of the buffer for reading and writing checkpoint files.

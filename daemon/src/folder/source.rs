@@ -2,6 +2,7 @@
 
 use std::fs::{File, Metadata};
 use std::io::{self, BufReader, Read, Seek as _, Write};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -37,6 +38,8 @@ pub(crate) struct Source {
     needs_headers: bool,
     /// Sorted by path, so that equal folders get equal digests.
     items: Vec<Item>,
+    /// Keeps an item open that has no name.
+    _unnamed: Option<File>,
 }
 
 #[derive(Debug)]
@@ -63,7 +66,7 @@ pub(super) fn is_log(relative: &Path) -> bool {
     PATTERNS.iter().any(|log| log.matches(relative))
 }
 
-fn modified_ns(metadata: &Metadata) -> u64 {
+pub(crate) fn modified_ns(metadata: &Metadata) -> u64 {
     let seconds = u64::try_from(metadata.mtime()).unwrap_or(0);
     seconds.saturating_mul(NANOS_PER_SECOND).saturating_add(metadata.mtime_nsec().unsigned_abs())
 }
@@ -86,7 +89,7 @@ impl Source {
         if !metadata.is_dir() {
             ensure!(metadata.is_file(), BadInput(format!("{} is not a file or a folder", root.display())));
             let item = Item::new(root.into(), String::new(), FileKind::File, &metadata);
-            return Ok(Self { is_folder: false, needs_headers: false, items: vec![item] });
+            return Ok(Self { is_folder: false, needs_headers: false, items: vec![item], _unnamed: None });
         }
 
         let mut items = Vec::new();
@@ -129,7 +132,7 @@ impl Source {
         }
 
         items.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(Self { is_folder: true, needs_headers: true, items })
+        Ok(Self { is_folder: true, needs_headers: true, items, _unnamed: None })
     }
 
     /// Describes a file, or the tar archive of a folder, that was written as `parts` from the path `first` on.
@@ -139,7 +142,20 @@ impl Source {
             entry: FileEntry { bytes, ..FileEntry::default() },
             check: Check::Checksum(blake3),
         };
-        Self { is_folder, needs_headers: false, items: parts.into_iter().enumerate().map(item).collect() }
+        Self {
+            is_folder,
+            needs_headers: false,
+            items: parts.into_iter().enumerate().map(item).collect(),
+            _unnamed: None,
+        }
+    }
+
+    /// Describes the tar archive of a folder in a file that has no name.
+    pub(super) fn of_archive(file: File) -> io::Result<Self> {
+        // Each upload opens the file anew, and so has its own position in it.
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let item = Item::new(path.into(), String::new(), FileKind::File, &file.metadata()?);
+        Ok(Self { is_folder: true, needs_headers: false, items: vec![item], _unnamed: Some(file) })
     }
 
     /// Reads all files, and fails if one is not intact.

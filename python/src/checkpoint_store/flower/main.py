@@ -43,23 +43,25 @@ def main() -> None:
     parser.add_argument("state_dir", type=Path)
     parser.add_argument("app_dir", type=Path, nargs="?")
     parser.add_argument("job", nargs="?")
-    parser.add_argument("overrides", type=json.loads, nargs="?")
-    parser.add_argument("--node-config", action="append", default=[])
+    parser.add_argument("--work-dir", type=Path)
     given = parser.parse_args()
     # Hide these arguments from the app, which may parse the command line itself.
     del sys.argv[1:]
     channel = Channel(given.state_dir)
+    configs, _ = channel.receive()
     job_files = JobFiles(given.state_dir / f"{given.job}.files")
     compat.color_only_terminals()
     try:
         if given.role != "client":
             _check_version()
         with _blaming("--node-config"):
-            node_config = compat.parse_config(given.node_config)
+            node_config = compat.parse_config(configs["node_config"])
+        if given.work_dir:
+            _enter(given.work_dir)
         if given.role != "check":
             with _blaming(str(given.app_dir)):
                 project = compat.read_project(given.app_dir)
-                run_config = compat.run_config(given.app_dir, given.overrides)
+                run_config = compat.run_config(given.app_dir, json.loads(configs["overrides"]))
             _list_outputs(given.app_dir, given.state_dir / f"{given.job}.outputs")
             with closing(job_files.guard_import()):
                 app = _load(given.app_dir, project, given.role)
@@ -67,6 +69,8 @@ def main() -> None:
         failure = _failure(error)
         if not isinstance(error, Refused):
             failure["reason"] = f"the app cannot be imported: {failure['reason']}"
+        if given.work_dir and isinstance(error, FileNotFoundError):
+            failure["details"] += f"\nRelative paths start at {os.getcwd()}, away from this machine's key"
         channel.send(failure, {})
     else:
         channel.send({"type": "ready", "protocol": PROTOCOL}, {})
@@ -76,6 +80,17 @@ def main() -> None:
             channel.send(_run_server(channel, app, given.job, run_config, job_files), {})
     # Wait until the daemon terminates this process.
     threading.Event().wait()
+
+
+def _enter(work_dir: Path) -> None:
+    try:
+        work_dir.mkdir(mode=0o700, exist_ok=True)
+        os.chdir(work_dir)
+    except OSError as error:
+        raise Refused(
+            f"apps do not start next to this machine's key, and {work_dir.absolute()} cannot be used "
+            f"({error.strerror}); start the daemon in another folder"
+        ) from None
 
 
 def _list_outputs(app_dir: Path, listing: Path) -> None:

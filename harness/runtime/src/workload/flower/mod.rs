@@ -68,6 +68,7 @@ pub fn app_in(home: &Path, flower: &Flower, is_stock: bool) -> anyhow::Result<Ap
         node_config: Vec::new(),
         trains: flower.trainers == 0,
         state_dir: home.into(),
+        work_dir: None,
     };
     let options = Options { overrides: RunConfig::parse(&flower.run_config())?, ..Options::default() };
     Ok(App::read(environment, dir, None, options)?)
