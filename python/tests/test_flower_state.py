@@ -164,6 +164,24 @@ class CleanupTest(InFolder):
             shutil.rmtree("out")
         self.assertFalse(self.out.exists())
 
+    def test_a_new_run_does_not_inherit_what_its_import_has_deleted(self) -> None:
+        for run_id, expected in [(1, self.of_client), (2, {})]:
+            with self.assertLogs(LOGGER, "WARNING"), closing(self.files.guard_import()):
+                shutil.rmtree("out")
+            with self.files.client_at_work(run_id):
+                self.assertEqual(files_in(self.out), expected)
+
+    def test_only_the_clients_empty_folders_are_put_back(self) -> None:
+        with self.files.client_at_work(run_id=1):
+            os.makedirs("out/plots/empty")
+        os.mkdir("out/of-server")
+
+        for cleanup in (lambda: shutil.rmtree("out"), lambda: os.removedirs("out/plots/empty")):
+            with self.assertLogs(LOGGER, "WARNING"), closing(self.files.guard_server(run_id=1)):
+                cleanup()
+            self.assertCountEqual([path.name for path in self.out.rglob("*")], ["client", "head", "plots", "empty"])
+            self.assertEqual(os.listdir("job.files"), ["1.log"])
+
     def test_the_earlier_content_of_an_overwritten_file_is_kept(self) -> None:
         with self.assertLogs(LOGGER, "WARNING") as logs, closing(self.files.guard_server(run_id=1)):
             (self.out / "client/head").write_text("")

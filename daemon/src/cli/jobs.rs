@@ -157,11 +157,20 @@ impl RmArgs {
         } else if !self.force && !pinned.is_empty() {
             bail!("job {job} has pinned rounds ({}); `unpin` them first, or use --force", list(pinned));
         }
+
+        let inputs = self.job.call::<serde_json::Value>(Method::GET, "/inputs", &()).await;
+        let is_flower_job = inputs.is_ok_and(|inputs| !inputs.is_null());
         self.job.call::<()>(Method::DELETE, "", &()).await?;
         print_line(format_args!(
             "deleted job {job} (rounds: {})",
             list(rounds.iter().map(|info| info.round))
         ));
+        if is_flower_job {
+            print_line(format_args!(
+                "Each machine keeps {job}.states and {job}.files in its store folder, because no\n\
+                 backup has them. Delete them unless you will restore the job."
+            ));
+        }
         Ok(())
     }
 }

@@ -18,6 +18,7 @@ import glob
 import os
 import shlex
 import shutil
+import stat
 import sys
 import tempfile
 import threading
@@ -30,7 +31,7 @@ from typing import Any, NamedTuple
 from .effects import CACHES, FILE_CLOCK, runtime_files
 from .fidelity import log, with_examples
 
-_EVENTS = frozenset(["open", "os.remove", "os.rename", "shutil.rmtree", "os.system", "subprocess.Popen"])
+_EVENTS = frozenset(["open", "os.remove", "os.rename", "os.rmdir", "shutil.rmtree", "os.system", "subprocess.Popen"])
 _PENDING = "pending-"
 _CLOCK_POLL_S = 0.0005
 
@@ -72,11 +73,14 @@ class JobFiles:
         self._times_ns: list[int] = []
         self._is_busy: list[bool] = []
         self._read_version: tuple[Path, int] | None = None
+        # The guard of this process's import, and the record of the run whose files it has protected.
+        self._import: tuple[Guard, list[Path]] | None = None
 
     @contextmanager
     def client_at_work(self, run_id: int) -> Iterator[None]:
         """Attribute the files that are written during the block to the ClientApp."""
         self._recover()
+        self._settle_import(run_id)
         self._append(run_id, is_busy=True)
         try:
             yield
@@ -91,7 +95,8 @@ class JobFiles:
     def guard_import(self) -> Guard:
         """Protect all that the job has written so far. The runtime imports an app many times, even after its end."""
         self._recover()
-        for record in self._records():
+        records = self._records()
+        for record in records:
             self._read(record)
         now_ns = time.time_ns()
         start_ns = min(self._times_ns, default=now_ns)
@@ -99,10 +104,21 @@ class JobFiles:
         def is_of_job(status: os.stat_result) -> bool:
             return start_ns <= status.st_ctime_ns and status.st_mtime_ns < now_ns
 
-        return Guard(self._folder, is_of_job, _IMPORTED, bool(self._times_ns))
+        guard = Guard(self._folder, is_of_job, _IMPORTED, bool(self._times_ns))
+        self._import = guard, records
+        return guard
+
+    def _settle_import(self, run_id: int) -> None:
+        """Let the import's cleanup take effect if the run is new, which is not known while the app is imported."""
+        if self._import is not None:
+            guard, records = self._import
+            self._import = None
+            if self._record(run_id) not in records:
+                guard.delete_again()
 
     def guard_server(self, run_id: int, is_resumed: bool = False) -> Guard:
         """Protect what the ClientApp has written in this run. A new run has another id, and so may delete anything."""
+        self._settle_import(run_id)
         record = self._record(run_id)
         has_taken_part = record.exists()
         if not has_taken_part:
@@ -119,7 +135,7 @@ class JobFiles:
         return Guard(self._folder, is_of_client, _RESUMED, has_taken_part or is_resumed)
 
     def _record(self, run_id: int) -> Path:
-        return self._folder / f"{run_id}.log"
+        return self._folder / f"{run_id:d}.log"
 
     def _records(self) -> list[Path]:
         return list(self._folder.glob("[0-9]*.log"))
@@ -169,6 +185,8 @@ class Guard:
         self._own = set[Path]()
         # The earlier files that it may have deleted, and that are not protected.
         self._unprotected = set[Path]()
+        # The modification time of each file that was put back.
+        self._restored_ns: dict[Path, int] = {}
         self._start_ns = _boundary_ns()
         self._mutex = threading.RLock()
         self._is_working = False
@@ -180,8 +198,15 @@ class Guard:
         """Put back the files that were deleted, and warn about them."""
         with self._working(), self._unlock:
             if self._aside is not None:
-                _put_back(self._aside, self._cause)
+                self._restored_ns |= _put_back(self._aside, self._cause)
                 self._aside = None
+
+    def delete_again(self) -> None:
+        """Delete the files that were put back, unless they have been written since."""
+        for file, modified_ns in self._restored_ns.items():
+            with suppress(OSError):
+                if file.lstat().st_mtime_ns == modified_ns:
+                    _remove(file)
 
     def close(self) -> None:
         """Put back the files, and stop protecting them."""
@@ -225,7 +250,7 @@ class Guard:
         try:
             status = file.lstat()
             if not self._protects(status):
-                if status.st_ctime_ns < self._start_ns:
+                if status.st_ctime_ns < self._start_ns and not stat.S_ISDIR(status.st_mode):
                     self._unprotected.add(file)
                 return
             if not (may_link or status.st_size):
@@ -247,7 +272,7 @@ def _targets(event: str, arguments: tuple[Any, ...]) -> list[Any]:
         return [arguments[0]] if arguments[2] & (os.O_TRUNC | os.O_EXCL) and not os.path.isdir(arguments[0]) else []
     if event == "os.rename":
         return list(arguments[:2])
-    if event in ("os.remove", "shutil.rmtree"):
+    if event in ("os.remove", "os.rmdir", "shutil.rmtree"):
         # rmtree() removes each file relative to a descriptor, after the event for the whole folder.
         return [arguments[0]] if arguments[1:] in ((), (None,), (-1,)) else []
 
@@ -261,10 +286,22 @@ def _targets(event: str, arguments: tuple[Any, ...]) -> list[Any]:
 
 
 def _files_under(path: Path) -> list[Path]:
-    """Return `path` if it is a file or a link, and otherwise those in it."""
+    """Return `path` if it is a file, a link or an empty folder, and otherwise those in it."""
     tree = [] if path.is_symlink() else list(os.walk(path))
     paths = [path, *(Path(parent, name) for parent, folders, files in tree for name in folders + files)]
-    return [path for path in paths if path.is_symlink() or path.is_file()]
+    empty = {Path(parent) for parent, folders, files in tree if not folders and not files}
+    return [path for path in paths if path.is_symlink() or path.is_file() or path in empty]
+
+
+def _is_folder(path: Path) -> bool:
+    return path.is_dir() and not path.is_symlink()
+
+
+def _remove(path: Path) -> None:
+    if _is_folder(path):
+        path.rmdir()
+    else:
+        path.unlink()
 
 
 def _duplicate(source: Path, target: Path, may_link: bool = True) -> None:
@@ -272,6 +309,10 @@ def _duplicate(source: Path, target: Path, may_link: bool = True) -> None:
     if os.path.lexists(target):
         raise FileExistsError(target)
     target.parent.mkdir(parents=True, exist_ok=True)
+    if _is_folder(source):
+        target.mkdir()
+        shutil.copystat(source, target)
+        return
     if may_link:
         with suppress(OSError):
             os.link(source, target, follow_symlinks=False)
@@ -296,27 +337,34 @@ def _locked(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _put_back(aside: Path, cause: _Cause) -> None:
-    """Return the files in `aside` to their places. Those whose place is taken stay in a renamed folder."""
-    restored = []
+def _put_back(aside: Path, cause: _Cause) -> dict[Path, int]:
+    """Move the files in `aside` to their places, and return their modification times in nanoseconds.
+
+    Those whose place is taken stay in a renamed folder.
+    """
+    restored = {}
     displaced = []
     for copy in sorted(_files_under(aside)):
         file = "/" / copy.relative_to(aside)
         with suppress(OSError):
             if not os.path.lexists(file):
                 _duplicate(copy, file)
-                restored.append(str(file))
-            if os.path.samestat(copy.lstat(), file.lstat()) or filecmp.cmp(copy, file, shallow=False):
+                restored[file] = file.lstat().st_mtime_ns
+            if _is_folder(copy):
+                copy.rmdir()
+            elif os.path.samestat(copy.lstat(), file.lstat()) or filecmp.cmp(copy, file, shallow=False):
                 copy.unlink()
         if os.path.lexists(copy):
             displaced.append(str(file))
 
     who, whose, remedy = cause
     if restored:
-        log.warning("%s", with_examples(f"{who} has deleted files {whose}. They were put back. {remedy}", restored))
+        text = f"{who} has deleted files {whose}. They were put back. {remedy}"
+        log.warning("%s", with_examples(text, list(map(str, restored))))
     if displaced:
         kept = aside.rename(aside.with_name(aside.name.replace(_PENDING, "replaced-")))
         text = f"{who} has replaced files {whose}. Their earlier content is in {kept}. {remedy}"
         log.warning("%s", with_examples(text, displaced))
     else:
         shutil.rmtree(aside, ignore_errors=True)
+    return restored
