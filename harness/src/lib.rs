@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   harness      cli: options to a plan    cmd: one file per subcommand    experiment: many runs from a file
-//!                preflight
+//!                preflight    trust: what recorded results may name
 //!   report       recorded files to rankings, pages and figures
 //!   runner       the controller, and the placement of nodes
 //!   runtime      nodes, packet capture, load generators, the simulator
@@ -18,6 +18,7 @@ pub mod experiment;
 pub mod kv;
 pub mod preflight;
 mod signals;
+mod trust;
 
 use std::process::ExitCode;
 

@@ -148,6 +148,16 @@ impl System {
         Ok(Self { dir: Some(dir.into()), manifest })
     }
 
+    /// Returns whether this description, with its command, is the one that its [selector](Self::selector) gives.
+    #[must_use]
+    pub fn matches_adapter(&self) -> bool {
+        let selected = match &self.dir {
+            Some(dir) => Self::read(dir).ok(),
+            None => Self::built_in(self.name()),
+        };
+        selected.as_ref() == Some(self)
+    }
+
     /// Returns the name under which results list the system.
     #[must_use]
     pub fn name(&self) -> &str {

@@ -1,5 +1,7 @@
 //! Renders a report as Markdown.
 
+use schema::exit::printable;
+
 use crate::block::{Block, Table};
 use crate::draw::Figure;
 use crate::{Report, TITLE};
@@ -16,17 +18,23 @@ pub(crate) fn report(report: &Report) -> String {
 /// slash.
 pub(crate) fn blocks(blocks: &[Block], prefix: &str) -> String {
     let render = |block: &Block| match block {
-        Block::Heading(text) => format!("### {text}"),
-        Block::Paragraph(text) | Block::Note(text) => text.clone(),
-        Block::Warning(text) => format!("> {text}"),
-        Block::List(items) => format!("- {}", items.join("\n- ")),
+        Block::Heading(text) => format!("### {}", escape(text)),
+        Block::Paragraph(text) | Block::Note(text) => escape(text),
+        Block::Warning(text) => format!("> {}", escape(text)),
+        Block::List(items) => format!("- {}", escape(&items.join("\n- "))),
         Block::Table(content) => table(content),
         Block::Figure(Figure { id, title, caption, how, .. }) => {
-            let explanation = format!("{caption} {how}");
+            let title = escape(title);
+            let explanation = escape(&format!("{caption} {how}"));
             format!("**{title}**\n\n![{title}]({prefix}figures/{id}.svg)\n\n{}", explanation.trim())
         }
     };
     blocks.iter().map(|block| render(block) + "\n\n").collect()
+}
+
+/// Keeps text from a results folder from becoming HTML, a link or an image.
+fn escape(text: &str) -> String {
+    printable(text).replace('<', "&lt;").replace('[', "&#91;").replace(']', "&#93;")
 }
 
 fn table(table: &Table) -> String {
@@ -37,7 +45,7 @@ fn table(table: &Table) -> String {
 
     let mut lines = Vec::new();
     if !table.title.is_empty() {
-        lines.push(format!("**{}**\n", table.title));
+        lines.push(format!("**{}**\n", escape(&table.title)));
     }
     lines.push(line(&table.head));
     lines.push(line(&vec!["---".to_owned(); table.head.len()]));
@@ -46,9 +54,7 @@ fn table(table: &Table) -> String {
 }
 
 fn line(cells: &[String]) -> String {
-    let escaped: Vec<String> = cells
-        .iter()
-        .map(|cell| cell.replace('|', "\\|").replace('<', "&lt;").replace('\n', "<br>"))
-        .collect();
+    let escaped: Vec<String> =
+        cells.iter().map(|cell| escape(cell).replace('|', "\\|").replace('\n', "<br>")).collect();
     format!("| {} |", escaped.join(" | "))
 }

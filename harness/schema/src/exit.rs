@@ -79,14 +79,20 @@ pub fn code_of(outcome: &anyhow::Result<Exit>) -> Exit {
     }
 }
 
+/// Removes the control characters with which text from a file could command a terminal.
+#[must_use]
+pub fn printable(text: &str) -> String {
+    text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "")
+}
+
 /// Prints `error` and its causes as one line on standard error. Does not panic if standard error is closed.
 pub fn print_error(error: &anyhow::Error) {
-    let _ = writeln!(std::io::stderr(), "error: {error:#}");
+    let _ = writeln!(std::io::stderr(), "error: {}", printable(&format!("{error:#}")));
 }
 
 /// Prints a warning on standard error.
 pub fn print_warning(text: &str) {
-    let _ = writeln!(std::io::stderr(), "warning: {text}");
+    let _ = writeln!(std::io::stderr(), "warning: {}", printable(text));
 }
 
 /// Prints each distinct one of `warnings` once.

@@ -79,6 +79,9 @@ pub struct ExperimentShowArgs {
     /// Override the seed of the first repetition. Each further one adds 1.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(..1 << 53))]
     pub seed: Option<u64>,
+    /// Use the programs, hosts and files that the results folder names.
+    #[arg(long)]
+    pub trust: bool,
 }
 
 /// Returns the long names of the options of `harness run`, without the dashes.

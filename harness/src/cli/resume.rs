@@ -18,13 +18,13 @@ struct Source {
 /// `--fault` may change because a resumed run does not repeat the original run's faults.
 const RESUME: Source = Source {
     name: "the resumed run",
-    may_change: &["resume", "fault", "store", "cluster", "out", "json", "quiet"],
+    may_change: &["resume", "trust", "fault", "store", "cluster", "out", "json", "quiet"],
     remedy: "leave it out, or start a new run",
 };
 
 const PLAN: Source = Source {
     name: "the plan",
-    may_change: &["plan", "seed", "network", "store", "cluster", "out", "json", "quiet"],
+    may_change: &["plan", "trust", "seed", "network", "store", "cluster", "out", "json", "quiet"],
     remedy: "leave it out, or edit a copy of the plan",
 };
 
@@ -39,9 +39,8 @@ impl RunArgs {
         let given = given(words);
         self.check_unchanged(&trial, &given)?;
 
-        if given.iter().any(|(name, _)| name == "out") {
-            trial.out.clone_from(&self.cluster.out);
-        }
+        // A file does not choose where this program writes.
+        trial.out.clone_from(&self.cluster.out);
         if self.resume.is_some() {
             trial.faults.clone_from(&self.fault);
         }
@@ -154,7 +153,7 @@ mod tests {
             ),
             (4, 9, true)
         );
-        assert_eq!((trial.faults.len(), trial.out.to_str()), (0, Some("a")));
+        assert_eq!((trial.faults.len(), trial.out.to_str()), (0, Some("results/run")));
         let trial =
             amended("--resume", "--out b --json --nodes 4 --heartbeat 0.09s --fault kill@worker,round:8");
         let trial = trial.unwrap();

@@ -76,6 +76,9 @@ pub struct RunArgs {
     /// Repeat the run of this manifest.json. Only --seed, --network, --store, --out, --json and --quiet may differ.
     #[arg(long, value_name = "FILE", conflicts_with = "resume", help_heading = "Run")]
     pub(crate) plan: Option<PathBuf>,
+    /// Use the programs, hosts and files that --plan or --resume names.
+    #[arg(long, help_heading = "Run")]
+    pub(crate) trust: bool,
 
     /// The folder at which the workload's relative paths start.
     #[arg(skip)]
@@ -98,6 +101,7 @@ impl RunArgs {
             availability_speed: None,
             resume: None,
             plan: None,
+            trust: false,
             folder: PathBuf::new(),
             warnings: Vec::new(),
         }

@@ -7,8 +7,8 @@ use std::path::Path;
 use report::{Report, Table, load};
 use runner::place::netns::Namespace;
 use runner::record::Outcome;
-use schema::exit::{Exit, Usage, print_error, print_warning, print_warnings};
-use schema::experiment::{Definition, show_value};
+use schema::exit::{Exit, Usage, print_error, print_warning, print_warnings, printable};
+use schema::experiment::{DEFINITION, Definition, show_value};
 use schema::shell::program;
 use schema::units::show_ns;
 use schema::{files, shell};
@@ -22,6 +22,7 @@ use crate::experiment::recorder::Recorder;
 use crate::experiment::schedule::{Schedule, estimate_ns};
 use crate::experiment::{options, shipped};
 use crate::preflight;
+use crate::trust::References;
 
 pub(super) fn run(command: &ExperimentCommand) -> anyhow::Result<Exit> {
     match command {
@@ -43,8 +44,15 @@ impl ExperimentShowArgs {
     }
 
     fn schedule(&self) -> Result<Schedule, Usage> {
+        let here = std::env::current_dir().unwrap_or_default();
         let Some(dir) = self.results_folder() else {
-            return Schedule::new(self.definition()?, &std::env::current_dir().unwrap_or_default());
+            let definition = self.definition()?;
+            let file = Path::new(&self.source);
+            let is_of_results = file.ends_with(DEFINITION) && file.with_file_name("manifest.json").exists();
+            if is_of_results {
+                References::of_experiment(&definition, &here).approve(file, self.trust)?;
+            }
+            return Schedule::new(definition, &here);
         };
 
         if !self.set.is_empty() || !self.only.is_empty() || self.repetitions.is_some() || self.seed.is_some()
@@ -53,7 +61,11 @@ impl ExperimentShowArgs {
             return Err(Usage::option("experiment", &self.source, "it was already started", remedy));
         }
         let manifest = Manifest::read(dir)?;
-        Schedule::new(load::definition(dir)?, &manifest.folder)
+        let definition = load::definition(dir)?;
+
+        let references = References::of_experiment(&definition, &manifest.folder);
+        references.approve(dir, self.trust)?;
+        Schedule::new(definition, if references.is_empty() { &here } else { &manifest.folder })
     }
 
     /// Reads the definition, and applies the command line's changes.
@@ -180,7 +192,7 @@ fn print_outcome(dir: &Path, manifest: &Manifest) -> anyhow::Result<Exit> {
         print_overview(dir)?;
     }
     match exit {
-        Exit::Success => print(format!("{message}\n").as_bytes())?,
+        Exit::Success => print(format!("{}\n", printable(message)).as_bytes())?,
         _ => print_error(&anyhow::anyhow!("{message}")),
     }
     Ok(exit)
@@ -188,7 +200,7 @@ fn print_outcome(dir: &Path, manifest: &Manifest) -> anyhow::Result<Exit> {
 
 fn print_overview(dir: &Path) -> anyhow::Result<()> {
     let study = load::read(&[dir.to_owned()])?;
-    let overview = terminal::blocks(&Report::overview(&study), terminal::width());
+    let overview = printable(&terminal::blocks(&Report::overview(&study), terminal::width()));
     let dir = dir.display();
     print(format!("\n{overview}results: {dir}\npage with figures: {} report {dir}\n", program()).as_bytes())
 }
@@ -200,10 +212,11 @@ fn merge(args: &ExperimentMergeArgs) -> anyhow::Result<Exit> {
     }
 
     let first = parts.first();
-    let schedule = Schedule::new(first.definition.clone(), &first.manifest.folder)?;
+    let schedule = Schedule::without_trials(first.definition.clone(), &first.manifest.folder);
 
     // Record the program and machine that ran the first part, not those that are doing the merge.
     let manifest = Manifest {
+        trials: first.definition.cells().len() as u64 * first.definition.repetitions,
         parts: parts.sources(),
         program: first.manifest.program.clone(),
         machine: first.manifest.machine.clone(),
@@ -245,6 +258,6 @@ fn show(args: &ExperimentShowArgs) -> anyhow::Result<Exit> {
         writeln!(text, "# {}: {} run {}", trial.cell.label, program(), shell::line(&trial.arguments()))?;
     }
 
-    print(text.as_bytes())?;
+    print(printable(&text).as_bytes())?;
     Ok(Exit::Success)
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use report::{Document, Report, check, load, publish};
-use schema::exit::{Exit, Usage};
+use schema::exit::{Exit, Usage, printable};
 use schema::files;
 
 use super::print;
@@ -43,7 +43,7 @@ pub(super) fn run(args: &ReportArgs) -> anyhow::Result<Exit> {
         printed += &format!("tables: {}\n", file.display());
     }
     printed += &format!("report: {}\n", out.join("index.html").display());
-    print(printed.as_bytes())?;
+    print(printable(&printed).as_bytes())?;
     Ok(Exit::Success)
 }
 

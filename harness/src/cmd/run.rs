@@ -18,6 +18,7 @@ use super::print;
 use crate::cli::{ClusterArgs, RunArgs};
 use crate::preflight;
 use crate::signals::{block_on, stop_signals};
+use crate::trust::References;
 
 pub(super) const DEBUG_BUILD: &str =
     "this is a debug build: timings are not representative; use cargo run --release";
@@ -28,9 +29,11 @@ pub(super) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
     let earlier = args.resume.as_deref().map(|dir| Earlier::read(dir, store_dir)).transpose()?;
 
     let trial = if let Some(earlier) = &earlier {
+        References::of_earlier(earlier, store_dir).approve(&earlier.dir, args.trust)?;
         args.amend(earlier.trial.clone(), &words)?
     } else if let Some(file) = &args.plan {
-        args.amend(Trial::read(file)?, &words)?
+        let approve = |trial: &Trial| References::of_trial(trial).approve(file, args.trust);
+        args.amend(Trial::read(file, approve)?, &words)?
     } else {
         let here = std::env::current_dir().unwrap_or_default();
         let args = args.clone().relative_to(&here).with_hosts()?;
@@ -73,8 +76,9 @@ pub(super) fn start(
     if run.outcome != Outcome::Completed {
         let mut message = run.message.clone();
         let stopped = matches!(run.outcome, Outcome::Interrupted | Outcome::Terminated);
-        if stopped && Earlier::read(&run.results, None).is_ok() {
+        if stopped && let Ok(earlier) = Earlier::read(&run.results, None) {
             message += &format!("; resume with: {} run --resume {}", shell::program(), run.results.display());
+            message += References::of_earlier(&earlier, None).flag();
         }
         print_error(&anyhow::anyhow!(message));
     }

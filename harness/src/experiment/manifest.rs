@@ -104,6 +104,10 @@ impl Manifest {
     pub fn read(dir: &Path) -> Result<Self, Usage> {
         let refuse = |problem: String, remedy: &str| Usage(format!("{}: {problem}; {remedy}", dir.display()));
         let another = "name the folder of an experiment, with its manifest.json";
+        if dir.join("manifest.json").exists() {
+            files::check_self_contained(dir)?;
+        }
+
         let text = files::bytes(&dir.join("manifest.json")).map_err(|error| {
             refuse(format!("not an experiment's folder (manifest.json: {error})"), another)
         })?;

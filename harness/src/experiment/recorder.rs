@@ -17,6 +17,7 @@ use super::manifest::Manifest;
 use super::schedule::{Schedule, estimate_ns};
 use super::tables::{RAW, Tables};
 use crate::signals::block_on;
+use crate::trust::References;
 
 /// The results folder of an experiment, open for writing.
 #[derive(Debug)]
@@ -100,7 +101,9 @@ impl<'a> Recorder<'a> {
         let mut message =
             format!("{trials_finished} of {trials} trials finished, {trials_failed} of them failed");
         if trials_finished < trials {
-            message += &format!("; run the rest with `{} experiment run {}`", program(), self.dir.display());
+            let flag = References::of_experiment(&self.schedule.definition, &self.schedule.folder).flag();
+            message +=
+                &format!("; run the rest with `{} experiment run {}{flag}`", program(), self.dir.display());
         }
 
         let is_expected = |outcome: &TrialOutcome| self.schedule.definition.expects(*outcome);

@@ -165,6 +165,12 @@ impl Schedule {
         Ok(Self { definition, cells, trials, folder: folder.to_owned() })
     }
 
+    /// Returns a schedule for recording trials that have already run. Unlike [`new`](Self::new), this uses nothing
+    /// that `definition` names.
+    pub(crate) fn without_trials(definition: Definition, folder: &Path) -> Self {
+        Self { definition, cells: Vec::new(), trials: Vec::new(), folder: folder.to_owned() }
+    }
+
     /// Keeps only one machine's share of the trials. A part consists of whole repetitions, so that stores are
     /// always compared on the same machine. Fails if there are more parts than repetitions.
     pub(crate) fn take(&mut self, part: Part) -> Result<(), Usage> {

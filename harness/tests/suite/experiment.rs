@@ -457,7 +457,7 @@ fn resuming_a_complete_experiment_from_another_folder_changes_nothing() {
     let dir = place.folder().unwrap();
     let before = manifest(&dir);
 
-    let printed = harness(&dir, &["experiment", "run", "."]);
+    let printed = harness(&dir, &["experiment", "run", ".", "--trust"]);
     assert_eq!(printed.code, 0, "{}", printed.err);
     assert_eq!(manifest(&dir), before);
 }

@@ -16,6 +16,7 @@ mod experiment;
 mod external;
 mod faults;
 mod federated;
+mod foreign;
 mod fuzz;
 mod inventories;
 mod keyvalue;

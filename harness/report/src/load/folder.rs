@@ -62,6 +62,7 @@ impl Folder {
             };
         }
 
+        files::check_self_contained(dir)?;
         let manifest = read_json(dir, MANIFEST)?;
         if manifest["layout"] != LAYOUT {
             let problem =
@@ -180,7 +181,7 @@ impl Folder {
 }
 
 pub(super) fn is_run(dir: &Path) -> bool {
-    read_json(dir, MANIFEST).is_ok_and(|manifest| manifest["kind"] == "run")
+    dir.join(MANIFEST).is_file() && read_json(dir, MANIFEST).is_ok_and(|manifest| manifest["kind"] == "run")
 }
 
 pub(super) fn read_json(dir: &Path, name: &str) -> Result<Value, Usage> {

@@ -64,8 +64,7 @@ pub struct Program {
     /// Output of `rustc --version` on the machine of the run, if a compiler is installed.
     pub rustc: Option<String>,
     pub debug_build: bool,
-    /// Commit of the git working tree that contains the binary or, failing that, the current folder. `None`
-    /// outside a working tree.
+    /// Commit of the git working tree that contains the binary. `None` outside a working tree.
     pub git_revision: Option<String>,
     /// Whether that working tree had changes that are not committed.
     pub git_dirty: Option<bool>,
@@ -75,17 +74,15 @@ impl Program {
     #[must_use]
     pub fn this() -> Self {
         let own_folder = std::env::current_exe().ok().and_then(|file| file.parent().map(Path::to_path_buf));
-        let current = Some(Path::new(".").to_path_buf());
-        let git = |words: &[&str]| {
-            let folders = [&own_folder, &current].into_iter().flatten();
-            folders
-                .into_iter()
-                .find_map(|folder| output_of(Command::new("git").arg("-C").arg(folder).args(words)))
+        // Both tools obey files in their working directory, and the user's may be somebody else's results.
+        let ask = |program: &str, words: &[&str]| {
+            output_of(Command::new(program).args(words).current_dir(own_folder.as_ref()?))
         };
+        let git = |words: &[&str]| ask("git", words);
         Self {
             version: env!("CARGO_PKG_VERSION").into(),
             protocols: Some(PROTOCOLS),
-            rustc: output_of(Command::new("rustc").arg("--version")),
+            rustc: ask("rustc", &["--version"]),
             debug_build: cfg!(debug_assertions),
             git_revision: git(&["rev-parse", "HEAD"]),
             git_dirty: git(&["status", "--porcelain"]).map(|changes| !changes.is_empty()),

@@ -80,7 +80,11 @@ async fn hosts(trial: &Trial, progress: &Progress) -> anyhow::Result<Hosts> {
     }
 
     if !refusals.is_empty() {
-        return Err(Usage(format!("nothing was started:\n  {}", refusals.join("\n  "))).into());
+        return Err(Usage(format!(
+            "the hosts were checked, and no node was started:\n  {}",
+            refusals.join("\n  ")
+        ))
+        .into());
     }
     Ok(Hosts::new(hosts.to_vec(), reach, records))
 }

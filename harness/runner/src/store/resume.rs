@@ -30,6 +30,10 @@ impl Earlier {
         let refuse =
             |problem: String, remedy: &str| Usage::option("--resume", dir.display(), problem, remedy);
         let another = "name the folder of a run, with its manifest.json";
+        if dir.join("manifest.json").exists() {
+            files::check_self_contained(dir)?;
+        }
+
         let text = files::bytes(&dir.join("manifest.json"))
             .map_err(|error| refuse(format!("not a results folder (manifest.json: {error})"), another))?;
         let damaged =

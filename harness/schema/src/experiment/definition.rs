@@ -9,9 +9,10 @@ use replication::store::backend::backends;
 use replication::support::duration::parse_range_ns;
 use serde::{Deserialize, Serialize};
 
-use super::setting::{Options, Point, Setting, Store, show_value};
+use super::setting::{Options, Point, Setting, Store, show_value, values_of};
 use super::trial::TrialOutcome;
 use crate::exit::Usage;
+use crate::plan::workload::flower::check_recordable;
 use crate::units::{Bare, exact_ms, parse_ns};
 
 /// Maximum number of trials in an experiment.
@@ -187,7 +188,20 @@ impl Definition {
             return Err(Usage("the baseline is the only store; add one to compare with it".into()));
         }
         self.check_points()?;
+        self.check_run_configs()?;
         self.check_names()
+    }
+
+    /// Checks even the values that no trial uses, because the whole definition is saved with the results.
+    fn check_run_configs(&self) -> Result<(), Usage> {
+        let points: Vec<Point> = self.settings.iter().flat_map(Setting::all_points).collect();
+        let mut tables = vec![&self.options, &self.overrides];
+        tables.extend(self.stores.iter().flat_map(|store| [&store.options, &store.skip]));
+        tables.extend(self.settings.iter().map(|setting| &setting.options));
+        tables.extend(points.iter().map(|point| &point.options));
+
+        let configs = tables.into_iter().filter_map(|table| table.get("run-config"));
+        configs.flat_map(values_of).try_for_each(|option| check_recordable(&option))
     }
 
     /// Rejects a point whose option `vary` would replace, so that its name would be wrong.

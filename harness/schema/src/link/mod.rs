@@ -128,6 +128,11 @@ impl Default for Link {
 }
 
 impl Link {
+    /// Returns the paths of the traces that are not built in.
+    pub fn trace_files(&self) -> impl Iterator<Item = &String> {
+        self.uplink_trace.iter().chain(&self.downlink_trace).filter(|name| !trace::is_built_in_trace(name))
+    }
+
     /// Returns the `--link` value that reproduces these settings: a profile name, or the settings that differ
     /// from the default. Returns `None` for the default link.
     #[must_use]

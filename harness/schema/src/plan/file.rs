@@ -21,11 +21,11 @@ struct Stated {
 
 impl Trial {
     /// Reads the trial in `file` for a fresh run: with new stores, and with the hosts that its inventory
-    /// lists now.
+    /// lists now. Listing them can run programs, so `approve` sees the trial first.
     ///
     /// # Errors
-    /// If the file is unreadable or does not describe a valid trial.
-    pub fn read(file: &Path) -> Result<Self, Usage> {
+    /// If the file is unreadable or does not describe a valid trial, or if `approve` fails.
+    pub fn read(file: &Path, approve: impl FnOnce(&Self) -> Result<(), Usage>) -> Result<Self, Usage> {
         let refuse = |problem: String| Usage::option("--plan", file.display(), problem, REMEDY);
         let text = files::bytes(file).map_err(|error| refuse(format!("cannot be read ({error})")))?;
         let mut trial: Self = serde_json::from_slice(&text)
@@ -33,6 +33,12 @@ impl Trial {
         let stated: Stated = serde_json::from_slice(&text).map_err(|error| refuse(error.to_string()))?;
         if stated.seed.is_some_and(|seed| seed != trial.plan.seed()) {
             return Err(refuse("it contains different seeds (restore them, and use --seed)".into()));
+        }
+
+        approve(&trial)?;
+        if let Some(system) = trial.plan.system().filter(|system| !system.matches_adapter()) {
+            let problem = format!("it describes {} differently than this machine does", system.selector());
+            return Err(Usage::option("--plan", file.display(), problem, "start a new run with --backend"));
         }
 
         trial.plan.disk = None;
@@ -97,7 +103,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("plan.json");
         fs::write(&file, serde_json::to_vec(trial).unwrap()).unwrap();
-        Trial::read(&file).map_err(|error| error.to_string())
+        Trial::read(&file, |_| Ok(())).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -119,7 +125,7 @@ mod tests {
         for (stated, refused) in [(seed, false), (seed + 1, true)] {
             manifest["seed"] = stated.into();
             fs::write(file.path(), manifest.to_string()).unwrap();
-            let error = Trial::read(file.path()).err().map(|error| error.to_string());
+            let error = Trial::read(file.path(), |_| Ok(())).err().map(|error| error.to_string());
             assert_eq!(
                 error.is_some_and(|error| error.contains("different seeds")),
                 refused,
@@ -146,7 +152,7 @@ mod tests {
         let mut slow = plan(3);
         slow.link.loss = 2.0;
         assert!(refused(slow).contains("loss 2 is outside of [0, 1)"));
-        let nowhere = Trial::read(Path::new("/nowhere")).unwrap_err().to_string();
+        let nowhere = Trial::read(Path::new("/nowhere"), |_| Ok(())).unwrap_err().to_string();
         assert!(nowhere.starts_with("--plan /nowhere: cannot be read"), "{nowhere}");
     }
 }

@@ -39,8 +39,9 @@ pub static OPTIONS: OptionTable<Flower> = OptionTable {
         },
         OptionSpec {
             name: "run-config",
-            syntax: Syntax::Repeatable("KEY=VALUE"),
-            about: "Override the app's run config, as with `flwr run`. Repeatable",
+            syntax: Syntax::Repeatable("KEY=VALUE|FILE"),
+            about: "Override the app's run config, as with `flwr run`. Strings \
+                    must be in a TOML file, which results do not record. Repeatable",
             set: |flower, text| parse(text).map(|value| flower.app.run_config.push(value)),
             get: |flower| flower.app.run_config.clone(),
         },

@@ -64,6 +64,32 @@ impl FlowerApp {
     }
 }
 
+/// Returns whether a value of `--run-config` names a file.
+#[must_use]
+pub fn is_config_file(option: &str) -> bool {
+    option.ends_with(".toml") && !option.contains('=')
+}
+
+/// Checks that a value of `--run-config` may be recorded in results.
+///
+/// # Errors
+/// If it sets anything but numbers and booleans, because a string may be a secret.
+pub fn check_recordable(option: &str) -> Result<(), Usage> {
+    if is_config_file(option) {
+        return Ok(());
+    }
+
+    for pair in option.split_whitespace() {
+        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+        if value.replace('_', "").parse::<f64>().is_err() && value.parse::<bool>().is_err() {
+            let problem = "results record every option, and a string may be a secret";
+            let remedy = "put it in a file, and use --run-config FILE.toml";
+            return Err(Usage::option("--run-config", key, problem, remedy));
+        }
+    }
+    Ok(())
+}
+
 impl Default for Flower {
     fn default() -> Self {
         // The harness trains nothing itself, and every node runs the ClientApp.
@@ -120,6 +146,7 @@ impl WorkloadSettings for Flower {
 
     fn validate(&self, trial: &Trial) -> Result<(), Usage> {
         self.job.validate(trial)?;
+        self.app.run_config.iter().try_for_each(|option| check_recordable(option))?;
         if self.app.is_built_in() && self.job.parameter_bytes < ENCODED_BYTES as u64 {
             let problem = format!("the built-in app trains a model of {ENCODED_BYTES} bytes");
             let remedy = "use at least that, or --app";
