@@ -197,6 +197,7 @@ class _Uploader(TrainerCallback):
                     "so training cannot resume from it: "
                     "roll back to a complete round, or use another job name"
                 )
+            _require_self_contained(newest)
             state = _state(newest)
             own = json.loads((newest / OWN_FILE).read_text()) if (newest / OWN_FILE).exists() else {}
             step = state["global_step"]
@@ -204,13 +205,14 @@ class _Uploader(TrainerCallback):
             staged = {self._folder(step): newest}
             # `load_best_model_at_end` needs the earlier checkpoint that the Trainer has recorded as the best.
             if best_step is not None:
-                self._best_round = own.get("best_round") or best_step
+                self._best_round = int(own.get("best_round") or best_step)
                 if best_step != step:
                     with suppress(CheckpointLost):
                         if (
                             self._turn.store.download(best, self._best_round)
                             and _state(best)["global_step"] == best_step
                         ):
+                            _require_self_contained(best)
                             staged[self._folder(best_step)] = best
                             self._pinned = self._best_round
                 # Rewrite the path of the best checkpoint, because it refers to the host that saved it.
@@ -445,6 +447,20 @@ class _Uploader(TrainerCallback):
 
 def _state(folder: Path) -> Any:
     return json.loads((folder / STATE_FILE).read_text())
+
+
+def _require_self_contained(folder: Path) -> None:
+    """Raise `Refused` if a value that becomes part of a path could lead out of the checkpoint."""
+    state = _state(folder)
+    wrong = [step for step in (state["global_step"], state.get("best_global_step") or 0) if type(step) is not int]
+    for index in folder.glob("*.index.json"):
+        wrong += [name for name in json.loads(index.read_text()).get("weight_map", {}).values() if "/" in name]
+
+    if wrong:
+        raise Refused(
+            f"the checkpoint has {wrong[0]!r} in place of a step or a file name: "
+            "roll back to another round, or use another job name"
+        )
 
 
 def _prune(aside: Path) -> None:

@@ -10,6 +10,7 @@ which it has to use private attributes of Lightning's training loop.
 from __future__ import annotations
 
 import logging
+import os
 import signal
 from contextlib import ExitStack
 from pathlib import Path
@@ -87,6 +88,7 @@ def fit(
             _, kwargs["ckpt_path"], own = restored
             saver.own_file = own if own != kwargs["ckpt_path"] else None
             saver.is_resumed = True
+            kwargs["weights_only"] = saver.is_checked
         callbacks = _all_callbacks(trainer)
         # With another limit, `max_time` only ends this process's turn. The adapter then watches the time itself,
         # because Lightning would end the job as it does for early stopping.
@@ -231,6 +233,22 @@ def _generators(loop: Any) -> list[Any]:
     return [owner.generator for owner in owners if isinstance(getattr(owner, "generator", None), torch.Generator)]
 
 
+def _forget_foreign_files(callback: ModelCheckpoint) -> None:
+    """Drop the restored paths if the callback cannot have written them, because it later deletes such files."""
+
+    def is_plain(path: str) -> bool:
+        rest = path.removeprefix(str(callback.dirpath))
+        return rest.startswith("/") and rest == os.path.normpath(rest) and "::" not in rest
+
+    paths = [callback.best_model_path, callback.kth_best_model_path, callback.last_model_path, *callback.best_k_models]
+    if foreign := [path for path in paths if path and not is_plain(str(path))]:
+        _log.warning("ModelCheckpoint forgets its earlier files, because %r is not in its dirpath", foreign[0])
+        callback.best_model_path = ""
+        callback.kth_best_model_path = ""
+        callback.last_model_path = ""
+        callback.best_k_models = {}
+
+
 def _warn_of_best_file(callback: ModelCheckpoint) -> None:
     best = callback.best_model_path
     is_lost = best and not callback._fs.exists(best)
@@ -349,6 +367,8 @@ class _Last(Checkpoint):
             trainer.should_stop = self._saver.turn.has_stopped_early(
                 self._restored.get("early_stop"), self._saver.limit
             )
+        for callback in _callbacks(trainer, ModelCheckpoint) if self._saver.is_resumed else ():
+            _forget_foreign_files(callback)
         for callback in _callbacks(trainer, ModelCheckpoint) if trainer.is_global_zero else ():
             if callback.monitor is not None and callback.save_top_k != 0:
                 _warn_of_best_file(callback)

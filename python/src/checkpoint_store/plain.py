@@ -81,7 +81,9 @@ def _set_attributes(value: Any, content: dict[str, Any]) -> None:
     for name in (attributes_of(value) or {}).keys() - content.keys():
         base.__delattr__(value, name)
     for name, item in content.items():
-        base.__setattr__(value, name, item)
+        # The names come from a checkpoint, and attributes such as a module's `__path__` decide which code runs.
+        if not name.startswith("__"):
+            base.__setattr__(value, name, item)
 
 
 class Accessors(NamedTuple):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import itertools
+import json
 import logging
 import multiprocessing
 import os
@@ -599,6 +600,21 @@ class LightningTest(Adapter):
         for options in ({}, {"validate": True}, {"workers": 1}, {"max_epochs": -1, "max_steps": 14, "validate": True}):
             self.check_resumes({5: 5, 11: 9}, **options)
 
+    def test_a_checkpoint_does_not_name_the_files_of_model_checkpoint(self) -> None:
+        with self.assertRaises(Killed):
+            self.train(self.store, kill_at(6))
+        edited = self.folder / "edited"
+        self.store.download(edited)
+        checkpoint = torch.load(edited / "checkpoint.pt")
+        for state in checkpoint["callbacks"].values():
+            state["best_model_path"] = "marker"
+        torch.save(checkpoint, edited / "checkpoint.pt")
+        self.store.put("next", edited)
+
+        with self.assertLogs("checkpoint_store", "WARNING") as logs:
+            self.train(self.store, int)
+        self.assertIn("forgets its earlier files, because 'marker'", "".join(logs.output))
+
     def test_a_loaders_own_generator_is_restored(self) -> None:
         for stateful in (False, True):
             self.check_resumes({11: 9}, own_generator=True, stateful=stateful)
@@ -820,6 +836,18 @@ class HuggingFaceTest(Adapter):
         self.check_resumes({4: 3, 5: 5, 11: 11})
         self.check_resumes({11: 9}, save_strategy="epoch")
         self.check_resumes({4: 4}, save_steps=1, gradient_accumulation_steps=2)
+
+    def test_a_checkpoint_does_not_name_its_folder(self) -> None:
+        with self.assertRaises(Killed):
+            self.train(self.store, kill_at(4))
+        edited = self.folder / "edited"
+        self.store.download(edited)
+        state = json.loads((edited / "trainer_state.json").read_text())
+        (edited / "trainer_state.json").write_text(json.dumps({**state, "global_step": "2/../marker"}))
+        self.store.put("next", edited)
+
+        with self.assertRaisesRegex(Refused, "marker' in place of a step"):
+            self.train(self.store, int)
 
     def test_a_folder_is_not_deleted_or_rewritten_during_its_upload(self) -> None:
         for options in (

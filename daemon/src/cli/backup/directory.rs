@@ -269,8 +269,26 @@ fn in_use(root: &Path) -> anyhow::Error {
     anyhow::anyhow!("another backup or restore is using {}; wait until it has ended", root.display())
 }
 
+/// Refuses links and special files at or below `path`. They would lead reads, writes and deletions out of the
+/// backup.
+fn check_plain(path: &Path) -> Result<(), BadInput> {
+    match path.symlink_metadata() {
+        Ok(found) if found.is_dir() => {
+            names_in(path).iter().try_for_each(|name| check_plain(&path.join(name)))
+        }
+        Ok(found) if !found.is_file() => Err(BadInput(format!(
+            "{} is a link or a special file, which no backup has; replace it with a copy",
+            path.display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
 fn read_manifest(root: &Path) -> Result<Option<Manifest>, BadInput> {
     let path = root.join(MANIFEST);
+    check_plain(&path)?;
+    check_plain(&root.join("jobs"))?;
+
     let invalid = |reason: String| {
         BadInput(format!(
             "{} is not a manifest that this version can read ({reason}); name another folder",

@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from .state import STRATEGIES, fingerprint, is_of_app, is_stateless
+from .state import STRATEGIES, fingerprint, is_app_code, is_stateless
 
 GRID_METHODS = ("send_and_receive", "push_messages", "pull_messages")
 UNKNOWN_FILE = "a file outside the working directory and the app's folder"
@@ -44,12 +44,6 @@ runtime_files: set[str] = set()
 _file_listeners: list[Callable[[str, int], None]] = []
 # The time and the size of each file that the last watched call has written.
 _last_written: dict[str, tuple[int, int]] = {}
-
-
-@functools.cache
-def is_app_code(file: str | None) -> bool:
-    """Return whether `file` is a source file of the app. This package is not, even if it is installed as editable."""
-    return is_of_app(file) and not str(file).startswith(os.path.dirname(os.path.dirname(__file__)) + os.sep)
 
 
 class Variables(MutableMapping[str, Any]):
@@ -137,6 +131,9 @@ class Variables(MutableMapping[str, Any]):
         if name in self._cells:
             return self._cells[name], "cell_contents"
         scope, _, attribute = name.rpartition(".")
+        # The name may come from a checkpoint, and attributes such as `__path__` decide which code runs.
+        if attribute.startswith("__"):
+            raise KeyError(name)
         return _scopes(len(sys.modules))[scope], attribute
 
 

@@ -17,6 +17,7 @@ from flwr.app import ArrayRecord
 from . import fidelity
 from .calls import Call, Fit, checksum_of, copy_of
 from .checkpoints import Checkpoints, Entry, Key
+from .effects import is_mentioned
 from .fidelity import Fidelity
 from .packing import Json
 from .replies import rebuild_replies
@@ -97,7 +98,7 @@ class Replay:
             for restore, packed in zip((fit.restore, self._shared.restore), json.loads(changes), strict=False):
                 restore(packed, StateUnpacker(*[file] if file else []))
         if raised := entry.get("raised"):
-            raise unpack_error(raised)
+            raise unpack_error(raised, is_mentioned)
         self._on_result(fit.job_round, fit.reported_as(name), entry.get("result"))
         return entry
 
@@ -172,7 +173,7 @@ class Replay:
         if differences := ["an exception"] if raised else list(_differences(recorded, result, "the result")):
             self._fidelity.find(fidelity.OTHER_EVALUATION, fit.job_round, differences)
         if raised:
-            raise unpack_error(raised)
+            raise unpack_error(raised, is_mentioned)
         self._on_result(fit.job_round, fit.reported_as("evaluate"), recorded)
         return recorded
 

@@ -88,7 +88,7 @@ class Server(Grid):
         self._versions = VersionIndex(self._notes["versions"])
         self._recorder.failures = start["failures"]
         self._recorder.on_result = self._report
-        self._run = compat.make_run(self._notes["run_id"])
+        self._run = compat.make_run(int(self._notes["run_id"]))
         self._ready: list[int] = []
         self.is_resumed = bool(self._recorder.stored_round)
         if self.is_resumed:

@@ -11,6 +11,7 @@ import inspect
 import io
 import itertools
 import logging
+import os
 import pathlib
 import pickle
 import random
@@ -26,11 +27,11 @@ from typing import Any
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, MetricRecord, RecordDict
-from flwr.common import Parameters
+from flwr.common import EvaluateIns, EvaluateRes, FitIns, FitRes, Parameters, Status
 from flwr.server.client_manager import ClientManager
 from flwr.server.strategy import Strategy as LegacyStrategy
 from flwr.serverapp import Grid
-from flwr.serverapp.strategy import Strategy
+from flwr.serverapp.strategy import Result, Strategy
 
 from .packing import DTYPES, Json, Packer, Unpacker, join
 from .spool import File
@@ -39,6 +40,10 @@ STRATEGIES = (Strategy, LegacyStrategy)
 
 _COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (tuple, set, frozenset)}
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
+# The classes that a checkpoint may name besides the app's own. Creating one has no effect.
+_OBJECTS = (types.SimpleNamespace, EvaluateIns, EvaluateRes, FitIns, FitRes, Result, Status)
+_FACTORIES = (bool, int, float, str, bytes, list, collections.deque, *_COLLECTIONS.values(), *_MAPPINGS.values())
+_ERROR_PACKAGES = ("builtins", "flwr", "checkpoint_store")
 _DELETED = {"deleted": None}
 # The attributes in which Flower's own strategies keep the state of their optimizer, which is as large as the model or
 # larger.
@@ -88,10 +93,11 @@ class StatePacker(Packer):
             return {kind.__name__: self._items(value, name)}
         if kind is collections.defaultdict:
             factory = value.default_factory
-            return {"defaultdict": [_name_of(factory) if isinstance(factory, type) else None, self._items(value, name)]}
+            is_named = isinstance(factory, type) and _is_allowed_factory(factory)
+            return {"defaultdict": [_name_of(factory) if is_named else None, self._items(value, name)]}
         if kind is collections.deque:
             return {"deque": [self.pack(list(value), name), value.maxlen]}
-        if isinstance(value, tuple) and hasattr(kind, "_fields"):
+        if _is_named_tuple(kind):
             return {"namedtuple": [_name_of(kind), self.pack(list(value), name)]}
         if isinstance(value, pathlib.PurePath):
             return {"path": str(value)}
@@ -115,7 +121,7 @@ class StatePacker(Packer):
             }
         if _has_state_dict(value):
             return {"state_dict": self.pack(dict(value.state_dict()), name)}
-        if _is_plain_object(value) and "<locals>" not in kind.__qualname__:
+        if _is_plain_object(value) and _is_allowed_object(kind) and "<locals>" not in kind.__qualname__:
             return {"object": [_name_of(kind), self._items(vars(value), name)]}
         return super().pack(value, name)
 
@@ -126,7 +132,7 @@ class StatePacker(Packer):
 class StateUnpacker(Unpacker):
     """The inverse of `StatePacker`.
 
-    Use it only for checkpoints, never for client messages, because it can create an instance of any imported class.
+    Use it only for checkpoints, never for client messages, because it can create instances of the app's classes.
     """
 
     def __init__(self, *files: File) -> None:
@@ -155,8 +161,8 @@ class StateUnpacker(Unpacker):
             return _MAPPINGS[kind](self._items(content, current))
         match kind, content:
             case "enum", [name, member]:
-                return _class_named(name)[member]
-            case "scalar", [dtype, number]:
+                return _class_named(name, lambda kind: issubclass(kind, enum.Enum))[member]
+            case "scalar", [dtype, number] if dtype in DTYPES:
                 return np.dtype(dtype).type(number)
             case "ndarray", [reference, is_original]:
                 array = self.tensor(reference)
@@ -170,21 +176,21 @@ class StateUnpacker(Unpacker):
                     return self.arrays.setdefault(reference[0], current)
                 return self.arrays.setdefault(reference[0], array)
             case "defaultdict", [name, items]:
-                factory = _class_named(name) if name else getattr(current, "default_factory", None)
+                factory = _class_named(name, _is_allowed_factory) if name else getattr(current, "default_factory", None)
                 if factory is None:
                     raise LookupError("its default_factory is unknown")
                 return collections.defaultdict(factory, self._items(items, current, factory))
             case "deque", [items, maxlen]:
                 return collections.deque(self.unpack(items), maxlen)
             case "namedtuple", [name, items]:
-                return tuple.__new__(_class_named(name), self.unpack(items))
+                return tuple.__new__(_class_named(name, _is_named_tuple), self.unpack(items))
             case "path", path:
                 return pathlib.Path(path)
             case "Parameters", [tensor_type, tensors]:
                 return Parameters([self.unpack_bytes(tensor) for tensor in tensors], tensor_type)
             case "torch", [reference, dtype, device, is_original]:
                 torch = sys.modules["torch"]
-                tensor = torch.tensor(self.tensor(reference)).view(getattr(torch, dtype))
+                tensor = torch.tensor(self.tensor(reference)).view(vars(torch)[dtype])
                 if is_original and isinstance(current, torch.Tensor) and current.shape == tensor.shape:
                     current.detach().copy_(tensor)
                     return current
@@ -195,7 +201,7 @@ class StateUnpacker(Unpacker):
                 current.load_state_dict(self.unpack(state))
                 return current
             case "object", [name, items]:
-                cls = _class_named(name)
+                cls = _class_named(name, _is_allowed_object)
                 value = current if type(current) is cls else cls.__new__(cls)
                 vars(value).update(self._items(items, vars(value)))
                 return value
@@ -542,11 +548,15 @@ def _is_plain_object(value: Any) -> bool:
         or isinstance(value, (Parameters, enum.Enum))
     ):
         return False
-    classes = [kind for kind in type(value).__mro__[:-1] if kind.__module__ not in ("abc", "typing")]
+    return _is_plain_class(type(value))
+
+
+def _is_plain_class(cls: type) -> bool:
+    classes = [kind for kind in cls.__mro__[:-1] if kind.__module__ not in ("abc", "typing")]
     if any(kind.__module__.startswith("flwr.") and not dataclasses.is_dataclass(kind) for kind in classes):
         return False
     files = [getattr(sys.modules.get(kind.__module__), "__file__", None) for kind in classes]
-    return all(map(is_of_app, files)) or dataclasses.is_dataclass(value) or type(value) is types.SimpleNamespace
+    return all(map(is_of_app, files)) or dataclasses.is_dataclass(cls) or cls is types.SimpleNamespace
 
 
 @functools.cache
@@ -558,6 +568,28 @@ def is_of_app(file: str | None) -> bool:
     if not file or not file.endswith(".py") or file.startswith(sysconfig.get_path("stdlib")):
         return False
     return not {"site-packages", "dist-packages"} & set(pathlib.PurePath(file).parts)
+
+
+@functools.cache
+def is_app_code(file: str | None) -> bool:
+    """Return whether `file` is a source file of the app. This package is not, even if it is installed as editable."""
+    return is_of_app(file) and not str(file).startswith(os.path.dirname(os.path.dirname(__file__)) + os.sep)
+
+
+def _is_app_class(kind: type) -> bool:
+    return is_app_code(getattr(sys.modules.get(kind.__module__), "__file__", None))
+
+
+def _is_allowed_object(kind: type) -> bool:
+    return kind in _OBJECTS or (_is_app_class(kind) and _is_plain_class(kind))
+
+
+def _is_allowed_factory(kind: type) -> bool:
+    return kind in _FACTORIES or _is_app_class(kind)
+
+
+def _is_named_tuple(kind: type) -> bool:
+    return issubclass(kind, tuple) and hasattr(kind, "_fields") and _is_app_class(kind)
 
 
 def _name_of(kind: type) -> str:
@@ -575,18 +607,34 @@ def pack_error(error: Exception) -> Json:
     ]
 
 
-def unpack_error(packed: Json) -> Exception:
-    """The inverse of `pack_error()`."""
+def unpack_error(packed: Json, is_mentioned: Callable[[str], bool]) -> Exception:
+    """The inverse of `pack_error()`.
+
+    The error of a library becomes its nearest base class that `is_mentioned` by the app, which can catch no other.
+    """
+
+    def is_allowed(kind: type) -> bool:
+        package = kind.__module__.partition(".")[0]
+        return package in _ERROR_PACKAGES or _is_app_class(kind) or is_mentioned(kind.__name__)
+
     kinds = [Exception]
     for kind in kinds:
         kinds += kind.__subclasses__()
-    kind = next((kind for kind in reversed(kinds) if _name_of(kind) == packed[0]), RuntimeError)
+    named = next((kind for kind in reversed(kinds) if _name_of(kind) == packed[0]), RuntimeError)
+
+    kind = next(base for base in named.__mro__ if issubclass(base, Exception) and is_allowed(base))
     return kind.__new__(kind, *packed[1])
 
 
-def _class_named(name: str) -> Any:
+def _class_named(name: str, is_allowed: Callable[[type], bool]) -> Any:
     module, _, path = name.partition(":")
-    found = functools.reduce(lambda owner, part: getattr(owner, part, None), path.split("."), sys.modules.get(module))
-    if not isinstance(found, type):
-        raise LookupError(f"its class {name} is not imported")
+    found: Any = sys.modules.get(module)
+    for part in path.split("."):
+        # getattr() would run the code of lazy modules and properties.
+        found = inspect.getattr_static(found, part, None)
+
+    if not issubclass(type(found), type):
+        raise LookupError(f"its class {name!r} is not imported")
+    if not is_allowed(found):
+        raise LookupError(f"a checkpoint may not name the class {name!r}")
     return found

@@ -175,7 +175,7 @@ class _Folder(MutableMapping[_Key, bytes]):
 
     def _file(self, key: _Key) -> Path:
         run_id, version = key
-        return self._path / f"{run_id}-{version.token}-{version.session}-{version.round}.context"
+        return self._path / f"{run_id:d}-{version.token:d}-{version.session:d}-{version.round:d}.context"
 
 
 def _sync_folder(path: Path) -> None:
