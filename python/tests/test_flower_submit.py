@@ -227,6 +227,7 @@ class SubmitTest(unittest.TestCase):
 
             self.assertEqual(list(machines.folder.rglob("marker")), [machines.work / "marker"])
             self.assertEqual(os.listdir(temporary), [])
+            self.assertEqual((machines.folder / "store-1/apps").stat().st_mode & 0o777, 0o700)
             for process in filter(str.isdecimal, os.listdir("/proc")):
                 with suppress(OSError):
                     self.assertNotIn(secret.encode(), Path("/proc", process, "cmdline").read_bytes())

@@ -13,6 +13,7 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use indicatif::ProgressBar;
+use replication::support::private;
 use replication::{FileEntry, FileKind, PinnedBlob};
 
 use super::app::{App, Environment, Options, Project};
@@ -239,7 +240,7 @@ pub(super) async fn install(
     let dir = apps.join(format!("{}-{}", run.job, &run.app.digest.to_hex()[..8]));
     if !dir.exists() {
         let unpack = async {
-            fs::create_dir_all(&apps)?;
+            private::ensure_dir(&apps)?;
             let unpacked = Download::of_blob(0, package).stage_in(&apps, &ProgressBar::hidden()).await?;
             anyhow::Ok(fs::rename(&unpacked.path, &dir)?)
         };
