@@ -609,7 +609,8 @@ class LightningTest(Adapter):
         for state in checkpoint["callbacks"].values():
             state["best_model_path"] = "marker"
         torch.save(checkpoint, edited / "checkpoint.pt")
-        self.store.put("next", edited)
+        with self.store.acquire():
+            self.store.put("next", edited)
 
         with self.assertLogs("checkpoint_store", "WARNING") as logs:
             self.train(self.store, int)
@@ -844,7 +845,8 @@ class HuggingFaceTest(Adapter):
         self.store.download(edited)
         state = json.loads((edited / "trainer_state.json").read_text())
         (edited / "trainer_state.json").write_text(json.dumps({**state, "global_step": "2/../marker"}))
-        self.store.put("next", edited)
+        with self.store.acquire():
+            self.store.put("next", edited)
 
         with self.assertRaisesRegex(Refused, "marker' in place of a step"):
             self.train(self.store, int)
