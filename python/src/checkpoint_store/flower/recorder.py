@@ -38,7 +38,7 @@ from .outliers import Aggregator
 from .packing import MODEL, Files, Json
 from .replay import Options, Replay
 from .replies import SortedClients, describe_replies, replay_workflow, stand_ins
-from .state import OPTIMIZER_ATTRIBUTES, Generators, StatePacker, Tracker, pack_error
+from .state import OPTIMIZER_ATTRIBUTES, Generators, StatePacker, Tracker, is_app_code, pack_error
 from .undo import Undo
 
 _T = TypeVar("_T")
@@ -178,7 +178,7 @@ class Recorder:
             caller = sys._getframe(1)
             while caller.f_back and caller.f_globals.get("__package__") == __package__:
                 caller = caller.f_back
-            if caller.f_code.co_name in effects.GRID_METHODS and effects.is_app_code(caller.f_code.co_filename):
+            if caller.f_code.co_name in effects.GRID_METHODS and is_app_code(caller.f_code.co_filename):
                 self._foresee(fidelity.READS_MESSAGES.format(place=effects.place_of(caller.f_code)))
 
     def on_node_ids(self, node_ids: list[int]) -> list[int]:
@@ -383,9 +383,9 @@ class Recorder:
                 manager.clients = SortedClients(manager.clients)
             # `Server.fit()` receives the results from `Server.fit_round()`, which calls the strategy.
             codes = [frame.f_code for frame in (caller, caller.f_back) if frame]
-            place = next((effects.place_of(code) for code in codes if effects.is_app_code(code.co_filename)), None)
+            place = next((effects.place_of(code) for code in codes if is_app_code(code.co_filename)), None)
             fit.has_own_server |= place is not None
-        elif effects.is_app_code(caller.f_code.co_filename) and effects.uses_messages(
+        elif is_app_code(caller.f_code.co_filename) and effects.uses_messages(
             caller.f_code.co_filename, caller.f_lineno
         ):
             place = effects.place_of(caller.f_code)

@@ -21,7 +21,6 @@ from ..errors import StoreError
 from . import compat, metrics, recorder
 from .channel import Port
 from .checkpoints import Storage
-from .effects import is_app_code
 from .forms import escape
 from .nodes import daemon_id, flower_id, name_of
 from .outliers import Suspects
@@ -29,7 +28,7 @@ from .packing import MODEL, Files, Json, Packer, Unpacker
 from .recorder import METHODS, Recorder, RoundFailed, log
 from .replay import Options
 from .spool import Collector
-from .state import STRATEGIES
+from .state import STRATEGIES, is_app_code
 from .versions import Version, VersionIndex
 
 _GUARANTEES = """\
