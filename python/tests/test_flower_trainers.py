@@ -94,6 +94,16 @@ class OutlierTest(unittest.TestCase):
         self.assertEqual(self.train(strategy.FedAvg(), {2: narrow}), set())
         self.assertEqual(self.train(strategy.FedAvg(), {2: narrow, 3: FAULTS["shape"]}), {3})
 
+    def test_a_strategy_may_grow_the_model_for_one_client(self) -> None:
+        class Growing(strategy.FedAvg):
+            def aggregate_train(self, server_round: int, replies: Any) -> Any:
+                return max((reply.content["arrays"] for reply in replies), key=lambda arrays: arrays["0"].shape), None
+
+        def app(grid: Grid, _: Context) -> None:
+            self.assertEqual(Growing().start(grid, ArrayRecord([np.zeros(6)]), 1).arrays["0"].shape, (7,))
+
+        self.assertEqual(self.left_out(Loopback(faulty(add_one, {2: FAULTS["shape"]}), 3, {}), app), set())
+
     def test_many_different_faults_are_left_out_together(self) -> None:
         faults = {node: with_array(np.ones(6 + node)) for node in range(1, 9)}
         self.assertEqual(self.train(strategy.FedAvg(), faults, nodes=17), set(faults))

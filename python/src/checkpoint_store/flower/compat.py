@@ -15,6 +15,7 @@ import flwr
 from flwr.app import Error, Message, Metadata, RecordDict
 from flwr.common import Parameters, config
 from flwr.server import LegacyContext
+from flwr.serverapp.exception import AggregationError, InconsistentMessageReplies
 
 NEWEST_TESTED = (1, 42)
 VERSION = tuple(map(int, flwr.__version__.split(".")[:2]))
@@ -24,6 +25,9 @@ SERVER_NODE_ID = 1
 CLIENT_APP_RAISED_EXCEPTION = 2
 MESSAGE_UNAVAILABLE = 3
 NODE_UNAVAILABLE = 5
+
+# What an app raises when it fails. In flwr 1.22, the errors of strategies are no subclasses of `Exception`.
+APP_ERRORS = (Exception, AggregationError, InconsistentMessageReplies)
 
 
 def read_project(app_dir: Path) -> dict[str, Any]:

@@ -6,6 +6,7 @@ lengths of its lists, and the shapes of its arrays.
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, TypeAlias
@@ -13,7 +14,7 @@ from typing import Any, TypeAlias
 from flwr.app import Array
 from flwr.common import EvaluateRes, FitRes, Parameters
 
-from .packing import join, layout_of
+from .packing import Layout, join, layout_of
 
 # A description of each value, by its path.
 Form: TypeAlias = dict[str, str]
@@ -35,16 +36,14 @@ def form_of(content: Any) -> Form:
 
 
 def _describe(value: Any, path: str) -> Iterator[tuple[str, str]]:
-    if isinstance(value, (FitRes, EvaluateRes, Parameters)):
-        value = vars(value)
-
-    if isinstance(value, Mapping):
+    if isinstance(value, (Array, bytes)):
+        yield path, _describe_layout(layout_of(value))
+    elif isinstance(value, (FitRes, EvaluateRes, Parameters)):
+        yield from _describe(vars(value), path)
+    elif isinstance(value, Mapping):
         yield path, type(value).__name__
         for key, item in value.items():
             yield from _describe(item, join(path, key))
-    elif isinstance(value, (Array, bytes)):
-        layout = layout_of(value)
-        yield path, f"{layout[0]}{list(layout[1])}" if layout else "bytes"
     elif isinstance(value, list):
         yield path, f"a list of {len(value)} ({', '.join(sorted(set(map(_kind_of, value))))})"
         for at, item in enumerate(value):
@@ -54,6 +53,11 @@ def _describe(value: Any, path: str) -> Iterator[tuple[str, str]]:
         yield path, "not positive"
     else:
         yield path, _kind_of(value)
+
+
+@functools.lru_cache(maxsize=1024)
+def _describe_layout(layout: Layout | None) -> str:
+    return f"{layout[0].name}{list(layout[1])}" if layout else "bytes"
 
 
 def _kind_of(value: Any) -> str:

@@ -17,6 +17,7 @@ from flwr.app import Message
 
 from ..errors import StoreError
 from .calls import Call, Fit
+from .compat import APP_ERRORS
 from .fidelity import log
 from .forms import Form, consensus, difference, escape, form_of, shapes_of
 from .nodes import name_of
@@ -66,7 +67,7 @@ class Aggregator:
             kept = [group for group in groups if group not in omitted]
             try:
                 result = self._attempt(fit, call, [replies[at] for at in used], kept)
-            except Exception as error:
+            except APP_ERRORS as error:
                 failure = failure or escape(f"{type(error).__name__}: {error}")
                 undo.restore()
                 continue
@@ -88,7 +89,7 @@ class Aggregator:
         # NumPy may broadcast the usual replies to an unusual shape. Such a model would be stored, and make the honest
         # clients fail in every later round.
         has_misfit = groups[0].fits_model and not all(group.fits_model for group in groups)
-        if has_misfit and result and result[0] and shapes_of(result[0]) != shapes_of(fit.model):
+        if has_misfit and result and result[0] and any(map(_is_broadcast, shapes_of(fit.model), shapes_of(result[0]))):
             raise ValueError("the aggregate no longer has the shape or type of the model")
         return result
 
@@ -134,6 +135,16 @@ class Aggregator:
         for omitted in dict.fromkeys(candidates):
             if 0 < 2 * sum(len(group.replies) for group in omitted) <= len(forms):
                 yield omitted
+
+
+def _is_broadcast(old: tuple[int, ...] | None, new: tuple[int, ...] | None) -> bool:
+    """Return whether NumPy's arithmetic can have changed an array so. Only a strategy's own code makes it longer."""
+    if old is None or old == new:
+        return False
+    if new is None:
+        return True
+    axes = zip(reversed(old), reversed(new), strict=False)
+    return len(new) >= len(old) and all(before in (1, after) for before, after in axes)
 
 
 def _report(fit: Fit, group: _Group, usual: Form, failure: str) -> None:
@@ -183,7 +194,7 @@ class Suspects:
         """Record that the app has aggregated the replies so far."""
         self._unusual.clear()
 
-    def blame(self, error: Exception) -> None:
+    def blame(self, error: BaseException) -> None:
         """Raise `UnusualReplies` if such replies may have caused the app's `error`."""
         if self._unusual:
             replies = "; ".join(f"{name_of(node_id)}: {how}" for node_id, how in self._unusual.items())

@@ -5,6 +5,7 @@ Unlike with pickle, deserializing cannot run code.
 
 from __future__ import annotations
 
+import functools
 import io
 import json
 import re
@@ -23,6 +24,8 @@ from .tensors import DTYPES as DTYPES
 from .tensors import MAX_HEADER_BYTES, METADATA, Tensor, index, save
 
 Json: TypeAlias = Any
+# The dtype and the shape of an array.
+Layout: TypeAlias = tuple[np.dtype[Any], tuple[int, ...]]
 
 # The file name for both a message's arrays and a checkpoint's model. With the same name, the store can reuse
 # the chunks of one for the other.
@@ -37,8 +40,11 @@ _INDEX_BYTES_PER_JSON_BYTE = 8
 _MAX_REPLY_INDEX_BYTES = 16 << 20
 _MAX_NAME_CHARS = 1000
 _METADATA_KEY = "checkpoint_store"
+# An .npy file starts with a magic string, a version, and two bytes with the length of the rest of its header.
+_NPY_PREFIX_BYTES = 10
+_MAX_NPY_HEADER_BYTES = 1024
 _NPY_HEADER = re.compile(
-    rb"\x93NUMPY\x01\x00(?P<length>..)"
+    rb"\x93NUMPY\x01\x00.."
     rb"\{'descr': '(?P<dtype>[<>|][biuf]\d)', 'fortran_order': (?P<fortran>True|False), "
     rb"'shape': \((?P<shape>[\d, ]*)\), \} *\n",
     re.DOTALL,
@@ -271,35 +277,46 @@ def about_of(file: File) -> Json:
     return json.loads(index(file)[1][_METADATA_KEY])
 
 
-def layout_of(value: Array | bytes) -> tuple[str, tuple[int, ...]] | None:
-    """Return the dtype and the shape that the data really has, or None unless it is a NumPy array of real numbers."""
-    if isinstance(value, Array) and value.stype != "numpy.ndarray":
+def layout_of(value: Array | bytes) -> Layout | None:
+    """Return the layout that the data really has, or None unless it is a NumPy array of real numbers."""
+    if isinstance(value, bytes):
+        data = value
+    elif value.stype != "numpy.ndarray":
         return None
-
-    array: Tensor | NDArray[Any] | None
-    if isinstance(value, _SpooledArray) and "data" not in vars(value):
-        array = value._stored.tensor if value._stored.kind == "npy" else None
+    elif isinstance(value, _SpooledArray) and "data" not in vars(value):
+        stored = value._stored
+        return (stored.tensor.dtype, stored.tensor.shape) if stored.kind == "npy" else None
     else:
-        array = _view_npy(value.data if isinstance(value, Array) else value)
-    return None if array is None else (array.dtype.name, array.shape)
+        data = value.data
+
+    array = _view_npy(data)
+    return None if array is None else (array.dtype, array.shape)
 
 
 def _view_npy(data: bytes) -> NDArray[Any] | None:
-    # NumPy's own parser uses `ast`. In some releases of Python 3.11 that fails if two threads use it while garbage,
-    # such as a spooled file, is finalized (CPython issue 106905). Flower's legacy API packs messages on many threads.
-    if (header := _NPY_HEADER.match(data)) is None:
+    header_bytes = _NPY_PREFIX_BYTES + int.from_bytes(data[_NPY_PREFIX_BYTES - 2 : _NPY_PREFIX_BYTES], "little")
+    if header_bytes > _MAX_NPY_HEADER_BYTES or (header := _parse_npy(bytes(data[:header_bytes]))) is None:
         return None
+
+    (dtype, shape), is_fortran = header
     try:
-        dtype = np.dtype(header["dtype"].decode())
-        shape = list(map(int, header["shape"].replace(b",", b" ").split()))
-        if (
-            dtype.name not in DTYPES
-            or not dtype.isnative
-            or int.from_bytes(header["length"], "little") != header.end() - header.end("length")
-        ):
-            return None
-        return np.frombuffer(memoryview(data)[header.end() :], dtype).reshape(
-            shape, order="F" if header["fortran"] == b"True" else "C"
-        )
+        return np.frombuffer(data, dtype, offset=header_bytes).reshape(shape, order="F" if is_fortran else "C")
     except (TypeError, ValueError):
         return None
+
+
+# The same few headers occur in every message.
+@functools.lru_cache(maxsize=1024)
+def _parse_npy(header: bytes) -> tuple[Layout, bool] | None:
+    """Return the layout of an .npy file, and whether it is in Fortran order."""
+    # NumPy's own parser uses `ast`. In some releases of Python 3.11 that fails if two threads use it while garbage,
+    # such as a spooled file, is finalized (CPython issue 106905). Flower's legacy API packs messages on many threads.
+    if (fields := _NPY_HEADER.fullmatch(header)) is None:
+        return None
+    try:
+        dtype = np.dtype(fields["dtype"].decode())
+    except TypeError:
+        return None
+
+    shape = tuple(map(int, fields["shape"].replace(b",", b" ").split()))
+    return ((dtype, shape), fields["fortran"] == b"True") if dtype.name in DTYPES and dtype.isnative else None

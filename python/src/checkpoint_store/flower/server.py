@@ -116,7 +116,7 @@ class Server(Grid):
             raise RoundFailed(
                 f"{error} (sample {self._recorder.failures + 1})", error.is_app_fault, error.clients
             ) from None
-        except Exception as error:
+        except compat.APP_ERRORS as error:
             if not isinstance(error, StoreError):
                 self._suspects.blame(error)
             raise
