@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use checkpoint_store::cluster::TrainerFile;
+use checkpoint_store::cluster::{Contact, TrainerFile};
 use futures_util::future::join_all;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, Endpoint, TransportConfig};
 use replication::net::transport::frame::{self, HEADER_BYTES, Status};
-use replication::net::transport::identity::{Identity, Plane};
+use replication::net::transport::identity::{Identity, Plane, server_name};
 use replication::net::transport::quic::{MAX_BULK_STREAMS, MAX_CONTROL_STREAMS};
 use replication::net::transport::{Class, Frame, Lane};
 use replication::{Courier, NodeId};
@@ -23,10 +23,12 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let path = std::env::args_os().nth(1).context("usage: greedy_trainer TRAINER_FILE")?;
-    let TrainerFile { directory, identity } = TrainerFile::read(path.as_ref())?;
+    let file = TrainerFile::read(path.as_ref())?;
+    let identity = file.identity();
+    let directory = file.directory;
 
     let mut hosts = Vec::new();
-    for (node, address) in &directory.hosts {
+    for Contact { node, address, .. } in &directory.hosts {
         let address = SocketAddr::new(address.to_string().parse()?, directory.ports.learning);
         ensure!(address.ip().is_loopback(), "{address} is not on the loopback interface");
         hosts.push(Host { identity: &identity, node: *node, address });
@@ -64,8 +66,7 @@ impl Host<'_> {
         config.transport_config(Arc::new(transport));
 
         let endpoint = Endpoint::client(SocketAddr::from(([127, 0, 0, 1], 0)))?;
-        let connection =
-            endpoint.connect_with(config, self.address, &self.identity.name_of(self.node))?.await?;
+        let connection = endpoint.connect_with(config, self.address, &server_name(self.node))?.await?;
 
         let greeting = [&frame::MAGIC[..], &[frame::VERSION], &[0; 8], &attempt.to_be_bytes()].concat();
         let (mut send, mut recv) = connection.open_bi().await?;

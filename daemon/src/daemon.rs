@@ -9,7 +9,7 @@ use anyhow::anyhow;
 use common::server::Access;
 use common::user::User;
 use futures_util::future::{BoxFuture, LocalBoxFuture, OptionFuture};
-use replication::net::transport::identity;
+use replication::net::transport::identity::{self, PrivateKey};
 use replication::net::transport::quic::BindError;
 use replication::node::{Disk, LearningPlane, Network, QuicNetwork, Starting};
 use replication::{
@@ -51,6 +51,8 @@ pub(crate) struct Daemon {
     pub(crate) file_path: PathBuf,
     /// This host's node id.
     pub(crate) node: NodeId,
+    /// This host's key.
+    pub(crate) key: PrivateKey,
     /// The folder of the store. It must exist.
     pub(crate) store_dir: PathBuf,
     /// The condition under which this host may form a new cluster, for example only when all hosts are
@@ -145,10 +147,17 @@ impl Daemon {
             tasks.spawn(listener.serve(http::daemon(readiness.clone(), cluster.clone(), log.clone())));
         }
 
-        let resolver = cluster.clone();
+        let background = cluster.clone();
         let surveyor = cluster.clone();
         let mut monitor = JoinSet::new();
-        tasks.spawn(async move { match resolver.resolve_names().await {} });
+        tasks.spawn(async move {
+            let (never, ..) = tokio::join!(
+                background.resolve_names(),
+                background.announce_changes(),
+                background.warn_of_stranger()
+            );
+            match never {}
+        });
         let mut status_log = StatusLog::default();
         let print = log.clone();
         let observe =
@@ -257,7 +266,7 @@ impl Daemon {
         let roster = &self.file.roster;
         let own = roster.host(node).ok_or(NodeError::NoAddress(node))?;
         let bind = bind_addresses(roster, own, self.bind.as_ref());
-        let mut network = QuicNetwork::new(self.file.secrets.identity(node, roster)?, [].into(), 0, 0);
+        let mut network = QuicNetwork::new(roster.identity(node, self.key.clone()), [].into(), 0, 0);
         // Only this host's own address matters here, so use it for every host. `Cluster::connect` sets the
         // peers' real addresses later.
         network.hosts = roster.hosts.iter().map(|host| (host.node, bind)).collect();
@@ -290,8 +299,15 @@ impl Daemon {
         .await
         .map_err(explain_bind_error)?;
 
-        let local = Local { node, file_path: self.file_path.clone(), bind, jobs: readiness.clone(), log };
-        let cluster = Arc::new(Cluster::new(local, self.file.clone(), starting.planes.clone()));
+        let local = Local {
+            node,
+            key: self.key.clone(),
+            file_path: self.file_path.clone(),
+            bind,
+            jobs: readiness.clone(),
+            log,
+        };
+        let cluster = Cluster::new(local, self.file.clone(), starting.planes.clone());
         cluster.connect()?;
         starting.planes.learning.serve(Gate::new(cluster.clone()));
         Ok((starting, cluster, readiness))
@@ -322,7 +338,7 @@ async fn log_problems(mut problems: watch::Receiver<Option<String>>, log: Log, r
 
 /// Instructions for the operator on how to add a removed host to the cluster again.
 pub(crate) const REJOIN: &str = "To use it again, move its store away, run `checkpoint-store member add ADDRESS` on a \
-                                 member, and copy that member's cluster file here";
+                                 member, and bring the new key and that member's cluster file here";
 
 /// Describes `state` to an operator, with what to do about it.
 fn with_remedy(state: &AdmissionState) -> String {

@@ -4,7 +4,7 @@
 //! ```text
 //!   cli       the subcommands                  client    the HTTP client that they use
 //!   daemon    one host, from start to stop     http      the local API and the status page
-//!   jobs      checkpoints and leases           cluster   the cluster file, membership, secrets, health
+//!   jobs      checkpoints and leases           cluster   the cluster file, membership, keys, health
 //!   flower    runs a Flower app on the hosts    folder    checkpoints on a local disk, and as tar
 //!   view      what operators see               durable   writes that survive a power cut
 //! ```

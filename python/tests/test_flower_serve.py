@@ -64,15 +64,11 @@ class FailoverTest(unittest.TestCase):
             hosts.wait_for("call 3", count=2)
             first = hosts.server()
             other = first % 3 + 1
-            self.assertNotIn(
-                re.findall(r'secret = "(\w+)"', (hosts.folder / "cluster.toml").read_text())[0],
-                (hosts.folder / "trainer-1.toml").read_text(),
-            )
             hosts.kill(first)
             hosts.wait_for("resumes after round 2")
             hosts.command(other, "trainer", "remove", "2")
             hosts.wait_for("the hosts do not know this trainer", "trainer-2")
-            hosts.command(other, "trainer", "add", "--cluster", f"cluster-{other}.toml")
+            hosts.command(other, "trainer", "add")
             hosts.start_trainer(3)
             hosts.hold.unlink()
             hosts.outcome()

@@ -19,7 +19,7 @@ use criterion::Criterion;
 use protocols::Gossip;
 use protocols::gossip::Thousandths;
 use replication::net::transport::Transport as _;
-use replication::net::transport::identity::{Authority, Plane};
+use replication::net::transport::identity::{KeySet, Plane};
 use replication::net::transport::quic::{QuicConfig, QuicTransport};
 use replication::testkit::conformance::parameters;
 use replication::{
@@ -60,9 +60,9 @@ struct Cluster {
 impl Cluster {
     /// Starts three nodes that keep their state in a temporary folder in `dir`, or in memory if it is `None`.
     async fn start(name: String, backend: &StoreConfig, dir: Option<&Path>) -> Self {
-        let authority = Authority::new("bench").expect("a certificate authority");
+        let keys = KeySet::generate((1..=3).map(NodeId)).expect("random numbers");
         let bind = |node: &NodeId| {
-            let identity = authority.issue(*node).expect("a certificate");
+            let identity = keys.identity(*node).expect("a key");
             let config = QuicConfig::new(identity, Plane::Replication, common::loopback());
             (*node, QuicTransport::bind(config).expect("a socket"))
         };

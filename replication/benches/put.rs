@@ -14,7 +14,7 @@ use criterion::Criterion;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, ServerConfig};
 use replication::Store;
-use replication::net::transport::identity::{Authority, Plane};
+use replication::net::transport::identity::{KeySet, Plane, server_name};
 use replication::net::transport::quic::{QuicConfig, QuicTransport};
 use replication::net::transport::{Lane, Transport as _};
 use replication::testkit::conformance::parameters;
@@ -35,10 +35,10 @@ struct RaftCluster {
 
 impl RaftCluster {
     async fn start(payload: Payload) -> Self {
-        let authority = Authority::new("bench").expect("a certificate authority");
+        let keys = KeySet::generate((1..=NODES).map(NodeId)).expect("random numbers");
         let voters: BTreeSet<NodeId> = (1..=NODES).map(NodeId).collect();
         let bind = |node: &NodeId| {
-            let identity = authority.issue(*node).expect("a certificate");
+            let identity = keys.identity(*node).expect("a key");
             (
                 *node,
                 QuicTransport::bind(QuicConfig::new(identity, Plane::Replication, common::loopback()))
@@ -83,22 +83,23 @@ struct Bare {
 
 impl Bare {
     async fn start() -> Self {
-        let authority = Authority::new("bare").expect("a certificate authority");
-        let identity = authority.issue(NodeId(1)).expect("a certificate");
+        let keys = KeySet::generate((1..=NODES).map(NodeId)).expect("random numbers");
+        let identity = keys.identity(NodeId(1)).expect("a key");
         let tls = identity.client_config(Plane::Replication, Lane::Bulk).expect("TLS");
         let endpoint = Endpoint::client(common::loopback()).expect("a socket");
         let client = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).expect("TLS 1.3")));
         let mut connections = Vec::new();
         for node in 2..=NODES {
-            let identity = authority.issue(NodeId(node)).expect("a certificate");
+            let identity = keys.identity(NodeId(node)).expect("a key");
             let tls = identity.server_config(Plane::Replication).expect("TLS");
             let config =
                 ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).expect("TLS 1.3")));
             let server = Endpoint::server(config, common::loopback()).expect("a socket");
             let addr = server.local_addr().expect("bound");
             tokio::spawn(common::read_streams(server, CHECKPOINT_BYTES));
-            let connecting =
-                endpoint.connect_with(client.clone(), addr, &identity.name()).expect("a valid name");
+            let connecting = endpoint
+                .connect_with(client.clone(), addr, &server_name(identity.node()))
+                .expect("a valid name");
             connections.push(connecting.await.expect("connected"));
         }
         Self { connections, round: 0, _endpoint: endpoint }

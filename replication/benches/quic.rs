@@ -17,7 +17,7 @@ use criterion::{Criterion, Throughput};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, ServerConfig, TransportConfig, VarInt};
 use replication::NodeId;
-use replication::net::transport::identity::{Authority, Plane};
+use replication::net::transport::identity::{KeySet, Plane, server_name};
 use replication::net::transport::quic::{BULK_WINDOW_BYTES, QuicConfig, QuicTransport, STREAM_WINDOW_BYTES};
 use replication::net::transport::{Class, Frame, Handler, Lane, Refusal, Transport};
 use replication::testkit::conformance::parameters;
@@ -45,9 +45,9 @@ struct Ours {
 
 impl Ours {
     async fn start() -> Self {
-        let authority = Authority::new("bench").expect("a certificate authority");
+        let keys = KeySet::generate([1, 2].map(NodeId)).expect("random numbers");
         let bind = |node| {
-            let identity = authority.issue(NodeId(node)).expect("a certificate");
+            let identity = keys.identity(NodeId(node)).expect("a key");
             QuicTransport::bind(QuicConfig::new(identity, Plane::Replication, common::loopback()))
                 .expect("a socket")
         };
@@ -85,8 +85,8 @@ fn windows() -> Arc<TransportConfig> {
 
 impl Bare {
     async fn start() -> Self {
-        let authority = Authority::new("bare").expect("a certificate authority");
-        let [client, server] = [1, 2].map(|node| authority.issue(NodeId(node)).expect("a certificate"));
+        let keys = KeySet::generate([1, 2].map(NodeId)).expect("random numbers");
+        let [client, server] = [1, 2].map(|node| keys.identity(NodeId(node)).expect("a key"));
         let tls = server.server_config(Plane::Replication).expect("TLS");
         let tls = Arc::new(QuicServerConfig::try_from(tls).expect("TLS 1.3"));
         let mut config = ServerConfig::with_crypto(tls);
@@ -98,7 +98,8 @@ impl Bare {
         let mut config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).expect("TLS 1.3")));
         config.transport_config(windows());
         let endpoint = Endpoint::client(common::loopback()).expect("a socket");
-        let connecting = endpoint.connect_with(config, addr, &server.name()).expect("a valid name");
+        let connecting =
+            endpoint.connect_with(config, addr, &server_name(server.node())).expect("a valid name");
         Self { connection: connecting.await.expect("connected"), _endpoint: endpoint }
     }
 

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use protocols::Raft;
-use replication::net::transport::identity::Authority;
+use replication::net::transport::identity::{Identity, PrivateKey};
 use replication::node::{Network, QuicNetwork};
 use replication::{
     Checkpoint, CheckpointId, CheckpointStoreExt as _, Metadata, Node, NodeConfig, NodeId, Settings,
@@ -26,8 +26,11 @@ pub(crate) async fn run(node: NodeId) -> Result<(), Box<dyn Error>> {
     let hosts = BTreeMap::from([1, 2, 3].map(|n: u8| (NodeId(n.into()), IpAddr::from([127, 0, 0, n]))));
     let raft = StoreConfig::new(Settings::new(Raft), hosts.keys().copied());
 
-    // Any process that knows this secret can join the cluster. Use a random one in production.
-    let identity = Authority::shared("three-nodes", &[7; 32])?.issue(node)?;
+    // Anyone can compute these keys. In production, each node generates its own, and shares only the public key.
+    let key_of = |node: NodeId| PrivateKey::from_seed([node.0 as u8; 32]);
+    let public_keys = hosts.keys().map(|host| (*host, key_of(*host).public_key())).collect();
+    let identity = Identity::new(node, key_of(node), public_keys);
+
     let network = Network::Quic(Box::new(QuicNetwork::new(identity, hosts, 5002, 5001)));
     let running = Node::start(NodeConfig::new(raft, network)).await?;
     let store = &running.store;

@@ -80,7 +80,7 @@ pub enum StoreEvent {
     },
     /// A message was refused because its sender is not authorized to send it.
     Refused {
-        /// The sender, as identified by its certificate.
+        /// The sender, as identified by its key.
         from: NodeId,
         reason: String,
     },

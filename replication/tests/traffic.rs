@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use protocols::gossip::Thousandths;
 use protocols::{Gossip, Ledger, Raft, RaftSubset};
-use replication::net::transport::identity::{Authority, Plane};
+use replication::net::transport::identity::{KeySet, Plane};
 use replication::net::transport::quic::{QuicConfig, QuicTransport};
 use replication::net::transport::{DatagramCount, Transport};
 use replication::testkit::conformance::parameters;
@@ -84,12 +84,10 @@ enum Sender {
 
 impl Cluster {
     async fn start(backend: StoreConfig) -> Self {
-        let authority = Authority::new("traffic").unwrap();
-        let all_nodes: Vec<NodeId> = nodes().into_iter().collect();
-        let keys = authority.public_keys(&all_nodes).unwrap();
+        let keys = KeySet::generate(nodes()).unwrap();
         let bind = |node: NodeId| {
             let loopback: SocketAddr = "127.0.0.1:0".parse().unwrap();
-            let identity = authority.issue(node).unwrap().with_public_keys(keys.clone());
+            let identity = keys.identity(node).unwrap();
             (node, QuicTransport::bind(QuicConfig::new(identity, Plane::Replication, loopback)).unwrap())
         };
         let transports: BTreeMap<NodeId, Arc<QuicTransport>> = nodes().into_iter().map(bind).collect();

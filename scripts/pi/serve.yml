@@ -3,6 +3,9 @@
 #   checkpoint-store cluster 10.0.0.1 10.0.0.2 10.0.0.3
 #   ansible-playbook -i boards.ini scripts/pi/serve.yml -e cluster=$PWD/cluster.toml -e binary=$PWD/checkpoint-store-aarch64
 #
+# Each board gets its own key from the cluster file's folder. Its node id is its place in the inventory, so pass the addresses to
+# `cluster` in that order, or set the host variable `node`. Once the boards have their keys, delete them here.
+#
 # The service runs as the user that Ansible logs in as, or as -e trainer_user=NAME, and only that user can reach it, at
 # unix:/run/checkpoint-store/api.sock. Further options: -e '{"serve_options": "--monitor 0.0.0.0:9466"}'. teardown.yml removes the
 # service; the checkpoints stay in /var/lib/checkpoint-store.
@@ -12,6 +15,7 @@
   gather_subset: ["!all", "!min", service_mgr]
   vars:
     trainer: "{{ trainer_user | default(ansible_user | default('root')) }}"
+    key: "node-{{ node | default(groups['all'].index(inventory_hostname) + 1) }}.key"
     unit: "{{ lookup('ansible.builtin.file', '../../daemon/checkpoint-store.service') }}"
   tasks:
     - name: Check that a cluster file was given
@@ -48,6 +52,22 @@
         force: false
         owner: "{{ trainer }}"
         mode: "0600"
+      notify: Restart the service
+
+    - name: Look for the board's key
+      ansible.builtin.find:
+        paths: /var/lib/checkpoint-store
+        patterns: node-*.key
+      register: installed_keys
+
+    - name: Copy the board's key if it has none
+      ansible.builtin.copy:
+        src: "{{ cluster | dirname }}/{{ key }}"
+        dest: /var/lib/checkpoint-store/{{ key }}
+        owner: "{{ trainer }}"
+        mode: "0600"
+      diff: false
+      when: installed_keys.matched == 0
       notify: Restart the service
 
     - name: Write the service's options

@@ -26,7 +26,7 @@ grace_s=${GRACE_S:-30}
 max_requeues=${MAX_REQUEUES:-20}
 socket=$(mktemp --dry-run /tmp/checkpoint-store.XXXXXXXXXX)
 
-# Gives each node a folder with a cluster file. Every allocation has other hosts, which take over these folders.
+# Gives each node a folder with a cluster file and its key. Every allocation has other hosts, which take over these folders.
 prepare() {
     local addresses node file
     # Daemons may share a machine, so each gets its own pair of ports.
@@ -46,6 +46,7 @@ prepare() {
         install -D -m 600 /dev/null "$file"
         awk -v all="${addresses[*]}" 'BEGIN { split(all, address) } /^address = / { $3 = "\"" address[++n] "\"" } 1' \
             "$state/cluster.toml" >"$file"
+        [[ -e $state/$node/node-$node.key ]] || mv "$state/node-$node.key" "$state/$node/"
         rm -f "$state/$node/exit-code"
     done
 }

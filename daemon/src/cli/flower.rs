@@ -4,20 +4,21 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use anyhow::bail;
 use axum::http::Method;
 use clap::{ArgGroup, Args, Subcommand};
+use replication::net::transport::identity::generate_key;
 use tokio::sync::watch;
 
 use super::{Connection, print_line};
 use crate::BadInput;
-use crate::client::RETRY_TIMEOUT;
+use crate::client::{Client, RETRY_TIMEOUT};
 use crate::cluster::{ClusterFile, TrainerFile, Trainers};
 use crate::daemon::Running;
 use crate::flower::{
     App, Apps, Bystander, Dispatcher, Environment, Loaded, Options, Participants, RunConfig, Runtime,
     Settings,
 };
+use crate::http::TrainerKey;
 use crate::jobs::JobName;
 use crate::view;
 
@@ -63,7 +64,7 @@ pub(super) struct FlowerArgs {
     ///
     /// Such a machine stores no checkpoints and needs no cluster file.
     #[arg(long, value_name = "FILE", requires = "apps", conflicts_with_all =
-        ["cluster", "node", "listen", "monitor", "bind", "advertise", "bootstrap", "no_train", "run_config", "Settings"])]
+        ["node", "listen", "monitor", "bind", "advertise", "bootstrap", "no_train", "run_config", "Settings"])]
     pub(super) trainer: Option<PathBuf>,
     #[command(flatten)]
     settings: Settings,
@@ -130,7 +131,6 @@ pub(super) async fn run_beside(
             .map(|host| host.node)
             .chain(roster.trainers.nodes())
             .collect(),
-        directory: roster.into(),
     };
 
     let mut file = cluster.watch();
@@ -168,28 +168,36 @@ pub(super) async fn run_beside(
     }
 }
 
-/// Returns the default name of the credential file for trainer `number`.
-pub(super) fn trainer_file_name(number: u32) -> String {
-    format!("trainer-{number}.toml")
-}
-
 #[derive(Debug, Args)]
 pub(super) struct IssueArgs {
-    /// This host's cluster file. The secret in it is used to sign the trainer's credential.
-    #[arg(long, value_name = "FILE", default_value = "cluster.toml")]
-    cluster: PathBuf,
     /// The credential file to write. It must not exist [default: trainer-N.toml].
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
 
 impl IssueArgs {
-    fn write(&self, cluster: &ClusterFile, number: u32) -> anyhow::Result<PathBuf> {
-        let out = self.out.clone().unwrap_or_else(|| trainer_file_name(number).into());
-        TrainerFile::issue(cluster, number)?.write(&out, false).map_err(|error| {
-            BadInput(format!("--out {}: cannot be written ({error}); name another file", out.display()))
+    /// Writes a file with a new key for trainer `number`, and has the cluster accept that key.
+    async fn run(&self, client: Client, number: u32, renews: bool) -> anyhow::Result<()> {
+        let out = self.out.clone().unwrap_or_else(|| TrainerFile::name(number).into());
+        let shown = out.display();
+        let file = TrainerFile {
+            number,
+            private_key: generate_key()?,
+            directory: client.get("/v1/directory").await?,
+        };
+        file.write(&out, false).map_err(|error| {
+            BadInput(format!("--out {shown}: cannot be written ({error}); name another file"))
         })?;
-        Ok(out)
+
+        let key = TrainerKey { public_key: file.private_key.public_key(), renews };
+        let path = format!("/v1/trainers/{number}");
+        let accepted = client.retrying(RETRY_TIMEOUT).call::<Trainers>(Method::PUT, &path, &key).await;
+        accepted.inspect_err(|_| _ = std::fs::remove_file(&out))?;
+
+        print_line(format_args!(
+            "{shown}: move it to the trainer, and start `checkpoint-store serve --trainer {shown}` with --flower APP_DIR or --accept-runs"
+        ));
+        Ok(())
     }
 }
 
@@ -207,12 +215,14 @@ pub(super) enum TrainerCommand {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Write a new credential file for a trainer, as is needed after `rotate-secret`.
+    /// Write a new credential file for a trainer, and revoke its old one.
     Renew {
         /// The trainer's number, as shown by `trainer list`.
         number: u32,
         #[command(flatten)]
         issue: IssueArgs,
+        #[command(flatten)]
+        connection: Connection,
     },
     /// Disconnect a trainer, and refuse its credential file from now on.
     Remove {
@@ -225,47 +235,25 @@ pub(super) enum TrainerCommand {
 
 impl TrainerCommand {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let change = async |connection: Connection, method: Method, number: u32| {
-            let client = connection.client();
-            let path = format!("/v1/trainers/{number}");
-            client.retrying(RETRY_TIMEOUT).call::<Trainers>(method, &path, &()).await
-        };
-
-        let out = match self {
+        match self {
             Self::List(connection) => {
-                print_line(view::trainers(&connection.client().get("/v1/status").await?));
-                return Ok(());
-            }
-            Self::Remove { number, connection } => {
-                change(connection, Method::DELETE, number).await?;
-                print_line(format_args!("removed trainer {number}"));
-                return Ok(());
+                print_line(view::trainers(&connection.client().get("/v1/status").await?))
             }
             Self::Add { issue, connection } => {
-                let cluster = ClusterFile::read(&issue.cluster)?;
-                let number =
-                    connection.client().get::<Trainers>("/v1/trainers").await?.last.saturating_add(1);
-                let out = issue.write(&cluster, number)?;
-                change(connection, Method::PUT, number)
-                    .await
-                    .inspect_err(|_| _ = std::fs::remove_file(&out))?;
-                out
+                let trainers: Trainers = connection.client().get("/v1/trainers").await?;
+                issue.run(connection.client(), trainers.last.saturating_add(1), false).await?;
             }
-            Self::Renew { number, issue } => {
-                let cluster = ClusterFile::read(&issue.cluster)?;
-                if !cluster.roster.trainers.numbers.contains(&number) {
-                    bail!(BadInput(format!(
-                        "there is no trainer {number}; see `checkpoint-store trainer list`"
-                    )));
-                }
-                issue.write(&cluster, number)?
+            Self::Renew { number, issue, connection } => issue.run(connection.client(), number, true).await?,
+            Self::Remove { number, connection } => {
+                let path = format!("/v1/trainers/{number}");
+                connection
+                    .client()
+                    .retrying(RETRY_TIMEOUT)
+                    .call::<Trainers>(Method::DELETE, &path, &())
+                    .await?;
+                print_line(format_args!("removed trainer {number}"));
             }
-        };
-
-        let out = out.display();
-        print_line(format_args!(
-            "{out}: move it to the trainer, and start `checkpoint-store serve --trainer {out}` with --flower APP_DIR or --accept-runs"
-        ));
+        }
         Ok(())
     }
 }

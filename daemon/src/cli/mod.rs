@@ -53,10 +53,10 @@ pub struct Cli {
 enum Command {
     /// Run the daemon on this host, and optionally a Flower app.
     Serve(Box<serve::ServeArgs>),
-    /// Write the configuration file for a new cluster.
+    /// Write the cluster file and the keys for a new cluster.
     ///
-    /// The file lists the hosts and contains a new secret, with which they authenticate each other. Copy it
-    /// to every host, then start `serve` on each.
+    /// The file lists the hosts and their public keys. Give every host a copy of it and its own private key,
+    /// node-N.key, then start `serve` on each.
     Cluster(serve::ClusterArgs),
     /// Run a training command on one host at a time, with failover.
     ///
@@ -117,10 +117,6 @@ enum Command {
     /// List, add or remove machines that only train a Flower app.
     #[command(subcommand)]
     Trainer(flower::TrainerCommand),
-    /// Replace the secret with which the hosts authenticate each other.
-    ///
-    /// All hosts must be reachable. Afterwards, old copies of the cluster file no longer work.
-    RotateSecret(Connection),
     /// Rebuild the cluster from this host, after permanently losing most hosts or their disks.
     ///
     /// Stop this host's daemon first. If most hosts are running with empty stores, they are refilled. Otherwise
@@ -193,7 +189,6 @@ impl Command {
             Self::Restore(args) => Box::pin(args.run()),
             Self::Member(command) => Box::pin(command.run()),
             Self::Trainer(command) => Box::pin(command.run()),
-            Self::RotateSecret(connection) => Box::pin(operate::rotate_secret(connection.client())),
         };
         block_on(command).map(|()| 0)
     }

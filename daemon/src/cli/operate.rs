@@ -1,15 +1,19 @@
-//! The subcommands that inspect and change the cluster: `status`, `member` and `rotate-secret`.
+//! The subcommands that inspect and change the cluster: `status` and `member`.
 
+use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use axum::http::Method;
 use clap::{Args, Subcommand};
-use serde_json::json;
+use replication::net::transport::identity::generate_key;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::serve::CLUSTER_FILE;
 use super::{Connection, EXIT_FAILED, EXIT_UNAVAILABLE, print_json, print_line};
+use crate::BadInput;
 use crate::client::{Client, RETRY_INTERVAL, RETRY_TIMEOUT};
-use crate::cluster::{Address, Health, Host, Role, Status, Trainers};
+use crate::cluster::{Address, Health, Host, KeyFile, Role, Status};
 use crate::http::NewMember;
 use crate::view::{self, Table};
 
@@ -61,14 +65,14 @@ impl StatusArgs {
 pub(super) enum MemberCommand {
     /// List the hosts, and whether they vote.
     List(Connection),
-    /// Add a host. It becomes a voter once it is running and has caught up.
+    /// Add a host, and write its key to the current folder. It becomes a voter once it is running and has caught up.
     Add {
         /// The host's name or IP address, optionally with a port.
         address: Address,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Remove a host, even one that is down, unless that would leave no quorum.
+    /// Remove a host and revoke its key, even if it is down, unless that would leave no quorum.
     Remove {
         /// The host's node id, as shown by `member list`.
         node: u64,
@@ -91,23 +95,30 @@ impl MemberCommand {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         match self {
             Self::List(connection) => list(connection.client()).await,
-            Self::Add { address, connection } => {
-                add(connection.client(), NewMember { address, replaces: None }).await
-            }
+            Self::Add { address, connection } => add(connection.client(), address, None).await,
             Self::Replace { node, address, connection } => {
-                add(connection.client(), NewMember { address, replaces: Some(node) }).await
+                add(connection.client(), address, Some(node)).await
             }
-            Self::Remove { node, connection } => {
-                let client = connection.client();
-                let path = format!("/v1/members/{node}");
-                client.retrying(RETRY_TIMEOUT).call::<Vec<Host>>(Method::DELETE, &path, &()).await?;
-                print_line(format_args!(
-                    "removed node {node}; it still knows the secret until `checkpoint-store rotate-secret`"
-                ));
-                Ok(())
-            }
+            Self::Remove { node, connection } => remove(connection.client(), node).await,
         }
     }
+}
+
+async fn remove(client: Client, node: u64) -> anyhow::Result<()> {
+    let path = format!("/v1/members/{node}");
+    client.retrying(RETRY_TIMEOUT).call::<Vec<Host>>(Method::DELETE, &path, &()).await?;
+    print_line(format_args!("removed node {node}, and revoked its key"));
+
+    // A host that has removed itself cannot tell.
+    let status = client.get::<Status>("/v1/status").await.ok().filter(|status| status.node.0 != node);
+    for host in status.iter().flat_map(|status| &status.hosts).filter(|host| !host.reachable) {
+        print_line(format_args!(
+            "Node {} is unreachable, and accepts that key until it hears of the removal.\n\
+             If node {node} is in the wrong hands, copy the cluster file to node {0} first.",
+            host.node
+        ));
+    }
+    Ok(())
 }
 
 async fn list(client: Client) -> anyhow::Result<()> {
@@ -128,29 +139,31 @@ async fn list(client: Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn add(client: Client, new: NewMember) -> anyhow::Result<()> {
-    let hosts: Vec<Host> = client.retrying(RETRY_TIMEOUT).call(Method::POST, "/v1/members", &new).await?;
-    if let Some(Host { node, address, .. }) = hosts.iter().rfind(|host| host.address == new.address) {
-        print_line(format_args!(
-            "added node {node} ({address}): copy this host's cluster file to it, and start it"
-        ));
-        if let Some(old) = new.replaces {
-            print_line(format_args!(
-                "If it is the machine of node {old}, stop it and move its store folder away first."
-            ));
-            print_line(format_args!("Node {old} is removed once node {node} has caught up."));
-        }
-    }
-    Ok(())
-}
+async fn add(client: Client, address: Address, replaces: Option<u64>) -> anyhow::Result<()> {
+    // The key file is named after the new id, so it can only be written afterwards.
+    tempfile::tempfile_in(".").map_err(|error| {
+        BadInput(format!("cannot write the new host's key here ({error}); change to a writable folder"))
+    })?;
 
-pub(super) async fn rotate_secret(client: Client) -> anyhow::Result<()> {
-    client.retrying(RETRY_TIMEOUT).call::<()>(Method::POST, "/v1/secret/rotate", &json!({})).await?;
-    print_line("every host has the new secret in its cluster file; older copies no longer work");
-    if !client.get::<Trainers>("/v1/trainers").await?.numbers.is_empty() {
-        print_line(
-            "Trainers cannot reconnect until each has a new file from `checkpoint-store trainer renew N`.",
-        );
+    let private_key = generate_key()?;
+    let new = NewMember { address, public_key: private_key.public_key(), replaces };
+    let hosts: Vec<Host> = client.retrying(RETRY_TIMEOUT).call(Method::POST, "/v1/members", &new).await?;
+    let added = hosts.iter().find(|host| host.public_key == new.public_key);
+    let Host { node, address, .. } = added.context("the new host has been removed again")?;
+
+    let path = KeyFile::path(Path::new(CLUSTER_FILE), *node);
+    let shown = path.display();
+    KeyFile { private_key }.write(&path).with_context(|| {
+        format!("cannot write {shown}; run `checkpoint-store member remove {node}`, and try again in another folder")
+    })?;
+
+    print_line(format_args!("added node {node} ({address})"));
+    print_line(format_args!("Move {shown} to it, copy this host's cluster file next to that, and start it."));
+    if let Some(old) = replaces {
+        print_line(format_args!(
+            "If it is the machine of node {old}, stop it and move its store folder away first."
+        ));
+        print_line(format_args!("Node {old} is removed once node {node} has caught up."));
     }
     Ok(())
 }

@@ -35,7 +35,8 @@ impl RecoverArgs {
         let file = ClusterFile::read(&self.host.file_path())?;
         let own = self.host.own_host(&file.roster)?.clone();
         let node = own.node;
-        let daemon = self.host.daemon(file, node)?;
+        let key = self.host.read_key(&own)?;
+        let daemon = self.host.daemon(file, node, key)?;
         let file = &daemon.file;
         let path = store_file(&daemon.store_dir, node);
         if !path.exists() {
@@ -58,7 +59,8 @@ impl RecoverArgs {
         let log = survivor.log().unwrap_or_default();
         show(&store, survivor);
 
-        let discovery = Discovery::start(file, &own, daemon.bind.as_ref()).await?;
+        let discovery =
+            Discovery::start(&file.roster, &own, daemon.key.clone(), daemon.bind.as_ref()).await?;
         if self.accept_loss && discovery.is_alone() {
             let seconds = Discovery::LISTEN_TIME.as_secs();
             print_line(format_args!(
@@ -67,7 +69,7 @@ impl RecoverArgs {
             discovery.listen().await;
         }
 
-        let peers = discovery.finish().await;
+        let peers = discovery.finish().await.map_err(|refused| BadInput(refused.to_string()))?;
         let recovery = Recovery::decide(node, &log, &peers, file.roster.hosts.len()).map_err(|refused| {
             BadInput(format!("other hosts are running (nodes: {}): {refused}", list(peers.keys())))
         })?;
@@ -119,6 +121,12 @@ async fn continue_alone(Daemon { mut file, file_path, .. }: Daemon, store: Store
         "This host is now a cluster of its own, and the other hosts are fenced.\n\
          Start it with `checkpoint-store serve`, then add hosts with `member add`.",
     );
+    if !file.roster.trainers.public_keys.is_empty() {
+        print_line(format_args!(
+            "Trainers do not take one host's word for this. Copy {} to each,\nand restart it with --cluster and that copy.",
+            file_path.display()
+        ));
+    }
     Ok(())
 }
 

@@ -13,23 +13,25 @@ use common::peer::listener_uid;
 use common::user::{User, own_uid};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
+use replication::net::transport::identity::{IdentityError, PrivateKey, generate_key};
 use replication::support::private;
 use replication::{Bootstrap, NodeId};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-use super::flower::{FlowerArgs, WORK_DIR, announce_work_dir, run_beside, trainer_file_name};
+use super::flower::{FlowerArgs, WORK_DIR, announce_work_dir, run_beside};
 use super::{ignore_trainer_signals, print_line, stop_signal};
 use crate::BadInput;
+use crate::cluster::key::{exposure_warning, leftover_warning};
 use crate::cluster::network::{is_local, resolve};
-use crate::cluster::{Address, ClusterFile, Host, Roster, TrainerFile, Trainers};
+use crate::cluster::{Address, ClusterFile, Directory, Host, KeyFile, Roster, TrainerFile, Trainers};
 use crate::daemon::{Daemon, REJOIN};
 use crate::durable;
 use crate::flower::trainer::Trainer;
 use crate::flower::{App, Apps};
 use crate::http::{DEFAULT_PORT, Endpoint};
 
-const CLUSTER_FILE: &str = "cluster.toml";
+pub(super) const CLUSTER_FILE: &str = "cluster.toml";
 /// The log filter that applies if `RUST_LOG` is not set. It hides the transport's warnings about refused
 /// connections, because the daemon logs each such problem once, with a remedy.
 const DEFAULT_LOG: &str =
@@ -48,50 +50,88 @@ pub(super) struct ClusterArgs {
     /// The files are named trainer-1.toml to trainer-N.toml, and are written next to the cluster file.
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=MAX_TRAINERS as i64))]
     trainers: u32,
-    /// The cluster file to write. It must not exist.
+    /// The cluster file to write. It must not exist. The hosts' keys are written next to it.
     #[arg(long, value_name = "FILE", default_value = CLUSTER_FILE)]
     out: PathBuf,
 }
 
 impl ClusterArgs {
-    /// Writes the cluster file and any trainer credentials, and prints the next steps for the user.
+    /// Writes the cluster file and the machines' keys, and prints the next steps for the user.
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        let mut file = ClusterFile::new(self.hosts.clone())?;
-        file.roster.trainers = Trainers { numbers: (1..=self.trainers).collect(), last: self.trainers };
-        let trainer_files: Vec<PathBuf> =
-            (1..=self.trainers).map(|number| self.out.with_file_name(trainer_file_name(number))).collect();
-        if let Some(taken) = trainer_files.iter().find(|path| path.exists()) {
-            return Err(BadInput(format!(
-                "{} exists; remove it, or use --out in another folder",
-                taken.display()
-            ))
-            .into());
-        }
-        let out = self.out.display();
-        file.write(&self.out, false).map_err(|error| {
-            BadInput(format!("--out {out}: cannot be written ({error}); name another file"))
-        })?;
-        print_line(format_args!(
-            "{out}: copy it to every host, then start `checkpoint-store serve --cluster {out}` on each"
-        ));
-        for (number, path) in (1..).zip(trainer_files) {
-            let issued = TrainerFile::issue(&file, number)?;
-            let shown = path.display();
-            issued.write(&path, false).with_context(|| format!("cannot write {shown}"))?;
+        let host_keys = generate_keys(self.hosts.len())?;
+        let trainer_keys = generate_keys(self.trainers as usize)?;
+        let mut roster =
+            Roster::new(self.hosts.iter().cloned().zip(host_keys.iter().map(PrivateKey::public_key)));
+        roster.trainers = Trainers {
+            public_keys: (1..).zip(trainer_keys.iter().map(PrivateKey::public_key)).collect(),
+            last: self.trainers,
+        };
+
+        let file = ClusterFile::new(roster)?;
+        self.write_cluster_file(&file)?;
+        print_line(format_args!("{}: copy it to every host", self.out.display()));
+
+        for (host, private_key) in file.roster.hosts.iter().zip(host_keys) {
+            let path = KeyFile::path(&self.out, host.node);
+            KeyFile { private_key }
+                .write(&path)
+                .with_context(|| format!("cannot write {}", path.display()))?;
             print_line(format_args!(
-                "{shown}: move it to trainer {number}, for `serve --flower APP_DIR --trainer {shown}`"
+                "{}: move it to {}, next to the cluster file",
+                path.display(),
+                host.address
             ));
         }
+
+        for (number, private_key) in (1..).zip(trainer_keys) {
+            let path = self.trainer_path(number);
+            let trainer = TrainerFile { number, private_key, directory: Directory::from(&file.roster) };
+            trainer.write(&path, false).with_context(|| format!("cannot write {}", path.display()))?;
+            print_line(format_args!(
+                "{}: move it to trainer {number}, for `serve --trainer`",
+                path.display()
+            ));
+        }
+
+        print_line(format_args!(
+            "Then start `checkpoint-store serve --cluster {}` on each host.",
+            self.out.display()
+        ));
         Ok(())
     }
+
+    fn trainer_path(&self, number: u32) -> PathBuf {
+        self.out.with_file_name(TrainerFile::name(number))
+    }
+
+    /// Writes `file`, unless it or one of its machines' files exists.
+    fn write_cluster_file(&self, file: &ClusterFile) -> Result<(), BadInput> {
+        let hosts = file.roster.hosts.iter().map(|host| KeyFile::path(&self.out, host.node));
+        let trainers = (1..=self.trainers).map(|number| self.trainer_path(number));
+        let mut paths = [self.out.clone()].into_iter().chain(hosts).chain(trainers);
+        if let Some(taken) = paths.find(|path| path.symlink_metadata().is_ok()) {
+            return Err(BadInput(format!("{} exists; use --out in another folder", taken.display())));
+        }
+
+        file.write(&self.out, false).map_err(|error| {
+            BadInput(format!("--out {}: cannot be written ({error}); name another file", self.out.display()))
+        })
+    }
+}
+
+fn generate_keys(count: usize) -> Result<Vec<PrivateKey>, IdentityError> {
+    std::iter::repeat_with(generate_key).take(count).collect()
 }
 
 /// Where a host keeps its files, which node it is, and which address it binds.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct HostArgs {
-    /// The file with the cluster's hosts and secret [default: cluster.toml].
+    /// The file with the cluster's machines [default: cluster.toml].
     ///
-    /// Create it with the `cluster` command. The daemon rewrites it when the hosts or the secret change.
+    /// Create it with the `cluster` command. The daemon rewrites it when the machines change. This host's key,
+    /// node-N.key, must lie next to it.
+    ///
+    /// With --trainer, the trainer takes the hosts from this file if it is newer than its own list.
     #[arg(long, value_name = "FILE")]
     cluster: Option<PathBuf>,
     /// The folder for this host's checkpoints [default: "store", next to the cluster file].
@@ -100,7 +140,7 @@ pub(super) struct HostArgs {
     /// This host's node id in the cluster file [default: detected].
     ///
     /// If the store folder already has data, the id is taken from there. Otherwise the cluster file is
-    /// searched for an address that belongs to this host.
+    /// searched for an address that belongs to this host, and then for the host whose key is here.
     #[arg(long, value_name = "N")]
     node: Option<u64>,
     /// The local address to bind, if other hosts reach this host through NAT or a forwarded port.
@@ -110,7 +150,12 @@ pub(super) struct HostArgs {
 
 impl HostArgs {
     /// Returns the configuration of a daemon that runs as `node` and serves no HTTP requests.
-    pub(super) fn daemon(&self, file: ClusterFile, node: NodeId) -> Result<Daemon, BadInput> {
+    pub(super) fn daemon(
+        &self,
+        file: ClusterFile,
+        node: NodeId,
+        key: PrivateKey,
+    ) -> Result<Daemon, BadInput> {
         if let Some(bind) = self.bind.as_ref().filter(|bind| !bind.ip().is_some_and(is_local)) {
             return Err(BadInput(format!(
                 "--bind {bind}: not an IP address of this host; use one, or 0.0.0.0 or ::"
@@ -120,6 +165,7 @@ impl HostArgs {
             file,
             file_path: self.file_path(),
             node,
+            key,
             store_dir: self.store_dir(),
             bootstrap: Bootstrap::Unanimous,
             bind: self.bind.clone(),
@@ -134,15 +180,17 @@ impl HostArgs {
         self.cluster.clone().unwrap_or_else(|| CLUSTER_FILE.into())
     }
 
+    pub(super) fn read_key(&self, own: &Host) -> Result<PrivateKey, BadInput> {
+        Ok(KeyFile::read(&self.file_path(), own)?.private_key)
+    }
+
     fn store_dir(&self) -> PathBuf {
         self.store.clone().unwrap_or_else(|| self.file_path().with_file_name("store"))
     }
 
     /// Returns the ids of the nodes that have a database file in the store folder.
     fn stored_nodes(&self) -> Vec<NodeId> {
-        let node = |name: &str| name.strip_prefix("node-")?.strip_suffix(".redb")?.parse().ok().map(NodeId);
-        let entries = self.store_dir().read_dir().into_iter().flatten().flatten();
-        entries.filter_map(|entry| node(entry.file_name().to_str()?)).collect()
+        nodes_with_files(&self.store_dir(), ".redb")
     }
 
     pub(super) fn own_host<'a>(&self, roster: &'a Roster) -> Result<&'a Host, BadInput> {
@@ -152,24 +200,42 @@ impl HostArgs {
         if let Some(node) = self.node.map(NodeId).or(stored.first().copied().filter(|_| stored.len() == 1)) {
             return roster.host(node).filter(|host| !roster.is_displaced(host)).ok_or_else(|| {
                 let nodes: Vec<String> = roster.hosts.iter().map(|host| host.node.to_string()).collect();
-                BadInput(if roster.removed.contains(&node) || roster.host(node).is_some() {
+                BadInput(if roster.removed.contains_key(&node) || roster.host(node).is_some() {
                     format!("node {node} was removed from the cluster. {REJOIN}")
                 } else {
                     format!("{path} has no node {node}, only {}; correct --node, or copy the current file from a member", nodes.join(", "))
                 })
             });
         }
-        let is_here = |host: &&Host| {
-            !roster.is_displaced(host) && resolve(host.address.host()).into_iter().any(is_local)
-        };
-        match roster.hosts.iter().filter(is_here).collect::<Vec<_>>()[..] {
-            [own] => Ok(own),
-            [] => Err(BadInput(format!(
-                "no address in {path} is this host's; run `checkpoint-store member add ADDRESS` on a member and copy its file, or add --node N"
+
+        let hosts = roster.hosts.iter().filter(|host| !roster.is_displaced(host));
+        let is_here = |host: &&Host| resolve(host.address.host()).into_iter().any(is_local);
+        let by_address: Vec<&Host> = hosts.clone().filter(is_here).collect();
+        let by_key: Vec<&Host> = hosts.filter(|host| self.read_key(host).is_ok()).collect();
+
+        match (&by_address[..], &by_key[..]) {
+            ([own], _) | (_, [own]) => Ok(own),
+            ([], _) => Err(BadInput(format!(
+                "no address in {path} is this host's; run `checkpoint-store member add ADDRESS` on a member, or add --node N"
             ))),
             _ => Err(BadInput(format!("several addresses in {path} are this host's; add --node N"))),
         }
     }
+}
+
+/// Returns each N for which `dir` has a file named `node-N` and `suffix`.
+fn nodes_with_files(dir: &Path, suffix: &str) -> Vec<NodeId> {
+    let node = |name: &str| name.strip_prefix("node-")?.strip_suffix(suffix)?.parse().ok().map(NodeId);
+    let entries = dir.read_dir().into_iter().flatten().flatten();
+    entries.filter_map(|entry| node(entry.file_name().to_str()?)).collect()
+}
+
+/// The files that `serve` has to write before it starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Unsaved {
+    Nothing,
+    ClusterFile,
+    ClusterFileAndKey,
 }
 
 /// Options of `serve`.
@@ -233,38 +299,40 @@ impl ServeArgs {
     fn run_machine(&self) -> anyhow::Result<()> {
         if let Some(file) = &self.flower.trainer {
             let dir = self.host.store.clone().unwrap_or_else(|| file.with_extension("state"));
-            return self
-                .flower
-                .apps(&dir, file)?
-                .map_or(Ok(()), |app| block_on(Box::pin(train(app, file.clone()))));
+            let Some(apps) = self.flower.apps(&dir, file)? else { return Ok(()) };
+            return block_on(Box::pin(train(apps, file.clone(), self.host.cluster.as_deref())));
         }
-        let (daemon, writes_file) = self.prepare()?;
-        block_on(Box::pin(serve(
-            &daemon,
-            writes_file,
-            self.flower.apps(&daemon.store_dir, &daemon.file_path)?,
-        )))
+
+        let (daemon, unsaved) = self.prepare()?;
+        let apps = self.flower.apps(&daemon.store_dir, &KeyFile::path(&daemon.file_path, daemon.node))?;
+        block_on(Box::pin(serve(&daemon, unsaved, apps)))
     }
 
     /// Reads the cluster file and checks the options against it. If there is no file, configures a new
-    /// cluster with only this host. Returns the daemon's configuration, and whether the cluster file must be
+    /// cluster with only this host. Returns the daemon's configuration, and which files must be
     /// written.
-    fn prepare(&self) -> anyhow::Result<(Daemon, bool)> {
+    fn prepare(&self) -> anyhow::Result<(Daemon, Unsaved)> {
         let file_path = self.host.file_path();
         // Create a new cluster only if the cluster file cannot be missing by mistake, that is, if neither the
-        // options nor an existing store refer to a cluster. Otherwise this host could form a separate cluster
+        // options nor a store or key refer to a cluster. Otherwise this host could form a separate cluster
         // by accident.
         let is_new = self.host.cluster.is_none()
             && !file_path.exists()
             && self.host.node.is_none_or(|node| node == 1)
-            && self.host.stored_nodes().is_empty();
-        let mut file = if is_new {
-            ClusterFile::new(vec![Ipv4Addr::LOCALHOST.to_string().parse().map_err(BadInput)?])?
-        } else {
-            ClusterFile::read(&file_path)?
+            && self.host.stored_nodes().is_empty()
+            && nodes_with_files(Path::new("."), ".key").is_empty();
+        let new_key = is_new.then(generate_key).transpose()?;
+        let mut file = match &new_key {
+            Some(key) => {
+                let address = Ipv4Addr::LOCALHOST.to_string().parse().map_err(BadInput)?;
+                ClusterFile::new(Roster::new([(address, key.public_key())]))?
+            }
+            None => ClusterFile::read(&file_path)?,
         };
+
         let moves = self.advertise(&mut file)?;
         let own = self.own_host(&file.roster)?;
+        let key = new_key.map_or_else(|| self.host.read_key(own), Ok)?;
         let node = own.node;
         let loopback = own.address.ip().filter(|ip| ip.is_ipv4() && ip.is_loopback());
         // Nodes that share a machine each use their own loopback address.
@@ -279,9 +347,14 @@ impl ServeArgs {
             guests: self.allow_user.clone(),
             monitor: self.monitor,
             grace: Duration::from_secs(self.grace.into()),
-            ..self.host.daemon(file, node)?
+            ..self.host.daemon(file, node, key)?
         };
-        Ok((daemon, is_new || moves))
+        let unsaved = match (is_new, moves) {
+            (true, _) => Unsaved::ClusterFileAndKey,
+            (false, true) => Unsaved::ClusterFile,
+            (false, false) => Unsaved::Nothing,
+        };
+        Ok((daemon, unsaved))
     }
 
     /// Returns the host that this daemon runs as. If `--advertise` is given, it is the one with that address.
@@ -318,7 +391,7 @@ impl ServeArgs {
         Ok(if voters > 2 {
             format!(
                 "run `checkpoint-store member replace {node} {address}` on another host, copy that host's cluster \
-                 file to {}, move the folder {} away, and repeat this command without --node",
+                 file to {} and the new key next to it, move the folder {} away, and repeat this command without --node",
                 path.display(),
                 store.display()
             )
@@ -386,12 +459,16 @@ fn create_store_dir(dir: &Path) -> Result<(), BadInput> {
     })
 }
 
-/// Syncs a file without which this machine cannot start again. `cp` and `scp` do not sync their copies.
-fn sync_credentials(path: &Path) -> anyhow::Result<()> {
+/// Syncs a file without which this machine cannot start again, because `cp` and `scp` do not sync their copies.
+/// Warns if other users have access to it.
+fn secure_credentials(path: &Path) -> anyhow::Result<()> {
+    if let Some(warning) = exposure_warning(path) {
+        print_line(warning);
+    }
     durable::sync(path).with_context(|| format!("cannot sync {}", path.display()))
 }
 
-async fn serve(daemon: &Daemon, writes_file: bool, app: Option<Apps<App>>) -> anyhow::Result<()> {
+async fn serve(daemon: &Daemon, unsaved: Unsaved, app: Option<Apps<App>>) -> anyhow::Result<()> {
     let mut stop = pin!(stop_signal()?.map(drop));
     let work_dir = app.as_ref().and_then(|app| app.environment().work_dir.clone());
     let app = match app {
@@ -402,16 +479,28 @@ async fn serve(daemon: &Daemon, writes_file: bool, app: Option<Apps<App>>) -> an
         None => None,
     };
     create_store_dir(&daemon.store_dir)?;
-    if writes_file {
-        let path = daemon.file_path.display();
-        daemon.file.write(&daemon.file_path, true).map_err(|error| {
-            BadInput(format!("{path} cannot be written ({error}); start in a writable folder"))
-        })?;
+    let key_path = KeyFile::path(&daemon.file_path, daemon.node);
+    let unwritable = |path: &Path, error| {
+        BadInput(format!("{} cannot be written ({error}); start in a writable folder", path.display()))
+    };
+    if unsaved == Unsaved::ClusterFileAndKey {
+        let key_file = KeyFile { private_key: daemon.key.clone() };
+        key_file.write(&key_path).map_err(|error| unwritable(&key_path, error))?;
+    }
+    if unsaved != Unsaved::Nothing {
+        let path = &daemon.file_path;
+        daemon.file.write(path, true).map_err(|error| unwritable(path, error))?;
         print_line(format_args!(
-            "wrote {path}: a single-host cluster; add hosts with `checkpoint-store member add`"
+            "wrote {}: a single-host cluster; add hosts with `checkpoint-store member add`",
+            path.display()
         ));
     }
-    sync_credentials(&daemon.file_path)?;
+
+    secure_credentials(&daemon.file_path)?;
+    secure_credentials(&key_path)?;
+    if let Some(warning) = leftover_warning(&daemon.file_path, &daemon.file.roster, daemon.node) {
+        print_line(warning);
+    }
 
     announce_work_dir(work_dir.as_deref());
     let runtime = OnceLock::new();
@@ -422,16 +511,16 @@ async fn serve(daemon: &Daemon, writes_file: bool, app: Option<Apps<App>>) -> an
     failure.map_or(Ok(()), |reason| Err(anyhow!("the ServerApp failed permanently: {reason}")))
 }
 
-async fn train(app: Apps<App>, file: PathBuf) -> anyhow::Result<()> {
+async fn train(app: Apps<App>, file: PathBuf, cluster_file: Option<&Path>) -> anyhow::Result<()> {
     let mut stop = pin!(stop_signal()?.map(drop));
     let dir = app.environment().state_dir.clone();
     let work_dir = app.environment().work_dir.clone();
     let trainer = tokio::select! {
-        loaded = Trainer::load(app, file.clone()) => loaded?,
+        loaded = Trainer::load(app, file.clone(), cluster_file) => loaded?,
         () = &mut stop => return Ok(()),
     };
     create_store_dir(&dir)?;
-    sync_credentials(&file)?;
+    secure_credentials(&file)?;
     announce_work_dir(work_dir.as_deref());
     Box::pin(trainer.run(stop, Arc::new(print_line))).await
 }

@@ -1,17 +1,17 @@
-//! Adds and removes hosts, and rotates the cluster's secret. The leader performs these operations, one at a
-//! time.
+//! Adds and removes hosts and trainers. The leader performs these operations, one at a time.
 
 use std::convert::Infallible;
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use replication::net::transport::identity;
+use replication::net::transport::identity::PublicKey;
 use replication::{Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Metadata, Node, NodeId, Slot};
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::{Address, Cluster, Host, REQUEST_TAG, Request, Roster, Secret, Secrets};
+use super::{Address, Cluster, Host, REQUEST_TAG, Request, Roster};
 use crate::Error;
 use crate::rpc::{self, reply};
 
@@ -20,16 +20,27 @@ use crate::rpc::{self, reply};
 const ROSTER_SLOT: &str = "/roster";
 /// How often the leader checks whether a joining host has become a voter.
 const JOIN_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a host may take to store a new secret.
-const ROTATION_STEP_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Operation {
-    Add { address: Address, replaces: Option<NodeId> },
+    Add { address: Address, public_key: PublicKey, replaces: Option<NodeId> },
     Remove(NodeId),
-    AddTrainer(u32),
+    AddTrainer(u32, PublicKey),
+    RenewTrainer(u32, PublicKey),
     RemoveTrainer(u32),
-    RotateSecret,
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Add { address, replaces: None, .. } => write!(f, "add {address}"),
+            Self::Add { address, replaces: Some(old), .. } => write!(f, "replace node {old} by {address}"),
+            Self::Remove(node) => write!(f, "remove node {node}"),
+            Self::AddTrainer(number, _) => write!(f, "add trainer {number}"),
+            Self::RenewTrainer(number, _) => write!(f, "replace the key of trainer {number}"),
+            Self::RemoveTrainer(number) => write!(f, "remove trainer {number}"),
+        }
+    }
 }
 
 impl Cluster {
@@ -37,20 +48,36 @@ impl Cluster {
     /// file.
     pub(crate) async fn operate(&self, operation: Operation) -> Result<Roster, Error> {
         let request = rpc::encode(REQUEST_TAG, &Request::Operate(operation.clone()));
-        let local = || Box::pin(async { reply(self.operate_as_leader(operation.clone()).await?) });
-        let roster: Roster = rpc::typed(rpc::call_leader(&self.node()?, request, local).await)?;
-        self.adopt(roster.clone()).await.map(|()| roster)
+        let node = self.node()?;
+        let local = || Box::pin(async { reply(self.operate_as_leader(node.id(), operation.clone()).await?) });
+        let removes_itself = matches!(operation, Operation::Remove(old) if old == node.id());
+
+        tokio::select! {
+            // The leader disconnects a removed host before it could answer.
+            roster = self.removed(), if removes_itself => Ok(roster),
+            reply = rpc::call_leader(&node, request, local) => {
+                let roster: Roster = rpc::typed(reply)?;
+                self.adopt(roster.clone()).await.map(|()| roster)
+            }
+        }
     }
 
-    pub(super) async fn operate_as_leader(&self, operation: Operation) -> Result<Roster, Error> {
+    pub(super) async fn operate_as_leader(
+        &self,
+        from: NodeId,
+        operation: Operation,
+    ) -> Result<Roster, Error> {
         let _operating = self.operating.lock().await;
         let (node, epoch) = self.as_leader()?;
         let version = self.load_roster(&node).await?;
         let roster = self.roster();
+        // The sender may have been removed while its request was waiting.
+        roster.member(from)?;
+        (self.local.log)(format!("node {from} asks to {operation}"));
 
         let next = match operation {
-            Operation::Add { address, replaces } => {
-                let next = roster.with(address, replaces)?;
+            Operation::Add { address, public_key, replaces } => {
+                let next = roster.with(address, public_key, replaces)?;
                 if let Some(old) =
                     replaces.and_then(|old| next.host(old)).filter(|old| next.is_displaced(old))
                     && self.ask(old.node).await.is_some()
@@ -67,9 +94,9 @@ impl Cluster {
                 node.store.remove(old).await?;
                 next
             }
-            Operation::AddTrainer(number) => roster.with_trainer(number)?,
+            Operation::AddTrainer(number, key) => roster.with_trainer(number, key)?,
+            Operation::RenewTrainer(number, key) => roster.with_trainer_key(number, key)?,
             Operation::RemoveTrainer(number) => roster.without_trainer(number)?,
-            Operation::RotateSecret => return self.rotate_secret().await.map(|()| roster),
         };
 
         self.commit_roster(&node, epoch, version, next).await?;
@@ -116,11 +143,9 @@ impl Cluster {
         // Send the new roster to all hosts. A host that does not answer receives it with the next status
         // poll.
         join_all(old.hosts.iter().map(|host| self.ask(host.node))).await;
-        for Host { node: removed, .. } in
-            old.hosts.iter().filter(|host| host.joining && next.host(host.node).is_none())
-        {
-            // This host was removed while it was still joining. Remove it from the store's membership a
-            // second time, because it may have sent another join request before it was disconnected.
+        for Host { node: removed, .. } in old.hosts.iter().filter(|host| next.host(host.node).is_none()) {
+            // Remove the host from the store's membership a second time, because it may have asked to join
+            // again before it was disconnected.
             node.store.remove(*removed).await?;
         }
         Ok(())
@@ -160,47 +185,5 @@ impl Cluster {
             node.store.remove(old).await?;
         }
         self.commit_roster(&node, epoch, version, next).await.map(|()| true)
-    }
-
-    /// Replaces the cluster's secret in steps: the hosts first accept the new secret, then use it, and then
-    /// stop accepting the old one.
-    ///
-    /// Each step reaches all hosts before the next step starts, and hosts that are one step apart can still
-    /// authenticate each other. A rotation may therefore be interrupted at any point. In case an earlier
-    /// rotation was interrupted, two preliminary steps first bring all hosts back to a single secret.
-    async fn rotate_secret(&self) -> Result<(), Error> {
-        let current = self.file.borrow().secrets;
-        let old = current.own;
-        let new = Secret(identity::secret().map_err(|error| Error::Refused(error.to_string()))?);
-        let secrets = |own, accepted| Secrets { own, accepted };
-        for step in [
-            current,
-            secrets(old, None),
-            secrets(old, Some(new)),
-            secrets(new, Some(old)),
-            secrets(new, None),
-        ] {
-            let hosts = self.roster().hosts;
-            join_all(hosts.iter().map(|host| self.send_secrets(host.node, step)))
-                .await
-                .into_iter()
-                .collect::<Result<(), _>>()?;
-        }
-        (self.local.log)("the secret was rotated".into());
-        Ok(())
-    }
-
-    async fn send_secrets(&self, host: NodeId, secrets: Secrets) -> Result<(), Error> {
-        if host == self.local.node {
-            return self.save(|file| file.secrets = secrets).await;
-        }
-        let sent =
-            rpc::send(&*self.planes.learning, host, rpc::encode(REQUEST_TAG, &Request::Secrets(secrets)));
-        match timeout(ROTATION_STEP_TIMEOUT, sent).await {
-            Ok(Ok(reply)) => reply.map(drop),
-            _ => Err(Error::Refused(format!(
-                "node {host} is unreachable, and would be locked out; start or remove it, and try again"
-            ))),
-        }
     }
 }

@@ -1,7 +1,7 @@
 //! Finds the running hosts of a cluster on behalf of a host whose daemon is stopped.
 //!
 //! That host's roster may be outdated, so it also listens at its own address: members that it has never heard of
-//! keep dialling it.
+//! keep dialling it. It cannot authenticate them, but their presence is reason enough not to recover.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,13 +11,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use replication::NodeId;
 use replication::net::transport::Transport;
-use replication::net::transport::identity::Plane;
-use replication::net::transport::quic::{HANDSHAKE_TIMEOUT, MAX_OUTAGE_BACKOFF, QuicConfig, QuicTransport};
-use replication::node::Addresses;
+use replication::net::transport::identity::{Plane, PrivateKey};
+use replication::net::transport::quic::{
+    ConnectFailure, HANDSHAKE_TIMEOUT, MAX_OUTAGE_BACKOFF, QuicConfig, QuicTransport,
+};
 use tokio::time::{sleep, timeout};
 
 use super::network::{bind_addresses, resolve};
-use super::{Address, ClusterFile, Host, PeerState, REQUEST_TAG, Request};
+use super::{Address, Host, PeerState, REQUEST_TAG, RecoveryRefused, Request, Roster};
 use crate::rpc;
 
 /// How long the hosts of the roster may take to connect.
@@ -27,7 +28,9 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct Discovery {
-    transport: Arc<dyn Transport>,
+    transport: Arc<QuicTransport>,
+    /// Refuses everybody on the replication plane, which only hosts dial.
+    listener: Arc<QuicTransport>,
 }
 
 impl Discovery {
@@ -36,40 +39,55 @@ impl Discovery {
 
     /// Connects as the host `own` to those hosts of the roster that are running. `bind` is the option of `serve`.
     pub(crate) async fn start(
-        file: &ClusterFile,
+        roster: &Roster,
         own: &Host,
+        key: PrivateKey,
         bind: Option<&Address>,
     ) -> anyhow::Result<Self> {
-        let roster = &file.roster;
         let address = |host: &Host| {
             let ip = *resolve(host.address.host()).first()?;
             Some((host.node, SocketAddr::new(ip, host.address.ports(roster.ports).learning)))
         };
         let known: BTreeMap<_, _> =
             roster.hosts.iter().filter(|host| host.node != own.node).filter_map(address).collect();
-        let unknown = roster.later_nodes().map(|node| (node, Addresses::UNKNOWN.learning));
 
-        let identity = file.secrets.identity(own.node, roster)?;
-        let config = QuicConfig::new(identity, Plane::Learning, bind_addresses(roster, own, bind).learning);
-        let transport =
-            QuicTransport::bind(QuicConfig { peers: unknown.chain(known.clone()).collect(), ..config })?;
+        let identity = roster.identity(own.node, key);
+        let bind = bind_addresses(roster, own, bind);
+        let listener =
+            QuicTransport::bind(QuicConfig::new(identity.clone(), Plane::Replication, bind.replication))?;
+        let config = QuicConfig::new(identity, Plane::Learning, bind.learning);
+        let transport = QuicTransport::bind(QuicConfig { peers: known.clone(), ..config })?;
 
         let _ = timeout(CONNECT_TIMEOUT, transport.ready(&Vec::from_iter(known.into_keys()))).await;
-        Ok(Self { transport })
+        Ok(Self { transport, listener })
     }
 
     pub(crate) fn is_alone(&self) -> bool {
-        self.transport.connected().borrow().is_empty()
+        self.transport.connected().borrow().is_empty() && self.obstacle().is_none()
+    }
+
+    /// Returns the sign of a cluster that has moved on without this host, if there is one.
+    fn obstacle(&self) -> Option<RecoveryRefused> {
+        let has_revoked =
+            |peer: &NodeId| matches!(self.transport.failure(*peer), Some(ConnectFailure::Revoked { .. }));
+        let removal = self.transport.peers().into_iter().find(has_revoked).map(RecoveryRefused::Removed);
+        let stranger = self.listener.refusals().borrow().stranger;
+        removal.or(stranger.map(|address| RecoveryRefused::Stranger(address.ip().to_canonical())))
     }
 
     /// Waits until a host connects, for at most [`LISTEN_TIME`](Self::LISTEN_TIME).
     pub(crate) async fn listen(&self) {
         let mut connected = self.transport.connected();
-        let _ = timeout(Self::LISTEN_TIME, connected.wait_for(|peers| !peers.is_empty())).await;
+        let mut refusals = self.listener.refusals();
+        tokio::select! {
+            _ = connected.wait_for(|peers| !peers.is_empty()) => {}
+            _ = refusals.wait_for(|refusals| refusals.stranger.is_some()) => {}
+            () = sleep(Self::LISTEN_TIME) => {}
+        }
     }
 
     /// Returns the state of each connected host.
-    pub(crate) async fn finish(self) -> BTreeMap<NodeId, PeerState> {
+    pub(crate) async fn finish(self) -> Result<BTreeMap<NodeId, PeerState>, RecoveryRefused> {
         let connected = self.transport.connected().borrow().clone();
         let ask = async |node| {
             let state = timeout(STATE_TIMEOUT, self.known_state(node)).await;
@@ -77,8 +95,9 @@ impl Discovery {
         };
         let peers = join_all(connected.into_iter().map(ask)).await;
 
-        self.transport.close().await;
-        peers.into_iter().collect()
+        let obstacle = self.obstacle();
+        tokio::join!(self.transport.close(), self.listener.close());
+        obstacle.map_or_else(|| Ok(peers.into_iter().collect()), Err)
     }
 
     /// Asks `peer` until it knows the state of its store.

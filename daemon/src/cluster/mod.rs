@@ -1,25 +1,32 @@
-//! A daemon's view of its cluster: the hosts, the shared secret and the cluster's health.
+//! A daemon's view of its cluster: the machines, their keys and the cluster's health.
 //!
 //! ```text
 //!   file      the cluster file              roster, address, options   the parts of that file
-//!   changes   adds and removes hosts, and rotates the secret, on the leader
+//!   key       the file with a host's private key
+//!   changes   adds and removes machines, on the leader
+//!   catch_up  decides which roster a host adopts after it has missed changes
 //!   survey    polls all hosts               health   derives the cluster's health from a poll
 //!   recovery  decides whether a stopped host may recover the cluster
 //!   discovery finds the running hosts for that decision
 //!   network   resolves names, and configures the peers of the transports
 //!   trainer   the credential file of a machine that only trains
+//!   directory what trainers know about the hosts        announce  tells them of changes
 //!   wifi      detects that the hosts share a radio channel
 //! ```
 //!
 //! The roster is the list of the cluster's hosts. The leader commits each roster change to the replicated
 //! store. A host needs the roster before it can open its store, so it also keeps a copy in its cluster file.
-//! When one host polls another, both adopt the newer of their two rosters.
+//! The leader sends it to every host that has an older one.
 
 mod address;
+mod announce;
+mod catch_up;
 mod changes;
+mod directory;
 mod discovery;
 mod file;
 mod health;
+pub(crate) mod key;
 pub(crate) mod network;
 mod options;
 mod recovery;
@@ -30,27 +37,32 @@ pub(crate) mod wifi;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use async_trait::async_trait;
+use replication::net::transport::identity::PrivateKey;
 use replication::net::transport::{Frame, Handler, Refusal};
 use replication::node::{Addresses, Planes};
 use replication::{Node, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 pub use self::address::{Address, Ports};
 pub(crate) use self::changes::Operation;
+pub(crate) use self::directory::Answers;
+pub use self::directory::{Contact, Directory};
 pub(crate) use self::discovery::Discovery;
-pub use self::file::{ClusterFile, Secret, Secrets};
+pub use self::file::ClusterFile;
 pub use self::health::{Health, HostStatus, Role, Status, TrainerStatus};
+pub use self::key::KeyFile;
 pub use self::options::StoreOptions;
 pub use self::recovery::{PeerState, Recovery, RecoveryRefused};
 pub use self::roster::{Host, MAX_HOSTS, Roster, Trainers};
-pub use self::trainer::{Directory, TrainerFile};
-use crate::Error;
+pub use self::trainer::TrainerFile;
 use crate::jobs::{self, Jobs, Readiness};
 use crate::rpc::{self, Reply, reply};
+use crate::{Error, lock};
 
 /// The byte that marks a request between daemons as a cluster request, such as a status poll or a membership
 /// change. The receiver uses the tag to pick the handler.
@@ -61,19 +73,20 @@ pub type Log = Arc<dyn Fn(String) + Send + Sync>;
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
-    /// Sends the sender's roster, and asks for the receiver's roster and status.
-    Survey(Roster),
+    /// Asks for the receiver's status, and for its roster if that is newer than this position.
+    Survey((u32, u64)),
     /// Sent by `recover`: asks for the receiver's [`PeerState`].
     State,
-    /// Sent by the leader during a secret rotation: the secrets that the receiver must use from now on.
-    Secrets(Secrets),
-    /// Asks the leader to change the membership or to rotate the secret.
+    /// Sent by the leader to a host whose roster is older.
+    Adopt(Roster),
+    /// Asks the leader to change the roster.
     Operate(Operation),
 }
 
 /// The part of a daemon's configuration and state that concerns only its own host.
 pub(crate) struct Local {
     pub(crate) node: NodeId,
+    pub(crate) key: PrivateKey,
     pub(crate) file_path: PathBuf,
     /// The local socket addresses that the daemon binds.
     pub(crate) bind: Addresses,
@@ -83,13 +96,17 @@ pub(crate) struct Local {
 
 /// One daemon's view of its cluster. It handles all requests on the learning plane.
 pub(crate) struct Cluster {
+    this: Weak<Self>,
     local: Local,
     planes: Planes,
+    started: Instant,
     file: watch::Sender<ClusterFile>,
     /// Locked while the cluster file is being rewritten.
     saving: tokio::sync::Mutex<()>,
-    /// Locked by the leader during a membership change or secret rotation, so that only one runs at a time.
+    /// Locked by the leader during a membership change, so that only one runs at a time.
     operating: tokio::sync::Mutex<()>,
+    /// The roster that the transports use. It is ahead of `file` while that is being written.
+    applied: Mutex<Roster>,
     /// The last result of resolving each host name.
     resolved: Mutex<BTreeMap<String, Option<std::net::IpAddr>>>,
     /// The request handler of the application, such as a Flower app, that runs alongside the daemon.
@@ -97,16 +114,19 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(local: Local, file: ClusterFile, planes: Planes) -> Self {
-        Self {
+    pub(crate) fn new(local: Local, file: ClusterFile, planes: Planes) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             local,
             planes,
+            started: Instant::now(),
+            applied: Mutex::new(file.roster.clone()),
             file: watch::Sender::new(file),
             saving: tokio::sync::Mutex::default(),
             operating: tokio::sync::Mutex::default(),
             resolved: Mutex::default(),
             application: OnceLock::default(),
-        }
+        })
     }
 
     pub(crate) fn id(&self) -> String {
@@ -136,34 +156,33 @@ impl Cluster {
         self.roster()
     }
 
-    /// Applies `change` to the cluster file, writes the file, and then reconfigures the transports.
-    async fn save(&self, change: impl FnOnce(&mut ClusterFile)) -> Result<(), Error> {
+    /// Replaces this host's roster by `roster` if that is newer: reconfigures the transports, and writes the
+    /// cluster file.
+    async fn adopt(&self, roster: Roster) -> Result<(), Error> {
+        roster.check().map_err(Error::Invalid)?;
+        // A key is revoked even if the disk hangs.
+        self.apply(&roster)?;
+
         let _saving = self.saving.lock().await;
         let old = self.file.borrow().clone();
-        let mut new = old.clone();
-        change(&mut new);
-        if new == old {
+        if roster.position() <= old.roster.position() {
             return Ok(());
         }
 
+        let new = ClusterFile { roster, ..old.clone() };
         let path = self.local.file_path.clone();
         let written = new.clone();
         let saved = tokio::task::spawn_blocking(move || written.write(&path, true)).await;
+        // A host that restarts with an old roster gets the current one from its peers.
         if let Err(error) = saved.unwrap_or_else(|error| Err(error.into())) {
             let node = self.local.node;
             let path = self.local.file_path.display();
-            let problem = format!("node {node} cannot update {path} ({error}); make its folder writable");
-            // A failed write is an error only if the secrets changed. A host that restarts with an old roster
-            // gets the current roster from its peers, but a host with an old secret cannot connect to them.
-            if new.secrets != old.secrets {
-                return Err(Error::Refused(problem));
-            }
-            (self.local.log)(problem);
+            (self.local.log)(format!("node {node} cannot update {path} ({error}); make its folder writable"));
         }
 
         self.log_changes(&old.roster, &new.roster);
         self.file.send_replace(new);
-        self.connect()
+        Ok(())
     }
 
     fn log_changes(&self, old: &Roster, new: &Roster) {
@@ -178,43 +197,37 @@ impl Cluster {
         }
     }
 
-    /// Replaces this host's roster by `roster` if `roster` is newer.
-    async fn adopt(&self, roster: Roster) -> Result<(), Error> {
-        roster.check().map_err(Error::Invalid)?;
-        self.save(|file| {
-            if roster.position() > file.roster.position() {
-                file.roster = roster;
-            }
-        })
-        .await
-    }
-
     /// Like [`adopt`](Self::adopt), for status polls, which must not queue behind a write of the cluster file
     /// to a frozen disk. A later poll brings the roster again.
     async fn adopt_from_poll(&self, roster: Roster) -> Result<(), Error> {
-        let is_newer = roster.position() > self.file.borrow().roster.position();
         let is_stuck =
-            || self.saving.try_lock().is_err() && self.jobs().is_ok_and(|jobs| jobs.problem().is_some());
-        if is_newer && !is_stuck() {
-            self.adopt(roster).await
-        } else {
-            roster.check().map_err(Error::Invalid)
-        }
+            self.saving.try_lock().is_err() && self.jobs().is_ok_and(|jobs| jobs.problem().is_some());
+        if is_stuck { self.apply(&roster) } else { self.adopt(roster).await }
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        Some(self.jobs().ok()?.leader()?.node)
+    }
+
+    /// Adopts `roster` if `sender` is the leader.
+    async fn adopt_from_leader(&self, sender: NodeId, roster: Roster) -> Result<(), Error> {
+        let is_valid = self.leader() == Some(sender) && self.file.borrow().roster.may_become(&roster);
+        if is_valid { self.adopt_from_poll(roster).await } else { Ok(()) }
     }
 
     async fn answer(&self, from: NodeId, request: Request) -> Reply {
-        let is_member = self.file.borrow().roster.host(from).is_some();
         match request {
-            Request::Survey(roster) => {
-                if !self.file.borrow().roster.removed.contains(&from) {
-                    self.adopt_from_poll(roster).await?;
-                }
-                reply(self.report())
-            }
+            Request::Survey(known) => reply(self.report(known)),
             Request::State => reply(Box::pin(self.state()).await),
-            _ if !is_member => Err(Error::Refused(format!("node {from} is not a member"))),
-            Request::Secrets(secrets) => reply(self.save(|file| file.secrets = secrets).await?),
-            Request::Operate(operation) => reply(Box::pin(self.operate_as_leader(operation)).await?),
+            Request::Adopt(roster) => reply(self.adopt_from_leader(from, roster).await?),
+            Request::Operate(operation) => {
+                // A handler ends with its connection, which closes halfway if the sender removes itself.
+                let cluster =
+                    self.this.upgrade().ok_or_else(|| Error::Unavailable("it is stopping".into()))?;
+                let outcome =
+                    tokio::spawn(async move { cluster.operate_as_leader(from, operation).await }).await;
+                reply(outcome.map_err(|error| Error::Unavailable(error.to_string()))??)
+            }
         }
     }
 }
@@ -222,18 +235,19 @@ impl Cluster {
 #[async_trait]
 impl Handler for Cluster {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        let is_member = self.file.borrow().roster.host(from).is_some();
+        let is_member = lock(&self.applied).host(from).is_some();
         match (request.tag, self.jobs(), self.application.get()) {
-            // Pass all requests from training-only machines to the application. This arm comes first, so that
+            (Directory::TAG, ..) => Ok(self.directory().response()),
+            // Pass other requests from training-only machines to the application. This arm comes first, so that
             // such a machine can neither change the roster nor use the store.
             (.., application) if Trainers::number(from).is_some() => match application {
                 Some(application) => application.handle(from, request).await,
                 None => Err(Refusal("this host runs no Flower app".into())),
             },
+            _ if !is_member => Err(Refusal(format!("node {from} is not a member"))),
             (REQUEST_TAG, ..) => {
                 Ok(rpc::encode(REQUEST_TAG, &self.answer(from, rpc::decode(request)?).await))
             }
-            _ if !is_member => Err(Refusal(format!("node {from} is not a member"))),
             (jobs::REQUEST_TAG, Ok(jobs), _) => jobs.handle(from, request).await,
             (_, Err(error), _) => Err(Refusal(error.to_string())),
             (_, _, Some(application)) => application.handle(from, request).await,

@@ -58,17 +58,27 @@ pub(crate) fn bind_addresses(roster: &Roster, host: &Host, bind: Option<&Address
 }
 
 impl Cluster {
-    /// Configures the transports with the current peers and secrets.
+    /// Makes the transports use `roster`, unless they have a newer one.
+    pub(super) fn apply(&self, roster: &Roster) -> Result<(), Error> {
+        {
+            let mut applied = lock(&self.applied);
+            if roster.position() <= applied.position() {
+                return Ok(());
+            }
+            applied.clone_from(roster);
+        }
+        self.connect()
+    }
+
+    /// Configures the transports with the current peers and keys.
     pub(crate) fn connect(&self) -> Result<(), Error> {
-        let failed = |error: &dyn std::fmt::Display| Error::Unavailable(error.to_string());
         let resolved = lock(&self.resolved);
-        let file = self.file.borrow();
         let local = self.local.node;
-        let roster = &file.roster;
+        let roster = lock(&self.applied);
         if roster.host(local).is_none() {
             return Ok(());
         }
-        let identity = file.secrets.identity(local, roster).map_err(|error| failed(&error))?;
+
         let addresses =
             |host: &Host| match host.address.ip().or_else(|| *resolved.get(host.address.host())?) {
                 _ if host.node == local => self.local.bind,
@@ -76,12 +86,12 @@ impl Cluster {
                 _ => Addresses::UNKNOWN,
             };
         let changed = self.planes.reconfigure(|network| {
-            network.identity = identity;
+            network.identity = roster.identity(local, self.local.key.clone());
             network.hosts = roster.hosts.iter().map(|host| (host.node, addresses(host))).collect();
             network.peers = network.hosts.keys().copied().collect();
-            network.guests = roster.guests().collect();
+            network.guests = roster.trainers.nodes().collect();
         });
-        changed.map_err(|error| failed(&error))
+        changed.map_err(|error| Error::Unavailable(error.to_string()))
     }
 
     /// Returns the reason if the address of `host` cannot be dialled from this host.

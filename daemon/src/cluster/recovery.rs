@@ -50,6 +50,14 @@ pub enum RecoveryRefused {
     /// This host may have an intact store.
     #[error("node {0} is starting or does not answer; try again, or stop it")]
     Unknown(NodeId),
+    /// This host has revoked the key of the one that wants to recover.
+    #[error("node {0} is running, and has removed this host from the cluster; use the remaining hosts")]
+    Removed(NodeId),
+    /// A host with an unknown key runs at this address.
+    #[error(
+        "{0} is running, and may have joined while this host was off; copy its cluster file here and try again. If it is not yours, block it"
+    )]
+    Stranger(std::net::IpAddr),
 }
 
 impl Recovery {

@@ -1,7 +1,10 @@
-//! The roster (the list of a cluster's hosts) and the rules for changing it. This module does no I/O.
+//! The roster (a cluster's machines and their public keys) and the rules for changing it. This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use common::flower::{MAX_TRAINERS, TRAINER_BASE};
 use replication::NodeId;
+use replication::net::transport::identity::{Identity, PrivateKey, PublicKey, PublicKeys, Revoked};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -10,7 +13,7 @@ use crate::Error;
 
 /// The maximum number of hosts in a cluster.
 pub const MAX_HOSTS: usize = 100;
-/// Number of recently removed hosts that may still connect to learn of their removal.
+/// Number of recently removed hosts that are told of their removal. Earlier ones are refused as unknown.
 const MAX_REMOVED: usize = 32;
 
 /// The cluster's trainers: machines that only train a Flower app. They exchange training messages with the
@@ -18,15 +21,15 @@ const MAX_REMOVED: usize = 32;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Trainers {
-    /// The numbers of the current trainers, in ascending order.
-    pub numbers: Vec<u32>,
-    /// The highest trainer number that was ever assigned. Numbers are never reused, so the credential of a
-    /// removed trainer cannot become valid again.
+    /// The public key of each current trainer, by its number.
+    #[schema(value_type = BTreeMap<String, String>)]
+    pub public_keys: BTreeMap<u32, PublicKey>,
+    /// The highest trainer number that was ever assigned. Numbers are never reused.
     pub last: u32,
 }
 
 impl Trainers {
-    /// The node id in the certificate of trainer `number`.
+    /// The node id of trainer `number`.
     #[must_use]
     pub fn node(number: u32) -> NodeId {
         NodeId(TRAINER_BASE + u64::from(number))
@@ -39,7 +42,7 @@ impl Trainers {
     }
 
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.numbers.iter().copied().map(Self::node)
+        self.public_keys.keys().copied().map(Self::node)
     }
 }
 
@@ -53,6 +56,9 @@ pub struct Host {
     /// The address at which the other hosts reach this host.
     #[schema(value_type = String)]
     pub address: Address,
+    /// The host's Ed25519 key, in Base64. It never changes.
+    #[schema(value_type = String)]
+    pub public_key: PublicKey,
     /// Whether the host was added to the cluster but does not vote yet.
     #[serde(default)]
     pub joining: bool,
@@ -74,9 +80,8 @@ pub struct Roster {
     pub ports: Ports,
     /// The current hosts, in ascending order of node id.
     pub hosts: Vec<Host>,
-    /// The ids of recently removed hosts, in ascending order. The highest id is always kept, so that no id is
-    /// reused.
-    pub removed: Vec<NodeId>,
+    /// The keys of recently removed hosts. The highest id is always kept, so that no id is reused.
+    pub removed: PublicKeys,
     /// The machines that only train.
     #[serde(default)]
     pub trainers: Trainers,
@@ -85,14 +90,20 @@ pub struct Roster {
 impl Roster {
     /// The roster of a new cluster, with node ids from 1.
     #[must_use]
-    pub fn new(addresses: Vec<Address>) -> Self {
-        let host = |(node, address)| Host { node: NodeId(node), address, joining: false, replaces: None };
+    pub fn new(hosts: impl IntoIterator<Item = (Address, PublicKey)>) -> Self {
+        let host = |(node, (address, public_key))| Host {
+            node: NodeId(node),
+            address,
+            public_key,
+            joining: false,
+            replaces: None,
+        };
         Self {
             recoveries: 0,
             version: 0,
             ports: Ports::default(),
-            hosts: (1..).zip(addresses).map(host).collect(),
-            removed: Vec::new(),
+            hosts: (1..).zip(hosts).map(host).collect(),
+            removed: PublicKeys::new(),
             trainers: Trainers::default(),
         }
     }
@@ -126,11 +137,17 @@ impl Roster {
             return Err("learning_port and replication_port must be two different ports".into());
         }
 
-        let Trainers { numbers, last } = &self.trainers;
-        if numbers.len() > MAX_TRAINERS {
+        let Trainers { public_keys, last } = &self.trainers;
+        if public_keys.len() > MAX_TRAINERS {
             return Err(format!("a cluster has at most {MAX_TRAINERS} trainers"));
-        } else if !numbers.is_sorted_by(|one, next| one < next) || numbers.last() > Some(last) {
-            return Err("trainers must be listed in ascending order, up to `last`".into());
+        } else if public_keys.keys().any(|number| !(1..=*last).contains(number)) {
+            return Err("trainers must have numbers from 1 to last_trainer".into());
+        }
+
+        let mut seen = BTreeSet::new();
+        let mut keys = self.public_keys().into_values().chain(self.removed.values().copied());
+        if let Some(key) = keys.find(|key| !seen.insert(*key)) {
+            return Err(format!("the key {key} is or was that of another machine; each needs a new one"));
         }
 
         let mut previous = NodeId(0);
@@ -140,7 +157,7 @@ impl Roster {
             };
             if *node <= std::mem::replace(&mut previous, *node)
                 || node.0 > u32::MAX.into()
-                || self.removed.contains(node)
+                || self.removed.contains_key(node)
             {
                 return Err(format!(
                     "node {node} is out of order or was removed; list hosts by ascending id, from 1"
@@ -161,25 +178,38 @@ impl Roster {
     }
 
     fn next_node(&self) -> NodeId {
-        let highest = self.hosts.iter().map(|host| host.node).chain(self.removed.iter().copied()).max();
+        let highest = self.hosts.iter().map(|host| host.node).chain(self.removed.keys().copied()).max();
         NodeId(highest.unwrap_or_default().0.saturating_add(1))
     }
 
-    /// Returns the ids of the non-members that may connect on the learning plane.
-    ///
-    /// These are trainers, recently removed hosts and the next unused host ids. A removed host connects to
-    /// learn of its removal. An unused id may belong to a new host that this roster does not list yet.
-    /// Removed hosts and unused ids may only exchange rosters.
-    pub(super) fn guests(&self) -> impl Iterator<Item = NodeId> {
-        self.removed.iter().copied().chain(self.later_nodes()).chain(self.trainers.nodes())
+    /// Returns the keys of the hosts and the trainers.
+    fn public_keys(&self) -> PublicKeys {
+        let hosts = self.hosts.iter().map(|host| (host.node, host.public_key));
+        let trainers = self.trainers.public_keys.iter().map(|(number, key)| (Trainers::node(*number), *key));
+        hosts.chain(trainers).collect()
     }
 
-    /// Returns the ids that the next hosts will get, or have got in a newer roster.
-    pub(super) fn later_nodes(&self) -> impl Iterator<Item = NodeId> {
-        (self.next_node().0..u32::MAX.into()).take(MAX_HOSTS).map(NodeId)
+    /// Returns the identity of the host `node`, which accepts exactly the machines of this roster.
+    #[must_use]
+    pub fn identity(&self, node: NodeId, key: PrivateKey) -> Identity {
+        let mut identity = Identity::new(node, key, self.public_keys());
+        identity.revoked =
+            Revoked { keys: self.removed.values().copied().collect(), generation: self.recoveries };
+        identity
     }
 
-    fn member(&self, node: NodeId) -> Result<&Host, Error> {
+    /// Returns whether leaders could have turned this roster into `next`. No removed host ever returns.
+    pub(super) fn may_become(&self, next: &Self) -> bool {
+        let is_possible = |host: &Host| match self.host(host.node) {
+            Some(known) => known.public_key == host.public_key,
+            None => host.node >= self.next_node() && self.removed.values().all(|key| *key != host.public_key),
+        };
+
+        let is_later = next.recoveries == self.recoveries && next.version > self.version;
+        is_later && next.check().is_ok() && next.hosts.iter().all(is_possible)
+    }
+
+    pub(super) fn member(&self, node: NodeId) -> Result<&Host, Error> {
         self.host(node).ok_or_else(|| {
             Error::Invalid(format!("node {node} is not a member; see `checkpoint-store member list`"))
         })
@@ -187,10 +217,22 @@ impl Roster {
 
     /// Returns a copy of the roster with a new joining host at `address`. The copy is unchanged if that host
     /// is already joining.
-    pub(super) fn with(&self, address: Address, replaces: Option<NodeId>) -> Result<Self, Error> {
-        if self.hosts.iter().any(|host| host.joining && host.address == address && host.replaces == replaces)
-        {
+    pub(super) fn with(
+        &self,
+        address: Address,
+        public_key: PublicKey,
+        replaces: Option<NodeId>,
+    ) -> Result<Self, Error> {
+        if self.hosts.iter().any(|host| host.address == address && host.public_key == public_key) {
             return Ok(self.clone());
+        }
+
+        let is_repeated =
+            |host: &&Host| host.joining && host.address == address && Some(host.node) != replaces;
+        if let Some(Host { node, .. }) = self.hosts.iter().find(is_repeated) {
+            return Err(Error::Refused(format!(
+                "{address} is already joining as node {node}; if node-{node}.key is lost, remove node {node} first"
+            )));
         }
 
         replaces.map(|old| self.member(old)).transpose()?;
@@ -215,14 +257,14 @@ impl Roster {
         }
 
         let mut next = self.clone();
-        next.hosts.push(Host { node: self.next_node(), address, joining: true, replaces });
+        next.hosts.push(Host { node: self.next_node(), address, public_key, joining: true, replaces });
         next.check().map_err(Error::Invalid)?;
         Ok(next)
     }
 
     /// Returns a copy of the roster without `node`. The copy is unchanged if `node` was already removed.
     pub(crate) fn without(&self, node: NodeId) -> Result<Self, Error> {
-        if self.removed.contains(&node) {
+        if self.removed.contains_key(&node) {
             return Ok(self.clone());
         } else if !self.member(node)?.joining && self.hosts.iter().filter(|host| !host.joining).count() == 1 {
             return Err(Error::Refused(format!(
@@ -234,17 +276,24 @@ impl Roster {
 
     /// Returns a copy of the roster with trainer `number` added. `number` must be the next unused trainer
     /// number. The copy is unchanged if the trainer is already listed.
-    pub(super) fn with_trainer(&self, number: u32) -> Result<Self, Error> {
+    pub(super) fn with_trainer(&self, number: u32, key: PublicKey) -> Result<Self, Error> {
         let mut next = self.clone();
         if Some(number) == self.trainers.last.checked_add(1) {
-            next.trainers.numbers.push(number);
+            next.trainers.public_keys.insert(number, key);
             next.trainers.last = number;
-        } else if !self.trainers.numbers.contains(&number) {
-            return Err(Error::Invalid(format!(
-                "trainer {number} cannot be added; use the number after {}",
+        } else if self.trainers.public_keys.get(&number) != Some(&key) {
+            return Err(Error::Refused(format!(
+                "trainer {number} cannot be added, because the last one is now {}; try again",
                 self.trainers.last
             )));
         }
+        next.check().map_err(Error::Refused).map(|()| next)
+    }
+
+    /// Returns a copy of the roster in which `key` replaces the key of trainer `number`.
+    pub(super) fn with_trainer_key(&self, number: u32, key: PublicKey) -> Result<Self, Error> {
+        let mut next = self.clone();
+        next.trainers.public_keys.insert(number, key).ok_or_else(|| no_trainer(number))?;
         next.check().map_err(Error::Refused).map(|()| next)
     }
 
@@ -252,12 +301,10 @@ impl Roster {
     /// already removed.
     pub(super) fn without_trainer(&self, number: u32) -> Result<Self, Error> {
         if !(1..=self.trainers.last).contains(&number) {
-            return Err(Error::Invalid(format!(
-                "there is no trainer {number}; see `checkpoint-store trainer list`"
-            )));
+            return Err(no_trainer(number));
         }
         let mut next = self.clone();
-        next.trainers.numbers.retain(|other| *other != number);
+        next.trainers.public_keys.remove(&number);
         Ok(next)
     }
 
@@ -269,15 +316,45 @@ impl Roster {
         next
     }
 
+    /// Returns the roster in which `node` records its own removal, from a cluster with this number of `recoveries`.
+    pub(super) fn revoking(&self, node: NodeId, recoveries: u32) -> Self {
+        Self {
+            recoveries,
+            version: self.version.saturating_add(1),
+            ..self.retaining(|host| host.node != node)
+        }
+    }
+
     fn retaining(&self, stays: impl Fn(&Host) -> bool) -> Self {
         let mut next = self.clone();
-        next.removed.extend(next.hosts.extract_if(.., |host| !stays(host)).map(|host| host.node));
+        next.removed
+            .extend(next.hosts.extract_if(.., |host| !stays(host)).map(|host| (host.node, host.public_key)));
         for host in &mut next.hosts {
-            host.replaces.take_if(|old| next.removed.contains(old));
+            host.replaces.take_if(|old| next.removed.contains_key(old));
         }
-        next.removed.sort();
-        next.removed.drain(..next.removed.len().saturating_sub(MAX_REMOVED));
+        while next.removed.len() > MAX_REMOVED {
+            next.removed.pop_first();
+        }
         next
+    }
+}
+
+fn no_trainer(number: u32) -> Error {
+    Error::Invalid(format!("there is no trainer {number}; see `checkpoint-store trainer list`"))
+}
+
+#[cfg(test)]
+pub(super) fn example_key(seed: u64) -> PublicKey {
+    PrivateKey::from_seed([seed as u8; 32]).public_key()
+}
+
+#[cfg(test)]
+impl Roster {
+    /// Returns a roster of `hosts`, from which all lower ids were removed.
+    pub(super) fn example(version: u64, hosts: &[u64]) -> Self {
+        let host = |node| (format!("pi-{node}").parse().unwrap(), example_key(node));
+        let all = Self::new((1..=*hosts.last().unwrap()).map(host));
+        Self { version, ..all.retaining(|host| hosts.contains(&host.node.0)) }
     }
 }
 
@@ -286,13 +363,24 @@ mod tests {
     use super::*;
 
     fn roster(addresses: &[&str]) -> Roster {
-        Roster::new(addresses.iter().map(|address| address.parse().unwrap()).collect())
+        Roster::new(addresses.iter().map(|address| address.parse().unwrap()).zip((1..).map(example_key)))
+    }
+
+    #[test]
+    fn no_key_is_used_twice() {
+        let roster = Roster::example(1, &[2]).with_trainer(1, example_key(3)).unwrap();
+
+        for used in [1, 2, 3].map(example_key) {
+            assert!(roster.with("new".parse().unwrap(), used, None).is_err());
+            assert!(roster.with_trainer(2, used).is_err());
+        }
+        assert!(roster.with_trainer(1, example_key(9)).is_err(), "two concurrent additions");
     }
 
     #[test]
     fn ids_are_never_reused_and_only_a_replacement_reuses_an_address() {
         let add = |roster: &Roster, address: &str, replaces: Option<u64>| {
-            roster.with(address.parse().unwrap(), replaces.map(NodeId))
+            roster.with(address.parse().unwrap(), example_key(9), replaces.map(NodeId))
         };
         let two = roster(&["a", "b:7000", "c"]).without(NodeId(3)).unwrap();
         let three = add(&two, "c", None).unwrap();
@@ -310,7 +398,11 @@ mod tests {
         let single = roster(&["127.0.0.1"]);
         assert!(matches!(single.without(NodeId(1)), Err(Error::Refused(_))));
         assert!(
-            single.with("10.0.0.2".parse().unwrap(), None).unwrap_err().to_string().contains("--advertise")
+            single
+                .with("10.0.0.2".parse().unwrap(), example_key(9), None)
+                .unwrap_err()
+                .to_string()
+                .contains("--advertise")
         );
     }
 }

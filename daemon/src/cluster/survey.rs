@@ -11,6 +11,7 @@ use replication::{LogEnd, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use super::catch_up::Poll;
 use super::{
     Cluster, Host, HostStatus, PeerState, REQUEST_TAG, Request, Role, Roster, Status, StoreOptions,
     TrainerStatus, Trainers,
@@ -25,17 +26,22 @@ const HEALTHY_INTERVAL: Duration = Duration::from_secs(60);
 /// [`UNHEALTHY_INTERVAL`].
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(5);
+/// Within this time after its start, a host has connected to the peers that are running.
+const CONNECT_TIME: Duration = Duration::from_secs(3);
 
 const OTHER_CLUSTER: &str = "its store belongs to a different cluster; stop the host whose checkpoints you do not want, move its store away and start it again";
 
 const CLONED: &str = "so this host's disk is a clone of that host's, or --node is wrong. Run only one of the two. To use \
-                      this host as well, move its store away, run `checkpoint-store member add ADDRESS` on a member \
-                      unless it is one already, copy that member's cluster file here, and start it without --node";
+                      this host as well, move its store and key away, run `checkpoint-store member add ADDRESS` on a member, \
+                      and start it with the files that this names";
 
 /// The status that a host reports about itself.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Report {
-    roster: Roster,
+    /// The position of its roster.
+    position: (u32, u64),
+    /// Its roster, if that is newer than the asking host's.
+    roster: Option<Roster>,
     version: String,
     options: StoreOptions,
     cluster: Option<ClusterId>,
@@ -53,7 +59,7 @@ pub(super) struct Report {
 }
 
 impl Cluster {
-    pub(super) fn report(&self) -> Report {
+    pub(super) fn report(&self, known: (u32, u64)) -> Report {
         let jobs = self.jobs();
         let mut rounds = BTreeMap::new();
         let mut missing_bytes = 0;
@@ -81,8 +87,10 @@ impl Cluster {
             rounds.extend(catalogs.into_iter().filter_map(held));
         }
 
+        let roster = self.roster();
         Report {
-            roster: self.roster(),
+            position: roster.position(),
+            roster: Some(roster).filter(|roster| roster.position() > known),
             version: env!("CARGO_PKG_VERSION").into(),
             options: self.options(),
             cluster: self.cluster_id(),
@@ -134,15 +142,72 @@ impl Cluster {
         self.jobs().ok()?.node().cluster_id
     }
 
-    /// Exchanges rosters with `peer`, and returns its report.
+    /// Returns the report of `peer`. If one of the two hosts leads, the other gets its roster.
     pub(super) async fn ask(&self, peer: NodeId) -> Option<Report> {
+        let known = self.file.borrow().roster.position();
         if peer == self.local.node {
-            return Some(self.report());
+            return Some(self.report(known));
         }
-        let request = rpc::encode(REQUEST_TAG, &Request::Survey(self.roster()));
-        let report: Report =
-            rpc::typed(rpc::ask(&self.planes.learning, peer, request, rpc::REPLY_TIMEOUT).await).ok()?;
-        self.adopt_from_poll(report.roster.clone()).await.ok().map(|()| report)
+
+        let send = |request| {
+            rpc::ask(&self.planes.learning, peer, rpc::encode(REQUEST_TAG, &request), rpc::REPLY_TIMEOUT)
+        };
+        let report: Report = rpc::typed(send(Request::Survey(known)).await).ok()?;
+
+        if let Some(newer) = &report.roster {
+            self.adopt_from_leader(peer, newer.clone()).await.ok()?;
+        } else if report.position < known && self.leader() == Some(self.local.node) {
+            // If this fails, the next poll repeats it.
+            let _ = send(Request::Adopt(self.roster())).await;
+        }
+        Some(report)
+    }
+
+    /// Returns the reports of `hosts`, and adopts the changes of the roster that this host has missed.
+    async fn poll(&self, hosts: &[Host]) -> Vec<Option<Report>> {
+        let has_had_time = self.started.elapsed() >= CONNECT_TIME;
+        let reports = join_all(hosts.iter().map(|host| self.ask(host.node))).await;
+
+        let own = self.roster();
+        let mut poll = Poll { is_complete: true, ..Poll::default() };
+        for (Host { node, .. }, report) in
+            hosts.iter().zip(&reports).filter(|(host, _)| own.host(host.node).is_some())
+        {
+            match (report, self.planes.failure(Plane::Learning, *node)) {
+                (Some(report), _) => {
+                    poll.has_leader |= report.leads && self.leader() == Some(*node);
+                    poll.newer.extend(report.roster.clone().map(|roster| (*node, roster)));
+                }
+                (None, Some(ConnectFailure::Revoked { generation })) => {
+                    poll.revoked_by.insert(*node, generation);
+                }
+                (None, _) => poll.is_complete = has_had_time,
+            }
+        }
+
+        let is_member = own.host(self.local.node).is_some();
+        if let Some(next) = poll.next_roster(self.local.node, &own).filter(|_| is_member)
+            && let Err(error) = self.adopt_from_poll(next).await
+        {
+            tracing::warn!(%error, "cannot apply a newer roster");
+        }
+        reports
+    }
+
+    /// Warns once if a machine that this host does not know dials it while none that it knows is connected. Anyone
+    /// can cause that, so it must not stop the host.
+    pub(crate) async fn warn_of_stranger(&self) {
+        let Some(address) = self.planes.stranger().await else { return };
+        sleep(CONNECT_TIME).await;
+
+        if self.planes.replication.connected().borrow().is_empty() {
+            let ip = address.ip().to_canonical();
+            let path = self.local.file_path.display();
+            (self.local.log)(format!(
+                "warning: {ip} takes this host for a member of its cluster, but {path} does not list its key. If that \
+                 is your cluster, stop this host and copy the current cluster file here"
+            ));
+        }
     }
 
     /// Explains why `host` does not answer on `plane`.
@@ -154,9 +219,13 @@ impl Cluster {
             ConnectFailure::NoAnswer => {
                 format!("no answer; check that it is running and that UDP port {port} is open")
             }
-            ConnectFailure::Certificate => {
-                "it has a different secret or node id; give both hosts the same cluster file".into()
+            ConnectFailure::WrongKey => {
+                "it has a different key; start it with its own key file and this cluster's file".into()
             }
+            ConnectFailure::UnknownToPeer => {
+                "it does not know this host's key; give both hosts the current cluster file".into()
+            }
+            ConnectFailure::Revoked { .. } => "it has removed this host from the cluster".into(),
             ConnectFailure::Protocol => {
                 "it runs an incompatible version; install the same version on all hosts".into()
             }
@@ -196,9 +265,9 @@ impl Cluster {
         let hosts = self.roster().hosts;
         let jobs = self.jobs().ok();
         let copies = OptionFuture::from(jobs.as_ref().map(|jobs| Box::pin(jobs.copies())));
-        let (reports, copies) = tokio::join!(join_all(hosts.iter().map(|host| self.ask(host.node))), copies);
+        let (reports, copies) = tokio::join!(self.poll(&hosts), copies);
 
-        let leader = jobs.as_ref().and_then(|jobs| jobs.leader()).map(|epoch| epoch.node);
+        let leader = self.leader();
         let settings = self.options().settings();
         let round_trips: BTreeMap<_, _> = self.planes.replication.round_trips().into_iter().collect();
         let log = self.newest_log(&reports);
@@ -236,7 +305,7 @@ impl Cluster {
         };
 
         let online: BTreeSet<&u32> = reports.iter().flatten().flat_map(|report| &report.trainers).collect();
-        let trainers = self.roster().trainers.numbers.into_iter();
+        let trainers = self.roster().trainers.public_keys.into_keys();
         let trainers =
             trainers.map(|number| TrainerStatus { number, online: online.contains(&number) }).collect();
 

@@ -1,57 +1,51 @@
-//! The configuration file of a trainer, a machine that trains but stores no replica. The file contains a
-//! certificate for that trainer only, not the cluster's secret.
+//! The configuration file of a trainer, a machine that trains but stores no replica.
 
 use std::io;
 use std::path::Path;
 
-use replication::NodeId;
-use replication::net::transport::identity::Identity;
+use replication::net::transport::identity::{Identity, PrivateKey};
 use serde::{Deserialize, Serialize};
 
-use super::file::{parse_secret_toml, write_secret};
-use super::{Address, ClusterFile, Ports, Roster, Trainers};
+use super::file::{parse_secret_toml, write_private};
+use super::{ClusterFile, Directory, Trainers};
 use crate::BadInput;
 
-/// The addresses of the cluster's hosts, which a trainer needs in order to connect.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Directory {
-    /// The [version](Roster::position) of the roster from which this list was copied. A trainer uses it to
-    /// recognise a newer list.
-    pub position: (u32, u64),
-    /// The default ports, for hosts whose address does not specify a port.
-    pub ports: Ports,
-    /// The node id and address of each host.
-    pub hosts: Vec<(NodeId, Address)>,
-}
-
-impl From<&Roster> for Directory {
-    fn from(roster: &Roster) -> Self {
-        let hosts = roster.hosts.iter().filter(|host| !roster.is_displaced(host));
-        let hosts = hosts.map(|host| (host.node, host.address.clone())).collect();
-        Self { position: roster.position(), ports: roster.ports, hosts }
-    }
-}
-
-/// The credential and host list that a trainer needs to take part.
+/// The key and the host list that a trainer needs to take part.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TrainerFile {
-    /// The hosts' addresses. The trainer updates them in its file when the cluster's membership changes.
+    /// The trainer's number.
+    pub number: u32,
+    /// The trainer's key, which is valid until the trainer is removed or renewed.
+    pub private_key: PrivateKey,
+    /// The hosts. The trainer updates them in its file when the cluster's membership changes.
     pub directory: Directory,
-    /// The trainer's certificate and private key. They are valid until the trainer is removed or the
-    /// cluster's secret is rotated.
-    pub identity: Identity,
 }
 
 impl TrainerFile {
-    /// A new credential for trainer `number` of `cluster`.
-    ///
-    /// # Errors
-    /// The system provides no random numbers.
-    pub fn issue(cluster: &ClusterFile, number: u32) -> anyhow::Result<Self> {
-        let identity = cluster.secrets.identity(Trainers::node(number), &Roster::new(Vec::new()))?;
-        Ok(Self { directory: Directory::from(&cluster.roster), identity })
+    /// Returns the default name of the file of trainer `number`.
+    pub(crate) fn name(number: u32) -> String {
+        format!("trainer-{number}.toml")
+    }
+
+    /// Returns the trainer's identity, which accepts exactly the hosts of its directory.
+    #[must_use]
+    pub fn identity(&self) -> Identity {
+        Identity::new(Trainers::node(self.number), self.private_key.clone(), self.directory.public_keys())
+    }
+
+    /// Returns the directory of the cluster file at `path`, unless this file has a newer one.
+    pub(crate) fn newer_directory(&self, path: &Path) -> Result<Directory, BadInput> {
+        let ClusterFile { roster, .. } = ClusterFile::read(path)?;
+        if roster.trainers.public_keys.get(&self.number) != Some(&self.private_key.public_key()) {
+            return Err(BadInput(format!(
+                "--cluster {}: it does not list this trainer's key; copy the current file from a host",
+                path.display()
+            )));
+        }
+
+        let is_newer = roster.position() > self.directory.position;
+        Ok(if is_newer { Directory::from(&roster) } else { self.directory.clone() })
     }
 
     /// Reads the file at `path`.
@@ -71,17 +65,16 @@ impl TrainerFile {
     /// # Errors
     /// The text is not a valid trainer file.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let file: Self = parse_secret_toml(text)?;
-        Trainers::number(file.identity.node()).map(|_| file).ok_or_else(|| "it is not a trainer file".into())
+        parse_secret_toml(text)
     }
 
-    /// Writes the file; see [`ClusterFile::write`].
+    /// Writes the file durably, so that only its owner can read it.
     ///
     /// # Errors
     /// The folder of `path` is not writable, or the file exists and `replace` is false.
     pub fn write(&self, path: &Path, replace: bool) -> io::Result<()> {
         let text = toml::to_string(self).map_err(io::Error::other)?;
         let heading = "# A trainer of checkpoint-store. Keep this file secret: anyone who has it can impersonate the trainer.";
-        write_secret(path, &format!("{heading}\n{text}"), replace)
+        write_private(path, &format!("{heading}\n{text}"), replace)
     }
 }

@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use super::protocol::{Presence, REQUEST_TAG, Request};
-use crate::cluster::Trainers;
+use crate::cluster::{Directory, Trainers};
 use crate::{Error, lock, rpc};
 
 /// An honest trainer has two connections, and more only while it reconnects. It downloads eight pieces at a time.
@@ -55,6 +55,7 @@ pub(super) fn is_trainer(node: NodeId) -> bool {
 fn max_request_bytes(tag: u8, lane: Lane) -> Option<u64> {
     match (tag, lane) {
         (Courier::PULL_TAG, Lane::Bulk) => Some(MAX_PULL_BYTES),
+        (Directory::TAG, Lane::Control) => Some(0),
         _ => None,
     }
 }

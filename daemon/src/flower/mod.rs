@@ -17,6 +17,7 @@
 //!   runs      runs submitted apps in turn                             package   packs and installs them
 //!   host      what the sessions on one host share                     gate      what a trainer may do to a host
 //!   reply_limit  how large a trainer's reply may be                   omit      what is no part of an app
+//!   trust     which hosts a trainer obeys
 //! ```
 //!
 //! This module only transports messages and checkpoints. The Python package `checkpoint_store.flower`
@@ -43,6 +44,7 @@ mod session;
 mod settings;
 mod sharing;
 pub(crate) mod trainer;
+mod trust;
 mod worker;
 
 use std::convert::Infallible;
@@ -65,7 +67,7 @@ pub(crate) use self::runs::{Bystander, Dispatcher};
 use self::server::Server;
 pub use self::settings::{Replay, Settings};
 use self::worker::Worker;
-use crate::cluster::{Directory, Log, Trainers};
+use crate::cluster::{Log, Trainers};
 use crate::jobs::Jobs;
 use crate::{BadInput, lock, rpc};
 
@@ -100,8 +102,6 @@ pub struct Participants {
     /// The node ids of the hosts, followed by those of the training-only machines. Each group is in ascending
     /// order.
     pub nodes: Vec<NodeId>,
-    /// The addresses of the hosts, which the server sends to trainers.
-    pub directory: Directory,
 }
 
 /// An event of the Flower app on this host, reported for benchmark measurements.

@@ -7,7 +7,6 @@ use replication::{BlobRef, Digest, Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::{RunConfig, Settings};
-use crate::cluster::Directory;
 use crate::jobs::{JobName, Run, Source};
 
 /// The byte that marks a message as a Flower [`Request`]. Flower, job and cluster requests share the
@@ -48,8 +47,6 @@ pub enum Request {
         /// The run, if the app was submitted, and the epoch of the server's leader.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         run: Option<(Run, Epoch)>,
-        /// The current hosts, for trainers.
-        directory: Directory,
         /// The worker's answer to the previous `Watch` request, if any.
         known: Option<Presence>,
     },

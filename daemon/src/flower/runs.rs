@@ -53,6 +53,11 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
+    /// Returns whether `run` is the one that this machine has accepted last.
+    pub(super) fn was_offered(&self, run: &Run) -> bool {
+        self.offered.borrow().as_ref().is_some_and(|offer| offer.run == *run)
+    }
+
     /// Answers a `Watch` request for `run`. `known` is the previous answer.
     async fn watch(
         &self,

@@ -26,7 +26,7 @@ use super::reply_limit::{ExpectedReply, ReplyLimit, message_bytes};
 use super::sharing::{Plan, Prefetched, Sharing};
 use super::worker::fetch;
 use super::{Event, Participants, inputs, name_of};
-use crate::cluster::{Directory, Trainers};
+use crate::cluster::Trainers;
 use crate::jobs::{Fence, Release};
 use crate::view::size;
 use crate::{Error, lock};
@@ -256,12 +256,12 @@ impl Session {
     async fn watch_nodes(&self) -> Infallible {
         let mut participants = self.host.participants.clone();
         loop {
-            let Participants { nodes, directory } = participants.borrow_and_update().clone();
+            let Participants { nodes } = participants.borrow_and_update().clone();
             self.presences.send_modify(|presences| presences.retain(|node, _| nodes.contains(node)));
             self.contacts.retain(&nodes);
             tokio::select! {
                 Ok(()) = participants.changed() => {}
-                _ = join_all(nodes.iter().map(|node| self.watch_node(*node, &directory))) => {}
+                _ = join_all(nodes.iter().map(|node| self.watch_node(*node))) => {}
             }
         }
     }
@@ -284,7 +284,7 @@ impl Session {
         }
     }
 
-    async fn watch_node(&self, node: NodeId, directory: &Directory) -> Infallible {
+    async fn watch_node(&self, node: NodeId) -> Infallible {
         let mut connected = self.host.jobs.node().planes.learning.connected();
         let mut known = None;
         let mut pace = Pace::default();
@@ -295,11 +295,6 @@ impl Session {
                 code: self.host.app.project.code.clone(),
                 run_config: self.host.app.project.run_config.clone(),
                 run: self.host.app.run.clone().map(|run| (run, self.host.jobs.leader().unwrap_or_default())),
-                directory: if Trainers::number(node).is_some() {
-                    directory.clone()
-                } else {
-                    Directory::default()
-                },
                 known,
             };
 

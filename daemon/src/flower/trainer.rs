@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::{Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,16 +15,16 @@ use replication::net::transport::identity::Plane;
 use replication::net::transport::quic::{ConnectFailure, QuicConfig, QuicTransport};
 use replication::net::transport::{Frame, Handler, Refusal, Transport as _};
 use replication::{Courier, NodeId};
-use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::process::{Process, Role};
 use super::protocol::Request;
+use super::trust::{Trust, UNCONFIRMED};
 use super::worker::Worker;
 use super::{App, Apps, Dispatcher, name_of};
 use crate::cluster::network::{any_interface, resolve};
-use crate::cluster::{Directory, Log, TrainerFile};
+use crate::cluster::{Contact, Directory, Log, TrainerFile};
 use crate::{BadInput, rpc};
 
 /// How often the names of disconnected hosts are resolved again.
@@ -38,25 +38,36 @@ pub(crate) struct Trainer {
     state_dir: PathBuf,
     file: TrainerFile,
     path: PathBuf,
+    /// The hosts to start with: those of `file`, or newer ones from the operator.
+    directory: Directory,
 }
 
 /// Answers the requests that the cluster's hosts send to this trainer. A trainer has no other peers.
 struct Endpoint {
     courier: Arc<Courier>,
     worker: Arc<dyn Handler>,
-    directory: watch::Sender<Directory>,
+    dispatcher: Arc<Dispatcher>,
+    trust: Arc<Trust>,
 }
 
 #[async_trait]
 impl Handler for Endpoint {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        if request.tag == Directory::TAG {
+            self.trust.refresh();
+            return Ok(Directory::message());
+        }
+
+        self.trust.check(from).await?;
         if Courier::takes(&request) {
             return self.courier.handle(from, request).await;
         }
-        if let Request::Watch { directory, .. } = rpc::decode(request.clone())?
-            && directory.position > self.directory.borrow().position
+
+        // An earlier confirmation is not enough to run new code: this trainer may have missed a removal since.
+        if let Request::Watch { run: Some((run, _)), .. } = rpc::decode(request.clone())?
+            && !self.dispatcher.was_offered(&run)
         {
-            self.directory.send_replace(directory);
+            self.trust.check_again(from).await?;
         }
         self.worker.handle(from, request).await
     }
@@ -64,8 +75,17 @@ impl Handler for Endpoint {
 
 impl Trainer {
     /// Reads the trainer's file at `path`, and imports the app. Nothing is written.
-    pub(crate) async fn load(apps: Apps<App>, path: PathBuf) -> Result<Self, BadInput> {
+    pub(crate) async fn load(
+        apps: Apps<App>,
+        path: PathBuf,
+        cluster_file: Option<&Path>,
+    ) -> Result<Self, BadInput> {
         let file = TrainerFile::read(&path)?;
+        let directory = match cluster_file {
+            Some(cluster_file) => file.newer_directory(cluster_file)?,
+            None => file.directory.clone(),
+        };
+
         let state_dir = apps.environment().state_dir.clone();
         let apps = match apps {
             Apps::Own(app) => {
@@ -73,18 +93,19 @@ impl Trainer {
             }
             Apps::Submitted(environment) => Apps::Submitted(environment.checked().await?),
         };
-        Ok(Self { apps, state_dir, file, path })
+        Ok(Self { apps, state_dir, file, path, directory })
     }
 
     /// Trains until `stop` completes.
     pub(crate) async fn run(self, stop: impl Future<Output = ()>, log: Log) -> anyhow::Result<()> {
-        let Self { apps, state_dir, file, path } = self;
-        let node = file.identity.node();
+        let Self { apps, state_dir, file, path, directory } = self;
+        let identity = file.identity();
+        let node = identity.node();
         let bind = SocketAddr::new(any_interface(), 0);
         let transport = QuicTransport::bind(QuicConfig {
             max_body_bytes: MAX_BODY_BYTES,
             keeps_bulk: true,
-            ..QuicConfig::new(file.identity.clone(), Plane::Learning, bind)
+            ..QuicConfig::new(identity, Plane::Learning, bind)
         })?;
 
         let courier = Courier::standalone(transport.clone(), state_dir.join("messages.redb")).await;
@@ -103,20 +124,26 @@ impl Trainer {
                 let courier = courier.clone();
                 let log = log.clone();
                 (
-                    dispatcher,
+                    dispatcher.clone(),
                     async move { follower.follow_offers(&environment, &courier, &log).await }.boxed(),
                 )
             }
         };
 
-        let directory = watch::Sender::new(file.directory.clone());
-        let dialling = dial(&transport, file, path, directory.subscribe(), log);
-        transport.serve(Arc::new(Endpoint { courier: courier.clone(), worker, directory }));
+        let trust = Arc::new(Trust::new(transport.clone(), directory));
+        let dialling = dial(&transport, file, path, &trust, log);
+        transport.serve(Arc::new(Endpoint {
+            courier: courier.clone(),
+            worker,
+            dispatcher,
+            trust: trust.clone(),
+        }));
 
         let ended = tokio::select! {
             () = stop => Ok(()),
             Err(error) = dialling => Err(error),
             never = courier.maintain() => match never {},
+            never = trust.maintain() => match never {},
             never = working => match never {},
         };
         transport.close().await;
@@ -124,22 +151,26 @@ impl Trainer {
     }
 }
 
-/// Keeps the hosts' addresses up to date, both in the transport and in the trainer's file. Logs the reason if
+/// Keeps the hosts' addresses and keys up to date, both in the transport and in the trainer's file. Logs the reason if
 /// no host is reachable.
 async fn dial(
     transport: &QuicTransport,
     mut file: TrainerFile,
     path: PathBuf,
-    mut directory: watch::Receiver<Directory>,
+    trust: &Trust,
     log: Log,
 ) -> anyhow::Result<Infallible> {
     let is_dual_stack = transport.local_addr().ip() == Ipv6Addr::UNSPECIFIED;
     let mut peers = BTreeMap::<NodeId, SocketAddr>::new();
+    let mut directory = trust.directory();
     let mut logged = None;
 
     loop {
         let current = directory.borrow_and_update().clone();
         if std::mem::replace(&mut file.directory, current.clone()) != current {
+            peers.retain(|node, _| current.lists(*node));
+            transport.reconfigure(file.identity(), peers.clone())?;
+
             let file = file.clone();
             let written = path.clone();
             if let Err(error) = spawn_blocking(move || file.write(&written, true)).await? {
@@ -152,8 +183,9 @@ async fn dial(
 
         let connected = transport.connected().borrow().clone();
         let before = peers.clone();
-        peers.retain(|node, _| current.hosts.iter().any(|(host, _)| host == node));
-        for (node, address) in current.hosts.into_iter().filter(|(node, _)| !connected.contains(node)) {
+        for Contact { node, address, .. } in
+            current.hosts.into_iter().filter(|host| !connected.contains(&host.node))
+        {
             let port = address.ports(current.ports).learning;
             let mut found = spawn_blocking(move || resolve(address.host())).await?;
             found.retain(|ip| is_dual_stack || ip.is_ipv4());
@@ -166,8 +198,10 @@ async fn dial(
             transport.set_peers(peers.clone())?;
         }
 
-        let _ = timeout(RESOLVE_INTERVAL, directory.changed()).await;
-        let problem = connection_problem(transport, &peers);
+        if timeout(RESOLVE_INTERVAL, directory.changed()).await.is_ok() {
+            continue;
+        }
+        let problem = (!trust.trusts_any_host()).then(|| connection_problem(transport, &peers));
         if let Some(problem) = problem.filter(|_| problem != logged) {
             log(format!("cannot connect to the hosts: {problem}"));
         }
@@ -175,27 +209,24 @@ async fn dial(
     }
 }
 
-/// Returns why this trainer cannot connect to `peers`, and the remedy, or `None` if it can.
-fn connection_problem(
-    transport: &QuicTransport,
-    peers: &BTreeMap<NodeId, SocketAddr>,
-) -> Option<&'static str> {
-    let failures: Vec<_> = peers.keys().filter_map(|node| transport.failure(*node)).collect();
-    match failures.iter().find(|failure| **failure != ConnectFailure::NoAnswer) {
-        Some(ConnectFailure::Certificate) => {
-            Some("the cluster has another secret now; get a new file with `checkpoint-store trainer renew`")
+/// Returns why this trainer works for none of `peers`, and the remedy.
+fn connection_problem(transport: &QuicTransport, peers: &BTreeMap<NodeId, SocketAddr>) -> &'static str {
+    if !transport.connected().borrow().is_empty() {
+        return UNCONFIRMED;
+    }
+
+    let mut failures = peers.keys().filter_map(|node| transport.failure(*node));
+    match failures.find(|failure| *failure != ConnectFailure::NoAnswer) {
+        Some(ConnectFailure::WrongKey) => {
+            "they have other keys than this trainer knows; restart it with --cluster and a copy of the current cluster.toml"
         }
-        // If some host is connected, the trainer works, so do not report other failures. A certificate
-        // error (above) is the exception: after a secret rotation, existing connections stay open but no
-        // new one can be made.
-        _ if !transport.connected().borrow().is_empty() => None,
-        Some(ConnectFailure::AlreadyRunning(_)) => Some(
-            "another machine uses this credential file; get one for each with `checkpoint-store trainer add`",
-        ),
-        Some(ConnectFailure::Protocol) => {
-            Some("the hosts run an incompatible version; install the same one here")
+        Some(ConnectFailure::AlreadyRunning(_)) => {
+            "another machine uses this credential file; get one for each with `checkpoint-store trainer add`"
         }
-        Some(_) => Some("the hosts do not know this trainer; see `checkpoint-store trainer list`"),
-        None => Some("no host answers; check that they are running, and that their UDP ports are open"),
+        Some(ConnectFailure::Protocol) => "the hosts run an incompatible version; install the same one here",
+        Some(_) => {
+            "the hosts do not know this trainer's key, so it was removed or renewed; ask for a new file"
+        }
+        None => "no host answers; check that they are running, and that their UDP ports are open",
     }
 }

@@ -8,15 +8,16 @@ use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse};
 use futures_util::future::join_all;
 use replication::NodeId;
+use replication::net::transport::identity::PublicKey;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::extract::{Empty, Json, Path, Problem, Query};
+use super::extract::{Json, Path, Problem, Query};
 use super::page::{self, Overview};
-use crate::cluster::{Address, Cluster, Host, Operation, Status, Trainers};
+use crate::cluster::{Address, Cluster, Directory, Host, Operation, Status, Trainers};
 use crate::jobs::{Catalog, JobName, Metrics};
 
 /// The page plots this many jobs: those that have stored a checkpoint most recently.
@@ -32,6 +33,7 @@ pub(super) fn read_only_routes() -> OpenApiRouter<Arc<Cluster>> {
         .routes(routes!(identity))
         .routes(routes!(members))
         .routes(routes!(trainers))
+        .routes(routes!(directory))
         .routes(routes!(health))
         .routes(routes!(metrics))
         .routes(routes!(status_page))
@@ -42,7 +44,6 @@ pub(super) fn changing_routes() -> OpenApiRouter<Arc<Cluster>> {
         .routes(routes!(add_member))
         .routes(routes!(remove_member))
         .routes(routes!(add_trainer, remove_trainer))
-        .routes(routes!(rotate_secret))
 }
 
 /// Get the status of every host, and the overall health of the cluster.
@@ -87,6 +88,9 @@ async fn members(State(cluster): Shared) -> Json<Vec<Host>> {
 pub(crate) struct NewMember {
     #[schema(value_type = String)]
     pub(crate) address: Address,
+    /// The new host's Ed25519 key, in Base64.
+    #[schema(value_type = String)]
+    pub(crate) public_key: PublicKey,
     /// The node id of an old host to remove once the new host is a voter.
     pub(crate) replaces: Option<u64>,
 }
@@ -95,9 +99,11 @@ pub(crate) struct NewMember {
 #[utoipa::path(post, path = "/v1/members", request_body = NewMember, responses((status = 200, body = [Host])))]
 async fn add_member(
     State(cluster): Shared,
-    Json(NewMember { address, replaces }): Json<NewMember>,
+    Json(NewMember { address, public_key, replaces }): Json<NewMember>,
 ) -> Result<Json<Vec<Host>>, Problem> {
-    Ok(Json(cluster.operate(Operation::Add { address, replaces: replaces.map(NodeId) }).await?.hosts))
+    Ok(Json(
+        cluster.operate(Operation::Add { address, public_key, replaces: replaces.map(NodeId) }).await?.hosts,
+    ))
 }
 
 /// Remove a host, unless the remaining hosts would have no quorum.
@@ -112,26 +118,44 @@ async fn trainers(State(cluster): Shared) -> Json<Trainers> {
     Json(cluster.roster().trainers)
 }
 
-/// Add a trainer: a machine that only trains a Flower app.
+/// Get the hosts as a trainer's file lists them.
+#[utoipa::path(get, path = "/v1/directory", responses((status = 200, body = Object)))]
+async fn directory(State(cluster): Shared) -> Json<Directory> {
+    Json(cluster.directory())
+}
+
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TrainerKey {
+    /// The trainer's Ed25519 key, in Base64.
+    #[schema(value_type = String)]
+    pub(crate) public_key: PublicKey,
+    /// Whether the trainer exists. Its old key is then revoked.
+    #[serde(default)]
+    pub(crate) renews: bool,
+}
+
+/// Add a trainer, a machine that only trains a Flower app, or replace its key.
 ///
-/// `number` must be one more than the field `last` of `GET /v1/trainers`. This route does not issue the
-/// trainer's credential. The command `checkpoint-store trainer` does that, from the cluster file.
-#[utoipa::path(put, path = "/v1/trainers/{number}", params(("number" = u32, Path)), responses((status = 200, body = Trainers)))]
-async fn add_trainer(State(cluster): Shared, Path(number): Path<u32>) -> Result<Json<Trainers>, Problem> {
-    Ok(Json(cluster.operate(Operation::AddTrainer(number)).await?.trainers))
+/// The `number` of a new trainer must be one more than the field `last` of `GET /v1/trainers`.
+#[utoipa::path(put, path = "/v1/trainers/{number}", params(("number" = u32, Path)), request_body = TrainerKey, responses((status = 200, body = Trainers)))]
+async fn add_trainer(
+    State(cluster): Shared,
+    Path(number): Path<u32>,
+    Json(TrainerKey { public_key, renews }): Json<TrainerKey>,
+) -> Result<Json<Trainers>, Problem> {
+    let operation = if renews {
+        Operation::RenewTrainer(number, public_key)
+    } else {
+        Operation::AddTrainer(number, public_key)
+    };
+    Ok(Json(cluster.operate(operation).await?.trainers))
 }
 
 /// Disconnect a trainer, and refuse its credential from now on.
 #[utoipa::path(delete, path = "/v1/trainers/{number}", params(("number" = u32, Path)), responses((status = 200, body = Trainers)))]
 async fn remove_trainer(State(cluster): Shared, Path(number): Path<u32>) -> Result<Json<Trainers>, Problem> {
     Ok(Json(cluster.operate(Operation::RemoveTrainer(number)).await?.trainers))
-}
-
-/// Replace the cluster's secret on all hosts. Every host must be reachable.
-#[utoipa::path(post, path = "/v1/secret/rotate", request_body = Empty, responses((status = 204)))]
-async fn rotate_secret(State(cluster): Shared, _: Json<Empty>) -> Result<StatusCode, Problem> {
-    cluster.operate(Operation::RotateSecret).await?;
-    Ok(StatusCode::NO_CONTENT)
 }
 
 async fn overview(cluster: &Cluster) -> Overview {

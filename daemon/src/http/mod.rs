@@ -39,7 +39,7 @@ use tokio::time::timeout;
 use utoipa::openapi::{ComponentsBuilder, Info, OpenApi, Paths};
 use utoipa::{PartialSchema as _, ToSchema as _};
 
-pub(crate) use self::cluster::{ClusterInfo, NewMember};
+pub(crate) use self::cluster::{ClusterInfo, NewMember, TrainerKey};
 use self::extract::OwnerOnly;
 pub(crate) use self::extract::{Code, Problem};
 pub(crate) use self::jobs::{CheckpointInfo, FileInfo};

@@ -170,7 +170,7 @@ fn a_job_stays_the_same_through_backups_losses_and_restores() {
             hosts.start(1, "");
             hosts.logs(1, "ready for jobs");
         } else {
-            hosts.ok(1, "rm cluster.toml");
+            hosts.ok(1, "rm cluster.toml node-1.key");
             hosts.start_alone(1);
         }
         hosts.exits(1, RESTORE, 0, &format!("restored rounds {round}, "));

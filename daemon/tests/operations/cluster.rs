@@ -7,8 +7,6 @@ use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
-
 use crate::hosts::{Hosts, wait_for};
 
 #[test]
@@ -35,7 +33,6 @@ fn status_and_the_log_follow_a_host_that_fails_and_returns() {
         "{metrics}"
     );
     hosts.exits(1, "checkpoint-store member remove 2", 1, "a quorum would need 2");
-    hosts.exits(1, "checkpoint-store rotate-secret", 1, "node 3 is unreachable");
 
     hosts.start(3, "");
     hosts.logs(1, "redundancy restored, healthy");
@@ -59,7 +56,7 @@ fn dead_hosts_lose_their_vote_and_get_it_back() {
     let mut hosts = Hosts::new();
     hosts.ok(1, &format!("checkpoint-store cluster {0}1 {0}2 {0}3 {0}4 {0}5", hosts.network));
     hosts.ok(1, "sed -i '/^\\[store]/a voter_grace_s = 2' cluster.toml");
-    (2..=5).for_each(|host| hosts.copy_file(1, host));
+    (2..=5).for_each(|host| hosts.provision(1, host, host));
     (1..=5).for_each(|host| hosts.start(host, &format!("--node {host}")));
     hosts.ok(1, "checkpoint-store status --wait 60");
     let shrink = |hosts: &mut Hosts| {
@@ -93,7 +90,7 @@ fn the_log_says_who_votes_whatever_a_host_remembers_or_its_options_say() {
     let mut hosts = Hosts::new();
     hosts.ok(1, &format!("checkpoint-store cluster {0}1 {0}2 {0}3 {0}4 {0}5", hosts.network));
     hosts.ok(1, "sed -i '/^\\[store]/a voter_grace_s = 2' cluster.toml");
-    (2..=5).for_each(|host| hosts.copy_file(1, host));
+    (2..=5).for_each(|host| hosts.provision(1, host, host));
     (1..=5).for_each(|host| hosts.start(host, &format!("--node {host}")));
     hosts.ok(1, "checkpoint-store status --wait 60");
     hosts.lead(1);
@@ -128,7 +125,7 @@ fn no_host_recovers_a_cluster_whose_members_were_all_replaced_while_it_was_off()
     hosts.stop(3);
     for host in [4, 5] {
         hosts.ok(1, &format!("checkpoint-store member add {}{host}", hosts.network));
-        hosts.copy_file(1, host);
+        hosts.provision(1, host, host);
         hosts.start(host, &format!("--node {host}"));
         hosts.logs(host, &format!("{}{host}) has joined", hosts.network));
     }
@@ -136,6 +133,8 @@ fn no_host_recovers_a_cluster_whose_members_were_all_replaced_while_it_was_off()
     hosts.ok(4, "checkpoint-store member remove 1 && checkpoint-store member remove 2");
     hosts.daemons.retain(|host, _| *host > 3);
 
+    hosts.exits(3, "checkpoint-store recover --accept-loss", 2, "may have joined while this host was off");
+    hosts.ok(3, "cp ../host4/cluster.toml .");
     hosts.exits(3, "checkpoint-store recover --accept-loss", 2, "leads a running cluster");
 }
 
@@ -157,7 +156,7 @@ fn a_stopped_leader_transfers_leadership() {
 fn a_leader_is_removed_although_its_first_choice_of_successor_is_dead() {
     let mut hosts = Hosts::new();
     hosts.ok(1, &format!("checkpoint-store cluster {0}1 {0}2 {0}3 {0}4", hosts.network));
-    (2..=4).for_each(|host| hosts.copy_file(1, host));
+    (2..=4).for_each(|host| hosts.provision(1, host, host));
     (1..=4).for_each(|host| hosts.start(host, &format!("--node {host}")));
     hosts.ok(1, "checkpoint-store status --wait 60");
     hosts.lead(1);
@@ -189,11 +188,11 @@ fn a_leader_with_a_full_disk_is_reported_and_replaced() {
 }
 
 #[test]
-fn a_wrong_secret_is_reported_once_and_no_host_is_ready() {
+fn a_wrong_key_is_reported_once_and_no_host_is_ready() {
     let mut hosts = Hosts::three("");
-    hosts.ok(2, &format!("sed -i 's/^secret = .*/secret = \"{}\"/' cluster.toml", "0".repeat(64)));
+    hosts.ok(2, &format!("rm * && checkpoint-store cluster {0}1 {0}2 {0}3", hosts.network));
     (1..=3).for_each(|host| hosts.start(host, &format!("--node {host}")));
-    let reason = "it has a different secret";
+    let reason = "it has a different key";
     hosts.logs(1, reason);
     hosts.exits(1, "checkpoint-store status --wait 3", 3, reason);
     let log = hosts.read(1, "serve.log");
@@ -259,7 +258,7 @@ fn a_store_of_format_1_is_refused_untouched() {
 }
 
 #[test]
-fn a_host_reinstalled_with_its_first_cluster_file_does_not_continue_alone() {
+fn a_host_reinstalled_with_its_first_cluster_file_is_told_to_get_the_current_one() {
     let mut hosts = Hosts::new();
     hosts.ok(1, &format!("checkpoint-store cluster {}1 && cp cluster.toml first", hosts.network));
     hosts.start(1, "");
@@ -271,18 +270,20 @@ fn a_host_reinstalled_with_its_first_cluster_file_does_not_continue_alone() {
                 hosts.network
             ),
         );
-        hosts.copy_file(1, host);
+        hosts.provision(1, host, host);
         hosts.start(host, &format!("--node {host}"));
     }
     hosts.ok(1, "checkpoint-store status --wait 60 && checkpoint-store put --job a first");
     hosts.stop(1);
     hosts.ok(1, "rm -r store serve.log && cp first cluster.toml");
-    // Suspend the peers until host 1 has formed a cluster of its own. If they reached it earlier, it would learn
-    // the roster from them and refill its store instead.
-    hosts.daemons.values().for_each(|peer| peer.signal(Signal::STOP));
     hosts.start(1, "");
     hosts.logs(1, "ready for jobs");
-    hosts.daemons.values().for_each(|daemon| daemon.signal(Signal::CONT));
+    hosts.logs(1, "takes this host for a member of its cluster");
+    hosts.logs(2, "it does not know this host's key");
+
+    hosts.stop(1);
+    hosts.ok(1, "cp ../host2/cluster.toml .");
+    hosts.start(1, "");
     hosts.logs(1, "belongs to a different cluster than the stores of most hosts");
     assert_eq!(hosts.daemons.get_mut(&1).unwrap().wait().code(), Some(1));
     hosts.ok(1, "rm -r store");
@@ -295,7 +296,7 @@ fn a_cloned_disk_is_named_and_does_not_displace_its_original() {
     let mut hosts = Hosts::running("");
     // Host 2 gets a copy of host 3's disk, and so starts as node 3.
     (2..=3).for_each(|host| hosts.stop(host));
-    hosts.ok(2, "rm -r store serve.log ../host3/serve.log && cp -r ../host3/store .");
+    hosts.ok(2, "rm -r store serve.log ../host3/serve.log && cp -r ../host3/store ../host3/node-3.key .");
     hosts.start(3, "");
     hosts.logs(3, "ready for jobs");
     hosts.ok(3, "checkpoint-store put --job a cluster.toml");
@@ -410,7 +411,7 @@ fn a_single_node_grows_by_a_named_host_and_an_ipv6_one() {
     hosts.ok(1, "checkpoint-store put --job a cluster.toml && cp cluster.toml ../first");
     for (host, name) in [(2, "localhost"), (3, "[::1]")] {
         hosts.ok(1, &format!("checkpoint-store member add {name}:{}", free_ports()));
-        hosts.copy_file(1, host);
+        hosts.provision(1, host, host);
         hosts.start(host, &format!("--node {host}"));
         hosts.ok(host, "checkpoint-store status --wait 60");
     }

@@ -6,9 +6,14 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
+use checkpoint_store::cluster::{ClusterFile, KeyFile, Ports};
+use replication::NodeId;
+use replication::net::transport::identity::{Identity, Plane};
+use replication::net::transport::quic::{QuicConfig, QuicTransport};
 use rustix::process::{Pid, Signal, kill_process};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_checkpoint-store");
@@ -82,7 +87,7 @@ impl Hosts {
     pub(crate) fn three(options: &str) -> Self {
         let hosts = Self::new();
         hosts.ok(1, &format!("checkpoint-store cluster {0}1 {0}2 {0}3 {options}", hosts.network));
-        (2..=3).for_each(|host| hosts.copy_file(1, host));
+        (2..=3).for_each(|host| hosts.provision(1, host, host));
         hosts
     }
 
@@ -100,8 +105,31 @@ impl Hosts {
         dir
     }
 
-    pub(crate) fn copy_file(&self, from: u8, to: u8) {
+    /// Copies the cluster file from one host to another, and moves the key of `node` along.
+    pub(crate) fn provision(&self, from: u8, to: u8, node: u8) {
+        let key = format!("node-{node}.key");
         fs::copy(self.dir(from).join("cluster.toml"), self.dir(to).join("cluster.toml")).unwrap();
+        fs::rename(self.dir(from).join(&key), self.dir(to).join(&key)).unwrap();
+    }
+
+    /// Returns the identity that the files of `host` give it.
+    pub(crate) fn identity(&self, host: u8) -> Identity {
+        let node = NodeId(host.into());
+        let path = self.dir(host).join("cluster.toml");
+        let roster = ClusterFile::read(&path).unwrap().roster;
+        let key = KeyFile::read(&path, roster.host(node).unwrap()).unwrap();
+        roster.identity(node, key.private_key)
+    }
+
+    /// Keeps connecting to `hosts`, from this process.
+    pub(crate) fn dial(&self, identity: Identity, plane: Plane, hosts: &[u8]) -> Arc<QuicTransport> {
+        let port =
+            if plane == Plane::Learning { Ports::default().learning } else { Ports::default().replication };
+        let peer =
+            |host: &u8| (NodeId((*host).into()), format!("{}{host}:{port}", self.network).parse().unwrap());
+
+        let config = QuicConfig::new(identity, plane, "127.0.0.1:0".parse().unwrap());
+        QuicTransport::bind(QuicConfig { peers: hosts.iter().map(peer).collect(), ..config }).unwrap()
     }
 
     /// Reads a file of a host, or a shared file if the path starts with `../`. Empty if it does not exist.

@@ -25,7 +25,7 @@ fn hosts_join_and_leave_although_a_round_is_lost() {
 
     for host in [2, 3] {
         hosts.ok(1, &format!("checkpoint-store member add {}{host}", hosts.network));
-        hosts.copy_file(1, host);
+        hosts.provision(1, host, host);
         hosts.start(host, &format!("--node {host}"));
     }
     let followers = || hosts.output(2, "checkpoint-store status").matches("follower").count();

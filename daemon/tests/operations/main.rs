@@ -8,6 +8,7 @@ mod cluster;
 mod folders;
 mod hosts;
 mod isolation;
+mod keys;
 mod remedies;
 mod run;
 mod runbook;

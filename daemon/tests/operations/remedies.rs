@@ -29,7 +29,7 @@ fn a_host_moves_to_a_new_address_and_rejoins_after_its_removal() {
     let advertise = format!("--advertise {}9", hosts.network);
     let refusal = hosts.exits(3, &format!("{SERVE} {advertise}"), 2, "move the folder store away");
     hosts.exits(1, quoted(&refusal, '`', 0), 0, "move its store folder away");
-    hosts.copy_file(1, 3);
+    hosts.provision(1, 3, 4);
     // With its old store, the host would run as node 3 again, and node 4 would never join.
     hosts.exits(
         3,
@@ -51,7 +51,7 @@ fn a_host_moves_to_a_new_address_and_rejoins_after_its_removal() {
         hosts.exits(3, SERVE, 2, "node 4 was removed from the cluster. To use it again, move its store away");
     hosts.ok(3, "mv store store.4");
     hosts.ok(1, &quoted(&refusal, '`', 0).replace("ADDRESS", &format!("{}9", hosts.network)));
-    hosts.copy_file(1, 3);
+    hosts.provision(1, 3, 5);
     hosts.start(3, &advertise);
     assert!(check(&hosts, 3).contains("\n5 "));
 }
@@ -60,7 +60,7 @@ fn a_host_moves_to_a_new_address_and_rejoins_after_its_removal() {
 fn a_host_that_cannot_be_replaced_moves_by_editing_the_cluster_files() {
     let mut hosts = Hosts::new();
     hosts.ok(1, &format!("checkpoint-store cluster {0}1 {0}2", hosts.network));
-    hosts.copy_file(1, 2);
+    hosts.provision(1, 2, 2);
     (1..=2).for_each(|host| hosts.start(host, &format!("--node {host}")));
     hosts.ok(1, "checkpoint-store status --wait 60");
     put(&hosts);
@@ -94,7 +94,7 @@ fn a_fenced_host_gives_up_its_checkpoints_and_rejoins() {
 
     hosts.ok(2, "mv store store.old");
     hosts.ok(1, &quoted(refusal, '`', 1).replace("ADDRESS", &format!("{}2", hosts.network)));
-    hosts.copy_file(1, 2);
+    hosts.provision(1, 2, 4);
     hosts.start(2, "--node 4");
     check(&hosts, 2);
 }
@@ -126,7 +126,7 @@ fn a_bad_store_option_is_named_by_file_and_key_and_nothing_is_written() {
         let blamed = line.lines().next().unwrap();
         let output = hosts.exits(1, &serve, 2, &format!("cluster.toml: {blamed}: {problem}"));
         assert!(!output.contains("--"), "the daemon has no flag for it: {output}");
-        assert_eq!(hosts.ok(1, "ls -A").trim(), "cluster.toml");
+        assert_eq!(hosts.ok(1, "ls -A"), "cluster.toml\nnode-1.key\n");
         assert_eq!(hosts.read(1, "cluster.toml"), text);
     }
 }

@@ -48,9 +48,7 @@ impl Site {
     }
 
     fn start(&mut self, host: u8) {
-        // Pass `--node`: every host's address belongs to this machine, so the daemon cannot infer its node ID
-        // from the addresses.
-        self.hosts.start(host, &format!("--node {host}"));
+        self.hosts.start(host, "");
         wait_for("the daemon", || {
             (!self.hosts.output(host, "checkpoint-store member list").contains("error")).then_some(())
         });
@@ -69,7 +67,10 @@ impl Site {
                     self.start(on);
                 }
             }
-            ["scp", "cluster.toml", to] => self.hosts.copy_file(on, host(to.strip_suffix(":$PWD").unwrap())),
+            ["scp", ..] => {
+                let copy = command.replace("scp", "cp").replace(" host", " ../host").replace(":$PWD", "/");
+                self.hosts.ok(on, &copy);
+            }
             _ => {
                 self.hosts.ok(
                     on,
@@ -131,6 +132,7 @@ impl Site {
 fn no_procedure_loses_an_acknowledged_checkpoint() {
     let mut site = Site { trainers: BTreeMap::new(), hosts: Hosts::new(), pinned: 0, rolled_back: 0 };
     fs::write(site.hosts.dir(1).join("../trainer"), TRAINER).unwrap();
+    (1..=9).for_each(|host| drop(site.hosts.dir(host)));
     let mut last_host = None;
     let mut commands = 0;
     for line in RUNBOOK.lines() {
@@ -150,7 +152,7 @@ fn no_procedure_loses_an_acknowledged_checkpoint() {
         hosts.exits(removed, "checkpoint-store serve", 2, "was removed from the cluster");
     }
     hosts.start(2, "");
-    hosts.logs(2, "it has a different secret");
+    hosts.logs(2, "is fenced");
     // Restart hosts 7 and 8, which were members before the disaster recovery. Together they would be a
     // majority of the old cluster, so both must detect the recovery and exit.
     [7, 8].into_iter().for_each(|old| hosts.start(old, ""));
@@ -158,7 +160,7 @@ fn no_procedure_loses_an_acknowledged_checkpoint() {
         hosts.logs(old, "is fenced");
         assert_eq!(hosts.daemons.get_mut(&old).unwrap().wait().code(), Some(1));
     }
-    for command in ["checkpoint-store member add 10.0.0.9", "scp cluster.toml host9:$PWD"] {
+    for command in ["checkpoint-store member add 10.0.0.9", "scp cluster.toml node-9.key host9:$PWD"] {
         site.run(6, command);
     }
     site.start(9);

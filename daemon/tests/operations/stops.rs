@@ -138,7 +138,7 @@ impl Drop for Ext4<'_> {
 fn a_copied_cluster_file_and_a_new_store_survive_a_power_cut() {
     let hosts = Hosts::new();
     let disk = Ext4::new(&hosts);
-    hosts.ok(1, &format!("checkpoint-store cluster {}1 && cp cluster.toml disk", hosts.network));
+    hosts.ok(1, &format!("checkpoint-store cluster {}1 && cp cluster.toml node-1.key disk", hosts.network));
     let serve = "checkpoint-store serve --listen $CHECKPOINT_STORE_URL --cluster disk/cluster.toml";
     let daemon = hosts.spawn(1, serve, "serve.log");
     hosts.logs(1, "ready for jobs");

@@ -111,7 +111,7 @@ fn a_folder_of_another_cluster_is_refused_and_the_remedy_works() {
     let mut hosts = single();
     finishes(&hosts, "", "echo 90 > ckpt/epoch; checkpoint-store put ckpt");
     hosts.stop(1);
-    hosts.ok(1, "rm -r store cluster.toml");
+    hosts.ok(1, "rm -r store cluster.toml node-1.key");
     hosts.start(1, &format!("--advertise {}1", hosts.network));
     let run = "checkpoint-store run --job j --dir ckpt --exclude '*.log' -- cat ckpt/epoch";
     let message = hosts.exits(1, &format!("date > ckpt/train.log; {run}"), 2, "belongs to cluster");

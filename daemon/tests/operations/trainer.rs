@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use checkpoint_store::cluster::{ClusterFile, Directory, Ports, TrainerFile};
+use checkpoint_store::cluster::TrainerFile;
 use checkpoint_store::flower::protocol;
-use replication::net::transport::identity::{Authority, Identity, Plane};
-use replication::net::transport::quic::{QuicConfig, QuicTransport};
+use replication::net::transport::identity::Plane;
 use replication::net::transport::{Class, Frame, Handler, Refusal, Transport};
 use replication::{BlobRef, Courier, Digest, NodeId};
 use serde_json::json;
@@ -29,14 +28,6 @@ tool.flwr.app.components = { serverapp = "app:server", clientapp = "app:client" 
 "#;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const HOST: NodeId = NodeId(1);
-
-fn dial(hosts: &Hosts, identity: Identity, plane: Plane) -> Arc<QuicTransport> {
-    let port =
-        if plane == Plane::Learning { Ports::default().learning } else { Ports::default().replication };
-    let peers = [(HOST, format!("{}1:{port}", hosts.network).parse().unwrap())].into();
-    let config = QuicConfig::new(identity, plane, "127.0.0.1:0".parse().unwrap());
-    QuicTransport::bind(QuicConfig { peers, ..config }).unwrap()
-}
 
 /// Starts two of three hosts. Host 1 runs an app.
 fn hosts_with_app() -> Hosts {
@@ -66,8 +57,8 @@ impl Handler for Verbose {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_trainer_can_neither_send_large_requests_nor_forge_log_lines() {
     let hosts = hosts_with_app();
-    let trainer = TrainerFile::read(&hosts.dir(1).join("trainer-1.toml")).unwrap().identity;
-    let transport = dial(&hosts, trainer, Plane::Learning);
+    let trainer = TrainerFile::read(&hosts.dir(1).join("trainer-1.toml")).unwrap().identity();
+    let transport = hosts.dial(trainer, Plane::Learning, &[1]);
     transport.serve(Arc::new(Verbose));
 
     hosts.logs(1, r"trainer 1 cannot train: no data\nMARKER");
@@ -84,23 +75,20 @@ async fn a_trainer_can_neither_vote_nor_use_the_store_nor_read_what_was_not_sent
     let dir = hosts.dir(1);
     hosts.ok(1, "checkpoint-store put --job other update");
 
-    let cluster = ClusterFile::read(&dir.join("cluster.toml")).unwrap();
-    let trainer = TrainerFile::read(&dir.join("trainer-1.toml")).unwrap().identity;
+    let trainer = TrainerFile::read(&dir.join("trainer-1.toml")).unwrap().identity();
     // As a control, check that the same requests succeed for a cluster member. Use the identity of host 3,
     // which is not running.
-    let member = Authority::shared("cluster", &cluster.secrets.own.0).unwrap().issue(NodeId(3)).unwrap();
+    let member = hosts.identity(3);
     let code = json!({"job": "app", "digest": "0"});
-    let directory = Directory::default();
-    let watch =
-        json!({"Watch": {"token": 0, "code": code, "run_config": {}, "directory": directory, "known": null}});
+    let watch = json!({"Watch": {"token": 0, "code": code, "run_config": {}, "known": null}});
     let requests = [
         (checkpoint_store::jobs::REQUEST_TAG, json!("List")),
         (protocol::REQUEST_TAG, watch),
-        (0x73, json!({"Survey": cluster.roster})),
+        (0x73, json!({"Survey": [0, 0]})),
     ];
     for (identity, is_allowed) in [(member, true), (trainer.clone(), false)] {
         let file = dir.join(format!("{is_allowed}.redb"));
-        let transport = dial(&hosts, identity, Plane::Learning);
+        let transport = hosts.dial(identity, Plane::Learning, &[1]);
         timeout(TIMEOUT, transport.ready(&[HOST])).await.unwrap();
         for (tag, request) in &requests {
             let frame = Frame::new(*tag, "").with_segment(request.to_string().into());
@@ -113,7 +101,7 @@ async fn a_trainer_can_neither_vote_nor_use_the_store_nor_read_what_was_not_sent
         transport.close().await;
     }
 
-    let transport = dial(&hosts, trainer, Plane::Replication);
+    let transport = hosts.dial(trainer, Plane::Replication, &[1]);
     timeout(TIMEOUT, transport.refusals().wait_for(|refusals| refusals.by_peers > 0)).await.unwrap().unwrap();
     assert!(transport.connected().borrow().is_empty());
 }

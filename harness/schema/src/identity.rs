@@ -16,9 +16,6 @@ pub fn trainers_of(plan: &Plan) -> impl Iterator<Item = NodeId> + use<> {
     (1..=count).map(|number| NodeId(TRAINER_BASE + u64::from(number)))
 }
 
-/// The run's name in its certificates. It need not be unique, because every run has its own certificate
-/// authority.
-const RUN_NAME: &str = "run";
 const SHARED_SECRET: &str = "shared_secret";
 
 /// One node's credentials, including the private key, as an opaque value. Its `Debug` output is redacted.
@@ -50,21 +47,18 @@ impl Identity {
     }
 }
 
-/// A function that creates the credentials of a run: one identity per node, signed by a certificate authority
-/// that is then discarded.
+/// A function that creates the credentials of a run: one identity per node.
 pub type Issue = fn(&[NodeId]) -> anyhow::Result<BTreeMap<NodeId, Identity>>;
 
-/// Creates a new certificate authority and uses it to issue an identity for each of `nodes`.
+/// Creates an identity with a new key for each of `nodes`.
 ///
 /// # Errors
-/// If a certificate cannot be created.
+/// If the system provides no random numbers.
 pub fn issue(nodes: &[NodeId]) -> anyhow::Result<BTreeMap<NodeId, Identity>> {
-    let authority = transport::Authority::new(RUN_NAME)?;
-    let public_keys = authority.public_keys(nodes)?;
+    let keys = transport::KeySet::generate(nodes.iter().copied())?;
     let secret: String = transport::secret()?.iter().map(|byte| format!("{byte:02x}")).collect();
     let encode = |node: &NodeId| {
-        let identity = authority.issue(*node)?.with_public_keys(public_keys.clone());
-        let mut identity = serde_json::to_value(identity)?;
+        let mut identity = serde_json::to_value(keys.identity(*node))?;
         identity[SHARED_SECRET] = secret.clone().into();
         Ok((*node, Identity(identity)))
     };

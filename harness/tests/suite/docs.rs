@@ -76,6 +76,28 @@ fn every_test_that_the_table_of_failures_names_exists() {
     assert!(count >= 64, "{count} tests are named");
 }
 
+#[test]
+fn every_test_that_the_security_page_names_exists() {
+    let folders = [
+        "daemon/tests/operations",
+        "daemon/tests/serve",
+        "harness/tests/suite",
+        "python/tests",
+        "replication/tests/transport",
+    ];
+    let files = folders.into_iter().flat_map(|folder| fs::read_dir(root().join(folder)).unwrap());
+    let sources: String = files.filter_map(|file| fs::read_to_string(file.unwrap().path()).ok()).collect();
+
+    let page = fs::read_to_string(root().join("SECURITY.md")).unwrap();
+    let last_cells = page.lines().filter_map(|line| line.strip_suffix("` |")?.rsplit("| `").next());
+    let tests: Vec<&str> = last_cells.flat_map(|cell| cell.split("`, `")).collect();
+
+    assert!(tests.len() >= 20, "{tests:?}");
+    for test in tests {
+        assert!(sources.contains(&format!(" {test}(")), "there is no test {test}");
+    }
+}
+
 /// Returns the Markdown files in a folder of the repository.
 fn documents(folder: &str) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(root().join(folder))

@@ -98,7 +98,7 @@ impl Addresses {
 pub struct LearningPlane {
     /// Whether nodes connect to each other on this plane.
     pub peers: bool,
-    /// Whether nodes accept connections from clients, which have their own certificates.
+    /// Whether nodes accept connections from clients, which have their own key.
     pub clients: bool,
     /// Limit on the body of a frame, in bytes.
     pub max_body_bytes: u64,
@@ -284,6 +284,13 @@ impl Planes {
             Plane::Learning => sockets.learning.failure(peer),
             Plane::Replication => sockets.replication.failure(peer),
         }
+    }
+
+    /// Waits until a [stranger](crate::net::transport::quic::Refusals::stranger) has dialled the replication plane,
+    /// and returns its address. Returns `None` with [`Network::Provided`].
+    pub async fn stranger(&self) -> Option<SocketAddr> {
+        let mut refusals = self.sockets.as_deref()?.replication.refusals();
+        refusals.wait_for(|refusals| refusals.stranger.is_some()).await.ok()?.stranger
     }
 
     /// Returns the traffic of the liveness connections so far.

@@ -431,7 +431,7 @@ impl Context {
         Refusal(reason)
     }
 
-    /// Checks that `from`, the node in the sender's certificate, is the leader or candidate of `epoch`, and that
+    /// Checks that `from`, the authenticated sender, is the leader or candidate of `epoch`, and that
     /// incrementing the counter of `epoch` cannot overflow.
     ///
     /// # Errors

@@ -11,7 +11,7 @@ use protocols::gossip::Thousandths;
 use protocols::{Gossip, Ledger, Local, Raft, RaftSubset};
 use redb::backends::InMemoryBackend;
 use replication::net::transport::Transport;
-use replication::net::transport::identity::{Authority, Plane};
+use replication::net::transport::identity::{KeySet, Plane};
 use replication::net::transport::quic::{QuicConfig, QuicTransport};
 pub(crate) use replication::testkit::cluster::ChannelCluster;
 use replication::testkit::cluster::site;
@@ -81,13 +81,12 @@ impl QuicCluster {
     }
 
     async fn start_with(backend: StoreConfig, storage: impl Fn() -> Option<Storage>) -> Self {
-        let authority = Authority::new("conformance").unwrap();
-        let keys = authority.public_keys(&five()).unwrap();
+        let keys = KeySet::generate(five()).unwrap();
         let cuts = Cuts::default();
         let mut transports = BTreeMap::new();
         for node in five() {
             let bind: SocketAddr = "127.0.0.1:0".parse().unwrap();
-            let identity = authority.issue(node).unwrap().with_public_keys(keys.clone());
+            let identity = keys.identity(node).unwrap();
             let mut quic = QuicConfig::new(identity, Plane::Replication, bind);
             quic.wrap_socket = Some(cuts.wrapper());
             quic.control_idle_timeout = Duration::from_secs(2);

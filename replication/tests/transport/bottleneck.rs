@@ -14,7 +14,7 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use replication::NodeId;
-use replication::net::transport::identity::{Authority, Plane};
+use replication::net::transport::identity::{KeySet, Plane};
 use replication::net::transport::quic::{QuicConfig, QuicTransport};
 use replication::net::transport::{Class, Frame, Lane, Transport};
 use tokio::sync::mpsc;
@@ -173,7 +173,7 @@ impl Cluster {
             inboxes: BTreeMap::new(),
         }));
 
-        let authority = Authority::new("test").unwrap();
+        let keys = KeySet::generate(ids(count)).unwrap();
         let bind = |id| {
             let bottleneck = bottleneck.clone();
             let config = QuicConfig {
@@ -182,7 +182,7 @@ impl Cluster {
                 // Probes for exited processes would use real sockets.
                 probe_after: Duration::from_secs(3600),
                 wrap_socket: Some(Arc::new(move |real| Arc::new(Socket::new(real, bottleneck.clone())))),
-                ..QuicConfig::new(authority.issue(id).unwrap(), Plane::Replication, localhost())
+                ..QuicConfig::new(keys.identity(id).unwrap(), Plane::Replication, localhost())
             };
             QuicTransport::bind(config).unwrap()
         };

@@ -1,4 +1,4 @@
-//! Tests of what is specific to QUIC: certificates, invalid bytes, sockets, and the traffic overhead of
+//! Tests of what is specific to QUIC: keys, invalid bytes, sockets, and the traffic overhead of
 //! sending to many peers at once.
 
 use std::collections::BTreeMap;
@@ -9,10 +9,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
+use quinn::rustls::client::AlwaysResolvesClientRawPublicKeys;
+use quinn::rustls::sign::CertifiedKey;
 use quinn::{ClientConfig, Connection, Endpoint, SendStream, VarInt};
 use replication::NodeId;
 use replication::net::transport::frame::{self, Decoder, FrameError, HEADER_BYTES, MAX_HEAD_BYTES, Status};
-use replication::net::transport::identity::{Authority, Identity, Plane};
+use replication::net::transport::identity::{Identity, KeySet, Plane, generate_key, server_name};
 use replication::net::transport::quic::{
     BindError, MAX_BULK_MESH, QuicConfig, QuicTransport, Refusals, SOCKET_BUFFER_BYTES,
 };
@@ -21,8 +23,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::support::{
-    Actor, ECHO, HANG, IDLE, MAX_BODY_BYTES, MEASURE, Mesh, QuicNetwork, body, close_all, ids, localhost,
-    quic_config, within,
+    Actor, ECHO, HANG, IDLE, MAX_BODY_BYTES, MEASURE, Mesh, NO_PEER, QuicNetwork, body, close_all, ids,
+    localhost, quic_config, within,
 };
 
 /// IPv4 and UDP headers of a datagram.
@@ -46,7 +48,7 @@ pub(crate) async fn dial(
     Ok((endpoint, connection))
 }
 
-/// Opens a plain quinn connection to the node `to` with a valid certificate, and sends the greeting that the
+/// Opens a plain quinn connection to the node `to` with a valid key, and sends the greeting that the
 /// transport expects first on every connection.
 pub(crate) async fn greeted(
     identity: &Identity,
@@ -55,12 +57,14 @@ pub(crate) async fn greeted(
     lane: Lane,
 ) -> (Endpoint, Connection) {
     let config = identity.client_config(Plane::Replication, lane).unwrap();
-    let (endpoint, connection) = dial(config, addr, &identity.name_of(to)).await.unwrap();
-    let greeting =
-        [&frame::MAGIC[..], &[frame::VERSION], &7_u64.to_be_bytes(), &1_u64.to_be_bytes()].concat();
-    let answer = exchange(&connection, &greeting).await;
-    assert_eq!(answer.len(), greeting.len());
+    let (endpoint, connection) = dial(config, addr, &server_name(to)).await.unwrap();
+    let answer = exchange(&connection, &greeting()).await;
+    assert_eq!(answer.len(), greeting().len());
     (endpoint, connection)
+}
+
+fn greeting() -> Vec<u8> {
+    [&frame::MAGIC[..], &[frame::VERSION], &7_u64.to_be_bytes(), &1_u64.to_be_bytes()].concat()
 }
 
 pub(crate) async fn exchange(connection: &Connection, bytes: &[u8]) -> Vec<u8> {
@@ -89,13 +93,13 @@ fn one_node() -> (QuicNetwork, Arc<QuicTransport>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_without_certificate_is_refused() {
+async fn a_client_without_a_key_is_refused() {
     let (network, transport) = one_node();
     let mut refusals = transport.refusals();
-    let identity = network.authority.issue(NodeId(1)).unwrap();
+    let identity = network.keys.identity(NodeId(1)).unwrap();
     let mut config = identity.client_config(Plane::Replication, Lane::Control).unwrap();
     config.client_auth_cert_resolver = Arc::new(NoCertificate);
-    if let Ok((_endpoint, connection)) = dial(config, transport.local_addr(), "node-2.test").await {
+    if let Ok((_endpoint, connection)) = dial(config, transport.local_addr(), "node-2").await {
         within("the connection to be closed", connection.closed()).await;
     }
     refused(&mut refusals, "certificate").await;
@@ -126,15 +130,14 @@ async fn unanswered_connection_attempts_are_counted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_reason_for_a_failed_connection_is_known_until_it_succeeds() {
-    use replication::net::transport::identity::Authority;
     use replication::net::transport::quic::{ConnectFailure, QuicConfig};
 
-    let [ours, theirs] = [1, 2].map(|byte| Authority::shared("test", &[byte; 32]).unwrap());
-    let bind = |authority: &Authority, node, plane| {
-        QuicTransport::bind(QuicConfig::new(authority.issue(NodeId(node)).unwrap(), plane, localhost()))
+    let [ours, theirs] = [1, 2].map(|_| KeySet::generate(ids(3)).unwrap());
+    let bind = |keys: &KeySet, node, plane| {
+        QuicTransport::bind(QuicConfig::new(keys.identity(NodeId(node)).unwrap(), plane, localhost()))
             .unwrap()
     };
-    // Both peers must be refused. Node 2 has a certificate from another authority, and node 3 is on the other
+    // Both peers must be refused. Node 2 has another key, and node 3 is on the other
     // plane. Node 3 also covers the case of a wrong wire version, because the plane and the version are both
     // checked through the TLS application protocol name (ALPN).
     let own = bind(&ours, 1, Plane::Replication);
@@ -144,21 +147,56 @@ async fn the_reason_for_a_failed_connection_is_known_until_it_succeeds() {
     own.set_peers(peers.into()).unwrap();
     let failures = async {
         while [2, 3].map(|node| own.failure(NodeId(node)))
-            != [Some(ConnectFailure::Certificate), Some(ConnectFailure::Protocol)]
+            != [Some(ConnectFailure::WrongKey), Some(ConnectFailure::Protocol)]
         {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     within("both reasons", failures).await;
-    own.reconfigure(ours.issue(NodeId(1)).unwrap().also_trusting(&theirs), peers.into()).unwrap();
-    stranger
-        .reconfigure(
-            theirs.issue(NodeId(2)).unwrap().also_trusting(&ours),
-            [(NodeId(1), own.local_addr())].into(),
-        )
-        .unwrap();
+    stranger.reconfigure(ours.identity(NodeId(2)).unwrap(), [(NodeId(1), own.local_addr())].into()).unwrap();
     within("a connection", own.ready(&[NodeId(2)])).await;
     assert_eq!(own.failure(NodeId(2)), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn knowing_a_public_key_is_not_enough_to_connect() {
+    let (network, transport) = one_node();
+    let config_of = |node| {
+        let identity = network.keys.identity(NodeId(node)).unwrap();
+        identity.client_config(Plane::Replication, Lane::Control).unwrap()
+    };
+    let key_of = |node| config_of(node).client_auth_cert_resolver.resolve(&[], &[]).unwrap();
+
+    // Node 3 presents the public key of node 1.
+    let mismatched = CertifiedKey::new(key_of(1).cert.clone(), key_of(3).key.clone());
+    let mut config = config_of(3);
+    config.client_auth_cert_resolver = Arc::new(AlwaysResolvesClientRawPublicKeys::new(mismatched.into()));
+    let _dialled = dial(config, transport.local_addr(), "node-2").await;
+
+    refused(&mut transport.refusals(), "BadSignature").await;
+    transport.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replacing_a_key_closes_its_connections_including_unfinished_ones() {
+    let (network, transport) = one_node();
+    let old = network.keys.identity(NodeId(1)).unwrap();
+    let config = old.client_config(Plane::Replication, Lane::Control).unwrap();
+    let (_endpoint, unfinished) = dial(config, transport.local_addr(), "node-2").await.unwrap();
+    let (_endpoint, established) = greeted(&old, transport.local_addr(), NodeId(2), Lane::Bulk).await;
+
+    let mut identity = network.keys.identity(NodeId(2)).unwrap();
+    identity.public_keys.insert(NodeId(1), generate_key().unwrap().public_key());
+    transport.reconfigure(identity, [(NodeId(1), localhost())].into()).unwrap();
+    if let Ok((mut send, _)) = unfinished.open_bi().await {
+        let _ = send.write_all(&greeting()).await;
+    }
+
+    for connection in [established, unfinished] {
+        let reason = within("the connection to be closed", connection.closed()).await;
+        assert!(reason.to_string().contains(" a peer"), "{reason}");
+    }
+    transport.close().await;
 }
 
 #[derive(Debug)]
@@ -173,17 +211,21 @@ impl quinn::rustls::client::ResolvesClientCert for NoCertificate {
         None
     }
 
+    fn only_raw_public_keys(&self) -> bool {
+        true
+    }
+
     fn has_certs(&self) -> bool {
         false
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_of_different_authorities_refuse_each_other() {
+async fn nodes_of_different_clusters_refuse_each_other() {
     let transports: Vec<_> = ids(2)
         .into_iter()
         .map(|id| {
-            let identity = Authority::new("test").unwrap().issue(id).unwrap();
+            let identity = KeySet::generate([1, 2].map(NodeId)).unwrap().identity(id).unwrap();
             QuicTransport::bind(quic_config(identity, localhost())).unwrap()
         })
         .collect();
@@ -192,7 +234,7 @@ async fn nodes_of_different_authorities_refuse_each_other() {
         transport.set_peers(addrs.clone()).unwrap();
     }
     for transport in &transports {
-        refused(&mut transport.refusals(), "certificate").await;
+        refused(&mut transport.refusals(), "unknown key").await;
         let both = |refusals: &Refusals| refusals.connections + refusals.by_peers > 1;
         drop(within("both refusals", transport.refusals().wait_for(both)).await);
     }
@@ -201,15 +243,15 @@ async fn nodes_of_different_authorities_refuse_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dialled_node_with_another_nodes_certificate_is_refused() {
+async fn a_dialled_node_with_another_nodes_key_is_refused() {
     let mut network = QuicNetwork::new(ids(5));
     let one = network.open(NodeId(1));
     let five = network.open(NodeId(5));
     // Tell node 1 that node 4 is at node 5's address. Node 1 must refuse the connection, because the
-    // certificate names the wrong node.
+    // key belongs to the wrong node.
     one.set_peers([(NodeId(4), five.local_addr())].into()).unwrap();
     five.set_peers([(NodeId(1), one.local_addr())].into()).unwrap();
-    refused(&mut one.refusals(), "certificate").await;
+    refused(&mut one.refusals(), "unknown key").await;
     assert!(one.refusals().borrow().connections > 0);
     assert!(!one.is_live(NodeId(4), Lane::Control));
     close_all([one, five]).await;
@@ -219,10 +261,10 @@ async fn a_dialled_node_with_another_nodes_certificate_is_refused() {
 async fn a_client_with_this_nodes_own_or_a_strangers_id_is_refused() {
     let (network, transport) = one_node();
     let mut refusals = transport.refusals();
-    for (id, words) in [(2, "which is this node"), (77, "does not belong to a peer")] {
-        let identity = network.authority.issue(NodeId(id)).unwrap();
+    for (id, words) in [(2, "which is this node"), (NO_PEER.0, "does not belong to a peer")] {
+        let identity = network.keys.identity(NodeId(id)).unwrap();
         let config = identity.client_config(Plane::Replication, Lane::Control).unwrap();
-        let dialled = dial(config, transport.local_addr(), "node-2.test").await;
+        let dialled = dial(config, transport.local_addr(), "node-2").await;
         let (_endpoint, connection) = dialled.unwrap();
         let reason = within("the connection to be closed", connection.closed()).await;
         assert!(reason.to_string().contains(words), "{reason}");
@@ -236,12 +278,12 @@ async fn a_client_with_this_nodes_own_or_a_strangers_id_is_refused() {
 async fn another_plane_or_protocol_version_is_refused() {
     let (network, transport) = one_node();
     let mut refusals = transport.refusals();
-    let identity = network.authority.issue(NodeId(1)).unwrap();
+    let identity = network.keys.identity(NodeId(1)).unwrap();
     let other_plane = identity.client_config(Plane::Learning, Lane::Control).unwrap();
     let mut other_version = identity.client_config(Plane::Replication, Lane::Control).unwrap();
     other_version.alpn_protocols = vec![b"checkpoint-replication/99/control".to_vec()];
     for (count, config) in (1..).zip([other_plane, other_version]) {
-        let dialled = dial(config, transport.local_addr(), "node-2.test").await;
+        let dialled = dial(config, transport.local_addr(), "node-2").await;
         assert!(dialled.is_err(), "{dialled:?}");
         drop(within("the refusal", refusals.wait_for(|refusals| refusals.connections == count)).await);
         refused(&mut refusals, "protocol").await;
@@ -252,9 +294,9 @@ async fn another_plane_or_protocol_version_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_version_in_the_greeting_is_reported() {
     let (network, transport) = one_node();
-    let identity = network.authority.issue(NodeId(1)).unwrap();
+    let identity = network.keys.identity(NodeId(1)).unwrap();
     let config = identity.client_config(Plane::Replication, Lane::Control).unwrap();
-    let (_endpoint, connection) = dial(config, transport.local_addr(), "node-2.test").await.unwrap();
+    let (_endpoint, connection) = dial(config, transport.local_addr(), "node-2").await.unwrap();
     let (mut send, _recv) = connection.open_bi().await.unwrap();
     send.write_all(&[&frame::MAGIC[..], &[99; 17]].concat()).await.unwrap();
     send.finish().unwrap();
@@ -270,7 +312,7 @@ async fn another_version_in_the_greeting_is_reported() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_is_refused_and_the_connection_stays_open() {
     let (network, transport) = one_node();
-    let identity = network.authority.issue(NodeId(1)).unwrap();
+    let identity = network.keys.identity(NodeId(1)).unwrap();
     let (_endpoint, connection) = greeted(&identity, transport.local_addr(), NodeId(2), Lane::Bulk).await;
     let good =
         frame::encode(Status::Request, Class::Blob, &Frame::new(ECHO, "still here"), 0).unwrap().concat();
@@ -309,9 +351,9 @@ async fn garbage_is_refused_and_the_connection_stays_open() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frame_with_a_flipped_bit_is_never_accepted() {
-    let authority = Authority::new("test").unwrap();
+    let keys = KeySet::generate([1, 2].map(NodeId)).unwrap();
     let bind = |id| {
-        let config = quic_config(authority.issue(NodeId(id)).unwrap(), localhost());
+        let config = quic_config(keys.identity(NodeId(id)).unwrap(), localhost());
         let corruption = config.corruption.clone();
         (QuicTransport::bind(config).unwrap(), corruption)
     };
@@ -346,8 +388,8 @@ async fn a_frame_with_a_flipped_bit_is_never_accepted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_invalid_response_interrupts_the_request() {
-    let authority = Authority::new("test").unwrap();
-    let [honest, faulty] = [1, 2].map(|id| authority.issue(NodeId(id)).unwrap());
+    let keys = KeySet::generate([1, 2].map(NodeId)).unwrap();
+    let [honest, faulty] = [1, 2].map(|id| keys.identity(NodeId(id)).unwrap());
     let transport = QuicTransport::bind(quic_config(honest, localhost())).unwrap();
     transport.set_peers([(NodeId(2), SocketAddr::from(([127, 0, 0, 1], 9)))].into()).unwrap();
     let (_endpoint, connection) = greeted(&faulty, transport.local_addr(), NodeId(1), Lane::Control).await;
@@ -374,7 +416,7 @@ async fn an_invalid_response_interrupts_the_request() {
 async fn the_error_for_an_occupied_port_names_it() {
     let (network, transport) = one_node();
     let addr = transport.local_addr();
-    let identity = network.authority.issue(NodeId(1)).unwrap();
+    let identity = network.keys.identity(NodeId(1)).unwrap();
     let error = QuicTransport::bind(QuicConfig::new(identity, Plane::Replication, addr)).unwrap_err();
     assert!(matches!(error, BindError::AddressInUse { addr: named } if named == addr), "{error}");
     let text = error.to_string();
@@ -446,8 +488,8 @@ async fn crossing_connections_settle_on_one() {
 
 /// Starts node 2. Also returns the raw endpoint and the identity with which the test plays node 1.
 fn dialling_a_test() -> (Arc<QuicTransport>, Endpoint, Identity) {
-    let authority = Authority::new("test").unwrap();
-    let [lower, higher] = [1, 2].map(|id| authority.issue(NodeId(id)).unwrap());
+    let keys = KeySet::generate([1, 2].map(NodeId)).unwrap();
+    let [lower, higher] = [1, 2].map(|id| keys.identity(NodeId(id)).unwrap());
     let tls = lower.server_config(Plane::Replication).unwrap();
     let server = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).unwrap()));
     let endpoint = Endpoint::server(server, localhost()).unwrap();

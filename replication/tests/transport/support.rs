@@ -18,7 +18,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use replication::NodeId;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::net::transport::identity::{Authority, Identity, Plane};
+use replication::net::transport::identity::{Identity, KeySet, Plane};
 use replication::net::transport::quic::{QuicConfig, QuicTransport, SOCKET_BUFFER_BYTES};
 use replication::net::transport::{Frame, Handler, Refusal, Transport};
 use tokio::sync::watch;
@@ -221,11 +221,13 @@ impl Mesh {
 /// Maximum size of a message body in these tests.
 pub(crate) const MAX_BODY_BYTES: u64 = 64 * 1024 * 1024;
 
+/// The highest node whose key every endpoint knows. It is nobody's peer.
+pub(crate) const NO_PEER: NodeId = NodeId(77);
+
 /// A set of QUIC endpoints on 127.0.0.1. A test can silence an endpoint, which then drops all its datagrams.
 pub(crate) struct QuicNetwork {
     pub(crate) ids: Vec<NodeId>,
-    pub(crate) authority: Authority,
-    identities: BTreeMap<NodeId, Identity>,
+    pub(crate) keys: KeySet,
     pub(crate) transports: BTreeMap<NodeId, Arc<QuicTransport>>,
     addrs: BTreeMap<NodeId, SocketAddr>,
     silences: BTreeMap<NodeId, Arc<AtomicBool>>,
@@ -238,9 +240,8 @@ pub(crate) struct QuicNetwork {
 impl QuicNetwork {
     pub(crate) fn new(ids: Vec<NodeId>) -> Self {
         Self {
+            keys: KeySet::generate((1..=NO_PEER.0).map(NodeId)).unwrap(),
             ids,
-            authority: Authority::new("test").unwrap(),
-            identities: BTreeMap::new(),
             transports: BTreeMap::new(),
             addrs: BTreeMap::new(),
             silences: BTreeMap::new(),
@@ -255,7 +256,7 @@ impl QuicNetwork {
     pub(crate) fn open(&mut self, id: NodeId) -> Arc<QuicTransport> {
         let bind = self.addrs.get(&id).copied().unwrap_or_else(localhost);
         let silence = Arc::new(AtomicBool::new(false));
-        let identity = self.identities.entry(id).or_insert_with(|| self.authority.issue(id).unwrap()).clone();
+        let identity = self.keys.identity(id).unwrap();
         let mut config = quic_config(identity, bind);
         config.socket_buffer_bytes = self.socket_buffer_bytes;
         config.control_idle_timeout = self.idle_timeout;

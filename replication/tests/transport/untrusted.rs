@@ -9,7 +9,7 @@ use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream};
 use replication::NodeId;
 use replication::net::transport::frame::{self, HEADER_BYTES, Header, Status};
-use replication::net::transport::identity::{Identity, Plane};
+use replication::net::transport::identity::{Identity, Plane, server_name};
 use replication::net::transport::quic::{MAX_BULK_STREAMS, QuicConfig, QuicTransport};
 use replication::net::transport::{Budget, Class, Frame, Handler, Lane, Refusal, Transport, TransportError};
 use tokio::net::UdpSocket;
@@ -53,7 +53,7 @@ struct Host {
 impl Host {
     fn new(timeout: Duration) -> Self {
         let network = QuicNetwork::new(ids(5));
-        let config = QuicConfig::new(network.authority.issue(HOST).unwrap(), Plane::Replication, localhost());
+        let config = QuicConfig::new(network.keys.identity(HOST).unwrap(), Plane::Replication, localhost());
         let peers = ids(5).into_iter().map(|id| (id, localhost())).collect();
         let transport =
             QuicTransport::bind(QuicConfig { peers, handshake_timeout: NEVER, ..config }).unwrap();
@@ -64,7 +64,7 @@ impl Host {
     }
 
     fn identity(&self, node: u64) -> Identity {
-        self.network.authority.issue(NodeId(node)).unwrap()
+        self.network.keys.identity(NodeId(node)).unwrap()
     }
 
     async fn connect(&self, node: u64) -> (Endpoint, Connection) {
@@ -145,7 +145,7 @@ async fn a_peer_has_a_limited_number_of_connections() {
     let mut connections = Vec::new();
     for _ in 0..=CONNECTIONS {
         let config = identity.client_config(Plane::Replication, Lane::Bulk).unwrap();
-        connections.push(dial(config, host.transport.local_addr(), &identity.name_of(HOST)).await);
+        connections.push(dial(config, host.transport.local_addr(), &server_name(HOST)).await);
     }
 
     refused(&mut host.transport.refusals(), "node 2 has too many connections").await;
@@ -159,7 +159,7 @@ async fn abandon_handshake(host: &Host, identity: &Identity, ip: [u8; 4], valida
     let tls = identity.client_config(Plane::Replication, Lane::Bulk).unwrap();
     let config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     let endpoint = Endpoint::client(localhost()).unwrap();
-    let _connecting = endpoint.connect_with(config, relay.local_addr().unwrap(), &identity.name_of(HOST));
+    let _connecting = endpoint.connect_with(config, relay.local_addr().unwrap(), &server_name(HOST));
 
     let mut was_retried = false;
     let mut packet = [0; 2048];

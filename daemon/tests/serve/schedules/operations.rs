@@ -319,7 +319,7 @@ impl Operator {
                 Err(_) if works => break,
                 Err(RecoveryRefused::EnoughVoters) => break self.nemesis.await_checkpoints(&[node]).await,
                 Err(RecoveryRefused::Leader(other) | RecoveryRefused::NewerLog(other)) => node = other,
-                Err(RecoveryRefused::Unknown(other)) => panic!("node {other} is still starting"),
+                Err(unexpected) => panic!("{unexpected}"),
             }
         }
 

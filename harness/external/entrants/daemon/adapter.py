@@ -6,13 +6,16 @@ file: the bytes, the record, and the record's length.
 """
 
 import contextlib
-import hashlib
+import fcntl
 import http.client
 import ipaddress
 import itertools
 import json
 import os
+import pathlib
+import re
 import shutil
+import subprocess
 import sys
 
 sys.path.insert(0, "..")
@@ -66,21 +69,27 @@ class Daemon:
         path = os.path.join(request.dir, "cluster.toml")
         # The daemon maintains this file, so a restart must keep it.
         if not os.path.exists(path):
-            protocol.write_private(path, self.cluster_file(request))
+            shared = self.create_cluster(request)
+            shutil.copy(shared / f"node-{self.node}.key", request.dir)
+            protocol.write_private(path, self.with_options((shared / "cluster.toml").read_text(), request))
         return {"servers": [["checkpoint-store", "serve", "--node", str(self.node), "--listen", self.api]]}
 
-    def cluster_file(self, request):
-        lines = [
-            f'id = "{hashlib.sha256(request.secret.encode()).hexdigest()[:16]}"',
-            f'secret = "{request.secret}"',
-            f"replication_port = {request.ports['replication']}",
-            f"learning_port = {request.ports['learning']}",
-            "[store]",
-            f"election_timeout_ms = [{request.lease_ms // 2}, {request.lease_ms}]",
-        ]
-        for node in request.nodes:
-            lines += ["[[host]]", f"node = {node['node']}", f'address = "{node["address"]}"']
-        return "\n".join(lines) + "\n"
+    def create_cluster(self, request):
+        """Returns the folder with the cluster file and the keys, which the first node writes."""
+        shared = pathlib.Path(request.shared_dir)
+        with open(shared / "cluster.lock", "w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not (shared / "cluster.toml").exists():
+                command = ["checkpoint-store", "cluster", *(node["address"] for node in request.nodes)]
+                subprocess.run(command, cwd=shared, check=True, stdout=subprocess.DEVNULL)
+        return shared
+
+    def with_options(self, text, request):
+        for plane in ("replication", "learning"):
+            text = re.sub(rf"{plane}_port = \d+", f"{plane}_port = {request.ports[plane]}", text)
+
+        timeout = f"election_timeout_ms = [{request.lease_ms // 2}, {request.lease_ms}]"
+        return text.replace("[store]\n", f"[store]\n{timeout}\n")
 
     def open(self, request):
         return contextlib.closing(http.client.HTTPConnection(self.api, timeout=request.left_s()))

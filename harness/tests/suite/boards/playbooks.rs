@@ -89,10 +89,15 @@ impl Stage {
         let binary = self.testbed.path("checkpoint-store");
         fs::write(&cluster, "id = 'boards'\n").unwrap();
         fs::write(&binary, "#!/bin/sh\n").unwrap();
+        for node in 1..=self.boards {
+            fs::write(self.testbed.path(&format!("node-{node}.key")), "").unwrap();
+        }
         let options = "--monitor 0.0.0.0:9466";
         let serve = json!({"ansible_service_mgr": "none", "cluster": cluster, "binary": binary, "serve_options": options});
         self.play("serve.yml", &serve);
         let copied = self.testbed.relative_to(1, "/var/lib/checkpoint-store/cluster.toml");
+        assert!(copied.with_file_name("node-1.key").exists());
+        assert!(!copied.with_file_name("node-2.key").exists());
         assert_eq!(fs::read(copied).unwrap(), fs::read(cluster).unwrap());
         let installed = self.testbed.relative_to(1, "/usr/local/bin/checkpoint-store");
         assert_eq!(fs::read(installed).unwrap(), fs::read(binary).unwrap());

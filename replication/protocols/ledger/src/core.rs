@@ -266,7 +266,7 @@ mod tests {
 
     use replication::acknowledged::Acknowledged;
     use replication::checkpoint::Digest;
-    use replication::net::transport::identity::Authority;
+    use replication::net::transport::identity::KeySet;
 
     use super::*;
     use crate::chain::Chain;
@@ -283,12 +283,11 @@ mod tests {
     impl Members {
         fn new() -> Self {
             let nodes: BTreeSet<NodeId> = (1..=MEMBERS).map(NodeId).collect();
-            let authority = Authority::new("core").unwrap();
-            let keys = authority.public_keys(&nodes.iter().copied().collect::<Vec<_>>()).unwrap();
+            let keys = KeySet::generate(nodes.clone()).unwrap();
             let chain = Chain::bootstrap(nodes.clone(), None, Acknowledged::new(8));
             let core = |node: NodeId| {
-                let identity = authority.issue(node).unwrap().with_public_keys(keys.clone());
-                Core::new(node, chain.turns(), Arc::new(identity.keyring().unwrap()))
+                let identity = keys.identity(node).unwrap();
+                Core::new(node, chain.turns(), Arc::new(identity.keyring()))
             };
             let cores = nodes.into_iter().map(core).collect();
             Self { chain, cores }

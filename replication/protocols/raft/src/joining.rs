@@ -11,7 +11,7 @@
 //! A leaving node transfers leadership if it leads, then repeats its request until it is no longer a member.
 //! Each step is derived from the current membership, so a new leader resumes where its predecessor stopped.
 //!
-//! A request applies to the node named in the sender's certificate, so a node can only add or remove itself.
+//! A request applies to its authenticated sender, so a node can only add or remove itself.
 //! Followers reply with the current leader and do not forward requests.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -338,7 +338,7 @@ pub(crate) struct Inbox {
 
 impl Inbox {
     /// Checks that the sender does not impersonate another node. The leader or candidate named in `vote` must
-    /// be `from`, the node in the sender's certificate. Also checks that the term is in range.
+    /// be `from`, the authenticated sender. Also checks that the term is in range.
     fn authentic(&self, vote: &Vote, from: NodeId) -> Result<(), Refusal> {
         let claimed = NodeId(vote.leader_id.voted_for);
         let reason = if claimed != from {

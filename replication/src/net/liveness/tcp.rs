@@ -1,8 +1,8 @@
-//! Liveness connections over TCP and TLS, authenticated with the cluster's certificates. When a process exits
+//! Liveness connections over TCP and TLS, authenticated with the nodes' keys. When a process exits
 //! for any reason, the kernel closes its connections, and its peers notice within a round trip.
 //!
 //! A connection carries a single byte, with which the accepting node confirms that it has verified the peer's
-//! certificate. Every node listens on its replication plane address and keeps only the newest connection from
+//! key. Every node listens on its replication plane address and keeps only the newest connection from
 //! each peer.
 
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::{Liveness, LivenessCount};
 use crate::checkpoint::NodeId;
-use crate::net::transport::identity::{Identity, IdentityError};
+use crate::net::transport::identity::{Identity, IdentityError, PublicKey, server_name};
 
 /// Timeout of a connection attempt, and of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,7 +33,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(100);
 /// Limit on concurrent incoming handshakes.
 const MAX_HANDSHAKES: usize = 64;
-/// The byte with which the accepting node confirms that it has verified the peer's certificate.
+/// The byte with which the accepting node confirms that it has verified the peer's key.
 const ESTABLISHED: u8 = 1;
 
 /// An error of [`TcpLiveness::bind`].
@@ -107,13 +107,18 @@ impl TcpLiveness {
         Ok(Arc::new(Self { local, routes, counters, listening, held }))
     }
 
-    /// Replaces the identity and the peers for future connections.
+    /// Replaces the identity and the peers, and closes the connections from former peers.
     pub(crate) fn reconfigure(
         &self,
         identity: Identity,
         peers: BTreeMap<NodeId, SocketAddr>,
     ) -> Result<(), IdentityError> {
-        *lock(&self.routes) = Routes::new(identity, peers)?;
+        let routes = Routes::new(identity, peers)?;
+        *lock(&self.routes) = routes.clone();
+
+        for (_, connection) in lock(&self.held).extract_if(.., |node, _| !routes.peers.contains_key(node)) {
+            connection.abort();
+        }
         Ok(())
     }
 
@@ -127,7 +132,7 @@ impl TcpLiveness {
     async fn once(&self, node: NodeId) -> io::Result<()> {
         let routes = lock(&self.routes).clone();
         let address = routes.peers.get(&node).copied().ok_or(io::ErrorKind::AddrNotAvailable)?;
-        let name = ServerName::try_from(routes.identity.name_of(node)).map_err(io::Error::other)?;
+        let name = ServerName::try_from(server_name(node)).map_err(io::Error::other)?;
 
         let connecting = async {
             let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
@@ -222,12 +227,12 @@ async fn accept(listener: &Listener, stream: TcpStream) -> io::Result<(NodeId, A
     stream.set_nodelay(true)?;
     let stream = Counting { stream, counters: listener.counters.clone() };
     let routes = lock(&listener.routes).clone();
-    let candidates: Vec<NodeId> = routes.peers.keys().copied().collect();
     let mut stream = routes.acceptor.accept(stream).await?;
     let (_, session) = stream.get_ref();
-    let certificate = session.peer_certificates().and_then(<[_]>::first);
-    let node = certificate.and_then(|certificate| routes.identity.whose(certificate, &candidates));
-    let node = node.ok_or_else(|| io::Error::other("the certificate does not belong to a peer"))?;
+    let key = session.peer_certificates().and_then(|presented| PublicKey::from_der(presented.first()?));
+    let node =
+        key.and_then(|key| routes.identity.owner_of(key)).filter(|node| routes.peers.contains_key(node));
+    let node = node.ok_or_else(|| io::Error::other("the key does not belong to a peer"))?;
     stream.write_u8(ESTABLISHED).await?;
     stream.flush().await?;
     Ok((node, stream))
@@ -306,13 +311,13 @@ impl AsyncWrite for Counting {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::transport::identity::Authority;
+    use crate::net::transport::identity::KeySet;
 
     const LIMIT: Duration = Duration::from_secs(30);
 
-    async fn node(authority: &Authority, node: u64, peers: &[(u64, SocketAddr)]) -> Arc<TcpLiveness> {
+    async fn node(keys: &KeySet, node: u64, peers: &[(u64, SocketAddr)]) -> Arc<TcpLiveness> {
         let peers = peers.iter().map(|(node, address)| (NodeId(*node), *address)).collect();
-        let identity = authority.issue(NodeId(node)).unwrap();
+        let identity = keys.identity(NodeId(node)).unwrap();
         TcpLiveness::bind(identity, "127.0.0.1:0".parse().unwrap(), peers).await.unwrap()
     }
 
@@ -331,9 +336,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_stays_open_until_its_node_closes() {
-        let authority = Authority::new("run").unwrap();
-        let aggregator = node(&authority, 1, &[(2, nowhere())]).await;
-        let worker = node(&authority, 2, &[(1, aggregator.local_addr())]).await;
+        let keys = KeySet::generate([1, 2, 9].map(NodeId)).unwrap();
+        let aggregator = node(&keys, 1, &[(2, nowhere())]).await;
+        let worker = node(&keys, 2, &[(1, aggregator.local_addr())]).await;
         let following = worker.clone();
         let ended = tokio::spawn(async move { following.ended(NodeId(1)).await });
         until("a connection", || worker.count().connections == 1 && aggregator.count().connections == 1)
@@ -349,12 +354,12 @@ mod tests {
 
     #[tokio::test]
     async fn unknown_nodes_are_refused() {
-        let authority = Authority::new("run").unwrap();
-        let other = Authority::new("run").unwrap();
-        let aggregator = node(&authority, 1, &[(2, nowhere())]).await;
+        let keys = KeySet::generate([1, 2, 9].map(NodeId)).unwrap();
+        let other = KeySet::generate([1, 2, 9].map(NodeId)).unwrap();
+        let aggregator = node(&keys, 1, &[(2, nowhere())]).await;
         for (stranger, whom) in [
             (node(&other, 2, &[(1, aggregator.local_addr())]).await, "of another run"),
-            (node(&authority, 9, &[(1, aggregator.local_addr())]).await, "that is not a peer"),
+            (node(&keys, 9, &[(1, aggregator.local_addr())]).await, "that is not a peer"),
         ] {
             let ended = stranger.once(NodeId(1)).await;
             assert!(ended.is_err(), "a node {whom} was accepted");
@@ -365,13 +370,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_is_retried_until_its_node_listens() {
-        let authority = Authority::new("run").unwrap();
-        let first = node(&authority, 1, &[(2, nowhere())]).await;
+        let keys = KeySet::generate([1, 2, 9].map(NodeId)).unwrap();
+        let first = node(&keys, 1, &[(2, nowhere())]).await;
         let address = first.local_addr();
-        let identity = authority.issue(NodeId(1)).unwrap();
+        let identity = keys.identity(NodeId(1)).unwrap();
         first.close();
         until("the port is free", || Arc::strong_count(&first) == 1 && first.listening.is_finished()).await;
-        let worker = node(&authority, 2, &[(1, address)]).await;
+        let worker = node(&keys, 2, &[(1, address)]).await;
         let following = worker.clone();
         let ended = tokio::spawn(async move { following.ended(NodeId(1)).await });
         let again = TcpLiveness::bind(identity, address, [(NodeId(2), nowhere())].into()).await.unwrap();

@@ -12,9 +12,11 @@ pub mod head;
 pub mod identity;
 #[cfg(feature = "conformance")]
 pub mod intercept;
+mod keys;
 pub mod quic;
 pub mod route;
 pub mod signer;
+mod verifier;
 
 use std::fmt;
 use std::sync::Arc;
@@ -227,7 +229,7 @@ pub struct Budget {
 /// Serves the requests that arrive at a [`Transport`].
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
-    /// Handles one request. `from` is authenticated by the peer's certificate. The future is dropped if the
+    /// Handles one request. `from` is authenticated by the peer's key. The future is dropped if the
     /// peer cancels the request.
     ///
     /// # Errors

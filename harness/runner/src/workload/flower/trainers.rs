@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::Context as _;
-use checkpoint_store::cluster::{Directory, Ports, TrainerFile, Trainers};
+use checkpoint_store::cluster::{TrainerFile, Trainers};
 use runtime::process::dependent_command;
-use runtime::workload::flower::app_in;
+use runtime::workload::flower::{app_in, directory_of};
 use schema::plan::workload::flower::Flower;
 use tokio::process::Child;
 
@@ -17,13 +17,6 @@ use crate::run::Controller;
 /// Starts the trainers, with their files in `scratch`. Dropping the result kills them.
 pub(super) fn start(run: &Controller, flower: &Flower, scratch: &Path) -> anyhow::Result<Vec<Child>> {
     let plan = &run.trial.plan;
-    let mut directory = Directory {
-        ports: Ports { replication: plan.replication_port, learning: plan.learning_port },
-        ..Directory::default()
-    };
-    for member in &plan.members {
-        directory.hosts.push((member.node, member.ip.to_string().parse().map_err(anyhow::Error::msg)?));
-    }
 
     let start = |number| {
         let name = format!("trainer-{number}");
@@ -32,7 +25,8 @@ pub(super) fn start(run: &Controller, flower: &Flower, scratch: &Path) -> anyhow
         let app = app_in(&home, flower, false)?;
         let file = home.join("trainer.toml");
         let identity = run.identity(Trainers::node(number))?.decode()?;
-        TrainerFile { directory: directory.clone(), identity }.write(&file, false)?;
+        let directory = directory_of(plan, &identity.public_keys)?;
+        TrainerFile { number, private_key: identity.private_key, directory }.write(&file, false)?;
         let log = File::create(run.recorder.node_log(Trainers::node(number)))?;
         let mut command = dependent_command(&std::env::current_exe()?, run.placement.clients_network()?);
         command

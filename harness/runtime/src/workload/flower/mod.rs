@@ -10,15 +10,17 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use async_trait::async_trait;
+use checkpoint_store::cluster::{Contact, Directory, Ports};
 use checkpoint_store::daemon::jobs_on;
 use checkpoint_store::flower::{self, App, Environment, Options, Participants, RunConfig, Runtime};
 use checkpoint_store::http::{self, Endpoint};
 use checkpoint_store::jobs::{self, Jobs, Readiness};
 use common::server::Access;
 use replication::NodeId;
+use replication::net::transport::identity::PublicKeys;
 use replication::net::transport::{Frame, Handler, Refusal};
-use schema::plan::WorkloadPlan;
 use schema::plan::workload::flower::Flower;
+use schema::plan::{Plan, WorkloadPlan};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use workloads::federated::Event;
@@ -74,8 +76,31 @@ pub fn app_in(home: &Path, flower: &Flower, is_stock: bool) -> anyhow::Result<Ap
     Ok(App::read(environment, dir, None, options)?)
 }
 
+/// Returns the hosts of `plan` as its training-only machines know them.
+///
+/// # Errors
+/// If `keys` lacks one of the hosts.
+pub fn directory_of(plan: &Plan, keys: &PublicKeys) -> anyhow::Result<Directory> {
+    let mut hosts = Vec::new();
+    for member in &plan.members {
+        hosts.push(Contact {
+            node: member.node,
+            address: member.ip.to_string().parse().map_err(anyhow::Error::msg)?,
+            public_key: *keys.get(&member.node).context("a node has no key")?,
+        });
+    }
+
+    Ok(Directory {
+        position: (0, 0),
+        voters: hosts.iter().take(plan.initial_members as usize).map(|host| host.node).collect(),
+        ports: Ports { replication: plan.replication_port, learning: plan.learning_port },
+        hosts,
+    })
+}
+
 /// Handles requests from other nodes.
 struct Peer {
+    directory: Directory,
     jobs: Arc<Jobs>,
     runtime: Arc<Runtime>,
 }
@@ -85,6 +110,7 @@ impl Handler for Peer {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         match request.tag {
             jobs::REQUEST_TAG => self.jobs.handle(from, request).await,
+            Directory::TAG => Ok(self.directory.response()),
             _ => self.runtime.handle(from, request).await,
         }
     }
@@ -143,7 +169,7 @@ pub(crate) async fn run(
             // No training message will mark the start of this node's work.
             reporter.begin();
         }
-        let (_participants, watched) = watch::channel(Participants { nodes, ..Participants::default() });
+        let (_participants, watched) = watch::channel(Participants { nodes });
         let log = Arc::new(|line: String| tracing::info!("{line}"));
         let gave_up = Arc::new(Notify::new());
         let giving_up = gave_up.clone();
@@ -153,10 +179,9 @@ pub(crate) async fn run(
             flower::Event::GaveUp => giving_up.notify_one(),
         });
         let (runtime, running) = loaded.start(jobs.clone(), watched, log, observer);
-        node.inner
-            .planes
-            .learning
-            .serve(flower::Gate::new(Arc::new(Peer { jobs, runtime: runtime.clone() })));
+        let directory = directory_of(plan, &start.identity.decode()?.public_keys)?;
+        let peer = Peer { directory, jobs, runtime: runtime.clone() };
+        node.inner.planes.learning.serve(flower::Gate::new(Arc::new(peer)));
         let report = async {
             gave_up.notified().await;
             let epoch = node.inner.store.aggregator().borrow().unwrap_or_default();

@@ -24,6 +24,8 @@ pub(super) mod code {
     pub(in super::super) const REFUSED: VarInt = VarInt::from_u32(2);
     pub(in super::super) const REPLACED: VarInt = VarInt::from_u32(3);
     pub(in super::super) const UNUSED: VarInt = VarInt::from_u32(4);
+    /// The reason is the generation of the revocation, in decimal.
+    pub(in super::super) const REVOKED: VarInt = VarInt::from_u32(5);
 }
 
 /// Returns whether the peer closed `connection` because it was unused. In that case the peer has not read any

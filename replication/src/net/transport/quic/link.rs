@@ -2,12 +2,12 @@
 //!
 //! ```text
 //!   dialler                                                      acceptor
-//!      | ------- TLS: I am node-1, this is .../control ---------->  | is the certificate that of a peer?
+//!      | ------- TLS: I am node-1, this is .../control ---------->  | is the key that of a peer?
 //!      | --- first stream: magic, version, incarnation, attempt --> | newer than the current connection?
 //!      | <------------- magic, version, incarnation --------------  | admitted; else closed with a code
 //! ```
 //!
-//! In TLS 1.3, the dialler's handshake completes before the acceptor has checked the dialler's certificate. A
+//! In TLS 1.3, the dialler's handshake completes before the acceptor has checked the dialler's key. A
 //! connection therefore counts as live only once the acceptor has answered the greeting.
 //!
 //! A node keeps control connections to all peers. In each pair, the node with the lower id dials immediately.
@@ -42,7 +42,7 @@ use super::socket::{BULK_WINDOW_BYTES, MAX_CONTROL_STREAMS};
 use super::stream::answer;
 use super::{ConnectFailure, Shared};
 use crate::checkpoint::NodeId;
-use crate::net::transport::identity::CLIENT;
+use crate::net::transport::identity::{CLIENT, PublicKey, server_name};
 use crate::net::transport::{Lane, frame};
 
 /// Default of [`QuicConfig::handshake_timeout`](super::QuicConfig::handshake_timeout).
@@ -84,6 +84,9 @@ const ALREADY_RUNNING: &str = "another process already runs as node";
 
 /// The TLS alert for peers without a common protocol (RFC 7301, section 3.2).
 const NO_APPLICATION_PROTOCOL: u8 = 120;
+
+/// The TLS alert for a key that is not accepted (RFC 8446, section 6.2).
+const UNKNOWN_CA: u8 = 48;
 
 /// The first message on a new connection. The dialling node sends it, and the accepting node responds with a
 /// greeting whose `attempt` is 0.
@@ -144,6 +147,10 @@ enum Failure {
     /// This node refused it.
     Refused(String),
     RefusedByPeer(String),
+    /// The accepting node has revoked the dialling node's key.
+    Revoked {
+        generation: u32,
+    },
     /// The TLS handshake failed with this alert.
     Tls {
         alert: u8,
@@ -175,6 +182,7 @@ impl fmt::Display for Failure {
             | Self::RefusedByPeer(reason)
             | Self::Tls { reason, .. }
             | Self::Lost(reason) => f.write_str(reason),
+            Self::Revoked { .. } => f.write_str("the key is revoked"),
             Self::Duplicate => f.write_str("duplicate connection"),
         }
     }
@@ -185,7 +193,8 @@ impl From<ConnectionError> for Failure {
         // QUIC carries TLS alerts as error codes from 0x100 on (RFC 9001, section 4.8).
         let tls = |code: u64, by_peer| {
             let alert = u8::try_from(code.checked_sub(0x100)?).ok()?;
-            Some(Self::Tls { alert, by_peer, reason: error.to_string() })
+            let reason = if alert == UNKNOWN_CA { "unknown key".into() } else { error.to_string() };
+            Some(Self::Tls { alert, by_peer, reason })
         };
 
         match &error {
@@ -200,6 +209,9 @@ impl From<ConnectionError> for Failure {
             }
             ConnectionError::ApplicationClosed(close) if close.error_code == code::REFUSED => {
                 Self::RefusedByPeer(String::from_utf8_lossy(&close.reason).into_owned())
+            }
+            ConnectionError::ApplicationClosed(close) if close.error_code == code::REVOKED => {
+                Self::Revoked { generation: String::from_utf8_lossy(&close.reason).parse().unwrap_or(0) }
             }
             ConnectionError::ConnectionClosed(close)
                 if let Some(failure) = tls(close.error_code.into(), true) =>
@@ -306,7 +318,7 @@ async fn dial(
 ) -> Result<(Link, Counting), Failure> {
     let addr = shared.address_of(peer).ok_or_else(|| Failure::Lost("no address".into()))?;
     let config = lock(&shared.routes).configs.dialling(lane, shared.handshakes.initial_rtt());
-    let name = shared.config.identity.name_of(peer);
+    let name = server_name(peer);
     let mut connecting =
         endpoint.connect_with(config, addr, &name).map_err(|error| Failure::Lost(error.to_string()))?;
 
@@ -348,8 +360,10 @@ async fn dial(
 }
 
 fn close_on(connection: &Connection, failure: &Failure) {
-    if let Failure::Refused(reason) = failure {
-        connection.close(code::REFUSED, reason.as_bytes());
+    match failure {
+        Failure::Refused(reason) => connection.close(code::REFUSED, reason.as_bytes()),
+        Failure::Revoked { generation } => connection.close(code::REVOKED, generation.to_string().as_bytes()),
+        _ => {}
     }
 }
 
@@ -389,6 +403,10 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
                         Admitted::Peer(entry, replaced, _slot) => serve(shared, entry, replaced).await,
                         Admitted::Client(link, counting) => serve_client(shared, link, counting).await,
                     }
+                }
+                Err(Failure::Tls { alert: UNKNOWN_CA, by_peer: false, reason }) => {
+                    shared.refusals.send_modify(|refusals| refusals.stranger = Some(addr));
+                    shared.refused_connection(addr, &reason);
                 }
                 Err(Failure::Refused(reason) | Failure::Tls { by_peer: false, reason, .. }) => {
                     shared.refused_connection(addr, &reason)
@@ -475,28 +493,43 @@ async fn refuse_second_process(shared: &Shared, link: &Link) -> Result<(), Failu
     Ok(())
 }
 
-/// Identifies the peer by its certificate, and the lane by the application protocol.
-fn identify(shared: &Shared, connection: &Connection) -> Result<(NodeId, Lane), Failure> {
-    let certificates = connection
-        .peer_identity()
-        .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok());
-    let certificate = certificates
-        .as_deref()
-        .and_then(|certificates| certificates.first())
-        .ok_or_else(|| Failure::refused("it has no certificate"))?;
+/// Returns the key with which the peer has authenticated itself.
+fn key_of(connection: &Connection) -> Option<PublicKey> {
+    let presented = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
+    PublicKey::from_der(presented.first()?)
+}
 
-    let mut candidates = shared.peers();
-    candidates.push(shared.local);
-    if shared.config.clients {
-        candidates.push(CLIENT);
+/// Returns the peer or client that owns `key`.
+fn peer_with(shared: &Shared, key: PublicKey) -> Result<NodeId, Failure> {
+    let routes = lock(&shared.routes);
+    let revoked = &routes.identity.revoked;
+    if revoked.keys.contains(&key) {
+        return Err(Failure::Revoked { generation: revoked.generation });
     }
-    let peer = match shared.config.identity.whose(certificate, &candidates) {
+
+    match routes.identity.owner_of(key) {
         Some(peer) if peer == shared.local => {
-            return Err(Failure::Refused(format!("it claims to be node {peer}, which is this node")));
+            Err(Failure::Refused(format!("it claims to be node {peer}, which is this node")))
         }
-        Some(peer) => peer,
-        None => return Err(Failure::refused("its certificate does not belong to a peer")),
-    };
+        Some(peer) if routes.peers.contains_key(&peer) => Ok(peer),
+        Some(CLIENT) if shared.config.clients => Ok(CLIENT),
+        _ => Err(Failure::refused("its key does not belong to a peer")),
+    }
+}
+
+/// Closes `link` unless its key is still that of a peer. Returns whether it is.
+fn check_key(shared: &Shared, link: &Link) -> bool {
+    let is_accepted = key_of(&link.connection).is_some_and(|key| shared.accepts(link.peer, key));
+    if !is_accepted {
+        link.connection.close(code::REFUSED, b"no longer a peer");
+    }
+    is_accepted
+}
+
+/// Identifies the peer by its key, and the lane by the application protocol.
+fn identify(shared: &Shared, connection: &Connection) -> Result<(NodeId, Lane), Failure> {
+    let key = key_of(connection).ok_or_else(|| Failure::refused("it has no key"))?;
+    let peer = peer_with(shared, key)?;
 
     let protocol = connection
         .handshake_data()
@@ -514,6 +547,12 @@ fn identify(shared: &Shared, connection: &Connection) -> Result<(NodeId, Lane), 
 /// the previous connection to the peer.
 async fn serve(shared: Arc<Shared>, entry: PoolEntry, replaced: Option<Link>) {
     let link = &entry.link;
+    // The key may have been revoked since the handshake, whose end the peer can delay.
+    let mut reconfigured = shared.reconfigured.subscribe();
+    if !check_key(&shared, link) {
+        return;
+    }
+
     lock(&shared.failures).remove(&link.peer);
     tracing::debug!(peer = %link.peer, lane = ?link.lane, dialled_by = %link.origin.dialled_by, "connected");
 
@@ -529,6 +568,11 @@ async fn serve(shared: Arc<Shared>, entry: PoolEntry, replaced: Option<Link>) {
     let reason = loop {
         tokio::select! {
             () = &mut silence, if is_watched => break ConnectionError::TimedOut,
+            Ok(()) = reconfigured.changed() => {
+                if !check_key(&shared, link) {
+                    break ConnectionError::LocallyClosed;
+                }
+            }
             // Read and discard the peer's one-byte pings. QUIC has already acknowledged them.
             Ok(_) = link.connection.read_datagram() => {}
             stream = link.connection.accept_bi() => match stream {
@@ -605,7 +649,9 @@ impl Shared {
     fn failed(&self, peer: NodeId, lane: Lane, failure: &Failure) {
         let cause = match failure {
             Failure::Tls { alert: NO_APPLICATION_PROTOCOL, .. } => Some(ConnectFailure::Protocol),
-            Failure::Tls { .. } => Some(ConnectFailure::Certificate),
+            Failure::Tls { by_peer: true, .. } => Some(ConnectFailure::UnknownToPeer),
+            Failure::Tls { by_peer: false, .. } => Some(ConnectFailure::WrongKey),
+            Failure::Revoked { generation } => Some(ConnectFailure::Revoked { generation: *generation }),
             Failure::RefusedByPeer(reason) if reason.starts_with(ALREADY_RUNNING) => {
                 Some(ConnectFailure::AlreadyRunning(reason.clone()))
             }

@@ -79,7 +79,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::count::FrameCounters;
-use super::identity::{self, Identity, IdentityError, Plane};
+use super::identity::{self, Identity, IdentityError, Plane, PublicKey};
 use super::signer::Signer;
 use super::{Class, DatagramCount, Frame, Handler, IdleTimeouts, Lane, Traffic, Transport, TransportError};
 use crate::checkpoint::{MAX_PARAMETER_BYTES, NodeId};
@@ -219,7 +219,7 @@ pub enum BindError {
 /// Counters of refused connections and frames since the transport was opened.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Refusals {
-    /// Number of connections that this node refused because of a wrong certificate, node id or protocol.
+    /// Number of connections that this node refused because of a wrong key, node id or protocol.
     pub connections: u64,
     /// Number of this node's connection attempts that a peer refused.
     pub by_peers: u64,
@@ -227,6 +227,9 @@ pub struct Refusals {
     pub frames: u64,
     /// The peer and reason of the last refusal.
     pub last: Option<String>,
+    /// The last address from which an unknown key was presented. Whoever is there has accepted this node's key, and
+    /// may have a newer list of keys. Nothing about it is authenticated.
+    pub stranger: Option<SocketAddr>,
 }
 
 /// Why the last attempt to connect to a peer failed.
@@ -234,11 +237,15 @@ pub struct Refusals {
 pub enum ConnectFailure {
     /// The peer is down, or packets do not get through.
     NoAnswer,
-    /// One of the two nodes does not trust the other's certificate.
-    Certificate,
+    /// Whoever answers at the peer's address does not have the peer's key.
+    WrongKey,
+    /// The peer does not know this node's key.
+    UnknownToPeer,
+    /// The peer has [revoked](identity::Revoked) this node's key.
+    Revoked { generation: u32 },
     /// The peer speaks another version of the protocol, or belongs to the other plane.
     Protocol,
-    /// The certificates are valid, but one node refused the other for the given reason.
+    /// The keys are valid, but one node refused the other for the given reason.
     Refused(String),
     /// The peer is connected to another process with this node's id. The text says where that process runs.
     AlreadyRunning(String),
@@ -261,6 +268,8 @@ struct Shared {
     handshakes: HandshakeTimers,
     priorities: Priorities,
     routes: Mutex<Routes>,
+    /// Notified after `routes` was replaced.
+    reconfigured: watch::Sender<()>,
     pool: Arc<Pool>,
     /// Number of bulk requests per peer, including those still waiting for a connection. Watchers are
     /// notified only when a request finds no connection.
@@ -290,6 +299,12 @@ impl Shared {
 
     fn address_of(&self, peer: NodeId) -> Option<SocketAddr> {
         lock(&self.routes).peers.get(&peer).copied()
+    }
+
+    /// Returns whether `peer` is a peer now, and `key` is its key.
+    fn accepts(&self, peer: NodeId, key: PublicKey) -> bool {
+        let routes = lock(&self.routes);
+        routes.peers.contains_key(&peer) && routes.identity.public_keys.get(&peer) == Some(&key)
     }
 
     /// Whether this endpoint is a client of the nodes that it dials.
@@ -415,6 +430,7 @@ impl QuicTransport {
             handshakes: HandshakeTimers::new(config.handshake_timeout),
             priorities: Priorities::default(),
             routes: Mutex::new(Routes { identity: config.identity.clone(), peers: BTreeMap::new(), configs }),
+            reconfigured: watch::Sender::default(),
             pool: Arc::new(Pool::new()),
             bulk_needs: watch::Sender::default(),
             frames: FrameCounters::default(),
@@ -425,7 +441,7 @@ impl QuicTransport {
             logged_refusals: Mutex::default(),
             failures: Mutex::default(),
             closed: AtomicBool::new(false),
-            signer: Arc::new(config.identity.keyring()?),
+            signer: Arc::new(config.identity.keyring()),
             config,
         });
 
@@ -464,8 +480,8 @@ impl QuicTransport {
         self.reconfigure(identity, peers)
     }
 
-    /// Like [`set_peers`](Self::set_peers), but also authenticates new connections with `identity`, which
-    /// must belong to the same node.
+    /// Like [`set_peers`](Self::set_peers), but also replaces the known keys by those of `identity`, which must
+    /// belong to the same node. Connections that were authenticated with a key that is gone are closed.
     ///
     /// # Errors
     /// As [`set_peers`](Self::set_peers).
@@ -487,6 +503,7 @@ impl QuicTransport {
             running.accept(configs.accepting(shared.handshakes.initial_rtt()));
         }
         *lock(&shared.routes) = Routes { identity: config.identity, peers: peers.clone(), configs };
+        shared.reconfigured.send_replace(());
 
         running.keeping.retain(|id, _| peers.contains_key(id));
         for link in shared.pool.remove_unless(|id| peers.contains_key(&id)) {

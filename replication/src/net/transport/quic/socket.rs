@@ -263,13 +263,13 @@ mod tests {
 
     use super::*;
     use crate::checkpoint::NodeId;
-    use crate::net::transport::identity::{Authority, Plane};
+    use crate::net::transport::identity::{KeySet, Plane, server_name};
 
     #[tokio::test]
     async fn one_probe_finds_the_mtu_of_ethernet() {
-        let authority = Authority::new("test").unwrap();
+        let keys = KeySet::generate([1, 2].map(NodeId)).unwrap();
         let [dialler, listener] = [1, 2].map(|node| {
-            let identity = authority.issue(NodeId(node)).unwrap();
+            let identity = keys.identity(NodeId(node)).unwrap();
             let config = QuicConfig::new(identity, Plane::Replication, SocketAddr::from(([127, 0, 0, 1], 0)));
             let (socket, granted) = open(config.bind, config.socket_buffer_bytes).unwrap();
             let configs = ConnectionConfigs::new(&config, buffer_share(granted, 1)).unwrap();
@@ -279,11 +279,11 @@ mod tests {
             let mut endpoint =
                 Endpoint::new(parameters, Some(server), socket, Arc::new(TokioRuntime)).unwrap();
             endpoint.set_default_client_config(configs.dialling(Lane::Control, initial_rtt));
-            (endpoint, config.identity)
+            endpoint
         });
-        let name = dialler.1.name_of(NodeId(2));
-        let dialled = dialler.0.connect(listener.0.local_addr().unwrap(), &name).unwrap();
-        let accepted = async { listener.0.accept().await.unwrap().await };
+        let name = server_name(NodeId(2));
+        let dialled = dialler.connect(listener.local_addr().unwrap(), &name).unwrap();
+        let accepted = async { listener.accept().await.unwrap().await };
         let (dialled, accepted) = tokio::try_join!(dialled, accepted).unwrap();
         for connection in [&dialled, &accepted] {
             let found = async {

@@ -1,0 +1,98 @@
+//! A host's key file, and the warnings about keys that others could use.
+
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use replication::NodeId;
+use replication::net::transport::identity::PrivateKey;
+use serde::{Deserialize, Serialize};
+
+use super::file::{parse_secret_toml, write_private};
+use super::{Host, Roster, TrainerFile};
+use crate::BadInput;
+
+/// The file with a host's private key. It never changes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct KeyFile {
+    /// The key.
+    pub private_key: PrivateKey,
+}
+
+impl KeyFile {
+    /// Returns where the key of `node` lies, given the path of the cluster file.
+    #[must_use]
+    pub fn path(cluster_file: &Path, node: NodeId) -> PathBuf {
+        cluster_file.with_file_name(format!("node-{node}.key"))
+    }
+
+    /// Reads the key of `host`, which lies next to `cluster_file`.
+    ///
+    /// # Errors
+    /// The file is unreadable or invalid, or has another key than the cluster file lists.
+    pub fn read(cluster_file: &Path, host: &Host) -> Result<Self, BadInput> {
+        let Host { node, address, .. } = host;
+        let path = Self::path(cluster_file, *node);
+        let problem = match Self::read_any(&path) {
+            Ok(file) if file.private_key.public_key() == host.public_key => return Ok(file),
+            Ok(_) => format!("is not the key that {} lists", cluster_file.display()),
+            Err(problem) => format!("cannot be read ({problem})"),
+        };
+
+        Err(BadInput(format!(
+            "{} {problem}; move it here from where `cluster` or `member add` wrote it. If it is lost, run \
+             `checkpoint-store member replace {node} {address}` on another host",
+            path.display()
+        )))
+    }
+
+    /// Reads the key from a host's or a trainer's file.
+    fn read_any(path: &Path) -> Result<Self, String> {
+        let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+        parse_secret_toml(&text)
+    }
+
+    /// Writes the file durably, so that only its owner can read it.
+    ///
+    /// # Errors
+    /// The folder of `path` is not writable, or the file exists.
+    pub fn write(&self, path: &Path) -> io::Result<()> {
+        let text = toml::to_string(self).map_err(io::Error::other)?;
+        let heading = "# The key of one checkpoint-store host. Keep it secret, and only on that host.";
+        write_private(path, &format!("{heading}\n{text}"), false)
+    }
+}
+
+/// Returns a warning if other users can read or change the file at `path`.
+pub(crate) fn exposure_warning(path: &Path) -> Option<String> {
+    let mode = path.metadata().ok()?.permissions().mode();
+    let path = path.display();
+    (mode & 0o066 != 0).then(|| format!("warning: other users have access to {path}; run `chmod 600 {path}`"))
+}
+
+/// Returns a warning if valid keys of other machines than `own` still lie next to `cluster_file`.
+pub(crate) fn leftover_warning(cluster_file: &Path, roster: &Roster, own: NodeId) -> Option<String> {
+    // The whole cluster is on this machine.
+    if roster.host(own)?.address.is_loopback() {
+        return None;
+    }
+
+    let others = roster.hosts.iter().filter(|host| host.node != own);
+    let hosts = others.map(|host| (KeyFile::path(cluster_file, host.node), host.public_key));
+    let trainers = roster.trainers.public_keys.iter();
+    let trainers =
+        trainers.map(|(number, key)| (cluster_file.with_file_name(TrainerFile::name(*number)), *key));
+    let mut leftovers = hosts.chain(trainers).filter(|(path, key)| {
+        KeyFile::read_any(path).is_ok_and(|file| file.private_key.public_key() == *key)
+    });
+
+    let (first, _) = leftovers.next()?;
+    let more = match leftovers.count() {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    Some(format!(
+        "warning: this host has the keys of other machines ({}{more}); delete each here once its machine has it",
+        first.display()
+    ))
+}
