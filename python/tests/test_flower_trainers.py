@@ -42,7 +42,8 @@ FAULTS = {
     "no arrays": lambda content: content.pop("arrays"),
     "one more metric": with_metrics({"extra": 1}),
     "list for a number": with_metrics({"loss": [1.0]}),
-    "negative weight": with_metrics({"num-examples": -4}),
+    "negative weight": with_metrics({"num-examples": -1}),
+    "weight that is no number": with_metrics({"num-examples": float("nan")}),
 }
 
 
@@ -111,6 +112,29 @@ class OutlierTest(unittest.TestCase):
     def test_of_two_replies_the_one_that_fits_the_model_is_kept(self) -> None:
         for node in (1, 2):
             self.assertEqual(self.train(strategy.FedAvg(), {node: FAULTS["shape"]}, nodes=2), {node})
+
+    def test_a_few_nodes_are_left_out_even_if_they_are_most_of_a_sample(self) -> None:
+        samples = [(1, 2, 4), (1, 2, 3), (4, 5, 6), (2, 3, 7)]
+
+        class Sampling(strategy.FedAvg):
+            def configure_train(self, server_round: int, *arguments: Any) -> Any:
+                messages = super().configure_train(server_round, *arguments)
+                return [each for each in messages if each.metadata.dst_node_id - 1000 in samples[server_round - 1]]
+
+        def app(grid: Grid, _: Context) -> None:
+            result = Sampling(fraction_evaluate=0).start(grid, ArrayRecord([np.zeros(6)]), len(samples))
+            self.assertEqual(result.arrays["0"].numpy().round(5).tolist(), [3] * 6)
+
+        for fault in (FAULTS["shape"], FAULTS["shape that broadcasts"], with_metrics({"num-examples": 0})):
+            hosts = Loopback(faulty(add_one, dict.fromkeys([1, 2, 3], fault)), 12, {})
+            self.assertEqual(self.left_out(hosts, app), {1, 2, 3})
+
+    def test_an_unknown_status_in_a_legacy_workflow_is_blamed_on_its_sender(self) -> None:
+        def unknown_status(content: Any) -> None:
+            content.get("fitres.status", {}).update({"code": 99})
+
+        hosts = Loopback(faulty(client.app, {2: unknown_status}), 3, config(kind="legacy-workflow"))
+        self.assertRaisesRegex(UnusualReplies, "node 2", hosts.run, server.app)
 
     def test_a_failed_aggregation_leaves_no_trace_in_the_state_or_the_replies(self) -> None:
         calls = 0

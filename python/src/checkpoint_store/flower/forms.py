@@ -7,6 +7,7 @@ lengths of its lists, and the shapes of its arrays.
 from __future__ import annotations
 
 import functools
+import math
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, TypeAlias
@@ -21,7 +22,11 @@ Form: TypeAlias = dict[str, str]
 
 _MAX_TEXT_CHARS = 1000
 _WEIGHTS = ("num-examples", "num_examples")
+# Where the legacy workflows carry the status of a result.
+_STATUS_CODE = join("res.status", "code")
 _ABSENT = "absent"
+ZERO_WEIGHT = "zero"
+INVALID_WEIGHT = "negative or not finite"
 
 
 def escape(text: str) -> str:
@@ -49,8 +54,10 @@ def _describe(value: Any, path: str) -> Iterator[tuple[str, str]]:
         for at, item in enumerate(value):
             if isinstance(item, bytes):
                 yield from _describe(item, join(path, at))
-    elif path.endswith(_WEIGHTS) and isinstance(value, (int, float)) and value <= 0:
-        yield path, "not positive"
+    elif path.endswith(_WEIGHTS) and isinstance(value, (int, float)) and not 0 < value < math.inf:
+        yield path, ZERO_WEIGHT if value == 0 else INVALID_WEIGHT
+    elif path.endswith(_STATUS_CODE) and isinstance(value, int):
+        yield path, f"code {value}"
     else:
         yield path, _kind_of(value)
 

@@ -19,7 +19,7 @@ from ..errors import StoreError
 from .calls import Call, Fit
 from .compat import APP_ERRORS
 from .fidelity import log
-from .forms import Form, consensus, difference, escape, form_of, shapes_of
+from .forms import INVALID_WEIGHT, ZERO_WEIGHT, Form, consensus, difference, escape, form_of, shapes_of
 from .nodes import name_of
 from .undo import Undo
 
@@ -45,15 +45,23 @@ class Aggregator:
         # By method: the most common form that its last call has accepted, and the forms that were left out.
         self._accepted: dict[str, Form] = {}
         self._rejected: dict[str, list[Form]] = {}
+        # By method: the nodes whose last reply was left out.
+        self._blamed: dict[str, set[int]] = {}
+        # How many nodes train, if the caller knows.
+        self.node_count = 0
 
     def aggregate(self, fit: Fit, call: Call, replies: list[Any], save: Callable[[], Undo]) -> tuple[Any, list[int]]:
         """Return the result of `call`, and the positions of the `replies` that it has used.
 
-        At least half of the results are kept. `save` records the state that the call may change.
+        At most half of the results, or those of half of all nodes, are left out.
+        `save` records the state that the call may change.
         """
         groups = self._group(fit, call, replies)
         positions = list(range(len(replies)))
-        if len(groups) < 2:
+        unexpected = self._unexpected_majority(fit, call, groups)
+        blamed = self._blamed.setdefault(call.name, set())
+        blamed -= _senders(fit, groups)
+        if len(groups) < 2 and not unexpected:
             self._accepted[call.name] = groups[0].form if groups else {}
             return self._run(call), positions
 
@@ -61,7 +69,7 @@ class Aggregator:
         undo = save()
         undo.add([reply[1] if fit.is_legacy else vars(reply) for reply in replies])
         failure = None
-        for omitted in self._omissions(call, groups):
+        for omitted in self._omissions(call, groups, unexpected):
             left_out = {id(reply) for group in omitted for reply in group.replies}
             used = [at for at in positions if id(replies[at]) not in left_out]
             kept = [group for group in groups if group not in omitted]
@@ -72,23 +80,49 @@ class Aggregator:
                 undo.restore()
                 continue
 
-            self._accepted[call.name] = kept[0].form
-            self._rejected[call.name] = [group.form for group in omitted]
+            if kept:
+                self._accepted[call.name] = kept[0].form
+            if omitted:
+                self._rejected[call.name] = [group.form for group in omitted]
+            blamed |= _senders(fit, omitted)
             for group in omitted:
-                _report(fit, group, kept[0].form, f"{call.name}() failed with {failure}")
+                _report(fit, group, self._accepted.get(call.name), f"{call.name}() failed with {failure}")
             return result, used
 
         # No minority is to blame, so let the app see the outcome of its own call.
         return self._run(call), positions
 
+    def _unexpected_majority(self, fit: Fit, call: Call, groups: list[_Group]) -> tuple[_Group, ...]:
+        """Return the groups that differ from earlier rounds, if they are most of this sample but few of all nodes."""
+        accepted = self._accepted.get(call.name)
+        any_fits = any(group.fits_model for group in groups)
+
+        def is_expected(group: _Group) -> bool:
+            if {ZERO_WEIGHT, INVALID_WEIGHT} & set(group.form.values()):
+                return False
+            return group.form == accepted if accepted else group.fits_model or not any_fits
+
+        unexpected = tuple(group for group in groups if not is_expected(group))
+        senders = _senders(fit, unexpected)
+        is_most_of_sample = 2 * len(senders) > len(_senders(fit, groups))
+        is_few_of_all = 2 * len(senders | self._blamed.get(call.name, set())) <= self.node_count
+        return unexpected if is_most_of_sample and is_few_of_all else ()
+
     def _attempt(self, fit: Fit, call: Call, replies: list[Any], groups: list[_Group]) -> Any:
+        # Flower raises no error in these two cases, but returns a model that nobody can train.
+        if any(INVALID_WEIGHT in group.form.values() for group in groups):
+            raise ValueError(f"a weight is {INVALID_WEIGHT}")
+        has_only_misfits = len(groups) == 1 and not groups[0].fits_model and call.name != "aggregate_evaluate"
+        if has_only_misfits and groups[0].form in self._rejected.get(call.name, ()):
+            raise ValueError("all replies have a form that has failed before")
+
         attempt = Call(call.name, call.method, list(call.args), dict(call.kwargs))
         attempt.set(replies, 1, "replies", "results")
         result = self._run(attempt)
 
         # NumPy may broadcast the usual replies to an unusual shape. Such a model would be stored, and make the honest
         # clients fail in every later round.
-        has_misfit = groups[0].fits_model and not all(group.fits_model for group in groups)
+        has_misfit = {group.fits_model for group in groups} == {True, False}
         if has_misfit and result and result[0] and any(map(_is_broadcast, shapes_of(fit.model), shapes_of(result[0]))):
             raise ValueError("the aggregate no longer has the shape or type of the model")
         return result
@@ -116,9 +150,13 @@ class Aggregator:
 
         return sorted(groups.values(), key=credibility, reverse=True)
 
-    def _omissions(self, call: Call, groups: list[_Group]) -> Iterator[Collection[_Group]]:
-        """Yield the sets of groups to leave out in turn: none, then few, then many."""
+    def _omissions(
+        self, call: Call, groups: list[_Group], unexpected: Collection[_Group]
+    ) -> Iterator[Collection[_Group]]:
+        """Yield the sets of groups to leave out in turn: none, the `unexpected`, then few, then many."""
         yield ()
+        if unexpected:
+            yield unexpected
 
         forms = [group.form for group in groups for _ in group.replies]
         usual = consensus(forms)
@@ -147,10 +185,17 @@ def _is_broadcast(old: tuple[int, ...] | None, new: tuple[int, ...] | None) -> b
     return len(new) >= len(old) and all(before in (1, after) for before, after in axes)
 
 
-def _report(fit: Fit, group: _Group, usual: Form, failure: str) -> None:
-    how = difference(group.form, consensus([usual, usual, group.form])) or "its values are in another order"
-    for reply in group.replies:
-        name = name_of(reply[0].node_id if fit.is_legacy else reply.metadata.src_node_id)
+def _senders(fit: Fit, groups: Collection[_Group]) -> set[int]:
+    replies = (reply for group in groups for reply in group.replies)
+    return {reply[0].node_id if fit.is_legacy else reply.metadata.src_node_id for reply in replies}
+
+
+def _report(fit: Fit, group: _Group, usual: Form | None, failure: str) -> None:
+    how = "its weight is not positive"
+    if usual:
+        how = difference(group.form, consensus([usual, usual, group.form])) or "its values are in another order"
+
+    for name in map(name_of, sorted(_senders(fit, [group]))):
         log.warning("Round %s continues without the reply of %s: %s. %s", fit.job_round, name, how, failure)
 
 

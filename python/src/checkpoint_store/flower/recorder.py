@@ -104,7 +104,7 @@ class Recorder:
         # previous server may have died before it stored their metrics.
         self.on_result: Callable[[int, str, Any], None] = lambda *_: None
         self._options = options
-        self._aggregator = Aggregator(self._run)
+        self.aggregator = Aggregator(self._run)
         self._checkpoints = Checkpoints(storage, options.budget_bytes)
         self._context: Context | None = None
         self._variables = effects.Variables()
@@ -565,7 +565,7 @@ class Recorder:
                 if replies is None:
                     result = self._run(call)
                 else:
-                    result, used = self._aggregator.aggregate(fit, call, replies, lambda: self._save_state(fit))
+                    result, used = self.aggregator.aggregate(fit, call, replies, lambda: self._save_state(fit))
                     described = described and [described[at] for at in used]
         except Exception as error:
             # The exception reaches a checkpoint only if the app catches it and continues, as after an early stop.

@@ -321,6 +321,7 @@ class Server(Grid):
         """
         partitions = self._notes["partitions"]
         trainers = set(map(flower_id, message["trainers"]))
+        self._recorder.aggregator.node_count = len(trainers)
         ready = list(map(flower_id, message["ready"]))
         for node_id in ready:
             if node_id not in partitions:
