@@ -39,6 +39,8 @@ const BULK_UNUSED_AFTER: Duration = Duration::from_secs(3600);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a host that was removed keeps answering, so that the request that removed it gets its response.
 const REMOVAL_LINGER: Duration = Duration::from_millis(500);
+/// How long it stays for trainers, which may need its word to follow the remaining hosts.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of log lines that are queued while standard output is blocked. Further lines are dropped.
 const QUEUED_LINES: usize = 1024;
 
@@ -244,6 +246,7 @@ impl Daemon {
 
         log("this host was removed from the cluster; its store is no longer needed".into());
         tokio::time::sleep(REMOVAL_LINGER).await;
+        let _ = timeout(HANDOVER_TIMEOUT, cluster.until_trainers_left()).await;
         Ok(())
     }
 

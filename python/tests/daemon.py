@@ -60,8 +60,9 @@ class Cluster:
         self._temporary = tempfile.TemporaryDirectory()
         self.folder = Path(self._temporary.name)
         self.nodes = range(1, size + 1)
-        high, low = divmod(os.getpid(), 256)
-        self._hosts = [f"127.{128 + high % 127}.{low}.{next(_addresses)}" for _ in self.nodes]
+        self._hosts: list[str] = []
+        for _ in self.nodes:
+            self.next_address()
         self._unix = unix
         self._processes: dict[int | str, subprocess.Popen[bytes]] = {}
         try:
@@ -78,6 +79,12 @@ class Cluster:
         except BaseException:
             self.close()
             raise
+
+    def next_address(self) -> str:
+        """Choose the address of one more node."""
+        high, low = divmod(os.getpid(), 256)
+        self._hosts.append(f"127.{128 + high % 127}.{low}.{next(_addresses)}")
+        return self._hosts[-1]
 
     def url(self, node: int = 1) -> str:
         return f"unix:{self.folder}/{node}.sock" if self._unix else f"http://{self._hosts[node - 1]}:{PORT}"

@@ -7,7 +7,7 @@ import subprocess
 import unittest
 from pathlib import Path
 
-from daemon import BINARY, wait_until
+from daemon import BINARY, TIMEOUT_S, wait_until
 from test_flower_submit import Machines
 
 UNCONFIRMED = "fewer than a majority of the hosts"
@@ -68,3 +68,13 @@ class RevocationTest(unittest.TestCase):
             machines.command(1, "member", "remove", "2")
 
             wait_until(submit_marker(machines, 1, "last").exists, "the trainer to run the app")
+
+    def test_a_trainer_follows_the_replacement_of_the_only_host(self) -> None:
+        with Machines(1, trainers=1) as machines:
+            wait_until(lambda: "online" in machines.command(1, "trainer", "list"), "the trainer to connect")
+            machines.command(1, "member", "replace", "1", machines.next_address())
+            shutil.copy(machines.folder / "cluster-1.toml", machines.folder / "cluster-2.toml")
+            machines.start(2, options=machines.options)
+            self.assertEqual(machines.process(1).wait(TIMEOUT_S), 0)
+
+            wait_until(submit_marker(machines, 2, "next").exists, "the trainer to run the app")

@@ -9,6 +9,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use replication::net::transport::identity::generate_key;
 use tokio::sync::watch;
 
+use super::operate::name_uninformed_hosts;
 use super::{Connection, print_line};
 use crate::BadInput;
 use crate::client::{Client, RETRY_TIMEOUT};
@@ -197,6 +198,9 @@ impl IssueArgs {
         print_line(format_args!(
             "{shown}: move it to the trainer, and start `checkpoint-store serve --trainer {shown}` with --flower APP_DIR or --accept-runs"
         ));
+        if renews {
+            name_uninformed_hosts(&client, None).await;
+        }
         Ok(())
     }
 }
@@ -252,6 +256,7 @@ impl TrainerCommand {
                     .call::<Trainers>(Method::DELETE, &path, &())
                     .await?;
                 print_line(format_args!("removed trainer {number}"));
+                name_uninformed_hosts(&connection.client(), None).await;
             }
         }
         Ok(())

@@ -109,16 +109,26 @@ async fn remove(client: Client, node: u64) -> anyhow::Result<()> {
     client.retrying(RETRY_TIMEOUT).call::<Vec<Host>>(Method::DELETE, &path, &()).await?;
     print_line(format_args!("removed node {node}, and revoked its key"));
 
+    name_uninformed_hosts(&client, Some(node)).await;
+    Ok(())
+}
+
+/// Names the hosts that cannot hear of a revoked key, except for its owner if that is the host `removed`.
+pub(super) async fn name_uninformed_hosts(client: &Client, removed: Option<u64>) {
     // A host that has removed itself cannot tell.
-    let status = client.get::<Status>("/v1/status").await.ok().filter(|status| status.node.0 != node);
-    for host in status.iter().flat_map(|status| &status.hosts).filter(|host| !host.reachable) {
+    let status =
+        client.get::<Status>("/v1/status").await.ok().filter(|status| Some(status.node.0) != removed);
+    let hosts = status.iter().flat_map(|status| &status.hosts);
+
+    for host in
+        hosts.filter(|host| !host.reachable && host.role != Role::Joining && Some(host.node.0) != removed)
+    {
         print_line(format_args!(
-            "Node {} is unreachable, and accepts that key until it hears of the removal.\n\
-             If node {node} is in the wrong hands, copy the cluster file to node {0} first.",
+            "Node {} is unreachable, and accepts the old key until it hears of this.\n\
+             If that key has leaked, copy the new cluster file there before it starts.",
             host.node
         ));
     }
-    Ok(())
 }
 
 async fn list(client: Client) -> anyhow::Result<()> {
@@ -164,6 +174,7 @@ async fn add(client: Client, address: Address, replaces: Option<u64>) -> anyhow:
             "If it is the machine of node {old}, stop it and move its store folder away first."
         ));
         print_line(format_args!("Node {old} is removed once node {node} has caught up."));
+        name_uninformed_hosts(&client, Some(old)).await;
     }
     Ok(())
 }

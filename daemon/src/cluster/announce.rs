@@ -36,13 +36,21 @@ impl Directory {
 
 impl Cluster {
     pub(crate) fn directory(&self) -> Directory {
-        let listed = Directory::from(&*lock(&self.applied));
         let log = self.jobs().map(|jobs| jobs.log_end()).unwrap_or_default();
+        let roster = lock(&self.applied);
+        let listed = Directory::from(&*roster);
 
+        // A host that was replaced never hears that its successor has finished joining, except from the log.
         let voters: BTreeSet<NodeId> =
-            listed.voters.iter().copied().filter(|node| log.votes(*node)).collect();
+            roster.hosts.iter().map(|host| host.node).filter(|node| log.votes(*node)).collect();
         // The log is empty until the store has joined the cluster.
         if voters.is_empty() { listed } else { Directory { voters, ..listed } }
+    }
+
+    /// Waits until no trainer is connected.
+    pub(crate) async fn until_trainers_left(&self) {
+        let mut connected = self.planes.learning.connected();
+        let _ = connected.wait_for(|nodes| nodes.iter().all(|node| Trainers::number(*node).is_none())).await;
     }
 
     /// Tells the connected trainers of each change of the directory. The others ask when they connect.

@@ -3,6 +3,7 @@
 //! A trainer that was offline may still list a host that has been removed since. So it takes nothing on the word
 //! of one host: it asks all of them for their directories, and follows the majority of the voters that it knows.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use replication::NodeId;
@@ -83,7 +84,7 @@ impl Directory {
             let is_reliable_half = 2 * reliable.count() == self.voters.len();
             is_majority || (is_reliable_half && next.position > self.position)
         };
-        votes.values().filter(|next| *next != self).find(is_agreed).cloned()
+        votes.values().filter(|next| *next != self && !next.voters.is_empty()).find(is_agreed).cloned()
     }
 
     /// Returns the hosts that are members according to `answers`: none unless a majority of the voters has answered.
@@ -105,9 +106,11 @@ impl Directory {
     /// until the roster changes.
     fn updated_by(&self, answer: &Self) -> Self {
         match answer.position.cmp(&self.position) {
-            std::cmp::Ordering::Greater => answer.clone(),
-            std::cmp::Ordering::Equal => Self { voters: answer.voters.clone(), ..self.clone() },
-            std::cmp::Ordering::Less => self.clone(),
+            Ordering::Greater => answer.clone(),
+            // A removed host can only guess the position of the roster that lacks it.
+            Ordering::Equal if answer.public_keys() != self.public_keys() => answer.clone(),
+            Ordering::Equal => Self { voters: answer.voters.clone(), ..self.clone() },
+            Ordering::Less => self.clone(),
         }
     }
 }

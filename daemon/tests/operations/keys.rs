@@ -89,7 +89,7 @@ fn a_host_that_lost_its_key_is_replaced_and_one_that_was_off_learns_of_it() {
     hosts.provision(1, 5, 5);
     hosts.start(5, "");
     hosts.logs(5, "5) has joined");
-    hosts.exits(5, "checkpoint-store member remove 1", 0, "Node 2 is unreachable, and accepts that key");
+    hosts.exits(5, "checkpoint-store member remove 1", 0, "Node 2 is unreachable, and accepts the old key");
     hosts.lead(5);
 
     hosts.start(2, "");
