@@ -300,6 +300,17 @@ class ContentsTest(unittest.TestCase):
         (self.app / "../.gitignore").write_text("# é", encoding="latin-1")
         self.assertIn(".gitignore must be readable UTF-8", self.dry_run().stderr)
 
+    def test_the_excludes_file_of_the_repository_applies(self) -> None:
+        self.write({"../../../rules": "/apps/mine/private", "private": "", "lib/private": ""})
+        for command in (["init", "--quiet"], ["config", "core.excludesFile", "~/rules"]):
+            subprocess.run(["git", *command], cwd=self.home / "repository", check=True)
+
+        self.assertEqual(self.sent(), ["lib/private", "pyproject.toml"])
+
+    def test_the_working_folder_of_a_daemon_is_left_out(self) -> None:
+        self.write(dict.fromkeys(["node-1.key", "work/data.csv", "lib/work/a.py"], ""))
+        self.assertEqual(self.sent(), ["lib/work/a.py", "pyproject.toml"])
+
     def test_credentials_and_backups_are_left_out_of_folders_and_bundles(self) -> None:
         self.write(dict.fromkeys(["pi", "notes.txt", "renamed.py"], 'node = 1\nprivate_key = "00"\n'))
         self.write(dict.fromkeys(["tls.key", "a.py~", "a.py.bak", "#a.py#", "node-1.chunks", "j.states/a"], ""))

@@ -17,14 +17,11 @@ use crate::cluster::{ClusterFile, TrainerFile, Trainers};
 use crate::daemon::Running;
 use crate::flower::{
     App, Apps, Bystander, Dispatcher, Environment, Loaded, Options, Participants, RunConfig, Runtime,
-    Settings,
+    Settings, WORK_DIR,
 };
 use crate::http::TrainerKey;
 use crate::jobs::JobName;
 use crate::view;
-
-/// Where apps start if the daemon's own working directory holds the machine's key.
-pub(super) const WORK_DIR: &str = "work";
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Flower", group = ArgGroup::new("apps").args(["flower", "accept_runs"]))]

@@ -19,7 +19,7 @@ use replication::{Bootstrap, NodeId};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-use super::flower::{FlowerArgs, WORK_DIR, announce_work_dir, run_beside};
+use super::flower::{FlowerArgs, announce_work_dir, run_beside};
 use super::{ignore_trainer_signals, print_line, stop_signal};
 use crate::BadInput;
 use crate::cluster::key::{exposure_warning, leftover_warning};
@@ -28,7 +28,7 @@ use crate::cluster::{Address, ClusterFile, Directory, Host, KeyFile, Roster, Tra
 use crate::daemon::{Daemon, REJOIN};
 use crate::durable;
 use crate::flower::trainer::Trainer;
-use crate::flower::{App, Apps};
+use crate::flower::{App, Apps, WORK_DIR};
 use crate::http::{DEFAULT_PORT, Endpoint};
 
 pub(super) const CLUSTER_FILE: &str = "cluster.toml";

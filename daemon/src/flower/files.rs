@@ -72,7 +72,10 @@ pub(super) fn list(dir: &Path, omits: impl Fn(&Path) -> Option<Reason>) -> io::R
         for entry in entries {
             let path = folder.join(entry.file_name());
             let kind = entry.file_type()?;
-            if let Some(reason) = omit::by_name(&path, kind.is_dir()).or_else(|| omits(&path)) {
+            let reason = omit::by_name(&path, kind.is_dir())
+                .or_else(|| omit::by_neighbours(&entry.file_name(), &names))
+                .or_else(|| omits(&path));
+            if let Some(reason) = reason {
                 listing.left_out.insert(path, reason);
             } else if kind.is_dir() {
                 folders.push_back(path);

@@ -61,6 +61,7 @@ pub use self::config::RunConfig;
 pub use self::gate::Gate;
 use self::host::Host;
 pub(crate) use self::inputs::Inputs;
+pub(crate) use self::omit::WORK_DIR;
 pub use self::package::check_bundle;
 use self::process::{Process, Role};
 pub(crate) use self::runs::{Bystander, Dispatcher};

@@ -1,8 +1,10 @@
 //! Decides what in an app's folder is no part of the app.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::LazyLock;
 use std::{fmt, fs};
 
@@ -11,6 +13,9 @@ use ignore::WalkBuilder;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use crate::folder::Exclude;
+
+/// Where apps start if the daemon's own working directory holds the machine's key.
+pub(crate) const WORK_DIR: &str = "work";
 
 /// Patterns as in `.gitignore`, separated by spaces.
 const NAMES: [(Reason, &str); 5] = [
@@ -21,7 +26,7 @@ const NAMES: [(Reason, &str); 5] = [
     (Reason::Credential, "*.{key,p12,pfx,jks,ppk,env} {credentials,secrets,kaggle}.{json,toml,yaml,yml}"),
 ];
 /// How the line with the key begins in the file of a host or a trainer, and in those of other programs.
-const KEY_LINES: [&str; 2] = ["private_key = ", "aws_secret_access_key"];
+const KEY_LINES: [&str; 3] = ["private_key = ", "private_key=", "aws_secret_access_key"];
 /// The labels of private keys in PEM (RFC 7468), OpenPGP (RFC 9580) and JSON.
 const KEY_LABELS: [&str; 4] =
     ["PRIVATE KEY-----", "PRIVATE KEY BLOCK-----", "\"private_key\":\"", "\"private_key\": \""];
@@ -32,6 +37,7 @@ pub(crate) enum Reason {
     Hidden,
     Generated,
     Store,
+    LocalData,
     Backup,
     Credential,
     Unreadable,
@@ -45,6 +51,7 @@ impl fmt::Display for Reason {
             Self::Hidden => "hidden",
             Self::Generated => "generated",
             Self::Store => "store",
+            Self::LocalData => "local data",
             Self::Backup => "backup",
             Self::Credential => "credential",
             Self::Unreadable => "unreadable",
@@ -83,6 +90,16 @@ pub(super) fn by_entries(names: &[OsString]) -> Option<Reason> {
     }
 }
 
+/// Judges the entry `name` by the `names` next to it. A daemon's working folder holds that machine's data.
+pub(super) fn by_neighbours(name: &OsStr, names: &[OsString]) -> Option<Reason> {
+    let is_key = |name: &OsString| {
+        let name = name.to_string_lossy();
+        let patterns = [("node-", ".key"), ("trainer-", ".toml")];
+        patterns.into_iter().any(|(start, end)| name.starts_with(start) && name.ends_with(end))
+    };
+    (name == WORK_DIR && names.iter().any(is_key)).then_some(Reason::LocalData)
+}
+
 /// Returns whether `text` holds a private key. Code may mention keys, so a file that is named like code counts
 /// only if it is really TOML or PEM.
 pub(super) fn has_key(text: &str, is_code: bool) -> bool {
@@ -103,6 +120,10 @@ pub(super) fn not_ignored(root: &Path, exclude: &Exclude) -> anyhow::Result<BTre
 
     let mut walk = WalkBuilder::new(root);
     walk.ignore(false).require_git(repository.is_some()).current_dir(top);
+    if let Some(error) = repository.and_then(configured_rules).and_then(|file| walk.add_ignore(file)) {
+        bail!("{error}; correct that rule");
+    }
+
     let exclude = exclude.clone();
     let prefix = root.to_owned();
     walk.filter_entry(move |entry| {
@@ -126,6 +147,18 @@ pub(super) fn not_ignored(root: &Path, exclude: &Exclude) -> anyhow::Result<BTre
         paths.insert(entry.path().strip_prefix(root)?.to_owned());
     }
     Ok(paths)
+}
+
+/// Returns the file that `core.excludesFile` names, if git is installed. The crate `ignore` does not read the
+/// configuration of a repository.
+fn configured_rules(repository: &Path) -> Option<PathBuf> {
+    let output = Command::new("git")
+        .args(["config", "--path", "core.excludesFile"])
+        .current_dir(repository)
+        .output()
+        .ok()?;
+    let file = repository.join(OsStr::from_bytes(output.stdout.trim_ascii_end()));
+    file.is_file().then_some(file)
 }
 
 /// Checks that the rules of `folder` can be read, which the walk does not report.
