@@ -192,11 +192,16 @@ impl IssueArgs {
         let accepted = client.retrying(RETRY_TIMEOUT).call::<Trainers>(Method::PUT, &path, &key).await;
         accepted.inspect_err(|_| _ = std::fs::remove_file(&out))?;
 
-        print_line(format_args!(
-            "{shown}: move it to the trainer, and start `checkpoint-store serve --trainer {shown}` with --flower APP_DIR or --accept-runs"
-        ));
         if renews {
+            // The folder with the trainer's state is named after its file.
+            print_line(format_args!(
+                "{shown}: move it over the trainer's old file, keeping that name, and restart it"
+            ));
             name_uninformed_hosts(&client, None).await;
+        } else {
+            print_line(format_args!(
+                "{shown}: move it to the trainer, and start `checkpoint-store serve --trainer {shown}` with --flower APP_DIR or --accept-runs"
+            ));
         }
         Ok(())
     }

@@ -40,9 +40,10 @@ impl Poll {
         let credible = claims.iter().filter(|(peer, _)| !is_disputed(**peer)).map(|(_, claim)| claim);
         let newest = credible.max_by_key(|claim| claim.position())?;
 
-        // Hosts from before a recovery must stop at once, especially if they have a leader among themselves.
+        // A leader overrules a single peer, unless it leads hosts from before a recovery. Those must stop at once.
         let is_fenced = newest.recoveries > own.recoveries;
-        (is_fenced || (self.is_complete && !self.has_leader)).then(|| newest.clone())
+        let is_adopted = if self.has_leader { is_fenced } else { self.is_complete };
+        is_adopted.then(|| newest.clone())
     }
 }
 
@@ -69,6 +70,8 @@ mod tests {
 
         let fencing = Poll { revoked_by: [(NodeId(3), 1)].into(), ..poll(&[(2, &current)]) };
         assert_eq!(fencing.next_roster(NODE, &own), Some(current));
+        let early = Poll { newer: BTreeMap::new(), is_complete: false, ..fencing };
+        assert_eq!(early.next_roster(NODE, &own), None);
     }
 
     #[test]

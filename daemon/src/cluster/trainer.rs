@@ -39,7 +39,7 @@ impl TrainerFile {
         let ClusterFile { roster, .. } = ClusterFile::read(path)?;
         if roster.trainers.public_keys.get(&self.number) != Some(&self.private_key.public_key()) {
             return Err(BadInput(format!(
-                "--cluster {}: it does not list this trainer's key; copy the current file from a host",
+                "--cluster {}: it does not list this trainer's key; if it is current, get a new trainer file with `checkpoint-store trainer add`",
                 path.display()
             )));
         }
