@@ -28,6 +28,8 @@ use crate::BadInput;
 use crate::client::{Client, NoAnswer, code_of};
 use crate::http::{Code, Endpoint};
 
+const CLUSTER_FILE: &str = "cluster.toml";
+
 const EXIT_FAILED: u8 = 1;
 const EXIT_BAD_INPUT: u8 = 2;
 const EXIT_UNAVAILABLE: u8 = 3;

@@ -9,8 +9,7 @@ use clap::{Args, Subcommand};
 use replication::net::transport::identity::generate_key;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::serve::CLUSTER_FILE;
-use super::{Connection, EXIT_FAILED, EXIT_UNAVAILABLE, print_json, print_line};
+use super::{CLUSTER_FILE, Connection, EXIT_FAILED, EXIT_UNAVAILABLE, print_json, print_line};
 use crate::BadInput;
 use crate::client::{Client, RETRY_INTERVAL, RETRY_TIMEOUT};
 use crate::cluster::{Address, Health, Host, KeyFile, Role, Status};

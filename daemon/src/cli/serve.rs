@@ -20,7 +20,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 use super::flower::{FlowerArgs, announce_work_dir, run_beside};
-use super::{ignore_trainer_signals, print_line, stop_signal};
+use super::{CLUSTER_FILE, ignore_trainer_signals, print_line, stop_signal};
 use crate::BadInput;
 use crate::cluster::key::{exposure_warning, leftover_warning};
 use crate::cluster::network::{is_local, resolve};
@@ -31,7 +31,6 @@ use crate::flower::trainer::Trainer;
 use crate::flower::{App, Apps, WORK_DIR};
 use crate::http::{DEFAULT_PORT, Endpoint};
 
-pub(super) const CLUSTER_FILE: &str = "cluster.toml";
 /// The log filter that applies if `RUST_LOG` is not set. It hides the transport's warnings about refused
 /// connections, because the daemon logs each such problem once, with a remedy.
 const DEFAULT_LOG: &str =

@@ -346,7 +346,9 @@ mod tests {
         assert!(!ended.is_finished());
         let sent = worker.count().sent_bytes;
         let received = worker.count().received_bytes;
-        assert!(sent > 500 && received > 500, "both authenticate: {sent} {received}");
+        // Each end sends a nonce, a key share, its public key, a signature and a MAC.
+        let handshake_bytes = 32 + 32 + 44 + 64 + 32;
+        assert!(sent.min(received) > handshake_bytes, "the handshake is counted: {sent} {received}");
         aggregator.close();
         tokio::time::timeout(LIMIT, ended).await.unwrap().unwrap();
         assert_eq!(aggregator.count().sent_bytes, worker.count().received_bytes);
