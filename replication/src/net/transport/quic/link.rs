@@ -457,6 +457,11 @@ async fn accept_connection(
     }
 
     refuse_second_process(shared, &link).await.inspect_err(|failure| close_on(&link.connection, failure))?;
+    // The peer can delay its greeting until its key is revoked, and must then not displace the key's successor.
+    if !check_key(shared, &link) {
+        return Err(Failure::refused("no longer a peer"));
+    }
+
     let (entry, replaced) = shared.pool.admit(link, counting).map_err(|Duplicate(entry)| {
         // Closing immediately is safe: the dialling node sends no requests until its greeting is answered.
         entry.link.connection.close(code::DUPLICATE, b"");
@@ -547,7 +552,7 @@ fn identify(shared: &Shared, connection: &Connection) -> Result<(NodeId, Lane), 
 /// the previous connection to the peer.
 async fn serve(shared: Arc<Shared>, entry: PoolEntry, replaced: Option<Link>) {
     let link = &entry.link;
-    // The key may have been revoked since the handshake, whose end the peer can delay.
+    // The key may have been revoked since it was last checked.
     let mut reconfigured = shared.reconfigured.subscribe();
     if !check_key(&shared, link) {
         return;
