@@ -308,8 +308,11 @@ class ContentsTest(unittest.TestCase):
         self.assertEqual(self.sent(), ["lib/private", "pyproject.toml"])
 
     def test_the_working_folder_of_a_daemon_is_left_out(self) -> None:
-        self.write(dict.fromkeys(["node-1.key", "work/data.csv", "lib/work/a.py"], ""))
-        self.assertEqual(self.sent(), ["lib/work/a.py", "pyproject.toml"])
+        self.write({"work/data.csv": ""})
+        self.assertEqual(self.sent(), ["pyproject.toml", "work/data.csv"])
+
+        self.write({"node-1.key": ""})
+        self.assertEqual(self.sent(), ["pyproject.toml"])
 
     def test_credentials_and_backups_are_left_out_of_folders_and_bundles(self) -> None:
         self.write(dict.fromkeys(["pi", "notes.txt", "renamed.py"], 'node = 1\nprivate_key = "00"\n'))
