@@ -7,26 +7,19 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use replication::{BlobRef, Confirmation, Epoch, Node, NodeId, PinnedBlob, StoreError};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::catalog::{Catalog, Change, Content};
+use super::expiry::{Expiry, HostContact};
 use super::history::{self, Batch, Index};
 use super::identity::{Identity, MAX_RESTORED_TOKEN};
 use super::lease::{Claim, Claims, Control, Holder, JobState, JobStatus, Lease, LeaseState, Release, Status};
 use super::outage::Outage;
 use super::queue::{self, Attachment, Kind, Submission};
 use super::register::{Register, Versioned as _};
-use super::{Clock, JobName, Observer, Use, fetch, read};
+use super::{CLAIM_INTERVAL, Clock, JobName, Observer, Use, fetch, read};
 use crate::{Error, lock};
 
-/// How long the leader delays its answer to a host's lease report while it commits a newly granted lease. The
-/// wait is short because the same answer renews the host's other leases.
-const GRANT_WAIT: Duration = Duration::from_millis(250);
-/// How long the first leader after a stop of all hosts waits for a holder's host. Hosts do not boot equally fast, and
-/// that one may have a deferred checkpoint.
-const COLD_START_GRACE: Duration = Duration::from_secs(15);
-/// Minimum lease timeout, in round-trip times between the leader and the lease holder.
-const MIN_LEASE_ROUND_TRIPS: u32 = 6;
 /// Maximum number of retries of a catalog change. The leader retries when it discovers a write of an earlier
 /// leader that it did not know about.
 const MAX_ATTEMPTS: usize = 3;
@@ -64,10 +57,7 @@ impl Job {
 pub(super) struct Leader {
     node: Node,
     pub(super) epoch: Epoch,
-    since: Instant,
-    /// The previous leader, if this node knows it.
-    predecessor: Option<NodeId>,
-    lease_timeout: Duration,
+    expiry: Expiry,
     outage: Arc<Mutex<Outage>>,
     clock: Clock,
     observer: Observer,
@@ -81,8 +71,7 @@ impl Leader {
     pub(super) fn new(
         node: Node,
         epoch: Epoch,
-        predecessor: Option<NodeId>,
-        lease_timeout: Duration,
+        expiry: Expiry,
         outage: Arc<Mutex<Outage>>,
         clock: Clock,
         observer: Observer,
@@ -90,9 +79,7 @@ impl Leader {
         Self {
             node,
             epoch,
-            since: Instant::now(),
-            predecessor,
-            lease_timeout,
+            expiry,
             outage,
             clock,
             observer,
@@ -531,36 +518,21 @@ impl Leader {
     /// Returns whether the process that was granted a lease should be considered alive, based on the latest
     /// report from its host.
     fn is_alive(&self, holder: Holder) -> bool {
-        if self.has_withdrawn(holder) {
-            return false;
-        } else if lock(&self.outage).excuses_silence(Instant::now()) {
-            return true;
-        }
+        let is_excused = lock(&self.outage).excuses_silence(Instant::now());
+        !self.has_withdrawn(holder) && (is_excused || !self.time_left(holder).is_zero())
+    }
 
-        let transport = &self.node.planes.learning;
-        let round_trip = transport.round_trips().into_iter().find(|(peer, _)| *peer == holder.node);
-        let limit = self
-            .lease_timeout
-            .max(MIN_LEASE_ROUND_TRIPS * round_trip.map_or(Duration::ZERO, |(_, time)| time));
-
-        let reported = lock(&self.hosts).get(&holder.node).map(|report| report.arrived);
-        match (reported, holder.timeout_ms.map(Duration::from_millis)) {
-            (None, _) if self.predecessor.is_none() && self.since.elapsed() < COLD_START_GRACE => true,
-            (_, Some(own)) => reported.unwrap_or(self.since).elapsed() < limit.max(own),
-            (Some(at), None) => at.elapsed() < limit,
-            // The holder's host has not reported to this new leader yet. A live host reports as soon as it
-            // learns of the leader, so allow only part of the lease timeout. Allow no time at all if the host
-            // is disconnected. That check detects a crashed daemon, because the requests that were sent to it
-            // during the election have failed.
-            (None, None) => {
-                let is_connected = holder.node == self.node.id()
-                    || self.node.planes.replication.connected().borrow().contains(&holder.node);
-                // Allow less time if the holder runs on the previous leader's host. Unless that host
-                // transferred leadership, it has already been silent for an election timeout.
-                let share = if self.predecessor == Some(holder.node) { 4 } else { 2 };
-                is_connected && self.since.elapsed() < limit / share
-            }
-        }
+    fn time_left(&self, holder: Holder) -> Duration {
+        let planes = &self.node.planes;
+        let round_trip = planes.learning.round_trips().into_iter().find(|(peer, _)| *peer == holder.node);
+        let is_connected =
+            holder.node == self.node.id() || planes.replication.connected().borrow().contains(&holder.node);
+        let contact = HostContact {
+            reported: lock(&self.hosts).get(&holder.node).map(|report| report.arrived),
+            round_trip: round_trip.map_or(Duration::ZERO, |(_, time)| time),
+            is_connected,
+        };
+        self.expiry.time_left(holder, contact, Instant::now())
     }
 
     /// Renews or grants the leases that host `from` claims. Returns the state of each claim by id, omitting
@@ -583,20 +555,11 @@ impl Leader {
             hosts.insert(from, Report { claims: report.clone(), arrived: Instant::now() });
         }
 
-        let decide = |claim: Claim| {
-            let leader = self.clone();
-            let id = claim.id;
-            async move {
-                let state = match leader.known_answer(from, &claim) {
-                    Some(state) => state,
-                    // The spawned task keeps writing the grant after the timeout. The host learns the result
-                    // with its next report.
-                    None => {
-                        timeout(GRANT_WAIT, tokio::spawn(leader.grant(from, claim))).await.ok()?.ok()??
-                    }
-                };
-                Some((id, state))
-            }
+        // The answer must not delay the host's next report, which renews its other leases.
+        let leader = &self;
+        let decide = |claim: Claim| async move {
+            let state = timeout(CLAIM_INTERVAL, leader.decide(from, &claim)).await.ok()??;
+            Some((claim.id, state))
         };
 
         let answers: BTreeMap<_, _> =
@@ -610,6 +573,30 @@ impl Leader {
             }
         }
         answers
+    }
+
+    /// Returns the state of `claim`. If the lease that it waits for expires before the host's next report, waits
+    /// for that.
+    async fn decide(self: &Arc<Self>, from: NodeId, claim: &Claim) -> Option<LeaseState> {
+        let state = self.answer(from, claim).await?;
+        if state == LeaseState::Waiting
+            && let Some(holder) = self.job(&claim.job).lease.known().and_then(|lease| lease.holder())
+            && let time_left = self.time_left(holder)
+            && time_left < CLAIM_INTERVAL
+        {
+            sleep(time_left).await;
+            return self.answer(from, claim).await;
+        }
+        Some(state)
+    }
+
+    async fn answer(self: &Arc<Self>, from: NodeId, claim: &Claim) -> Option<LeaseState> {
+        match self.known_answer(from, claim) {
+            Some(state) => Some(state),
+            // The task keeps writing the grant if the caller gives up. The host learns the result with its next
+            // report.
+            None => tokio::spawn(self.clone().grant(from, claim.clone())).await.ok()?,
+        }
     }
 
     fn known_answer(&self, from: NodeId, claim: &Claim) -> Option<LeaseState> {

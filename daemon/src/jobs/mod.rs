@@ -15,6 +15,7 @@
 //!   copies    which hosts have a checkpoint's data      outage     when the cluster last had no quorum
 //!   holder    a lease holder's writes, which may wait for a quorum
 //!   deferred  keeps those writes on disk                drain      when a stopping daemon may exit
+//!   expiry    when the lease of a silent host passes on
 //!   identity  what makes a job the same job after a restore
 //!   history   a job's log, metrics and failovers        machines   who trains for a Flower app
 //!   queue     the order of submitted apps               runs       a host's requests about them
@@ -25,6 +26,7 @@ mod claims;
 mod copies;
 mod deferred;
 mod drain;
+mod expiry;
 mod fitness;
 mod history;
 mod holder;
@@ -57,7 +59,7 @@ use replication::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 pub use self::catalog::{
     BASE_FILE, Catalog, Change, Content, MAX_RETAINED, MAX_ROUND, Mode, REPLAY_FOLDER, Retention, Stored,
@@ -69,6 +71,7 @@ use self::copies::Census;
 pub use self::copies::Copies;
 pub(crate) use self::deferred::surviving_catalogs;
 pub use self::drain::Dependent;
+use self::expiry::{Expiry, Predecessor};
 use self::fitness::Fitness;
 pub use self::history::{
     Failover, Journal, LogPart, MAX_LOG_BYTES, MAX_POINTS, MAX_SERIES, Metrics, OutputLocation, Series,
@@ -98,7 +101,7 @@ pub const LEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before this node asks the leader again to transfer leadership to it.
 const LEAD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a host reports its lease claims to the leader. A standby host can get a free lease only in the
-/// answer to such a report, so a job's failover can be delayed by up to this interval.
+/// answer to such a report, which the leader delays if the lease expires before the next one.
 const CLAIM_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a host waits for the leader to answer a report of lease claims before it sends the next report.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -296,8 +299,8 @@ pub struct Jobs {
     /// The jobs that may have a deferred checkpoint on this host's disk.
     tagged: tokio::sync::Mutex<BTreeSet<JobName>>,
     leader: Mutex<Option<Arc<Leader>>>,
-    /// The most recent leader other than this node.
-    followed: Mutex<Option<NodeId>>,
+    /// The most recent epoch of another leader.
+    followed: Mutex<Option<Epoch>>,
     fitness: Mutex<Fitness>,
     standing: Mutex<Standing>,
     /// The problem in `fitness`, for subscribers.
@@ -401,13 +404,15 @@ impl Jobs {
         let mut leader = lock(&self.leader);
         let epoch = self.own_epoch().inspect_err(|_| *leader = None)?;
         leader.take_if(|leader| leader.epoch != epoch);
-        let predecessor = *lock(&self.followed);
         let new = || {
+            let predecessor = lock(&self.followed).map(|followed| Predecessor {
+                node: followed.node,
+                suspected_since: self.node.suspected_since(followed),
+            });
             Arc::new(Leader::new(
                 self.node.clone(),
                 epoch,
-                predecessor,
-                self.lease_timeout,
+                Expiry { lease_timeout: self.lease_timeout, elected: Instant::now(), predecessor },
                 self.outage.clone(),
                 self.clock.clone(),
                 self.observer.clone(),
@@ -599,7 +604,7 @@ impl Jobs {
         loop {
             let current = *epochs.borrow_and_update();
             if let Some(epoch) = current.filter(|epoch| epoch.node != self.node.id()) {
-                *lock(&self.followed) = Some(epoch.node);
+                *lock(&self.followed) = Some(epoch);
             }
 
             // `as_leader` is called for its side effects. If this node has just become the leader, the call
@@ -614,6 +619,7 @@ impl Jobs {
             // An unfit host reports no standbys, and must report them once it is fit again.
             let is_recovering = !takes_new && self.claims.has_standbys();
 
+            let next_report = Instant::now() + CLAIM_INTERVAL;
             let asked = self.try_call::<BTreeMap<u64, LeaseState>>(Request::Claims(report));
             if let Ok(Some(Ok(answers))) = timeout(CLAIM_TIMEOUT, asked).await {
                 self.claims.update(answers);
@@ -625,7 +631,7 @@ impl Jobs {
                 biased;
                 () = self.claims.changed.notified() => {}
                 Ok(()) = epochs.changed() => {}
-                () = sleep(CLAIM_INTERVAL), if !is_idle => {}
+                () = sleep_until(next_report), if !is_idle => {}
             }
         }
     }

@@ -19,6 +19,7 @@ mod links;
 mod schedules;
 mod situations;
 mod stops;
+mod takeover;
 mod wear;
 mod writes;
 

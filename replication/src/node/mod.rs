@@ -7,18 +7,22 @@
 pub mod admission;
 mod network;
 pub mod recover;
+mod suspicion;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 
 pub use self::network::{Addresses, Faults, LearningPlane, Network, Planes, QuicNetwork};
+use self::suspicion::Suspicions;
 use crate::blobs::storage::{SimulatedDisk, Storage, StorageError};
 use crate::blobs::transfer::Courier;
 use crate::blobs::{PinnedBlob, Upload};
-use crate::checkpoint::{NodeId, Record, Slot};
+use crate::checkpoint::{Epoch, NodeId, Record, Slot};
 use crate::error::StoreError;
 use crate::event::{Observer, Silent};
 use crate::net::liveness::LivenessError;
@@ -166,6 +170,7 @@ pub struct Node {
     /// `store` with its concrete type.
     shell: Arc<Store>,
     supervisor: Supervisor,
+    suspicions: Arc<Suspicions>,
 }
 
 impl Node {
@@ -191,6 +196,13 @@ impl Node {
     #[must_use]
     pub fn log_end(&self) -> Option<LogEnd> {
         self.shell.log_end()
+    }
+
+    /// Returns when this node last began to [suspect](crate::StoreEvent::Suspected) the leader of `epoch`. Returns
+    /// `None` if it never has, or if it has suspected a later leader since.
+    #[must_use]
+    pub fn suspected_since(&self, epoch: Epoch) -> Option<Instant> {
+        self.suspicions.since(epoch)
     }
 
     /// Validates the settings and binds the network. This is the first half of [`Node::start`].
@@ -405,11 +417,14 @@ impl Starting {
     async fn open(self, site: Site) -> Result<Node, NodeError> {
         let storage = site.storage.clone();
         let supervisor = site.supervisor.clone();
-        let site = Site { blobs: Some(site.open_blobs().map_err(ConfigError::from)?), ..site };
+        let election_timeout = Duration::from_nanos(self.config.store.settings.common.election_timeout_hi_ns);
+        let suspicions = Arc::new(Suspicions::new(site.observer.clone(), election_timeout));
+        let blobs = Some(site.open_blobs().map_err(ConfigError::from)?);
+        let site = Site { blobs, observer: suspicions.clone(), ..site };
         let cluster_id = storage.as_ref().map_or(Ok(None), cluster_of).map_err(ConfigError::from)?;
         let store = Store::open(self.config.store, site).await?;
         let shell = store.clone();
         tracing::info!(node = %self.planes.replication.local(), %store, "store open");
-        Ok(Node { planes: self.planes, store, cluster_id, storage, shell, supervisor })
+        Ok(Node { planes: self.planes, store, cluster_id, storage, shell, supervisor, suspicions })
     }
 }
