@@ -23,6 +23,12 @@ pub enum StoreEvent {
         /// Whether a closed liveness connection caused the suspicion.
         connection_closed: bool,
     },
+    /// This node has taken the lease of an external system, and so leads `epoch`.
+    LeaseAcquired {
+        epoch: Epoch,
+        /// For how long the system had answered without interruption, but had not granted the lease.
+        waited_ns: u64,
+    },
     /// This node learned of a new aggregator (itself included), or that there is none.
     AggregatorChanged { epoch: Option<Epoch> },
     /// This node applied an acknowledged checkpoint, so reads on this node can now return it.

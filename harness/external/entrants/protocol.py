@@ -9,18 +9,22 @@ import contextlib
 import json
 import math
 import os
+import queue
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 VERSION = 1
+HEDGED_READS = 16
 NO_LEASE = {"holder": None, "token": None, "acquired": False}
 
 
 class LeaderFirst:
-    """Leaves a free lease to the host of the system's own leader, for one lease duration.
+    """The failover rule: the lease belongs on the host of the system's own leader.
 
+    That host takes a lease of an earlier leader at once, because the election has already waited for a timeout,
+    and the token fences the old holder. Other hosts take only a lease that has been free for one lease duration.
     A put then needs no forwarding, and a fault of the aggregator is also a fault of the leader.
     """
 
@@ -28,14 +32,22 @@ class LeaderFirst:
         self.lease_s = lease_ms / 1000
         self.free_since = None
 
-    def may_take(self, is_free, is_leader):
-        """Call this on every `acquire`. `is_leader` is a function, which is called only for a free lease."""
-        if is_free:
+    def may_take(self, is_free, is_outdated, is_leader):
+        """Call this on every `acquire`.
+
+        `is_outdated` says whether the lease was granted under an earlier leader. `is_leader` is a function, which
+        is called only for a free or outdated lease.
+        """
+        if not is_free:
+            self.free_since = None
+            return is_outdated and is_leader()
+
+        if not is_leader():
             self.free_since = self.free_since or time.monotonic()
-            if not is_leader() and time.monotonic() < self.free_since + self.lease_s:
+            if time.monotonic() < self.free_since + self.lease_s:
                 return False
         self.free_since = None
-        return is_free
+        return True
 
 
 class Request:
@@ -71,6 +83,23 @@ class Request:
                 if self.deadline - time.monotonic() < 0.2:
                     raise
                 time.sleep(0.05)
+
+    def hedge(self, read):
+        """Returns the first outcome of `read()`, which is started again and again while none has ended.
+
+        A read that went to a dead leader is never answered. Waiting for its timeout would add to the failover,
+        and a short timeout would fail on a slow link.
+        """
+        ended = queue.SimpleQueue()
+        threads = ThreadPoolExecutor(HEDGED_READS)
+        try:
+            while True:
+                pause_s = min(self.left_s(), self.timeout_ms / 1000 / HEDGED_READS)
+                threads.submit(read).add_done_callback(ended.put)
+                with contextlib.suppress(queue.Empty):
+                    return ended.get(timeout=pause_s).result()
+        finally:
+            threads.shutdown(wait=False)
 
     @contextlib.contextmanager
     def output(self):

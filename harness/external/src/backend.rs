@@ -19,14 +19,18 @@ use replication::store::settings::{
 };
 use replication::{
     Checkpoint, ConfigError, Context, Epoch, Guarantee, Guarantees, NodeId, Options, PinnedBlob, Protocol,
-    Query, Receipt, Record, Slot, Status, StoreError,
+    Query, Receipt, Record, Slot, Status, StoreError, StoreEvent,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OnceCell, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::host::{Host, HostError};
+use crate::polling::Polling;
 use crate::system::{Declared, Share, System, Tolerance};
+
+/// How often the holder renews a lease within its duration. The other nodes ask for it equally often.
+const RENEWALS_PER_LEASE: u32 = 8;
 
 /// The options of the backend that stores checkpoints in an external system.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -40,12 +44,6 @@ pub struct External {
 replication::register!(External);
 
 impl External {
-    /// Returns how long a lease lasts without renewal: the upper bound of the election timeout.
-    #[must_use]
-    pub fn lease(common: &CommonOptions) -> Duration {
-        Duration::from_nanos(common.election_timeout_hi_ns)
-    }
-
     fn declared(&self) -> Declared {
         self.system.manifest.guarantees
     }
@@ -53,7 +51,6 @@ impl External {
 
 impl Options for External {
     const DESCRIPTION: Description = Description {
-        heartbeat_ns: 250_000_000,
         medium: StorageMedium::Disk,
         is_external: true,
         ..Description::new("external", "An external system, through an adapter.")
@@ -74,15 +71,17 @@ impl Options for External {
 
 impl Rules for External {
     fn detection_ns(&self, common: &CommonOptions) -> (u64, u64) {
-        let CommonOptions { election_timeout_hi_ns: lease_ns, heartbeat_ns, .. } = *common;
-        if self.declared().failover { (lease_ns, lease_ns + heartbeat_ns) } else { (0, 0) }
+        if self.declared().failover {
+            (common.election_timeout_lo_ns, common.election_timeout_hi_ns)
+        } else {
+            (0, 0)
+        }
     }
 
     fn describe(&self, common: &CommonOptions) -> String {
         let lease = exact_ms(common.election_timeout_hi_ns);
-        let heartbeat = exact_ms(common.heartbeat_ns);
         let election = if self.declared().failover {
-            format!("lease {lease}, renewed every {heartbeat}")
+            format!("{}, lease {lease}", common.timers())
         } else {
             "node 1 is the aggregator; no failover".into()
         };
@@ -160,21 +159,36 @@ impl Node {
         Ok(node)
     }
 
-    /// Asks for the lease at every heartbeat, and so also learns who holds it.
+    fn renewal_interval(&self) -> Duration {
+        self.host.lease() / RENEWALS_PER_LEASE
+    }
+
+    /// Keeps asking for the lease, and so also learns who holds it.
     async fn campaign(&self) {
         let local = self.context.local();
         let mut newest = None::<Epoch>;
         let mut confirmed_at = Instant::now();
+        let mut polling = Polling::new(self.renewal_interval());
+        let mut last_error = None;
         loop {
             let asked_at = Instant::now();
-            match self.host.acquire().await {
+            let answer = self.host.acquire().await;
+            let next_at = match &answer {
+                Ok(lease) => polling.answered(asked_at, lease.epoch().is_some(), Instant::now()),
+                Err(_) => polling.failed(Instant::now()),
+            };
+
+            match &answer {
                 Ok(lease) => match lease.epoch() {
                     // A lease with an outdated token is left to expire, because its epoch has been used.
                     Some(epoch) if lease.acquired && newest.is_none_or(|old| epoch.counter > old.counter) => {
                         if let Some(old) = newest.replace(epoch).filter(|old| old.node != local) {
                             self.context.report_suspicion(Some(old), confirmed_at.elapsed());
                         }
+                        let waited_ns = polling.available_for(asked_at).as_nanos() as u64;
+                        self.context.observer.observe(StoreEvent::LeaseAcquired { epoch, waited_ns });
                         self.lead(epoch, asked_at).await;
+                        polling = Polling::new(self.renewal_interval());
                     }
                     Some(epoch) if epoch.node != local && Some(epoch) >= newest => {
                         newest = Some(epoch);
@@ -183,12 +197,15 @@ impl Node {
                     }
                     _ => {}
                 },
+                Err(error) if last_error.as_ref() == Some(error) => {}
                 Err(error) => tracing::info!(%error, "the lease is unknown"),
             }
+            last_error = answer.err();
+
             if confirmed_at.elapsed() > self.host.lease() {
                 self.context.clear_leader(&self.leader);
             }
-            sleep_until(asked_at + self.context.heartbeat()).await;
+            sleep_until(next_at).await;
         }
     }
 
@@ -202,7 +219,7 @@ impl Node {
 
         let mut expires_at = asked_at + lease;
         loop {
-            sleep_until(asked_at + self.context.heartbeat()).await;
+            sleep_until(asked_at + self.renewal_interval()).await;
             asked_at = Instant::now();
             match timeout_at(expires_at, self.host.renew(epoch.counter)).await {
                 Ok(Ok(true)) => expires_at = asked_at + lease,

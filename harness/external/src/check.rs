@@ -157,7 +157,7 @@ impl<'a> Cluster<'a> {
                 dir: self.dir.join(format!("node-{node}")),
                 shared_dir: self.dir.join("shared"),
                 secret: self.secret.clone(),
-                lease: LEASE,
+                tuning: crate::Tuning::default(),
                 checkpoint_bytes: SIZES.into_iter().max().unwrap_or(0) as u64,
                 log: Some(self.dir.join(format!("node-{node}.log"))),
             };

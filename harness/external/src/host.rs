@@ -11,7 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
-use replication::{Epoch, NodeId};
+use replication::store::settings::{CommonOptions, Conditions, Description};
+use replication::{Compression, Epoch, NodeId};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
@@ -56,6 +57,40 @@ pub struct Peer {
     pub address: Ipv4Addr,
 }
 
+/// The settings of a run that an adapter passes on to its system, so that all stores have the same.
+#[derive(Debug, Clone, Copy)]
+pub struct Tuning {
+    election_timeout: [Duration; 2],
+    heartbeat: Duration,
+    compression: Compression,
+}
+
+impl Tuning {
+    /// Takes the settings from `common`.
+    #[must_use]
+    pub fn of(common: &CommonOptions) -> Self {
+        Self {
+            election_timeout: [common.election_timeout_lo_ns, common.election_timeout_hi_ns]
+                .map(Duration::from_nanos),
+            heartbeat: Duration::from_nanos(common.heartbeat_ns),
+            compression: common.compression,
+        }
+    }
+
+    /// Returns how long a lease lasts without renewal: the upper bound of the election timeout.
+    #[must_use]
+    pub fn lease(&self) -> Duration {
+        let [_, longest] = self.election_timeout;
+        longest
+    }
+}
+
+impl Default for Tuning {
+    fn default() -> Self {
+        Self::of(&CommonOptions::of(&Description::new("any", ""), &Conditions::default()))
+    }
+}
+
 /// What an adapter needs to know about its node and the cluster.
 #[derive(Clone)]
 pub struct Setup {
@@ -68,7 +103,7 @@ pub struct Setup {
     pub shared_dir: PathBuf,
     /// 64 hex digits, the same on all nodes.
     pub secret: String,
-    pub lease: Duration,
+    pub tuning: Tuning,
     /// The size of the largest checkpoint, which determines the timeouts of transfers.
     pub checkpoint_bytes: u64,
     /// The file to which the processes write. With `None`, they use this process's standard error.
@@ -155,7 +190,7 @@ impl Host {
             tasks: Mutex::default(),
         };
 
-        let Setup { node, nodes, dir, shared_dir, secret, lease, .. } = &host.setup;
+        let Setup { node, nodes, dir, shared_dir, secret, tuning, .. } = &host.setup;
         let data = dir.join("data");
         let manifest = &host.system.manifest;
         // Files of a put that a crash interrupted may be left.
@@ -173,7 +208,9 @@ impl Host {
 
         let request = json!({
             "protocol": PROTOCOL, "node": node, "nodes": nodes, "ports": manifest.ports, "dir": data,
-            "shared_dir": shared_dir, "secret": secret, "lease_ms": lease.as_millis(),
+            "shared_dir": shared_dir, "secret": secret, "lease_ms": tuning.lease().as_millis(),
+            "election_timeout_ms": tuning.election_timeout.map(|bound| bound.as_millis()),
+            "heartbeat_ms": tuning.heartbeat.as_millis(), "compression": tuning.compression,
         });
         let configured = host.call("configure", request, CONFIGURE_TIMEOUT).await;
         let Configured { servers } = configured.map_err(|error| host.shared.fail(error.to_string()))?;
@@ -278,7 +315,7 @@ impl Host {
     }
 
     pub(crate) fn lease(&self) -> Duration {
-        self.setup.lease
+        self.setup.tuning.lease()
     }
 
     pub(crate) async fn acquire(&self) -> Result<Lease, HostError> {

@@ -8,8 +8,9 @@
 mod backend;
 pub mod check;
 mod host;
+mod polling;
 mod system;
 
 pub use backend::External;
-pub use host::{Host, HostError, Peer, Setup};
+pub use host::{Host, HostError, Peer, Setup, Tuning};
 pub use system::{BUILT_IN, PREFIX, System, SystemError};

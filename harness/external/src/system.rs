@@ -5,6 +5,8 @@ use std::ffi::OsString;
 use std::path::{self, Path, PathBuf};
 use std::{env, fs, io};
 
+use replication::Compression;
+use replication::store::settings::CommonOptions;
 use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +27,7 @@ macro_rules! built_in {
         )),*];
     };
 }
-built_in!("etcd", "nats", "valkey", "s3", "daemon");
+built_in!("etcd", "nats", "valkey", "garage", "pysyncobj", "daemon");
 const SHARED_MODULE: &str = include_str!("../entrants/protocol.py");
 
 /// A system cannot be used. The message ends with the remedy.
@@ -83,6 +85,17 @@ pub(crate) struct Declared {
     pub(crate) durable: bool,
 }
 
+/// When a system compresses checkpoints.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Compresses {
+    #[default]
+    Never,
+    /// As the run asks.
+    Optional,
+    Always,
+}
+
 /// The content of `store.toml`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -95,6 +108,11 @@ pub(crate) struct Manifest {
     programs: Vec<String>,
     #[serde(default)]
     pub(crate) ports: BTreeMap<String, u16>,
+    max_checkpoint_bytes: Option<u64>,
+    #[serde(default)]
+    compression: Compresses,
+    #[serde(default)]
+    differences: Vec<String>,
     pub(crate) guarantees: Declared,
 }
 
@@ -168,6 +186,30 @@ impl System {
     #[must_use]
     pub fn about(&self) -> &str {
         &self.manifest.about
+    }
+
+    /// Returns the size of the largest checkpoint that the system can store, if it declares a limit.
+    #[must_use]
+    pub fn max_checkpoint_bytes(&self) -> Option<u64> {
+        self.manifest.max_checkpoint_bytes
+    }
+
+    /// Returns how the system differs from a store on disk with the settings `common`. Each difference completes a
+    /// sentence that starts with the system's name.
+    #[must_use]
+    pub fn differences(&self, common: &CommonOptions) -> Vec<String> {
+        let Manifest { compression, differences, guarantees, .. } = &self.manifest;
+        let derived = [
+            (!guarantees.durable, "does not flush a checkpoint before it acknowledges it"),
+            (!guarantees.failover, "has no failover, so the job waits for the aggregator's host"),
+            (*compression == Compresses::Never && common.compression != Compression::Off, "cannot compress"),
+            (
+                *compression == Compresses::Always && common.compression != Compression::On,
+                "always compresses",
+            ),
+        ];
+        let derived = derived.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned());
+        derived.chain(differences.iter().cloned()).collect()
     }
 
     /// Returns the value of `--backend` that selects this system.
@@ -252,6 +294,21 @@ mod tests {
             let error = Manifest::parse(&valid.replace(from, to)).unwrap_err();
             assert!(error.contains(problem), "{error}");
         }
+    }
+
+    #[test]
+    fn a_system_names_the_settings_that_it_cannot_match() {
+        use replication::Options as _;
+
+        let differences = |name, compression| {
+            let defaults = CommonOptions::of(&crate::External::DESCRIPTION, &Default::default());
+            System::built_in(name).unwrap().differences(&CommonOptions { compression, ..defaults }).join("; ")
+        };
+        assert_eq!(differences("daemon", Compression::On), "");
+        assert_eq!(differences("nats", Compression::Off), "has a fixed election timeout of 4 to 9 s");
+        assert!(!differences("etcd", Compression::Off).contains("compress"));
+        assert!(differences("etcd", Compression::On).contains("cannot compress"));
+        assert!(differences("pysyncobj", Compression::Off).contains("acknowledges it; always compresses"));
     }
 
     #[test]

@@ -411,6 +411,9 @@ pub struct Failover {
     pub serving_ns: Option<u64>,
     /// Time from the fault until the new aggregator's first checkpoint was acknowledged.
     pub resumed_ns: Option<u64>,
+    /// The part of `elected_ns` spent waiting for an external system's lease although the system answered, or
+    /// for the restart of a fixed aggregator.
+    pub configured_wait_ns: Option<u64>,
     /// Error bound of the times above: 0 if nodes share the controller's clock, otherwise the largest clock
     /// uncertainty of a survivor plus that of an affected node (see BOARDS.md, clocks).
     pub uncertainty_ns: u64,

@@ -99,7 +99,7 @@ pub enum Command {
     /// Starts the system on three loopback addresses, and checks the adapter's requests and the guarantees in its
     /// store.toml. Needs no root. Exits with code 1 if a check fails. See docs/ADD-A-SYSTEM.md.
     Check {
-        /// The folder with the adapter and its store.toml, or one of etcd, nats, valkey, s3 and daemon.
+        /// The folder with the adapter and its store.toml, or one of etcd, nats, valkey, garage, pysyncobj and daemon.
         #[arg(value_name = "DIR|NAME")]
         system: PathBuf,
     },

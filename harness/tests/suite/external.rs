@@ -52,6 +52,16 @@ fn run_in(dir: &Path, options: &str) -> Run {
 }
 
 #[test]
+fn a_checkpoint_above_the_declared_limit_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let manifest = fs::read_to_string(example().join("store.toml")).unwrap();
+    fs::write(dir.path().join("store.toml"), format!("max_checkpoint_bytes = 1000\n{manifest}")).unwrap();
+    let backend = format!("external:{}", dir.path().display());
+    let (code, text) = harness(&["run", "--placement", "netns", "--backend", &backend]);
+    assert!(code == 2 && text.contains("not supported with shared-folder; use at most 1000"), "{text}");
+}
+
+#[test]
 fn what_an_external_system_cannot_do_is_refused() {
     let backend = format!("external:{}", example().display());
     for (words, message) in [
@@ -152,6 +162,8 @@ fn etcd_survives_faults_and_is_measured() {
         let summary = run.summary();
         let figure = |pointer: &str| summary.pointer(pointer).unwrap().as_u64().unwrap();
         assert!(summary["backend"] == "etcd" && figure("/epochs") >= 2, "{summary}");
+        // etcd restarts a lease of 2 s after its election, so the new leader must have revoked it.
+        assert!(figure("/failovers/configured_wait_ns") < 1_000_000_000, "{summary}");
         // Each checkpoint reaches at least one other node. The counters agree with the packet capture.
         let counted = figure("/cost/replication_bytes");
         let captured = figure("/traffic/replication_bytes");

@@ -22,7 +22,7 @@ pub static COMMON_OPTIONS: OptionTable<CommonOptions> = OptionTable {
             name: "election-timeout",
             syntax: Syntax::Value("LO-HI"),
             about: "Time without contact after which a node suspects the aggregator. Gossip uses the middle \
-                    of the range, an external system HI as its lease [default: 1000-2000ms, longer above 100 \
+                    of the range; HI is also an external system's lease [default: 1000-2000ms, longer above 100 \
                     nodes and with a slow --link]",
             set: |common, text| {
                 let range = parse_range_ns(text)?;

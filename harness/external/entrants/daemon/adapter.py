@@ -3,6 +3,9 @@
 The lease is that of a job, and a renewal is a report of progress. Only its holder learns the daemon's fencing
 token, so the token that all nodes report is the number of trainers that the job has had. A checkpoint is one
 file: the bytes, the record, and the record's length.
+
+Like `checkpoint-store run`, a standby keeps a request for the lease open. The daemon alone decides when the
+lease passes on.
 """
 
 import contextlib
@@ -17,12 +20,14 @@ import re
 import shutil
 import subprocess
 import sys
+import threading
 
 sys.path.insert(0, "..")
 import protocol
 
 JOB = "/v1/jobs/benchmark"
 LENGTH_BYTES = 4
+DEFAULT_ELECTION_TIMEOUT_MS = [1000, 2000]
 ROUNDS_PER_TOKEN = 10**9
 
 
@@ -43,13 +48,34 @@ def checked(response):
     raise error(problem["reason"])
 
 
-class Lease:
-    """A lease of this node, which lasts at most as long as its connection."""
+class Claim:
+    """A request for the lease, which waits and then holds it for as long as its connection is open."""
 
-    def __init__(self, connection, token, fencing_token):
-        self.connection = connection
+    def __init__(self, connection, response):
+        self.fencing_token = None
+        self.has_ended = False
+        self.decided = threading.Event()
+        threading.Thread(target=self.follow, args=(connection, response), daemon=True).start()
+
+    def follow(self, connection, response):
+        try:
+            for state in map(json.loads, response):
+                if state["state"] == "held":
+                    self.fencing_token = state["token"]
+                    self.decided.set()
+        finally:
+            self.has_ended = True
+            self.decided.set()
+            connection.close()
+
+
+class Lease:
+    """A claim that `acquire` has reported as granted."""
+
+    def __init__(self, claim, token):
+        self.claim = claim
         self.token = token
-        self.query = f"?lease={fencing_token}"
+        self.query = f"?lease={claim.fencing_token}"
         # The daemon refuses older rounds, so a put that timed out cannot replace its successor.
         self.rounds = itertools.count(token * ROUNDS_PER_TOKEN)
 
@@ -59,6 +85,7 @@ class Daemon:
         self.node = request.node
         self.lease_s = request.lease_ms / 1000
         self.leader_first = protocol.LeaderFirst(request.lease_ms)
+        self.claim = None
         self.lease = None
 
         (address,) = (node["address"] for node in request.nodes if node["node"] == self.node)
@@ -88,8 +115,11 @@ class Daemon:
         for plane in ("replication", "learning"):
             text = re.sub(rf"{plane}_port = \d+", f"{plane}_port = {request.ports[plane]}", text)
 
-        timeout = f"election_timeout_ms = [{request.lease_ms // 2}, {request.lease_ms}]"
-        return text.replace("[store]\n", f"[store]\n{timeout}\n")
+        options = f'heartbeat_ms = {request.heartbeat_ms}\ncompression = "{request.compression}"\n'
+        # Only a timeout that is not set adapts to the network, as it does for users.
+        if request.election_timeout_ms != DEFAULT_ELECTION_TIMEOUT_MS:
+            options += f"election_timeout_ms = {request.election_timeout_ms}\n"
+        return text.replace("[store]\n", f"[store]\n{options}")
 
     def open(self, request):
         return contextlib.closing(http.client.HTTPConnection(self.api, timeout=request.left_s()))
@@ -124,27 +154,32 @@ class Daemon:
 
     def acquire(self, request):
         current = self.current_lease(request)
-        if not self.leader_first.may_take(current["holder"] is None, lambda: self.get(request, "/v1/leader")["here"]):
+        is_free = current["holder"] is None
+        may_take = self.leader_first.may_take(is_free, False, lambda: self.get(request, "/v1/leader")["here"])
+        if (self.claim is None or self.claim.has_ended) and (may_take or current["holder"] not in (None, self.node)):
+            connection = http.client.HTTPConnection(self.api)
+            self.claim = Claim(connection, self.post(connection, f"{JOB}/lease", {"progress_timeout_s": self.lease_s}))
+
+        claim = self.claim
+        is_reported = self.lease is not None and self.lease.claim is claim
+        if current["holder"] != self.node or claim is None or is_reported:
+            return current
+        if not claim.decided.wait(request.left_s()) or claim.has_ended:
             return current
 
-        if self.lease:
-            self.lease.connection.close()
-        with contextlib.ExitStack() as unless_acquired:
-            connection = unless_acquired.enter_context(self.open(request))
-            states = map(json.loads, self.post(connection, f"{JOB}/lease", {"progress_timeout_s": self.lease_s}))
-            state = next(state for state in states if state["state"] != "waiting")
-            current = self.current_lease(request)
-            if state["state"] != "held" or current["holder"] != self.node:
-                return current
+        lease = Lease(claim, current["token"])
+        # The grant may be older than this request, from which the lease must last.
+        self.report_progress(request, lease)
+        self.lease = lease
+        return {**current, "acquired": True}
 
-            unless_acquired.pop_all()
-            self.lease = Lease(connection, current["token"], state["token"])
-            return {**current, "acquired": True}
+    def report_progress(self, request, lease):
+        with self.open(request) as connection:
+            self.post(connection, f"{JOB}/progress{lease.query}", {})
 
     def renew(self, request):
         try:
-            with self.open(request) as connection:
-                self.post(connection, f"{JOB}/progress{self.own_lease(request).query}", {})
+            self.report_progress(request, self.own_lease(request))
         except LeaseLost:
             return {"held": False}
         # A daemon that is cut off lets its trainer continue, so ask the leader too.

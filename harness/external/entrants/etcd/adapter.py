@@ -1,8 +1,10 @@
 """etcd as a checkpoint store.
 
-The key `lease` is attached to an etcd lease, and the revision that created it is the token. A put writes
-chunks under a name of its own. One fenced transaction then replaces `version`, `manifest` and `head` (the
-first bytes, so that a small checkpoint takes a single write), and deletes all older chunks.
+The key `lease` is attached to an etcd lease, and the revision that created it is the token. Its value
+is the holder and the Raft term of the grant.
+
+A put writes chunks under a name of its own. One fenced transaction then replaces `version`, `manifest` and
+`head` (the first bytes, so that a small checkpoint takes a single write), and deletes all older chunks.
 """
 
 import json
@@ -22,6 +24,7 @@ CHANNEL_OPTIONS = [
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 500),
 ]
+MAX_ELECTION_MS = 50_000
 COMPACT_AFTER_BYTES = 16_000_000
 
 
@@ -67,6 +70,7 @@ class Etcd:
         rejoins = not os.path.isdir(os.path.join(data, "member", "wal")) and request.retry(
             grpc.RpcError, lambda: self.replace_member(request, clients.values(), peers[self.node])
         )
+        election_ms = min(request.election_timeout_ms[0], MAX_ELECTION_MS)
         options = {
             "name": f"node{self.node}",
             "data-dir": data,
@@ -76,6 +80,9 @@ class Etcd:
             "initial-advertise-peer-urls": peers[self.node],
             "initial-cluster": ",".join(f"node{node}={url}" for node, url in peers.items()),
             "initial-cluster-state": "existing" if rejoins else "new",
+            "election-timeout": election_ms,
+            # etcd refuses a longer one.
+            "heartbeat-interval": min(request.heartbeat_ms, election_ms // 5),
             "quota-backend-bytes": 8 << 30,
             # The log stays in memory, and the defaults assume small entries.
             "snapshot-count": 100,
@@ -107,10 +114,6 @@ class Etcd:
     def txn(self, request, **fields):
         return call(request, self.kv.Txn, pb.TxnRequest(**fields))
 
-    def get(self, request, key):
-        found = call(request, self.kv.Range, pb.RangeRequest(key=key)).kvs
-        return found[0] if found else None
-
     def connect(self, request):
         # A comparison with a missing key always fails, so `version` must exist before the first put.
         self.txn(request, compare=[created_at(b"version", 0)], success=[put_op(b"version", b"0")])
@@ -120,22 +123,28 @@ class Etcd:
         return status.leader == status.header.member_id
 
     def acquire(self, request):
-        lease = self.get(request, b"lease")
-        if self.leader_first.may_take(lease is None, lambda: self.is_leader(request)):
-            lease_id = call(request, self.leases.LeaseGrant, pb.LeaseGrantRequest(TTL=self.ttl_s)).ID
+        found = call(request, self.kv.Range, pb.RangeRequest(key=b"lease"))
+        lease = found.kvs[0] if found.kvs else None
+        term = found.header.raft_term
+        is_outdated = lease is not None and json.loads(lease.value)["term"] < term
+        if self.leader_first.may_take(lease is None, is_outdated, lambda: self.is_leader(request)):
+            if lease is not None:
+                call(request, self.leases.LeaseRevoke, pb.LeaseRevokeRequest(ID=lease.lease))
+            granted = call(request, self.leases.LeaseGrant, pb.LeaseGrantRequest(TTL=self.ttl_s))
+            value = json.dumps({"holder": self.node, "term": granted.header.raft_term}).encode()
             result = self.txn(
                 request,
                 compare=[created_at(b"lease", 0)],
-                success=[put_op(b"lease", b"%d" % self.node, lease_id)],
+                success=[put_op(b"lease", value, granted.ID)],
                 failure=[get_op(b"lease")],
             )
             if result.succeeded:
-                self.lease_ids = {result.header.revision: lease_id}
+                self.lease_ids = {result.header.revision: granted.ID}
                 return {"holder": self.node, "token": result.header.revision, "acquired": True}
             lease = result.responses[0].response_range.kvs[0]
         if lease is None:
             return protocol.NO_LEASE
-        return {"holder": int(lease.value), "token": lease.create_revision, "acquired": False}
+        return {"holder": json.loads(lease.value)["holder"], "token": lease.create_revision, "acquired": False}
 
     def renew(self, request):
         lease_id = self.lease_ids.get(request.token)

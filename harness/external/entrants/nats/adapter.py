@@ -20,9 +20,10 @@ sys.path.insert(0, "..")
 import protocol
 
 STREAM = "chunks"
-EMPTY = {"holder": None, "token": 0, "renewals": 0, "checkpoint": None}
+EMPTY = {"holder": None, "token": 0, "leader": None, "renewals": 0, "checkpoint": None}
 # A request that was sent to a dead server is never answered. This is the client library's default.
 CHUNK_TIMEOUT_S = 5
+COMPRESSION = {"off": "off", "auto": "s2_auto", "on": "s2_fast"}
 
 
 class Nats:
@@ -37,6 +38,7 @@ class Nats:
         self.state = EMPTY
         self.revision = 0
         self.renewed_at = time.monotonic()
+        self.polled_at = time.monotonic()
         self.updating = threading.Lock()
         self.putting = threading.Lock()
         self.loop = asyncio.new_event_loop()
@@ -58,6 +60,7 @@ class Nats:
                 "routes": [f"nats://route:{self.secret}@{other}:{port}" for other in others.values()],
                 # The local server lives and dies with this adapter, so there is no other to fall back on.
                 "no_advertise": True,
+                "compression": COMPRESSION[request.compression],
             },
         }
         path = os.path.join(request.dir, "nats.conf")
@@ -67,6 +70,9 @@ class Nats:
     def run(self, timeout_s, function, *arguments, **options):
         call = asyncio.wait_for(function(*arguments, **options), timeout_s)
         return asyncio.run_coroutine_threadsafe(call, self.loop).result()
+
+    def ask(self, request, read, name):
+        return request.hedge(lambda: self.run(min(request.left_s(), self.lease_s / 2), read, name))
 
     def connect(self, request):
         if self.client is None:
@@ -91,7 +97,7 @@ class Nats:
 
     def refresh(self, request):
         try:
-            entry = self.run(min(request.left_s(), self.lease_s / 2), self.kv.get, "state")
+            entry = self.ask(request, self.kv.get, "state")
         except errors.KeyNotFoundError:
             return
         if entry.revision > self.revision:
@@ -122,15 +128,22 @@ class Nats:
                 self.refresh(request)
                 fresh = True
 
-    def leads_stream(self, request):
-        info = self.run(min(request.left_s(), self.lease_s / 2), self.js.stream_info, STREAM)
-        return info.cluster.leader == f"node{self.node}"
+    def stream_leader(self, request):
+        leader = self.ask(request, self.js.stream_info, STREAM).cluster.leader
+        if not leader:
+            raise LookupError("the stream of chunks has no leader")
+        return leader
 
     def acquire(self, request):
         def take(state):
-            is_free = state["holder"] is None or time.monotonic() - self.renewed_at >= self.lease_s
-            if self.leader_first.may_take(is_free, lambda: self.leads_stream(request)):
-                return {"holder": self.node, "token": state["token"] + 1}
+            silence_s = time.monotonic() - self.renewed_at
+            is_free = state["holder"] is None or silence_s >= self.lease_s
+            # Asking for the leader costs traffic, so it is left out while all is well.
+            is_in_doubt = is_free or max(silence_s, time.monotonic() - self.polled_at) > self.lease_s / 4
+            leader = self.stream_leader(request) if is_in_doubt else state["leader"]
+            self.polled_at = time.monotonic()
+            if self.leader_first.may_take(is_free, leader != state["leader"], lambda: leader == f"node{self.node}"):
+                return {"holder": self.node, "token": state["token"] + 1, "leader": leader}
             return None
 
         acquired, state = self.update(request, take, read_first=True)

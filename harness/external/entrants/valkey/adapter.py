@@ -22,11 +22,12 @@ SERVICE = "checkpoints"
 # started later. `connect` lowers this one.
 PATIENCE = f"sentinel down-after-milliseconds {SERVICE} 5000"
 
+# The arguments are the node, the duration, the primary, and the token of a lease that may be replaced.
 ACQUIRE = """
 local lease = server.call('HMGET', 'lease', 'holder', 'token')
-if lease[1] then return {lease[1], lease[2], 0} end
+if lease[1] and lease[2] ~= ARGV[4] then return {lease[1], lease[2], 0} end
 local token = server.call('INCR', 'token')
-server.call('HSET', 'lease', 'holder', ARGV[1], 'token', token)
+server.call('HSET', 'lease', 'holder', ARGV[1], 'token', token, 'primary', ARGV[3])
 server.call('PEXPIRE', 'lease', ARGV[2])
 return {ARGV[1], token, 1}
 """
@@ -50,10 +51,18 @@ return 1
 BARRIER = ("INCR", "barrier")
 
 
+class Sentinel(valkey.Sentinel):
+    def discover_master(self, service_name):
+        # The library's own query names a promoted primary only once the other replicas follow it.
+        host, port = self.sentinels[0].execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", service_name)
+        return host.decode(), int(port)
+
+
 class Valkey:
     def configure(self, request):
         self.node = request.node
         self.lease_ms = request.lease_ms
+        self.down_after_ms = request.election_timeout_ms[0]
         self.confirmations = len(request.nodes) // 2
         self.transfer = protocol.Transfer(request.lease_ms)
         self.leader_first = protocol.LeaderFirst(request.lease_ms)
@@ -63,7 +72,7 @@ class Valkey:
         addresses = {n["node"]: n["address"] for n in request.nodes}
         self.address = address = addresses[self.node]
         # The local sentinel lives and dies with this adapter, so there is no other to fall back on.
-        self.sentinel = valkey.Sentinel([(address, request.ports["sentinel"])], sentinel_kwargs=self.options)
+        self.sentinel = Sentinel([(address, request.ports["sentinel"])], sentinel_kwargs=self.options)
         self.primary = self.sentinel.master_for(SERVICE, **self.options)
 
         paths = [os.path.join(request.dir, name) for name in ("valkey.conf", "sentinel.conf")]
@@ -170,17 +179,18 @@ class Valkey:
 
     def connect(self, request):
         self.write(request, BARRIER)
-        self.sentinel.sentinel_set(SERVICE, "down-after-milliseconds", self.lease_ms // 2)
-
-    def is_primary(self):
-        return self.sentinel.discover_master(SERVICE)[0] == self.address
+        self.sentinel.sentinel_set(SERVICE, "down-after-milliseconds", self.down_after_ms)
 
     def acquire(self, request):
         # Polling only reads, so that it costs no flush.
-        ((holder, token),) = self.send(request, [("HMGET", "lease", "holder", "token")])
+        poll = ("HMGET", "lease", "holder", "token", "primary")
+        ((holder, token, granted_by),) = request.hedge(lambda: self.send(request, [poll]))
+        # If the primary has changed, this also closes the idle connections to the old one.
+        primary, _ = self.primary.connection_pool.get_master_address()
         acquired = False
-        if self.leader_first.may_take(holder is None, self.is_primary):
-            holder, token, acquired = self.write(request, ("EVAL", ACQUIRE, 0, self.node, self.lease_ms))
+        if self.leader_first.may_take(holder is None, granted_by != primary.encode(), lambda: primary == self.address):
+            take = ("EVAL", ACQUIRE, 0, self.node, self.lease_ms, primary, token or "")
+            holder, token, acquired = self.write(request, take)
         if holder is None:
             return protocol.NO_LEASE
         return {"holder": int(holder), "token": int(token), "acquired": bool(acquired)}

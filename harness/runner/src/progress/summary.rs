@@ -166,6 +166,9 @@ fn failover_lines(summary: &Summary) -> String {
         let name = format!("failover ({}, median)", failovers.count);
         text += &line(&name, stages.join(", "));
     }
+    if let Some(wait_ns) = failovers.configured_wait_ns.filter(|wait_ns| *wait_ns > 0) {
+        text += &line("configured wait", format!("{} of that, for a lease or a restart", show_ns(wait_ns)));
+    }
     text
 }
 
@@ -206,6 +209,7 @@ mod tests {
             outcome: Outcome::Completed,
             voters_replaced: 1,
             failovers: FailoverSummary {
+                configured_wait_ns: None,
                 uncertain: 0,
                 count: 2,
                 median_ns: STAGES.map(|stage| (stage.to_owned(), 1_200_000_000)).into(),

@@ -24,6 +24,8 @@ pub struct FailoverSummary {
     /// For each stage of a failover, the lower median of the time from the fault to that stage, in ns.
     /// Failovers that never reached a stage are left out of its median.
     pub median_ns: BTreeMap<String, u64>,
+    /// The lower median of [`Failover::configured_wait_ns`].
+    pub configured_wait_ns: Option<u64>,
 }
 
 impl FailoverSummary {
@@ -31,16 +33,18 @@ impl FailoverSummary {
     #[must_use]
     pub fn of(rows: &[Failover]) -> Self {
         let rows: Vec<&Failover> = rows.iter().filter(|row| row.hit_aggregator).collect();
-        let median = |stage: usize| {
-            let mut values: Vec<u64> = rows.iter().filter_map(|row| row.stages_ns()[stage]).collect();
+        let median = |column: &dyn Fn(&Failover) -> Option<u64>| {
+            let mut values: Vec<u64> = rows.iter().filter_map(|row| column(row)).collect();
             values.sort_unstable();
             values.get(values.len().saturating_sub(1) / 2).copied()
         };
         let medians = STAGES.iter().enumerate();
-        let median_ns =
-            medians.filter_map(|(stage, name)| Some(((*name).to_owned(), median(stage)?))).collect();
+        let median_ns = medians
+            .filter_map(|(stage, name)| Some(((*name).to_owned(), median(&|row| row.stages_ns()[stage])?)))
+            .collect();
         let uncertain = rows.iter().filter(|row| row.uncertain).count() as u64;
-        Self { count: rows.len() as u64, uncertain, median_ns }
+        let configured_wait_ns = median(&|row| row.configured_wait_ns);
+        Self { count: rows.len() as u64, uncertain, median_ns, configured_wait_ns }
     }
 }
 
@@ -55,6 +59,8 @@ struct Injection {
     nodes: Vec<NodeId>,
     /// The nodes that were healthy after the fault. They must all learn of the new aggregator.
     survivors: Vec<NodeId>,
+    /// The delay of a restart for which the job has to wait.
+    downtime_ns: u64,
 }
 
 /// When the aggregator of one epoch first reached each stage of taking over the job.
@@ -62,6 +68,8 @@ struct Injection {
 struct Leadership {
     /// When each node learned of this epoch.
     known: BTreeMap<NodeId, u64>,
+    /// For how long an external system had answered before it granted this epoch's lease.
+    lease_wait_ns: u64,
     restored: Option<u64>,
     serving: Option<u64>,
     resumed: Option<u64>,
@@ -127,6 +135,9 @@ impl Failovers {
                 let known = self.leadership(*epoch).known.entry(node).or_insert(at_ns);
                 *known = at_ns.min(*known);
             }
+            NodeEvent::Store(StoreEvent::LeaseAcquired { epoch, waited_ns }) => {
+                self.leadership(*epoch).lease_wait_ns = *waited_ns;
+            }
             NodeEvent::Federated(Event::Restored { epoch, .. }) => {
                 earliest(&mut self.leadership(*epoch).restored);
             }
@@ -168,7 +179,22 @@ impl Failovers {
         let nodes = nodes.to_vec();
         let reached = BTreeSet::new();
         let uncertainty_ns = 0;
-        self.injections.push(Injection { at_ns, uncertainty_ns, reached, fault, nodes, survivors });
+        self.injections.push(Injection {
+            at_ns,
+            uncertainty_ns,
+            reached,
+            fault,
+            nodes,
+            survivors,
+            downtime_ns: 0,
+        });
+    }
+
+    /// Records that no other node can replace those of the last fault, which restart after `after_ns`.
+    pub fn awaits_restart(&mut self, after_ns: u64) {
+        if let Some(injection) = self.injections.last_mut() {
+            injection.downtime_ns = after_ns;
+        }
     }
 
     /// Records how long it took to inject the last fault on `node`. This duration is the uncertainty of the
@@ -324,6 +350,9 @@ impl Failovers {
         let uncertainty_ns = worst(&injection.survivors) + worst(&injection.nodes) + injection.uncertainty_ns;
         let agreed_ns = self.agreed(injection, leadership).map(since);
         let whole_ns = agreed_ns.unwrap_or(since(elected_ns));
+        // If the fault did not interrupt the system, the new aggregator has been waiting since before it.
+        let configured_wait_ns =
+            leadership.lease_wait_ns.saturating_add(injection.downtime_ns).min(since(elected_ns));
 
         Some(Failover {
             fault: injection.fault.clone(),
@@ -341,6 +370,7 @@ impl Failovers {
             restored_ns: leadership.restored.map(since),
             serving_ns: leadership.serving.map(since),
             resumed_ns: leadership.resumed.map(since),
+            configured_wait_ns: Some(configured_wait_ns),
             uncertainty_ns,
             uncertain: uncertainty_ns.saturating_mul(100) > whole_ns.saturating_mul(UNCERTAIN_SHARE_PERCENT),
         })
@@ -436,6 +466,23 @@ mod tests {
         assert_eq!(stages, [1400, 1600, 1700, 1900, 2000, 2200]);
         let summary = FailoverSummary::of(&rows);
         assert_eq!((summary.count, summary.median_ns["agreed"]), (1, 1700));
+    }
+
+    #[test]
+    fn waits_for_a_lease_or_a_restart_are_recorded_apart() {
+        let configured_wait_ns = |waited_ns, after_ns| {
+            let mut failovers = affected();
+            failovers.awaits_restart(after_ns);
+            let acquired = StoreEvent::LeaseAcquired { epoch: epoch(2, 2), waited_ns };
+            observe(
+                &mut failovers,
+                &[(2600, 2, NodeEvent::Store(acquired)), (2600, 2, changed(epoch(2, 2)))],
+            );
+            FailoverSummary::of(&failovers.rows(&BTreeMap::new())).configured_wait_ns
+        };
+        assert_eq!(configured_wait_ns(300, 0), Some(300));
+        assert_eq!(configured_wait_ns(0, 1000), Some(1000));
+        assert_eq!(configured_wait_ns(2500, 0), Some(1600), "the time before the fault does not count");
     }
 
     #[test]

@@ -80,6 +80,10 @@ impl Controller {
             survivors.retain(|node| !nodes.contains(node));
         }
         self.failovers.injected(at_ns, fault.to_string(), nodes, survivors);
+        let has_failover = self.trial.plan.backend.detection_ns() != (0, 0);
+        if let Some(after_ns) = fault.kind.restart_after_ns().filter(|_| !has_failover) {
+            self.failovers.awaits_restart(after_ns);
+        }
         nodes.iter().try_for_each(|node| {
             let event = ControllerEvent::FaultInjected { fault: fault.to_string(), target: *node };
             self.recorder.controller_event_at(at_ns, &event)

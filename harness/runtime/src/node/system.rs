@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use external::{External, Host, Peer, Setup};
+use external::{Host, Peer, Setup, Tuning};
 use replication::net::transport::Traffic;
 use schema::rows::DATAGRAM_HEADER_BYTES;
 
@@ -33,7 +33,7 @@ impl LocalSystem {
             dir: disk.folder(start.node),
             shared_dir: disk.dir.join("shared"),
             secret: start.identity.shared_secret().context("the node was given no secret")?.into(),
-            lease: External::lease(&plan.backend.common),
+            tuning: Tuning::of(&plan.backend.common),
             checkpoint_bytes: plan.job().map_or(0, |job| job.parameter_bytes),
             log: None,
         };

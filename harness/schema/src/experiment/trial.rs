@@ -72,6 +72,8 @@ pub struct TrialRow {
     pub detection_ns: Option<u64>,
     /// The same, until the new aggregator accepted a worker.
     pub recovery_ns: Option<u64>,
+    /// Median of the same column of failovers.csv; part of `recovery_ns`.
+    pub configured_wait_ns: Option<u64>,
     /// Sent on both planes, at IP level. Federated jobs exclude startup.
     pub all_bytes: Option<u64>,
     /// The replication plane's part of that.
@@ -152,6 +154,7 @@ impl TrialRow {
             unsafe_ns: summary["unsafe_ns_median"].as_u64(),
             detection_ns: stages["suspected"].as_u64(),
             recovery_ns: stages["serving"].as_u64(),
+            configured_wait_ns: summary["failovers"]["configured_wait_ns"].as_u64(),
             all_bytes: cost["all_bytes"].as_u64().or(all_bytes),
             replication_bytes: cost["replication_bytes"].as_u64().or(replication_bytes),
             busiest_node_bytes: cost["busiest_node_bytes"].as_u64(),

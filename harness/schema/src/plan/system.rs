@@ -51,6 +51,9 @@ impl Trial {
         if self.durability == Durability::Memory {
             return unsupported("--durability", &"memory", "leave it out");
         }
+        if let Some(limit) = system.max_checkpoint_bytes().filter(|limit| job.parameter_bytes > *limit) {
+            return unsupported("--parameter-bytes", &job.parameter_bytes, &format!("use at most {limit}"));
+        }
         if !matches!(job.profile, Profile::Once | Profile::Paper) {
             return unsupported("--profile", &word(job.profile), "use once or paper");
         }

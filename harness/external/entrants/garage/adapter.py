@@ -39,7 +39,7 @@ class Body:
         return data + self.file.read(size - len(data) if size >= 0 else -1)
 
 
-class S3:
+class Garage:
     def configure(self, request):
         def derive(purpose):
             return hashlib.sha256(f"{request.secret} {purpose}".encode())
@@ -69,6 +69,7 @@ class S3:
             "replication_factor": len(self.addresses),
             "metadata_fsync": True,
             "data_fsync": True,
+            "compression_level": "none" if request.compression == "off" else 1,
             "rpc_secret": request.secret,
             "rpc_bind_addr": f"{address}:{self.ports['rpc']}",
             "rpc_public_addr": f"{address}:{self.ports['rpc']}",
@@ -199,4 +200,4 @@ class S3:
         return {"record": record}
 
 
-protocol.serve(S3())
+protocol.serve(Garage())
