@@ -5,19 +5,26 @@ from __future__ import annotations
 import io
 import logging
 import re
+import tempfile
 import unittest
 from collections.abc import Callable
 from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
-from flwr.common import ndarray_to_bytes
+from flwr.app import Array, ArrayRecord, Context, Error, Message, MetricRecord, RecordDict
+from flwr.common import ndarray_to_bytes, ndarrays_to_parameters
+from flwr.server import LegacyContext, ServerConfig
+from flwr.server import strategy as legacy
+from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
 from flwr.serverapp import Grid, strategy
 
+from checkpoint_store.flower import compat, restore, save
 from checkpoint_store.flower.loopback import Loopback
 from checkpoint_store.flower.outliers import UnusualReplies
+from checkpoint_store.flower.recorder import RoundFailed
 from flower_hosts import Hosts, client, config, server
 
 SITES_APP = Path(__file__).with_name("sites_app").absolute()
@@ -34,9 +41,20 @@ def with_metrics(metrics: dict[str, Any]) -> Fault:
     return lambda content: content["metrics"].update(metrics)
 
 
+def narrow(content: Any) -> None:
+    with_array(content["arrays"]["0"].numpy().astype(np.float16))(content)
+
+
+def fail(_: Any) -> None:
+    raise ValueError("no data")
+
+
 FAULTS = {
     "shape": with_array(np.ones(7)),
     "shape that broadcasts": with_array(np.ones((3, 6))),
+    "shape that is repeated": with_array(np.zeros(1)),
+    "NaN": with_array(np.full(6, np.nan)),
+    "infinity": with_array(np.array([1, 1, 1, 1, 1, np.inf])),
     "complex numbers": with_array(np.ones(6, complex)),
     "false description": with_array(Array("float64", (6,), "numpy.ndarray", b"marker")),
     "no arrays": lambda content: content.pop("arrays"),
@@ -45,6 +63,13 @@ FAULTS = {
     "negative weight": with_metrics({"num-examples": -1}),
     "weight that is no number": with_metrics({"num-examples": float("nan")}),
 }
+
+
+HETEROGENEOUS = {1: narrow, 2: FAULTS["NaN"], 3: FAULTS["shape that is repeated"]}
+
+
+def padded_maximum(arrays: list[Any]) -> ArrayRecord:
+    return ArrayRecord([np.nanmax([np.pad(array, (0, 6 - len(array))) for array in arrays], axis=0)])
 
 
 def add_one(message: Message, _: Context) -> Message:
@@ -64,7 +89,7 @@ def faulty(app: Any, faults: dict[int, Fault]) -> Any:
     return reply
 
 
-class OutlierTest(unittest.TestCase):
+class LoopbackTest(unittest.TestCase):
     def setUp(self) -> None:
         logging.getLogger("flwr").setLevel(logging.CRITICAL)
         self.output = self.enterContext(redirect_stdout(io.StringIO()))
@@ -79,9 +104,12 @@ class OutlierTest(unittest.TestCase):
         def app(grid: Grid, _: Context) -> None:
             model = averaging.start(grid, ArrayRecord([np.zeros(6)]), 2).arrays["0"].numpy()
             self.assertEqual(model.round(5).tolist(), [2] * 6)
+            self.assertEqual(model.dtype, float)
 
         return self.left_out(Loopback(faulty(add_one, faults), nodes, {}), app)
 
+
+class OutlierTest(LoopbackTest):
     def test_a_reply_that_makes_the_strategy_fail_is_named_and_left_out(self) -> None:
         for name, fault in FAULTS.items():
             for node in (1, 5):
@@ -89,11 +117,49 @@ class OutlierTest(unittest.TestCase):
                     self.assertEqual(self.train(strategy.FedAvg(), {node: fault}), {node})
 
     def test_a_reply_that_differs_harmlessly_is_kept(self) -> None:
-        def narrow(content: Any) -> None:
-            with_array(content["arrays"]["0"].numpy().astype(np.float32))(content)
-
-        self.assertEqual(self.train(strategy.FedAvg(), {2: narrow}), set())
+        self.assertEqual(self.train(strategy.FedAvg(), {2: narrow}, nodes=4), set())
         self.assertEqual(self.train(strategy.FedAvg(), {2: narrow, 3: FAULTS["shape"]}), {3})
+
+    def test_a_narrower_reply_takes_part_without_narrowing_the_model(self) -> None:
+        for nodes in (2, 4):
+            self.assertEqual(self.train(strategy.FedAvg(), {1: narrow}, nodes), set())
+
+    def test_a_legacy_strategy_gets_no_spoiled_model(self) -> None:
+        def check(array: Any, mean: float) -> set[int]:
+            def app(grid: Grid, context: Context) -> None:
+                np.testing.assert_allclose(run_workflow(grid, context), np.full(6, mean), strict=True)
+
+            clients = faulty(client.app, {1: lambda content: content["fitres.parameters"].update({"0": Array(array)})})
+            return self.left_out(Loopback(clients, 3, config(kind="legacy-workflow")), app)
+
+        self.assertEqual(check(np.full(6, np.nan), 5 / 2), {1})
+        for dtype in (np.float16, np.int8):
+            self.assertEqual(check(np.zeros(6, dtype), 5 / 3), set())
+
+    def test_the_end_of_a_large_array_is_checked_in_memory_and_on_disk(self) -> None:
+        model = np.zeros(2_200_000)
+
+        def app(grid: Grid, _: Context) -> None:
+            strategy.FedAvg(fraction_evaluate=0).start(grid, ArrayRecord([model]), 1)
+
+        clients = faulty(add_one, {2: with_array(np.append(model[1:], np.nan))})
+        for folder in (None, Path(self.enterContext(tempfile.TemporaryDirectory()))):
+            self.assertEqual(self.left_out(Loopback(clients, 2, {}, folder), app), {2})
+
+    def test_a_strategy_may_handle_smaller_narrower_and_masked_arrays(self) -> None:
+        class Padding(strategy.FedAvg):
+            def aggregate_train(self, server_round: int, replies: Any) -> Any:
+                return padded_maximum([reply.content["arrays"]["0"].numpy() for reply in replies]), None
+
+        self.assertEqual(self.train(Padding(), HETEROGENEOUS, nodes=7), set())
+
+    def test_a_model_may_have_infinity_and_most_clients_may_narrow_it(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            result = strategy.FedAvg().start(grid, ArrayRecord([np.array([0, -np.inf])]), 2)
+            self.assertEqual(result.arrays["0"].numpy().tolist(), [2, -np.inf])
+
+        faults = {1: narrow, 2: narrow, 3: narrow, 4: with_metrics({"loss": np.nan})}
+        self.assertEqual(self.left_out(Loopback(faulty(add_one, faults), 4, {}), app), set())
 
     def test_a_strategy_may_grow_the_model_for_one_client(self) -> None:
         class Growing(strategy.FedAvg):
@@ -125,7 +191,12 @@ class OutlierTest(unittest.TestCase):
             result = Sampling(fraction_evaluate=0).start(grid, ArrayRecord([np.zeros(6)]), len(samples))
             self.assertEqual(result.arrays["0"].numpy().round(5).tolist(), [3] * 6)
 
-        for fault in (FAULTS["shape"], FAULTS["shape that broadcasts"], with_metrics({"num-examples": 0})):
+        for fault in (
+            FAULTS["shape"],
+            FAULTS["shape that broadcasts"],
+            FAULTS["NaN"],
+            with_metrics({"num-examples": 0}),
+        ):
             hosts = Loopback(faulty(add_one, dict.fromkeys([1, 2, 3], fault)), 12, {})
             self.assertEqual(self.left_out(hosts, app), {1, 2, 3})
 
@@ -165,6 +236,12 @@ class OutlierTest(unittest.TestCase):
         hosts.suspects = [1001]
         self.assertRaisesRegex(KeyError, "own", hosts.run, app)
 
+    def test_a_client_cannot_pass_its_error_off_as_an_outage(self) -> None:
+        hosts = Loopback(lambda message, _: Message(Error(compat.NODE_UNAVAILABLE), reply_to=message), 3, config())
+        with self.assertRaises(RoundFailed) as raised:
+            hosts.run(server.app)
+        self.assertTrue(raised.exception.is_app_fault)
+
     def test_a_name_that_is_not_printable_makes_a_reply_malformed(self) -> None:
         def app(grid: Grid, _: Context) -> None:
             content = RecordDict({"arrays": ArrayRecord([np.zeros(6)])})
@@ -184,7 +261,7 @@ class OutlierTest(unittest.TestCase):
         for kind in sorted(server.KINDS.keys() - {"xgboost"}):
             with self.subTest(kind):
                 hosts = Loopback(faulty(client.app, {2: reshape}), 3, config(kind=kind))
-                if kind in ("secagg-plus", "own-loop"):
+                if kind == "own-loop":
                     with self.assertRaisesRegex(UnusualReplies, "node 2") as raised:
                         hosts.run(server.app)
                     hosts.suspects = raised.exception.node_ids
@@ -194,6 +271,132 @@ class OutlierTest(unittest.TestCase):
                 hosts.run(server.app)
                 first, replayed = re.findall("outcome .*", self.output.getvalue())[-2:]
                 self.assertEqual(first, replayed)
+
+
+class CustomLoopTest(LoopbackTest):
+    def loop(self, combine: Callable[[list[Any]], ArrayRecord], restores_model: bool = True) -> Any:
+        def app(grid: Grid, _: Context) -> None:
+            initial = ArrayRecord([np.zeros(6)])
+            done, restored = restore(initial if restores_model else None)
+            arrays = restored or initial
+            for server_round in range(done + 1, 3):
+                messages = [Message(RecordDict({"arrays": arrays}), node, "train") for node in grid.get_node_ids()]
+                arrays = combine([reply.content["arrays"]["0"].numpy() for reply in grid.send_and_receive(messages)])
+                save(server_round, arrays)
+            self.assertEqual((arrays["0"].dtype, arrays["0"].numpy().tolist()), ("float64", [2] * 6))
+
+        return app
+
+    def test_a_spoiled_model_is_not_stored_and_only_its_cause_is_left_out(self) -> None:
+        def mean(arrays: list[Any]) -> ArrayRecord:
+            return ArrayRecord([(sum(arrays) / len(arrays)).astype(arrays[0].dtype)])
+
+        faults = {name: FAULTS[name] for name in ("shape that broadcasts", "NaN", "infinity", "complex numbers")}
+        for name, fault in (faults | {"narrow": narrow}).items():
+            for restores_model in (True, False):
+                with self.subTest(name, restores_model=restores_model):
+                    app = self.loop(mean, restores_model)
+                    hosts = Loopback(faulty(add_one, {1: fault, 2: FAULTS["one more metric"]}), 5, {})
+                    with self.assertRaisesRegex(UnusualReplies, "the new model .*node 1") as raised:
+                        hosts.run(app)
+                    self.assertEqual(hosts.checkpoints, {})
+
+                    hosts.suspects = raised.exception.node_ids
+                    self.assertEqual(self.left_out(hosts, app), {1})
+
+    def test_a_loop_may_handle_smaller_narrower_and_masked_arrays(self) -> None:
+        with self.assertLogs(LOGGER, "WARNING") as logs:
+            Loopback(faulty(add_one, HETEROGENEOUS), 7, {}).run(self.loop(padded_maximum))
+        (warning,) = logs.output
+        self.assertIn("NumPy may repeat a smaller array of node 3", warning)
+
+
+def run_workflow(grid: Grid, context: Context, wrap: Any = None, fit: Any = None) -> Any:
+    """Return the model after one round of a legacy workflow."""
+    averaging = legacy.FedAvg(fraction_evaluate=0, initial_parameters=ndarrays_to_parameters([np.zeros(6)]))
+    own = LegacyContext(context, ServerConfig(1), wrap(averaging) if wrap else averaging)
+    # Each client adds its own number, with the weight 1.
+    with patch.object(client, "train", lambda arrays, its: ([arrays[0] + its.node_config["partition-id"] + 1], 1)):
+        DefaultWorkflow(fit_workflow=fit)(grid, own)
+    return own.state.array_records["parameters"].to_numpy_ndarrays()[0]
+
+
+class PrivacyTest(LoopbackTest):
+    def test_an_error_or_a_malformed_reply_does_not_skip_the_round(self) -> None:
+        for fault in (fail, with_metrics({"a\nb": 1})):
+            fixed = strategy.DifferentialPrivacyServerSideFixedClipping(strategy.FedAvg(), 0.0, 100.0, 5)
+            adaptive = strategy.DifferentialPrivacyServerSideAdaptiveClipping(strategy.FedAvg(), 0.0, 5, 100.0)
+            for private in (fixed, adaptive):
+                self.assertEqual(self.train(private, {2: fault, 3: FAULTS["NaN"]}), {3})
+
+    def test_a_legacy_wrapper_does_not_skip_the_round_either(self) -> None:
+        def wrap(inner: Any) -> Any:
+            return legacy.DifferentialPrivacyServerSideFixedClipping(inner, 0.0, 100.0, 3)
+
+        hosts = Loopback(faulty(client.app, {1: fail}), 3, config(kind="legacy-workflow"))
+        hosts.run(lambda *given: np.testing.assert_allclose(run_workflow(*given, wrap=wrap), 2.5))
+
+    def test_fewer_results_get_more_noise(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            private = strategy.DifferentialPrivacyServerSideFixedClipping(strategy.FedAvg(), 1.0, 1.0, 4)
+            model = private.start(grid, ArrayRecord([np.zeros(40_000)]), 1).arrays["0"].numpy()
+            # The tolerance is eleven standard errors. All four results would get 0.25.
+            self.assertAlmostEqual(model.std(), 0.5, delta=0.02)
+            self.assertEqual(private.num_sampled_clients, 4)
+
+        for fault in (fail, FAULTS["shape"]):
+            with self.subTest(fault):
+                Loopback(faulty(add_one, {1: fault, 2: fault}), 4, {}).run(app)
+
+    def test_a_round_that_the_wrapper_refuses_is_not_counted(self) -> None:
+        private = strategy.DifferentialPrivacyServerSideFixedClipping(strategy.FedAvg(), 0.0, 100.0, 3)
+        with self.assertRaisesRegex(RoundFailed, "round 1 .* node 2: ValueError: no data"):
+            self.train(private, {2: fail, 3: fail}, nodes=3)
+
+    def test_a_wrapper_with_an_accountant_gets_the_whole_sample_or_fails(self) -> None:
+        private = strategy.DifferentialPrivacyServerSideFixedClipping(strategy.FedAvg(), 1.0, 100.0, 3)
+        private.accountant = Mock(config=Mock(population_size=3, max_epsilon=None))
+        with self.assertRaisesRegex(RoundFailed, "round 1 .* node 2"):
+            self.train(private, {2: fail}, nodes=3)
+
+
+class SecureAggregationTest(LoopbackTest):
+    def hosts(self, nodes: int, key: str, fault: Fault) -> Loopback:
+        """Node 2 applies `fault` to its record in the stage whose replies have `key`."""
+
+        def in_stage(content: Any) -> None:
+            if key in content["secaggplus_configs"]:
+                fault(content["secaggplus_configs"])
+
+        return Loopback(faulty(client.app, {2: in_stage}), nodes, config(kind="secagg-plus"))
+
+    def app(self, mean: float, threshold: float = 2) -> Any:
+        workflow = SecAggPlusWorkflow(3, threshold, max_weight=1)
+        return lambda *given: np.testing.assert_allclose(run_workflow(*given, fit=workflow), mean, atol=1e-3)
+
+    def test_the_sender_of_an_unusable_reply_drops_out_in_any_stage(self) -> None:
+        for key in ("pk2", "ctxts", "masked_params", "shares"):
+            faults = {
+                "empty": lambda record: record.clear(),
+                "junk": lambda record, key=key: record.update({key: b"marker"}),
+            }
+            for name, fault in faults.items():
+                with self.subTest(name, key=key):
+                    # In the last stage, the update of node 2 is already in the sum.
+                    app = self.app(10 / 4 if key == "shares" else 8 / 3)
+                    self.assertEqual(self.left_out(self.hosts(4, key, fault), app), {2})
+
+    def test_a_key_may_not_be_used_twice(self) -> None:
+        hosts = self.hosts(3, "pk1", lambda record: record.update(pk2=record["pk1"]))
+        self.assertEqual(self.left_out(hosts, self.app(2)), {2})
+
+    def test_a_client_may_fail_before_it_has_shared_its_keys(self) -> None:
+        self.hosts(4, "pk1", fail).run(self.app(8 / 3))
+
+    def test_the_threshold_is_never_lowered(self) -> None:
+        hosts = self.hosts(3, "pk1", lambda record: record.clear())
+        self.assertRaisesRegex(RoundFailed, "node 2: it does not follow", hosts.run, self.app(0, threshold=1.0))
+        self.assertEqual(hosts.checkpoints, {})
 
 
 class TrainerTest(unittest.TestCase):
@@ -217,8 +420,8 @@ class TrainerTest(unittest.TestCase):
         self.assertLess(max(map(len, log.splitlines())), 1200)
 
     def test_a_custom_loop_resumes_once_without_the_unusual_reply(self) -> None:
-        log = self.run_job(3, "faults='shape' own-loop=true", [1, 2])
-        self.assertIn("after unusual replies (trainer 1: ", log)
+        log = self.run_job(3, "faults='nan' own-loop=true", [1, 2])
+        self.assertIn("after an unusual reply (trainer 1: NaN", log)
         self.assertEqual(log.count("resuming the ServerApp"), 1, log)
 
     def test_replies_may_be_far_larger_than_the_model_if_most_are(self) -> None:

@@ -27,6 +27,8 @@ def train(message: Message, context: Context) -> Message:
     match faults.get(site):
         case "shape":
             model = model[1:]
+        case "nan":
+            model[-1] = np.nan
         case "metric":
             metrics["extra"] = 1
         case "large":
@@ -49,8 +51,8 @@ def own_loop(grid: Grid, arrays: ArrayRecord, rounds: int) -> ArrayRecord:
         messages = [Message(RecordDict({"arrays": arrays}), node, "train") for node in grid.get_node_ids()]
         results: list[Any] = [reply.content for reply in grid.send_and_receive(messages)]
         arrays = ArrayRecord([np.mean([result["arrays"]["0"].numpy() for result in results], axis=0)])
-        report(results)
         save(server_round, arrays)
+        report(results)
     return arrays
 
 

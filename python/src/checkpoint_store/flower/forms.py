@@ -1,30 +1,35 @@
 """Finds the replies that differ from the others.
 
 The *form* of a reply is what an aggregation relies on besides its numbers: the names and types of its values, the
-lengths of its lists, and the shapes of its arrays.
+lengths of its lists, the shapes of its arrays, and whether those are finite.
 """
 
 from __future__ import annotations
 
-import functools
 import math
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, TypeAlias
 
+import numpy as np
 from flwr.app import Array
 from flwr.common import EvaluateRes, FitRes, Parameters
 
-from .packing import Layout, join, layout_of
+from .packing import Layout, Numbers, join, numbers_of
+from .spool import PART_BYTES, read_parts
+from .tensors import Tensor
 
 # A description of each value, by its path.
-Form: TypeAlias = dict[str, str]
+Form: TypeAlias = dict[str, str | Layout]
 
 _MAX_TEXT_CHARS = 1000
 _WEIGHTS = ("num-examples", "num_examples")
 # Where the legacy workflows carry the status of a result.
 _STATUS_CODE = join("res.status", "code")
 _ABSENT = "absent"
+NOT_FINITE = "present"
+NO_ARRAY = "bytes"
+OUT_OF_RANGE = "out of range"
 ZERO_WEIGHT = "zero"
 INVALID_WEIGHT = "negative or not finite"
 
@@ -35,25 +40,31 @@ def escape(text: str) -> str:
     return line if len(line) <= _MAX_TEXT_CHARS else f"{line[:_MAX_TEXT_CHARS]}..."
 
 
-def form_of(content: Any) -> Form:
-    """Return the form of a message's records, or of a result of the legacy API. Reads no spooled array."""
-    return dict(_describe(content, ""))
+def form_of(content: Any, reads_arrays: bool = False) -> Form:
+    """Return the form of a message's records, or of a result of the legacy API.
+
+    Only if it `reads_arrays`, each array that is not finite gets an additional entry.
+    """
+    return dict(_describe(content, "", reads_arrays))
 
 
-def _describe(value: Any, path: str) -> Iterator[tuple[str, str]]:
+def _describe(value: Any, path: str, reads_arrays: bool) -> Iterator[tuple[str, str | Layout]]:
     if isinstance(value, (Array, bytes)):
-        yield path, _describe_layout(layout_of(value))
+        numbers = numbers_of(value)
+        yield path, NO_ARRAY if numbers is None else Layout(numbers.dtype, numbers.shape)
+        if reads_arrays and numbers is not None and not is_finite(numbers):
+            yield f"NaN or infinity in {path}", NOT_FINITE
     elif isinstance(value, (FitRes, EvaluateRes, Parameters)):
-        yield from _describe(vars(value), path)
+        yield from _describe(vars(value), path, reads_arrays)
     elif isinstance(value, Mapping):
         yield path, type(value).__name__
         for key, item in value.items():
-            yield from _describe(item, join(path, key))
+            yield from _describe(item, join(path, key), reads_arrays)
     elif isinstance(value, list):
         yield path, f"a list of {len(value)} ({', '.join(sorted(set(map(_kind_of, value))))})"
         for at, item in enumerate(value):
             if isinstance(item, bytes):
-                yield from _describe(item, join(path, at))
+                yield from _describe(item, join(path, at), reads_arrays)
     elif path.endswith(_WEIGHTS) and isinstance(value, (int, float)) and not 0 < value < math.inf:
         yield path, ZERO_WEIGHT if value == 0 else INVALID_WEIGHT
     elif path.endswith(_STATUS_CODE) and isinstance(value, int):
@@ -62,22 +73,34 @@ def _describe(value: Any, path: str) -> Iterator[tuple[str, str]]:
         yield path, _kind_of(value)
 
 
-@functools.lru_cache(maxsize=1024)
-def _describe_layout(layout: Layout | None) -> str:
-    return f"{layout[0].name}{list(layout[1])}" if layout else "bytes"
+def is_finite(numbers: Numbers) -> bool:
+    """Return whether an array has neither NaN nor infinity. Needs little memory."""
+    if numbers.dtype.kind != "f":
+        return True
+
+    if isinstance(numbers, Tensor):
+        stored = read_parts(numbers.file, numbers.offset, numbers.nbytes)
+        return all(np.isfinite(np.frombuffer(part, numbers.dtype)).all() for part in stored)
+    flat = numbers.ravel("K")
+    return all(np.isfinite(flat[at : at + PART_BYTES]).all() for at in range(0, flat.size, PART_BYTES))
+
+
+def count_not_finite(form: Form) -> int:
+    """Return how many arrays have NaN or infinity."""
+    return list(form.values()).count(NOT_FINITE)
 
 
 def _kind_of(value: Any) -> str:
     if isinstance(value, (int, float)):
-        return "a number" if abs(value) < 1 << 63 else "out of range"
+        return "a number" if abs(value) < 1 << 63 else OUT_OF_RANGE
     return type(value).__name__
 
 
 def shapes_of(value: Any) -> list[tuple[int, ...] | None]:
     """Return the shapes of the arrays in a model or a reply. None stands for anything but real numbers."""
     if isinstance(value, (Array, bytes)):
-        layout = layout_of(value)
-        return [layout[1] if layout else None]
+        numbers = numbers_of(value)
+        return [None if numbers is None else numbers.shape]
     if isinstance(value, FitRes):
         value = value.parameters
 

@@ -1,9 +1,9 @@
-"""Finishes a round without the replies that differ from the others, if they make the ServerApp fail.
+"""Finishes a round without the replies that differ from the others, if they fail the ServerApp or spoil its model.
 
-A reply that differs is never left out while the app accepts it, because some apps expect different forms.
+A reply that differs is not left out while the app handles it, because some apps expect different forms.
 
-If a strategy's aggregation fails, `Aggregator` undoes its changes and calls it again. Other code, such as secure
-aggregation or a custom loop, cannot be called again. It resumes from the last checkpoint instead; see `Suspects`.
+If a strategy's aggregation fails, `Aggregator` undoes its changes and calls it again. Other code, such as a custom
+loop, cannot be called again. It resumes from the last checkpoint instead; see `Suspects`.
 """
 
 from __future__ import annotations
@@ -16,11 +16,24 @@ from typing import Any
 from flwr.app import Message
 
 from ..errors import StoreError
+from . import privacy
 from .calls import Call, Fit
 from .compat import APP_ERRORS
+from .damage import can_broadcast, find_damage, is_narrower, layouts_of, tensors_of
 from .fidelity import log
-from .forms import INVALID_WEIGHT, ZERO_WEIGHT, Form, consensus, difference, escape, form_of, shapes_of
+from .forms import (
+    INVALID_WEIGHT,
+    ZERO_WEIGHT,
+    Form,
+    consensus,
+    count_not_finite,
+    difference,
+    escape,
+    form_of,
+    shapes_of,
+)
 from .nodes import name_of
+from .packing import Layout, Numbers
 from .undo import Undo
 
 # How many selections of replies are tried before all but those with the most common form are left out.
@@ -38,10 +51,14 @@ class _Group:
 
 
 class Aggregator:
-    """Calls the `aggregate_*` methods of strategies. `run` makes one call."""
+    """Calls the `aggregate_*` methods of strategies. `run` makes one call.
 
-    def __init__(self, run: Callable[[Call], Any]) -> None:
+    `on_left_out` receives the sender of each reply that is left out, and the reason.
+    """
+
+    def __init__(self, run: Callable[[Call], Any], on_left_out: Callable[[int, str], None]) -> None:
         self._run = run
+        self._on_left_out = on_left_out
         # By method: the most common form that its last call has accepted, and the forms that were left out.
         self._accepted: dict[str, Form] = {}
         self._rejected: dict[str, list[Form]] = {}
@@ -63,18 +80,24 @@ class Aggregator:
         blamed -= _senders(fit, groups)
         if len(groups) < 2 and not unexpected:
             self._accepted[call.name] = groups[0].form if groups else {}
-            return self._run(call), positions
+            return privacy.aggregate(fit, call, self._run), positions
 
         replies = list(replies)
         undo = save()
         undo.add([reply[1] if fit.is_legacy else vars(reply) for reply in replies])
+        usual = next((group.form for group in groups if group not in unexpected), self._accepted.get(call.name, {}))
+
+        # Flower sums in the dtype of the first reply, so narrower ones do no harm at the end.
+        narrower = {id(reply) for group in groups if is_narrower(group.form, usual) for reply in group.replies}
+        order = sorted(positions, key=lambda at: id(replies[at]) in narrower)
+
         failure = None
         for omitted in self._omissions(call, groups, unexpected):
             left_out = {id(reply) for group in omitted for reply in group.replies}
-            used = [at for at in positions if id(replies[at]) not in left_out]
+            used = [at for at in order if id(replies[at]) not in left_out]
             kept = [group for group in groups if group not in omitted]
             try:
-                result = self._attempt(fit, call, [replies[at] for at in used], kept)
+                result = self._attempt(fit, call, [replies[at] for at in used], kept, usual)
             except APP_ERRORS as error:
                 failure = failure or escape(f"{type(error).__name__}: {error}")
                 undo.restore()
@@ -86,11 +109,13 @@ class Aggregator:
                 self._rejected[call.name] = [group.form for group in omitted]
             blamed |= _senders(fit, omitted)
             for group in omitted:
-                _report(fit, group, self._accepted.get(call.name), f"{call.name}() failed with {failure}")
+                how = _explain(group.form, self._accepted.get(call.name))
+                for node_id in sorted(_senders(fit, [group])):
+                    self._on_left_out(node_id, f"{how}. {call.name}() failed with {failure}")
             return result, used
 
         # No minority is to blame, so let the app see the outcome of its own call.
-        return self._run(call), positions
+        return privacy.aggregate(fit, call, self._run), positions
 
     def _unexpected_majority(self, fit: Fit, call: Call, groups: list[_Group]) -> tuple[_Group, ...]:
         """Return the groups that differ from earlier rounds, if they are most of this sample but few of all nodes."""
@@ -100,6 +125,9 @@ class Aggregator:
         def is_expected(group: _Group) -> bool:
             if {ZERO_WEIGHT, INVALID_WEIGHT} & set(group.form.values()):
                 return False
+            not_finite = count_not_finite(group.form)
+            if not accepted and not_finite and not_finite > count_not_finite(form_of(fit.model, reads_arrays=True)):
+                return False
             return group.form == accepted if accepted else group.fits_model or not any_fits
 
         unexpected = tuple(group for group in groups if not is_expected(group))
@@ -108,45 +136,56 @@ class Aggregator:
         is_few_of_all = 2 * len(senders | self._blamed.get(call.name, set())) <= self.node_count
         return unexpected if is_most_of_sample and is_few_of_all else ()
 
-    def _attempt(self, fit: Fit, call: Call, replies: list[Any], groups: list[_Group]) -> Any:
-        # Flower raises no error in these two cases, but returns a model that nobody can train.
+    def _attempt(self, fit: Fit, call: Call, replies: list[Any], groups: list[_Group], usual: Form) -> Any:
+        trains = call.name != "aggregate_evaluate"
+
+        # Flower raises no error in these cases, but returns a model that nobody can train.
         if any(INVALID_WEIGHT in group.form.values() for group in groups):
             raise ValueError(f"a weight is {INVALID_WEIGHT}")
-        has_only_misfits = len(groups) == 1 and not groups[0].fits_model and call.name != "aggregate_evaluate"
+        has_only_misfits = len(groups) == 1 and not groups[0].fits_model and trains
         if has_only_misfits and groups[0].form in self._rejected.get(call.name, ()):
             raise ValueError("all replies have a form that has failed before")
+        # Only an app's own aggregation can give a meaning to a smaller array.
+        if trains and any(can_broadcast(group.form, usual) for group in groups) and _is_built_in(fit, call.name):
+            raise ValueError("an array would be repeated to fill the shape of the others")
 
-        attempt = Call(call.name, call.method, list(call.args), dict(call.kwargs))
+        attempt = call.copy()
         attempt.set(replies, 1, "replies", "results")
-        result = self._run(attempt)
+        result = privacy.aggregate(fit, attempt, self._run)
 
-        # NumPy may broadcast the usual replies to an unusual shape. Such a model would be stored, and make the honest
-        # clients fail in every later round.
-        has_misfit = {group.fits_model for group in groups} == {True, False}
-        if has_misfit and result and result[0] and any(map(_is_broadcast, shapes_of(fit.model), shapes_of(result[0]))):
-            raise ValueError("the aggregate no longer has the shape or type of the model")
+        if trains and result and result[0]:
+            before = layouts_of(tensors_of(fit.model))
+            after = tensors_of(result[0])
+            for group in groups:
+                if damage := find_damage(before, after, group.form, usual):
+                    raise ValueError(damage)
         return result
 
     def _group(self, fit: Fit, call: Call, replies: list[Any]) -> list[_Group]:
         """Group the results among `replies`, the most credible group first."""
         model = shapes_of(fit.model) if call.name != "aggregate_evaluate" else []
-        groups: dict[tuple[tuple[str, str], ...], _Group] = {}
+        groups: dict[tuple[tuple[str, str | Layout], ...], _Group] = {}
         for reply in replies:
             if fit.is_legacy or reply.has_content():
                 content = reply[1] if fit.is_legacy else reply.content
-                form = form_of(content)
+                form = form_of(content, reads_arrays=True)
                 # The order counts, because some strategies pair arrays by their position.
                 key = tuple(form.items())
                 if key not in groups:
                     groups[key] = _Group(form, [], bool(model) and shapes_of(content) == model)
                 groups[key].replies.append(reply)
 
-        usual = consensus([group.form for group in groups.values() for _ in group.replies]) if len(groups) > 1 else {}
+        if len(groups) < 2:
+            return list(groups.values())
+
+        usual = consensus([group.form for group in groups.values() for _ in group.replies])
+        layouts = set(layouts_of(tensors_of(fit.model)).values())
 
         def credibility(group: _Group) -> tuple[int, ...]:
             is_usual = difference(group.form, usual) is None
             was_accepted = group.form == self._accepted.get(call.name)
-            return is_usual, len(group.replies), group.fits_model, was_accepted, -len(group.form)
+            likeness = group.fits_model, was_accepted, layouts <= set(group.form.values())
+            return is_usual, -count_not_finite(group.form), len(group.replies), *likeness, -len(group.form)
 
         return sorted(groups.values(), key=credibility, reverse=True)
 
@@ -175,14 +214,10 @@ class Aggregator:
                 yield omitted
 
 
-def _is_broadcast(old: tuple[int, ...] | None, new: tuple[int, ...] | None) -> bool:
-    """Return whether NumPy's arithmetic can have changed an array so. Only a strategy's own code makes it longer."""
-    if old is None or old == new:
-        return False
-    if new is None:
-        return True
-    axes = zip(reversed(old), reversed(new), strict=False)
-    return len(new) >= len(old) and all(before in (1, after) for before, after in axes)
+def _is_built_in(fit: Fit, method: str) -> bool:
+    """Return whether all of the aggregation is Flower's own code."""
+    methods = (getattr(strategy, method, None) for strategy in fit.strategies())
+    return all(str(getattr(each, "__module__", "")).startswith("flwr.") for each in methods)
 
 
 def _senders(fit: Fit, groups: Collection[_Group]) -> set[int]:
@@ -190,17 +225,14 @@ def _senders(fit: Fit, groups: Collection[_Group]) -> set[int]:
     return {reply[0].node_id if fit.is_legacy else reply.metadata.src_node_id for reply in replies}
 
 
-def _report(fit: Fit, group: _Group, usual: Form | None, failure: str) -> None:
-    how = "its weight is not positive"
+def _explain(form: Form, usual: Form | None) -> str:
     if usual:
-        how = difference(group.form, consensus([usual, usual, group.form])) or "its values are in another order"
-
-    for name in map(name_of, sorted(_senders(fit, [group]))):
-        log.warning("Round %s continues without the reply of %s: %s. %s", fit.job_round, name, how, failure)
+        return difference(form, consensus([usual, usual, form])) or "its values are in another order"
+    return "it has NaN or infinity" if count_not_finite(form) else "its weight is not positive"
 
 
 class UnusualReplies(StoreError):
-    """The ServerApp has failed right after the nodes `node_ids` sent replies that differ from the others."""
+    """The ServerApp has failed, or spoiled its model, right after unusual replies of the nodes `node_ids`."""
 
     def __init__(self, reason: str, node_ids: list[int]) -> None:
         super().__init__(reason)
@@ -210,14 +242,22 @@ class UnusualReplies(StoreError):
 class Suspects:
     """Leaves out the unusual replies of `node_ids`, after whose replies an earlier ServerApp has failed."""
 
-    def __init__(self, node_ids: Collection[int]) -> None:
+    def __init__(self, node_ids: Collection[int], on_left_out: Callable[[int, str], None]) -> None:
         self._node_ids = node_ids
+        self._on_left_out = on_left_out
         # How the replies of other nodes have differed, since the app has last shown that it accepts them.
         self._unusual: dict[int, str] = {}
+        # In a custom loop: the value that it has last restored or saved. The sender and the form of each unusual
+        # result since then, with the usual form.
+        self._model: dict[str, Layout] | None = None
+        self._results: list[tuple[int, Form, Form]] = []
+        self._warned: set[int] = set()
 
     def screen(self, replies: list[Message]) -> list[Message]:
         """Return those of the replies to one broadcast that the app should see."""
-        forms = {at: form_of(reply.content) for at, reply in enumerate(replies) if reply.has_content()}
+        # For a strategy, `Aggregator` reads the arrays.
+        is_loop = self._model is not None
+        forms = {at: form_of(reply.content, is_loop) for at, reply in enumerate(replies) if reply.has_content()}
         usual = consensus(forms.values())
 
         kept = []
@@ -228,12 +268,36 @@ class Suspects:
                 how = f"it is an error ({reply.error.reason})"
 
             if how and node_id in self._node_ids:
-                log.warning("The round continues without the reply of %s: %s", name_of(node_id), how)
+                self._on_left_out(node_id, how)
                 continue
             if how:
                 self._unusual[node_id] = how
+            if how and at in forms:
+                self._note_result(node_id, forms[at], usual)
             kept.append(reply)
         return kept
+
+    def _note_result(self, node_id: int, form: Form, usual: Form) -> None:
+        if self._model is not None:
+            self._results.append((node_id, form, usual))
+        if node_id not in self._warned and can_broadcast(form, usual):
+            self._warned.add(node_id)
+            how = difference(form, usual)
+            log.warning("NumPy may repeat a smaller array of %s without an error: %s", name_of(node_id), how)
+
+    def check(self, model: dict[str, Numbers]) -> None:
+        """Raise `UnusualReplies` if they have spoiled the `model` that a custom loop restores or is about to save."""
+        culprits = {
+            node_id: f"{damage} after an unusual reply ({name_of(node_id)}: {difference(form, usual)})"
+            for node_id, form, usual in self._results
+            if (damage := find_damage(self._model or {}, model, form, usual))
+        }
+        if culprits:
+            raise UnusualReplies("; ".join(culprits.values()), list(culprits))
+
+        self._model = layouts_of(model)
+        self._results.clear()
+        self.acquit()
 
     def acquit(self) -> None:
         """Record that the app has aggregated the replies so far."""

@@ -11,7 +11,7 @@ import json
 import re
 from base64 import b64decode, b64encode
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
@@ -24,8 +24,8 @@ from .tensors import DTYPES as DTYPES
 from .tensors import MAX_HEADER_BYTES, METADATA, Tensor, index, save
 
 Json: TypeAlias = Any
-# The dtype and the shape of an array.
-Layout: TypeAlias = tuple[np.dtype[Any], tuple[int, ...]]
+# The numbers of an array, in memory or in a file.
+Numbers: TypeAlias = NDArray[Any] | Tensor
 
 # The file name for both a message's arrays and a checkpoint's model. With the same name, the store can reuse
 # the chunks of one for the other.
@@ -50,6 +50,16 @@ _NPY_HEADER = re.compile(
     re.DOTALL,
 )
 _RECORDS: dict[str, Any] = {kind.__name__: kind for kind in (ArrayRecord, ConfigRecord, MetricRecord, RecordDict)}
+
+
+class Layout(NamedTuple):
+    """The dtype and the shape of an array."""
+
+    dtype: np.dtype[Any]
+    shape: tuple[int, ...]
+
+    def __str__(self) -> str:
+        return f"{self.dtype.name}{list(self.shape)}"
 
 
 @dataclass(frozen=True, eq=False)
@@ -131,7 +141,7 @@ class Packer:
     def __init__(self, is_reply: bool = False) -> None:
         self._is_reply = is_reply
         # The tensors added since the last `take_file()`, by name, each with the object that it was made from.
-        self._tensors: dict[str, tuple[Any, NDArray[Any] | Tensor]] = {}
+        self._tensors: dict[str, tuple[Any, Numbers]] = {}
         self._references: dict[int, tuple[Any, Json]] = {}
         self._names = {METADATA}
 
@@ -143,15 +153,20 @@ class Packer:
         """
         return {name: source for name, (source, _) in self._tensors.items()}
 
+    @property
+    def tensors(self) -> dict[str, Numbers]:
+        """Return the tensors of the next file, by name."""
+        return {name: tensor for name, (_, tensor) in self._tensors.items()}
+
     def take_file(self, about: Json = None) -> Stream:
         """Return the tensors added since the last call as a safetensors file, with `about` as metadata.
 
         The file refers to the tensors instead of copying them. Values packed later may still refer to them too.
         """
-        tensors = self._tensors
+        tensors = self.tensors
         self._tensors = {}
         metadata = None if about is None else {_METADATA_KEY: json.dumps(about, separators=(",", ":"))}
-        return save({name: tensor for name, (_, tensor) in tensors.items()}, metadata)
+        return save(tensors, metadata)
 
     def pack(self, value: Any, name: str) -> Json:
         """Pack `value`, prefixing its tensor names with `name`. Raises `TypeError` for an unsupported value."""
@@ -193,7 +208,7 @@ class Packer:
             return ["raw", *self.refer(data, np.frombuffer(data, np.uint8), name)]
         return ["npy", *self.refer(data, array, name)]
 
-    def refer(self, source: Any, tensor: NDArray[Any] | Tensor, name: str) -> Json:
+    def refer(self, source: Any, tensor: Numbers, name: str) -> Json:
         """Add `tensor` unless `source` was already added. Returns the tensor's name and memory order."""
         if self._is_reply or id(source) not in self._references:
             name = name or "0"
@@ -277,20 +292,15 @@ def about_of(file: File) -> Json:
     return json.loads(index(file)[1][_METADATA_KEY])
 
 
-def layout_of(value: Array | bytes) -> Layout | None:
-    """Return the layout that the data really has, or None unless it is a NumPy array of real numbers."""
+def numbers_of(value: Array | bytes) -> Numbers | None:
+    """Return what the data really holds, without a copy, or None unless it is a NumPy array of real numbers."""
     if isinstance(value, bytes):
-        data = value
-    elif value.stype != "numpy.ndarray":
+        return _view_npy(value)
+    if value.stype != "numpy.ndarray":
         return None
-    elif isinstance(value, _SpooledArray) and "data" not in vars(value):
-        stored = value._stored
-        return (stored.tensor.dtype, stored.tensor.shape) if stored.kind == "npy" else None
-    else:
-        data = value.data
-
-    array = _view_npy(data)
-    return None if array is None else (array.dtype, array.shape)
+    if isinstance(value, _SpooledArray) and "data" not in vars(value):
+        return value._stored.tensor if value._stored.kind == "npy" else None
+    return _view_npy(value.data)
 
 
 def _view_npy(data: bytes) -> NDArray[Any] | None:
@@ -319,4 +329,4 @@ def _parse_npy(header: bytes) -> tuple[Layout, bool] | None:
         return None
 
     shape = tuple(map(int, fields["shape"].replace(b",", b" ").split()))
-    return ((dtype, shape), fields["fortran"] == b"True") if dtype.name in DTYPES and dtype.isnative else None
+    return (Layout(dtype, shape), fields["fortran"] == b"True") if dtype.name in DTYPES and dtype.isnative else None

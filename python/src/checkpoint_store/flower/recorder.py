@@ -29,13 +29,15 @@ from flwr.common import Parameters
 from flwr.server.strategy import Strategy as LegacyStrategy
 
 from ..errors import Refused, StoreError
-from . import effects, fidelity, metrics
+from . import effects, fidelity, metrics, privacy
 from .calls import Call, Fit, checksum_of, copy_of, sort_replies
 from .checkpoints import FORMAT, OPTIMIZER, RUN, STATE, Checkpoints, Key, Storage
+from .damage import tensors_of
 from .fidelity import Fidelity
 from .fidelity import log as log
+from .nodes import name_of
 from .outliers import Aggregator
-from .packing import MODEL, Files, Json
+from .packing import MODEL, Files, Json, Numbers
 from .replay import Options, Replay
 from .replies import SortedClients, describe_replies, replay_workflow, stand_ins
 from .state import OPTIMIZER_ATTRIBUTES, Generators, StatePacker, Tracker, is_app_code, pack_error
@@ -70,7 +72,7 @@ class OtherJob(Refused):
 
 
 class RoundFailed(StoreError):
-    """No client returned a result, so the round is not stored.
+    """Too few clients returned a result, so the round is not stored.
 
     `is_app_fault` is false if the clients were only unreachable.
     """
@@ -103,8 +105,10 @@ class Recorder:
         # Receives the job's round, the method and the result of each call. Replayed calls count too, because the
         # previous server may have died before it stored their metrics.
         self.on_result: Callable[[int, str, Any], None] = lambda *_: None
+        # Receives the arrays that a custom loop restores or saves. If it raises, they are not stored.
+        self.check_model: Callable[[dict[str, Numbers]], None] = lambda _: None
         self._options = options
-        self.aggregator = Aggregator(self._run)
+        self.aggregator = Aggregator(self._run, self.on_left_out)
         self._checkpoints = Checkpoints(storage, options.budget_bytes)
         self._context: Context | None = None
         self._variables = effects.Variables()
@@ -181,6 +185,12 @@ class Recorder:
             if caller.f_code.co_name in effects.GRID_METHODS and is_app_code(caller.f_code.co_filename):
                 self._foresee(fidelity.READS_MESSAGES.format(place=effects.place_of(caller.f_code)))
 
+    def on_left_out(self, node_id: int, reason: str) -> None:
+        """Call this for each reply that is kept from the app."""
+        server_round = self._round or self.stored_round + 1
+        log.warning("Round %s continues without the reply of %s: %s", server_round, name_of(node_id), reason)
+        self.errors.setdefault(node_id, (f"{name_of(node_id)}: {reason}", True))
+
     def on_node_ids(self, node_ids: list[int]) -> list[int]:
         """Return what `Grid.get_node_ids()` should return if `node_ids` are available.
 
@@ -238,14 +248,14 @@ class Recorder:
         """Implement the module-level `restore()`: return the last saved round and its value."""
         self._is_manual = True
         self._generators = self._generators or Generators()
-        if self._replay is None:
-            return self.stored_round, value
-        if "fits" in self._replay.run:
-            raise self._other_job("it was not written by save()")
-        about, unpacker = self._checkpoints.read(self.stored_round)
-        value = unpacker.unpack(about["value"], value)
-        self._resume(self._replay)
-        self._stop_watching_appends()
+        if self._replay is not None:
+            if "fits" in self._replay.run:
+                raise self._other_job("it was not written by save()")
+            about, unpacker = self._checkpoints.read(self.stored_round)
+            value = unpacker.unpack(about["value"], value)
+            self._resume(self._replay)
+            self._stop_watching_appends()
+        self.check_model(tensors_of(value))
         return self.stored_round, value
 
     def save(self, server_round: int, value: Any) -> None:
@@ -262,6 +272,7 @@ class Recorder:
                 f"save({server_round}, ...): the value contains {error}; "
                 "implement state_dict() and load_state_dict() on it"
             ) from None
+        self.check_model(packer.tensors)
         # Such a loop is not replayed, so it needs no earlier rounds.
         self._checkpoints.budget_bytes = 0
         self._store(server_round, {}, {MODEL: packer.take_file(), STATE: packer.take_file({"value": packed})})
@@ -346,7 +357,7 @@ class Recorder:
             self.errors.clear()
             fit.model = copy_of(model)
             messages = self._sample(fit, call, caller, "train", checksum=checksum_of(model))
-            fit.awaited = len(messages)
+            fit.awaited = fit.sampled = len(messages)
             return messages
         last_round = self._replay.run["fits"][fit.index]["round"]
         if fit.round > last_round or self._round > self.stored_round:
@@ -416,6 +427,11 @@ class Recorder:
         fit.awaited = 0
         key = fit.key("aggregate_train")
         aggregate = self._record(fit, "aggregate_train", call, replies=replies)
+        if aggregate[0] is None and self.errors:
+            failure = self._round_failed(fit, "too few results for its strategy")
+            if privacy.wrapper_of(fit):
+                raise failure
+            log.warning("The model stays the same, because %s", failure)
         model = aggregate[0] or fit.model
         fit.model = None
         # Rounds that no strategy has configured are not counted, and so never stored.
@@ -528,10 +544,10 @@ class Recorder:
         if fit and fit.is_legacy and fit.awaited and self.errors:
             raise self._round_failed(fit)
 
-    def _round_failed(self, fit: Fit) -> RoundFailed:
+    def _round_failed(self, fit: Fit, what: str = "no result from its clients") -> RoundFailed:
         errors = sorted(self.errors.items(), key=lambda entry: (not entry[1][1], entry[0]))
         reason, is_app_fault = errors[0][1] if errors else ("none has replied in time", True)
-        return RoundFailed(f"round {self._round} has no result from its clients: {reason}", is_app_fault, fit.awaited)
+        return RoundFailed(f"round {self._round} has {what}: {reason}", is_app_fault, fit.sampled)
 
     def _other_job(self, reason: str) -> OtherJob:
         hint = ". The cause may be that the replay is not faithful, as the warnings above explain" * (

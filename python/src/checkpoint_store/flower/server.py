@@ -18,7 +18,7 @@ from flwr.app import Context, Error, Message, RecordDict
 from flwr.serverapp import Grid
 
 from ..errors import StoreError
-from . import compat, metrics, recorder
+from . import compat, metrics, recorder, secagg
 from .channel import Port
 from .checkpoints import Storage
 from .forms import escape
@@ -74,9 +74,10 @@ class Server(Grid):
         self._answer: tuple[Json, Files] | None = None
         self._has_warned = False
         self._collector = Collector()
-        self._suspects = Suspects(start["suspects"])
         options = Options(start["settings"]["replay_budget_bytes"], start["settings"]["replay"] == "fast")
         self._recorder = Recorder(job, Storage(start["stored"], files, self._load, self._write), options)
+        self._suspects = Suspects(start["suspects"], self._recorder.on_left_out)
+        self._recorder.check_model = self._suspects.check
         # Metadata that is stored with every checkpoint. `partitions` has the node id that trains on each data
         # partition. `versions` names the `Context.state` of each client.
         self._notes = self._recorder.notes = self._recorder.notes or {
@@ -198,6 +199,8 @@ class Server(Grid):
         return [self._reply(key, pending) for key, pending in sorted(due.items(), key=lambda entry: entry[1].node_id)]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
+        # SecAgg+ passes a list. Other iterables may be read only once.
+        instructions = secagg.instructions_in(messages) if isinstance(messages, list) else {}
         ids = self.push_messages(messages)
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         with self._changed:
@@ -208,7 +211,13 @@ class Server(Grid):
         with self._changed:
             late = {key: self._pending.pop(key) for key in ids if key in self._pending}
         self._cancel(late)
-        return self._suspects.screen(replies)
+        if not instructions:
+            return self._suspects.screen(replies)
+
+        dropouts = secagg.find_dropouts(instructions, replies)
+        for node_id, reason in dropouts.items():
+            self._recorder.on_left_out(node_id, reason)
+        return [reply for reply in replies if reply.metadata.src_node_id not in dropouts]
 
     def _register(self, message: Message, content: Json) -> Json:
         metadata = message.metadata
@@ -260,10 +269,11 @@ class Server(Grid):
     def _reply(self, key: str, pending: _Pending) -> Message:
         body = self._body(int(key), pending)
         if isinstance(body, Error):
-            self._recorder.errors[pending.node_id] = (
-                f"{name_of(pending.node_id)}: {body.reason}",
-                body.code != compat.NODE_UNAVAILABLE,
+            # Only the daemon can say so. A client that claimed it could have a round repeated without end.
+            is_unavailable = (
+                body.code == compat.NODE_UNAVAILABLE and pending.reply and pending.reply[0]["type"] == "no_reply"
             )
+            self._recorder.errors[pending.node_id] = f"{name_of(pending.node_id)}: {body.reason}", not is_unavailable
         route = pending.node_id, compat.SERVER_NODE_ID
         return compat.make_message(
             body, self._run.run_id, route, (f"{key}-reply", key), pending.kind, pending.group_id, pending.ttl_s
@@ -344,7 +354,6 @@ class Server(Grid):
             self._send({"type": "metrics", **report}, {})
 
     def _write(self, server_round: int, pack: Callable[[], Files], keep: dict[str, str], forget: list[str]) -> int:
-        self._suspects.acquit()
         self._send({"type": "save", "round": server_round, "keep": keep, "forget": forget}, pack())
         room_bytes = int(self._await_answer()[0]["room_bytes"])
 
@@ -390,3 +399,4 @@ def _intercept_strategies() -> None:
     for base in STRATEGIES:
         cast(Any, base).__getattribute__ = lookup
     compat.on_new_workflow(remember)
+    compat.allow_early_dropouts()
