@@ -89,6 +89,18 @@ def faulty(app: Any, faults: dict[int, Fault]) -> Any:
     return reply
 
 
+class ReadOnly(type):
+    @property
+    def unit(cls) -> str:
+        return "s"
+
+
+class Duration(metaclass=ReadOnly):
+    """A class of the app whose attribute cannot be assigned. Each failed aggregation here is undone despite it."""
+
+    __slots__ = ("unit",)
+
+
 class LoopbackTest(unittest.TestCase):
     def setUp(self) -> None:
         logging.getLogger("flwr").setLevel(logging.CRITICAL)

@@ -44,14 +44,16 @@ class Undo:
 
     def add_variables(self, variables: Variables) -> None:
         """Record the app's global variables, class attributes and closures."""
+        before = variables.everything()
 
-        def rebind(name: str, value: Any) -> None:
-            if variables.get(name) is not value:
-                variables[name] = value
+        def rebind() -> None:
+            # Reading an attribute by its name would run descriptors, and so find changes where there are none.
+            now = variables.everything()
+            variables.update({name: value for name, value in before.items() if now.get(name) is not value})
 
+        self._steps.append(rebind)
         self.add(list(variables.values()))
-        for name, value in variables.everything().items():
-            self._steps.append(partial(rebind, name, value))
+        for value in before.values():
             self.add(value, is_state=False)
 
     def restore(self) -> None:
