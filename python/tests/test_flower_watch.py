@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 import json
 import logging
 import math
@@ -131,10 +132,14 @@ class WatchTest(unittest.TestCase):
             hosts.wait_for("giving up", 2)
             self.assertEqual(follower.wait(TIMEOUT_S), 1)
             followed = (hosts.folder / "followed").read_text()
-            self.assertEqual(
-                (followed.count("Traceback"), followed.count("UTC: failover"), followed.count("may be missing")),
-                (6, 1, 0),
-            )
+            self.assertEqual((followed.count("Traceback"), followed.count("may be missing")), (6, 0))
+
+            # The hosts take turns in any order, because one takes over if the other imports the app slowly.
+            starts = re.findall(r"UTC: (\w+) .*node (\d) ---", followed)
+            nodes = [node for _, node in starts]
+            self.assertEqual(sorted(nodes), list("111222"))
+            expected = ["restarted" if old == new else "failover" for old, new in itertools.pairwise(nodes)]
+            self.assertEqual([event for event, _ in starts], ["started", *expected])
             self.assertRegex(followed, "error: job kinds has failed: .*KeyError: 'accuracy'.*resume --job kinds`\n$")
             self.assertRegex(hosts.command(1, "jobs"), "(?s)kinds +failed.*KeyError: 'accuracy'")
             self.assertRegex(get(hosts.url(1)), ">failed</td>.*KeyError")

@@ -80,7 +80,7 @@ class ProcessTest(unittest.TestCase):
 
         with Hosts(1, run_config="nodes=1 hold='hold'") as hosts:
             self.resume_edited(hosts, "run.json", edit)
-            hosts.wait_for("ValueError.*marker|is finished")
+            hosts.wait_for("ValueError.*marker")
             self.assertEqual(list(hosts.folder.glob("marker*")), [])
 
     def test_a_checkpoint_does_not_name_the_class_of_a_library(self) -> None:
