@@ -251,9 +251,9 @@ pub(super) struct ServeArgs {
     /// Let another user of this host read, change and delete all jobs. Can be repeated.
     ///
     /// That user must set CHECKPOINT_STORE_OWNER to your name, and cannot submit apps or change the cluster's machines.
-    #[arg(long, value_name = "USER")]
+    #[arg(long, value_name = "USER", conflicts_with = "trainer")]
     allow_user: Vec<User>,
-    /// Also serve the status page, /v1/status, /health and /metrics at this address, without authentication.
+    /// Also serve the status, the list of machines, /health and /metrics at this address, without authentication.
     #[arg(long, value_name = "IP:PORT")]
     monitor: Option<SocketAddr>,
     /// How long trainers may take to save and stop after the daemon gets SIGTERM.

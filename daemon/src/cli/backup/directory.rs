@@ -287,7 +287,7 @@ fn check_plain(path: &Path) -> Result<(), BadInput> {
 fn read_manifest(root: &Path) -> Result<Option<Manifest>, BadInput> {
     let path = root.join(MANIFEST);
     check_plain(&path)?;
-    check_plain(&root.join("jobs"))?;
+    check_plain(&root.join(JOBS))?;
 
     let invalid = |reason: String| {
         BadInput(format!(
