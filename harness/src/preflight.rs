@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use runner::data;
 use runner::host::capability::{self, NET_ADMIN, NET_RAW, SYS_ADMIN, capture_remedy};
 use runner::place::netns::{Namespace, network};
-use runner::store::disk;
+use runner::store::{disk, volume};
 use runner::workload::kv::run as service;
 use runtime::capture::CaptureError;
 use rustix::fs::{Access, access};
@@ -54,6 +54,11 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
     if here && trial.plan.capture == CaptureMode::Required && capability::missing(&[NET_RAW]).is_some() {
         let remedy = format!("{}; or use --capture auto", capture_remedy());
         return Err(Usage::option("--capture", "required", CaptureError::NotPermitted, remedy));
+    }
+    if let Some(fault) = trial.fault_that_needs_volumes() {
+        volume::check().map_err(|error| {
+            Usage::option("--fault", fault, format!("{error:#}"), "provide that, or use restart")
+        })?;
     }
     service::check(&trial.plan)?;
     match trial.plan.placement {

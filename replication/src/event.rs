@@ -53,6 +53,8 @@ pub enum StoreEvent {
     /// A peer announced that it has a checkpoint's bytes, but did not send them on request. This node asked
     /// another replica instead.
     FalseClaim { from: NodeId, digest: Digest },
+    /// The store acknowledged a write after its caller had stopped waiting, for example because its epoch had ended.
+    AcknowledgedLate { id: CheckpointId },
     /// This node learned that two nodes led at the same time.
     RivalAggregators {
         /// The epoch that remains current.

@@ -177,6 +177,8 @@ def write_private(path, content):
     temporary = f"{path}.tmp"
     with open(temporary, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         file.write(content.encode() if isinstance(content, str) else content)
+        file.flush()
+        os.fsync(file.fileno())
     os.replace(temporary, path)
 
 

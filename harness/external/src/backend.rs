@@ -314,8 +314,12 @@ impl Protocol for Node {
             let bytes = checkpoint.blob().load().await?.bytes().clone();
             let host = self.host.clone();
             let (respond, response) = oneshot::channel();
+            let observer = self.context.observer.clone();
             self.context.spawn(async move {
-                let _ = respond.send(host.put(id.epoch.counter, &record, bytes).await);
+                // An aggregator stops waiting when its lease ends, which must not hide a system that does not fence.
+                if let Err(Ok(true)) = respond.send(host.put(id.epoch.counter, &record, bytes).await) {
+                    observer.observe(StoreEvent::AcknowledgedLate { id });
+                }
                 drop(writing);
             });
             if !self.transfer(response).await.map_err(|_| ended())?.map_err(StoreError::unavailable)? {

@@ -35,7 +35,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const GRACE: Duration = Duration::from_secs(10);
 /// How long `connect` is repeated. It is less than the time that the controller gives a node to start.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(90);
-pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Transfers get enough time for this rate, in bytes per millisecond: three copies over a link of 1 Mbit/s.
 const SLOWEST_BYTES_PER_MS: u64 = 40;
 
@@ -118,15 +118,17 @@ impl fmt::Debug for Setup {
 
 /// The response to `acquire`.
 #[derive(Debug, Clone, Copy, Deserialize)]
-pub(crate) struct Lease {
+pub struct Lease {
     holder: Option<NodeId>,
     token: Option<u64>,
-    pub(crate) acquired: bool,
+    /// Whether this request took the lease.
+    pub acquired: bool,
 }
 
 impl Lease {
     /// Returns the holder and the token as an epoch.
-    pub(crate) fn epoch(self) -> Option<Epoch> {
+    #[must_use]
+    pub fn epoch(self) -> Option<Epoch> {
         Some(Epoch { counter: self.token?, node: self.holder? })
     }
 }
@@ -318,7 +320,11 @@ impl Host {
         self.setup.tuning.lease()
     }
 
-    pub(crate) async fn acquire(&self) -> Result<Lease, HostError> {
+    /// Takes the lease if it is free, and returns the current one.
+    ///
+    /// # Errors
+    /// [`HostError`].
+    pub async fn acquire(&self) -> Result<Lease, HostError> {
         let lease: Lease = self.call("acquire", json!({}), self.lease()).await?;
         if lease.acquired && lease.epoch().is_none_or(|epoch| epoch.node != self.setup.node) {
             return Err(
@@ -329,7 +335,10 @@ impl Host {
     }
 
     /// Returns whether the lease with `token` was still valid. A renewal can be tried twice within one lease.
-    pub(crate) async fn renew(&self, token: u64) -> Result<bool, HostError> {
+    ///
+    /// # Errors
+    /// [`HostError`].
+    pub async fn renew(&self, token: u64) -> Result<bool, HostError> {
         #[derive(Deserialize)]
         struct Renewed {
             held: bool,
@@ -347,7 +356,10 @@ impl Host {
     }
 
     /// Stores `bytes` and `record`. Returns false if the system refuses `token`.
-    pub(crate) async fn put(
+    ///
+    /// # Errors
+    /// [`HostError`].
+    pub async fn put(
         &self,
         token: u64,
         record: &str,
@@ -367,7 +379,10 @@ impl Host {
     }
 
     /// Returns the record and the bytes of the last put.
-    pub(crate) async fn latest(&self) -> Result<Option<(String, Vec<u8>)>, HostError> {
+    ///
+    /// # Errors
+    /// [`HostError`].
+    pub async fn latest(&self) -> Result<Option<(String, Vec<u8>)>, HostError> {
         #[derive(Deserialize)]
         struct Latest {
             // Without this attribute, a response that lacks the field would mean that the store is empty.

@@ -2,15 +2,13 @@
 //!
 //! A [`System`] is a folder with an adapter, a program that speaks the JSON-lines protocol of docs/ADD-A-SYSTEM.md.
 //! On each node, a [`Host`] runs the adapter and the system's servers. The backend [`External`] turns the system's
-//! lease into the aggregator's epoch, and its `put` and `latest` into the store's writes and reads. [`check`] tests an
-//! adapter against the guarantees that it declares.
+//! lease into the aggregator's epoch, and its `put` and `latest` into the store's writes and reads.
 
 mod backend;
-pub mod check;
 mod host;
 mod polling;
 mod system;
 
 pub use backend::External;
-pub use host::{Host, HostError, Peer, Setup, Tuning};
-pub use system::{BUILT_IN, PREFIX, System, SystemError};
+pub use host::{Host, HostError, Lease, Peer, Setup, Tuning};
+pub use system::{BUILT_IN, Declared, PREFIX, Share, System, SystemError, Tolerance};

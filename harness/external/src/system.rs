@@ -47,14 +47,15 @@ pub enum SystemError {
 /// How many nodes can fail at once without harm to checkpoints or availability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged, expecting = "expected \"minority\" or a number of nodes")]
-pub(crate) enum Tolerance {
+pub enum Tolerance {
     Nodes(u32),
     Share(Share),
 }
 
+/// A part of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Share {
+pub enum Share {
     Minority,
 }
 
@@ -66,7 +67,8 @@ impl Default for Tolerance {
 
 impl Tolerance {
     /// Returns the number of tolerated failures in a cluster of `nodes`.
-    pub(crate) fn of(self, nodes: usize) -> usize {
+    #[must_use]
+    pub fn of(self, nodes: usize) -> usize {
         match self {
             Self::Nodes(count) => (count as usize).min(nodes.saturating_sub(1)),
             Self::Share(Share::Minority) => nodes.saturating_sub(1) / 2,
@@ -77,12 +79,12 @@ impl Tolerance {
 /// The guarantees that a system declares. docs/ADD-A-SYSTEM.md defines them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Declared {
-    pub(crate) tolerates: Tolerance,
-    pub(crate) failover: bool,
-    pub(crate) fencing: bool,
-    pub(crate) partition_safe: bool,
-    pub(crate) durable: bool,
+pub struct Declared {
+    pub tolerates: Tolerance,
+    pub failover: bool,
+    pub fencing: bool,
+    pub partition_safe: bool,
+    pub durable: bool,
 }
 
 /// When a system compresses checkpoints.
@@ -106,6 +108,9 @@ pub(crate) struct Manifest {
     pub(crate) command: Vec<String>,
     #[serde(default)]
     programs: Vec<String>,
+    /// The built-in system whose installed programs the adapter uses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    installation: Option<String>,
     #[serde(default)]
     pub(crate) ports: BTreeMap<String, u16>,
     max_checkpoint_bytes: Option<u64>,
@@ -122,7 +127,7 @@ impl Manifest {
             let line = error.span().map_or(1, |span| text[..span.start].matches('\n').count() + 1);
             format!("line {line}: {}", error.message())
         })?;
-        let Self { protocol, name, command, .. } = &manifest;
+        let Self { protocol, name, command, installation, .. } = &manifest;
         let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         if *protocol != PROTOCOL {
             Err(format!("it asks for protocol {protocol}, but this program speaks protocol {PROTOCOL}"))
@@ -132,6 +137,8 @@ impl Manifest {
             Err(format!("the name `{name}` belongs to a backend of this program"))
         } else if command.is_empty() {
             Err("`command` is empty".into())
+        } else if installation.as_deref().is_some_and(|name| !BUILT_IN.contains(&name)) {
+            Err(format!("`installation` must be one of {}", BUILT_IN.join(", ")))
         } else {
             Ok(manifest)
         }
@@ -212,16 +219,28 @@ impl System {
         derived.chain(differences.iter().cloned()).collect()
     }
 
+    /// Returns what the system promises.
+    #[must_use]
+    pub fn guarantees(&self) -> Declared {
+        self.manifest.guarantees
+    }
+
+    /// Returns the TCP ports of the servers.
+    pub fn ports(&self) -> impl Iterator<Item = u16> {
+        self.manifest.ports.values().copied()
+    }
+
     /// Returns the value of `--backend` that selects this system.
     #[must_use]
     pub fn selector(&self) -> String {
         self.dir.as_ref().map_or_else(|| self.name().into(), |dir| format!("{PREFIX}{}", dir.display()))
     }
 
-    /// Returns the folder into which `scripts/install-entrants` installs a built-in system.
+    /// Returns the folder into which `scripts/install-entrants` installs the programs, if it does.
     fn installation(&self) -> Option<PathBuf> {
         let root = env::var_os("HARNESS_ENTRANTS").map_or_else(|| "target/entrants".into(), PathBuf::from);
-        self.dir.is_none().then(|| root.join(self.name()))
+        let built_in = self.dir.is_none().then(|| self.name());
+        built_in.or(self.manifest.installation.as_deref()).map(|name| root.join(name))
     }
 
     /// Returns the `PATH` of the adapter and the servers.
@@ -237,7 +256,8 @@ impl System {
     /// [`SystemError::NotInstalled`] or [`SystemError::MissingProgram`].
     pub fn check_installed(&self) -> Result<(), SystemError> {
         if let Some(dir) = self.installation().filter(|dir| !dir.join("installed").is_file()) {
-            return Err(SystemError::NotInstalled { name: self.name().into(), dir });
+            let name = self.manifest.installation.as_deref().unwrap_or(self.name()).into();
+            return Err(SystemError::NotInstalled { name, dir });
         }
         let is_program = |file: PathBuf| file.is_file() && access(&file, Access::EXEC_OK).is_ok();
         let exists = |program: &&String| match &self.dir {
@@ -288,6 +308,7 @@ mod tests {
             ("'mine'", "'../mine'", "lower-case letters"),
             ("'mine'", "'external'", "belongs to a backend"),
             ("['true']", "[]", "`command` is empty"),
+            ("about = ''", "about = ''\ninstallation = '..'", "`installation` must be one of etcd"),
             ("tolerates = 1", "tolerates = 'most'", "line 6: expected \"minority\""),
             ("durable", "flushes", "line 10: unknown field `flushes`"),
         ] {

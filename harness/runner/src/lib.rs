@@ -1,6 +1,7 @@
 //! Runs a plan: starts its nodes, monitors them, injects faults and records the results.
 //!
 //! ```text
+//!   check      tests an external system against the guarantees that it declares
 //!   workload   what runs on the store: federated, flower, kv (also leaderboard), elections
 //!   run        the controller and the `Workload` trait
 //!   store      the on-disk stores: their folder, and resuming from it
@@ -16,6 +17,7 @@
 //! checkpoint is replicated or what a round computes. Release builds do not optimise it, so code whose speed
 //! affects measurements belongs in [`runtime`].
 
+pub mod check;
 pub mod cluster;
 pub mod data;
 pub mod host;

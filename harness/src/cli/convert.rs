@@ -202,7 +202,7 @@ impl RunArgs {
 
     fn durability(&self) -> Result<Durability, Usage> {
         let needs_disk = self.cluster.store.backend.description().medium == StorageMedium::Disk
-            || self.fault.iter().any(|fault| fault.kind.wipes());
+            || self.fault.iter().any(|fault| fault.kind.wipes() || fault.kind.cycles_power());
         if self.durability.map_or(needs_disk, |given| given == DurabilityArg::Disk) {
             return Ok(Durability::Disk { dir: self.cluster.store_dir.clone() });
         }

@@ -96,8 +96,9 @@ pub enum Command {
     Advise(AdviseArgs),
     /// Test the adapter of an external system, such as etcd.
     ///
-    /// Starts the system on three loopback addresses, and checks the adapter's requests and the guarantees in its
-    /// store.toml. Needs no root. Exits with code 1 if a check fails. See docs/ADD-A-SYSTEM.md.
+    /// Starts the system on three nodes, and tests each guarantee in its store.toml with crashes, slow links,
+    /// partitions and power cuts. Without root it only kills processes, and lists what it could not test.
+    /// Exits with code 1 if a check fails. See docs/ADD-A-SYSTEM.md.
     Check {
         /// The folder with the adapter and its store.toml, or one of etcd, nats, valkey, garage, pysyncobj and daemon.
         #[arg(value_name = "DIR|NAME")]

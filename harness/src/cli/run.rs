@@ -34,6 +34,7 @@ pub struct RunArgs {
     ///   kill            SIGKILL
     ///   restart         SIGKILL, then restart after 1 s (or ,after:T)
     ///   wipe            like restart, but the store on disk is deleted
+    ///   power-cycle     like restart, but unflushed writes are lost (root)
     ///   stop            SIGSTOP, then SIGCONT when the fault ends
     ///   power-off       run the inventory's harness_power_off command
     ///   partition       drop all datagrams between WHO and the others
@@ -51,6 +52,8 @@ pub struct RunArgs {
     /// WHEN
     ///   round:N         once round N trains and round N-1 is acknowledged
     ///   random:N        at a random time in round N (N >= 2)
+    ///   put:N           halfway through the put of round N
+    ///   ack:N           right after the put of round N is acknowledged
     ///   voters-changed  once raft-subset has replaced a failed voter
     ///   time:T          T after all nodes are ready (or the load starts)
     ///   every:T         once in each interval of T, one fault at a time

@@ -1,11 +1,13 @@
 //! `harness check`: tests the adapter of an external system.
 
 use std::fs;
-use std::path::Path;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 
 use anyhow::Context as _;
 use external::System;
-use external::check::{self, Verdict};
+use runner::check::{self, Verdict};
 use schema::exit::{Exit, Usage};
 
 use super::print;
@@ -15,15 +17,21 @@ use crate::signals::{block_on, stop_signals};
 const LOG_LINES: usize = 5;
 
 pub(super) fn run(source: &Path) -> anyhow::Result<Exit> {
-    let built_in = source.to_str().and_then(System::built_in).filter(|_| !source.is_dir());
+    let built_in = source.to_str().and_then(System::built_in).filter(|_| !source.join("store.toml").exists());
     let system = built_in.map_or_else(|| System::read(source), Ok);
     let system = system.and_then(|system| system.check_installed().map(|()| system));
     let system = system.map_err(|error| Usage(error.to_string()))?;
-    let dir = tempfile::tempdir().context("cannot create a temporary folder")?;
+    let scratch = Scratch::create().context("cannot create a temporary folder")?;
+
+    let mut untested = 0;
     let report = |property: &str, verdict: &Verdict| {
         let line = match verdict {
             Verdict::Holds => format!("ok       {property}\n"),
             Verdict::NotPromised => format!("skipped  {property} (not promised)\n"),
+            Verdict::Untested(reason) => {
+                untested += 1;
+                format!("UNTESTED {property} ({reason})\n")
+            }
             Verdict::Violated(observed) => format!("FAILED   {property}\n         {observed}\n"),
         };
         let _ = print(line.as_bytes());
@@ -33,13 +41,45 @@ pub(super) fn run(source: &Path) -> anyhow::Result<Exit> {
         Ok(tokio::select! {
             biased;
             Some(stop) = stops.recv() => stop.outcome().exit(),
-            holds = check::run(&system, dir.path(), report) => if holds { Exit::Success } else { Exit::Failed },
+            holds = check::run(&system, &scratch.dir, report) => if holds? { Exit::Success } else { Exit::Failed },
         })
     })?;
     if exit == Exit::Failed {
-        print(log_tails(dir.path()).as_bytes())?;
+        print(log_tails(&scratch.dir).as_bytes())?;
+    } else if untested > 0 {
+        print(
+            format!("\nThe check is incomplete: it could not test {untested} of the promised properties.\n")
+                .as_bytes(),
+        )?;
     }
     Ok(exit)
+}
+
+/// A temporary folder that is deleted even if this process is killed.
+struct Scratch {
+    dir: PathBuf,
+    /// Deletes the folder when its input ends.
+    cleaner: Child,
+}
+
+impl Scratch {
+    fn create() -> std::io::Result<Self> {
+        // The first attempt can race with servers that are still dying.
+        const SCRIPT: &str = r#"read -r _; rm -rf -- "$1" || { sleep 1; rm -rf -- "$1"; }"#;
+
+        let dir = tempfile::tempdir()?;
+        let mut command = Command::new("sh");
+        command.args(["-c", SCRIPT, "sh"]).arg(dir.path()).process_group(0);
+        let cleaner = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        Ok(Self { dir: dir.keep(), cleaner })
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // Waiting closes the input first.
+        let _ = self.cleaner.wait();
+    }
 }
 
 /// Returns the last lines of the nodes' logs in `dir`.

@@ -197,12 +197,12 @@ fn parse_errors_name_the_option_and_the_valid_form() {
         ("--network localhost", "for '--network <A.B.C.0>'"),
         (
             "--fault explode@worker,round:1",
-            "unknown kind 'explode'; use kill, restart, wipe, power-off, stop, partition, cut:A-B+C-D, omit-send, omit-receive, loss:P",
+            "unknown kind 'explode'; use kill, restart, wipe, power-cycle, power-off, stop, partition, cut:A-B+C-D, omit-send, omit-receive, loss:P",
         ),
         ("--fault kill@boss,round:1", "use aggregator, worker, random, majority, minority, node:ID or all"),
         (
             "--fault kill@worker,round:0",
-            "use round:N (N from 1), random:N (N from 2), voters-changed, time:T, every:T or poisson:T",
+            "use round:N, put:N or ack:N (N from 1), random:N (N from 2), voters-changed, time:T, every:T or poisson:T",
         ),
         ("--fault partition@worker,poisson:3s", "a repeated fault must end"),
         ("--fault restart@worker,poisson:3s", "repeated faults would use up the ids"),

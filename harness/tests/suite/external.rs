@@ -10,7 +10,7 @@ use crate::federated::{Run, start_in};
 use crate::netns::need_root;
 use crate::{require, side_by_side};
 
-fn example() -> PathBuf {
+pub(crate) fn example() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/shared-folder")
 }
 
@@ -79,6 +79,8 @@ fn what_an_external_system_cannot_do_is_refused() {
     for (words, message) in [
         ("run --placement netns --backend nats", "run `scripts/install-entrants nats`"),
         ("check valkey", "run `scripts/install-entrants valkey`"),
+        ("run --fault power-cycle@all,ack:2 --store kept", "it needs temporary disks"),
+        ("run --fault power-cycle@all,ack:2 --durability memory", "there is no store on disk"),
         ("run --backend external:nowhere", "nowhere/store.toml: No such file"),
     ] {
         let (code, text) = harness(&words.split(' ').collect::<Vec<_>>());
@@ -87,20 +89,25 @@ fn what_an_external_system_cannot_do_is_refused() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs root, loop devices and python3"]
 fn the_example_passes_the_check() {
     let (code, text) = check(&example());
-    assert!(code == 0 && text.lines().filter(|line| line.starts_with("ok")).count() == 8, "{text}");
+    assert!(code == 0 && text.lines().filter(|line| line.starts_with("ok")).count() == 14, "{text}");
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs root, loop devices and python3"]
 fn the_check_finds_each_broken_promise() {
     let cases = [
-        ("is_free = state[\"expires\"] < time.time()", "is_free = True", "but node 2 reports node 2"),
+        (
+            "is_free = state[\"expires\"] < time.time()",
+            "is_free = True",
+            "FAILED   a renewed lease is exclusive",
+        ),
         ("token=state[\"token\"] + 1", "token=1", "got the token 1, which is not greater than 1"),
         ("held = state[\"token\"] == request[\"token\"] and", "held =", "after another node had acquired it"),
-        ("stored = state[\"token\"] == request[\"token\"]", "stored = True", "a put with token 1 was stored"),
+        ("stored = state[\"token\"] == request[\"token\"]", "stored = True", "was stored after token"),
+        ("os.fsync(descriptor)", "pass", "FAILED   durable: a put survives a power cut"),
         (
             "shutil.copyfileobj(source, target)",
             "target.write(source.read()[::-1])",
@@ -108,7 +115,7 @@ fn the_check_finds_each_broken_promise() {
         ),
         (
             "return {\"servers\": []}",
-            "shutil.rmtree(self.dir); self.dir.mkdir(); return {\"servers\": []}",
+            "(self.dir / 'state.json').unlink(missing_ok=True); return {\"servers\": []}",
             "read no checkpoint",
         ),
         ("return {\"servers\": []}", "return {\"servers\": [[\"false\"]]}", "the server false has exited"),

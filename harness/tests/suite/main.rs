@@ -18,6 +18,7 @@ mod faults;
 mod federated;
 mod foreign;
 mod fuzz;
+mod guarantees;
 mod inventories;
 mod keyvalue;
 mod leaderboard;

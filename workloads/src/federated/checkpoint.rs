@@ -26,6 +26,7 @@ impl Writer<'_> {
     pub(crate) async fn put(&self, checkpoint: Checkpoint) -> Result<HeldCheckpoint, StoreError> {
         let id = checkpoint.id();
         let bytes = checkpoint.parameters().len() as u64;
+        (self.events)(Event::CheckpointStarted { id });
         let begun = tokio::time::Instant::now();
         match self.store.put(checkpoint).await {
             Ok(receipt) => {

@@ -77,6 +77,8 @@ pub enum Event {
     },
     /// A worker returned no result before the deadline, or failed (reported by the aggregator).
     WorkerFailed { epoch: Epoch, round: u64, worker: NodeId, reason: String },
+    /// A checkpoint is handed to the store.
+    CheckpointStarted { id: CheckpointId },
     /// A checkpoint was acknowledged by the store.
     CheckpointPut {
         id: CheckpointId,

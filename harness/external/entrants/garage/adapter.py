@@ -50,6 +50,7 @@ class Garage:
         self.aggregator = min(self.addresses)
         self.token = None
         self.acquiring = threading.Lock()
+        self.setting_up = threading.Lock()
         self.admin_token = derive("admin").hexdigest()
         self.key_id = "GK" + derive("key id").hexdigest()[:24]
         self.key = derive("key").hexdigest()
@@ -117,7 +118,9 @@ class Garage:
             # Garage itself tries again only once a minute to reach peers that started later.
             self.admin(request, self.node, "ConnectClusterNodes", self.peers)
             if self.node == self.aggregator:
-                self.set_up(request)
+                # A request that has timed out may still be creating the bucket.
+                with self.setting_up:
+                    self.set_up(request)
             self.s3.list_objects_v2(Bucket=BUCKET, MaxKeys=1)
 
     def set_up(self, request):

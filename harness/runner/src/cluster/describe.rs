@@ -34,6 +34,7 @@ fn describe_job_event(event: &Event) -> String {
         Event::WorkerFailed { round, worker, reason, .. } => {
             format!("no result from worker {worker} in round {round}: {reason}")
         }
+        Event::CheckpointStarted { id } => format!("writing checkpoint {id}"),
         Event::CheckpointPut { id, .. } => format!("wrote checkpoint {id}"),
         Event::CheckpointFailed { id, reason, .. } => {
             format!("checkpoint {id} was not acknowledged: {reason}")

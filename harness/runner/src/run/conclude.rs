@@ -54,7 +54,7 @@ impl Controller {
         self.placement.end_all().await;
         self.placement.end_captures();
         summary.as_mut().disk_bytes = crate::store::disk::occupied_bytes(&self.trial.plan);
-        self.remove_system_data();
+        self.remove_temporary_stores();
         let captured = self.take_captures();
 
         self.progress.clear();
@@ -89,12 +89,15 @@ impl Controller {
         }
     }
 
-    /// Deletes the data of an external system, unless the user has named its folder. No run can resume from it, and
-    /// its configuration files may contain the run's secret.
-    fn remove_system_data(&self) {
+    /// Deletes the data of an external system, unless the user has named its folder, and the volumes. No run can
+    /// resume from them, and configuration files may contain the run's secret.
+    fn remove_temporary_stores(&mut self) {
+        let is_temporary = self.trial.plan.system().is_some() || !self.volumes.is_empty();
+        self.volumes.clear();
+
         let Trial { plan, durability, .. } = &self.trial;
         if let Some(disk) = &plan.disk
-            && plan.system().is_some()
+            && is_temporary
             && *durability == (Durability::Disk { dir: None })
             && !plan.placement.is_remote()
             && let Err(error) = fs::remove_dir_all(&disk.dir)

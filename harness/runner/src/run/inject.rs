@@ -68,6 +68,10 @@ impl Controller {
         for node in nodes {
             self.inject_into_process(fault.kind, *node, at_ns)?;
         }
+        // A simulated node has no volume, and loses its unflushed writes whenever it is killed.
+        if fault.kind.cycles_power() && !self.volumes.is_empty() {
+            nodes.iter().try_for_each(|node| self.cut_power(*node))?;
+        }
         if fault.kind.affects_links() {
             self.impair()?;
         }
@@ -93,7 +97,7 @@ impl Controller {
     /// Kills, stops or powers off `node`. Does nothing for a fault of its links.
     fn inject_into_process(&mut self, kind: Kind, node: NodeId, at_ns: u64) -> anyhow::Result<()> {
         match kind {
-            Kind::Kill | Kind::Restart { .. } | Kind::Wipe { .. } => {
+            Kind::Kill | Kind::Restart { .. } | Kind::Wipe { .. } | Kind::PowerCycle { .. } => {
                 self.affected.insert(node);
                 self.placement.kill(node)?;
                 if kind.wipes() {
@@ -128,6 +132,16 @@ impl Controller {
             | Kind::Delay { .. } => {}
         }
         Ok(())
+    }
+
+    /// Discards what the killed `node` has not sent or flushed.
+    fn cut_power(&mut self, node: NodeId) -> anyhow::Result<()> {
+        self.unpowered.insert(node);
+        if self.trial.plan.system().is_some() {
+            // The kernel would still deliver what its servers have written to their TCP sockets.
+            self.placement.cut(node, &self.trial.plan.nodes())?;
+        }
+        self.volumes[&node].cut_power()
     }
 
     /// Records that the command to cut a host's power has finished. The power went off at some time while the
@@ -177,12 +191,15 @@ impl Controller {
 
     /// Sends every live node the network faults that it must apply to its outgoing traffic. Members of an
     /// external system cannot do that, so their links are cut in the virtual network instead.
-    fn impair(&self) -> anyhow::Result<()> {
+    pub(super) fn impair(&self) -> anyhow::Result<()> {
         let plan = &self.trial.plan;
         if plan.system().is_some() && !plan.placement.is_remote() {
             // Dead nodes too, because the network outlives them. For an external system, the plan allows only faults
             // that drop all traffic on a link.
             return plan.nodes().into_iter().try_for_each(|node| {
+                if self.unpowered.contains(&node) {
+                    return self.placement.cut(node, &plan.nodes());
+                }
                 let lost: Vec<NodeId> =
                     self.timeline.impairment(node).losses.iter().map(|loss| loss.to).collect();
                 self.placement.cut(node, &lost)
@@ -215,6 +232,7 @@ fn effect_of(kind: Kind) -> &'static str {
     match kind {
         Kind::Kill | Kind::Restart { .. } => "killed",
         Kind::Wipe { .. } => "killed, to restart with an empty store",
+        Kind::PowerCycle { .. } => "without power",
         Kind::PowerOff => "powering off",
         Kind::Stop => "stopped",
         Kind::Partition => "partitioned",

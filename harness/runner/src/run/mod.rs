@@ -11,12 +11,14 @@
 //! on [`Timeouts`]. It starts and signals nodes through a [`Placement`], so it does not need to know where
 //! they run.
 
+mod active;
 mod clocks;
 mod conclude;
 mod inject;
 pub(crate) mod launch;
 mod leaderless;
 mod members;
+mod puts;
 mod quorum;
 mod restart;
 #[cfg(test)]
@@ -62,6 +64,7 @@ use crate::record::{
     AnySummary, CaptureBook, ControllerEvent, Failovers, Manifest, Outcome, Recorder, RunSummary, make_folder,
 };
 use crate::store::disk::{self, Folder};
+use crate::store::volume::Volume;
 
 /// How often the controller checks its timeouts.
 const TICK: Duration = Duration::from_millis(100);
@@ -221,6 +224,10 @@ pub struct Controller {
     pub(crate) placement: Box<dyn Placement>,
     /// The locked store folder. The lock is held until all nodes have exited.
     folder: Option<Folder>,
+    /// The file system of each node's store, if the run has a `power-cycle`.
+    volumes: BTreeMap<NodeId, Volume>,
+    /// Nodes that a `power-cycle` has struck, until they restart.
+    unpowered: BTreeSet<NodeId>,
     /// The output file for the trained model.
     model: Option<PathBuf>,
     stops: mpsc::Receiver<Stop>,
@@ -283,6 +290,7 @@ impl Controller {
         let identities = issue(&all_nodes).context("cannot create the nodes' credentials")?;
 
         let (dir, folder) = open_folders(&mut trial)?;
+        let volumes = disk::mount_volumes(&trial)?;
         let model = learns_here(&trial).then(|| path::absolute(dir.join(MODEL)));
 
         let mut manifest = Manifest::starting(&trial, timeouts.timers(&trial.plan), command);
@@ -337,6 +345,8 @@ impl Controller {
             manifest,
             recorder,
             folder,
+            volumes,
+            unpowered: BTreeSet::new(),
             model: model.transpose()?,
             progress,
             placement,
@@ -485,7 +495,7 @@ impl Controller {
         let start = Start {
             version: VERSION,
             node,
-            plan: self.trial.plan.clone(),
+            plan: self.plan_for(node),
             identity: self.identity(node)?,
             peers: self.peers(),
             entry: self.entry(node),
@@ -553,6 +563,10 @@ impl Controller {
         if self.start_ns.is_some() || self.cluster.is_over() || !self.cluster.starting().is_empty() {
             return Ok(());
         }
+        // A power cut is to strike the job's writes, and not the installation of a store.
+        let mut powered = self.volumes.iter().filter(|(node, _)| !self.unpowered.contains(node));
+        powered.try_for_each(|(_, volume)| volume.flush())?;
+
         let start_ns = nanoseconds(self.started.elapsed());
         self.start_ns = Some(start_ns);
         if self.trial.plan.service().is_none() {

@@ -1,10 +1,11 @@
 //! Restarts nodes that a fault killed. The new process has the same id, plan, credentials and store. If the
-//! fault was `wipe`, the store is deleted first.
+//! fault was `wipe`, the store is deleted first. After a `power-cycle`, it has only what was flushed.
 
 use std::time::Duration;
 
 use replication::NodeId;
 use schema::fault::{Fault, Kind, When, Who};
+use schema::plan::Plan;
 use tokio::time::Instant;
 
 use super::Controller;
@@ -51,11 +52,7 @@ impl Controller {
         // lock on the store.
         let due: Vec<NodeId> = self.cluster.restarting().into_iter().filter(due).collect();
         for node in due {
-            if self.to_wipe.remove(&node)
-                && let Some(disk) = &self.trial.plan.disk
-            {
-                self.placement.wipe(node, disk)?;
-            }
+            self.prepare_restart(node)?;
             self.restarting.remove(&node);
             self.affected.remove(&node);
             self.introduced.remove(&node);
@@ -65,6 +62,38 @@ impl Controller {
             self.progress.detail(&format!("node {node} restarted"));
         }
         Ok(())
+    }
+
+    /// Restores the power of `node` or wipes its store, as its fault requires.
+    fn prepare_restart(&mut self, node: NodeId) -> anyhow::Result<()> {
+        if self.unpowered.remove(&node) {
+            self.volumes[&node].restore_power()?;
+            if self.trial.plan.system().is_some() {
+                self.impair()?;
+            }
+        }
+        if self.to_wipe.remove(&node)
+            && let Some(disk) = &self.trial.plan.disk
+        {
+            match self.volumes.get(&node) {
+                Some(volume) => volume.wipe()?,
+                None => self.placement.wipe(node, disk)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the plan to send to `node`. If the node has a volume, the plan puts its store's files there. An
+    /// external system uses that folder anyway.
+    pub(super) fn plan_for(&self, node: NodeId) -> Plan {
+        let mut plan = self.trial.plan.clone();
+        if self.volumes.contains_key(&node)
+            && plan.system().is_none()
+            && let Some(disk) = &mut plan.disk
+        {
+            disk.dir = disk.folder(node);
+        }
+        plan
     }
 
     /// Cancels pending restarts at the end of the run.

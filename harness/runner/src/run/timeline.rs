@@ -12,6 +12,9 @@ use runtime::control::{Impair, LinkLoss, NodeEvent};
 use schema::fault::{Change, Fault, Kind, When, Who};
 use workloads::federated::Event;
 
+use super::active::ActiveFault;
+use super::puts::Puts;
+
 /// Combined with the trial's seed, so that faults use other random numbers than the rest of the trial.
 const STREAM: u64 = u64::from_be_bytes(*b"faults  ");
 
@@ -106,13 +109,6 @@ struct RoundInProgress {
     unfinished_since_ns: Option<u64>,
 }
 
-#[derive(Debug, Clone)]
-struct ActiveFault {
-    fault: Fault,
-    nodes: Vec<NodeId>,
-    ends_ns: Option<u64>,
-}
-
 /// A recurring fault.
 #[derive(Debug, Clone)]
 struct Repeated {
@@ -134,6 +130,7 @@ pub(crate) struct Timeline {
     repeated: Vec<Repeated>,
     active: Vec<ActiveFault>,
     in_progress: Option<RoundInProgress>,
+    puts: Puts,
     dead: BTreeSet<NodeId>,
     /// Dead nodes that are to be started again.
     away: BTreeSet<NodeId>,
@@ -178,6 +175,7 @@ impl Timeline {
             repeated: repeated.collect(),
             active: Vec::new(),
             in_progress: None,
+            puts: Puts::default(),
             dead: BTreeSet::new(),
             away: BTreeSet::new(),
             aggregator: None,
@@ -201,10 +199,15 @@ impl Timeline {
             NodeEvent::Federated(event) => self.note(now_ns, node, event),
             _ => return Vec::new(),
         }
-        self.advance(now_ns)
+        let actions = self.advance(now_ns);
+        self.puts.forget_acknowledged();
+        actions
     }
 
     fn note(&mut self, now_ns: u64, node: NodeId, event: &Event) {
+        if self.is_healthy(node) {
+            self.puts.observe(now_ns, event);
+        }
         match *event {
             Event::RoundStarted { epoch, round, .. } => {
                 if let Some(in_progress) = self.round_in_progress(epoch, round) {
@@ -340,6 +343,7 @@ impl Timeline {
             let next = lane.waiting.last()?;
             let due_ns = match next.when() {
                 When::Time(after_ns) => self.begun_ns.map(|begun_ns| begun_ns + after_ns),
+                when @ When::Put(_) => self.puts.due_ns(when),
                 _ => lane.drawn_ns,
             };
             due_ns.filter(|_| self.has_target(*next))
@@ -441,6 +445,7 @@ impl Timeline {
     /// Removes an unavailable node from the round in progress. If the node is the round's aggregator, forgets
     /// the whole round.
     fn lost(&mut self, node: NodeId) {
+        self.puts.lost(node);
         self.in_progress.take_if(|in_progress| in_progress.epoch.node == node);
         if let Some(in_progress) = &mut self.in_progress {
             in_progress.training.retain(|worker| *worker != node);
@@ -491,8 +496,8 @@ impl Timeline {
             let due = self.begun_ns.is_some_and(|begun_ns| begun_ns + after_ns <= now_ns);
             return due && self.has_target(planned);
         }
-        if let Some(drawn_ns) = self.lanes[lane].drawn_ns {
-            return drawn_ns <= now_ns && self.has_target(planned);
+        if let Some(due_ns) = self.lanes[lane].drawn_ns.or(self.puts.due_ns(planned.when())) {
+            return due_ns <= now_ns && self.has_target(planned);
         }
 
         let Some(in_progress) = &self.in_progress else { return false };
@@ -506,7 +511,15 @@ impl Timeline {
                 self.lanes[lane].drawn_ns = Some(started_ns + (share * round_ns as f64) as u64);
                 self.is_due(lane, planned, now_ns)
             }
-            (When::Random(_) | When::Time(_) | When::Every(_) | When::Poisson(_), _) => false,
+            (
+                When::Random(_)
+                | When::Put(_)
+                | When::Ack(_)
+                | When::Time(_)
+                | When::Every(_)
+                | When::Poisson(_),
+                _,
+            ) => false,
             (When::Round(from), _) => in_progress.round >= from && is_under_way,
             (When::VotersChanged, _) => self.lanes[lane].voters_changed && is_under_way,
         }
@@ -514,10 +527,10 @@ impl Timeline {
 
     /// Returns whether the target nodes of `planned` can be identified now. A target such as the aggregator
     /// or a worker is normally taken from the round in progress, so between rounds the fault or change waits.
-    /// One that is triggered by time does not wait if the stores report a healthy aggregator.
+    /// One that is triggered by time or by an acknowledgement does not wait if the stores report a healthy aggregator.
     fn has_target(&self, planned: Planned) -> bool {
         let anyone = matches!(planned.who(), None | Some(Who::Node(_) | Who::Random | Who::All));
-        let timed = matches!(planned.when(), When::Time(_) | When::Every(_));
+        let timed = matches!(planned.when(), When::Time(_) | When::Every(_) | When::Ack(_));
         anyone || self.in_progress.is_some() || timed && self.leader().is_some()
     }
 
@@ -593,69 +606,6 @@ impl Timeline {
         let mut over: Vec<ActiveFault> = self.active.extract_if(.., |fault| is_over(fault)).collect();
         over.sort_by_key(|fault| fault.ends_ns.unwrap_or(u64::MAX));
         over.into_iter().map(|ActiveFault { fault, nodes, .. }| Action::Repair { fault, nodes }).collect()
-    }
-}
-
-impl ActiveFault {
-    /// Returns whether this fault keeps `node` from taking part in a cluster of `size` nodes: it is stopped,
-    /// cannot send or receive, or is on a side of a partition without a majority.
-    fn disables(&self, node: NodeId, size: usize) -> bool {
-        let affected = self.nodes.contains(&node);
-        match self.fault.kind {
-            Kind::Kill
-            | Kind::Restart { .. }
-            | Kind::Wipe { .. }
-            | Kind::PowerOff
-            | Kind::Stop
-            | Kind::OmitSend
-            | Kind::OmitReceive => affected,
-            Kind::Partition => {
-                let side = if affected { self.nodes.len() } else { size - self.nodes.len() };
-                side * 2 <= size
-            }
-            Kind::Cut(_)
-            | Kind::Loss { .. }
-            | Kind::Corrupt { .. }
-            | Kind::Byzantine { .. }
-            | Kind::Delay { .. } => false,
-        }
-    }
-
-    /// Returns the delay that this fault adds to traffic from `from`.
-    fn delay_ns(&self, from: NodeId) -> u64 {
-        match self.fault.kind {
-            Kind::Delay { by_ns } if self.nodes.contains(&from) => by_ns,
-            _ => 0,
-        }
-    }
-
-    /// Returns the fraction of frames from `from` in which this fault flips a bit.
-    fn corruption(&self, from: NodeId) -> f64 {
-        match self.fault.kind {
-            Kind::Corrupt { percent } if self.nodes.contains(&from) => f64::from(percent) / 100.0,
-            _ => 0.0,
-        }
-    }
-
-    /// Returns the fraction of messages from `from` to other stores that this fault falsifies.
-    fn byzantine_share(&self, from: NodeId) -> f64 {
-        match self.fault.kind {
-            Kind::Byzantine { percent } if self.nodes.contains(&from) => f64::from(percent) / 100.0,
-            _ => 0.0,
-        }
-    }
-
-    /// Returns the fraction of datagrams from `from` to `to` that this fault drops.
-    fn loss(&self, from: NodeId, to: NodeId) -> f64 {
-        let affected = [from, to].map(|node| self.nodes.contains(&node));
-        match self.fault.kind {
-            Kind::Partition if affected[0] != affected[1] => 1.0,
-            Kind::Loss { percent } if affected[0] || affected[1] => f64::from(percent) / 100.0,
-            Kind::Cut(links) if links.separates(from, to) => 1.0,
-            Kind::OmitSend if affected[0] => 1.0,
-            Kind::OmitReceive if affected[1] => 1.0,
-            _ => 0.0,
-        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests when, and on which nodes, the timeline schedules faults and membership changes.
 
-use replication::Digest;
+use replication::{CheckpointId, Digest, Guarantee};
 
 use super::*;
 
@@ -59,6 +59,50 @@ fn affected(actions: &[Action]) -> Vec<u64> {
 fn begin(faults: &mut Timeline) -> Vec<Action> {
     faults.observe(90, NodeId(1), &started(epoch(1, 1), 1));
     faults.observe(100, NodeId(2), &fit(epoch(1, 1), 1))
+}
+
+fn put_started(round: u64) -> NodeEvent {
+    NodeEvent::Federated(Event::CheckpointStarted { id: CheckpointId::of_round(round, epoch(1, 1)) })
+}
+
+/// Reports a put that took 100 ns.
+fn acknowledged(round: u64) -> NodeEvent {
+    NodeEvent::Federated(Event::CheckpointPut {
+        id: CheckpointId::of_round(round, epoch(1, 1)),
+        digest: Digest::of(b""),
+        bytes: 0,
+        put_ns: 100,
+        guarantee: Guarantee::Majority { of: 5 },
+        replicas: Vec::new(),
+    })
+}
+
+#[test]
+fn a_fault_strikes_halfway_through_a_put_or_at_its_earlier_end() {
+    let mut faults = timeline(&["kill@aggregator,put:2"]);
+    begin(&mut faults);
+    for (at_ns, event) in [(200, put_started(1)), (300, acknowledged(1)), (400, put_started(2))] {
+        assert!(faults.observe(at_ns, NodeId(1), &event).is_empty());
+    }
+    assert_eq!(faults.next_ns(), Some(450));
+    assert_eq!(affected(&faults.clone().advance(450)), [1]);
+    assert_eq!(affected(&faults.clone().observe(410, NodeId(1), &acknowledged(2))), [1]);
+
+    faults.died(NodeId(1));
+    assert_eq!(faults.next_ns(), None);
+}
+
+#[test]
+fn a_fault_that_has_missed_an_acknowledgement_waits_for_the_next() {
+    let mut faults = timeline(&["kill@node:5,time:1s", "kill@aggregator,ack:1"]);
+    faults.begin_load(0);
+    begin(&mut faults);
+    assert!(faults.observe(300, NodeId(1), &acknowledged(1)).is_empty());
+    assert_eq!(affected(&faults.advance(1_000_000_000)), [5]);
+
+    assert!(faults.observe(2_000_000_000, NodeId(1), &put_started(2)).is_empty());
+    assert!(faults.advance(3_000_000_000).is_empty());
+    assert_eq!(affected(&faults.observe(3_000_000_000, NodeId(1), &acknowledged(2))), [1]);
 }
 
 #[test]

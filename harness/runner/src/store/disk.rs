@@ -4,6 +4,7 @@
 //! the files. Each node also locks its own file. All files are created before the first node starts, so a
 //! file that is missing later has been lost.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::Write as _;
@@ -11,12 +12,14 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
 
 use anyhow::Context as _;
-use replication::Storage;
+use replication::{NodeId, Storage};
 use runtime::board;
 use schema::exit::Usage;
 use schema::files;
 use schema::plan::{DiskStore, Durability, PlacementKind, Plan, Trial};
 use serde::{Deserialize, Serialize};
+
+use super::volume::{PrivateMounts, Volume};
 
 /// The file that identifies the cluster that a folder's stores belong to.
 pub const CLUSTER_FILE: &str = "cluster.json";
@@ -171,7 +174,7 @@ impl Folder {
 
 /// Opens the folder for the stores of `trial`, and records its location in the plan. The default is the
 /// subfolder `store` of the results folder `results`. Returns `None` if the stores are in memory, simulated,
-/// remote or managed by an external system such as etcd.
+/// remote, on temporary volumes, or managed by an external system such as etcd.
 ///
 /// # Errors
 /// As [`Folder::open`].
@@ -193,9 +196,9 @@ pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<F
     }
 
     let dir = dir.clone().unwrap_or_else(|| results.join(STORE));
-    if trial.plan.system().is_some() {
-        // An external system such as etcd creates its own files, so create only an empty folder for each
-        // member.
+    if trial.plan.system().is_some() || trial.fault_that_needs_volumes().is_some() {
+        // No later run can use these stores, and the nodes create their own files. So create only an empty
+        // folder for each member.
         judge(&dir, &trial.plan, false)?;
         let failed = || format!("cannot create the store folder {}", dir.display());
         let made = fs::create_dir_all(&dir).and_then(|()| fs::canonicalize(&dir));
@@ -210,6 +213,16 @@ pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<F
     let folder = Folder::open(&dir, &trial.plan, !trial.changes.is_empty())?;
     trial.plan.disk = Some(folder.disk().clone());
     Ok(Some(folder))
+}
+
+/// Mounts a volume on the folder of each node, if a fault of `trial` needs that. Call it after [`open_stores`], on
+/// the thread that starts the nodes.
+pub(crate) fn mount_volumes(trial: &Trial) -> anyhow::Result<BTreeMap<NodeId, Volume>> {
+    let Some(disk) = trial.fault_that_needs_volumes().and(trial.plan.disk.as_ref()) else {
+        return Ok(BTreeMap::new());
+    };
+    let mounts = PrivateMounts::enter()?;
+    trial.plan.nodes().into_iter().map(|node| Ok((node, mounts.volume(&disk.folder(node))?))).collect()
 }
 
 /// Returns the disk space that the stores of `plan` occupy, as `du` counts it. Returns `None` if they are not on this

@@ -58,6 +58,9 @@ impl Earlier {
         if trial.plan.placement == PlacementKind::Simulated {
             return Err(refuse("a simulation leaves no stores".into(), "start a new run"));
         }
+        if trial.fault_that_needs_volumes().is_some() {
+            return Err(refuse("a run with power-cycle leaves no stores".into(), "start a new run"));
+        }
         if !trial.changes.is_empty() {
             let problem = "nodes joined or left during the run, so its membership is unknown".into();
             return Err(refuse(problem, "start a new run"));

@@ -6,6 +6,9 @@
 //! - `round:N`: during round N, as soon as a worker has started to train. If round N does not run, the next
 //!   round that does is used.
 //! - `random:N`: a random time in round N, derived from the seed.
+//! - `put:N`: halfway through the put of round N, judging by the previous put, and at the latest when it is
+//!   acknowledged.
+//! - `ack:N`: as soon as the put of round N is acknowledged.
 //! - `time:T`: the duration T after the clients started or, in federated learning, after all nodes were
 //!   ready.
 //! - `every:T`: repeatedly, at random times, while no other fault is active.
@@ -46,6 +49,11 @@ pub enum Kind {
         /// Delay between the kill and the restart.
         after_ns: u64,
     },
+    /// Like a restart, but the node loses what it has not flushed to disk or sent yet.
+    PowerCycle {
+        /// Delay between the power cut and the restart.
+        after_ns: u64,
+    },
     /// The power of the host is cut.
     PowerOff,
     /// Suspends the node's process with SIGSTOP. SIGCONT ends the fault.
@@ -84,14 +92,19 @@ impl Kind {
     /// Returns whether the fault terminates the affected processes.
     #[must_use]
     pub const fn ends_processes(self) -> bool {
-        matches!(self, Self::Kill | Self::Restart { .. } | Self::Wipe { .. } | Self::PowerOff)
+        matches!(
+            self,
+            Self::Kill | Self::Restart { .. } | Self::Wipe { .. } | Self::PowerCycle { .. } | Self::PowerOff
+        )
     }
 
     /// Returns the delay between the kill and the restart, or `None` if this fault restarts nothing.
     #[must_use]
     pub const fn restart_after_ns(self) -> Option<u64> {
         match self {
-            Self::Restart { after_ns } | Self::Wipe { after_ns } => Some(after_ns),
+            Self::Restart { after_ns } | Self::Wipe { after_ns } | Self::PowerCycle { after_ns } => {
+                Some(after_ns)
+            }
             _ => None,
         }
     }
@@ -100,6 +113,12 @@ impl Kind {
     #[must_use]
     pub const fn wipes(self) -> bool {
         matches!(self, Self::Wipe { .. })
+    }
+
+    /// Returns whether the affected nodes restart without their unflushed writes.
+    #[must_use]
+    pub const fn cycles_power(self) -> bool {
+        matches!(self, Self::PowerCycle { .. })
     }
 
     /// Returns whether the fault affects messages rather than processes. The nodes inject such a fault
@@ -164,6 +183,10 @@ pub enum When {
     /// The time is a seeded random fraction of the previous round's duration, counted from the start of the
     /// round.
     Random(u64),
+    /// Halfway through the put of this round's averaged model, or of the next one if that is missed.
+    Put(u64),
+    /// Right after that put is acknowledged.
+    Ack(u64),
     /// In the middle of a round, but only after `raft-subset` has replaced a voter since the previous fault.
     VotersChanged,
     /// This many nanoseconds after the load started or, in federated learning, after all nodes were ready.
@@ -188,8 +211,8 @@ impl Fault {
     /// Returns how long the fault disrupts the nodes, or 0 if it is permanent.
     #[must_use]
     pub const fn duration_ns(&self) -> u64 {
-        match (self.kind, self.lasts_ns) {
-            (Kind::Restart { after_ns } | Kind::Wipe { after_ns }, _) => after_ns,
+        match (self.kind.restart_after_ns(), self.lasts_ns) {
+            (Some(after_ns), _) => after_ns,
             (_, Some(lasts_ns)) => lasts_ns,
             (_, None) => 0,
         }
@@ -202,6 +225,7 @@ impl fmt::Display for Kind {
             Self::Kill => f.write_str("kill"),
             Self::Restart { .. } => f.write_str("restart"),
             Self::Wipe { .. } => f.write_str("wipe"),
+            Self::PowerCycle { .. } => f.write_str("power-cycle"),
             Self::PowerOff => f.write_str("power-off"),
             Self::Stop => f.write_str("stop"),
             Self::Partition => f.write_str("partition"),
@@ -235,6 +259,8 @@ impl fmt::Display for When {
         match self {
             Self::Round(round) => write!(f, "round:{round}"),
             Self::Random(round) => write!(f, "random:{round}"),
+            Self::Put(round) => write!(f, "put:{round}"),
+            Self::Ack(round) => write!(f, "ack:{round}"),
             Self::VotersChanged => f.write_str("voters-changed"),
             Self::Time(ns) => write!(f, "time:{}", exact_ms(*ns)),
             Self::Every(ns) => write!(f, "every:{}", exact_ms(*ns)),
@@ -290,13 +316,14 @@ impl FromStr for Kind {
             "kill" => Ok(Self::Kill),
             "restart" => Ok(Self::Restart { after_ns: DEFAULT_AFTER_NS }),
             "wipe" => Ok(Self::Wipe { after_ns: DEFAULT_AFTER_NS }),
+            "power-cycle" => Ok(Self::PowerCycle { after_ns: DEFAULT_AFTER_NS }),
             "power-off" => Ok(Self::PowerOff),
             "stop" => Ok(Self::Stop),
             "partition" => Ok(Self::Partition),
             "omit-send" => Ok(Self::OmitSend),
             "omit-receive" => Ok(Self::OmitReceive),
             _ => Err(format!(
-                "unknown kind '{text}'; use kill, restart, wipe, power-off, stop, partition, cut:A-B+C-D, omit-send, omit-receive, loss:P, corrupt:P or byzantine:P, P from 1 to 99 percent, or delay:DURATION"
+                "unknown kind '{text}'; use kill, restart, wipe, power-cycle, power-off, stop, partition, cut:A-B+C-D, omit-send, omit-receive, loss:P, corrupt:P or byzantine:P, P from 1 to 99 percent, or delay:DURATION"
             )),
         }
     }
@@ -344,13 +371,14 @@ impl FromStr for When {
             };
         }
 
-        let after = |name: &str| text.strip_prefix(name).map(str::parse::<u64>);
-        match (text, after("round:"), after("random:")) {
-            ("voters-changed", _, _) => Ok(Self::VotersChanged),
-            (_, Some(Ok(round @ 1..)), _) => Ok(Self::Round(round)),
-            (_, _, Some(Ok(round @ 2..))) => Ok(Self::Random(round)),
+        match text.split_once(':').map(|(name, round)| (name, round.parse())) {
+            None if text == "voters-changed" => Ok(Self::VotersChanged),
+            Some(("round", Ok(round @ 1..))) => Ok(Self::Round(round)),
+            Some(("put", Ok(round @ 1..))) => Ok(Self::Put(round)),
+            Some(("ack", Ok(round @ 1..))) => Ok(Self::Ack(round)),
+            Some(("random", Ok(round @ 2..))) => Ok(Self::Random(round)),
             _ => Err(format!(
-                "unknown trigger '{text}'; use round:N (N from 1), random:N (N from 2), voters-changed, time:T, every:T or poisson:T"
+                "unknown trigger '{text}'; use round:N, put:N or ack:N (N from 1), random:N (N from 2), voters-changed, time:T, every:T or poisson:T"
             )),
         }
     }
@@ -375,8 +403,10 @@ impl FromStr for Fault {
         let mut fault = Self { kind, who, when: when.parse()?, lasts_ns: None };
         for part in parts {
             if let Some(after) = part.strip_prefix("after:") {
-                let (Kind::Restart { after_ns } | Kind::Wipe { after_ns }) = &mut fault.kind else {
-                    return Err("'after:' applies only to restart and wipe; remove it".into());
+                let (Kind::Restart { after_ns } | Kind::Wipe { after_ns } | Kind::PowerCycle { after_ns }) =
+                    &mut fault.kind
+                else {
+                    return Err("'after:' applies only to restart, wipe and power-cycle; remove it".into());
                 };
                 *after_ns = nanoseconds(parse_duration(after, Bare::Seconds)?);
                 continue;
@@ -386,7 +416,7 @@ impl FromStr for Fault {
                 return Err("a killed node stays dead; remove 'for:'".into());
             }
             if fault.kind.restart_after_ns().is_some() {
-                return Err("'for:' does not apply to restart and wipe; use 'after:'".into());
+                return Err("'for:' does not apply to restart, wipe and power-cycle; use 'after:'".into());
             }
             let lasts = parse_duration(lasts, Bare::Seconds)?;
             if lasts.is_zero() {
@@ -410,6 +440,8 @@ mod tests {
             "kill@node:7,voters-changed",
             "kill@random,random:2",
             "power-off@node:2,round:2",
+            "power-cycle@all,ack:2,after:500ms",
+            "kill@aggregator,put:1",
             "stop@aggregator,round:2,for:2500ms",
             "stop@majority,round:2",
             "partition@minority,random:3,for:4000ms",
@@ -456,7 +488,7 @@ mod tests {
             ("kill@worker,time:soon", "not a duration"),
             ("kill@worker,round:1,for:2s", "stays dead"),
             ("power-off@worker,round:1,for:2s", "stays dead"),
-            ("kill@worker,round:1,after:2s", "only to restart and wipe"),
+            ("kill@worker,round:1,after:2s", "only to restart, wipe and power-cycle"),
             ("restart@worker,round:1,for:2s", "'after:'"),
             ("restart@worker,round:1,after:soon", "not a duration"),
             ("stop@worker,round:1,for:0", "duration must be above 0"),

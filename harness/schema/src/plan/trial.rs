@@ -5,7 +5,7 @@
 
 use replication::store::settings::StorageMedium;
 
-use super::{CaptureMode, Durability, PlacementKind, Trial, workers_of};
+use super::{CaptureMode, Durability, PlacementKind, Trial, WorkloadPlan, workers_of};
 use crate::exit::Usage;
 use crate::fault::{Change, Fault, Kind, When, Who};
 use crate::inventory::Host;
@@ -20,6 +20,7 @@ impl Trial {
         self.plan.validate()?;
         self.plan.workload.settings().validate(self)?;
         self.validate_wipes()?;
+        self.validate_power_cycles()?;
         self.validate_durability()?;
         self.validate_hosts()?;
         self.validate_simulated()?;
@@ -148,6 +149,30 @@ impl Trial {
         Ok(())
     }
 
+    /// Returns the first fault for which each store needs a temporary file system of its own. Simulated disks can
+    /// always lose power.
+    #[must_use]
+    pub fn fault_that_needs_volumes(&self) -> Option<&Fault> {
+        let is_real = self.plan.placement != PlacementKind::Simulated;
+        self.faults.iter().find(|fault| is_real && fault.kind.cycles_power())
+    }
+
+    fn validate_power_cycles(&self) -> Result<(), Usage> {
+        let Some(fault) = self.faults.iter().find(|fault| fault.kind.cycles_power()) else { return Ok(()) };
+        let refuse = |problem, remedy| Err(Usage::option("--fault", fault, problem, remedy));
+
+        if self.plan.placement.is_remote() {
+            return refuse("it cannot be emulated on other hosts", "use restart or power-off");
+        }
+        match self.durability {
+            Durability::Memory => refuse("there is no store on disk", "use --durability disk, or restart"),
+            Durability::Disk { dir: Some(_) } => {
+                refuse("it needs temporary disks", "leave out --store and --resume, or use restart")
+            }
+            Durability::Disk { dir: None } => Ok(()),
+        }
+    }
+
     /// Checks a `restart` fault in a run whose stores are in memory. The restarted node loses its state and
     /// must rejoin under a new id, so enough other nodes must survive to admit it.
     fn validate_restart(&self, fault: &Fault) -> Result<(), Usage> {
@@ -197,7 +222,11 @@ impl Trial {
             let problem = format!("{} replaces no voters", backend.name);
             return Err(Usage::option(option, given, problem, "use --backend raft-subset or round:N"));
         }
-        if let When::Round(round) | When::Random(round) = when
+        if matches!(when, When::Put(_)) && !matches!(self.plan.workload, WorkloadPlan::Federated(_)) {
+            let problem = "only the federated workload reports the start of a put";
+            return Err(Usage::option(option, given, problem, "use ack:N or random:N"));
+        }
+        if let When::Round(round) | When::Random(round) | When::Put(round) | When::Ack(round) = when
             && let Some(job) = self.plan.job().filter(|job| round > job.rounds)
         {
             let problem = format!("the run has {} rounds", job.rounds);

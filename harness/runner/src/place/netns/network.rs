@@ -114,6 +114,12 @@ impl Network {
             member.zip(self.namespace(node)).with_context(|| format!("node {node} has no namespace"))?;
         execute_batch(inside, &neighbours(member, &self.members, others))
     }
+
+    /// Lets every node send at the rate of `link`. The network must have been built with a rate, and without shared air.
+    pub(crate) fn change_rate(&self, link: &Link) -> anyhow::Result<()> {
+        let bucket = bucket(NODE_INTERFACE, link);
+        self.nodes.values().try_for_each(|inside| execute(inside, bucket.as_slice()))
+    }
 }
 
 /// Checks that `ip` and `tc` are installed.
@@ -233,7 +239,7 @@ fn bucket(device: &str, link: &Link) -> Option<Step> {
     let burst = link.burst_bytes()?;
     let queue = link.queue_ms;
     let mut line = format!(
-        "tc qdisc add dev {device} root handle 1: tbf rate {rate}bit burst {burst}b latency {queue}ms"
+        "tc qdisc replace dev {device} root handle 1: tbf rate {rate}bit burst {burst}b latency {queue}ms"
     );
     if link.access_ms > 0.0 {
         line += &format!(" overhead {}", link.packet_overhead_bytes());
@@ -300,9 +306,10 @@ mod tests {
         let link = parse("test", "rate_mbit_per_s = 100").unwrap();
         let bucket = "root handle 1: tbf rate 100000000bit burst 25000b latency 50ms";
         let member = Member { node: NodeId(3), ip: "10.1.2.13".parse().unwrap() };
-        assert!(lines(&node_steps(&member, &link)).contains(&format!("tc qdisc add dev eth0 {bucket}")));
+        assert!(lines(&node_steps(&member, &link)).contains(&format!("tc qdisc replace dev eth0 {bucket}")));
         assert!(
-            lines(&port_steps("node3", "/n", &link)).contains(&format!("tc qdisc add dev node3 {bucket}"))
+            lines(&port_steps("node3", "/n", &link))
+                .contains(&format!("tc qdisc replace dev node3 {bucket}"))
         );
         assert!(!lines(&switch_steps(&link)).iter().any(|line| line.contains("ifb")));
     }

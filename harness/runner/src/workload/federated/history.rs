@@ -6,15 +6,22 @@ fn position(id: CheckpointId) -> (u64, Phase) {
     (id.round, id.phase)
 }
 
+/// An aggregator started from scratch, or from an outdated checkpoint with a used epoch counter. Epochs cannot reveal
+/// which puts came before that, because the store may have lost its counter too.
+#[derive(Debug)]
+struct Rollback {
+    /// Number of checkpoints that had been acknowledged.
+    earlier_puts: usize,
+    to: Option<CheckpointId>,
+}
+
 /// The global checkpoints that a job's aggregators wrote and resumed from.
 #[derive(Debug, Default)]
 pub(super) struct History {
     puts: Vec<CheckpointId>,
     /// Each aggregator, and the checkpoint that it resumed from.
     restores: Vec<(Epoch, Option<CheckpointId>)>,
-    /// Number of checkpoints that were acknowledged before an aggregator last started from scratch. Epochs
-    /// cannot reveal that these came first, because their counters start again after all stores are lost.
-    before_restart: usize,
+    rollbacks: Vec<Rollback>,
     /// The checkpoint that was last written or resumed from.
     head: Option<CheckpointId>,
 }
@@ -25,9 +32,16 @@ impl History {
         self.head = Some(id);
     }
 
+    /// Records a put that was acknowledged after its aggregator had stopped, so that the job did not go on from it.
+    pub(super) fn late_put(&mut self, id: CheckpointId) {
+        self.puts.push(id);
+    }
+
     pub(super) fn restored(&mut self, epoch: Epoch, from: Option<CheckpointId>) {
-        if from.is_none() {
-            self.before_restart = self.puts.len();
+        let is_forgotten =
+            |id: &CheckpointId| id.epoch.counter >= epoch.counter && Some(position(*id)) > from.map(position);
+        if from.is_none() || self.puts.iter().any(is_forgotten) {
+            self.rollbacks.push(Rollback { earlier_puts: self.puts.len(), to: from });
         }
         self.restores.push((epoch, from));
         self.head = from;
@@ -46,13 +60,15 @@ impl History {
             let skips = |(epoch, from): &(Epoch, Option<CheckpointId>)| {
                 *epoch > id.epoch && from.map(position) < Some(at)
             };
-            let is_before_restart = *index < self.before_restart;
+            let undoes =
+                |rollback: &&Rollback| *index < rollback.earlier_puts && rollback.to.map(position) < Some(at);
+            let rollback = self.rollbacks.iter().find(undoes);
             let replaces = |(other_index, other): (usize, &CheckpointId)| {
                 let is_later =
-                    other.epoch > id.epoch || (is_before_restart && other_index >= self.before_restart);
+                    other.epoch > id.epoch || rollback.is_some_and(|it| other_index >= it.earlier_puts);
                 is_later && position(*other) == at
             };
-            (is_before_restart || self.restores.iter().any(skips))
+            (rollback.is_some() || self.restores.iter().any(skips))
                 && (Some(at) > end || self.puts.iter().enumerate().any(replaces))
         };
         self.puts.iter().enumerate().filter(is_lost).count() as u64
@@ -80,6 +96,29 @@ mod tests {
         (1..=4).for_each(|round| history.put(id(1, round)));
         history.restored(epoch(2), Some(id(1, 1)));
         history
+    }
+
+    #[test]
+    fn a_late_acknowledgement_is_a_loss_unless_the_successor_resumed_from_it() {
+        for (resumed_round, lost) in [(1, 1), (2, 0)] {
+            let mut history = History::default();
+            history.put(id(1, 1));
+            history.restored(epoch(2), Some(id(1, resumed_round)));
+            (resumed_round + 1..=3).for_each(|round| history.put(id(2, round)));
+            history.late_put(id(1, 2));
+            assert_eq!(history.lost(None), lost);
+        }
+    }
+
+    #[test]
+    fn a_store_that_forgets_its_epoch_with_its_last_puts_loses_them() {
+        let mut history = History::default();
+        history.put(id(1, 1));
+        for last_round in [3, 4] {
+            history.restored(epoch(2), Some(id(1, 1)));
+            (2..=last_round).for_each(|round| history.put(id(2, round)));
+        }
+        assert_eq!(history.lost(Some(id(2, 4))), 2);
     }
 
     #[test]

@@ -288,6 +288,7 @@ impl Federated {
             NodeEvent::Federated(Event::CheckpointPut { id, .. }) if id.slot.is_state() => {
                 self.history.put(*id)
             }
+            NodeEvent::Store(StoreEvent::AcknowledgedLate { id }) => self.history.late_put(*id),
             // After each round, ask all nodes for their status, so that a worker's traffic is known even if
             // the worker is killed later. The aggregator reports its status by itself.
             NodeEvent::Federated(Event::RoundFinished { round, digest, unsafe_ns, .. }) => {
