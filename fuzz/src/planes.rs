@@ -1,7 +1,7 @@
 //! Targets for frames and for the messages between nodes.
 
 use bytes::Bytes;
-use protocols::{gossip, ledger, local, raft};
+use protocols::{chitchat, gossip, ledger, local, raft};
 use replication::fuzz::{again, greeting, stable};
 use replication::net::transport::Frame;
 use replication::net::transport::Refusal;
@@ -154,10 +154,11 @@ fn checkpoint(bytes: &[u8]) -> Checkpoint {
 
 type Decode = fn(&Frame) -> Result<(), Refusal>;
 
-const REQUESTS: [Decode; 5] = [
+const REQUESTS: [Decode; 6] = [
     replication::fuzz::request,
     raft::fuzz::request,
     gossip::fuzz::request,
+    chitchat::fuzz::request,
     ledger::fuzz::request,
     |frame| match frame.tag {
         local::EPOCH => stable(frame, again::<replication::Epoch>),
@@ -165,5 +166,10 @@ const REQUESTS: [Decode; 5] = [
     },
 ];
 
-const RESPONSES: [Decode; 4] =
-    [replication::fuzz::response, raft::fuzz::response, gossip::fuzz::response, ledger::fuzz::response];
+const RESPONSES: [Decode; 5] = [
+    replication::fuzz::response,
+    raft::fuzz::response,
+    gossip::fuzz::response,
+    chitchat::fuzz::response,
+    ledger::fuzz::response,
+];

@@ -135,11 +135,11 @@ pub(crate) fn value(round: u64) -> Bytes {
 
 impl Cluster {
     /// Creates a cluster of `count` hosts, or of four if the store is the ledger, which needs that many.
-    /// `gossip-2` is gossip with two replicas, among at least five hosts. Starts no host.
+    /// `chitchat-2` is chitchat with two replicas, among at least five hosts. Starts no host.
     pub(crate) fn new(store: &str, count: u64, seed: u64) -> Self {
         let (name, payload) =
             store.strip_suffix("-inline").map_or((store, Payload::Digest), |name| (name, Payload::Inline));
-        let (name, count) = if store == "gossip-2" { ("gossip", count.max(5)) } else { (name, count) };
+        let (name, count) = if store == "chitchat-2" { ("chitchat", count.max(5)) } else { (name, count) };
         let choice = Backend::named(name).unwrap();
         let conditions = Conditions {
             nodes: if name == "ledger" { count.max(4) } else { count },
@@ -153,7 +153,7 @@ impl Cluster {
             ..CommonOptions::of(choice.description, &conditions)
         };
         let mut options = (choice.defaults)(&common, &conditions);
-        if store == "gossip-2" {
+        if store == "chitchat-2" {
             options = options.with_flag("replicas", "2").unwrap();
         }
         let settings = Settings { options, common };

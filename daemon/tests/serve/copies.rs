@@ -352,12 +352,11 @@ fn a_verified_recovery_counts_a_damaged_round_as_lost() {
     });
 }
 
-/// A handover can overtake the application's write in this way. Other traffic keeps resetting the timeout of
-/// the overtaken write, so the write must not rely on it.
+/// Other traffic keeps resetting the timeout of the overtaken write, so the write must not rely on it.
 #[test]
 fn a_gossip_write_ends_when_a_newer_one_evicts_it() {
     simulate(1, async {
-        let cluster = Cluster::running("gossip-2").await;
+        let cluster = Cluster::running("gossip").await;
         let epoch = cluster.epoch().unwrap();
         cluster.network(|plane| plane.set_bandwidth(epoch.node, 125_000));
         let store = cluster.ready(epoch.node).await.store().clone();

@@ -31,7 +31,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use replication::blobs::storage::DiskFault;
-use replication::testkit::conformance::{parameters, simulate, with_random_limits};
+use replication::testkit::conformance::{on_seeded_thread, parameters, simulate, with_random_limits};
 use replication::{Bootstrap, CheckpointStoreExt as _, Digest, NodeId};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
@@ -691,7 +691,7 @@ fn check(test: &str) {
     check_seeds(test, GATE_SEEDS, |seed| simulate(seed, run(&store, seed)));
 }
 
-fn check_seeds(test: &str, gate_seeds: u64, schedule: impl Fn(u64) + RefUnwindSafe) {
+fn check_seeds(test: &str, gate_seeds: u64, schedule: impl Fn(u64) + RefUnwindSafe + Sync) {
     let seeds = match std::env::var("SIM_SEED") {
         Ok(seed) => seed.parse().map(|seed| seed..=seed).unwrap(),
         Err(_) if let Ok(range) = std::env::var("SIM_SEEDS") => {
@@ -702,7 +702,10 @@ fn check_seeds(test: &str, gate_seeds: u64, schedule: impl Fn(u64) + RefUnwindSa
         Err(_) => 1..=gate_seeds,
     };
     let failed: Vec<u64> = seeds
-        .filter(|seed| catch_unwind(|| with_random_limits(*seed, || schedule(*seed))).is_err())
+        .filter(|seed| {
+            catch_unwind(|| on_seeded_thread(*seed, || with_random_limits(*seed, || schedule(*seed))))
+                .is_err()
+        })
         .collect();
     assert!(
         failed.is_empty(),
@@ -745,8 +748,8 @@ fn gossip() {
 }
 
 #[test]
-fn gossip_2() {
-    check("gossip_2");
+fn chitchat_2() {
+    check("chitchat_2");
 }
 
 #[test]

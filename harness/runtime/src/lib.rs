@@ -29,7 +29,6 @@ pub mod namespace;
 pub mod node;
 pub mod offload;
 pub mod process;
-mod randomness;
 pub mod resources;
 pub mod simulation;
 pub mod workload;

@@ -12,14 +12,15 @@
 
 use anyhow::Context as _;
 use futures_util::future::LocalBoxFuture;
+use randomness::Seeded;
 use tokio::runtime::{Builder, RngSeed};
 use tokio::task::LocalSet;
 
 use crate::clock;
 use crate::node::simulated::Simulation;
-use crate::randomness::Seeded;
 
-/// Runs `future` and the tasks that it spawns in virtual time. The execution depends only on `seed`.
+/// Runs `future` and the tasks that it spawns in virtual time. The execution depends only on `seed`, if this
+/// thread has not created a hash map yet.
 /// The tasks cannot use sockets, processes or signals.
 ///
 /// # Errors
@@ -32,6 +33,8 @@ pub fn block_on<T>(seed: u64, future: impl Future<Output = anyhow::Result<T>>) -
 
 /// Runs the scheduler. It is not generic, so that it is optimised even if the caller is not.
 fn schedule(seed: u64, future: LocalBoxFuture<'_, ()>) -> anyhow::Result<()> {
+    // First, because building a runtime draws the keys of this thread's hash maps.
+    let _seeded = Seeded::new(seed);
     // No I/O driver: it would cost a system call for each step of the clock, and another for many timers.
     let runtime = Builder::new_current_thread()
         .enable_time()
@@ -39,7 +42,6 @@ fn schedule(seed: u64, future: LocalBoxFuture<'_, ()>) -> anyhow::Result<()> {
         .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
         .build()
         .context("cannot start the runtime")?;
-    let _seeded = Seeded::new(seed)?;
     LocalSet::new().block_on(&runtime, clock::in_virtual_time(future));
     Simulation::end();
     Ok(())

@@ -108,6 +108,10 @@ impl OptionGroup for BackendOptions {
         let mut all = arguments(&COMMON_OPTIONS, "Replication");
         for Backend { description, .. } in replication::backends() {
             for flag in description.flags {
+                // Backends may share a flag, which is then listed under the first of them.
+                if all.iter().any(|known| known.get_id() == flag.name) {
+                    continue;
+                }
                 let argument =
                     Arg::new(flag.name).long(flag.name).value_name(flag.value).help(as_help(flag.about));
                 all.push(argument.help_heading(format!("Backend {}", description.name)));

@@ -278,7 +278,7 @@ fn options_of_another_backend_are_refused_with_the_remedy() {
             "--voters 3: not supported by --backend raft; leave it out, or use --backend \
                  raft-subset",
         ),
-        ("--backend gossip --nodes 5 --replicas 2 --voter-grace 5", "--voter-grace 5: with these"),
+        ("--backend chitchat --nodes 5 --voter-grace 5", "--voter-grace 5: with these"),
         (
             "--backend ledger --nodes 4 --min-voters 4",
             "--min-voters 4: no voter would lose its vote; also set",
@@ -331,7 +331,8 @@ fn the_repeat_command_round_trips_for_every_backend() {
         "--backend raft --voter-grace never",
         "--backend ledger --nodes 9 --voter-grace 1min --min-voters 7",
         "--backend raft-subset --voters 5 --voter-grace 1.5s --suitability 2:cpu=5,mains=no",
-        "--backend gossip --nodes 7 --replicas 2 --suitability 1:memory=9",
+        "--backend chitchat --nodes 7 --replicas 2",
+        "--backend gossip --nodes 7 --replicas 5 --suitability 1:memory=9",
         "--backend gossip --election-timeout 700-1500 --heartbeat 300",
         "--backend none --exchange star --no-reuse",
     ] {

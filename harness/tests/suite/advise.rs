@@ -24,7 +24,7 @@ fn the_recommended_command_finishes_the_job() {
     let (text, command) = advise("--nodes 5 --round-every 5s --link rate_mbit_per_s=100");
     assert!(text.contains("raft 1/1") && text.contains("gossip 1/1"), "{text}");
     assert!(!text.contains("The risk") && !text.contains("Warning"), "{text}");
-    assert!(text.contains("Not gossip-2: it can lose checkpoints"), "{text}");
+    assert!(text.contains("Not chitchat-2: it can lose checkpoints"), "{text}");
     let dir = tempfile::tempdir().unwrap();
     let printed = harness(dir.path(), &command.iter().map(String::as_str).collect::<Vec<_>>());
     assert_eq!(printed.code, 0, "{command:?}: {}", printed.err);
@@ -33,7 +33,7 @@ fn the_recommended_command_finishes_the_job() {
 #[test]
 fn weaker_guarantees_are_offered_with_their_risk_where_only_they_finish() {
     let (text, _) = advise("--nodes 7 --survive 4 --round-every 5s");
-    assert!(text.contains("Use gossip"), "{text}");
+    assert!(text.contains("Use chitchat"), "{text}");
     assert!(text.contains("The risk: in a network partition"), "{text}");
 }
 

@@ -125,7 +125,15 @@ fn usage_errors_name_option_value_and_remedy() {
             "--backend gossip --payload inline",
             "error: --payload inline: gossip does not carry checkpoints in its own",
         ),
-        ("--backend gossip --replicas 11", "error: --replicas 11: there are only 10 nodes; use 1 to 10"),
+        ("--backend gossip --replicas 11", "error: --replicas 11: there are only 10 nodes; use 6 to 10"),
+        (
+            "--backend gossip --replicas 5",
+            "error: --replicas 5: gossip needs a majority; use 6 to 10, or --backend chitchat",
+        ),
+        (
+            "--backend chitchat --heartbeat 400",
+            "error: --heartbeat 400ms: a node would be declared dead before gossip has spread its heartbeat; use at most 375ms, or a longer election timeout",
+        ),
         (
             "--policy rotate:0",
             "error: --policy rotate:0: no aggregator would lead for a whole round; use for example",

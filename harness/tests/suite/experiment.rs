@@ -42,7 +42,7 @@ const RANKED: &str = r#"
     stores = [
         { name = "Baseline", options = { backend = "none" }, baseline = true },
         { name = "Raft", options = { backend = "raft" } },
-        { name = "Weak gossip", options = { backend = "gossip", replicas = 2 } },
+        { name = "Weak gossip", options = { backend = "chitchat", replicas = 2 } },
         { name = "Subset", options = { backend = "raft-subset" } },
     ]
     [options]

@@ -53,7 +53,7 @@ fn a_link_fault_that_ends_while_a_node_is_down_does_not_survive_its_restart() {
 
 #[test]
 fn the_same_seed_gives_the_same_folder_byte_for_byte() {
-    side_by_side(["raft", "raft-subset", "gossip", "ledger"], |backend| {
+    side_by_side(["raft", "raft-subset", "gossip", "chitchat", "ledger"], |backend| {
         let words = format!(
             "--backend {backend} --nodes 7 --fit-time 1s --fault kill@aggregator,round:3 --fault loss:5@all,round:4"
         );
@@ -77,9 +77,11 @@ fn every_store_survives_the_same_faults_as_with_real_processes() {
         "--member join@round:2 --member leave@aggregator,round:3",
         "--fast-failover --fault kill@aggregator,round:2",
     ];
-    let backends = ["raft", "raft-subset", "gossip", "ledger"];
+    let backends = ["raft", "raft-subset", "gossip", "chitchat", "ledger"];
     let cases = faults.iter().flat_map(|fault| backends.map(|backend| (*fault, backend)));
-    for (fault, backend) in cases {
+    let is_supported =
+        |(fault, backend): &(&str, &str)| !(fault.contains("--fast-failover") && *backend == "chitchat");
+    for (fault, backend) in cases.filter(is_supported) {
         let files = simulated(&format!("--backend {backend} --nodes 7 --fit-time 1s {fault}"));
         let summary = summary(&files);
         assert_eq!(
@@ -104,7 +106,7 @@ fn assert_recovered(files: &BTreeMap<String, Vec<u8>>, rounds: u64, case: &str) 
 
 #[test]
 fn restarted_nodes_recover_from_their_simulated_disks_deterministically() {
-    side_by_side(["local", "raft", "raft-subset", "gossip", "ledger"], |backend| {
+    side_by_side(["local", "raft", "raft-subset", "gossip", "chitchat", "ledger"], |backend| {
         let words = format!(
             "--backend {backend} --nodes 5 --fit-time 1s --durability disk --fault restart@all,round:3"
         );
@@ -117,7 +119,7 @@ fn restarted_nodes_recover_from_their_simulated_disks_deterministically() {
 
 #[test]
 fn a_wiped_node_is_refilled_and_the_cluster_survives_the_next_failure() {
-    side_by_side(["raft", "raft-subset", "gossip", "ledger"], |backend| {
+    side_by_side(["raft", "raft-subset", "gossip", "chitchat", "ledger"], |backend| {
         // Wipe the disk of a follower, and of the aggregator. Node 2 is chosen because it stores checkpoints
         // under every backend.
         for wipe in ["node:2,round:3", "aggregator,round:3", "aggregator,round:3,after:0s"] {
@@ -256,7 +258,7 @@ fn what_cannot_be_simulated_is_refused_and_nothing_is_written() {
 
 #[test]
 fn every_store_finishes_when_the_round_trip_grows_during_a_run() {
-    side_by_side(["raft", "raft-subset", "gossip", "ledger"], |backend| {
+    side_by_side(["raft", "raft-subset", "gossip", "chitchat", "ledger"], |backend| {
         for one_way_ms in [55, 400] {
             let words = format!(
                 "--backend {backend} --nodes 4 --rounds 3 --fit-time 5s --fault delay:{one_way_ms}@all,round:2"
@@ -268,7 +270,7 @@ fn every_store_finishes_when_the_round_trip_grows_during_a_run() {
 
 #[test]
 fn every_store_finishes_over_slow_links_without_sending_parameters_again() {
-    side_by_side(["raft", "raft-subset", "gossip", "ledger"], |backend| {
+    side_by_side(["raft", "raft-subset", "gossip", "chitchat", "ledger"], |backend| {
         let words = format!(
             "--backend {backend} --nodes 4 --link rate_mbit_per_s=0.25 --parameter-bytes 4MB --rounds 1"
         );

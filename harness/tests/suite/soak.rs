@@ -31,14 +31,12 @@ fn draw(seed: u64) -> Drawn {
     let rng = &mut ChaCha8Rng::seed_from_u64(seed);
     let nodes = rng.random_range(3..=9_u64);
     let majority = nodes / 2 + 1;
-    let (store, promises) = match rng.random_range(0..4) {
+    let (store, promises) = match rng.random_range(0..5) {
         0 => ("--backend raft --payload inline".into(), true),
         1 => ("--backend raft --payload digest".into(), true),
         2 => ("--backend raft-subset --voters 3 --voter-grace 3s".into(), true),
-        _ => {
-            let replicas = if rng.random() { majority } else { rng.random_range(1..=nodes) };
-            (format!("--backend gossip --replicas {replicas}"), replicas >= majority)
-        }
+        3 => (format!("--backend gossip --replicas {}", rng.random_range(majority..=nodes)), true),
+        _ => (format!("--backend chitchat --replicas {}", rng.random_range(1..=majority)), false),
     };
     let rounds = rng.random_range(10..=100);
     let bytes = one_of(rng, &["1000", "64000", "248024", "1000000"]);
@@ -54,7 +52,7 @@ fn draw(seed: u64) -> Drawn {
         let loss = one_of(rng, &["0", "0.01", "0.03"]);
         options += &format!(" --link delay_ms={delay},jitter_ms={jitter},loss={loss}");
     }
-    if rng.random_ratio(1, 4) {
+    if rng.random_ratio(1, 4) && !store.contains("chitchat") {
         options += " --fast-failover";
     }
     for _ in 0..rng.random_range(0..=4) {

@@ -88,6 +88,7 @@ fn top_level_modules_have_no_import_cycles() {
         ("../replication/src", "store", "blobs"),
         ("../replication/protocols/raft/src", "joining", "proposer"),
         ("../replication/protocols/gossip/src", "writer", "core"),
+        ("../replication/protocols/chitchat/src", "view", "node"),
         ("../replication/protocols/ledger/src", "writing", "node"),
     ] {
         let uses = uses_in(&harness.join(folder), "crate");

@@ -121,6 +121,16 @@ pub struct Flag {
     pub about: &'static str,
 }
 
+impl Flag {
+    /// `--replicas`, which several backends share.
+    pub const REPLICAS: Self = Self {
+        name: "replicas",
+        value: "K",
+        about: "Nodes that store a checkpoint before it is acknowledged, including the writer; also for chitchat, \
+                which alone allows a minority [default: a majority].",
+    };
+}
+
 /// Properties of the cluster and its network from which default settings are derived.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Conditions {

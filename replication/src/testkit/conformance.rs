@@ -12,6 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+pub use randomness::on_seeded_thread;
 use tokio::runtime::{Builder, RngSeed};
 use tokio::sync::Notify;
 
@@ -98,6 +99,12 @@ pub fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> T {
             output = work => output,
         }
     })
+}
+
+/// Like [`simulate`], on a new thread on which hash maps and `rand::rng` follow the seed too. A library that cannot be
+/// seeded then repeats its run.
+pub fn simulate_with_libraries<T: Send>(seed: u64, work: impl AsyncFnOnce() -> T + Send) -> T {
+    on_seeded_thread(seed, || simulate(seed, work()))
 }
 
 /// Waits until `met` returns true, or panics with `what` after the timeout.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use protocols::gossip::Thousandths;
-use protocols::{Gossip, Ledger, Local, Raft, RaftSubset};
+use protocols::{Chitchat, Gossip, Ledger, Local, Raft, RaftSubset};
 use redb::backends::InMemoryBackend;
 use replication::net::transport::Transport;
 use replication::net::transport::identity::{KeySet, Plane};
@@ -47,6 +47,12 @@ fn raft_among(options: impl Into<replication::AnyOptions>, payload: Payload) -> 
 pub(crate) fn gossip(replicas: u32, interval_ms: u64) -> StoreConfig {
     let settings =
         Settings::new(Gossip { replicas, suspicion: Thousandths(8000) }).with_heartbeat_ms(interval_ms);
+    StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
+}
+
+/// Returns a chitchat configuration with `replicas` copies of every write.
+pub(crate) fn chitchat(replicas: u32) -> StoreConfig {
+    let settings = Settings::new(Chitchat { replicas }).with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
 }
 

@@ -12,7 +12,7 @@ use replication::testkit::conformance::Cluster;
 use replication::testkit::memory::MemoryCluster;
 use replication::{AnyStore, NodeId, Payload};
 
-use self::clusters::{ChannelCluster, QuicCluster, gossip, ledger, local, raft, raft_subset};
+use self::clusters::{ChannelCluster, QuicCluster, chitchat, gossip, ledger, local, raft, raft_subset};
 
 fn five() -> Vec<NodeId> {
     (1..=5).map(NodeId).collect()
@@ -97,13 +97,16 @@ on_channel!(local_channel, ChannelCluster::start(local()));
 on_quic!(local_quic, QuicCluster::start(local()));
 on_channel!(local_disk_channel, ChannelCluster::start_on_disk(local()));
 
-// Gossip runs with three replicas of each checkpoint (a majority of the five nodes), and in the last case
-// with only one.
+// Gossip runs with three replicas of each checkpoint (a majority of the five nodes).
 on_channel!(gossip_channel, ChannelCluster::start(gossip(3, 200)));
 on_quic!(gossip_quic, QuicCluster::start(gossip(3, 400)));
 on_channel!(gossip_disk_channel, ChannelCluster::start_on_disk(gossip(3, 200)));
 on_quic!(gossip_disk_quic, QuicCluster::start_on_disk(gossip(3, 400)));
-on_channel!(gossip_one_replica_channel, ChannelCluster::start(gossip(1, 200)));
+
+on_channel!(chitchat_channel, ChannelCluster::start(chitchat(3)));
+on_channel!(chitchat_disk_channel, ChannelCluster::start_on_disk(chitchat(3)));
+on_quic!(chitchat_disk_quic, QuicCluster::start_on_disk(chitchat(3)));
+on_channel!(chitchat_one_replica_channel, ChannelCluster::start(chitchat(1)));
 
 on_channel!(ledger_channel, ChannelCluster::start(ledger()));
 on_quic!(ledger_quic, QuicCluster::start(ledger()));

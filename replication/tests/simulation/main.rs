@@ -5,7 +5,8 @@
 use std::time::Duration;
 
 use protocols::gossip::Thousandths;
-use protocols::{Gossip, Ledger, Raft, RaftSubset};
+use protocols::{Chitchat, Gossip, Ledger, Raft, RaftSubset};
+use replication::testkit::cluster::five_nodes;
 use replication::testkit::faults::{
     Kinds, gated, in_memory, on_disk, schedules, shows_loss, shows_violation, with_liveness,
 };
@@ -25,6 +26,10 @@ fn gossip(replicas: u32, seed: u64) -> StoreConfig {
     let settings =
         Settings::new(Gossip { replicas, suspicion: Thousandths(6000) }).with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
+}
+
+fn chitchat(replicas: u32, seed: u64) -> StoreConfig {
+    five_nodes(Chitchat { replicas }, seed)
 }
 
 fn raft(options: impl Into<replication::AnyOptions>, payload: Payload, seed: u64) -> StoreConfig {
@@ -78,12 +83,13 @@ fault_schedules!(raft_digest_on_disk, |seed| on_disk(raft(Raft, Payload::Digest,
 fault_schedules!(raft_subset, |seed| in_memory(subset(Payload::Inline, seed)));
 fault_schedules!(raft_subset_on_disk, |seed| on_disk(subset(Payload::Digest, seed)));
 fault_schedules!(gossip_3, |seed| in_memory(gossip(3, seed)));
-fault_schedules!(gossip_1, |seed| in_memory(gossip(1, seed)));
+fault_schedules!(chitchat_3_on_disk, |seed| on_disk(chitchat(3, seed)));
+fault_schedules!(chitchat_1, |seed| in_memory(chitchat(1, seed)));
 // These variants keep two replicas. That is a minority of the five nodes, but enough to survive one crash.
-fault_schedules!(gossip_2, |seed| in_memory(gossip(2, seed)));
-fault_schedules!(gossip_2_on_disk, |seed| on_disk(gossip(2, seed)));
+fault_schedules!(chitchat_2, |seed| in_memory(chitchat(2, seed)));
+fault_schedules!(chitchat_2_on_disk, |seed| on_disk(chitchat(2, seed)));
 fault_schedules!(gossip_3_that_keeps_one, |seed| in_memory(gossip(3, seed).retaining(1)));
-fault_schedules!(gossip_2_that_keeps_one, |seed| in_memory(gossip(2, seed).retaining(1)));
+fault_schedules!(chitchat_2_that_keeps_one, |seed| in_memory(chitchat(2, seed).retaining(1)));
 fault_schedules!(raft_liveness, |seed| with_liveness(in_memory(raft(Raft, Payload::Inline, seed))));
 fault_schedules!(raft_liveness_on_disk, |seed| with_liveness(on_disk(raft(Raft, Payload::Inline, seed))));
 fault_schedules!(raft_subset_liveness, |seed| with_liveness(in_memory(subset(Payload::Inline, seed))));
@@ -102,12 +108,13 @@ simulated_members!(members_of_ledger_on_disk, |seed| on_disk(ledger(seed)));
 simulated_members!(members_of_gossip_3, |seed| in_memory(gossip(3, seed)));
 simulated_members!(members_of_gossip_3_on_disk, |seed| on_disk(gossip(3, seed)));
 simulated_members!(members_of_gossip_3_that_keep_one, |seed| in_memory(gossip(3, seed).retaining(1)));
-simulated_members!(members_of_gossip_1, |seed| in_memory(gossip(1, seed)));
+simulated_members!(members_of_chitchat_2, |seed| on_disk(chitchat(2, seed)));
 
 replacement_tests!(replacement_in_raft_inline, raft(Raft, Payload::Inline, 1));
 replacement_tests!(replacement_in_raft_digest, raft(Raft, Payload::Digest, 1));
 replacement_tests!(replacement_in_raft_subset, subset(Payload::Digest, 1));
 replacement_tests!(replacement_in_gossip_3, gossip(3, 1));
+replacement_tests!(replacement_in_chitchat_3, chitchat(3, 1));
 replacement_tests!(replacement_in_ledger, ledger(1));
 
 /// Tests that the autopilot is safe, and that it gives every vote back, when partitions and pauses look like deaths.
@@ -173,6 +180,18 @@ macro_rules! simulated_failures {
 }
 
 #[test]
+fn chitchat_stores_and_serves_nothing_corrupt() {
+    let test = "chitchat_stores_and_serves_nothing_corrupt";
+    schedules(test, Kinds::Corruption, gated(50), |seed| in_memory(chitchat(3, seed)));
+}
+
+#[test]
+fn chitchat_converges_after_omissions() {
+    let test = "chitchat_converges_after_omissions";
+    schedules(test, Kinds::Omissions, gated(50), |seed| in_memory(chitchat(3, seed)));
+}
+
+#[test]
 fn a_ledger_stores_and_serves_nothing_corrupt() {
     let test = "a_ledger_stores_and_serves_nothing_corrupt";
     schedules(test, Kinds::Corruption, 0..15, |seed| in_memory(ledger(seed)));
@@ -217,11 +236,11 @@ simulated_failures!(failures_of_gossip_3, |seed| in_memory(gossip(3, seed)));
 #[test]
 fn one_replica_is_too_few_for_a_partition() {
     let test = "one_replica_is_too_few_for_a_partition";
-    shows_loss(test, Kinds::Any, |seed| in_memory(gossip(1, seed)));
+    shows_loss(test, Kinds::Any, |seed| in_memory(chitchat(1, seed)));
 }
 
 #[test]
 fn one_replica_is_too_few_for_omission_faults() {
     let test = "one_replica_is_too_few_for_omission_faults";
-    shows_loss(test, Kinds::Omissions, |seed| in_memory(gossip(1, seed)));
+    shows_loss(test, Kinds::Omissions, |seed| in_memory(chitchat(1, seed)));
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocols::gossip::Thousandths;
-use protocols::{Gossip, Ledger, Local, Raft};
+use protocols::{Chitchat, Gossip, Ledger, Local, Raft};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
     AnyStore, Checkpoint, CheckpointStoreExt as _, ElectionTimeout, Epoch, Metadata, NodeId, Payload,
@@ -57,6 +57,15 @@ pub(crate) fn gossip() -> StoreConfig {
         retained: RETAINED,
         seed: 1,
         ..StoreConfig::new(settings, nodes())
+    }
+}
+
+/// Like [`gossip`], with chitchat.
+pub(crate) fn chitchat() -> StoreConfig {
+    let timeout = ElectionTimeout { from_ms: 400, to_ms: 800 };
+    StoreConfig {
+        settings: Settings::new(Chitchat { replicas: 2 }).with_election_timeout(timeout),
+        ..gossip()
     }
 }
 

@@ -9,7 +9,7 @@ use replication::testkit::conformance::parameters;
 use replication::{CheckpointStore, CheckpointStoreExt, NodeId, Payload, Storage, StorageError, StoreConfig};
 
 use super::disk::Disk;
-use super::nodes::{Group, assert_resumes, fresh_disks, gossip, ledger, local};
+use super::nodes::{Group, assert_resumes, chitchat, fresh_disks, gossip, ledger, local};
 use super::restart::{Member, put};
 
 const ROWS: &str = "rows";
@@ -228,6 +228,14 @@ async fn cut_everywhere(backend: StoreConfig, victim: NodeId) -> u64 {
 async fn a_lone_aggregator_keeps_what_it_acknowledged_wherever_power_fails() {
     let points = cut_everywhere(local(), NodeId(1)).await;
     assert!(points > 30, "{points} points");
+}
+
+#[tokio::test(start_paused = true)]
+async fn chitchat_keeps_what_was_acknowledged_wherever_power_fails() {
+    for victim in [1, 2].map(NodeId) {
+        let points = cut_everywhere(chitchat(), victim).await;
+        assert!(points > 30, "{points} points");
+    }
 }
 
 #[tokio::test(start_paused = true)]

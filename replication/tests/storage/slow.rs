@@ -13,7 +13,7 @@ use replication::{
 };
 
 use super::disk::Disk;
-use super::nodes::{fresh_disks, gossip, ledger, raft};
+use super::nodes::{chitchat, fresh_disks, gossip, ledger, raft};
 use super::restart::{bytes, id};
 
 const PUT_TIMEOUT_MS: u64 = 60_000;
@@ -168,6 +168,11 @@ async fn is_succeeded(backend: StoreConfig) {
     drop(stalled);
     until("the report of the recovery", || disk(true)).await;
     let _ = writing.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_stalled_aggregator_disk_causes_a_failover_under_chitchat() {
+    is_succeeded(chitchat()).await;
 }
 
 #[tokio::test]

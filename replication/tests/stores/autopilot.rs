@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use protocols::{Gossip, Raft, RaftSubset};
+use protocols::{Raft, RaftSubset};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::{Class, Frame, Transport};
 use replication::net::wire;
@@ -167,12 +167,10 @@ async fn a_minority_does_not_demote_the_majority() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dead_voters_keep_their_vote_without_the_autopilot_or_a_majority_quorum() {
+async fn dead_voters_keep_their_vote_without_the_autopilot() {
     let mut raft = Settings::new(Raft);
     raft.common.autopilot = None;
-    let gossip = Settings::named("gossip", 5).unwrap();
-    let two_replicas = Settings::new(Gossip { replicas: 2, ..*gossip.options.downcast().unwrap() });
-    for settings in [raft, two_replicas, Settings::named("ledger", 5).unwrap()] {
+    for settings in [raft, Settings::named("ledger", 5).unwrap()] {
         let mut cluster = Cluster::start(5, settings).await;
         cluster.cut_off(cluster.follower());
         sleep(6 * GRACE).await;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocols::gossip::Thousandths;
-use protocols::{Gossip, Ledger, Raft, RaftSubset};
+use protocols::{Chitchat, Gossip, Ledger, Raft, RaftSubset};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::{Class, Frame, FrameCount, Handler, Refusal, Transport};
-use replication::testkit::conformance::{parameters, simulate, until};
+use replication::testkit::conformance::{parameters, simulate, simulate_with_libraries, until};
 use replication::{
     AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt, Courier, DEFAULT_RETAINED, Delivery,
     Digest, ElectionTimeout, Epoch, Exchange, Metadata, NodeId, Phase, Settings, Silent, Site, Slot,
@@ -248,9 +248,9 @@ fn direct_delivery_serves_a_quorum_first_and_all_from_the_writer() {
 
 #[test]
 fn relays_follow_a_quorum_of_one_copy_unless_writes_overlap() {
-    let settings = Settings::new(Gossip { replicas: 2, suspicion: Thousandths(8000) });
+    let settings = Settings::new(Chitchat { replicas: 2 });
     let config = StoreConfig::new(settings, (1..=5).map(NodeId));
-    simulate(6, async {
+    simulate_with_libraries(6, async || {
         let cluster = Cluster::start(&config, Delivery::Relay).await;
         let sent = || cluster.copies(cluster.epoch.node, |blobs| blobs.sent_bytes) * (SIZE / MEDIUM) as f64;
         let took = cluster.timed_put(1, MEDIUM, &[]).await;
@@ -367,12 +367,12 @@ fn an_epidemic_follows_its_fan_out_at_every_size_and_sends_no_byte_twice() {
 
 #[test]
 fn a_late_epidemic_prefers_the_spare_that_was_fast_before() {
-    let settings = Settings::new(Gossip { replicas: 2, suspicion: Thousandths(8000) });
-    let gossip = StoreConfig::new(settings.with_heartbeat_ms(HEARTBEAT_MS), (1..=4).map(NodeId));
+    let settings = Settings::new(Chitchat { replicas: 2 });
+    let config = StoreConfig::new(settings, (1..=4).map(NodeId));
     // The random order of the two spares is the same both times, so it starts with the slow one once.
     for slow in 0..2 {
-        simulate(12, async {
-            let cluster = Cluster::start(&gossip, Delivery::Epidemic).await;
+        simulate_with_libraries(12, async || {
+            let cluster = Cluster::start(&config, Delivery::Epidemic).await;
             cluster.timed_put(1, SMALL, &[]).await;
             cluster.put(2, parameters(2, SMALL)).await;
             let has_both = |node: &NodeId| cluster.stores[node].held().is_some_and(|held| held.id.round == 2);

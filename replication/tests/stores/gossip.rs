@@ -1,4 +1,4 @@
-//! Tests specific to gossip: traffic, two aggregators in a partition, nodes that falsely claim to be
+//! Tests specific to gossip: traffic, elections, nodes that falsely claim to be
 //! replicas, and fetches that switch sources. They run on the simulated network in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,10 +12,10 @@ use replication::Store;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::route::{LinkModel, Route};
 use replication::net::transport::{Class, Frame, Handler, Refusal, Transport};
-use replication::testkit::conformance::{parameters, until};
+use replication::testkit::conformance::parameters;
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, Digest, EPOCH_BOUND_KEY, Epoch, Metadata,
-    NodeId, Observer, Phase, Settings, Site, Slot, StoreConfig, StoreError, StoreEvent,
+    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, Digest, Epoch, Metadata, NodeId, Observer,
+    Phase, Settings, Site, Slot, StoreConfig, StoreError, StoreEvent,
 };
 use tokio::sync::watch;
 
@@ -271,126 +271,17 @@ async fn an_idle_node_sends_little_and_suspects_no_peer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_aggregators_in_a_partition_are_reported_and_one_stays() {
-    let cluster = Cluster::start(5, config(5, 1, 3), 12_500_000).await;
-    let old = cluster.epoch().await;
-    cluster.network.isolate(old.node);
-    let lost = checkpoint(old, 1);
-    cluster.members[&old.node].store.put(lost.clone()).await.unwrap();
-    let others: Vec<&Member> =
-        cluster.members.iter().filter(|(node, _)| **node != old.node).map(|(_, member)| member).collect();
-    let mut new = old;
-    for member in &others {
-        let mut aggregator = member.store.aggregator();
-        new = aggregator.wait_for(|now| *now > Some(old)).await.unwrap().unwrap();
-    }
-    let kept = checkpoint(new, 1);
-    cluster.members[&new.node].store.put(kept.clone()).await.unwrap();
-    assert_eq!(
-        *cluster.members[&old.node].store.aggregator().borrow(),
-        Some(old),
-        "there are two aggregators"
-    );
-    cluster.network.repair();
-    for member in cluster.members.values() {
-        let mut aggregator = member.store.aggregator();
-        aggregator.wait_for(|now| *now == Some(new)).await.unwrap();
-    }
-    cluster.all_hold(kept.digest()).await;
-    tokio::time::sleep(Duration::from_secs(10)).await;
-    for (node, member) in &cluster.members {
-        let rivals = StoreEvent::RivalAggregators { stays: new, yields: old };
-        assert_eq!(member.events.count(|event| *event == rivals), 1, "node {node}");
-        assert_eq!(*member.store.aggregator().borrow(), Some(new));
-        assert_eq!(member.store.latest().await.unwrap(), Some(kept.clone()));
-        assert_eq!(member.store.get(lost.id()).await.unwrap(), Some(lost.clone()), "node {node}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_newest_checkpoint_prevails_over_a_higher_epoch_unless_it_is_bound_to_its_epoch() {
-    for (seed, is_bound) in (1..=4).zip([false, true].into_iter().cycle()) {
-        let cluster = Cluster::start(5, config(5, 2, seed).retaining(1), 12_500_000).await;
-        let old = cluster.epoch().await;
-        let others = cluster.members[&old.node].store.candidates();
-        cluster.network.partition(&[&others[..2]]);
-        let mut aggregator = cluster.members[&others[0]].store.aggregator();
-        let new = aggregator.wait_for(|now| *now > Some(old)).await.unwrap().unwrap();
-        let metadata = is_bound.then(|| (EPOCH_BOUND_KEY.into(), String::new())).into_iter().collect();
-        let ahead = Checkpoint::of_blob(checkpoint(old, 5).id(), checkpoint(old, 5).into_blob(), metadata);
-        cluster.members[&old.node].store.put(ahead.clone()).await.unwrap();
-        let store = &cluster.members[&new.node].store;
-        store.put(checkpoint(new, 1)).await.unwrap();
-
-        cluster.network.repair();
-        tokio::time::sleep(Duration::from_secs(10)).await;
-        cluster.all_hold(if is_bound { checkpoint(new, 1).digest() } else { ahead.digest() }).await;
-        let next = store.put(checkpoint(new, 2)).await;
-        assert!(
-            if is_bound { next.is_ok() } else { matches!(next, Err(StoreError::Superseded { .. })) },
-            "{next:?}"
-        );
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn two_replicas_continue_from_the_newest_checkpoint_that_still_exists() {
-    for (slot, older) in
-        [Slot::Global, Slot::named("job")].into_iter().flat_map(|slot| [(slot, 0), (slot, 1)])
-    {
-        let mut cluster = Cluster::start(5, with_fan_out(config(5, 2, 1), 4), 12_500_000).await;
-        let epoch = cluster.epoch().await;
-        let written = |epoch, round| {
-            let id = CheckpointId { slot, ..CheckpointId::of_round(round, epoch) };
-            Checkpoint::of_blob(id, checkpoint(epoch, round).into_blob(), Metadata::new())
-        };
-        let writer = cluster.members[&epoch.node].store.clone();
-        let kept = (older > 0).then(|| written(epoch, older));
-        if let Some(kept) = &kept {
-            writer.put(kept.clone()).await.unwrap();
-            until("all to have it", || {
-                cluster.members.values().all(|member| member.store.holds(kept.digest()))
-            })
-            .await;
-        }
-        // The survivors hear of round 2, but are too slow to fetch it.
-        let survivors = writer.candidates()[1..].to_vec();
-        survivors.iter().for_each(|node| cluster.network.set_bandwidth(*node, 20_000));
-        let receipt = writer.put(written(epoch, 2)).await.unwrap();
-        let knows = |node| cluster.members[node].store.known().iter().any(|record| record.id == receipt.id);
-        until("the announcement", || survivors.iter().all(knows)).await;
-        for node in receipt.replicas {
-            cluster.network.crash(node);
-            cluster.members.remove(&node).unwrap().store.close().await;
-        }
-        survivors.iter().for_each(|node| cluster.network.set_bandwidth(*node, 12_500_000));
-
-        let mut aggregator = cluster.members[&survivors[0]].store.aggregator();
-        let next = aggregator.wait_for(|now| *now > Some(epoch)).await.unwrap().unwrap();
-        let store = &cluster.members[&next.node].store;
-        assert_eq!(store.newest(slot).await.unwrap(), kept);
-        store.put(written(next, older + 1)).await.unwrap();
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn nodes_keep_their_aggregator_after_a_pause_of_all_of_them() {
-    for replicas in [2, 3] {
-        for seed in 1..=10 {
-            let config = config(5, replicas, seed);
-            let cluster = Cluster::start(5, config, 12_500_000).await;
-            let epoch = cluster.epoch().await;
-            tokio::time::sleep(Duration::from_secs(5)).await;
-            // Jump the clock by 60 s without running any task, as if all nodes had been paused.
-            tokio::time::advance(Duration::from_secs(60)).await;
-            tokio::time::sleep(Duration::from_secs(20)).await;
-            for member in cluster.members.values() {
-                assert_eq!(
-                    *member.store.aggregator().borrow(),
-                    Some(epoch),
-                    "seed {seed}, {replicas} replicas"
-                );
-            }
+    for seed in 1..=10 {
+        let config = config(5, 3, seed);
+        let cluster = Cluster::start(5, config, 12_500_000).await;
+        let epoch = cluster.epoch().await;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        // Jump the clock by 60 s without running any task, as if all nodes had been paused.
+        tokio::time::advance(Duration::from_secs(60)).await;
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        for member in cluster.members.values() {
+            assert_eq!(*member.store.aggregator().borrow(), Some(epoch), "seed {seed}");
         }
     }
 }
@@ -398,7 +289,7 @@ async fn nodes_keep_their_aggregator_after_a_pause_of_all_of_them() {
 #[tokio::test(start_paused = true)]
 async fn isolated_nodes_agree_again_without_deposing_each_other_in_turns() {
     for seed in 1..=10 {
-        let cluster = Cluster::start(5, config(5, 1, seed), 12_500_000).await;
+        let cluster = Cluster::start(5, config(5, 3, seed), 12_500_000).await;
         cluster.epoch().await;
         for node in cluster.members.keys() {
             cluster.network.isolate(*node);

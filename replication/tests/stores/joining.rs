@@ -1,4 +1,4 @@
-//! Tests nodes that join and leave under gossip and the ledger, on the simulated network in
+//! Tests nodes that join and leave under gossip, chitchat and the ledger, on the simulated network in
 //! virtual time. `tests/simulation` tests the same changes with injected faults.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use protocols::gossip::Thousandths;
-use protocols::{Gossip, Ledger, Local};
+use protocols::{Chitchat, Gossip, Ledger, Local};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::testkit::conformance::{parameters, until};
 use replication::{
@@ -22,6 +22,10 @@ const CHECKPOINT_BYTES: usize = 248_024;
 fn gossip(nodes: u64, replicas: u32) -> StoreConfig {
     let settings = Settings::new(Gossip { replicas, suspicion: Thousandths(6000) }).with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
+}
+
+fn chitchat(nodes: u64) -> StoreConfig {
+    StoreConfig::new(Settings::new(Chitchat { replicas: 2 }), (1..=nodes).map(NodeId))
 }
 
 fn ledger(nodes: u64) -> StoreConfig {
@@ -197,8 +201,8 @@ async fn five_become_seven_and_then_four_on_gossip() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn five_become_seven_and_then_four_on_gossip_with_few_replicas() {
-    five_become_seven_and_then_four(gossip(5, 2), [2, 2, 2].map(with_replicas)).await;
+async fn five_become_seven_and_then_four_on_chitchat() {
+    five_become_seven_and_then_four(chitchat(5), [2, 2, 2].map(with_replicas)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -235,7 +239,7 @@ async fn a_new_node_replaces_a_crashed_one() {
 
 #[tokio::test(start_paused = true)]
 async fn nodes_that_leave_together_do_not_transfer_leadership_to_each_other() {
-    for backend in [gossip(7, 3), gossip(7, 2)] {
+    for backend in [gossip(7, 4), chitchat(7)] {
         let mut cluster = Cluster::start(7, backend).await;
         cluster.put().await;
         let before = cluster.epoch().unwrap();

@@ -12,7 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use protocols::gossip::Thousandths;
-use protocols::{Gossip, Ledger, Local, Raft, RaftSubset};
+use protocols::{Chitchat, Gossip, Ledger, Local, Raft, RaftSubset};
 use redb::backends::InMemoryBackend;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::intercept::{Intercepted, Interceptor};
@@ -102,7 +102,7 @@ fn raft(options: impl Into<replication::AnyOptions>, payload: Payload) -> StoreC
 }
 
 /// Returns every backend, with a name for its seed files.
-fn backends() -> [(&'static str, StoreConfig); 6] {
+fn backends() -> [(&'static str, StoreConfig); 7] {
     let nodes = nodes();
     let heartbeat_ms = 60;
     let min_put_timeout_ms = 3000;
@@ -120,6 +120,7 @@ fn backends() -> [(&'static str, StoreConfig); 6] {
         ("raft-digest", raft(Raft, Payload::Digest)),
         ("raft-subset", raft(subset, Payload::Inline)),
         ("gossip", gossip),
+        ("chitchat", StoreConfig::new(Settings::new(Chitchat { replicas: 3 }), nodes.clone())),
         ("ledger", ledger),
         (
             "local",

@@ -150,13 +150,7 @@ type Newest = BTreeMap<Slot, (Announcement, NodeId)>;
 /// checkpoint of each slot among the members that promised.
 async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<Newest> {
     let mut newest = Newest::new();
-    let peers: Vec<NodeId> = {
-        let state = core.state();
-        let live = state.live(core.local);
-        let asked = |peer: &NodeId| core.config.linear() || live.contains(peer);
-        let members = state.connected().into_iter().filter(|peer| request.members.contains(*peer));
-        members.filter(asked).collect()
-    };
+    let peers = &core.state().connected() & request.members.nodes();
 
     let frame = Frame::new(tag::PROMISE, wire::encode(&request));
     let mut answers: FuturesUnordered<_> = peers
@@ -170,10 +164,8 @@ async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<N
     let until =
         Instant::now() + core.context.timers.reply_timeout(core.config.interval() * 2 + PROMISE_GRACE);
     let mut granted = 0;
-    let mut answered = 0;
     while let Ok(Some((peer, answer))) = tokio::time::timeout_at(until, answers.next()).await {
         let Some(promised) = answer.ok().and_then(|answer| wire::decode(&answer.head).ok()) else { continue };
-        answered += 1;
         match promised {
             PromiseResponse::Granted { holds } => {
                 granted += 1;
@@ -198,22 +190,20 @@ async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<N
             }
         }
 
-        if core.config.linear() && core.state().election.wins(granted, answered) {
+        if core.state().election.wins(granted) {
             break;
         }
     }
 
-    core.state().election.wins(granted, answered).then_some(newest)
+    core.state().election.wins(granted).then_some(newest)
 }
 
 /// Fetches the checkpoints in `newest`, which the new aggregator must hold before it leads. Returns false if
-/// a fetch fails and writes require a majority of the nodes.
+/// a fetch fails.
 async fn inherit_all(core: &Arc<Core>, newest: Newest) -> bool {
     let fetched =
         join_all(newest.into_values().map(|(newest, replica)| inherit(core, newest, replica))).await;
-    // If writes need less than a majority, ignore failed fetches. All replicas of an acknowledged checkpoint
-    // may then be gone, and waiting for them would block elections forever.
-    !fetched.contains(&false) || !core.config.linear()
+    !fetched.contains(&false)
 }
 
 /// Fetches the checkpoint `newest`, which `replica` holds, unless this node already holds it or a later one

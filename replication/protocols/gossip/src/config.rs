@@ -1,6 +1,5 @@
 //! Parameters of the gossip backend.
 
-use std::cmp::Ordering;
 use std::fmt;
 use std::time::Duration;
 
@@ -20,15 +19,12 @@ pub(crate) struct GossipConfig {
 ///
 /// If `replicas` is the smallest majority of the `initial_members`, the result is the smallest majority of the
 /// current members, but never a single copy in place of several. A larger `replicas` only grows, to remain a
-/// majority. A smaller one is fixed.
+/// majority.
 #[must_use]
-pub fn replicas_among(replicas: u32, initial_members: usize, members: usize) -> u32 {
+pub(super) fn replicas_among(replicas: u32, initial_members: usize, members: usize) -> u32 {
     let majority = majority_of(members) as u32;
-    match (replicas as usize).cmp(&majority_of(initial_members)) {
-        Ordering::Less => replicas,
-        Ordering::Equal => majority.max(replicas.min(2)),
-        Ordering::Greater => majority.max(replicas),
-    }
+    let least = if replicas as usize > majority_of(initial_members) { replicas } else { replicas.min(2) };
+    majority.max(least)
 }
 
 impl GossipConfig {
@@ -36,13 +32,6 @@ impl GossipConfig {
     #[must_use]
     pub(super) fn effective_timeout_ms(&self) -> u64 {
         u64::from(self.options.suspicion.0).saturating_mul(self.common.heartbeat_ms) / 1000
-    }
-
-    /// Returns whether a write needs a majority of the nodes. If so, any two write or
-    /// election quorums have a node in common.
-    #[must_use]
-    pub(super) fn linear(&self) -> bool {
-        self.options.replicas as usize > self.common.nodes.len() / 2
     }
 
     /// Returns the [replicas that a write needs](replicas_among) among `members` nodes.

@@ -15,7 +15,6 @@ use replication::net::transport::{Class, Frame, TransportError};
 use replication::net::wire;
 use replication::store::Context;
 use replication::store::archive::Archive;
-use replication::store::handover::Handover;
 use replication::store::members::{Members, Place};
 use replication::store::retained::Retained;
 use replication::support::changes::Changes;
@@ -25,17 +24,13 @@ use tokio::time::Instant;
 
 use super::MAX_ANNOUNCED;
 use super::announce::Announcement;
-use super::catalogue::{Catalogue, Entry, Learned};
+use super::catalogue::{Catalogue, Learned};
 use super::config::GossipConfig;
 use super::detector::{Fingerprint, Health, Suspicions};
-use super::election::{Election, Followed, Profile, Quorum};
-use super::messages::{Have, MAX_RUMOUR_METADATA_BYTES, Rumour, RumourResponse, Yield};
+use super::election::{Election, Profile};
+use super::messages::{Have, MAX_RUMOUR_METADATA_BYTES, Rumour, RumourResponse};
 use super::recovery::{Recovered, keep_promises};
 use super::tag;
-
-/// When two nodes lead at the same time, the pair is remembered so that it is reported only once. This is the
-/// maximum number of remembered pairs.
-const RIVALS_REMEMBERED: usize = 64;
 
 /// Limits the background tasks, most of which send one small message. No probe starts while about this many
 /// tasks are running, and other messages are dropped at about twice as many. Dropping them is safe, because
@@ -115,7 +110,6 @@ pub(super) struct State {
     /// Set when the liveness connection reports that the aggregator of this epoch has crashed. The aggregator
     /// then counts as dead until the given time, regardless of the failure detector.
     crashed: Option<(Epoch, Instant)>,
-    rivals: BTreeSet<(Epoch, Epoch)>,
     pub(super) closed: bool,
 }
 
@@ -125,8 +119,6 @@ pub(super) struct Core {
     pub(super) context: Context,
     pub(super) archive: Archive,
     pub(super) blobs: Blobs,
-    /// Stays empty if writes need a majority, because every aggregator then inherits all acknowledged writes.
-    pub(super) handover: Handover,
     pub(super) changes: Changes,
     /// Notified when a peer answers a ping. Separate from `changes`, so that an idle node wakes few tasks.
     pub(super) answers: Changes,
@@ -140,22 +132,17 @@ pub(super) struct Core {
 impl State {
     /// Returns the checkpoints of `slot` that may have been acknowledged, newest first.
     ///
-    /// If this node is an aggregator that a majority elected, checkpoints of earlier epochs count only if it
+    /// If this node is the aggregator, checkpoints of earlier epochs count only if it
     /// holds them. The node fetched the newest acknowledged checkpoint during its election. So a later
     /// checkpoint that it lacks was never acknowledged, and may no longer exist on any node.
-    ///
-    /// If writes need less than a majority, all replicas of an acknowledged checkpoint may be gone. The
-    /// aggregator then counts it only while a reachable node holds it, and otherwise accepts the loss.
     pub(super) fn newest_first(&self, slot: Slot) -> impl Iterator<Item = &Announcement> {
-        let linear = self.election.is_linear();
         let inherited = self.election.is_aggregator()
             && !matches!(slot, Slot::Worker { .. })
-            && (!linear || matches!(slot, Slot::Named(_)) || self.catalogue.fits_announcement(MAX_ANNOUNCED));
-        let can_fetch = move |entry: &Entry| !linear && !self.reachable_of(entry.replicas.clone()).is_empty();
+            && (matches!(slot, Slot::Named(_)) || self.catalogue.fits_announcement(MAX_ANNOUNCED));
         let since = self.election.current().filter(|_| inherited);
         let entries = self.catalogue.newest_first(slot);
         entries
-            .filter(move |entry| entry.held || Some(entry.announced.id.epoch) >= since || can_fetch(entry))
+            .filter(move |entry| entry.held || Some(entry.announced.id.epoch) >= since)
             .map(|entry| &entry.announced)
     }
 
@@ -223,13 +210,7 @@ impl Core {
         let local = context.local();
         let rng = context.rng();
         let Recovered { archive, retained, catalogue, promises, members, life } = recovered;
-        let quorum = if config.linear() {
-            Quorum::Majority
-        } else {
-            Quorum::Replicas(config.options.replicas as usize)
-        };
-        let election =
-            Election::new(local, members.len(), quorum, config.interval(), promises, Instant::now());
+        let election = Election::new(local, members.len(), config.interval(), promises, Instant::now());
 
         let mut state = State {
             election,
@@ -260,7 +241,6 @@ impl Core {
             transferring_leadership: None,
             suspected: None,
             crashed: None,
-            rivals: BTreeSet::new(),
             closed: false,
         };
         state.merge_profiles(&[(local, Profile { life, score })]);
@@ -271,7 +251,6 @@ impl Core {
             archive,
             blobs: context.blobs().clone(),
             context,
-            handover: Handover::default(),
             changes: Changes::default(),
             answers: Changes::default(),
             suspicions_changed: Notify::new(),
@@ -473,7 +452,7 @@ impl Core {
     /// Accepts `epoch` as the current epoch if it is newer, and reports the change of aggregator. Returns
     /// whether the epoch was accepted.
     pub(super) fn follow(self: &Arc<Self>, epoch: Epoch) -> bool {
-        let yields = {
+        {
             let mut state = self.state();
             // Unknown nodes cannot lead.
             let known = epoch.node == self.local || state.peers.contains_key(&epoch.node);
@@ -481,8 +460,9 @@ impl Core {
                 return false;
             }
 
-            let followed = state.election.follow(epoch);
-            let Followed::New { previous } = followed else { return false };
+            if !state.election.follow(epoch) {
+                return false;
+            }
             // If the new aggregator is already suspected, restart its time to refute the suspicion. Otherwise
             // nodes that cannot reach each other yet would keep deposing each other.
             state.suspicions.restart_timer(epoch.node, Instant::now());
@@ -494,20 +474,7 @@ impl Core {
             self.suspicions_changed.notify_one();
             self.keep_promises(&state);
 
-            let mine = previous.filter(|previous| previous.node == self.local && epoch.node != self.local);
-            let yields =
-                mine.filter(|mine| state.transferring_leadership != Some(*mine) && !self.config.linear());
             publish_epoch(&self.aggregator, &*self.context.observer, Some(epoch), |_| !state.closed);
-            yields
-        };
-
-        if let Some(yields) = yields {
-            let rivals = Yield { stays: epoch, yields };
-            self.report_rivals(rivals);
-            let connected = self.state().connected();
-            for peer in connected {
-                self.notify(peer, Class::Election, Frame::new(tag::YIELD, wire::encode(&rivals)));
-            }
         }
 
         self.changes.notify();
@@ -522,20 +489,6 @@ impl Core {
             self.follow(epoch);
         } else if self.state().election.record_follower(epoch) {
             self.changes.notify();
-        }
-    }
-
-    /// Reports two simultaneous aggregators, once per pair.
-    pub(super) fn report_rivals(&self, Yield { stays, yields }: Yield) {
-        let new = {
-            let mut state = self.state();
-            if state.rivals.len() >= RIVALS_REMEMBERED {
-                state.rivals.pop_first();
-            }
-            state.rivals.insert((stays, yields))
-        };
-        if new {
-            self.context.observer.observe(StoreEvent::RivalAggregators { stays, yields });
         }
     }
 

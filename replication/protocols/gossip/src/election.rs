@@ -3,11 +3,8 @@
 //! A candidate asks its peers to *promise* its epoch, much like requesting votes in Raft. A node that has
 //! promised an epoch accepts no writes of lower epochs.
 //!
-//! By default (`linear`), writes and elections both need a majority. The winner therefore hears of every
-//! acknowledged write from at least one node. If writes need fewer replicas, a candidate needs only as many
-//! promises as a write needs replicas. Each side of a partition that can acknowledge a write can then elect an
-//! aggregator. When the partition heals, the higher epoch stays, and [continues from the newest
-//! checkpoint](replication::store::handover) of both sides.
+//! Writes and elections both need a majority. The winner therefore hears of every acknowledged write from at
+//! least one node.
 //!
 //! This module does no I/O. The caller passes in the live nodes, their profiles, the time and a random
 //! generator, and carries out the decisions.
@@ -64,16 +61,6 @@ pub(super) enum Decision {
     StartElection,
 }
 
-/// The result of [`Election::follow`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Followed {
-    /// The epoch was newer, and has replaced `previous` as the current epoch.
-    New {
-        previous: Option<Epoch>,
-    },
-    NotNewer,
-}
-
 /// The election state that is kept on disk, so that a restarted node neither breaks a promise nor reuses an
 /// epoch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,22 +71,11 @@ pub(super) struct Promises {
     pub(super) counter: u64,
 }
 
-/// How many nodes it takes to elect an aggregator.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Quorum {
-    /// A majority of the members, because writes need one too.
-    Majority,
-    /// As many nodes as a write needs, which is less than a majority. Fewer nodes could not work, but their
-    /// epoch would depose a working aggregator when they reconnect.
-    Replicas(usize),
-}
-
 #[derive(Debug)]
 pub(super) struct Election {
     local: NodeId,
     /// Number of members.
     nodes: usize,
-    quorum: Quorum,
     interval: Duration,
     started: Instant,
     promises: Promises,
@@ -128,7 +104,6 @@ impl Election {
     pub(super) fn new(
         local: NodeId,
         nodes: usize,
-        quorum: Quorum,
         interval: Duration,
         promises: Promises,
         now: Instant,
@@ -136,7 +111,6 @@ impl Election {
         Self {
             local,
             nodes,
-            quorum,
             interval,
             started: now,
             promises,
@@ -220,26 +194,12 @@ impl Election {
     /// If this node must refuse writes of `epoch` because it has promised a later epoch, returns that later
     /// epoch.
     pub(super) fn fences(&self, epoch: Epoch) -> Option<Epoch> {
-        Some(self.promises.promised).filter(|promised| self.outranks(*promised, epoch))
-    }
-
-    /// Returns whether a node that has promised `later` must refuse writes of `epoch`. If writes need a
-    /// majority, only the epochs' counters are compared, not their node ids. At most one candidate can then
-    /// win a counter, so a promise to its losing rival must not block the winner's writes.
-    fn outranks(&self, later: Epoch, epoch: Epoch) -> bool {
-        if self.is_linear() { later.counter > epoch.counter } else { later > epoch }
-    }
-
-    pub(super) fn is_linear(&self) -> bool {
-        self.quorum == Quorum::Majority
+        Some(self.promises.promised).filter(|promised| outranks(*promised, epoch))
     }
 
     /// Returns how many nodes must support a candidate, including the candidate.
     pub(super) fn quorum(&self) -> usize {
-        match self.quorum {
-            Quorum::Majority => self.nodes / 2 + 1,
-            Quorum::Replicas(replicas) => replicas,
-        }
+        self.nodes / 2 + 1
     }
 
     pub(super) fn is_aggregator(&self) -> bool {
@@ -278,7 +238,7 @@ impl Election {
             }
             // This node is the aggregator. If a peer has promised a later epoch, writes in the current epoch
             // can no longer succeed, so a new election is needed even if that candidate did not win.
-            Some(epoch) if epoch.node == self.local => self.outranks(self.fenced, epoch),
+            Some(epoch) if epoch.node == self.local => outranks(self.fenced, epoch),
             // Another node is the aggregator. Replacing it requires a live quorum.
             Some(epoch) => {
                 // If peers still follow an epoch that this node led before its restart, this node must start
@@ -360,13 +320,9 @@ impl Election {
         self.back_off(self.interval.mul_f64(rng.random_range(0.25..0.75)), from);
     }
 
-    /// Returns whether this candidate has won, given that `answered` peers replied and `promises` of them
-    /// promised. The candidate counts itself, and needs both a quorum and a majority of the nodes that
-    /// replied.
-    pub(super) fn wins(&self, promises: usize, answered: usize) -> bool {
-        let supporters = promises + 1;
-        let repliers = answered + 1;
-        supporters >= self.quorum() && supporters > repliers / 2
+    /// Returns whether this candidate has won with the `promises` of so many peers.
+    pub(super) fn wins(&self, promises: usize) -> bool {
+        promises + 1 >= self.quorum()
     }
 
     /// Promises `epoch` to its candidate. Refuses if this counter or a higher one is promised already, or if
@@ -380,8 +336,7 @@ impl Election {
     ) -> bool {
         let requested = transfer.is_some() && transfer == self.current;
         let incumbent = self.current.filter(|epoch| live.contains(&epoch.node) && !self.has_resigned());
-        // One promise per counter, like one vote per term: with majority writes, a counter must have only one
-        // aggregator.
+        // One promise per counter, like one vote per term: a counter must have only one aggregator.
         if epoch.counter <= self.promises.promised.counter
             || self.current.is_some_and(|current| epoch.counter <= current.counter)
             || epoch.counter > MAX_COUNTER
@@ -429,11 +384,11 @@ impl Election {
         self.back_off(self.interval * TRANSFER_INTERVALS, now);
     }
 
-    /// Makes `epoch` the current epoch if it is newer.
-    pub(super) fn follow(&mut self, epoch: Epoch) -> Followed {
+    /// Makes `epoch` the current epoch if it is newer. Returns whether it was.
+    pub(super) fn follow(&mut self, epoch: Epoch) -> bool {
         self.observe(epoch);
         if epoch.counter > MAX_COUNTER || self.current.is_some_and(|current| epoch <= current) {
-            return Followed::NotNewer;
+            return false;
         }
         if self.fences(epoch).is_none() {
             self.promises.promised = epoch;
@@ -442,8 +397,15 @@ impl Election {
         self.back_off_until = None;
         self.transfer = None;
         self.resignations = 0;
-        Followed::New { previous: self.current.replace(epoch) }
+        self.current = Some(epoch);
+        true
     }
+}
+
+/// Returns whether a node that has promised `later` must refuse writes of `epoch`. Only the counters are compared: at
+/// most one candidate wins a counter, so a promise to its losing rival must not block the winner's writes.
+fn outranks(later: Epoch, epoch: Epoch) -> bool {
+    later.counter > epoch.counter
 }
 
 /// Sorts the `live` nodes so that the best candidate for aggregator comes first: by suitability score, and
@@ -489,8 +451,8 @@ mod tests {
         let now = Instant::now();
         let live = nodes(&[1, 2, 3]);
         let profiles = scores(&[(1, 3), (2, 2), (3, 1)]);
-        let [mut first, mut third] = [1, 3]
-            .map(|node| Election::new(NodeId(node), 5, Quorum::Majority, INTERVAL, Promises::default(), now));
+        let [mut first, mut third] =
+            [1, 3].map(|node| Election::new(NodeId(node), 5, INTERVAL, Promises::default(), now));
         first.set_behind(true);
         let turns = [&mut first, &mut third].map(|node| node.decide(&live, &profiles, now, &mut rng()));
         assert!(matches!(turns, [Decision::WaitUntil(first), Decision::WaitUntil(third)] if third < first));
@@ -500,9 +462,8 @@ mod tests {
 
     #[test]
     fn a_withdrawn_resignation_is_not_revived_by_stale_gossip() {
-        let [mut aggregator, mut peer] = [1, 2].map(|node| {
-            Election::new(NodeId(node), 3, Quorum::Majority, INTERVAL, Promises::default(), Instant::now())
-        });
+        let [mut aggregator, mut peer] =
+            [1, 2].map(|node| Election::new(NodeId(node), 3, INTERVAL, Promises::default(), Instant::now()));
         aggregator.follow(epoch(1, 1));
         peer.follow(epoch(1, 1));
         aggregator.set_resigned(true);
@@ -522,10 +483,10 @@ mod tests {
     fn the_fittest_node_starts_an_election_once_a_majority_is_known() {
         let now = Instant::now();
         let profiles = scores(&[(1, 500), (2, 400), (3, 300)]);
-        let mut first = Election::new(NodeId(1), 5, Quorum::Majority, INTERVAL, Promises::default(), now);
+        let mut first = Election::new(NodeId(1), 5, INTERVAL, Promises::default(), now);
         assert_ne!(first.decide(&nodes(&[1, 2]), &profiles, now, &mut rng()), Decision::StartElection);
         assert_eq!(first.decide(&nodes(&[1, 2, 3]), &profiles, now, &mut rng()), Decision::StartElection);
-        let mut second = Election::new(NodeId(2), 5, Quorum::Majority, INTERVAL, Promises::default(), now);
+        let mut second = Election::new(NodeId(2), 5, INTERVAL, Promises::default(), now);
         let Decision::WaitUntil(turn) = second.decide(&nodes(&[1, 2, 3]), &profiles, now, &mut rng()) else {
             panic!("must wait for the fitter node")
         };
@@ -536,7 +497,7 @@ mod tests {
     fn a_live_aggregator_is_replaced_only_at_its_request() {
         let now = Instant::now();
         let all = nodes(&[1, 2, 3]);
-        let mut election = Election::new(NodeId(2), 3, Quorum::Majority, INTERVAL, Promises::default(), now);
+        let mut election = Election::new(NodeId(2), 3, INTERVAL, Promises::default(), now);
         election.follow(epoch(1, 1));
         assert_eq!(election.decide(&all, &scores(&[]), now, &mut rng()), Decision::Idle);
         assert!(!election.promise(epoch(2, 3), None, &all, now));
@@ -560,8 +521,7 @@ mod tests {
     fn a_transfer_target_retries_its_election_for_a_while() {
         let begin = Instant::now();
         let all = nodes(&[1, 2, 3]);
-        let mut election =
-            Election::new(NodeId(2), 3, Quorum::Majority, INTERVAL, Promises::default(), begin);
+        let mut election = Election::new(NodeId(2), 3, INTERVAL, Promises::default(), begin);
         election.follow(epoch(1, 1));
         assert!(election.accept_transfer(epoch(1, 1), begin));
         let end = begin + INTERVAL * TRANSFER_INTERVALS;
@@ -594,7 +554,7 @@ mod tests {
         let profiles = scores(&[(1, 500), (2, 400), (3, 300)]);
         let known = nodes(&[1, 2, 3]);
         let unknown = nodes(&[1, 2, 3, 4]);
-        let mut election = Election::new(NodeId(1), 5, Quorum::Majority, INTERVAL, Promises::default(), now);
+        let mut election = Election::new(NodeId(1), 5, INTERVAL, Promises::default(), now);
         assert!(election.promise(epoch(1, 2), None, &known, now));
         // Node 4 connects and its score is still unknown. That must not cut the back-off short.
         let soon = now + INTERVAL;
@@ -626,7 +586,7 @@ mod tests {
         let now = Instant::now();
         let all = nodes(&[1, 2, 3]);
         let promises = Promises { promised: epoch(4, 3), counter: 6 };
-        let mut election = Election::new(NodeId(1), 3, Quorum::Majority, INTERVAL, promises, now);
+        let mut election = Election::new(NodeId(1), 3, INTERVAL, promises, now);
         assert!(!election.promise(epoch(4, 2), None, &all, now));
         assert!(election.promise(epoch(5, 2), None, &all, now));
         assert_eq!(election.start(now).0, epoch(7, 1), "no epoch is used twice");
@@ -635,45 +595,39 @@ mod tests {
     #[test]
     fn a_later_epoch_is_followed_and_an_earlier_one_is_not() {
         let now = Instant::now();
-        let mut election = Election::new(NodeId(1), 3, Quorum::Majority, INTERVAL, Promises::default(), now);
-        assert_eq!(election.follow(epoch(1, 1)), Followed::New { previous: None });
-        assert_eq!(election.follow(epoch(2, 3)), Followed::New { previous: Some(epoch(1, 1)) });
-        assert_eq!(election.follow(epoch(1, 2)), Followed::NotNewer);
+        let mut election = Election::new(NodeId(1), 3, INTERVAL, Promises::default(), now);
+        assert!(election.follow(epoch(1, 1)));
+        assert!(election.follow(epoch(2, 3)));
+        assert!(!election.follow(epoch(1, 2)));
         assert_eq!(election.promised(), epoch(2, 3));
         assert_eq!(election.start(now).0, epoch(3, 1));
     }
 
     #[test]
-    fn in_linear_mode_a_promise_to_a_losing_candidate_fences_nothing() {
+    fn a_promise_to_a_losing_candidate_fences_nothing() {
         let now = Instant::now();
         let all = nodes(&[1, 2, 3]);
-        for (quorum, fence) in [(Quorum::Majority, None), (Quorum::Replicas(1), Some(epoch(1, 3)))] {
-            let mut election = Election::new(NodeId(1), 3, quorum, INTERVAL, Promises::default(), now);
-            assert!(election.promise(epoch(1, 3), None, &all, now));
-            assert_eq!(election.fences(epoch(1, 2)), fence);
-            election.follow(epoch(1, 2));
-            assert_eq!(election.fences(epoch(1, 2)), fence);
-            assert!(!election.promise(epoch(1, 3), None, &nodes(&[1, 3]), now));
-            assert!(election.promise(epoch(2, 3), None, &nodes(&[1, 3]), now));
-            assert_eq!(election.fences(epoch(1, 2)), Some(epoch(2, 3)));
-        }
+        let mut election = Election::new(NodeId(1), 3, INTERVAL, Promises::default(), now);
+        assert!(election.promise(epoch(1, 3), None, &all, now));
+        assert_eq!(election.fences(epoch(1, 2)), None);
+        election.follow(epoch(1, 2));
+        assert_eq!(election.fences(epoch(1, 2)), None);
+        assert!(!election.promise(epoch(1, 3), None, &nodes(&[1, 3]), now));
+        assert!(election.promise(epoch(2, 3), None, &nodes(&[1, 3]), now));
+        assert_eq!(election.fences(epoch(1, 2)), Some(epoch(2, 3)));
     }
 
     #[test]
-    fn a_candidate_needs_a_quorum_and_a_majority_of_those_that_answered() {
-        let election =
-            |quorum| Election::new(NodeId(1), 5, quorum, INTERVAL, Promises::default(), Instant::now());
-        assert!(election(Quorum::Majority).wins(2, 2) && !election(Quorum::Majority).wins(1, 1));
-        let weak = election(Quorum::Replicas(2));
-        assert!(!weak.wins(0, 0) && weak.wins(1, 1) && !weak.wins(1, 3) && weak.wins(2, 3));
-        assert!(election(Quorum::Replicas(1)).wins(0, 0));
+    fn a_candidate_needs_a_majority() {
+        let election = Election::new(NodeId(1), 5, INTERVAL, Promises::default(), Instant::now());
+        assert!(election.wins(2) && !election.wins(1));
     }
 
     #[test]
     fn an_aggregator_whose_successor_does_not_appear_starts_an_election() {
         let now = Instant::now();
         let all = nodes(&[1, 2, 3]);
-        let mut election = Election::new(NodeId(1), 3, Quorum::Majority, INTERVAL, Promises::default(), now);
+        let mut election = Election::new(NodeId(1), 3, INTERVAL, Promises::default(), now);
         election.follow(epoch(1, 1));
         assert!(election.promise(epoch(2, 3), Some(epoch(1, 1)), &all, now));
         let Decision::WaitUntil(turn) = election.decide(&all, &scores(&[]), now, &mut rng()) else {
@@ -688,14 +642,7 @@ mod tests {
         let now = Instant::now();
         let rng = &mut ChaCha8Rng::seed_from_u64(1);
         let [first, own] = [1, 2].map(|number| Epoch { counter: number, node: NodeId(number) });
-        let mut election = Election::new(
-            NodeId(2),
-            3,
-            Quorum::Majority,
-            INTERVAL,
-            Promises { promised: own, counter: 2 },
-            now,
-        );
+        let mut election = Election::new(NodeId(2), 3, INTERVAL, Promises { promised: own, counter: 2 }, now);
         election.follow(first);
         let live = [1, 2, 3].map(NodeId).into();
         let profiles = BTreeMap::new();

@@ -6,7 +6,7 @@ use replication::net::wire::{again, stable};
 
 use super::messages::{
     Ack, Have, LeadershipTransfer, MembersResponse, MembersUpdate, Ping, PromiseRequest, PromiseResponse,
-    Rumour, RumourResponse, Summary, Update, Yield,
+    Rumour, RumourResponse, Summary, Update,
 };
 use super::tag;
 
@@ -21,7 +21,6 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
         tag::PROMISE => stable(frame, again::<PromiseRequest>),
         tag::CLAIM => stable(frame, again::<Epoch>),
         tag::TRANSFER_LEADERSHIP => stable(frame, again::<LeadershipTransfer>),
-        tag::YIELD => stable(frame, again::<Yield>),
         tag::MEMBERS => stable(frame, again::<MembersUpdate>),
         unknown => Err(Refusal(format!("unknown message {unknown}"))),
     }

@@ -10,10 +10,9 @@ use replication::net::wire;
 use super::catalogue::Learned;
 use super::core::Core;
 use super::messages::{
-    Have, LeadershipTransfer, MembersUpdate, PromiseRequest, PromiseResponse, Rumour, RumourResponse, Yield,
+    Have, LeadershipTransfer, MembersUpdate, PromiseRequest, PromiseResponse, Rumour, RumourResponse,
 };
 use super::tag;
-use super::writer::Writer;
 
 pub(super) struct Inbox {
     pub(super) core: Arc<Core>,
@@ -34,17 +33,10 @@ impl Inbox {
             tag::PROMISE => self.on_promise_request(from, wire::decode(&request.head)?).await,
             tag::CLAIM => self.on_claim(from, wire::decode(&request.head)?),
             tag::TRANSFER_LEADERSHIP => self.on_leadership_transfer(from, wire::decode(&request.head)?),
-            tag::YIELD => self.on_yield(from, wire::decode(&request.head)?),
             tag::MEMBERS => {
                 let update: MembersUpdate = wire::decode(&request.head)?;
                 self.core.context.authenticate(from, update.epoch)?;
                 self.core.on_members_update(update).await
-            }
-            wire::HANDOVER if !self.core.config.linear() => {
-                self.core
-                    .handover
-                    .answer(from, request, &self.core.context.transfers, &Writer(&self.core))
-                    .await
             }
             tag => Err(Refusal(format!("unknown message {tag}"))),
         }
@@ -156,11 +148,5 @@ impl Inbox {
         } else {
             Err(Refusal(format!("{epoch} is not the current epoch")))
         }
-    }
-
-    fn on_yield(&self, from: NodeId, rivals: Yield) -> Result<Frame, Refusal> {
-        self.core.context.authenticate(from, rivals.yields)?;
-        self.core.report_rivals(rivals);
-        Ok(Frame::default())
     }
 }

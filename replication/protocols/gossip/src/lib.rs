@@ -4,7 +4,7 @@
 //! bytes. SWIM-style probes detect failures. They also show when two nodes' states differ, for
 //! example because a rumour missed one of them, and anti-entropy then repairs the difference.
 //!
-//! A write is acknowledged once enough nodes hold it. A node counts only if it has not promised a later epoch
+//! A write is acknowledged once a majority holds it. A node counts only if it has not promised a later epoch
 //! to a candidate, which is this backend's equivalent of voting in a later term.
 //!
 //! This module is independent of the workload and of the transport implementation.
@@ -57,7 +57,6 @@ use tokio::time::Instant;
 
 use self::announce::Announcement;
 use self::config::GossipConfig;
-pub use self::config::replicas_among;
 use self::core::{Core, MESSAGE_TIMEOUT};
 use self::messages::LeadershipTransfer;
 pub use self::settings::{Gossip, Thousandths};
@@ -98,21 +97,7 @@ impl GossipProtocol {
             supervisor.clone().supervise("gossip connections", probe::watch_connections(core.clone())),
         );
         context.spawn(supervisor.supervise("gossip probes", probe::run(core.clone())));
-        if core.config.linear() {
-            context.spawn(probe::check_quorum(core.clone()));
-        } else {
-            let core = core.clone();
-            context.spawn(async move {
-                core.handover
-                    .run(
-                        core.aggregator.subscribe(),
-                        &*core.context.transport,
-                        &core.context.transfers,
-                        &writer::Writer(&core),
-                    )
-                    .await;
-            });
-        }
+        context.spawn(probe::check_quorum(core.clone()));
         context.spawn(candidate::run(core.clone()));
         context.spawn(membership::run(core.clone()));
         context.spawn(candidate::watch_liveness(core.clone(), Follower::new(liveness, local)));
@@ -175,12 +160,11 @@ impl GossipProtocol {
     }
 
     /// Returns whether so many members are down that they could include all replicas of an acknowledged
-    /// checkpoint. A failed read then reports the checkpoint as unavailable rather than missing. Always false
-    /// if writes need less than a majority, because that configuration accepts the loss of checkpoints.
+    /// checkpoint. A failed read then reports the checkpoint as unavailable rather than missing.
     fn replicas_may_be_unreachable(&self) -> bool {
         let state = self.core.state();
         let away = state.members.len() - state.live_members(self.core.local).len();
-        self.core.config.linear() && away as u32 >= state.replicas(&self.core.config)
+        away as u32 >= state.replicas(&self.core.config)
     }
 
     /// Returns the nodes to offer leadership to: `to` if it is given, otherwise all reachable members.
@@ -340,12 +324,11 @@ impl Protocol for GossipProtocol {
             let state = self.core.state();
             (state.replicas(&self.core.config), state.members.len() as u32)
         };
-        let linear = self.core.config.linear();
         Guarantees {
             acknowledged: Guarantee::Replicas { replicas },
-            tolerated_losses: (replicas - 1).min(of.saturating_sub(replicas)),
-            linear,
-            minority_refuses: linear,
+            tolerated_losses: of.saturating_sub(replicas),
+            linear: true,
+            minority_refuses: true,
             fails_over: of > 2,
             survives_full_restart: self.core.archive.is_durable(),
             reuses_chunks: true,

@@ -15,13 +15,10 @@
 //! 4. Consecutive configurations differ by one node. If too few members of the new configuration respond, the
 //!    previous one is restored.
 //!
-//! If writes need a majority, these rules ensure that any two quorums share a node, and that a
+//! These rules ensure that any two quorums share a node, and that a
 //! majority of the new members holds every acknowledged checkpoint. The write quorum follows the
 //! membership, so that it remains a majority, and a node cannot leave if too few would remain for it. A demoted
 //! node is outside the configuration, and is promoted as if it joined.
-//!
-//! If writes need less than a majority, the steps are the same but the guarantees are weaker. Two aggregators
-//! may each change the members, and the configuration of the later epoch wins.
 //!
 //! A worker that writes to its own slot may have an outdated configuration, so it counts only
 //! acknowledgements from nodes that have the same configuration. The aggregator needs no such check, because

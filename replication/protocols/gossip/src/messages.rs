@@ -130,10 +130,3 @@ pub(super) enum MembersResponse {
     /// The receiver has promised a later epoch.
     Refused { promised: Epoch },
 }
-
-/// Reports that two nodes were aggregators at the same time. Sent by the aggregator that steps down.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Yield {
-    pub(super) stays: Epoch,
-    pub(super) yields: Epoch,
-}

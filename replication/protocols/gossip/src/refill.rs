@@ -8,9 +8,7 @@ use replication::checkpoint::{Digest, NodeId};
 use replication::net::transport::Refusal;
 use replication::net::wire;
 use replication::store::archive::{CHECKPOINTS, NODE_STATE};
-use replication::store::refill::{
-    Donors, Refill, Seed, all_records, includes_leader, intersects_quorums, node_states,
-};
+use replication::store::refill::{Donors, Refill, Seed, all_records, intersects_quorums, node_states};
 use replication::store::settings::majority_of;
 
 use super::config::GossipConfig;
@@ -40,12 +38,7 @@ impl Refill for GossipConfig {
         seed.keep(CHECKPOINTS, records, self.common.retained);
 
         let members = seed.keep_members(donors, &self.common.nodes)?;
-        let quorum = majority_of(members.len()).min(self.replicas_among(members.len()) as usize);
-        // Normally every quorum must include a donor, so that no acknowledged write is missed. If writes need
-        // less than a majority, it is enough that the leader is a donor, because the job resumes from the
-        // leader's checkpoints in any case.
-        seed.complete = intersects_quorums(donors, &members, quorum)
-            || (!self.linear() && includes_leader(donors, seed.epoch_counter));
+        seed.complete = intersects_quorums(donors, &members, majority_of(members.len()));
         Ok(seed)
     }
 }

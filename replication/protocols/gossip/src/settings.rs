@@ -13,8 +13,8 @@ use replication::store::settings::{
 use replication::{Context, Delivery, Options, Protocol};
 use serde::{Deserialize, Serialize};
 
-use super::config::GossipConfig;
-use super::{GossipProtocol, replicas_among};
+use super::GossipProtocol;
+use super::config::{GossipConfig, replicas_among};
 
 /// Lower bound of [`Gossip::suspicion`], in thousandths of the heartbeat interval. With a shorter detection time, one
 /// late probe would get a node declared dead.
@@ -51,13 +51,10 @@ impl TryFrom<f64> for Thousandths {
 }
 
 /// The options of the gossip backend.
-///
-/// If `replicas` is a majority of the nodes, the backend gives the same guarantees as Raft. With fewer
-/// replicas, it keeps working after a majority of the nodes has failed, but a network partition can lose
-/// acknowledged checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gossip {
-    /// Number of nodes that must hold a checkpoint before it is acknowledged, including the writer.
+    /// Number of nodes that must hold a checkpoint before it is acknowledged, including the writer. At least a
+    /// majority.
     pub replicas: u32,
     /// Mean time to detect a failure, in heartbeat intervals; at least 2. By default it is the middle of the
     /// election timeout.
@@ -68,11 +65,7 @@ replication::register!(Gossip);
 
 impl Options for Gossip {
     const DESCRIPTION: Description = Description {
-        flags: &[Flag {
-            name: "replicas",
-            value: "K",
-            about: "Nodes that store a checkpoint before it is acknowledged, including the writer [default: a majority].",
-        }],
+        flags: &[Flag::REPLICAS],
         position: 4,
         heartbeat_ns: 250_000_000,
         ranks_nodes: true,
@@ -106,8 +99,20 @@ impl Gossip {
 
 impl Rules for Gossip {
     fn check(&self, common: &CommonOptions, nodes: u64) -> Result<(), InvalidSetting> {
-        let none = "no node would store a checkpoint";
-        InvalidSetting::check_count("replicas", self.replicas, nodes, nodes, none)?;
+        let majority = majority_of(nodes as usize) as u64;
+        if u64::from(self.replicas) < majority {
+            let remedy = format!("use {majority} to {nodes}, or --backend chitchat");
+            return Err(InvalidSetting::new("replicas", self.replicas, "gossip needs a majority", remedy));
+        }
+        if u64::from(self.replicas) > nodes {
+            let problem = format!("there are only {nodes} nodes");
+            return Err(InvalidSetting::new(
+                "replicas",
+                self.replicas,
+                problem,
+                format!("use {majority} to {nodes}"),
+            ));
+        }
         if self.suspicion.0 < MIN_SUSPICION_MILLI {
             let problem = "one late probe would declare a node dead";
             let remedy = "use at most half of the mean election timeout";
@@ -124,14 +129,6 @@ impl Rules for Gossip {
 
     fn uses_election_timeout(&self) -> bool {
         false
-    }
-
-    fn is_partition_safe(&self, nodes: u64) -> bool {
-        u64::from(self.replicas) > nodes / 2
-    }
-
-    fn tolerated_losses(&self, nodes: u64) -> u64 {
-        u64::from(self.replicas).saturating_sub(1).min(nodes.saturating_sub(self.replicas.into()))
     }
 
     fn describe(&self, common: &CommonOptions) -> String {

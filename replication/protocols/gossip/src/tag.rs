@@ -14,9 +14,6 @@ pub(crate) const PROMISE: u8 = 37;
 pub(crate) const CLAIM: u8 = 38;
 /// Leadership transfer: the aggregator asks the receiver to take over.
 pub(crate) const TRANSFER_LEADERSHIP: u8 = 39;
-/// Announces that the sender steps down, because it found that another node was the aggregator at the same
-/// time.
-pub(crate) const YIELD: u8 = 40;
 /// The cluster's members, from the aggregator.
 pub(crate) const MEMBERS: u8 = 41;
 /// Checks that the receiver is alive (a direct probe of the SWIM failure detector).

@@ -10,7 +10,6 @@ use replication::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, NodeId, S
 use replication::error::StoreError;
 use replication::net::transport::{Class, Frame};
 use replication::net::wire;
-use replication::store::handover;
 use replication::store::{Guarantee, Receipt};
 
 use super::announce::Announcement;
@@ -31,7 +30,7 @@ impl Core {
         let epoch = announced.id.epoch;
         self.admit(&announced)?;
         self.archive.room().await;
-        // A handover may have written the slot during the wait.
+        // The epoch or the slot may have changed during the wait.
         self.admit(&announced)?;
 
         self.learn(announced, Some(record.metadata), None);
@@ -40,7 +39,7 @@ impl Core {
             let state = self.state();
             (state.election.current() != Some(epoch) || state.closed).then_some(state.closed)
         });
-        let receipt = tokio::select! {
+        tokio::select! {
             biased;
             receipt = self.hold_and_replicate(announced, checkpoint) => receipt,
             closed = deposed => Err(if closed {
@@ -48,12 +47,7 @@ impl Core {
             } else {
                 StoreError::Unavailable { reason: "the aggregator changed during the write".into() }
             }),
-        }?;
-
-        if !self.config.linear() {
-            self.handover.keep(checkpoint.clone());
         }
-        Ok(receipt)
     }
 
     /// The other live members, in ascending order.
@@ -189,22 +183,6 @@ impl Core {
             Ok(RumourResponse { fenced_by }) => Err(StoreError::Fenced { epoch, current: fenced_by }),
             Err(refusal) => Err(StoreError::Unavailable { reason: refusal.0 }),
         }
-    }
-}
-
-/// The handover's view of a node.
-pub(super) struct Writer<'a>(pub(super) &'a Arc<Core>);
-
-impl handover::Backend for Writer<'_> {
-    fn basis(&self, slot: Slot) -> Result<Option<CheckpointId>, StoreError> {
-        let state = self.0.state();
-        let current = state.election.current();
-        let own = current.filter(|epoch| epoch.node == self.0.local);
-        Ok(basis(&state, slot, own.ok_or(StoreError::NotAggregator { current })?))
-    }
-
-    async fn write(&self, checkpoint: Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
-        self.0.put(&checkpoint).await
     }
 }
 

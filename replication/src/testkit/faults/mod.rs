@@ -62,7 +62,9 @@ pub fn delivery_of(seed: u64) -> Delivery {
 fn simulate(seed: u64, subject: &Subject, kinds: Kinds) -> (History, Guarantees) {
     let mut subject = subject.clone();
     subject.backend.settings.common.delivery = delivery_of(seed);
-    conformance::simulate(seed, async { cluster::run(seed, &subject, kinds, Recorder::new()).await })
+    conformance::simulate_with_libraries(seed, async || {
+        cluster::run(seed, &subject, kinds, Recorder::new()).await
+    })
 }
 
 /// Like [`simulate`], but if the run panics, returns the history up to that point.

@@ -2,7 +2,7 @@
 //!
 //! Some libraries use generators that cannot be seeded from outside. For example, the standard library's
 //! hash maps draw their keys from one. These generators ultimately call the C library's `getrandom`, which
-//! this module overrides.
+//! this crate overrides.
 //! Other threads still get randomness from the kernel. Cryptographic keys also stay unpredictable, because
 //! the `ring` crate that generates them bypasses the C library.
 
@@ -10,7 +10,6 @@ use std::cell::RefCell;
 use std::ffi::{c_uint, c_void};
 use std::slice;
 
-use anyhow::Context as _;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
@@ -19,19 +18,21 @@ thread_local! {
 }
 
 /// A guard that makes this thread's randomness deterministic until it is dropped.
-pub(crate) struct Seeded(());
+///
+/// A thread draws the keys of all its hash maps once, so their order repeats only if the guard comes before the first.
+#[derive(Debug)]
+pub struct Seeded(());
 
 impl Seeded {
-    /// # Errors
-    /// If this thread's generator cannot be reseeded.
-    pub(crate) fn new(seed: u64) -> anyhow::Result<Self> {
+    /// Seeds this thread.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
         // Initialise the thread's generator before installing the seed. Otherwise its initialisation would
         // consume some of the seeded bytes.
         let mut of_thread = rand::rng();
         SEEDED.set(Some(ChaCha8Rng::seed_from_u64(seed)));
-        let seeded = Self(());
-        of_thread.reseed().context("cannot reseed the random number generator")?;
-        Ok(seeded)
+        of_thread.reseed().expect("seeded randomness cannot fail");
+        Self(())
     }
 }
 
@@ -41,6 +42,16 @@ impl Drop for Seeded {
         // Make later random values unpredictable again.
         rand::rng().reseed().expect("the kernel has randomness");
     }
+}
+
+/// Runs `work` on a new thread that is [`Seeded`] from its start, and passes on its result or its panic.
+pub fn on_seeded_thread<T: Send>(seed: u64, work: impl FnOnce() -> T + Send) -> T {
+    let seeded_work = || {
+        let _seeded = Seeded::new(seed);
+        work()
+    };
+    let outcome = std::thread::scope(|scope| scope.spawn(seeded_work).join());
+    outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Replaces the C library's getrandom(2). Returns seeded bytes on a thread that runs a simulation, and the
@@ -75,7 +86,7 @@ mod tests {
     use super::*;
 
     fn drawn(seed: Option<u64>) -> [u64; 2] {
-        let _seeded = seed.map(|seed| Seeded::new(seed).unwrap());
+        let _seeded = seed.map(Seeded::new);
         [rand::rng().next_u64(), rand::rngs::SysRng.try_next_u64().unwrap()]
     }
 
@@ -84,16 +95,23 @@ mod tests {
         assert_eq!(drawn(Some(5)), drawn(Some(5)));
         assert_ne!(drawn(Some(5)), drawn(Some(6)));
         let afterwards = || {
-            drop(Seeded::new(5).unwrap());
+            drop(Seeded::new(5));
             drawn(None)
         };
         assert_ne!(afterwards(), afterwards(), "randomness is predictable after a simulation");
     }
 
     #[test]
+    fn the_order_of_a_hash_set_follows_the_seed() {
+        let order = || Vec::from_iter((0..100).collect::<std::collections::HashSet<u8>>());
+        assert_eq!(on_seeded_thread(5, order), on_seeded_thread(5, order));
+        assert_ne!(on_seeded_thread(5, order), on_seeded_thread(6, order));
+    }
+
+    #[test]
     fn a_seed_affects_only_its_thread() {
         let beside = || {
-            let _seeded = Seeded::new(5).unwrap();
+            let _seeded = Seeded::new(5);
             std::thread::spawn(|| rand::rng().next_u64()).join().unwrap()
         };
         assert_ne!(beside(), beside());
