@@ -3,7 +3,6 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use harness::cli::Size;
 use harness::kv::Action;
 use replication::store::settings::Conditions;
 use replication::support::options::OptionValues;
@@ -14,7 +13,7 @@ use schema::fault::replay::Replay;
 use schema::fault::{Change, Fault};
 use schema::link::{self, Link};
 use schema::shell;
-use schema::units::{Bare, exact_ms, nanoseconds, parse_duration};
+use schema::units::{Bare, exact_ms, nanoseconds, parse_bytes, parse_duration};
 
 use super::selected;
 
@@ -76,7 +75,10 @@ pub(crate) fn words(bytes: &[u8]) -> bool {
         b'p' => same::<workloads::federated::Partition>(text),
         b'o' => same::<workloads::federated::Policy>(text),
         b'w' => store_option("election-timeout", text),
-        b's' => same::<Size>(text),
+        b's' => parse_bytes(text).is_ok_and(|bytes| {
+            assert_eq!(parse_bytes(&bytes.to_string()), Ok(bytes));
+            true
+        }),
         b't' => store_option("heartbeat", text),
         b'd' => parse_duration(text, Bare::Seconds).is_ok_and(|duration| {
             let written = exact_ms(nanoseconds(duration));

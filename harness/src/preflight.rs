@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 
 use runner::data;
 use runner::host::capability::{self, NET_ADMIN, NET_RAW, SYS_ADMIN, capture_remedy};
+use runner::host::machine::Machine;
 use runner::place::netns::{Namespace, network};
 use runner::store::{disk, volume};
 use runner::workload::kv::run as service;
@@ -16,8 +17,12 @@ use rustix::fs::{Access, access};
 use schema::exit::Usage;
 use schema::plan::workload::flower::{Flower, FlowerApp};
 use schema::plan::{CaptureMode, Durability, PlacementKind, Plan, TcpPort, Trial, WorkloadPlan};
+use schema::units::show_bytes;
 use workloads::federated::EngineKind;
 use workloads::federated::shard::{ShardId, ShardPlan};
+
+/// About how many copies of the model a real node has in memory: checkpoints, its update and a sum.
+const MODEL_COPIES_PER_NODE: u64 = 5;
 
 /// Checks that this machine can run `trial`.
 ///
@@ -30,6 +35,7 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
     let here = !trial.plan.placement.is_remote();
     if let Some(job) = trial.plan.job().filter(|_| here) {
         check_engine(job.engine)?;
+        check_memory(&trial.plan, job.parameter_bytes, Machine::this().memory_bytes)?;
         if let Some(path) = &job.data {
             // On this machine all nodes read the same dataset, so check that it can supply every node's
             // shard.
@@ -137,6 +143,25 @@ fn check_namespaces(plan: &Plan) -> Result<(), Usage> {
     Ok(())
 }
 
+/// Rejects a model with which the kernel would kill nodes. `memory_bytes` is 0 if it is unknown.
+fn check_memory(plan: &Plan, model_bytes: u64, memory_bytes: u64) -> Result<(), Usage> {
+    let is_simulated = plan.placement == PlacementKind::Simulated;
+    let copies = if is_simulated { 1 } else { MODEL_COPIES_PER_NODE * plan.initial_members };
+    let needed_bytes = model_bytes.saturating_mul(copies);
+    if memory_bytes == 0 || needed_bytes <= memory_bytes {
+        return Ok(());
+    }
+
+    let remedy = if is_simulated { "use a larger machine" } else { "use fewer --nodes, or simulate the job" };
+    Err(Usage(format!(
+        "a model of {} needs about {} of memory with {} nodes, but this machine has {}; {remedy}",
+        show_bytes(model_bytes),
+        show_bytes(needed_bytes),
+        plan.initial_members,
+        show_bytes(memory_bytes),
+    )))
+}
+
 fn check_engine(engine: EngineKind) -> Result<(), Usage> {
     if engine == EngineKind::Torch && !cfg!(feature = "torch") {
         let remedy = "build with --features torch, or use --engine builtin";
@@ -226,6 +251,14 @@ mod tests {
         );
         drop(taken);
         assert_eq!(check_ports(&plan), Ok(()));
+    }
+
+    #[test]
+    fn a_model_that_is_too_large_for_real_nodes_can_be_simulated() {
+        let mut plan = plan(5);
+        assert!(check_memory(&plan, 1 << 30, 8 << 30).unwrap_err().to_string().contains("fewer --nodes"));
+        plan.placement = PlacementKind::Simulated;
+        assert_eq!(check_memory(&plan, 1 << 30, 8 << 30), Ok(()));
     }
 
     #[test]

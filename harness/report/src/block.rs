@@ -11,6 +11,8 @@ pub enum Block {
     Note(String),
     Warning(String),
     List(Vec<String>),
+    /// Questions, each with its answer.
+    Answers(Vec<(String, String)>),
     Table(Table),
     Figure(Figure),
 }

@@ -1,10 +1,13 @@
 //! Groups the trials of an experiment by setting, point and store. Tables and figures see trials only through
 //! these groups, which leave out the withdrawn points.
 
+use std::collections::BTreeMap;
+
 use schema::experiment::{Metric, Point, Setting, Store, TrialOutcome, TrialRow};
 use schema::link::LinkKind;
+use schema::stats::Interval;
 
-use crate::metric::{Mean, Unit, describe, measure};
+use crate::metric::{Unit, describe, measure};
 use crate::study::{Experiment, Trial};
 
 /// Follows a simulated result that real processes do not confirm.
@@ -12,17 +15,17 @@ pub(crate) const MISS_MARK: &str = " †";
 
 /// The results of one setting, at each of its points.
 #[derive(Debug)]
-pub struct Sweep<'a> {
-    pub setting: &'a Setting,
-    pub comparisons: Vec<Comparison<'a>>,
+pub(crate) struct Sweep<'a> {
+    pub(crate) setting: &'a Setting,
+    pub(crate) comparisons: Vec<Comparison<'a>>,
 }
 
 /// The results of all stores at one point.
 #[derive(Debug)]
-pub struct Comparison<'a> {
-    pub point: Point,
+pub(crate) struct Comparison<'a> {
+    pub(crate) point: Point,
     /// The stores that have trials here, except the baseline.
-    pub cells: Vec<Cell<'a>>,
+    pub(crate) cells: Vec<Cell<'a>>,
     /// Whether it was simulated on a kind of link that is not [confirmed](Experiment::confirmed_links). No
     /// conclusion may rest on such a point.
     pub(crate) is_unconfirmed: bool,
@@ -30,17 +33,16 @@ pub struct Comparison<'a> {
 
 /// The trials of one store at one point.
 #[derive(Debug)]
-pub struct Cell<'a> {
-    pub store: &'a str,
+pub(crate) struct Cell<'a> {
+    pub(crate) store: &'a str,
     /// Never empty.
-    pub trials: Vec<&'a Trial>,
-    /// The baseline's trials at the same point, if the experiment has a baseline.
-    baselines: Option<Vec<&'a Trial>>,
+    pub(crate) trials: Vec<&'a Trial>,
+    /// The baseline's finished trials at the same point, by seed.
+    baselines: BTreeMap<u64, &'a TrialRow>,
 }
 
 impl<'a> Sweep<'a> {
-    #[must_use]
-    pub fn new(experiment: &'a Experiment, setting: &'a Setting) -> Self {
+    pub(crate) fn new(experiment: &'a Experiment, setting: &'a Setting) -> Self {
         let mut points = setting.all_points();
         points.retain(|point| setting.withdrawn.is_none() && point.withdrawn.is_none());
 
@@ -80,7 +82,10 @@ impl<'a> Comparison<'a> {
             here.iter().copied().filter(|trial| trial.row.store == store.name).collect()
         };
 
-        let baselines = experiment.definition.baseline().map(trials_of);
+        let baselines =
+            experiment.definition.baseline().into_iter().flat_map(trials_of).map(|trial| &trial.row);
+        let baselines: BTreeMap<_, _> =
+            baselines.filter(|row| row.is_completed()).map(|row| (row.seed, row)).collect();
         let mut cells = Vec::new();
         for store in experiment.definition.stores.iter().filter(|store| !store.baseline) {
             cells.push(Cell { store: &store.name, trials: trials_of(store), baselines: baselines.clone() });
@@ -121,71 +126,74 @@ impl Cell<'_> {
     }
 
     /// Returns the number of trials whose job finished.
-    #[must_use]
-    pub fn finished(&self) -> usize {
+    pub(crate) fn finished(&self) -> usize {
         self.rows().filter(|row| row.is_completed()).count()
     }
 
-    pub(crate) fn finished_share(&self) -> f64 {
-        self.finished() as f64 / self.trials.len() as f64
+    pub(crate) fn always_finishes(&self) -> bool {
+        self.finished() == self.trials.len()
+    }
+
+    /// Names this cell among those of its setting.
+    pub(crate) fn name(&self) -> String {
+        match self.trials[0].row.point.as_str() {
+            "" => self.store.into(),
+            point => format!("{} ({point})", self.store),
+        }
     }
 
     /// Formats the finished trials, as in `9/10`.
-    #[must_use]
-    pub fn show_finished(&self) -> String {
+    pub(crate) fn show_finished(&self) -> String {
         format!("{}/{}", self.finished(), self.trials.len())
     }
 
     /// Returns the number of acknowledged checkpoints that were lost in all trials.
-    #[must_use]
-    pub fn checkpoints_lost(&self) -> u64 {
+    pub(crate) fn checkpoints_lost(&self) -> u64 {
         self.rows().filter_map(|row| row.checkpoints_lost).fold(0, u64::saturating_add)
     }
 
     /// Returns whether the store keeps acknowledged checkpoints in a network partition, by design.
-    #[must_use]
-    pub fn is_partition_safe(&self) -> bool {
+    pub(crate) fn is_partition_safe(&self) -> bool {
         self.rows().all(|row| row.partition_safe == Some(true))
     }
 
-    /// Returns how many nodes the store can lose at once, by design.
-    #[must_use]
-    pub fn tolerated_losses(&self) -> u64 {
-        self.rows().find_map(|row| row.tolerated_losses).unwrap_or(0)
-    }
-
-    /// Returns the seed and `metric` of each finished trial. With a baseline, that must have finished too.
-    pub(crate) fn samples(&self, metric: Metric) -> impl Iterator<Item = (u64, f64)> {
-        self.rows().filter(|row| row.is_completed()).filter_map(move |row| {
-            let is_pair = |other: &&TrialRow| other.is_completed() && other.seed == row.seed;
-            let baseline = match &self.baselines {
-                Some(trials) => Some(trials.iter().map(|trial| &trial.row).find(is_pair)?),
-                None => None,
-            };
-            Some((row.seed, measure(metric, row, baseline)?))
+    /// Returns the seed and `metric` of each trial that measured it.
+    fn samples(&self, metric: Metric) -> impl Iterator<Item = (u64, f64)> {
+        self.rows().filter_map(move |row| {
+            Some((row.seed, measure(metric, row, self.baselines.get(&row.seed).copied())?))
         })
     }
 
-    /// Returns the values of the [`samples`](Self::samples), in ascending order.
-    pub(crate) fn values(&self, metric: Metric) -> Vec<f64> {
-        let mut values: Vec<f64> = self.samples(metric).map(|(_, value)| value).collect();
-        values.sort_by(f64::total_cmp);
-        values
-    }
-
     /// Returns the lower median of a duration, in nanoseconds, or the mean of any other metric.
-    #[must_use]
-    pub fn value(&self, metric: Metric) -> Option<f64> {
-        let values = self.values(metric);
-        match describe(metric).unit {
-            Unit::Nanoseconds => values.get(values.len().saturating_sub(1) / 2).copied(),
-            _ => Mean::of(values).map(|mean| mean.value),
+    pub(crate) fn estimate(&self, metric: Metric) -> Option<Interval> {
+        let values: Vec<f64> = self.samples(metric).map(|(_, value)| value).collect();
+        match metric {
+            Metric::Finished => Interval::of_share(self.finished(), self.trials.len()),
+            Metric::TimeAdded => Interval::of_mean(&values),
+            _ if describe(metric).unit == Unit::Nanoseconds => Interval::of_median(&values),
+            _ => Interval::of_mean(&values).map(|mean| Interval { low: mean.low.max(0.0), ..mean }),
         }
     }
 
+    /// Returns by what fraction the mean of `metric` exceeds that of `other`, on the seeds that both finished. For
+    /// the share of finished jobs, returns the difference.
+    pub(crate) fn change_from(&self, other: &Cell, metric: Metric) -> Option<Interval> {
+        if metric == Metric::Finished {
+            return Some(self.estimate(metric)?.minus(other.estimate(metric)?));
+        }
+
+        let of_other: BTreeMap<u64, f64> = other.samples(metric).collect();
+        let pairs = self.samples(metric).filter_map(|(seed, value)| Some((value, *of_other.get(&seed)?)));
+        Interval::of_change(&pairs.collect::<Vec<_>>())
+    }
+
+    /// Returns the [`estimate`](Self::estimate) without its interval.
+    pub(crate) fn value(&self, metric: Metric) -> Option<f64> {
+        self.estimate(metric).map(|estimate| estimate.value)
+    }
+
     /// Formats the [`value`](Self::value) with its unit, or a dash if it was not measured.
-    #[must_use]
-    pub fn show(&self, metric: Metric) -> String {
+    pub(crate) fn show(&self, metric: Metric) -> String {
         self.value(metric).map_or_else(|| "-".into(), |value| describe(metric).unit.show(value))
     }
 }

@@ -5,6 +5,8 @@
 
 use maud::{Markup, html};
 
+use crate::points::Datum;
+
 /// Width of every figure, in the units of its view box (CSS pixels at full size).
 pub(crate) const WIDTH: f64 = 760.0;
 /// Margin around a standalone figure.
@@ -27,6 +29,8 @@ pub struct Figure {
     pub height: f64,
     /// Contents of the `svg` element.
     pub body: Markup,
+    /// The numbers that are drawn.
+    pub points: Vec<Datum>,
 }
 
 impl Figure {

@@ -1,93 +1,78 @@
-//! The opening of a report: what a store with fewer copies saves, and what it risks. Every statement is
-//! computed, so that it also holds for an experiment of your own.
+//! The opening of a report: answers to the experiment's questions, a figure, or a small table.
 
-use schema::experiment::{Headline, Metric};
+use schema::experiment::{Column, Headline, Number, PLACEHOLDER, Question};
 
-use crate::block::Block;
-use crate::comparison::{Cell, Sweep};
+use crate::block::{Block, Table};
+use crate::comparison::{Cell, Comparison, Sweep};
 use crate::figures;
-use crate::metric::Mean;
-use crate::ranking::Criterion;
+use crate::metric::{describe, show_change};
 use crate::study::Experiment;
 
-/// The two stores of the headline at one point.
-struct Pair<'a> {
-    /// Such as `nodes: 300`.
-    point: String,
-    all: &'a Cell<'a>,
-    few: &'a Cell<'a>,
-}
-
-/// Returns two sentences and a figure, if the experiment has a headline and the results for it.
+/// Returns the headline, if the experiment has one.
 pub(crate) fn blocks(experiment: &Experiment, sweeps: &[Sweep]) -> Option<Vec<Block>> {
-    let headline = experiment.definition.headline.as_ref()?;
-    let traffic = sweeps.iter().find(|sweep| sweep.setting.name == headline.traffic)?;
-    let reliability = sweeps.iter().find(|sweep| sweep.setting.name == headline.reliability)?;
+    let definition = &experiment.definition;
+    let headline = definition.headline.as_ref()?;
 
-    let text = format!("{}\n{}", saving(&pairs(headline, traffic))?, risk(&pairs(headline, reliability))?);
-    Some(vec![Block::Paragraph(text), Block::Figure(figures::headline(experiment, traffic, reliability))])
-}
-
-fn pairs<'a>(headline: &Headline, sweep: &'a Sweep<'a>) -> Vec<Pair<'a>> {
-    let confirmed = sweep.comparisons.iter().filter(|comparison| !comparison.is_unconfirmed);
-    let pairs = confirmed.filter_map(|comparison| {
-        Some(Pair {
-            point: format!("{}: {}", sweep.setting.name.to_lowercase(), comparison.point.name),
-            all: comparison.cell(&headline.all_copies)?,
-            few: comparison.cell(&headline.few_copies)?,
-        })
-    });
-    pairs.collect()
-}
-
-/// Describes the point at which fewer copies save the most.
-fn saving(pairs: &[Pair]) -> Option<String> {
-    let factors = pairs.iter().filter_map(|pair| {
-        let all_bytes = pair.all.value(Metric::BytesPerRound)?;
-        let few_bytes = pair.few.value(Metric::BytesPerRound)?;
-        Some((pair, all_bytes / few_bytes.max(1.0)))
-    });
-    let (Pair { point, all, few }, factor) = factors.max_by(|(_, a), (_, b)| a.total_cmp(b))?;
-
-    Some(format!(
-        "The number of copies changes the store's traffic by a factor of up to {factor:.0}: {} per round for {}, \
-         against {} for {} ({point}). With the training's own traffic, the factor is {:.1}.",
-        all.show(Metric::BytesPerRound),
-        in_prose(all),
-        few.show(Metric::BytesPerRound),
-        in_prose(few),
-        total_bytes(all)? / total_bytes(few)?.max(1.0),
-    ))
-}
-
-fn total_bytes(cell: &Cell) -> Option<f64> {
-    let finished = cell.rows().filter(|row| row.is_completed());
-    Some(Mean::of(finished.filter_map(|row| Some(row.all_bytes? as f64)))?.value)
-}
-
-/// Describes the point at which fewer copies cost the most jobs.
-fn risk(pairs: &[Pair]) -> Option<String> {
-    let gap = |pair: &Pair| pair.all.finished_share() - pair.few.finished_share();
-    let Pair { point, all, few } = pairs.iter().max_by(|a, b| gap(a).total_cmp(&gap(b)))?;
-    if !Criterion::Finishes.prefers(all, few) {
-        return Some(format!(
-            "At no point does {} finish clearly more jobs than {}.",
-            in_prose(all),
-            in_prose(few)
-        ));
+    let mut blocks = vec![Block::Paragraph(definition.about.clone())];
+    if !headline.questions.is_empty() {
+        blocks.push(Block::Answers(headline.questions.iter().map(|it| answer(it, sweeps)).collect()));
     }
 
-    Some(format!(
-        "But fewer copies survive fewer failures: {} finishes {} of {} jobs where {} finishes {} ({point}).",
-        in_prose(all),
-        all.finished(),
-        all.trials.len(),
-        in_prose(few),
-        few.finished(),
-    ))
+    let drawn = sweeps.iter().filter(|sweep| headline.figure.contains(&sweep.setting.name));
+    blocks.extend(figures::stores(definition, &drawn.collect::<Vec<_>>()).map(Block::Figure));
+
+    if !headline.columns.is_empty() {
+        blocks.push(Block::Table(table(experiment, headline, sweeps)));
+    }
+    blocks.extend(definition.caveats.iter().cloned().map(Block::Note));
+    Some(blocks)
 }
 
-/// Turns the name of a store, such as `Raft, 5 voters`, into words for a sentence.
-fn in_prose(cell: &Cell) -> String {
-    cell.store.replacen(", ", " with ", 1)
+/// Finds the point with the label `at`, unless no conclusion may rest on it.
+fn point<'a>(at: &str, sweeps: &'a [Sweep<'a>]) -> Option<&'a Comparison<'a>> {
+    let in_sweep =
+        |sweep: &'a Sweep| sweep.comparisons.iter().find(|it| sweep.setting.label(&it.point) == at);
+    sweeps.iter().find_map(in_sweep).filter(|comparison| !comparison.is_unconfirmed)
+}
+
+/// Returns the question with its answer.
+fn answer(question: &Question, sweeps: &[Sweep]) -> (String, String) {
+    let fill = |text: String, it| Some(text.replacen(PLACEHOLDER, &number(it, sweeps)?, 1));
+    let answer = question.numbers.iter().try_fold(question.answer.clone(), fill);
+    (question.ask.clone(), answer.unwrap_or_else(|| "These results do not say.".into()))
+}
+
+fn number(Number { at, metric, store, against }: &Number, sweeps: &[Sweep]) -> Option<String> {
+    let point = point(at, sweeps)?;
+    let cell = point.cell(store)?;
+    Some(match against {
+        Some(other) => show_change(*metric, cell.change_from(point.cell(other)?, *metric)?),
+        None => describe(*metric).unit.show_estimate(cell.estimate(*metric)?),
+    })
+}
+
+/// The last two columns cover the whole experiment, so that no choice of columns can hide a failure.
+fn table(experiment: &Experiment, headline: &Headline, sweeps: &[Sweep]) -> Table {
+    let Headline { columns, stores, .. } = headline;
+    let names = columns.iter().map(|column| column.name.as_str());
+    let mut table =
+        Table::new("", [""].into_iter().chain(names).chain(["jobs finished", "checkpoints lost"]));
+
+    let is_shown = |name| stores.is_empty() || stores.contains(name);
+    for store in experiment.definition.stores.iter().filter(|store| !store.baseline && is_shown(&store.name))
+    {
+        let mut row = vec![store.name.clone()];
+        for Column { at, metric, .. } in columns {
+            let cell = point(at, sweeps).and_then(|point| point.cell(&store.name));
+            row.push(cell.map_or_else(|| "-".into(), |cell| cell.show(*metric)));
+        }
+
+        let cells = || sweeps.iter().flat_map(Sweep::cells).filter(|cell| cell.store == store.name);
+        let finished: usize = cells().map(Cell::finished).sum();
+        let trials: usize = cells().map(|cell| cell.trials.len()).sum();
+        row.push(format!("{finished}/{trials}"));
+        row.push(cells().map(Cell::checkpoints_lost).fold(0, u64::saturating_add).to_string());
+        table.rows.push(row);
+    }
+    table
 }

@@ -4,17 +4,18 @@
 //! ```text
 //!   load, study                  reads results folders; rejects what cannot be reported
 //!   comparison, metric           groups trials by setting and store, and computes their values
-//!   ranking                      which stores are best, and when they tie
+//!   ranking, verdict             which stores are best, and when they tie
 //!   validation                   where the simulator agrees with real processes
 //!   tables, figures, headline    the content, which `section` arranges as blocks
 //!   page, markdown, splice       output formats
+//!   points                       the numbers of figures and tables, as CSV
 //! ```
 //!
 //! This crate is independent of the code that records results. It reads the format documented in
 //! docs/RESULTS.md.
 
 mod block;
-pub mod comparison;
+mod comparison;
 mod draw;
 mod figures;
 mod headline;
@@ -22,8 +23,9 @@ pub mod load;
 mod markdown;
 mod metric;
 mod page;
+pub mod points;
 mod publish;
-pub mod ranking;
+mod ranking;
 mod reference;
 mod safety;
 mod section;
@@ -33,6 +35,7 @@ mod tables;
 #[cfg(test)]
 mod tests;
 mod validation;
+mod verdict;
 
 pub use block::{Block, Table};
 pub use publish::{check, publish};
@@ -51,6 +54,7 @@ pub struct Report {
     /// What precedes the sections.
     preface: Vec<Block>,
     sections: Vec<Section>,
+    values: Vec<points::Datum>,
 }
 
 /// A file of a report: its path inside the report's folder, and its bytes.
@@ -74,7 +78,7 @@ impl Report {
             .map(|experiment| Section::of_experiment(experiment, &reference))
             .collect();
         sections.extend(Section::of_elections(&study.elections));
-        Ok(Self { preface, sections })
+        Ok(Self { preface, sections, values: points::summary(study) })
     }
 
     /// Returns only the overview table of each experiment in `study`, with its notes.
@@ -83,16 +87,18 @@ impl Report {
         study.experiments.iter().flat_map(section::overview).collect()
     }
 
-    /// Returns the page, its Markdown version and the figures.
+    /// Returns the page, its Markdown version, the figures, and their numbers.
     #[must_use]
     pub fn files(&self) -> Vec<File> {
         let mut files = vec![
             ("index.html".to_owned(), page::page(self).into_bytes()),
             ("report.md".to_owned(), markdown::report(self).into_bytes()),
+            ("summary.csv".to_owned(), points::csv(&self.values)),
         ];
         for block in self.sections.iter().flat_map(|section| section.summary.iter().chain(&section.details)) {
             if let Block::Figure(figure) = block {
                 files.push((format!("figures/{}.svg", figure.id), figure.file().into_bytes()));
+                files.push((format!("figures/{}.csv", figure.id), points::csv(&figure.points)));
             }
         }
         files

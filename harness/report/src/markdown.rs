@@ -22,11 +22,17 @@ pub(crate) fn blocks(blocks: &[Block], prefix: &str) -> String {
         Block::Paragraph(text) | Block::Note(text) => escape(text),
         Block::Warning(text) => format!("> {}", escape(text)),
         Block::List(items) => format!("- {}", escape(&items.join("\n- "))),
+        Block::Answers(answers) => {
+            let items =
+                answers.iter().map(|(ask, answer)| format!("- **{}** {}", escape(ask), escape(answer)));
+            items.collect::<Vec<_>>().join("\n")
+        }
         Block::Table(content) => table(content),
         Block::Figure(Figure { id, title, caption, how, .. }) => {
             let title = escape(title);
             let explanation = escape(&format!("{caption} {how}"));
-            format!("**{title}**\n\n![{title}]({prefix}figures/{id}.svg)\n\n{}", explanation.trim())
+            let file = format!("{prefix}figures/{id}");
+            format!("**{title}**\n\n![{title}]({file}.svg)\n\n{} [CSV]({file}.csv)", explanation.trim())
         }
     };
     blocks.iter().map(|block| render(block) + "\n\n").collect()

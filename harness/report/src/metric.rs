@@ -1,10 +1,12 @@
 //! How each [`Metric`] is named, computed from a trial and formatted.
 
 use schema::experiment::{Metric, TrialRow};
+use schema::stats::Interval;
 use schema::units::{show_bytes, show_ns};
 
 /// The metrics of how fast and how well the job ran, in the order of their columns.
-pub(crate) const PERFORMANCE: [Metric; 12] = [
+pub(crate) const PERFORMANCE: [Metric; 14] = [
+    Metric::JobTime,
     Metric::TimeAdded,
     Metric::Round,
     Metric::Put,
@@ -12,6 +14,7 @@ pub(crate) const PERFORMANCE: [Metric; 12] = [
     Metric::Retrained,
     Metric::Detection,
     Metric::Recovery,
+    Metric::ConfiguredWait,
     Metric::Accuracy,
     Metric::Requests,
     Metric::LatencyP50,
@@ -20,8 +23,9 @@ pub(crate) const PERFORMANCE: [Metric; 12] = [
 ];
 
 /// The metrics of what the store used, in the order of their columns.
-pub(crate) const RESOURCES: [Metric; 9] = [
-    Metric::TrafficShare,
+pub(crate) const RESOURCES: [Metric; 10] = [
+    Metric::TotalTraffic,
+    Metric::TrafficAdded,
     Metric::BytesPerRound,
     Metric::IdleBytes,
     Metric::BytesPerCheckpoint,
@@ -42,8 +46,38 @@ pub(crate) enum Unit {
 }
 
 impl Unit {
+    /// Returns the name in CSV files.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Nanoseconds => "ns",
+            Self::Bytes => "bytes",
+            Self::Share => "fraction",
+            Self::Count => "count",
+        }
+    }
+
+    /// Formats the bounds of `estimate`, as in `1.04–1.18 s`, if it has any.
+    pub(crate) fn show_bounds(self, estimate: Interval) -> Option<String> {
+        let (low, high) = estimate.bounds()?;
+        let low = self.show(low);
+        let high = self.show(high);
+        let dash = if low.starts_with('-') { " to " } else { "–" };
+
+        Some(match low.split_once(' ').zip(high.split_once(' ')) {
+            Some(((number, unit), (_, other))) if unit == other => format!("{number}{dash}{high}"),
+            _ => format!("{low}{dash}{high}"),
+        })
+    }
+
+    /// Formats `estimate`, as in `1.10 s (1.04–1.18 s)`.
+    pub(crate) fn show_estimate(self, estimate: Interval) -> String {
+        let bounds = self.show_bounds(estimate).map(|bounds| format!(" ({bounds})"));
+        self.show(estimate.value) + &bounds.unwrap_or_default()
+    }
+
     pub(crate) fn show(self, value: f64) -> String {
         match self {
+            Self::Nanoseconds if value == 0.0 => "0".into(),
             Self::Nanoseconds => show_ns(value as u64),
             Self::Bytes => show_bytes(value as u64),
             // Avoid "-0.0 %".
@@ -53,6 +87,14 @@ impl Unit {
             Self::Count => format!("{value:.0}"),
         }
     }
+}
+
+/// Formats a [change](crate::comparison::Cell::change_from) of `metric`, as in `+12 % (+9.5 to +14)`.
+pub(crate) fn show_change(metric: Metric, change: Interval) -> String {
+    let signed = |share: f64| format!("{:+.*}", usize::from(share.abs() < 0.0995), 100.0 * share);
+    let unit = if metric == Metric::Finished { "percentage points" } else { "%" };
+    let bounds = change.bounds().map(|(low, high)| format!(" ({} to {})", signed(low), signed(high)));
+    format!("{} {unit}{}", signed(change.value), bounds.unwrap_or_default())
 }
 
 pub(crate) struct Description {
@@ -65,12 +107,13 @@ pub(crate) fn describe(metric: Metric) -> Description {
     use Unit::{Bytes, Count, Nanoseconds, Share};
 
     let (name, unit, meaning) = match metric {
-        Metric::TimeAdded => (
-            "time added",
-            Share,
-            "how much longer the job took than the baseline, without the interrupted rounds that every store \
-             repeats; with a worker fewer it can be negative",
-        ),
+        Metric::Finished => ("finished", Share, "the jobs that stored their last round"),
+        Metric::JobTime => {
+            ("job time", Nanoseconds, "without the interrupted round, which every store repeats")
+        }
+        Metric::TimeAdded => {
+            ("time added", Share, "how much longer the job took than the baseline, with the same faults")
+        }
         Metric::Round => ("round", Nanoseconds, "the duration of a round"),
         Metric::Put => ("put time", Nanoseconds, "the time until a checkpoint is acknowledged"),
         Metric::Unsafe => ("unsafe for", Nanoseconds, "from averaging a round until it is acknowledged"),
@@ -81,13 +124,21 @@ pub(crate) fn describe(metric: Metric) -> Description {
         Metric::Recovery => {
             ("recovery", Nanoseconds, "from a fault of the aggregator until a new one serves")
         }
+        Metric::ConfiguredWait => (
+            "configured wait",
+            Nanoseconds,
+            "the part of the recovery spent on a lease or a restart delay that we chose",
+        ),
         Metric::Accuracy => ("accuracy", Share, "on the test set, after the last round"),
         Metric::Requests => ("requests/s", Count, "acknowledged operations of all clients"),
         Metric::LatencyP50 => ("p50", Nanoseconds, "median latency, from when an operation was due"),
         Metric::LatencyP99 => ("p99", Nanoseconds, "99th percentile of the latency"),
         Metric::LongestGap => ("longest gap", Nanoseconds, "the longest time without an acknowledgement"),
-        Metric::TrafficShare => ("traffic share", Share, "the store's part of all bytes sent"),
-        Metric::BytesPerRound => ("sent per round", Bytes, "the store's traffic after start-up"),
+        Metric::TotalTraffic => ("total traffic", Bytes, "of the training and the store, per round"),
+        Metric::TrafficAdded => {
+            ("traffic added", Share, "the store's bytes on top of the training's; 100 % doubles them")
+        }
+        Metric::BytesPerRound => ("store traffic", Bytes, "per round, without connection set-up"),
         Metric::IdleBytes => ("per idle second", Bytes, "heartbeats, probes and keep-alives"),
         Metric::BytesPerCheckpoint => ("per put", Bytes, "other traffic before the first fault"),
         Metric::BytesPerFailure => ("per failure", Bytes, "traffic for elections and repair"),
@@ -99,19 +150,20 @@ pub(crate) fn describe(metric: Metric) -> Description {
     Description { name, unit, meaning }
 }
 
-/// Returns `metric` of a finished trial, in its [`Unit`]. The store's traffic excludes that of `baseline`, the
-/// baseline's trial with the same seed.
+/// Returns `metric` of a trial, in its [`Unit`]. `baseline` is the baseline's trial with the same seed.
 pub(crate) fn measure(metric: Metric, row: &TrialRow, baseline: Option<&TrialRow>) -> Option<f64> {
     let plain = |value: Option<u64>| value.map(|value| value as f64);
-    let added = |column: fn(&TrialRow) -> Option<u64>| {
-        Some(column(row)?.saturating_sub(baseline.and_then(column).unwrap_or(0)) as f64)
-    };
     let divided = |value: Option<f64>, by: Option<u64>| Some(value? / by.filter(|by| *by > 0)? as f64);
+    let job_ns = |row: &TrialRow| Some(row.job_ns?.saturating_sub(row.repeated_ns?));
 
     match metric {
+        Metric::Finished => Some(row.is_completed().into()),
+        _ if !row.is_completed() => None,
+        Metric::JobTime => plain(job_ns(row)),
         Metric::TimeAdded => {
-            let own_ns = row.job_ns?.saturating_sub(row.repeated_ns?);
-            Some(divided(Some(own_ns as f64), baseline?.job_ns)? - 1.0)
+            // A baseline without failover was spared the faults, whose cost to the job is not the store's.
+            let is_fair = |it: &&TrialRow| it.tolerated_losses > Some(0) || row.faults_injected == Some(0);
+            Some(divided(plain(job_ns(row)), job_ns(baseline.filter(is_fair)?))? - 1.0)
         }
         Metric::Round => plain(row.round_ns),
         Metric::Put => plain(row.put_ns),
@@ -119,40 +171,23 @@ pub(crate) fn measure(metric: Metric, row: &TrialRow, baseline: Option<&TrialRow
         Metric::Retrained => divided(plain(row.retrained_ns), row.job_ns),
         Metric::Detection => plain(row.detection_ns),
         Metric::Recovery => plain(row.recovery_ns),
+        Metric::ConfiguredWait => plain(row.configured_wait_ns),
         Metric::Accuracy => row.accuracy,
         Metric::Requests => plain(row.requests_per_s),
         Metric::LatencyP50 => plain(row.latency_p50_ns),
         Metric::LatencyP99 => plain(row.latency_p99_ns),
         Metric::LongestGap => plain(row.longest_gap_ns),
-        Metric::TrafficShare => divided(added(|row| row.replication_bytes), row.all_bytes),
-        Metric::BytesPerRound => divided(added(|row| row.replication_bytes), row.rounds),
-        Metric::IdleBytes => added(|row| row.idle_bytes_per_s),
-        Metric::BytesPerCheckpoint => added(|row| row.bytes_per_checkpoint),
-        Metric::BytesPerFailure => added(|row| row.bytes_per_failure),
+        Metric::TotalTraffic => divided(plain(row.all_bytes), row.rounds),
+        Metric::TrafficAdded => {
+            divided(plain(row.replication_bytes), row.all_bytes?.checked_sub(row.replication_bytes?))
+        }
+        Metric::BytesPerRound => divided(plain(row.replication_bytes), row.rounds),
+        Metric::IdleBytes => plain(row.idle_bytes_per_s),
+        Metric::BytesPerCheckpoint => plain(row.bytes_per_checkpoint),
+        Metric::BytesPerFailure => plain(row.bytes_per_failure),
         Metric::BusiestNode => divided(plain(row.busiest_node_bytes), row.rounds),
         Metric::Memory => plain(row.rss_peak_bytes),
         Metric::AppMemory => plain(row.app_peak_bytes),
         Metric::Disk => plain(row.disk_bytes),
-    }
-}
-
-/// A mean over trials, with its standard error.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Mean {
-    pub(crate) value: f64,
-    pub(crate) standard_error: f64,
-}
-
-impl Mean {
-    pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
-        let values: Vec<f64> = values.into_iter().collect();
-        if values.is_empty() {
-            return None;
-        }
-
-        let count = values.len() as f64;
-        let value = values.iter().sum::<f64>() / count;
-        let squares: f64 = values.iter().map(|each| (each - value).powi(2)).sum();
-        Some(Self { value, standard_error: (squares / (count - 1.0).max(1.0) / count).sqrt() })
     }
 }

@@ -63,6 +63,7 @@ fn blocks(blocks: &[Block]) -> Markup {
                 Block::Note(text) => p class="note" { (with_code(text)) },
                 Block::Warning(text) => p class="warn" { (with_code(text)) },
                 Block::List(items) => ul class="note" { @for item in items { li { (with_code(item)) } } },
+                Block::Answers(answers) => ul { @for (ask, answer) in answers { li { b { (ask) } " " (answer) } } },
                 Block::Table(content) => (table(content)),
                 Block::Figure(content) => (figure(content)),
             }
@@ -101,7 +102,7 @@ fn figure(drawn: &Figure) -> Markup {
             figure {
                 div class="scroll" { (drawn.inline()) }
                 figcaption {
-                    p { (drawn.how) }
+                    p { (drawn.how) " Data: " code { "figures/" (drawn.id) ".csv" } }
                     button type="button" class="save" { "Save as PNG" }
                 }
             }

@@ -1,22 +1,24 @@
-//! Decides which stores are best at one point of an experiment. This is the only rule for a tie.
-
-use std::collections::BTreeMap;
+//! Decides which stores are best at one point of an experiment. docs/METHODOLOGY.md explains the rule.
 
 use schema::experiment::Metric;
+use schema::stats::Interval;
 
 use crate::comparison::Cell;
-use crate::metric::Mean;
 
-/// Stores tie if their shares of finished jobs differ by no more than this.
+/// The margin of equivalence for the share of finished jobs.
 const FINISHED_MARGIN: f64 = 0.1;
-/// The same for [`Metric::TimeAdded`].
-const TIME_MARGIN: f64 = 0.01;
-/// The same for [`Metric::TrafficShare`].
-const TRAFFIC_MARGIN: f64 = 0.1;
+/// The same for the change in [`Metric::JobTime`].
+pub(crate) const TIME_MARGIN: f64 = 0.01;
+/// The same for the change in the store's own traffic.
+pub(crate) const TRAFFIC_MARGIN: f64 = 0.1;
+/// A smaller change in the whole job's traffic does not matter, however much the stores' own parts differ.
+pub(crate) const TOTAL_TRAFFIC_MARGIN: f64 = 0.05;
+/// Two seeds can agree by chance, and then give an interval without width.
+const MIN_SEEDS: usize = 3;
 
 /// The criteria by which stores are ranked, most important first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Criterion {
+pub(crate) enum Criterion {
     Finishes,
     KeepsCheckpoints,
     PartitionSafety,
@@ -24,66 +26,142 @@ pub enum Criterion {
     Traffic,
 }
 
+/// How one store compares with another by one criterion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Better,
+    Worse,
+    /// The whole interval of the difference is within the margin.
+    Tie,
+    Undecided,
+}
+
+impl Outcome {
+    /// Judges `excess`, the amount by which one store's cost exceeds the other's.
+    fn of_excess(excess: Option<Interval>, margin: f64) -> Self {
+        match excess.filter(|excess| excess.samples >= MIN_SEEDS) {
+            Some(excess) if excess.high < -margin => Self::Better,
+            Some(excess) if excess.low > margin => Self::Worse,
+            Some(excess) if excess.is_within(margin) => Self::Tie,
+            _ => Self::Undecided,
+        }
+    }
+
+    fn of_property(has: bool, other_has: bool) -> Self {
+        match (has, other_has) {
+            (true, false) => Self::Better,
+            (false, true) => Self::Worse,
+            _ => Self::Tie,
+        }
+    }
+}
+
 impl Criterion {
     const ALL: [Self; 5] =
         [Self::Finishes, Self::KeepsCheckpoints, Self::PartitionSafety, Self::Time, Self::Traffic];
 
-    /// Returns whether `a` is clearly better than `b` by this criterion.
-    pub(crate) fn prefers(self, a: &Cell, b: &Cell) -> bool {
+    pub(crate) fn name(self) -> &'static str {
         match self {
-            Self::Finishes => a.finished_share() - b.finished_share() > FINISHED_MARGIN + f64::EPSILON,
-            Self::KeepsCheckpoints => a.checkpoints_lost() == 0 && b.checkpoints_lost() > 0,
-            Self::PartitionSafety => a.is_partition_safe() && !b.is_partition_safe(),
-            Self::Time => is_clearly_lower(a, b, Metric::TimeAdded, TIME_MARGIN),
-            Self::Traffic => is_clearly_lower(a, b, Metric::TrafficShare, TRAFFIC_MARGIN),
+            Self::Finishes => "finished jobs",
+            Self::KeepsCheckpoints => "lost checkpoints",
+            Self::PartitionSafety => "partition safety",
+            Self::Time => "job time",
+            Self::Traffic => "store traffic",
         }
+    }
+
+    pub(crate) fn judge(self, a: &Cell, b: &Cell) -> Outcome {
+        match self {
+            // No rate of failure was measured, so the costs decide.
+            Self::Finishes if a.always_finishes() && b.always_finishes() => Outcome::Tie,
+            Self::Finishes => Outcome::of_excess(b.change_from(a, Metric::Finished), FINISHED_MARGIN),
+            Self::KeepsCheckpoints => {
+                Outcome::of_property(a.checkpoints_lost() == 0, b.checkpoints_lost() == 0)
+            }
+            Self::PartitionSafety => Outcome::of_property(a.is_partition_safe(), b.is_partition_safe()),
+            Self::Time => judge_cost(a, b, Metric::JobTime, TIME_MARGIN),
+            Self::Traffic => judge_cost(a, b, Metric::BytesPerRound, TRAFFIC_MARGIN),
+        }
+    }
+
+    /// Returns the most important criterion by which `a` and `b` do not tie.
+    pub(crate) fn first_open(a: &Cell, b: &Cell) -> Option<Self> {
+        Self::ALL.into_iter().find(|criterion| criterion.judge(a, b) != Outcome::Tie)
     }
 }
 
-/// Compares `metric` seed by seed. The mean difference must exceed both `margin` and two standard errors.
-fn is_clearly_lower(a: &Cell, b: &Cell, metric: Metric, margin: f64) -> bool {
-    let of_b: BTreeMap<u64, f64> = b.samples(metric).collect();
-    let differences = a.samples(metric).filter_map(|(seed, of_a)| Some(of_b.get(&seed)? - of_a));
-    Mean::of(differences).is_some_and(|mean| mean.value > margin.max(2.0 * mean.standard_error))
+/// The margin is a fraction of the lower cost, so that the order of the stores does not matter.
+fn judge_cost(a: &Cell, b: &Cell, metric: Metric, margin: f64) -> Outcome {
+    let excess = a.change_from(b, metric).filter(|excess| excess.value >= 0.0);
+    let negated = |it: Interval| Interval { value: -it.value, low: -it.high, high: -it.low, ..it };
+    Outcome::of_excess(excess.or_else(|| b.change_from(a, metric).map(negated)), margin)
+}
+
+/// Returns whether the job as a whole is shown to fare alike with `a` and with `b`.
+pub(crate) fn is_negligible(a: &Cell, b: &Cell) -> bool {
+    matches!(Criterion::first_open(a, b), None | Some(Criterion::Traffic))
+        && judge_cost(a, b, Metric::TotalTraffic, TOTAL_TRAFFIC_MARGIN) == Outcome::Tie
 }
 
 /// Why `store` is not among the best: `winner` is better by `criterion`.
 #[derive(Debug, Clone, Copy)]
-pub struct Defeat<'a> {
-    pub store: &'a Cell<'a>,
-    pub winner: &'a Cell<'a>,
-    pub criterion: Criterion,
+pub(crate) struct Defeat<'a> {
+    pub(crate) store: &'a Cell<'a>,
+    pub(crate) winner: &'a Cell<'a>,
+    pub(crate) criterion: Criterion,
 }
 
-/// The result of [`rank`]. It leaves out the stores of which no run finished.
+/// The best of several stores. It leaves out the stores of which no run finished.
 #[derive(Debug, Clone)]
-pub struct Ranking<'a> {
-    /// The best stores; several if they tie.
-    pub best: Vec<&'a Cell<'a>>,
+pub(crate) struct Ranking<'a> {
+    /// The stores that no other one beats.
+    pub(crate) best: Vec<&'a Cell<'a>>,
     /// The other stores, in the order in which they were eliminated.
-    pub defeats: Vec<Defeat<'a>>,
+    pub(crate) defeats: Vec<Defeat<'a>>,
 }
 
-/// Ranks `cells` by eliminating, for each [`Criterion`] in turn, the stores that a remaining store beats.
-#[must_use]
-pub fn rank<'a>(cells: &'a [Cell<'a>]) -> Ranking<'a> {
-    let mut best: Vec<&Cell> = cells.iter().filter(|cell| cell.finished() > 0).collect();
-    let mut defeats = Vec::new();
-    for criterion in Criterion::ALL {
-        let winner_over = |store: &Cell| best.iter().copied().find(|other| criterion.prefers(other, store));
-        let unbeaten: Vec<&Cell> =
-            best.iter().copied().filter(|store| winner_over(store).is_none()).collect();
-        // If every store is slower than some other store, keep them all. Such a cycle is possible because
-        // each pair of stores is compared only on the seeds that both finished.
-        if unbeaten.is_empty() {
-            continue;
-        }
+impl<'a> Ranking<'a> {
+    /// Eliminates, for each [`Criterion`] in turn, the stores that a remaining store beats.
+    pub(crate) fn of(cells: impl IntoIterator<Item = &'a Cell<'a>>) -> Self {
+        let mut best: Vec<&Cell> = cells.into_iter().filter(|cell| cell.finished() > 0).collect();
+        let mut defeats = Vec::new();
+        for criterion in Criterion::ALL {
+            let winner_among = |rivals: &[&'a Cell<'a>], store: &Cell| {
+                rivals.iter().copied().find(|rival| criterion.judge(rival, store) == Outcome::Better)
+            };
+            let mut unbeaten = best.clone();
+            unbeaten.retain(|store| winner_among(&best, store).is_none());
+            // A cycle is possible, because two stores are compared only on the seeds that both finished.
+            if unbeaten.is_empty() {
+                continue;
+            }
 
-        defeats.extend(best.iter().filter_map(|&store| {
-            let winner = unbeaten.iter().copied().find(|other| criterion.prefers(other, store));
-            Some(Defeat { store, winner: winner.or_else(|| winner_over(store))?, criterion })
-        }));
-        best = unbeaten;
+            defeats.extend(best.iter().filter_map(|&store| {
+                let winner = winner_among(&unbeaten, store).or_else(|| winner_among(&best, store))?;
+                Some(Defeat { store, winner, criterion })
+            }));
+            best = unbeaten;
+        }
+        Self { best, defeats }
     }
-    Ranking { best, defeats }
+
+    /// Returns two of the best stores that do not tie, and the criterion that is undecided between them.
+    pub(crate) fn undecided(&self) -> Option<(&'a Cell<'a>, &'a Cell<'a>, Criterion)> {
+        self.best.iter().enumerate().find_map(|(index, a)| {
+            self.best[index + 1..].iter().find_map(|b| Some((*a, *b, Criterion::first_open(a, b)?)))
+        })
+    }
+}
+
+/// Returns all `cells` in order, each with its place from 1. Stores share a place unless one beats the other.
+pub(crate) fn places<'a>(cells: &'a [Cell<'a>]) -> Vec<(usize, &'a Cell<'a>)> {
+    let mut remaining: Vec<&Cell> = cells.iter().collect();
+    let mut placed = Vec::new();
+    while !remaining.is_empty() {
+        let best = Ranking::of(remaining.clone()).best;
+        let is_next = |cell: &mut &Cell| best.is_empty() || best.iter().any(|it| it.store == cell.store);
+        let place = placed.len() + 1;
+        placed.extend(remaining.extract_if(.., is_next).map(|cell| (place, cell)));
+    }
+    placed
 }

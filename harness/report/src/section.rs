@@ -6,17 +6,21 @@ use schema::experiment::{Definition, Metric, TrialOutcome, show_value};
 use schema::rows::Source;
 
 use crate::block::Block;
-use crate::comparison::Sweep;
+use crate::comparison::{Cell, Comparison, Sweep};
 use crate::metric::{PERFORMANCE, RESOURCES, describe};
+use crate::ranking::Ranking;
 use crate::reference::Reference;
 use crate::study::{Elections, Experiment, Provenance, Trial};
-use crate::{figures, headline, tables, validation};
+use crate::{figures, headline, tables, validation, verdict};
 
 /// Unless the experiment chooses, its overview shows the first two of these that each point measured.
 const OVERVIEW_METRICS: [Metric; 5] =
     [Metric::TimeAdded, Metric::BytesPerRound, Metric::Put, Metric::Requests, Metric::LatencyP99];
 /// The reason for a failure can list the state of every node. trials.csv has all of it.
 const MAX_REASON_CHARS: usize = 240;
+/// Stores count as unlike if the median detection time of one is this many times that of another.
+const MAX_DETECTION_RATIO: f64 = 1.25;
+const INTERVALS: &str = "Below each value is its 95 % confidence interval.";
 
 #[derive(Debug)]
 pub(crate) struct Section {
@@ -42,7 +46,7 @@ impl Section {
 
         details.extend(stores(&experiment.definition));
         let measured = tables::measured(&[&PERFORMANCE[..], &RESOURCES].concat(), &sweeps);
-        details.push(Block::Note(legend(&measured)));
+        details.push(Block::Note(format!("{} {INTERVALS}", legend(&measured))));
         for sweep in &sweeps {
             details.extend(setting(experiment, sweep, reference));
         }
@@ -73,14 +77,31 @@ pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
     }
 
     let mut blocks = Vec::from_iter(description(definition));
+    blocks.extend(definition.caveats.iter().cloned().map(Block::Warning));
+    if experiment.is_ranked() {
+        blocks.extend(unequal_detection(&sweeps));
+    }
+    blocks.extend(trial_warnings(experiment));
+
     let validation = validation::tables(&sweeps);
     if !validation.is_empty() {
         blocks.extend(validation);
+    } else if let [sweep] = &sweeps[..]
+        && let [only] = &sweep.comparisons[..]
+        && experiment.is_ranked()
+        && !only.is_unconfirmed
+    {
+        blocks.extend(standings(only, &metrics));
+        blocks.extend(
+            figures::stores(definition, &[sweep])
+                .filter(|_| definition.headline.is_none())
+                .map(Block::Figure),
+        );
     } else if !sweeps.is_empty() {
         let table = tables::overview(experiment, &sweeps, &metrics);
-        let mut note = legend(&metrics) + " Cells also count unfinished jobs and lost checkpoints, if any.";
+        let mut note = legend(&metrics) + " Lost: acknowledged checkpoints, in all trials.";
         if !table.best.is_empty() {
-            note += " The marked stores are best, or tie: by finished jobs, safety, time and then traffic.";
+            note += &format!(" No store beats the marked ones. {}", verdict::rule());
         }
         let is_simulated =
             sweeps.iter().flat_map(|it| &it.comparisons).any(|it| it.simulated_link().is_some());
@@ -92,8 +113,52 @@ pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
         blocks.extend(unconfirmed(&sweeps));
     }
     blocks.extend(withdrawals(definition));
-    blocks.extend(trial_warnings(experiment));
     blocks
+}
+
+/// Ranks the stores of an experiment with a single point.
+fn standings(comparison: &Comparison, metrics: &[Metric]) -> Vec<Block> {
+    let mut blocks = vec![
+        Block::Table(tables::ranked(&comparison.cells, metrics)),
+        Block::Note(format!("{INTERVALS} {}", verdict::rule())),
+    ];
+
+    let ranking = Ranking::of(&comparison.cells);
+    let mut remarks = verdict::remarks(&ranking);
+    if comparison.cells.iter().flat_map(|cell| &cell.trials).all(|trial| !trial.has_faults()) {
+        remarks.push("No fault struck, so these results say nothing about failures.".into());
+    }
+    for cell in comparison.cells.iter().filter(|cell| cell.value(Metric::ConfiguredWait) > Some(0.0)) {
+        let wait = cell.show(Metric::ConfiguredWait);
+        remarks.push(format!("The recovery of {} includes a configured wait of {wait}.", cell.store));
+    }
+    remarks.extend(comparison.cells.iter().filter_map(first_failure));
+    blocks.extend((!remarks.is_empty()).then_some(Block::List(remarks)));
+    blocks.extend((comparison.cells.len() > 1).then(|| Block::Paragraph(verdict::sentence(&ranking))));
+    blocks
+}
+
+/// Names the points at which the stores did not detect failures equally fast.
+fn unequal_detection(sweeps: &[Sweep]) -> Option<Block> {
+    let spread = |comparison: &Comparison| {
+        let times = comparison.cells.iter().filter_map(|cell| Some((cell, cell.value(Metric::Detection)?)));
+        let (fastest, least_ns) = times.clone().min_by(|(_, a), (_, b)| a.total_cmp(b))?;
+        let (slowest, most_ns) = times.max_by(|(_, a), (_, b)| a.total_cmp(b))?;
+        let shown =
+            [fastest, slowest].map(|cell| format!("{} for {}", cell.show(Metric::Detection), cell.store));
+        (most_ns > MAX_DETECTION_RATIO * least_ns).then(|| shown.join(" against "))
+    };
+
+    let mut points = Vec::new();
+    for sweep in sweeps {
+        for comparison in &sweep.comparisons {
+            let label = sweep.setting.label(&comparison.point);
+            let is_only = sweeps.len() == 1 && sweep.comparisons.len() == 1;
+            points.extend(spread(comparison).map(|it| if is_only { it } else { format!("{it} ({label})") }));
+        }
+    }
+    (!points.is_empty())
+        .then(|| Block::Warning(format!("Measured detection times differ: {}.", points.join("; "))))
 }
 
 /// Explains the marks of the unconfirmed points in `sweeps`, if there are any.
@@ -151,22 +216,19 @@ fn setting(experiment: &Experiment, sweep: &Sweep, reference: &Reference) -> Vec
     blocks.extend(unconfirmed(std::slice::from_ref(sweep)));
     blocks.extend(figures::of_sweep(experiment, sweep, reference).into_iter().map(Block::Figure));
     blocks.extend(tables::details(sweep).into_iter().map(Block::Table));
-    blocks.extend(failures(sweep));
+
+    let failures: Vec<String> = sweep.cells().filter_map(first_failure).collect();
+    blocks.extend((!failures.is_empty()).then_some(Block::List(failures)));
     blocks
 }
 
-/// Lists the first failed trial of each cell.
-fn failures(sweep: &Sweep) -> Option<Block> {
-    let mut items = Vec::new();
-    for cell in sweep.cells() {
-        let Some(row) = cell.rows().find(|row| !row.is_completed()) else { continue };
-        let mut reason: String = row.reason.chars().take(MAX_REASON_CHARS).collect();
-        if reason.len() < row.reason.len() {
-            reason.push('…');
-        }
-        items.push(format!("{} failed with seed {}: {reason}", tables::row_name(cell), row.seed));
+fn first_failure(cell: &Cell) -> Option<String> {
+    let row = cell.rows().find(|row| !row.is_completed())?;
+    let mut reason: String = row.reason.chars().take(MAX_REASON_CHARS).collect();
+    if reason.len() < row.reason.len() {
+        reason.push('…');
     }
-    (!items.is_empty()).then_some(Block::List(items))
+    Some(format!("{} failed with seed {}: {reason}", cell.name(), row.seed))
 }
 
 fn withdrawals(definition: &Definition) -> Vec<Block> {
@@ -187,7 +249,7 @@ fn withdrawals(definition: &Definition) -> Vec<Block> {
 }
 
 fn trial_warnings(experiment: &Experiment) -> Vec<Block> {
-    let mut warnings = experiment.warnings.clone();
+    let mut warnings = Vec::new();
     let mut count = |is_affected: fn(&Trial) -> bool, problem: &str| {
         let affected = experiment.trials.iter().filter(|trial| is_affected(trial)).count();
         if affected > 0 {

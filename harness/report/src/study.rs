@@ -31,6 +31,8 @@ pub(crate) struct PlaneBytes {
     pub learning: u64,
     /// Bytes of election, log and checkpoint traffic.
     pub replication: u64,
+    /// Bytes on both planes before the job began, which the other two counts exclude.
+    pub setup: u64,
     pub source: Source,
 }
 
@@ -81,15 +83,20 @@ impl Trial {
         self.row.rounds == Some(1) && self.row.parameter_bytes == Some(PARAMETER_BYTES)
     }
 
-    /// Returns the bytes sent on each plane during the whole trial, if they were counted.
+    /// Returns the bytes sent on each plane, if they were counted.
     pub(crate) fn plane_bytes(&self) -> Option<PlaneBytes> {
         let egress: Vec<&CaptureTotal> =
             self.captures.iter().filter(|row| row.direction == Direction::Egress).collect();
-        Some(PlaneBytes {
-            source: egress.first()?.source,
-            learning: egress.iter().map(|row| row.learning_bytes).sum(),
-            replication: egress.iter().map(|row| row.replication_bytes).sum(),
-        })
+        let all_learning: u64 = egress.iter().map(|row| row.learning_bytes).sum();
+        let all_replication: u64 = egress.iter().map(|row| row.replication_bytes).sum();
+
+        // Only the nodes' own counters know when the job began.
+        let TrialRow { all_bytes, replication_bytes, .. } = self.row;
+        let learning_bytes = all_bytes.zip(replication_bytes).map(|(all, part)| all.saturating_sub(part));
+        let learning = learning_bytes.unwrap_or(u64::MAX).min(all_learning);
+        let replication = replication_bytes.unwrap_or(u64::MAX).min(all_replication);
+        let setup = (all_learning - learning) + (all_replication - replication);
+        Some(PlaneBytes { learning, replication, setup, source: egress.first()?.source })
     }
 
     /// Returns whether this is a completed training job with usable traffic counts. Counts from a packet
@@ -132,8 +139,6 @@ pub struct Provenance {
 #[derive(Debug, Clone, Default)]
 pub struct Experiment {
     pub definition: Definition,
-    /// Reasons why the comparison may be unfair.
-    pub warnings: Vec<String>,
     /// Where the trials came from: one entry for an experiment's folder, or one entry per run if single runs
     /// were combined.
     pub provenance: Vec<Provenance>,
@@ -141,6 +146,13 @@ pub struct Experiment {
     /// The kinds of link on which the simulator agrees with real processes. `None` if no other experiment of the
     /// study compares them.
     pub confirmed_links: Option<BTreeSet<LinkKind>>,
+}
+
+impl Experiment {
+    /// A ranking depends on all results, so it goes with any that is withdrawn.
+    pub(crate) fn is_ranked(&self) -> bool {
+        self.definition.rank && self.definition.withdrawn.is_empty()
+    }
 }
 
 /// The contents of one results folder of `harness election`.

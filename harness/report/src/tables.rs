@@ -8,10 +8,11 @@ use schema::units::show_ns;
 use crate::block::{Block, Table};
 use crate::comparison::{Cell, Sweep};
 use crate::figures::{CONFIDENCE, settings_of};
-use crate::metric::{PERFORMANCE, RESOURCES, describe};
-use crate::ranking::rank;
+use crate::metric::{PERFORMANCE, RESOURCES, Unit, describe};
+use crate::ranking::{Ranking, places};
 use crate::safety::Safety;
 use crate::study::{Elections, Experiment, Trial};
+use crate::verdict;
 
 /// Returns those of `metrics` that have a value in some cell.
 pub(crate) fn measured(metrics: &[Metric], sweeps: &[Sweep]) -> Vec<Metric> {
@@ -28,85 +29,97 @@ pub(crate) fn capitalized(text: &str) -> String {
 /// Returns the table with a row for each point and a column for each store.
 pub(crate) fn overview(experiment: &Experiment, sweeps: &[Sweep], metrics: &[Metric]) -> Table {
     let definition = &experiment.definition;
-    // Time is compared relative to the baseline, and includes the failovers.
-    let is_ranked = definition.baseline().is_some() && definition.withdrawn.is_empty();
+    let is_ranked = experiment.is_ranked();
     let has_results = |store: &&str| sweeps.iter().flat_map(Sweep::cells).any(|cell| cell.store == *store);
     let stores = definition.stores.iter().map(|store| store.name.as_str()).filter(has_results);
     let names: Vec<&str> = metrics.iter().map(|metric| describe(*metric).name).collect();
     let title = capitalized(&names.join(", and below it "));
     let mut table = Table::new(&title, [""].into_iter().chain(stores.clone()));
+    table.head.extend(is_ranked.then(|| "verdict".into()));
 
     for sweep in sweeps {
         for comparison in &sweep.comparisons {
-            let is_ranked = is_ranked && comparison.has(Metric::TimeAdded) && !comparison.is_unconfirmed;
-            let best = if is_ranked { rank(&comparison.cells).best } else { Vec::new() };
+            let is_conclusive = is_ranked
+                && comparison.cells.len() > 1
+                && comparison.has(Metric::JobTime)
+                && !comparison.is_unconfirmed;
+            let ranking = Ranking::of(comparison.cells.iter().filter(|_| is_conclusive));
             let mut row = vec![sweep.setting.label(&comparison.point) + comparison.mark()];
             for store in stores.clone() {
-                if best.iter().any(|cell| cell.store == store) {
+                if ranking.best.iter().any(|cell| cell.store == store) {
                     table.best.push((table.rows.len(), row.len()));
                 }
                 row.push(comparison.cell(store).map(|cell| summary(cell, metrics)).unwrap_or_default());
             }
+            row.extend(is_ranked.then(|| verdict::brief(&ranking)));
             table.rows.push(row);
         }
     }
     table
 }
 
-/// Shows the `metrics` of a cell, and then anything that went wrong.
-fn summary(cell: &Cell, metrics: &[Metric]) -> String {
-    let mut lines = Vec::new();
-    if cell.finished() > 0 {
-        lines.extend(metrics.iter().map(|metric| cell.show(*metric)));
-    }
-    if cell.finished() < cell.trials.len() {
-        lines.push(format!("{} finish", cell.show_finished()));
-    }
-    if cell.checkpoints_lost() > 0 {
-        lines.push(format!("{} lost", cell.checkpoints_lost()));
-    }
-    lines.join("\n")
-}
-
-/// Names a cell among those of its setting.
-pub(crate) fn row_name(cell: &Cell) -> String {
-    match cell.trials[0].row.point.as_str() {
-        "" => cell.store.into(),
-        point => format!("{} ({point})", cell.store),
-    }
-}
-
-/// Returns the tables of everything that was measured in one setting.
-pub(crate) fn details(sweep: &Sweep) -> Vec<Table> {
-    let mut performance = by_cell(sweep, &PERFORMANCE, with_range);
-    performance.head.insert(1, "finished".into());
-    for (row, cell) in performance.rows.iter_mut().zip(sweep.cells()) {
-        row.insert(1, cell.show_finished());
-    }
-
-    let mut tables = vec![performance, by_cell(sweep, &RESOURCES, |cell, metric| cell.show(metric))];
-    tables.retain(|table| table.head.len() > 1);
-    tables
-}
-
-fn by_cell(sweep: &Sweep, metrics: &[Metric], show: fn(&Cell, Metric) -> String) -> Table {
-    let metrics = measured(metrics, std::slice::from_ref(sweep));
-    let mut table = Table::new("", ["store"].into_iter().chain(metrics.iter().map(|it| describe(*it).name)));
-    for cell in sweep.cells() {
-        let mut row = vec![row_name(cell)];
-        row.extend(metrics.iter().map(|metric| show(cell, *metric)));
+/// Returns the table of `cells`, best first.
+pub(crate) fn ranked(cells: &[Cell], metrics: &[Metric]) -> Table {
+    let names = metrics.iter().map(|metric| describe(*metric).name);
+    let mut table = Table::new("", ["store", "rank", "jobs"].into_iter().chain(names));
+    for (place, cell) in places(cells) {
+        let outcomes = format!("{}\n{} lost", cell.show_finished(), cell.checkpoints_lost());
+        let mut row = vec![cell.store.into(), place.to_string(), outcomes];
+        row.extend(metrics.iter().map(|metric| with_bounds(cell, *metric)));
         table.rows.push(row);
     }
     table
 }
 
-/// Shows a value, and below it the range of the trials if they differ.
-fn with_range(cell: &Cell, metric: Metric) -> String {
-    let unit = describe(metric).unit;
-    let values: Vec<String> = cell.values(metric).into_iter().map(|value| unit.show(value)).collect();
-    match &values[..] {
-        [low, .., high] if low != high => format!("{}\n{low} to {high}", cell.show(metric)),
-        _ => cell.show(metric),
+/// Shows the `metrics` of a cell, its unfinished jobs and its lost checkpoints.
+fn summary(cell: &Cell, metrics: &[Metric]) -> String {
+    let mut lines = Vec::new();
+    if cell.finished() > 0 {
+        lines.extend(metrics.iter().map(|metric| cell.show(*metric)));
+    }
+    if !cell.always_finishes() {
+        lines.push(format!("{} finish", cell.show_finished()));
+    }
+    if cell.rows().any(|row| row.checkpoints_lost.is_some()) {
+        lines.push(format!("{} lost", cell.checkpoints_lost()));
+    }
+    lines.join("\n")
+}
+
+/// Returns the tables of everything that was measured in one setting.
+pub(crate) fn details(sweep: &Sweep) -> Vec<Table> {
+    let mut performance = by_cell(sweep, &PERFORMANCE);
+    performance.head.splice(1..1, ["finished".into(), "lost".into()]);
+    for (row, cell) in performance.rows.iter_mut().zip(sweep.cells()) {
+        let share = cell.estimate(Metric::Finished).and_then(|share| Unit::Share.show_bounds(share));
+        let finished = format!("{}\n{}", cell.show_finished(), share.unwrap_or_default());
+        let is_counted = cell.rows().any(|row| row.checkpoints_lost.is_some());
+        let lost = if is_counted { cell.checkpoints_lost().to_string() } else { "-".into() };
+        row.splice(1..1, [finished, lost]);
+    }
+
+    let mut tables = vec![performance, by_cell(sweep, &RESOURCES)];
+    tables.retain(|table| table.head.len() > 1);
+    tables
+}
+
+fn by_cell(sweep: &Sweep, metrics: &[Metric]) -> Table {
+    let mut metrics = measured(metrics, std::slice::from_ref(sweep));
+    metrics.retain(|metric| sweep.cells().any(|cell| cell.value(*metric).is_some_and(|value| value != 0.0)));
+    let mut table = Table::new("", ["store"].into_iter().chain(metrics.iter().map(|it| describe(*it).name)));
+    for cell in sweep.cells() {
+        let mut row = vec![cell.name()];
+        row.extend(metrics.iter().map(|metric| with_bounds(cell, *metric)));
+        table.rows.push(row);
+    }
+    table
+}
+
+/// Shows a value, and below it its confidence interval.
+fn with_bounds(cell: &Cell, metric: Metric) -> String {
+    match cell.estimate(metric).and_then(|estimate| describe(metric).unit.show_bounds(estimate)) {
+        Some(bounds) => format!("{}\n{bounds}", cell.show(metric)),
+        None => cell.show(metric),
     }
 }
 

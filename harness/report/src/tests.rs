@@ -4,16 +4,24 @@ use schema::experiment::{Definition, Metric, Setting, TrialOutcome, TrialRow};
 use schema::link::LinkKind;
 
 use crate::comparison::Sweep;
-use crate::ranking::{Criterion, rank};
+use crate::ranking::{Criterion, Ranking};
 use crate::study::{Experiment, Study};
-use crate::{Block, Report, headline, markdown, section, validation};
+use crate::{Block, Report, headline, markdown, section, validation, verdict};
 
 const DEFINITION: &str = r#"
     name = "x"
-    show = ["time_added", "traffic_share"]
-    headline = { all_copies = "a", few_copies = "b", traffic = "Nodes", reliability = "Nodes" }
+    rank = true
+    show = ["time_added", "traffic_added"]
     stores = [{ name = "none", baseline = true }, { name = "a" }, { name = "b" }]
-    settings = [{ name = "Nodes", points = [{ name = "5" }] }]
+    settings = [{ name = "Nodes", points = [{ name = "5" }, { name = "6" }] }]
+
+    [[headline.questions]]
+    ask = "Is b cheaper?"
+    answer = "Traffic changes by {}, and {} finish."
+    numbers = [
+        { at = "Nodes: 5", metric = "total_traffic", store = "b", against = "a" },
+        { at = "Nodes: 5", metric = "finished", store = "b" },
+    ]
 "#;
 
 /// Returns ten trials of each store. Those of `a` and `b` are equal, until `change` is applied to `b`.
@@ -28,6 +36,10 @@ fn experiment(change: impl Fn(&mut TrialRow)) -> Experiment {
             rounds: Some(1),
             outcome: TrialOutcome::Completed,
             partition_safe: Some(true),
+            tolerated_losses: Some(2),
+            faults_injected: Some(1),
+            checkpoints_lost: Some(0),
+            detection_ns: Some(7_000_000_000),
             job_ns: Some(1000),
             repeated_ns: Some(0),
             all_bytes: Some(1000),
@@ -47,11 +59,11 @@ fn experiment(change: impl Fn(&mut TrialRow)) -> Experiment {
     Experiment { definition: Definition::parse(DEFINITION, "test").unwrap(), trials, ..Experiment::default() }
 }
 
-/// Returns the store that wins and the deciding criterion, or `None` for a tie.
+/// Returns the store that wins and the deciding criterion, if there is a winner.
 fn winner(change: impl Fn(&mut TrialRow)) -> Option<(String, Criterion)> {
     let experiment = experiment(change);
     let sweeps = Sweep::all(&experiment);
-    let ranking = rank(&sweeps[0].comparisons[0].cells);
+    let ranking = Ranking::of(&sweeps[0].comparisons[0].cells);
     assert_eq!(ranking.best.len() + ranking.defeats.len(), 2);
     ranking.defeats.first().map(|defeat| (defeat.winner.store.into(), defeat.criterion))
 }
@@ -70,14 +82,66 @@ fn overview(experiment: &Experiment) -> String {
     markdown::blocks(&section::overview(experiment), "")
 }
 
+fn verdict_with(words: fn(&Ranking) -> String, change: impl Fn(&mut TrialRow)) -> String {
+    let experiment = experiment(change);
+    words(&Ranking::of(&Sweep::all(&experiment)[0].comparisons[0].cells)).replace('\n', " ")
+}
+
 #[test]
-fn small_and_uncertain_differences_are_ties() {
-    assert_eq!(winner(|_| ()), None);
-    assert_eq!(winner(|row| shift(row, 9)), None);
-    assert_eq!(winner(|row| shift(row, if row.seed % 2 == 0 { 200 } else { -150 })), None);
-    assert_eq!(winner(|row| row.replication_bytes = Some(150)), None);
-    assert_eq!(winner(|row| row.replication_bytes = Some(if row.seed < 2 { 900 } else { 60 })), None);
-    assert_eq!(winner(|row| fail_from(row, 9)), None);
+fn only_a_shown_equivalence_is_a_tie() {
+    let brief = |change: fn(&mut TrialRow)| verdict_with(verdict::brief, change);
+    assert_eq!(brief(|_| ()), "tie");
+    assert_eq!(brief(|row| shift(row, 9)), "tie");
+    assert_eq!(brief(|row| row.replication_bytes = Some(90)), "wins on store traffic");
+
+    assert_eq!(brief(|row| shift(row, if row.seed % 2 == 0 { 200 } else { -200 })), "job time undecided");
+    assert_eq!(
+        brief(|row| row.replication_bytes = Some(if row.seed < 2 { 900 } else { 60 })),
+        "store traffic undecided"
+    );
+    assert_eq!(brief(|row| fail_from(row, 8)), "finished jobs undecided");
+}
+
+#[test]
+fn two_seeds_decide_nothing() {
+    let brief = verdict_with(verdict::brief, |row| {
+        shift(row, 500);
+        if row.seed >= 2 {
+            row.outcome = TrialOutcome::Error;
+        }
+    });
+    assert_eq!(brief, "job time undecided");
+}
+
+#[test]
+fn the_sentence_says_when_a_difference_does_not_matter_for_the_job() {
+    let with_extra = |bytes: u64| {
+        verdict_with(verdict::sentence, |row| {
+            row.replication_bytes = Some(60 + bytes);
+            row.all_bytes = Some(1000 + bytes);
+        })
+    };
+    assert!(with_extra(30).starts_with("For this job, the difference between a and b does not matter"));
+    assert_eq!(
+        with_extra(60),
+        "a ranks first: b instead of a changes the store traffic by +100 % (+100 to +100)."
+    );
+}
+
+#[test]
+fn unequal_detection_times_are_named() {
+    let text = overview(&experiment(|row| row.detection_ns = Some(16_000_000_000)));
+    assert!(text.contains("differ: 7.00 s for a against 16.00 s for b (Nodes: 5)."), "{text}");
+    assert!(!overview(&experiment(|row| row.detection_ns = Some(8_000_000_000))).contains("detection"));
+}
+
+#[test]
+fn a_baseline_that_was_spared_the_faults_gives_no_added_time() {
+    let mut experiment = experiment(|row| row.faults_injected = Some(0));
+    experiment.trials.iter_mut().for_each(|trial| trial.row.tolerated_losses = Some(0));
+    let shown: Vec<String> =
+        Sweep::all(&experiment)[0].cells().map(|it| it.show(Metric::TimeAdded)).collect();
+    assert_eq!(shown, ["-", "9.0 %"]);
 }
 
 #[test]
@@ -111,7 +175,7 @@ fn finishing_and_safety_come_before_time_and_time_before_traffic() {
             flaw(row);
         })
     };
-    assert_eq!(faster_but(|row| fail_from(row, 8)), Some(("a".into(), Criterion::Finishes)));
+    assert_eq!(faster_but(|row| fail_from(row, 4)), Some(("a".into(), Criterion::Finishes)));
     assert_eq!(
         faster_but(|row| row.checkpoints_lost = Some(1)),
         Some(("a".into(), Criterion::KeepsCheckpoints))
@@ -133,18 +197,18 @@ fn a_weaker_store_is_best_where_it_finishes_more_often() {
     }
 
     let sweeps = Sweep::all(&experiment);
-    let ranking = rank(&sweeps[0].comparisons[0].cells);
+    let ranking = Ranking::of(&sweeps[0].comparisons[0].cells);
     assert_eq!(ranking.defeats[0].winner.store, "a");
     assert_eq!(ranking.defeats[0].criterion, Criterion::Finishes);
 }
 
 #[test]
-fn the_overview_is_net_of_the_baseline_marks_the_best_and_shows_losses() {
+fn the_overview_marks_the_best_and_always_shows_losses() {
     let text = overview(&experiment(|row| {
         fail_from(row, 9);
         row.checkpoints_lost = Some(1);
     }));
-    let row = "| Nodes: 5 | **9.0 %<br>5.0 %** | 8.0 %<br>5.0 %<br>9/10 finish<br>10 lost |";
+    let row = "| Nodes: 5 | **9.0 %<br>6.4 %<br>0 lost** | 8.0 %<br>6.4 %<br>9/10 finish<br>10 lost |";
     assert!(text.contains(row), "{text}");
 }
 
@@ -171,20 +235,12 @@ fn the_headline_follows_the_trials() {
     let headline = |change: fn(&mut TrialRow)| {
         Report::of(&Study { experiments: vec![experiment(change)], ..Study::default() }).unwrap().summary("")
     };
-    assert!(headline(|_| ()).contains("At no point does a finish clearly more jobs than b."));
-
     let text = headline(|row| {
-        row.replication_bytes = Some(15);
         row.all_bytes = Some(500);
         fail_from(row, 4);
     });
-    for expected in [
-        "a factor of up to 10: 50 B per round for a, against 5 B for b (nodes: 5).",
-        "the factor is 2.0.",
-        "a finishes 10 of 10 jobs where b finishes 4 (nodes: 5).",
-    ] {
-        assert!(text.contains(expected), "{text}");
-    }
+    assert!(text.contains("?** Traffic changes by -50 % (-50 to -50), and 40 % (17–69 %) finish."), "{text}");
+    assert!(headline(|row| fail_from(row, 0)).contains("?** These results do not say."));
 }
 
 #[test]
@@ -261,7 +317,8 @@ fn no_conclusion_rests_on_a_link_that_missed_or_was_not_checked() {
         let map = &experiments[0];
         let is_ranked = |block: &Block| matches!(block, Block::Table(table) if !table.best.is_empty());
         assert_eq!(section::overview(map).iter().any(is_ranked), is_confirmed);
-        assert_eq!(headline::blocks(map, &Sweep::all(map)).is_some(), is_confirmed);
+        let headline = markdown::blocks(&headline::blocks(map, &Sweep::all(map)).unwrap(), "");
+        assert_eq!(headline.contains("Traffic changes"), is_confirmed);
         assert_ne!(overview(map).contains("Nodes: 5 †"), is_confirmed);
     }
 }

@@ -67,6 +67,7 @@ pub fn plan(nodes: u64) -> Plan {
         replication_port: 5000,
         link: Link::default(),
         topology: None,
+        shuffle_ids: false,
         capture: CaptureMode::Auto,
         disk: None,
     }

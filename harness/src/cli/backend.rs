@@ -2,17 +2,20 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
+use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, Args, Command};
 use external::{External, System};
 use replication::store::options::COMMON_OPTIONS;
 use replication::store::settings::{Conditions, Description};
-use replication::{Autopilot, Backend, Delivery, Settings};
+use replication::support::options::OptionValues;
+use replication::{Autopilot, Backend, Delivery, NodeId, Settings};
 use schema::exit::Usage;
 use schema::link::Link;
 use schema::plan::{MAX_SIMULATED_NODES, WorkloadPlan};
 use schema::resources::Override;
+use schema::units::{NS_PER_MS, nanoseconds};
 use workloads::federated::Policy;
 
 use super::declared::{Given, OptionGroup, arguments};
@@ -89,8 +92,13 @@ impl TypedValueParser for BackendParser {
     }
 }
 
+/// Describes the backend that a valid value of `--backend` selects.
+pub(crate) fn description_of(value: &str) -> &'static Description {
+    BackendArg(value.into()).description()
+}
+
 /// Returns the backends that this program implements itself.
-pub fn own_backends() -> impl Iterator<Item = &'static Description> {
+fn own_backends() -> impl Iterator<Item = &'static Description> {
     replication::backends().iter().map(|entry| entry.description).filter(|backend| !backend.is_external)
 }
 
@@ -131,6 +139,10 @@ pub(super) struct BackendArgs {
     #[arg(long, value_name = "N", help_heading = "Replication")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_SIMULATED_NODES))]
     survive: Option<u64>,
+    /// Choose the election timeout so that, on average, the first node suspects the aggregator after this silence.
+    #[arg(long, value_name = "DURATION", value_parser = super::values::seconds)]
+    #[arg(conflicts_with = "election-timeout", help_heading = "Replication")]
+    detection_time: Option<Duration>,
     #[command(flatten)]
     pub(super) options: Given<BackendOptions>,
     /// Override a node's measured hardware, by which raft-subset, gossip and --policy suitability rank nodes.
@@ -162,6 +174,10 @@ impl BackendArgs {
         // All stores replicate checkpoints in the same way, so that comparisons between them are fair.
         if backend.description.elects && !matches!(workload, WorkloadPlan::Service(_)) {
             given.set_default("payload", "digest");
+        }
+
+        if let Some(time) = self.detection_time {
+            given.push("election-timeout", &timeout_for(nanoseconds(time), backend, &conditions, &given)?);
         }
 
         let mut settings = Settings::from_options(backend, &conditions, &given)?;
@@ -229,4 +245,41 @@ impl BackendArgs {
         let remedy = format!("leave it out, or use --backend {}", ranking.join(" or "));
         Err(Usage::option("--suitability", given, problem, remedy))
     }
+}
+
+/// Returns the mean silence after which the first of `nodes` nodes suspects the aggregator, or 0 without failover.
+pub(crate) fn mean_detection_ns(settings: &Settings, nodes: u64) -> u64 {
+    let (low_ns, high_ns) = settings.detection_ns();
+    let members: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
+    first_timeout_ns(low_ns, high_ns, settings.rules().electorate(&members).len() as u64)
+}
+
+/// Returns the mean of the shortest timeout that the followers among `voters` nodes draw from a range. The least of
+/// k uniform values is at 1/(k+1) of it.
+pub(crate) fn first_timeout_ns(low_ns: u64, high_ns: u64, voters: u64) -> u64 {
+    low_ns + (high_ns - low_ns) / voters.max(1)
+}
+
+/// Returns the `--election-timeout` with which the [mean detection time](mean_detection_ns) is `wanted_ns`.
+fn timeout_for(
+    wanted_ns: u64,
+    backend: &Backend,
+    conditions: &Conditions,
+    given: &OptionValues,
+) -> Result<String, Usage> {
+    let range = |low_ns: f64| {
+        let low_ms = (low_ns / NS_PER_MS as f64).round();
+        format!("{low_ms}-{}ms", 2.0 * low_ms)
+    };
+
+    let mut first_guess = given.clone();
+    first_guess.push("election-timeout", &range(wanted_ns as f64));
+    let settings = Settings::from_options(backend, conditions, &first_guess)?;
+    let guessed_ns = match mean_detection_ns(&settings, conditions.nodes) {
+        // These settings do not name the external system yet. It gets the timeouts of Raft.
+        0 => first_timeout_ns(wanted_ns, 2 * wanted_ns, conditions.nodes),
+        guessed_ns => guessed_ns,
+    };
+    let factor = wanted_ns as f64 / guessed_ns as f64;
+    Ok(range(factor * wanted_ns as f64))
 }

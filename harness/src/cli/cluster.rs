@@ -22,7 +22,7 @@ pub(crate) struct ClusterArgs {
     pub(crate) nodes: Option<u64>,
     /// Seed for all random choices, saved with the results [default: random].
     #[arg(long, value_name = "N", help_heading = "Run")]
-    pub(super) seed: Option<u64>,
+    pub(crate) seed: Option<u64>,
 
     #[command(flatten)]
     pub(super) store: BackendArgs,
@@ -45,6 +45,9 @@ pub(crate) struct ClusterArgs {
     /// your own file.
     #[arg(long, value_name = "NAME|PATH", help_heading = "Network")]
     pub(super) topology: Option<String>,
+    /// Let the seed decide which id a node of --topology, --availability or --fault gets.
+    #[arg(long, help_heading = "Network")]
+    pub(super) shuffle_ids: bool,
     /// The /24 network, in which node i has the address 10+i [default: 127.0.0.0, or 10.0.0.0 with --placement
     /// netns].
     #[arg(long, value_name = "A.B.C.0", help_heading = "Network")]
@@ -58,7 +61,7 @@ pub(crate) struct ClusterArgs {
     pub(super) capture: CaptureMode,
     /// Where each run creates its results folder.
     #[arg(long, value_name = "DIR", default_value = "results/run", help_heading = "Output")]
-    pub(super) out: PathBuf,
+    pub(crate) out: PathBuf,
     /// Print the summary as JSON; progress goes to standard error.
     #[arg(long, help_heading = "Output")]
     pub(crate) json: bool,

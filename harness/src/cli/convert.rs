@@ -98,6 +98,7 @@ impl RunArgs {
             replication_port: cluster.ports.replication_port,
             link,
             topology: cluster.topology.as_deref().map(Topology::load).transpose()?,
+            shuffle_ids: cluster.shuffle_ids,
             capture: cluster.capture,
             disk: None,
         };

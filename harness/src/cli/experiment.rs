@@ -40,7 +40,7 @@ pub struct ExperimentRunArgs {
     /// machines and combine them with `harness experiment merge`.
     #[arg(long, value_name = "K/N")]
     pub part: Option<Part>,
-    /// Run the experiment even if it has more than 500 real trials or may take more than four hours.
+    /// Run the experiment even if it has more than 1000 real trials or may take more than four hours.
     #[arg(long)]
     pub yes: bool,
     /// Hide progress; still print warnings.
@@ -99,16 +99,18 @@ impl RunArgs {
     /// Returns a one-line message if the arguments are invalid.
     pub fn from_arguments(words: &[String], folder: &Path) -> Result<Self, Usage> {
         let all = ["harness", "run"].map(str::to_owned).into_iter().chain(words.iter().cloned());
-        let in_a_line = |error: clap::Error| {
-            let text = error.to_string();
-            let first = text.split("\n\n").next().unwrap_or_default();
-            Usage(first.trim_start_matches("error: ").split_whitespace().collect::<Vec<_>>().join(" "))
-        };
-        match Cli::try_parse_from(all).map_err(in_a_line)?.command {
+        match Cli::try_parse_from(all).map_err(|error| Usage(in_one_line(&error)))?.command {
             Command::Run(args) => args.relative_to(folder).with_hosts(),
             _ => Err(Usage("not a command line of `harness run`".into())),
         }
     }
+}
+
+/// Returns the first paragraph of `error`, without the usage.
+pub(super) fn in_one_line(error: &clap::Error) -> String {
+    let text = error.to_string();
+    let first = text.split("\n\n").next().unwrap_or_default();
+    first.trim_start_matches("error: ").split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

@@ -117,6 +117,45 @@ static SIMULATE: Help = Help {
     ],
 };
 
+static COMPARE: Help = Help {
+    command: "compare",
+    hidden: &["backend", "resume", "plan", "trust", "store"],
+    options: &[
+        ("simulate", "Run in virtual time"),
+        ("model", "Take the model's size from this file"),
+        ("repetitions", "Runs of each store"),
+        ("app", "Run this Flower app"),
+        ("nodes", "Number of nodes"),
+        ROUNDS,
+        ("fit-time", "Training time per round"),
+        ("fraction-train", "Share of workers per round"),
+        ("survive", "Nodes that fail at once"),
+        ("durability", "Where stores are kept"),
+        LINK,
+        ("fault", "A fault instead of the kill"),
+        OUT,
+    ],
+    examples: &[
+        "raft gossip chitchat",
+        "raft 'raft-subset --voters 5' --simulate --nodes 30",
+        "raft etcd --model model.safetensors",
+    ],
+};
+
+/// The help of the options of `run` whose default or meaning is different in `compare`.
+const COMPARE_HELP: [(&str, &str); 10] = [
+    ("app", "Run this Flower app, which must train at least --rounds rounds. Implies --workload flower"),
+    ("nodes", "Number of nodes [default: 5; 3 with Flower, 10 in a simulation]"),
+    ("rounds", "Number of rounds [default: 5; 3 with Flower, 10 with --availability]"),
+    ("engine", "What trains the model [default: none; builtin with --data]"),
+    ("fit-time", "Training time per round, as for `run` [default: 100ms; 1m in a simulation]"),
+    ("link", "Emulate links, as for `run` [default: no limit; rate_mbit_per_s=100 in a simulation]"),
+    ("heartbeat", "Time between heartbeats [default: the shortest of the stores' own]"),
+    ("seed", "Seed of the first repetition [default: 1]"),
+    ("out", "Write the results to DIR/compare/TIME-HOST"),
+    ("json", "Print the rows of summary.csv as JSON, instead of the table"),
+];
+
 static ELECTION: Help = Help {
     command: "election",
     hidden: &["delivery", "exchange", "compression"],
@@ -160,6 +199,11 @@ pub(super) fn arrange(root: Command, words: &[String]) -> Command {
     let workload = chosen_workload(words).unwrap_or_default();
     root.mut_subcommand("run", |run| RUN.apply(show_only(workload, run)))
         .mut_subcommand("simulate", |simulate| SIMULATE.apply(show_only(WorkloadArg::Federated, simulate)))
+        .mut_subcommand("compare", |compare| {
+            let reword =
+                |command: Command, (id, help)| command.mut_arg(id, |it| it.hide(false).long_help(help));
+            COMPARE.apply(COMPARE_HELP.into_iter().fold(show_only(workload, compare), reword))
+        })
         .mut_subcommand("election", |election| ELECTION.apply(election))
         .mut_subcommand("leaderboard", |leaderboard| {
             leaderboard.mut_subcommand("serve", |serve| {
@@ -231,7 +275,7 @@ impl Help {
     }
 
     fn describe(&self, argument: Arg) -> Arg {
-        let name = argument.get_long().unwrap_or_default();
+        let Some(name) = argument.get_long() else { return argument };
         if self.hidden.contains(&name) {
             return argument.hide(true);
         }
@@ -274,7 +318,7 @@ mod tests {
     #[test]
     fn listed_options_exist_and_examples_parse() {
         let root = Cli::command();
-        for help in [&RUN, &SIMULATE, &ELECTION, &LEADERBOARD] {
+        for help in [&RUN, &SIMULATE, &COMPARE, &ELECTION, &LEADERBOARD] {
             let command =
                 help.command.split(' ').fold(&root, |parent, name| parent.find_subcommand(name).unwrap());
             for name in help.options.iter().map(|(name, _)| name).chain(help.hidden) {
@@ -283,7 +327,10 @@ mod tests {
             }
             for arguments in help.examples {
                 let line = format!("harness {} {arguments}", help.command);
-                assert!(Cli::command().try_get_matches_from(line.split(' ')).is_ok(), "{line}");
+                assert!(
+                    Cli::command().try_get_matches_from(schema::shell::words(&line).unwrap()).is_ok(),
+                    "{line}"
+                );
             }
         }
     }

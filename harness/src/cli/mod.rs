@@ -1,9 +1,9 @@
 //! Defines the command line, and converts its options to a validated plan of a run (see `convert`). The
 //! commands themselves are carried out in the module `cmd`.
 
-mod advise;
 mod backend;
 mod cluster;
+mod compare;
 mod convert;
 mod declared;
 mod election;
@@ -20,11 +20,11 @@ mod workload;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use advise::AdviseArgs;
-pub use backend::own_backends;
+pub(crate) use backend::{description_of, first_timeout_ns, mean_detection_ns};
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 pub(crate) use cluster::ClusterArgs;
+pub use compare::CompareArgs;
 pub use election::ElectionArgs;
 pub use experiment::{
     ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs, run_options,
@@ -32,7 +32,7 @@ pub use experiment::{
 pub use hosts::{HostArgs, PortArgs};
 use replication::support::options::parse_word;
 pub use run::RunArgs;
-pub use values::{Part, Size};
+pub use values::Part;
 use workloads::federated::{Config, EngineKind, Partition};
 
 use crate::kv::Action;
@@ -82,18 +82,22 @@ pub enum Command {
     /// run`.
     #[command(mut_arg("placement", |argument| argument.default_value("simulated")))]
     Simulate(Box<RunArgs>),
+    /// Run a job on several stores, kill its aggregator, and rank them.
+    ///
+    /// Takes the options of `run`. The stores get the same durability, reuse and detection time, and any
+    /// difference that remains is named above the table. Their runs are interleaved and have the same seeds.
+    /// --survive N kills N nodes at once, and --fault or --availability replaces the kill.
+    ///
+    /// Without options, it takes less than a minute and needs no root. External systems and link rates need root,
+    /// for network namespaces.
+    #[command(mut_arg("out", |argument| argument.default_value("results")))]
+    Compare(Box<CompareArgs>),
     /// Run a built-in or custom experiment with many trials.
     Experiment {
         /// The experiment command to run.
         #[command(subcommand)]
         command: ExperimentCommand,
     },
-    /// Recommend a store for your job, by simulating the job with each store.
-    ///
-    /// Each simulation kills the aggregator or replays a trace of outages. The stores are ranked first by
-    /// whether the job finishes, then by whether checkpoints can be lost, then by the job's duration, and
-    /// last by traffic. Usually takes about 15 s for ten nodes.
-    Advise(AdviseArgs),
     /// Test the adapter of an external system, such as etcd.
     ///
     /// Starts the system on three nodes, and tests each guarantee in its store.toml with crashes, slow links,

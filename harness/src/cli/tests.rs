@@ -157,8 +157,8 @@ fn parameters_without_training_have_any_size_and_the_deadline_follows() {
         (&["--parameter-bytes", "64kB"][..], "--parameter-bytes 64000: the trained model has 248024"),
         (&["--engine", "none", "--parameter-bytes", "3"], "--parameter-bytes 3: not a multiple of 4"),
         (
-            &["--engine", "none", "--parameter-bytes", "1GB"],
-            "--parameter-bytes 1000000000: not a multiple of 4",
+            &["--engine", "none", "--parameter-bytes", "20GB"],
+            "--parameter-bytes 20000000000: not a multiple of 4",
         ),
         (&["--engine", "none", "--data", "x"], "--data x: not used with"),
         (

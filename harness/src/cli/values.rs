@@ -4,30 +4,12 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use schema::units::{Bare, parse_bytes, parse_duration};
+use schema::units::{Bare, parse_duration};
 use serde::{Deserialize, Serialize};
 
 /// Parses a duration, in seconds unless it has a unit.
 pub(super) fn seconds(text: &str) -> Result<Duration, String> {
     parse_duration(text, Bare::Seconds)
-}
-
-/// A size in bytes, displayed without a unit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Size(pub u64);
-
-impl FromStr for Size {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        parse_bytes(text).map(Self)
-    }
-}
-
-impl fmt::Display for Size {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
-    }
 }
 
 /// The value of `--part`, such as `3/8`: the share of an experiment's repetitions that one machine runs.

@@ -78,7 +78,9 @@ impl ExperimentShowArgs {
         for (option, values) in self.overrides()? {
             definition.set(option, values);
         }
-        definition.repetitions = self.repetitions.unwrap_or(definition.repetitions);
+        if let Some(repetitions) = self.repetitions {
+            definition.set_repetitions(repetitions);
+        }
         definition.seed = self.seed.unwrap_or(definition.seed);
         if !definition.options.contains_key("placement") {
             let placement = default_placement(&definition);
@@ -167,7 +169,7 @@ fn recorded_trials(dir: &Path) -> usize {
 }
 
 /// Checks that this machine can run every cell, and write to `out`.
-fn check_machine(schedule: &Schedule, out: &Path) -> Result<(), Usage> {
+pub(super) fn check_machine(schedule: &Schedule, out: &Path) -> Result<(), Usage> {
     print_warnings(schedule.cells.iter().flat_map(|cell| &cell.warnings));
     for cell in &schedule.cells {
         let mut trial = cell.trial.clone();
@@ -216,7 +218,7 @@ fn merge(args: &ExperimentMergeArgs) -> anyhow::Result<Exit> {
 
     // Record the program and machine that ran the first part, not those that are doing the merge.
     let manifest = Manifest {
-        trials: first.definition.cells().len() as u64 * first.definition.repetitions,
+        trials: first.definition.trial_count(),
         parts: parts.sources(),
         program: first.manifest.program.clone(),
         machine: first.manifest.machine.clone(),
@@ -234,7 +236,7 @@ fn list() -> anyhow::Result<Exit> {
     let mut table = Table::new("", ["name", "trials", "what it measures"]);
     for (name, text) in shipped::SHIPPED {
         let definition = Definition::parse(text, name)?;
-        let trials = definition.cells().len() as u64 * definition.repetitions;
+        let trials = definition.trial_count();
         let first_sentence = definition.about.split_inclusive(". ").next().unwrap_or_default();
         table.rows.push(vec![name.into(), trials.to_string(), first_sentence.trim().into()]);
     }

@@ -1,8 +1,8 @@
 //! One file per subcommand, and `terminal` for the tables that they print.
 
-mod advise;
 mod agent;
 mod check;
+mod compare;
 mod data;
 mod doctor;
 mod election;
@@ -28,7 +28,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<Exit> {
     match cli.command {
         Command::Run(args) | Command::Simulate(args) => run::run(&args),
         Command::Experiment { command } => experiment::run(&command),
-        Command::Advise(args) => advise::run(&args),
+        Command::Compare(args) => compare::run(&args),
         Command::Check { system } => check::run(&system),
         Command::Election(args) => election::run(&args),
         Command::Node => node::run(),

@@ -60,8 +60,12 @@ pub(super) fn blocks(blocks: &[Block], width: Option<u16>) -> String {
                 parts.push(paragraph(text, width))
             }
             Block::List(items) => parts.push(paragraph(&items.join("\n"), width)),
+            Block::Answers(answers) => {
+                parts
+                    .extend(answers.iter().map(|(ask, answer)| paragraph(&format!("{ask} {answer}"), width)));
+            }
             Block::Table(source) => {
-                parts.push(paragraph(&source.title, width));
+                parts.extend((!source.title.is_empty()).then(|| paragraph(&source.title, width)));
                 parts.push(table(source, width));
             }
             Block::Figure(_) => {}

@@ -16,7 +16,7 @@ use super::options::{self, Validated};
 use crate::cli::Part;
 
 /// Experiments with more trials on real processes start only with `--yes`, in case their size is a mistake.
-const MAX_TRIALS_UNASKED: usize = 500;
+const MAX_TRIALS_UNASKED: usize = 1000;
 /// Experiments that are estimated to take longer start only with `--yes`.
 const MAX_ESTIMATE_UNASKED_NS: u64 = 4 * 3600 * 1_000_000_000;
 /// Maximum number of distinct errors in the message about invalid cells.
@@ -58,19 +58,13 @@ pub(crate) struct ValidCell {
     pub(crate) sharing: Sharing,
     /// Estimated time that one trial adds to the experiment.
     pub(crate) estimate_ns: u64,
+    repetitions: u64,
     arguments: Vec<String>,
     row: TrialRow,
 }
 
 impl ValidCell {
-    fn new(cell: &Cell, folder: &Path) -> Result<Self, Usage> {
-        if let Some(factor) = cell.setting.timeout_factor
-            && !cell.options.contains_key("election-timeout")
-        {
-            let problem = "there is no timeout to multiply";
-            return Err(Usage::option("timeout_factor", factor, problem, "set election-timeout"));
-        }
-
+    fn new(cell: &Cell, repetitions: u64, folder: &Path) -> Result<Self, Usage> {
         let Validated { trial, warnings } = options::validate(&cell.options, folder)?;
         let sharing = match trial.plan.placement {
             PlacementKind::Simulated => Sharing::Simulated,
@@ -92,6 +86,7 @@ impl ValidCell {
             trial,
             warnings,
             sharing,
+            repetitions,
         })
     }
 }
@@ -148,7 +143,7 @@ impl Schedule {
         let mut cells = Vec::new();
         let mut labels_by_error: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for cell in definition.cells() {
-            match ValidCell::new(&cell, folder) {
+            match ValidCell::new(&cell, definition.repetitions_of(cell.setting), folder) {
                 Ok(valid) => cells.push(Rc::new(valid)),
                 Err(Usage(error)) => labels_by_error.entry(error).or_default().push(cell.label()),
             }
@@ -174,7 +169,7 @@ impl Schedule {
     /// Keeps only one machine's share of the trials. A part consists of whole repetitions, so that stores are
     /// always compared on the same machine. Fails if there are more parts than repetitions.
     pub(crate) fn take(&mut self, part: Part) -> Result<(), Usage> {
-        let repetitions = self.definition.repetitions;
+        let repetitions = most_repetitions(&self.cells);
         if part.of > repetitions {
             let problem =
                 format!("each part needs at least one whole repetition, and there are only {repetitions}");
@@ -214,13 +209,18 @@ fn invalid_cells(experiment: &str, labels_by_error: &BTreeMap<String, Vec<String
     Usage(message)
 }
 
+fn most_repetitions(cells: &[Rc<ValidCell>]) -> u64 {
+    cells.iter().map(|cell| cell.repetitions).max().unwrap_or(0)
+}
+
 /// Runs every cell once per repetition, in a seeded random order, so that gradual changes in the machine's
 /// speed affect all cells equally.
 fn order(definition: &Definition, cells: &[Rc<ValidCell>]) -> Vec<Scheduled> {
     let mut trials = Vec::new();
-    for repetition in 1..=definition.repetitions {
+    for repetition in 1..=most_repetitions(cells) {
         let seed = definition.seed.wrapping_add(repetition - 1);
         let mut cells = cells.to_vec();
+        cells.retain(|cell| repetition <= cell.repetitions);
         cells.shuffle(&mut ChaCha8Rng::seed_from_u64(seed));
         trials.extend(cells.into_iter().map(|cell| Scheduled { number: 0, repetition, cell, seed }));
     }

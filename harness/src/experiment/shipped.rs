@@ -1,8 +1,9 @@
 //! The built-in experiments, embedded from `experiments/` in the source tree.
 
 /// The name and TOML text of each built-in experiment, in the order of `harness experiment list`.
-pub(crate) const SHIPPED: [(&str, &str); 11] = [
+pub(crate) const SHIPPED: [(&str, &str); 12] = [
     ("smoke", include_str!("../../experiments/smoke.toml")),
+    ("answer", include_str!("../../experiments/answer.toml")),
     ("map", include_str!("../../experiments/map.toml")),
     ("systems", include_str!("../../experiments/systems.toml")),
     ("validation", include_str!("../../experiments/validation.toml")),

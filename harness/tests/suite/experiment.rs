@@ -38,9 +38,11 @@ const RANKED: &str = r#"
     repetitions = 2
     details = false
     expect_failures = true
-    headline = { all_copies = "Raft", few_copies = "Subset", traffic = "Nodes", reliability = "Nodes" }
+    rank = true
+    show = ["time_added", "traffic_added"]
+    headline = { figure = ["Nodes"], columns = [{ name = "put", at = "Nodes: 12", metric = "put" }] }
     stores = [
-        { name = "Baseline", options = { backend = "none" }, baseline = true },
+        { name = "Baseline", options = { backend = "ideal" }, baseline = true },
         { name = "Raft", options = { backend = "raft" } },
         { name = "Weak gossip", options = { backend = "chitchat", replicas = 2 } },
         { name = "Subset", options = { backend = "raft-subset" } },
@@ -310,7 +312,7 @@ fn bad_experiments_are_refused_before_anything_starts() {
     refused(&SMALL.replace("repetitions", "repetition"), &run, &["line 5: unknown field `repetition`"]);
     refused(&SMALL.replace("nodes = 3", "nodes = 300"), &run, &["2 of its cells", "--nodes 300"]);
     refused(&SMALL.replace("90ms", "900ms"), &run, &["1 of its cells", "--heartbeat"]);
-    refused(SMALL, &["run", "small.toml", "--repetitions", "400"], &["800 trials", "--yes"]);
+    refused(SMALL, &["run", "small.toml", "--repetitions", "600"], &["1200 trials", "--yes"]);
     refused(SMALL, &["run", "small.toml", "--set", "node=4"], &["did you mean nodes?"]);
     refused(SMALL, &["run", "nothing"], &["experiment nothing:", "smoke"]);
     refused(SMALL, &["run", "map", "--only", "Moon"], &["--only Moon", "LAN"]);
@@ -342,7 +344,7 @@ fn the_store_that_finishes_is_best_and_a_resumed_simulation_gives_the_same_rows(
     let output = place.output(&["run", "small.toml", "--only", "majority lost"]);
     assert!(output.status.success(), "{}", text(&output));
     let report = place.report();
-    assert!(report.contains("| Majority lost | 0/2 finish | **"), "{report}");
+    assert!(report.contains("| Majority lost | 0/2 finish<br>0 lost | **"), "{report}");
 
     let dir = place.folder().unwrap();
     let table = dir.join("trials.csv");
@@ -374,9 +376,9 @@ fn a_sweep_gives_a_headline_and_figures() {
     assert_measured(raft, "idle_bytes_per_s bytes_per_checkpoint bytes_per_failure");
 
     let report = place.report();
-    assert!(report.contains("for Subset (nodes: 12)."), "{report}");
+    assert!(report.contains("| put | jobs finished | checkpoints lost |"), "{report}");
     assert!(!report.contains("Outdated") && !report.contains("Incomplete"), "{report}");
-    for figure in ["headline", "sweep"] {
+    for figure in ["stores", "sweep"] {
         let svg =
             fs::read_to_string(place.0.path().join(format!("report/figures/small-{figure}.svg"))).unwrap();
         assert!(
@@ -438,7 +440,7 @@ fn no_input_is_silently_ignored() {
 
     for (right, wrong, expected) in [
         ("baseline = true", "skip = { nodez = 3 }", "did you mean nodes?"),
-        ("vary =", "timeout_factor = 4\nvary =", "set election-timeout"),
+        ("Nodes: 12", "Nodes: 13", "no point is named"),
     ] {
         let place = Place::new(&RANKED.replace(right, wrong));
         let output = place.output(&["run", "small.toml"]);

@@ -2,12 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
-mod advise;
 mod backends;
 mod boards;
 mod browser;
 mod capture;
 mod cli;
+mod compare;
 mod data;
 mod docs;
 mod durability;

@@ -98,8 +98,11 @@ fn the_page_is_well_formed_and_self_contained() {
     for id in &ids {
         let svg = std::str::from_utf8(&files[&format!("figures/{id}.svg")]).unwrap();
         assert_eq!(Document::parse(svg).unwrap().root_element().tag_name().name(), "svg");
+
+        let points = crate::rows(&dir.path().join(format!("out/figures/{id}.csv")));
+        assert!(points.len() > 1 && points.iter().all(|row| row["value"].parse::<f64>().is_ok()), "{id}");
     }
-    assert_eq!(files.len(), 2 + ids.len());
+    assert_eq!(files.len(), 3 + 2 * ids.len());
 }
 
 /// Asserts a one-line usage error that contains `expected`, and that nothing was written.

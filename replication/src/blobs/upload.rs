@@ -14,7 +14,7 @@ use super::{Blobs, PinnedBlob, offload};
 use crate::blobs::storage::StorageError;
 use crate::checkpoint::{
     Anchor, Blob, Chunk, FileEntry, FileKind, InvalidPath, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES,
-    MAX_MANIFEST_BYTES, MAX_PARAMETER_BYTES, Manifest, NodeId, Paths, Slot,
+    MAX_MANIFEST_BYTES, Manifest, NodeId, Paths, Slot, max_parameter_bytes,
 };
 
 /// Number of bytes that an upload buffers before it cuts them into chunks, hashes them and writes them.
@@ -30,7 +30,7 @@ const ENTRY_BYTES: usize = 40;
 /// Why an [`Upload`] failed. All its data is discarded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UploadError {
-    /// The upload exceeds [`MAX_CHECKPOINT_BYTES`], or [`MAX_PARAMETER_BYTES`] in a store without a disk.
+    /// The upload exceeds [`MAX_CHECKPOINT_BYTES`], or [`MAX_PARAMETER_BYTES`](crate::MAX_PARAMETER_BYTES) in a store without a disk.
     #[error("the checkpoint exceeds the limit of {limit} bytes")]
     TooLarge {
         /// The limit in bytes.
@@ -298,7 +298,7 @@ impl State {
 
     /// Adds `bytes` to the sizes of the upload and of its current file.
     fn grow(&mut self, bytes: u64) -> Result<(), UploadError> {
-        let limit = if self.blobs.is_on_disk() { MAX_CHECKPOINT_BYTES } else { MAX_PARAMETER_BYTES };
+        let limit = if self.blobs.is_on_disk() { MAX_CHECKPOINT_BYTES } else { max_parameter_bytes() };
         self.size += bytes;
         if self.size > limit {
             return Err(UploadError::TooLarge { limit });

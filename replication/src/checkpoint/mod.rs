@@ -6,6 +6,7 @@ pub mod pool;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -300,9 +301,16 @@ pub const MAX_CHECKPOINT_BYTES: u64 = 128 << 30;
 /// checkpoints must be streamed.
 pub const MAX_PARAMETER_BYTES: u64 = 256 * 1024 * 1024;
 
-/// Returns [`MAX_PARAMETER_BYTES`], unless this thread simulates larger blobs, which share a [`pool`].
+static PARAMETER_LIMIT_BYTES: AtomicU64 = AtomicU64::new(MAX_PARAMETER_BYTES);
+
+/// Raises [`MAX_PARAMETER_BYTES`] to `bytes` for this process, which knows that its model fits into memory. The
+/// limit on a single message, and so on an inline payload, stays.
+pub fn allow_parameter_bytes(bytes: u64) {
+    PARAMETER_LIMIT_BYTES.fetch_max(bytes, Ordering::Relaxed);
+}
+
 pub(crate) fn max_parameter_bytes() -> u64 {
-    pool::Pool::current().map_or(0, |pool| pool.bytes().len() as u64).max(MAX_PARAMETER_BYTES)
+    PARAMETER_LIMIT_BYTES.load(Ordering::Relaxed)
 }
 
 /// Default number of checkpoints that a store retains per slot. Older ones are discarded.

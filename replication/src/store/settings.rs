@@ -68,6 +68,8 @@ pub struct Description {
     pub delivery: Delivery,
     /// Whether other processes do the replication, over their own connections. Such a backend cannot be simulated.
     pub is_external: bool,
+    /// Whether this is the baseline of a simulation, which learns of faults from the simulator.
+    pub is_ideal: bool,
 }
 
 impl Description {
@@ -95,6 +97,7 @@ impl Description {
             forwards_writes: true,
             delivery: Delivery::Relay,
             is_external: false,
+            is_ideal: false,
         }
     }
 }

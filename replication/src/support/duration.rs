@@ -35,6 +35,14 @@ pub const MAX_DURATION: Duration = Duration::from_secs(24 * 3600);
 /// # Errors
 /// If the text is not a duration of at most a day. The error lists the valid forms.
 pub fn parse_duration(text: &str, bare: Bare) -> Result<Duration, String> {
+    parse_duration_up_to(text, bare, MAX_DURATION)
+}
+
+/// Like [`parse_duration`], with the limit `longest`, in whole days.
+///
+/// # Errors
+/// If the text is not a duration of at most `longest`.
+pub fn parse_duration_up_to(text: &str, bare: Bare, longest: Duration) -> Result<Duration, String> {
     let text = text.trim();
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = if digits.len() == text.len() { bare.suffix() } else { &text[digits.len()..] };
@@ -58,8 +66,10 @@ pub fn parse_duration(text: &str, bare: Bare) -> Result<Duration, String> {
     if !seconds.is_finite() || seconds < 0.0 {
         return Err(invalid());
     }
-    if seconds > MAX_DURATION.as_secs_f64() {
-        return Err("longer than a day; use at most 24h".into());
+    if seconds > longest.as_secs_f64() {
+        let hours = longest.as_secs() / 3600;
+        let days = if hours == 24 { "a day".into() } else { format!("{} days", hours / 24) };
+        return Err(format!("longer than {days}; use at most {hours}h"));
     }
     Ok(Duration::from_nanos((seconds * 1e9).round() as u64))
 }

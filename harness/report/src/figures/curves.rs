@@ -6,6 +6,7 @@ use schema::stats::{Estimate, estimate, median};
 
 use super::{CONFIDENCE, format_range};
 use crate::draw::{Area, Key, LineStyle, Scale, legend, line, n, path, series, text, y_axis};
+use crate::points::Datum;
 
 /// Height of a panel.
 const HEIGHT: f64 = 230.0;
@@ -69,6 +70,25 @@ pub(super) fn body(curves: &[Curve], panels: &[Panel], axis_name: &str) -> (Mark
     });
     let drawn = html! { (legend) @for panel in drawn { (panel) } };
     (drawn, top + 42.0 + HEIGHT + 40.0)
+}
+
+/// Returns the medians that [`body`] draws, whose samples are in `unit`.
+pub(super) fn points(curves: &[Curve], panels: &[Panel], unit: &'static str) -> Vec<Datum> {
+    let mut points = Vec::new();
+    for curve in curves {
+        for (number, samples) in &curve.points {
+            for (panel, samples) in panels.iter().zip(samples) {
+                points.extend(estimate(samples, CONFIDENCE).map(|estimate| Datum {
+                    value: estimate.median as f64,
+                    low: Some(estimate.lo as f64),
+                    high: Some(estimate.hi as f64),
+                    samples: estimate.n,
+                    ..Datum::new(&curve.label, number, panel.title, unit)
+                }));
+            }
+        }
+    }
+    points
 }
 
 fn extent(curves: &[Curve]) -> (f64, f64) {

@@ -8,6 +8,7 @@ use schema::units::{exact_ms, show_ns};
 
 use super::{CONFIDENCE, format_count, line_style};
 use crate::draw::{Area, Figure, Key, LineStyle, Scale, WIDTH, legend, line, n, path, series, text, x_axis};
+use crate::points::Datum;
 use crate::study::Elections;
 
 /// Times in ms that are marked on the figure's time axis. For each of them, the figure's summary gives the
@@ -42,7 +43,23 @@ pub(crate) fn draw(folders: &[Elections]) -> Option<Figure> {
         ),
         height,
         body,
+        points: curves.iter().flat_map(points).collect(),
     })
+}
+
+/// Returns each percentile of both distributions.
+fn points(curve: &Curve) -> Vec<Datum> {
+    let mut points = Vec::new();
+    for (quantity, times_ns) in [("survivors agree", &curve.agreed), ("lower bound", &curve.floor)] {
+        for percent in 1..=100 {
+            points.extend(times_ns.get((percent * times_ns.len()).div_ceil(100) - 1).map(|ns| Datum {
+                value: *ns as f64,
+                samples: times_ns.len(),
+                ..Datum::new(&curve.label, percent, quantity, "ns")
+            }));
+        }
+    }
+    points
 }
 
 /// Groups a folder's elections by setting, in order of first occurrence.

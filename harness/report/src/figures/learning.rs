@@ -9,6 +9,7 @@ use super::series::Series;
 use super::{format_count, titled};
 use crate::comparison::Comparison;
 use crate::draw::{Area, Figure, Key, LineStyle, Scale, legend, line, n, path, series, text, y_axis};
+use crate::points::Datum;
 use crate::study::Trial;
 
 /// One round's point on a curve. Its time and value are the medians across the trials that finished the round
@@ -50,7 +51,20 @@ pub(super) fn draw(comparison: &Comparison) -> Option<Figure> {
         ),
         height,
         body,
+        points: lines.iter().flat_map(points).collect(),
     })
+}
+
+fn points(line: &Line) -> Vec<Datum> {
+    let mut points = Vec::new();
+    for (quantity, unit, curve) in [("test loss", "", &line.loss), ("accuracy", "percent", &line.accuracy)] {
+        points.extend(curve.iter().map(|point| Datum {
+            value: point.value,
+            samples: line.n,
+            ..Datum::new(&line.label, point.time_s, quantity, unit)
+        }));
+    }
+    points
 }
 
 fn line_of(series: &Series<'_>) -> Line {

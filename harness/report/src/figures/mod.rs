@@ -8,11 +8,12 @@ mod learning;
 mod reelection;
 mod series;
 mod stages;
+mod stores;
 mod sweeps;
 mod traffic;
 
 pub(crate) use elections::{draw as elections, settings_of};
-pub(crate) use sweeps::headline;
+pub(crate) use stores::draw as stores;
 
 use crate::comparison::{Comparison, Sweep};
 use crate::draw::{Figure, LineStyle};
@@ -25,7 +26,7 @@ pub(crate) const CONFIDENCE: f64 = 0.95;
 pub(crate) fn of_sweep(experiment: &Experiment, sweep: &Sweep, reference: &Reference) -> Vec<Figure> {
     let last = sweep.comparisons.last();
     let figures = [
-        sweeps::costs(sweep),
+        sweeps::costs(sweep).filter(|_| experiment.definition.rank),
         reelection::draw(sweep, reference),
         last.and_then(stages::draw),
         last.and_then(learning::draw),

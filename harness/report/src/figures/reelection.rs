@@ -7,7 +7,7 @@
 use schema::rows::Failover;
 use schema::units::show_ns;
 
-use super::curves::{Curve, Panel, at_greatest, body, greatest};
+use super::curves::{Curve, Panel, at_greatest, body, greatest, points};
 use super::series::{Axis, Series};
 use super::{format_count, line_style};
 use crate::comparison::Sweep;
@@ -49,9 +49,11 @@ pub(super) fn draw(sweep: &Sweep, reference: &Reference) -> Option<Figure> {
         show: show_ns,
         mark: (axis == Axis::Workers && stage < 2).then_some(PAPER),
     });
-    let (body, height) = body(&curves, &panels.collect::<Vec<_>>(), axis.name());
+    let panels: Vec<Panel> = panels.collect();
+    let points = points(&curves, &panels, "ns");
+    let (body, height) = body(&curves, &panels, axis.name());
     let title = "Recovery time after an aggregator failure".into();
-    Some(Figure { id: "reelection".into(), title, caption, how, height, body })
+    Some(Figure { id: "reelection".into(), title, caption, how, height, body, points })
 }
 
 fn measured(series: &Series<'_>, axis: Axis) -> Curve {

@@ -11,6 +11,7 @@ use super::series::Series;
 use super::{format_count, format_range, titled};
 use crate::comparison::Comparison;
 use crate::draw::{Figure, Key};
+use crate::points::Datum;
 use crate::study::Trial;
 
 /// The data of one bar: the median time from the fault to the end of each recovery stage, in the order of
@@ -43,6 +44,14 @@ pub(super) fn draw(comparison: &Comparison) -> Option<Figure> {
         ),
         height,
         body,
+        points: rows.iter().flat_map(points).collect(),
+    })
+}
+
+fn points(row: &Row) -> impl Iterator<Item = Datum> {
+    STAGES.iter().zip(row.medians).filter_map(|(stage, median_ns)| {
+        let labels = Datum::new(&row.label, stage, "time since the fault", "ns");
+        Some(Datum { value: median_ns? as f64, samples: row.n, ..labels })
     })
 }
 

@@ -1,19 +1,18 @@
-//! The figures of a sweep with a baseline. Lines are labelled where they end, so no figure needs a legend.
+//! The figures of a sweep. Lines are labelled where they end, so no figure needs a legend.
 
 use maud::{Markup, html};
 use schema::experiment::Metric;
+use schema::stats::Interval;
 use schema::units::show_bytes;
 
-use crate::comparison::{Cell, Sweep};
+use crate::comparison::Sweep;
 use crate::draw::{Area, Figure, Scale, WIDTH, line, n, path, spread, text, tick_label};
-use crate::metric::Mean;
-use crate::study::Experiment;
+use crate::points::Datum;
 
 /// The colour of each store of the sweeps, by its position. The names are classes of figure.css.
 const COLOURS: [&str; 6] = ["raft", "gossip", "other", "local", "ledger", "raft-subset"];
 const PANEL_HEIGHT: f64 = 260.0;
-const INTERVALS: &str =
-    "Points are means over the seeds, and vertical bars span two standard errors each way.";
+const INTERVALS: &str = "Points are means over the seeds, and vertical bars are 95 % confidence intervals.";
 
 /// What a panel shows on its vertical axis.
 #[derive(Debug, Clone, Copy)]
@@ -32,22 +31,20 @@ impl Quantity {
         }
     }
 
-    fn of(self, cell: &Cell) -> Option<Mean> {
+    fn metric(self) -> Metric {
         match self {
-            Self::Traffic => Mean::of(cell.values(Metric::BytesPerRound)),
-            Self::Time => Mean::of(cell.values(Metric::TimeAdded).iter().map(|share| 100.0 * share)),
-            Self::Finished => Mean::of(cell.rows().map(|row| if row.is_completed() { 100.0 } else { 0.0 })),
+            Self::Traffic => Metric::BytesPerRound,
+            Self::Time => Metric::TimeAdded,
+            Self::Finished => Metric::Finished,
         }
     }
 
-    /// Returns the range of `mean`, within the values that this quantity can have.
-    fn interval(self, Mean { value, standard_error }: Mean) -> (f64, f64) {
-        let low = value - 2.0 * standard_error;
-        let high = value + 2.0 * standard_error;
+    /// Returns the bounds of `mean`, within the values that the axis can show.
+    fn interval(self, mean: Interval) -> (f64, f64) {
+        let (low, high) = mean.bounds().unwrap_or((mean.value, mean.value));
         match self {
-            Self::Traffic => (low.max(1.0), high.max(1.0)),
-            Self::Time => (low, high),
-            Self::Finished => (low.max(0.0), high.min(100.0)),
+            Self::Traffic => (low.max(mean.value / 10.0).max(1.0), high.max(1.0)),
+            Self::Time | Self::Finished => (low, high),
         }
     }
 
@@ -59,14 +56,14 @@ impl Quantity {
             }
             Self::Time if low < 0.0 => Scale::between(low, high.max(0.0), area.bottom(), area.y),
             Self::Time => Scale::from_zero(high, area.bottom(), area.y),
-            Self::Finished => Scale::between(0.0, 100.0, area.bottom(), area.y),
+            Self::Finished => Scale::between(0.0, 1.0, area.bottom(), area.y),
         }
     }
 
     fn show(self, value: f64) -> String {
         match self {
             Self::Traffic => show_bytes(value.round() as u64).replace(".00 ", " ").replace(".0 ", " "),
-            Self::Time | Self::Finished => format!("{} %", tick_label((value * 10.0).round() / 10.0)),
+            Self::Time | Self::Finished => format!("{} %", tick_label((value * 1000.0).round() / 10.0)),
         }
     }
 }
@@ -77,13 +74,15 @@ struct Curve<'a> {
     index: usize,
     store: &'a str,
     /// The index of each point that has a value, with that value.
-    means: Vec<(usize, Mean)>,
+    means: Vec<(usize, Interval)>,
 }
 
 fn curves<'a>(sweep: &Sweep<'a>, quantity: Quantity) -> Vec<Curve<'a>> {
     let curves = sweep.stores().into_iter().enumerate().map(|(index, store)| {
         let points = sweep.comparisons.iter().enumerate();
-        let means = points.filter_map(|(point, it)| Some((point, quantity.of(it.cell(store)?)?))).collect();
+        let means = points
+            .filter_map(|(point, it)| Some((point, it.cell(store)?.estimate(quantity.metric())?)))
+            .collect();
         Curve { index, store, means }
     });
     curves.filter(|curve| !curve.means.is_empty()).collect()
@@ -162,27 +161,23 @@ fn panel(sweep: &Sweep, quantity: Quantity, left: f64) -> Markup {
     }
 }
 
-/// Draws what fewer copies save over the sweep `saving`, and what they risk over the sweep `risk`.
-pub(crate) fn headline(experiment: &Experiment, saving: &Sweep, risk: &Sweep) -> Figure {
-    Figure {
-        id: format!("{}-headline", experiment.definition.name),
-        title: "Traffic and reliability, by the number of copies".into(),
-        caption: String::new(),
-        how: format!("Left: {} Right: {}", saving.setting.about, risk.setting.about),
-        height: PANEL_HEIGHT,
-        body: html! { (panel(saving, Quantity::Traffic, 0.0)) (panel(risk, Quantity::Finished, WIDTH / 2.0)) },
-    }
-}
-
-/// Draws the time and the traffic that each store adds at the points of `sweep`.
+/// Draws the traffic of each store at the points of `sweep`, beside its added time. If jobs fail, their share
+/// takes the place of the time.
 pub(super) fn costs(sweep: &Sweep) -> Option<Figure> {
-    let has_line = curves(sweep, Quantity::Time).iter().any(|curve| curve.means.len() > 1);
+    let left =
+        if sweep.cells().all(|cell| cell.always_finishes()) { Quantity::Time } else { Quantity::Finished };
+    let has_line = curves(sweep, left).iter().any(|curve| curve.means.len() > 1);
+    let points = [left, Quantity::Traffic].into_iter().flat_map(|quantity| {
+        sweep.cells().filter_map(move |cell| Datum::of_cell(cell, quantity.metric(), &sweep.setting.name))
+    });
+
     has_line.then(|| Figure {
         id: "sweep".into(),
-        title: "Time and traffic added".into(),
+        title: format!("Costs by {}", sweep.setting.name.to_lowercase()),
         caption: String::new(),
-        how: format!("{INTERVALS} Only finished jobs count."),
+        how: format!("{INTERVALS} Time and traffic are those of finished jobs."),
         height: PANEL_HEIGHT,
-        body: html! { (panel(sweep, Quantity::Time, 0.0)) (panel(sweep, Quantity::Traffic, WIDTH / 2.0)) },
+        body: html! { (panel(sweep, left, 0.0)) (panel(sweep, Quantity::Traffic, WIDTH / 2.0)) },
+        points: points.collect(),
     })
 }

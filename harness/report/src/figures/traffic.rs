@@ -11,14 +11,17 @@ use super::series::{Axis, Series};
 use super::{format_count, range_with};
 use crate::comparison::Sweep;
 use crate::draw::{Area, Figure, Key, LineStyle, Scale, bar, legend, line, n, text, tick_label, y_axis};
+use crate::points::Datum;
 use crate::reference::{PARAMETER_BYTES, Reference};
-use crate::study::Trial;
+use crate::study::{PlaneBytes, Trial};
 
 /// Panels per row.
 const COLUMNS: usize = 3;
 const PANEL: Area = Area { x: 32.0, y: 48.0, w: 205.0, h: 130.0 };
 /// Vertical distance between rows of panels.
 const ROW: f64 = 228.0;
+/// Panels whose bars are this many times as high as those of the lowest panel get a scale of their own.
+const TALL_FACTOR: u64 = 3;
 
 /// One bar: the median learning traffic and replication traffic at one value of the horizontal axis.
 #[derive(Debug, Clone, Copy)]
@@ -26,6 +29,8 @@ struct Bar {
     number: f64,
     learning: u64,
     replication: u64,
+    /// Handshakes and the first election, on both ports. The other two counts exclude them.
+    setup: u64,
     /// Lower bound of the traffic: the bytes needed to send the parameters to every worker in every round.
     floor: Option<u64>,
     n: usize,
@@ -35,7 +40,23 @@ struct Panel {
     label: String,
     class: String,
     bars: Vec<Bar>,
-    reference: bool,
+}
+
+impl Panel {
+    fn highest_bytes(&self) -> u64 {
+        self.bars.iter().map(|bar| bar.learning + bar.replication + bar.setup).max().unwrap_or(0)
+    }
+
+    fn points(&self) -> impl Iterator<Item = Datum> {
+        self.bars.iter().flat_map(|bar| {
+            let parts = [("learning", bar.learning), ("replication", bar.replication), ("set-up", bar.setup)];
+            parts.map(|(part, bytes)| Datum {
+                value: bytes as f64,
+                samples: bar.n,
+                ..Datum::new(&self.label, bar.number, part, "bytes")
+            })
+        })
+    }
 }
 
 pub(super) fn draw(sweep: &Sweep, reference: &Reference) -> Option<Figure> {
@@ -54,23 +75,27 @@ pub(super) fn draw(sweep: &Sweep, reference: &Reference) -> Option<Figure> {
     }
 
     let (body, height) = body(&panels, axis);
-    Some(Figure { id: "traffic".into(), title: "Bytes per port".into(), caption, how, height, body })
+    let points = panels.iter().flat_map(Panel::points).collect();
+    Some(Figure { id: "traffic".into(), title: "Bytes per port".into(), caption, how, height, body, points })
 }
 
 fn panel(series: &Series<'_>, axis: Axis) -> Panel {
     let bars = series.along(axis).filter_map(|(number, trials)| {
-        let bytes: Vec<(u64, u64)> = trials
-            .iter()
-            .filter_map(|trial| trial.plane_bytes().map(|bytes| (bytes.learning, bytes.replication)))
-            .collect();
-        let (learning, replication) = medians(&bytes)?;
-        Some(Bar { number, learning, replication, floor: floor_bytes(trials[0]), n: bytes.len() })
+        let bytes: Vec<PlaneBytes> = trials.iter().filter_map(|trial| trial.plane_bytes()).collect();
+        let median_of = |part: fn(&PlaneBytes) -> u64| median(&bytes.iter().map(part).collect::<Vec<_>>());
+        Some(Bar {
+            number,
+            learning: median_of(|bytes| bytes.learning)?,
+            replication: median_of(|bytes| bytes.replication)?,
+            setup: median_of(|bytes| bytes.setup)?,
+            floor: floor_bytes(trials[0]),
+            n: bytes.len(),
+        })
     });
     Panel {
         label: series.label.clone(),
         class: super::colour_of(series.backend).into(),
         bars: bars.collect(),
-        reference: false,
     }
 }
 
@@ -90,14 +115,9 @@ fn prototype(reference: &Reference) -> impl Iterator<Item = Panel> {
         let bars = version.bytes.iter().filter_map(|(workers, runs)| {
             let (learning, replication) = medians(runs)?;
             let floor = Some(workers * PARAMETER_BYTES);
-            Some(Bar { number: *workers as f64, learning, replication, floor, n: runs.len() })
+            Some(Bar { number: *workers as f64, learning, replication, setup: 0, floor, n: runs.len() })
         });
-        Panel {
-            label: version.label.to_owned(),
-            class: version.class.to_owned(),
-            bars: bars.collect(),
-            reference: true,
-        }
+        Panel { label: version.label.to_owned(), class: version.class.to_owned(), bars: bars.collect() }
     })
 }
 
@@ -124,7 +144,7 @@ fn caption(panels: &[Panel], axis: Axis) -> String {
     let learning =
         panels.iter().filter_map(|panel| panel.bars.last()).map(|bar| bar.learning).max().unwrap_or(0);
     format!(
-        "With {} {}, the replication port carries {}, including start-up; learning traffic is at most {}.",
+        "With {} {}, the replication port carries {}, without connection set-up; learning traffic is at most {}.",
         n(largest),
         axis.name(),
         range_with(&added, show_bytes, |least, greatest| format!("between {least} and {greatest}")),
@@ -152,10 +172,10 @@ fn how(panels: &[Panel], trials: &[&Trial]) -> String {
         " Includes traffic caused by faults."
     };
     format!(
-        "{source}, summed over all nodes and the whole trial. Grey: learning port; colour: replication \
-         port. The black tick marks one copy of the model per worker and round. All panels share a scale, \
-         except those of the re-measured prototype. Medians; {} per bar; trials with invalid counts \
-         are excluded.{faults}",
+        "{source}, summed over all nodes. Grey: learning port; colour: replication port; yellow: connection \
+         set-up, which is all traffic before the first round and is not part of the ratio. The black tick \
+         marks one copy of the model per worker and round. Panels with much more traffic have a scale of \
+         their own. Medians; {} per bar; trials with invalid counts are excluded.{faults}",
         format_count(counts, "trial")
     )
 }
@@ -163,6 +183,7 @@ fn how(panels: &[Panel], trials: &[&Trial]) -> String {
 fn body(panels: &[Panel], axis: Axis) -> (Markup, f64) {
     let keys = [
         (Key::Box("f-learning".into()), "learning port".to_owned()),
+        (Key::Box("f-setup".into()), "set-up".to_owned()),
         (
             Key::Line(LineStyle { stroke: "floor".into(), dot: "none".into() }),
             "workers x model size per round".to_owned(),
@@ -170,12 +191,12 @@ fn body(panels: &[Panel], axis: Axis) -> (Markup, f64) {
         (Key::Box("none".into()), "above each bar: replication / learning".to_owned()),
     ];
     let (legend, top) = legend(&keys, 0.0);
-    // The panels of the prototype by Dautov and Husom get a separate vertical scale. On a shared scale, the
-    // prototype's 50 MB would make all other bars too small to read.
-    let highest = |reference: bool| {
-        let panels = panels.iter().filter(|panel| panel.reference == reference);
-        let bytes = panels.flat_map(|panel| &panel.bars).map(|bar| bar.learning + bar.replication).max();
-        bytes.unwrap_or(1) as f64 / 1e6
+    // On a shared scale, the prototype's 50 MB would make all other bars too small to read.
+    let lowest = panels.iter().map(Panel::highest_bytes).min().unwrap_or(0);
+    let is_tall = |panel: &Panel| panel.highest_bytes() / TALL_FACTOR > lowest;
+    let highest = |like: &Panel| {
+        let alike = panels.iter().filter(|panel| is_tall(panel) == is_tall(like));
+        alike.map(Panel::highest_bytes).max().unwrap_or(1) as f64 / 1e6
     };
     let numbers: std::collections::BTreeSet<u64> =
         panels.iter().flat_map(|panel| &panel.bars).map(|bar| bar.number.to_bits()).collect();
@@ -188,7 +209,7 @@ fn body(panels: &[Panel], axis: Axis) -> (Markup, f64) {
                 y: top + PANEL.y + ROW * (index / COLUMNS) as f64,
                 ..PANEL
             };
-            (bars(panel, area, highest(panel.reference), &numbers, axis))
+            (bars(panel, area, highest(panel), &numbers, axis))
         }
     };
     (drawn, top + ROW * panels.len().div_ceil(COLUMNS) as f64)
@@ -214,10 +235,12 @@ fn bars(panel: &Panel, area: Area, highest: f64, numbers: &[f64], axis: Axis) ->
             @let hint = format!("{}, {}: learning {}, replication {}", panel.label, n(drawn.number), show_bytes(drawn.learning), show_bytes(drawn.replication));
             (bar(Area { x, y: low, w: width, h: area.bottom() - low }, "f-learning", &hint))
             (bar(Area { x, y: high, w: width, h: low - high }, &format!("f-{}", panel.class), &hint))
+            @let top = y.at(mb(drawn.learning + drawn.replication + drawn.setup));
+            (bar(Area { x, y: top, w: width, h: high - top }, "f-setup", &format!("set-up {}", show_bytes(drawn.setup))))
             @if let Some(floor) = drawn.floor {
                 (line((x - 1.5, y.at(mb(floor))), (x + width + 1.5, y.at(mb(floor))), "floor"))
             }
-            (text(x + width / 2.0, high - 4.0, "middle", "factor", &format_factor(drawn)))
+            (text(x + width / 2.0, top - 4.0, "middle", "factor", &format_factor(drawn)))
         }
     }
 }

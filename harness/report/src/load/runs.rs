@@ -52,7 +52,7 @@ pub(super) fn combine(folders: &[&Folder]) -> Result<Experiment, Usage> {
 
     let varied = varied_options(&runs);
     let unvaried = FAIRNESS.into_iter().filter(|option| !varied.contains(option));
-    let warnings = unvaried.filter_map(|option| unfairness(&runs, option)).collect();
+    let caveats = unvaried.filter_map(|option| unfairness(&runs, option)).collect();
 
     let mut trials = Vec::new();
     for Run { mut trial, options } in runs {
@@ -62,7 +62,8 @@ pub(super) fn combine(folders: &[&Folder]) -> Result<Experiment, Usage> {
     }
 
     let provenance = folders.iter().map(|folder| folder.provenance()).collect();
-    Ok(Experiment { definition: definition(&trials), provenance, trials, warnings, confirmed_links: None })
+    let definition = Definition { caveats, ..definition(&trials) };
+    Ok(Experiment { definition, provenance, trials, confirmed_links: None })
 }
 
 fn check_same_origin(folder: &Folder, first: &Folder) -> Result<(), Usage> {

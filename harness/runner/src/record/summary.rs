@@ -191,7 +191,7 @@ pub struct Summary {
     /// Time that all nodes spent on decoding messages and parameters, per acknowledged global checkpoint.
     pub decode_ns_per_checkpoint: Option<u64>,
     pub synthetic_data: bool,
-    /// Time from the moment when all nodes were ready to the end of the last round.
+    /// Time from the moment when all nodes were ready and one led, to the end of the last round.
     pub job_ns: Option<u64>,
     /// The part of `job_ns` for work that was done twice, because a fault of the aggregator interrupted a round.
     pub repeated_ns: u64,

@@ -312,11 +312,9 @@ impl Controller {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         let plan = &trial.plan;
-        let initial_members = plan.initial_members();
-        let newcomers = plan.newcomers();
         Ok(Self {
             cluster,
-            timeline: Timeline::new(&trial.faults, &trial.changes, &initial_members, &newcomers, plan.seed()),
+            timeline: Timeline::of(&trial),
             entries: BTreeMap::new(),
             replacing: BTreeMap::new(),
             spares: plan.spare_nodes().into(),

@@ -10,6 +10,7 @@ use rand_chacha::ChaCha8Rng;
 use replication::{Epoch, NodeId, StoreEvent};
 use runtime::control::{Impair, LinkLoss, NodeEvent};
 use schema::fault::{Change, Fault, Kind, When, Who};
+use schema::plan::{Places, Trial};
 use workloads::federated::Event;
 
 use super::active::ActiveFault;
@@ -17,6 +18,7 @@ use super::puts::Puts;
 
 /// Combined with the trial's seed, so that faults use other random numbers than the rest of the trial.
 const STREAM: u64 = u64::from_be_bytes(*b"faults  ");
+const MOMENTS_STREAM: u64 = u64::from_be_bytes(*b"moments ");
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
@@ -148,9 +150,19 @@ pub(crate) struct Timeline {
     /// How long the previous round took.
     round_ns: Option<u64>,
     rng: ChaCha8Rng,
+    /// Draws the moments of `random:N`. When that happens depends on the store, so a shared generator would give
+    /// each store other recurring faults.
+    moments: ChaCha8Rng,
 }
 
 impl Timeline {
+    pub(crate) fn of(Trial { plan, faults, changes, .. }: &Trial) -> Self {
+        let places = Places::of(plan);
+        let faults: Vec<Fault> = faults.iter().map(|fault| places.resolve_fault(*fault)).collect();
+        let changes: Vec<Change> = changes.iter().map(|change| places.resolve_change(*change)).collect();
+        Self::new(&faults, &changes, &plan.initial_members(), &plan.newcomers(), plan.seed())
+    }
+
     /// Creates a timeline that applies `faults` and `changes` to `nodes` in order. `newcomers` join in order.
     #[must_use]
     pub(crate) fn new(
@@ -184,6 +196,7 @@ impl Timeline {
             over: None,
             round_ns: None,
             rng: ChaCha8Rng::seed_from_u64(seed ^ STREAM),
+            moments: ChaCha8Rng::seed_from_u64(seed ^ MOMENTS_STREAM),
         }
     }
 
@@ -507,7 +520,7 @@ impl Timeline {
         let is_under_way = !in_progress.training.is_empty() && in_progress.unfinished_since_ns.is_none();
         match (planned.when(), self.round_ns) {
             (When::Random(from), Some(round_ns)) if in_progress.round >= from => {
-                let share: f64 = self.rng.random();
+                let share: f64 = self.moments.random();
                 self.lanes[lane].drawn_ns = Some(started_ns + (share * round_ns as f64) as u64);
                 self.is_due(lane, planned, now_ns)
             }

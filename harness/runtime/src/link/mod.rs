@@ -14,7 +14,7 @@ use replication::net::transport::channel::LinkSpec;
 use replication::net::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route, Trace};
 use schema::exit::Usage;
 use schema::link::{Link, Shape, Topology};
-use schema::plan::Plan;
+use schema::plan::{Places, Plan};
 
 use self::mesh::MeshRoutes;
 
@@ -53,12 +53,15 @@ pub struct Routes {
     /// The shared channel. With one, the interfaces have no queues, and only give the rate of each station.
     air: Option<Bottleneck>,
     paths: Paths,
+    /// Where each node is in `paths`.
+    places: Places,
 }
 
 impl Routes {
     /// Builds the link model of `plan`. Fails if a trace cannot be read.
     pub(crate) fn of(plan: &Plan) -> Result<Self, Usage> {
-        Self::new(&plan.link, plan.topology.as_ref(), plan.members.len(), plan.seed())
+        let routes = Self::new(&plan.link, plan.topology.as_ref(), plan.members.len(), plan.seed())?;
+        Ok(Self { places: Places::of(plan), ..routes })
     }
 
     /// Builds the link model for `nodes` nodes, and reads the bandwidth traces that `link` names. `seed`
@@ -84,7 +87,18 @@ impl Routes {
                 ))
             }
         };
-        Ok(Self { interfaces: interfaces.collect(), air: air(link), paths })
+        Ok(Self { interfaces: interfaces.collect(), air: air(link), paths, places: Places::default() })
+    }
+
+    /// Estimates how long `from` needs to send `bytes` to one of `peers` after another.
+    pub(crate) fn time_to_reach(&self, from: NodeId, peers: &[NodeId], bytes: u64) -> Duration {
+        let time_to = |peer: &NodeId| {
+            let route = self.link(from, *peer);
+            let bytes_per_s =
+                route.bottlenecks.iter().map(Bottleneck::mean_bytes_per_s).fold(f64::MAX, f64::min);
+            route.delay + Duration::from_secs_f64(bytes as f64 / bytes_per_s.max(1.0))
+        };
+        peers.iter().filter(|peer| **peer != from).map(time_to).sum()
     }
 }
 
@@ -129,10 +143,15 @@ fn between_stations(air: &Bottleneck, stations: &[Bottleneck]) -> Bottleneck {
 
 impl LinkModel for Routes {
     fn link(&self, from: NodeId, to: NodeId) -> Route {
+        let [source, target] = [from, to].map(|node| self.places.place_of(node).0 as usize - 1);
         let [from, to] = [from, to].map(|node| node.0 as usize - 1);
         let delay = match &self.paths {
-            Paths::Mesh(mesh) => return mesh.route(from, to),
-            Paths::RoundTripsUs(times) => Duration::from_micros(times[from][to]) / 2,
+            Paths::Mesh(mesh) => {
+                let mut route = mesh.route(source, target);
+                route.relays.iter_mut().for_each(|relay| *relay = self.places.node_at(*relay));
+                return route;
+            }
+            Paths::RoundTripsUs(times) => Duration::from_micros(times[source][target]) / 2,
             Paths::Direct => Duration::ZERO,
         };
         let ends = [&self.interfaces[from][0], &self.interfaces[to][1]];

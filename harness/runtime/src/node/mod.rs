@@ -3,7 +3,9 @@
 //!
 //! Commands arrive on a channel and events leave through an [`Outbox`], so this module handles no streams.
 
+mod ideal;
 mod links;
+mod oracle;
 pub mod simulated;
 mod system;
 
@@ -106,6 +108,7 @@ fn store_of(start: &Start, local: Option<&LocalSystem>) -> StoreConfig {
     store.settings.common.exchange = plan.exchange();
     // Any other policy chooses the aggregator itself.
     store.settings.common.ignore_links |= plan.job().is_some_and(|job| job.policy != Policy::First);
+    store.settings.common.ignore_links |= plan.backend.description().is_ideal;
     if let Some((system, local)) = plan.system().zip(local) {
         store.settings.options = External { system: system.clone(), host: Some(local.host.clone()) }.into();
         return store.retaining(1);

@@ -19,6 +19,7 @@ use schema::exit::Usage;
 use schema::plan::Plan;
 use workloads::federated::{PooledModels, SizedLearner};
 
+use super::oracle::Oracle;
 use crate::control::{Impair, Start};
 use crate::link::{Routes, link_spec};
 
@@ -38,6 +39,7 @@ pub struct Simulation {
     liveness: SimulatedLiveness,
     stores: Arc<Mutex<BTreeMap<NodeId, AnyStore>>>,
     disks: Arc<Mutex<BTreeMap<NodeId, SimulatedDisk>>>,
+    oracle: Arc<Mutex<Oracle>>,
     /// The models of the job, if they are large.
     pub(crate) models: Option<PooledModels>,
 }
@@ -70,12 +72,21 @@ impl Simulation {
             network.set_routes(routes.clone());
         }
 
+        // Ranking takes quadratic time, and only the ideal store needs it.
+        let mut ranked = Vec::new();
+        if plan.backend.description().is_ideal {
+            ranked = plan.nodes();
+            ranked.sort_by_cached_key(|node| routes.time_to_reach(*node, &plan.initial_members(), most));
+        }
+        let oracle = Oracle::new(ranked, plan.initial_members().into_iter().collect());
+
         let simulation = Self {
             learning,
             replication,
             liveness: SimulatedLiveness::default(),
             stores: Arc::default(),
             disks: Arc::default(),
+            oracle: Arc::new(Mutex::new(oracle)),
             models: plan.job().and_then(SizedLearner::pooled_models),
         };
         CURRENT.set(Some(simulation.clone()));
@@ -108,6 +119,13 @@ impl Simulation {
         };
         self.planes().for_each(|plane| plane.set_faults(node, faults.clone()));
         self.replication.set_byzantine(node, impair.byzantine, falsify);
+
+        let lost = impair.losses.iter().filter(|loss| loss.share >= 1.0);
+        self.oracle().set_unreachable(node, lost.map(|loss| loss.to).collect());
+    }
+
+    pub(super) fn oracle(&self) -> MutexGuard<'_, Oracle> {
+        self.oracle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers a node's store, so that its tasks can be stopped when the node crashes.
@@ -130,6 +148,7 @@ impl Simulation {
         self.learning.crash(node);
         self.replication.crash(node);
         self.liveness.crash(node);
+        self.oracle().stopped(node);
         if let Some(store) = self.stores().remove(&node) {
             tokio::spawn(async move { store.close().await });
         }
@@ -138,10 +157,12 @@ impl Simulation {
     /// Holds back traffic to and from `node` until it resumes.
     pub fn pause(&self, node: NodeId) {
         self.planes().for_each(|plane| plane.pause(node));
+        self.oracle().stopped(node);
     }
 
     pub fn resume(&self, node: NodeId) {
         self.planes().for_each(|plane| plane.resume(node));
+        self.oracle().started(node);
     }
 
     fn planes(&self) -> impl Iterator<Item = &ChannelNetwork> {

@@ -24,6 +24,7 @@ pub(crate) async fn run(
     mut commands: mpsc::Receiver<Command>,
 ) -> anyhow::Result<()> {
     let job = start.plan.job().context("the plan is for another workload")?;
+    replication::checkpoint::allow_parameter_bytes(job.parameter_bytes);
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
     node.await_peers(&start).await;
     let participant = participant(&node, &start, job, &outbox).await?;

@@ -6,23 +6,30 @@ use std::fmt::Display;
 use std::ops::Not;
 
 use replication::store::backend::backends;
-use replication::support::duration::parse_range_ns;
 use serde::{Deserialize, Serialize};
 
+use super::headline::{Headline, Metric, PLACEHOLDER, Question};
 use super::setting::{Options, Point, Setting, Store, show_value, values_of};
 use super::trial::TrialOutcome;
 use crate::exit::Usage;
 use crate::plan::workload::flower::check_recordable;
-use crate::units::{Bare, exact_ms, parse_ns};
 
 /// Maximum number of trials in an experiment.
 const MAX_TRIALS: u64 = 20_000;
 /// Maximum length of an experiment's name, which becomes that of a folder.
 const MAX_NAME_BYTES: usize = 100;
-/// The common options that a backend without replication refuses.
-const REPLICATION_OPTIONS: [&str; 7] =
-    ["payload", "delivery", "fan-out", "compression", "fast-failover", "voter-grace", "min-voters"];
-/// The options that inject faults, which the baseline does not get.
+/// The common options that mean nothing to a baseline.
+const REPLICATION_OPTIONS: [&str; 8] = [
+    "payload",
+    "delivery",
+    "fan-out",
+    "compression",
+    "fast-failover",
+    "voter-grace",
+    "min-voters",
+    "suitability",
+];
+/// The options that inject faults, which a baseline without failover does not get.
 const FAULT_OPTIONS: [&str; 4] = ["fault", "member", "availability", "availability-speed"];
 
 /// What an experiment runs, and what its report shows.
@@ -32,6 +39,9 @@ pub struct Definition {
     /// Also the name of the results folder: letters, digits, `-` and `_`.
     pub name: String,
     pub about: String,
+    /// How the stores are not alike. Reports show these above the results.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub caveats: Vec<String>,
     /// Seed of the first repetition. Each further one adds 1.
     pub seed: u64,
     pub repetitions: u64,
@@ -40,6 +50,9 @@ pub struct Definition {
     /// Whether a job that does not finish is an ordinary result, rather than a failure of the experiment.
     #[serde(skip_serializing_if = "Not::not")]
     pub expect_failures: bool,
+    /// Whether the report ranks the stores.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub rank: bool,
     /// The metrics of the overview table. If empty, the report chooses them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub show: Vec<Metric>,
@@ -53,47 +66,6 @@ pub struct Definition {
     pub overrides: Options,
     pub stores: Vec<Store>,
     pub settings: Vec<Setting>,
-}
-
-/// A quantity that a report computes from the trials of a cell.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Metric {
-    TimeAdded,
-    Round,
-    Put,
-    Unsafe,
-    Retrained,
-    Detection,
-    Recovery,
-    Accuracy,
-    Requests,
-    LatencyP50,
-    LatencyP99,
-    LongestGap,
-    TrafficShare,
-    BytesPerRound,
-    IdleBytes,
-    BytesPerCheckpoint,
-    BytesPerFailure,
-    BusiestNode,
-    Memory,
-    AppMemory,
-    Disk,
-}
-
-/// The comparison that opens a report: what a store with fewer copies saves, and what it risks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Headline {
-    /// Name of the store with a copy on every node.
-    pub all_copies: String,
-    /// Name of the store with fewer copies.
-    pub few_copies: String,
-    /// Name of the sweep over which their traffic is compared.
-    pub traffic: String,
-    /// Name of the sweep over which their finished jobs are compared.
-    pub reliability: String,
 }
 
 /// Results of the whole experiment that reports leave out, each with the reason that they show instead.
@@ -118,10 +90,12 @@ impl Default for Definition {
         Self {
             name: String::new(),
             about: String::new(),
+            caveats: Vec::new(),
             seed: 1,
             repetitions: 1,
             details: true,
             expect_failures: false,
+            rank: false,
             show: Vec::new(),
             headline: None,
             withdrawn: Withdrawn::default(),
@@ -223,8 +197,10 @@ impl Definition {
             return Err(Usage::option("vary", option, "an empty list", "name a value, or leave it out"));
         }
 
-        let points = self.settings.iter().map(Setting::point_count).fold(0, u64::saturating_add);
-        match points.saturating_mul(self.stores.len() as u64).saturating_mul(self.repetitions) {
+        let trials = self.settings.iter().map(|it| it.point_count().saturating_mul(self.repetitions_of(it)));
+        let per_store =
+            if trials.clone().any(|count| count == 0) { 0 } else { trials.fold(0, u64::saturating_add) };
+        match per_store.saturating_mul(self.stores.len() as u64) {
             0 => Err(Usage("nothing would be run; give at least one store, setting and repetition".into())),
             1..=MAX_TRIALS => Ok(()),
             _ => Err(Usage(format!("more than {MAX_TRIALS} trials; split the experiment"))),
@@ -233,17 +209,46 @@ impl Definition {
 
     fn check_names(&self) -> Result<(), Usage> {
         let stores = unique("store", self.stores.iter().map(|store| store.name.clone()))?;
-        let settings = unique("setting", self.settings.iter().map(|setting| setting.name.clone()))?;
+        unique("setting", self.settings.iter().map(|setting| setting.name.clone()))?;
 
         for setting in &self.settings {
             unique("point", setting.all_points().iter().map(|point| setting.label(point)))?;
             check_known("store", &setting.stores, &stores)?;
         }
-        if let Some(headline) = &self.headline {
-            check_known("store", [&headline.all_copies, &headline.few_copies], &stores)?;
-            check_known("setting", [&headline.traffic, &headline.reliability], &settings)?;
+        self.check_headline()
+    }
+
+    /// Checks that the headline refers only to stores and points that exist.
+    pub(super) fn check_headline(&self) -> Result<(), Usage> {
+        let Some(headline) = &self.headline else { return Ok(()) };
+        let stores = self.stores.iter().map(|store| store.name.clone()).collect();
+        let settings = self.settings.iter().map(|setting| setting.name.clone()).collect();
+        let points = self.cells().iter().map(|cell| cell.setting.label(&cell.point)).collect();
+
+        for Question { answer, numbers, .. } in &headline.questions {
+            if answer.matches(PLACEHOLDER).count() != numbers.len() {
+                return Err(Usage(format!("answer {answer:?}: write one {PLACEHOLDER} for each number")));
+            }
+            for number in numbers {
+                check_known("store", number.against.iter().chain([&number.store]), &stores)?;
+                check_known("point", [&number.at], &points)?;
+            }
         }
-        Ok(())
+        check_known("store", &headline.stores, &stores)?;
+        check_known("setting", &headline.figure, &settings)?;
+        check_known("point", headline.columns.iter().map(|column| &column.at), &points)
+    }
+
+    /// Returns the number of trials of each cell of `setting`.
+    #[must_use]
+    pub fn repetitions_of(&self, setting: &Setting) -> u64 {
+        setting.repetitions.unwrap_or(self.repetitions)
+    }
+
+    /// Returns the number of trials of the whole experiment.
+    #[must_use]
+    pub fn trial_count(&self) -> u64 {
+        self.cells().iter().map(|cell| self.repetitions_of(cell.setting)).sum()
     }
 
     /// Returns whether the experiment can succeed although a trial has this outcome.
@@ -256,7 +261,7 @@ impl Definition {
         }
     }
 
-    /// Returns the store that the others' costs are relative to.
+    /// Returns the store that the others' added time is relative to.
     #[must_use]
     pub fn baseline(&self) -> Option<&Store> {
         self.stores.iter().find(|store| store.baseline)
@@ -287,13 +292,6 @@ impl Definition {
         if store.baseline {
             adapt_to_baseline(&mut options, store);
         }
-        if let Some(factor) = setting.timeout_factor {
-            scale_election_timeout(&mut options, factor);
-            let specific = [&setting.options, &point.options, &self.overrides];
-            if !specific.iter().any(|table| table.contains_key("heartbeat")) {
-                scale_heartbeat(&mut options, factor);
-            }
-        }
         options
     }
 }
@@ -316,10 +314,8 @@ impl Cell<'_> {
     }
 }
 
-/// Removes the faults from `options`, and whatever is meant for the stores that are compared with `baseline`.
+/// Removes whatever is meant for the stores that are compared with `baseline` from `options`.
 fn adapt_to_baseline(options: &mut Options, baseline: &Store) {
-    options.retain(|option, _| !FAULT_OPTIONS.contains(&option));
-
     let Some(backend) = baseline.options.get("backend") else { return };
     options.insert("backend".into(), backend.clone());
 
@@ -327,8 +323,9 @@ fn adapt_to_baseline(options: &mut Options, baseline: &Store) {
     let Some(own) = descriptions().find(|it| backend.as_str() == Some(it.name)) else { return };
     let mut refused: Vec<&str> = descriptions().flat_map(|it| it.flags).map(|flag| flag.name).collect();
     refused.retain(|name| own.flags.iter().all(|flag| flag.name != *name));
+    refused.extend(REPLICATION_OPTIONS);
     if !own.elects {
-        refused.extend(REPLICATION_OPTIONS);
+        refused.extend(FAULT_OPTIONS);
     }
     options.retain(|option, _| baseline.options.contains_key(option) || !refused.contains(&option));
 }
@@ -338,25 +335,6 @@ fn takes_part(store: &Store, setting: &Setting, options: &Options) -> bool {
     // Compare text, because the values of `--set` have no type.
     let has = |(option, value): (&String, _)| options.get(option).map(show_value) == Some(show_value(value));
     is_selected && !store.skip.iter().any(has)
-}
-
-/// Leaves an invalid value unchanged, so that validation reports it as the user wrote it.
-fn scale_election_timeout(options: &mut Options, factor: u64) {
-    if let Some(value) = options.get_mut("election-timeout")
-        && let Ok(range_ns) = parse_range_ns(&show_value(value))
-    {
-        let low = exact_ms(range_ns.start.saturating_mul(factor));
-        let high = exact_ms(range_ns.end.saturating_mul(factor));
-        *value = format!("{low}-{high}").into();
-    }
-}
-
-fn scale_heartbeat(options: &mut Options, factor: u64) {
-    if let Some(value) = options.get_mut("heartbeat")
-        && let Ok(interval_ns) = parse_ns(&show_value(value), Bare::Milliseconds)
-    {
-        *value = exact_ms(interval_ns.saturating_mul(factor)).into();
-    }
 }
 
 fn unique(kind: &str, names: impl Iterator<Item = String>) -> Result<BTreeSet<String>, Usage> {

@@ -4,13 +4,15 @@
 //! a sweep. One store at one point is a *cell*, and one run of a cell is a *trial*.
 
 mod definition;
+mod headline;
 mod overrides;
 mod setting;
 #[cfg(test)]
 mod tests;
 mod trial;
 
-pub use definition::{Cell, Definition, Headline, Metric, Withdrawn};
+pub use definition::{Cell, Definition, Withdrawn};
+pub use headline::{Column, Headline, Metric, Number, PLACEHOLDER, Question};
 pub use setting::{Options, Point, Setting, Store, show_value, values_of};
 pub use trial::{TrialOutcome, TrialRow};
 

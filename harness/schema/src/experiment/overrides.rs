@@ -24,13 +24,23 @@ impl Definition {
                 setting.vary.insert(option.into(), values.clone());
             }
         }
+
+        // Its sentences describe the job as it was.
+        self.headline = None;
+    }
+
+    /// Gives every setting this number of repetitions.
+    pub fn set_repetitions(&mut self, repetitions: u64) {
+        self.repetitions = repetitions;
+        for setting in &mut self.settings {
+            setting.repetitions = None;
+        }
     }
 
     fn replace_stores(&mut self, backends: &[Value]) {
         self.stores.retain(|store| store.baseline);
         self.stores.extend(backends.iter().map(|backend| Store::of_backend(&show_value(backend))));
 
-        self.headline = None;
         for setting in &mut self.settings {
             setting.stores.clear();
         }
@@ -55,7 +65,9 @@ impl Definition {
 
         let is_named = |setting: &str| names.iter().any(|name| setting.eq_ignore_ascii_case(name));
         self.settings.retain(|setting| is_named(&setting.name));
-        self.headline.take_if(|headline| !is_named(&headline.traffic) || !is_named(&headline.reliability));
+        if self.check_headline().is_err() {
+            self.headline = None;
+        }
         Ok(())
     }
 }

@@ -34,7 +34,7 @@ pub struct Store {
     pub name: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub about: String,
-    /// Whether the other stores' costs are relative to this one. It runs in every setting, without the faults.
+    /// Whether the other stores' added time is relative to this one. It runs in every setting.
     #[serde(skip_serializing_if = "Not::not")]
     pub baseline: bool,
     pub options: Options,
@@ -65,8 +65,8 @@ pub struct Setting {
     /// Names of the stores that run here; all if empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stores: Vec<String>,
-    /// Multiplies each store's `election-timeout`, and the `heartbeat` unless this setting has its own.
-    pub timeout_factor: Option<u64>,
+    /// Replaces the `repetitions` of the experiment.
+    pub repetitions: Option<u64>,
     /// Whether trials in network namespaces may run at the same time, because they mostly wait.
     #[serde(skip_serializing_if = "Not::not")]
     pub parallel: bool,

@@ -6,7 +6,7 @@ const TEXT: &str = r#"
     name = "x"
     options = { rounds = 2, heartbeat = "100ms", election-timeout = "1-2s" }
     stores = [
-        { name = "none", baseline = true },
+        { name = "none", baseline = true, options = { backend = "none" } },
         { name = "a", options = { rounds = 3 } },
         { name = "b", skip = { nodes = 3 } },
     ]
@@ -20,7 +20,7 @@ const TEXT: &str = r#"
     name = "Slow"
     like = "Nodes"
     stores = ["a"]
-    timeout_factor = 4
+    repetitions = 4
 "#;
 
 fn example() -> Definition {
@@ -45,7 +45,7 @@ fn stores_run_at_every_point_that_selects_them() {
 }
 
 #[test]
-fn options_are_inherited_but_the_baseline_has_no_faults() {
+fn options_are_inherited_but_a_baseline_without_failover_has_no_faults() {
     let definition = example();
     assert_eq!(option(&definition, "Slow, a", "fault").unwrap(), "kill@aggregator,round:1");
     assert_eq!(option(&definition, "Slow, a", "rounds").unwrap(), "3");
@@ -54,13 +54,12 @@ fn options_are_inherited_but_the_baseline_has_no_faults() {
 }
 
 #[test]
-fn the_heartbeat_grows_with_the_timeouts_unless_it_is_given() {
+fn a_setting_has_its_own_repetitions_unless_the_command_line_gives_them() {
     let mut definition = example();
-    assert_eq!(option(&definition, "Slow, a", "election-timeout").unwrap(), "4000ms-8000ms");
-    assert_eq!(option(&definition, "Slow, a", "heartbeat").unwrap(), "400ms");
+    assert_eq!(definition.trial_count(), 5 + 2 * 4);
 
-    definition.set("heartbeat", vec!["300ms".into()]);
-    assert_eq!(option(&definition, "Slow, a", "heartbeat").unwrap(), "300ms");
+    definition.set_repetitions(2);
+    assert_eq!(definition.trial_count(), 7 * 2);
 }
 
 #[test]
@@ -102,6 +101,7 @@ fn mistakes_are_named_with_their_file() {
         ("\"x\"", "\"a/b\"", "not a valid folder name"),
         ("\"x\"", "\"x\"\nrepetitions = 0", "nothing would be run"),
         ("\"x\"", "\"x\"\nrepetitions = 9999", "more than 20000 trials"),
+        ("\"x\"", "\"x\"\nheadline.figure = ['Fast']", "no setting is named \"Fast\""),
         ("vary", "varies", "line 13: unknown field `varies`"),
         ("[3, 5] }", "[3, 5] }\npoints = [{ name = 'p', options = { nodes = 4 } }]", "sets it too"),
         ("[3, 5]", "[]", "vary nodes: an empty list"),

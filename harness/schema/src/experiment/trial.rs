@@ -56,7 +56,7 @@ pub struct TrialRow {
     pub faults_injected: Option<u64>,
     /// Acknowledged checkpoints that the job continued without.
     pub checkpoints_lost: Option<u64>,
-    /// From all nodes being ready to the end of the last round.
+    /// From all nodes being ready and one leading, to the end of the last round.
     pub job_ns: Option<u64>,
     /// The part of `job_ns` spent on interrupted rounds.
     pub repeated_ns: Option<u64>,

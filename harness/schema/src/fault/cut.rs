@@ -26,6 +26,12 @@ impl CutLinks {
         self.links().any(|link| link == [a, b] || link == [b, a])
     }
 
+    /// Returns these links with each end replaced by `rename(end)`.
+    pub(crate) fn map(self, rename: impl Fn(NodeId) -> NodeId) -> Self {
+        let end = |end: u16| if end == 0 { 0 } else { rename(NodeId(end.into())).0 as u16 };
+        Self(self.0.map(|(a, b)| (end(a), end(b))))
+    }
+
     /// Returns the nodes at both ends of each cut link. A node may occur more than once.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.links().flatten()

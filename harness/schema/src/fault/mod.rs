@@ -29,6 +29,7 @@ use std::time::Duration;
 pub use change::Change;
 pub use cut::CutLinks;
 use replication::NodeId;
+use replication::support::duration::parse_duration_up_to;
 use serde::{Deserialize, Serialize};
 
 use crate::units::{Bare, exact_ms, nanoseconds, parse_duration};
@@ -84,6 +85,9 @@ pub enum Kind {
 /// The longest delay that a `delay` fault may add. With a longer delay, the other nodes would consider the
 /// node dead.
 const MAX_DELAY: Duration = Duration::from_secs(5);
+
+/// The latest `time:` and the longest `after:`. Availability traces can span more than a year.
+const MAX_TIME: Duration = Duration::from_secs(730 * 24 * 3600);
 
 /// Default delay between a kill and the restart.
 const DEFAULT_AFTER_NS: u64 = 1_000_000_000;
@@ -361,7 +365,7 @@ impl FromStr for When {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if let Some(time) = text.strip_prefix("time:") {
-            return Ok(Self::Time(nanoseconds(parse_duration(time, Bare::Seconds)?)));
+            return Ok(Self::Time(nanoseconds(parse_duration_up_to(time, Bare::Seconds, MAX_TIME)?)));
         }
         if let Some((name @ ("every" | "poisson"), interval)) = text.split_once(':') {
             return match (name, nanoseconds(parse_duration(interval, Bare::Seconds)?)) {
@@ -408,7 +412,7 @@ impl FromStr for Fault {
                 else {
                     return Err("'after:' applies only to restart, wipe and power-cycle; remove it".into());
                 };
-                *after_ns = nanoseconds(parse_duration(after, Bare::Seconds)?);
+                *after_ns = nanoseconds(parse_duration_up_to(after, Bare::Seconds, MAX_TIME)?);
                 continue;
             }
             let lasts = part.strip_prefix("for:").ok_or(form)?;

@@ -10,10 +10,10 @@ use std::path::Path;
 use replication::NodeId;
 use serde::Deserialize;
 
-use super::{Change, Fault, Kind, When, Who};
+use super::{Change, Fault, Kind, MAX_TIME, When, Who};
 use crate::exit::Usage;
 use crate::link::{line_of, read_input};
-use crate::units::{MAX_DURATION, nanoseconds};
+use crate::units::nanoseconds;
 
 /// The name of the built-in example trace, which is synthetic.
 pub const BUILT_IN: &str = "spot";
@@ -50,7 +50,6 @@ pub struct Replay {
 impl Replay {
     /// Reads a trace, to be replayed `speed` times as fast as it was recorded. If `nodes` is given, only that
     /// many of the trace's machines take part at a time. The replay starts when enough machines have arrived.
-    /// Events more than [`MAX_DURATION`] later are left out.
     ///
     /// # Errors
     /// If the input is invalid. The error gives the line number and the problem.
@@ -97,9 +96,10 @@ impl Replay {
         };
         for event in later {
             let at_s = (event.at_s - start_s) / speed;
-            if at_s <= MAX_DURATION.as_secs_f64() {
-                replayer.apply(event, nanoseconds(std::time::Duration::from_millis((at_s * 1e3) as u64)));
+            if at_s > MAX_TIME.as_secs_f64() {
+                return Err("its replay takes more than two years; raise --availability-speed".into());
             }
+            replayer.apply(event, nanoseconds(std::time::Duration::from_millis((at_s * 1e3) as u64)));
         }
         Ok(replayer.replay)
     }
@@ -358,5 +358,14 @@ mod tests {
         fn any_text_is_a_replay_or_refused(text in "([0-9]{1,2},(add|remove),[a-d]\n){0,12}", nodes in 0..5_u64) {
             let _ = (Replay::parse(&text, None, 1.0), Replay::parse(&text, Some(nodes), 0.5));
         }
+    }
+
+    #[test]
+    fn events_after_the_first_day_are_replayed_and_can_be_read_back() {
+        let trace = "0,add,a\n0,add,b\n0,add,c\n90000000,remove,a\n270000000,add,d\n";
+        let faults = Replay::parse(trace, None, 1.0).unwrap().faults;
+        assert_eq!(faults, ["wipe@node:1,time:25h,after:50h".parse().unwrap()]);
+        assert_eq!(faults[0].to_string().parse(), Ok(faults[0]));
+        assert!(Replay::parse(trace, None, 0.001).unwrap_err().contains("--availability-speed"));
     }
 }

@@ -6,6 +6,7 @@
 mod estimate;
 mod file;
 pub mod options;
+mod places;
 mod system;
 mod trial;
 mod validate;
@@ -16,6 +17,7 @@ use std::path::PathBuf;
 
 use clap::ValueEnum;
 use external::{External, System};
+pub use places::Places;
 use replication::store::settings::{Description, Membership, QuorumRule, Shortfall, StorageMedium};
 use replication::{Exchange, NodeId, Settings};
 use serde::{Deserialize, Serialize};
@@ -163,6 +165,9 @@ pub struct Plan {
     /// if all pairs have the same conditions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub topology: Option<Topology>,
+    /// Whether the seed assigns the initial members to their [`Places`].
+    #[serde(default)]
+    pub shuffle_ids: bool,
     pub capture: CaptureMode,
     /// Location of the on-disk stores; `None` keeps them in memory.
     pub disk: Option<DiskStore>,

@@ -106,6 +106,10 @@ impl Trial {
     fn validate_simulated(&self) -> Result<(), Usage> {
         let plan = &self.plan;
         if plan.placement != PlacementKind::Simulated {
+            if plan.backend.description().is_ideal {
+                let remedy = "simulate the job, or use --backend none";
+                return Err(Usage::option("--backend", plan.server(), "it can only be simulated", remedy));
+            }
             return Ok(());
         }
         let refuse = |option: &str, value: &dyn std::fmt::Display, problem: &str, remedy: &str| {

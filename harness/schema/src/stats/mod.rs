@@ -1,6 +1,8 @@
-//! Deterministic statistics of integer samples: medians and confidence intervals.
+//! Deterministic statistics: medians, means and their confidence intervals.
 
 pub mod availability;
 mod bootstrap;
+mod interval;
 
 pub use bootstrap::{Estimate, Ratio, estimate, median, quantile, ratio};
+pub use interval::Interval;

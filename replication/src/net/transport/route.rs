@@ -69,7 +69,8 @@ impl Bottleneck {
     }
 
     /// Returns the rate that a route gets from this bottleneck if nothing else uses it.
-    pub(super) fn mean_bytes_per_s(&self) -> f64 {
+    #[must_use]
+    pub fn mean_bytes_per_s(&self) -> f64 {
         self.capacity.mean_bytes_per_s() as f64 / self.transmissions
     }
 }

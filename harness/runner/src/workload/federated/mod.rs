@@ -65,6 +65,8 @@ pub(crate) struct Federated {
     completed: Option<Duration>,
     /// When all nodes were ready.
     started: Option<Instant>,
+    /// When the first aggregator took up the job.
+    first_led: Option<Instant>,
     /// When the last round ended.
     ended: Option<Instant>,
     /// The traffic totals after each round that finished before the first fault.
@@ -140,6 +142,7 @@ impl Workload for Federated {
             synthetic_data: self.job.data.is_none() && self.job.engine != EngineKind::None,
             job_ns: self
                 .started
+                .max(self.first_led)
                 .zip(self.ended)
                 .map(|(began, ended)| nanoseconds(ended.saturating_duration_since(began))),
             repeated_ns: run.failovers.repeated_ns(),
@@ -193,6 +196,7 @@ impl Federated {
             aggregators: 0,
             completed: None,
             started: None,
+            first_led: None,
             ended: None,
             round_ends: Vec::new(),
             awaited_totals: None,
@@ -273,6 +277,7 @@ impl Federated {
                 run.ask_all();
             }
             NodeEvent::Federated(Event::Restored { epoch, from, digest }) => {
+                self.first_led.get_or_insert_with(Instant::now);
                 // Fail the run if the restored model is really that of another round. Check this only with
                 // Byzantine nodes, because otherwise two rounds just happened to produce the same model.
                 if let Some(id) = from.filter(|_| has_byzantine_nodes(run))

@@ -34,8 +34,7 @@ pub static OPTIONS: OptionTable<Config> = OptionTable {
         OptionSpec {
             name: "parameter-bytes",
             syntax: Syntax::Value("SIZE"),
-            about: "Size of the model with --engine none, such as 45MB: a multiple of 4, up to 256MiB, or \
-                    16GiB in a simulation",
+            about: "Size of the model with --engine none, such as 45MB: a multiple of 4, up to 16GiB",
             set: |job, text| parse_bytes(text).map(|value| job.parameter_bytes = value),
             get: |job| one(job.parameter_bytes),
         },

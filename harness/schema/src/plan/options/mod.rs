@@ -72,6 +72,7 @@ impl Trial {
 
         options.extend(plan.link.to_option().map(|link| argument("link", link)));
         options.extend(plan.topology.as_ref().map(|topology| argument("topology", &topology.source)));
+        options.extend(plan.shuffle_ids.then_some(("shuffle-ids", None)));
         options.push(argument("capture", word(plan.capture)));
         options.push(argument("learning-port", plan.learning_port));
         options.push(argument("replication-port", plan.replication_port));

@@ -11,8 +11,8 @@ use crate::exit::Usage;
 use crate::plan::{MAX_ROUNDS, PlacementKind, Plan, TEST_EXAMPLES, TRAIN_EXAMPLES, Trial, estimate};
 use crate::units::NS_PER_MS;
 
-/// Limit on the model of a simulation, which keeps one copy of it in memory.
-const MAX_SIMULATED_PARAMETER_BYTES: u64 = 16 << 30;
+/// Limit on a model that is not trained. The machine's memory may allow less.
+const MAX_MODEL_BYTES: u64 = 16 << 30;
 /// Estimated time to train on one sample (forward and backward pass) on one core.
 const EXAMPLE_NS: f64 = 140_000.0;
 /// Estimated total throughput between nodes that run on the same machine. It is used to predict the duration
@@ -122,15 +122,13 @@ fn check_size(job: &Config, plan: &Plan) -> Result<(), Usage> {
         return Err(Usage::option("--data", data.display(), "not used with --engine none", remedy));
     }
 
-    // An inline checkpoint is a single message, whose limit also applies in a simulation.
+    // An inline checkpoint is a single message.
     let is_inline = plan.backend.common.payload == Payload::Inline && plan.backend.description().elects;
-    let is_shared = plan.placement == PlacementKind::Simulated && !is_inline;
-    let most = if is_shared { MAX_SIMULATED_PARAMETER_BYTES } else { MAX_PARAMETER_BYTES };
+    let most = if is_inline { MAX_PARAMETER_BYTES } else { MAX_MODEL_BYTES };
     if !bytes.is_multiple_of(4) || bytes == 0 || bytes > most {
         let problem = format!("not a multiple of 4 from 4 to {most}");
-        let is_limited_by_payload = plan.placement == PlacementKind::Simulated && !is_shared && bytes > most;
         let remedy =
-            if is_limited_by_payload { "use --payload digest" } else { "use for example 64kB or 45MB" };
+            if is_inline && bytes > most { "use --payload digest" } else { "use for example 64kB or 45MB" };
         return refuse(&problem, remedy);
     }
     Ok(())

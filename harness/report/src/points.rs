@@ -1,0 +1,78 @@
+//! The CSV files of a report: the points of each figure, and the values of all tables.
+
+use schema::experiment::Metric;
+use serde::Serialize;
+
+use crate::comparison::{Cell, Sweep};
+use crate::metric::{PERFORMANCE, RESOURCES, describe};
+use crate::study::Study;
+
+/// A row of a report's CSV file.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Datum {
+    pub(crate) series: String,
+    /// The value on the horizontal axis, or the name of a point.
+    pub(crate) at: String,
+    pub(crate) quantity: String,
+    pub(crate) unit: &'static str,
+    pub(crate) value: f64,
+    /// The lower bound of the 95 % confidence interval.
+    pub(crate) low: Option<f64>,
+    pub(crate) high: Option<f64>,
+    pub(crate) samples: usize,
+}
+
+impl Datum {
+    /// Returns a row without a value.
+    pub(crate) fn new(series: &str, at: impl ToString, quantity: &str, unit: &'static str) -> Self {
+        Self { series: series.into(), at: at.to_string(), quantity: quantity.into(), unit, ..Self::default() }
+    }
+
+    /// Returns the row of `metric` in a cell of the setting `setting`, if it was measured.
+    pub(crate) fn of_cell(cell: &Cell, metric: Metric, setting: &str) -> Option<Self> {
+        let description = describe(metric);
+        let estimate = cell.estimate(metric)?;
+        let (low, high) = estimate.bounds().unzip();
+        let labels =
+            Self::new(cell.store, point_of(cell, setting), description.name, description.unit.name());
+        Some(Self { value: estimate.value, low, high, samples: estimate.samples, ..labels })
+    }
+}
+
+fn point_of(cell: &Cell, setting: &str) -> String {
+    match cell.trials[0].row.point.as_str() {
+        "" => setting.into(),
+        point => format!("{setting}: {point}"),
+    }
+}
+
+/// Returns every metric of every cell in `study`.
+#[must_use]
+pub fn summary(study: &Study) -> Vec<Datum> {
+    let mut rows = Vec::new();
+    for experiment in &study.experiments {
+        for sweep in Sweep::all(experiment) {
+            let setting = format!("{}/{}", experiment.definition.name, sweep.setting.name);
+            for cell in sweep.cells() {
+                let lost = Datum::new(cell.store, point_of(cell, &setting), "checkpoints lost", "count");
+                rows.push(Datum {
+                    value: cell.checkpoints_lost() as f64,
+                    samples: cell.trials.len(),
+                    ..lost
+                });
+
+                let metrics = [Metric::Finished].into_iter().chain(PERFORMANCE).chain(RESOURCES);
+                rows.extend(metrics.filter_map(|metric| Datum::of_cell(cell, metric, &setting)));
+            }
+        }
+    }
+    rows
+}
+
+pub(crate) fn csv(rows: &[Datum]) -> Vec<u8> {
+    let mut writer = csv::Writer::from_writer(Vec::new());
+    for row in rows {
+        writer.serialize(row).expect("a row has only plain fields");
+    }
+    writer.into_inner().expect("writing to memory cannot fail")
+}

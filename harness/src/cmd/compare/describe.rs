@@ -1,0 +1,164 @@
+//! The text above the table of `compare`: the job, what is equal for all stores, and what is not.
+
+use std::collections::BTreeMap;
+
+use schema::experiment::{Options, Store, show_value, values_of};
+use schema::fault::When;
+use schema::link::LinkKind;
+use schema::plan::{Durability, PlacementKind, Plan, Trial, WorkloadPlan};
+use schema::units::{NS_PER_MS, exact_ms, show_bytes, show_ns};
+
+use crate::cli::mean_detection_ns;
+
+/// Each describes a property in which stores must be equal for a fair comparison, if the trial's store has it.
+const PROPERTIES: [fn(&Trial) -> Option<String>; 8] =
+    [durability, reuse, compression, detection, adaptive, heartbeat, fast_failover, tolerance];
+
+fn durability(trial: &Trial) -> Option<String> {
+    Some(if trial.durability == Durability::Memory { "in memory" } else { "on disk" }.into())
+}
+
+fn reuse(Trial { plan, .. }: &Trial) -> Option<String> {
+    let WorkloadPlan::Federated(job) = &plan.workload else { return None };
+    Some(
+        if job.reuse { "reuse of the training's copies" } else { "no reuse of the training's copies" }.into(),
+    )
+}
+
+fn compression(Trial { plan, .. }: &Trial) -> Option<String> {
+    let compression = plan.backend.delivery().map(|_| plan.backend.common.compression);
+    Some(format!("compression {}", compression.unwrap_or_default()))
+}
+
+fn detection(Trial { plan, .. }: &Trial) -> Option<String> {
+    if plan.backend.detection_ns() == (0, 0) {
+        return Some("no failover".into());
+    }
+    // Timeouts are whole milliseconds, so matched times are equal only after rounding.
+    let detection_ms = mean_detection_ns(&plan.backend, plan.initial_members) / NS_PER_MS;
+    Some(format!("detection after {}", show_ns((detection_ms + 5) / 10 * 10 * NS_PER_MS)))
+}
+
+fn adaptive(trial: &Trial) -> Option<String> {
+    trial.plan.backend.common.adaptive.then(|| "adaptive timeouts".into())
+}
+
+fn heartbeat(trial: &Trial) -> Option<String> {
+    Some(format!("heartbeat {}", exact_ms(trial.plan.backend.common.heartbeat_ns)))
+}
+
+fn fast_failover(trial: &Trial) -> Option<String> {
+    trial.plan.backend.common.fast_failover.then(|| "fast failover".into())
+}
+
+fn tolerance(Trial { plan, .. }: &Trial) -> Option<String> {
+    Some(format!(
+        "{} of {} nodes may fail",
+        plan.backend.rules().tolerated_losses(plan.initial_members),
+        plan.initial_members
+    ))
+}
+
+/// Describes the job of `trials`, of which there is one for each store.
+pub(super) fn job(trials: &[Trial], options: &Options) -> String {
+    let plan = &trials[0].plan;
+    let mut parts = vec![format!("{} {}", plan.initial_members, nodes(plan))];
+    for option in ["link", "topology", "app", "fraction-train"] {
+        parts.extend(options.get(option).map(|value| format!("{option} {}", show_value(value))));
+    }
+    if let Some(job) = plan.job() {
+        let time = options.get("fit-time").map(|time| format!(" of {}", show_value(time)));
+        parts.push(format!("{} rounds{}", job.rounds, time.unwrap_or_default()));
+        if !options.contains_key("app") {
+            parts.push(format!("a model of {}", show_bytes(job.parameter_bytes)));
+        }
+    }
+
+    let faults = ["fault", "availability"].into_iter().filter_map(|it| options.get(it)).flat_map(values_of);
+    let equal = PROPERTIES.into_iter().filter_map(|property| {
+        property(&trials[0]).filter(|first| trials.iter().all(|it| property(it).as_ref() == Some(first)))
+    });
+    format!(
+        "{}. Faults: {}.\nEqual settings: {}.",
+        parts.join(", "),
+        faults.collect::<Vec<_>>().join(" "),
+        equal.collect::<Vec<_>>().join(", "),
+    )
+}
+
+fn nodes(plan: &Plan) -> &'static str {
+    match plan.placement {
+        PlacementKind::Process => "processes on loopback",
+        PlacementKind::Netns => "processes in network namespaces",
+        PlacementKind::Ssh | PlacementKind::Command => "hosts",
+        PlacementKind::Simulated => "simulated nodes",
+    }
+}
+
+/// Returns the differences between `stores`, and other reasons to distrust their ranking.
+pub(super) fn caveats(stores: &[Store], trials: &[Trial], options: &Options) -> Vec<String> {
+    let mut caveats = Vec::new();
+    for property in PROPERTIES {
+        let mut names_by_value: BTreeMap<Option<String>, Vec<&str>> = BTreeMap::new();
+        for (store, trial) in stores.iter().zip(trials) {
+            names_by_value.entry(property(trial)).or_default().push(&store.name);
+        }
+        if names_by_value.len() > 1 {
+            let groups = names_by_value
+                .into_iter()
+                .filter_map(|(value, names)| Some(format!("{} ({})", value?, names.join(", "))));
+            caveats.push(format!("Not equal: {}.", groups.collect::<Vec<_>>().join("; ")));
+        }
+    }
+    for (store, Trial { plan, .. }) in stores.iter().zip(trials) {
+        let differences = plan.system().map(|system| system.differences(&plan.backend.common));
+        let differences = differences.filter(|all| !all.is_empty());
+        caveats.extend(differences.map(|all| format!("Not equal: {} {}.", store.name, all.join("; it "))));
+    }
+
+    let externals = trials.iter().filter(|trial| trial.plan.system().is_some()).count();
+    if (1..trials.len()).contains(&externals) {
+        caveats.push(
+            "Not equal: our stores run inside the node, and other systems behind an adapter. The store `daemon` is \
+             our Raft behind such an adapter."
+                .into(),
+        );
+    }
+    caveats.extend(simulator(&trials[0].plan).map(String::from));
+    caveats.extend(trace(&trials[0]).filter(|_| options.contains_key("availability")));
+    caveats
+}
+
+fn simulator(plan: &Plan) -> Option<&'static str> {
+    match LinkKind::of(&plan.link, plan.topology.as_ref()) {
+        _ if plan.placement != PlacementKind::Simulated => None,
+        LinkKind::SimulatedOnly => Some(
+            "Real processes cannot run on this network, so the simulator has not been compared with them here. Do \
+             not rely on differences in time.",
+        ),
+        LinkKind::Fast => Some(
+            "On so fast a link the processor limits a put, and the simulator leaves it out. Confirm differences in \
+             time on real processes.",
+        ),
+        _ => None,
+    }
+}
+
+/// Says how much of an availability trace the job covers, unless that is all of it.
+fn trace(trial: &Trial) -> Option<String> {
+    let job = trial.plan.job()?;
+    let training_ns = (job.fit_time.longest_ms() * NS_PER_MS).saturating_mul(job.rounds);
+    let later = trial.faults.iter().filter_map(|fault| match fault.when {
+        When::Time(due_ns) if due_ns > training_ns => Some(due_ns),
+        _ => None,
+    });
+
+    Some(format!(
+        "The job trains for {}, but {} of the trace's {} faults come later, up to {}. Raise --rounds or \
+         --availability-speed to include them.",
+        show_ns(training_ns),
+        later.clone().count(),
+        trial.faults.len(),
+        show_ns(later.max()?),
+    ))
+}

@@ -1,0 +1,55 @@
+//! `harness compare`: builds a small experiment from its arguments, runs it, and ranks the stores.
+
+mod describe;
+mod design;
+
+use report::{Report, load, points, publish};
+use runner::record::Outcome;
+use schema::exit::{Exit, print_error, print_warning, printable};
+
+use super::experiment::check_machine;
+use super::run::DEBUG_BUILD;
+use super::{print, terminal};
+use crate::cli::CompareArgs;
+use crate::experiment::manifest::Manifest;
+use crate::experiment::recorder::Recorder;
+use crate::experiment::schedule::Schedule;
+
+/// The width of the output if it does not go to a terminal.
+const COLUMNS: u16 = 80;
+
+pub(super) fn run(args: &CompareArgs) -> anyhow::Result<Exit> {
+    let cluster = &args.run.parsed.cluster;
+    let here = std::env::current_dir().unwrap_or_default();
+    let schedule = Schedule::new(design::definition(args, &here)?, &here)?;
+    check_machine(&schedule, &cluster.out)?;
+
+    if cfg!(debug_assertions) {
+        print_warning(DEBUG_BUILD);
+    }
+    let mut recorder = Recorder::create(&schedule, Manifest::starting(&schedule), &cluster.out)?;
+    recorder.run(cluster.quiet)?;
+
+    let Manifest { outcome, message, .. } = &recorder.manifest;
+    if matches!(outcome, Outcome::Completed | Outcome::Failed) {
+        conclude(&recorder, cluster.json)?;
+    }
+    if *outcome != Outcome::Completed {
+        print_error(&anyhow::anyhow!("{message}"));
+    }
+    Ok(outcome.exit())
+}
+
+/// Writes the report, and prints its ranking.
+fn conclude(recorder: &Recorder, as_json: bool) -> anyhow::Result<()> {
+    let study = load::read(std::slice::from_ref(&recorder.dir))?;
+    let out = recorder.dir.join("report");
+    publish(&out, &Report::of(&study)?.files())?;
+
+    if as_json {
+        return print((serde_json::to_string_pretty(&points::summary(&study))? + "\n").as_bytes());
+    }
+    let ranking = terminal::blocks(&Report::overview(&study), terminal::width().or(Some(COLUMNS)));
+    let out = out.display();
+    print(printable(&format!("\n{ranking}CSV:  {out}/summary.csv\npage: {out}/index.html\n")).as_bytes())
+}

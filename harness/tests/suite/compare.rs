@@ -1,0 +1,182 @@
+//! Tests `harness compare`, and the baseline and the detection time that make its comparisons fair.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use schema::shell;
+
+use crate::cli::{harness, refused_in_a_line};
+use crate::simulation::{simulated, summary};
+use crate::{network, rows};
+
+/// A simulated job that takes little time.
+const SMALL: &str = "--simulate --nodes 5 --fit-time 2s --repetitions 3";
+
+struct Compared {
+    /// The output, without line breaks.
+    text: String,
+    results: PathBuf,
+}
+
+impl Compared {
+    fn run(dir: &Path, arguments: &str) -> Self {
+        let words = shell::words(&format!("compare {arguments}")).unwrap();
+        let printed = harness(dir, &words.iter().map(String::as_str).collect::<Vec<_>>());
+        assert_eq!(printed.code, 0, "{}", printed.err);
+
+        let (table, files) = printed.out.split_once("CSV: ").unwrap();
+        assert!(table.lines().all(|line| line.chars().count() <= 80), "{table}");
+        let page = dir.join(files.split_once("page: ").unwrap().1.trim());
+        assert!(page.is_file());
+
+        let text = table.split_whitespace().collect::<Vec<_>>().join(" ");
+        Self { text, results: page.ancestors().nth(2).unwrap().to_owned() }
+    }
+
+    fn assert_says(&self, expected: &str) {
+        assert!(self.text.contains(expected), "{expected} in {}", self.text);
+    }
+
+    fn trials(&self) -> Vec<BTreeMap<String, String>> {
+        rows(&self.results.join("trials.csv"))
+    }
+
+    fn value(&self, store: &str, quantity: &str) -> f64 {
+        let rows = rows(&self.results.join("report/summary.csv"));
+        let row = rows.iter().find(|row| row["series"] == store && row["quantity"] == quantity).unwrap();
+        row["value"].parse().unwrap()
+    }
+}
+
+#[test]
+fn the_default_stores_take_turns_on_real_processes_and_lose_their_aggregator() {
+    let dir = tempfile::tempdir().unwrap();
+    let compared = Compared::run(dir.path(), &format!("--repetitions 2 --network {}", network()));
+    compared.assert_says("Equal settings: in memory, reuse of the training's copies");
+    compared.assert_says("chitchat does not promise to keep checkpoints in a network partition");
+    compared.assert_says("Undecided between raft and gossip");
+
+    let trials = compared.trials();
+    assert_eq!(trials.len(), 6);
+    for repetition in trials.chunks(3) {
+        let stores: BTreeSet<&str> = repetition.iter().map(|row| row["store"].as_str()).collect();
+        assert_eq!(stores, ["chitchat", "gossip", "raft"].into());
+    }
+    assert!(
+        trials.iter().all(|row| row["simulated"] == "false" && !row["recovery_ns"].is_empty()),
+        "{trials:?}"
+    );
+}
+
+#[test]
+fn a_store_has_options_of_its_own_and_the_model_has_the_size_of_a_file() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("model.pt"), vec![0; 300_001]).unwrap();
+    let job = "--simulate --nodes 9 --fit-time 2s --repetitions 3 --model model.pt --no-reuse";
+    let compared = Compared::run(dir.path(), &format!("raft 'raft-subset --voters 3' {job}"));
+
+    compared.assert_says(
+        "Not equal: 1 of 9 nodes may fail (raft-subset --voters 3); 4 of 9 nodes may fail (raft).",
+    );
+    compared.assert_says("raft-subset --voters 3 ranks first: raft instead of");
+    assert!(compared.trials().iter().all(|row| row["parameter_bytes"] == "300004"));
+}
+
+#[test]
+fn long_rounds_make_the_choice_irrelevant() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = "--simulate --nodes 3 --fit-time 1m --rounds 4 --parameter-bytes 4MB --repetitions 3";
+    let compared = Compared::run(dir.path(), &format!("raft gossip {job}"));
+    compared.assert_says("does not matter: it is less than 1 % of the job's time");
+}
+
+#[test]
+fn reuse_is_matched_and_a_difference_that_was_asked_for_is_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let inline = "raft --payload inline --durability disk";
+    let compared = Compared::run(dir.path(), &format!("raft '{inline}' etcd {SMALL} --parameter-bytes 40kB"));
+    compared.assert_says("Equal settings: no reuse");
+    compared.assert_says(&format!("Not equal: in memory (raft); on disk ({inline})."));
+    compared.assert_says("Left out etcd: --backend etcd: a real system cannot be simulated");
+
+    let ratio = compared.value(inline, "store traffic") / compared.value("raft", "store traffic");
+    assert!((0.8..1.25).contains(&ratio), "{ratio}");
+}
+
+#[test]
+#[ignore = "needs root and etcd"]
+fn raft_sends_about_as_much_as_etcd() {
+    let dir = tempfile::tempdir().unwrap();
+    let compared = Compared::run(dir.path(), "raft etcd --nodes 3 --repetitions 1 --parameter-bytes 1MB");
+    compared.assert_says(
+        "Equal settings: on disk, no reuse of the training's copies, compression off, detection",
+    );
+
+    let ratio = compared.value("etcd", "store traffic") / compared.value("raft", "store traffic");
+    assert!((0.5..2.0).contains(&ratio), "{ratio}");
+}
+
+#[test]
+fn the_stores_detect_a_failure_equally_fast() {
+    let dir = tempfile::tempdir().unwrap();
+    let stores = ["raft", "raft-subset", "gossip", "chitchat", "ledger"];
+    let job = "--simulate --nodes 7 --rounds 4 --fit-time 1s --parameter-bytes 1kB --repetitions 9";
+    let compared = Compared::run(dir.path(), &format!("{} {job} --detection-time 2s", stores.join(" ")));
+    for store in stores {
+        let detection_s = compared.value(store, "detection") / 1e9;
+        assert!((1.6..2.4).contains(&detection_s), "{store}: {detection_s}");
+
+        // The first election is start-up, however long a store takes for it.
+        let job_s = compared.value(store, "job time") / 1e9;
+        assert!(job_s < 4.0 + 2.0 + 1.0, "{store}: {job_s}");
+    }
+}
+
+#[test]
+fn the_part_of_a_trace_that_the_job_does_not_reach_is_named() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("trace.csv"), "0,add,a\n0,add,b\n0,add,c\n90000000,remove,a\n").unwrap();
+    let job = "--simulate --rounds 2 --fit-time 1s --repetitions 1 --link lan --availability trace.csv";
+    let compared = Compared::run(dir.path(), &format!("raft gossip {job}"));
+    compared.assert_says("1 of the trace's 1 faults come later, up to 25 h");
+    compared.assert_says("No fault struck");
+    compared.assert_says("On so fast a link");
+}
+
+#[test]
+fn the_baseline_suffers_the_same_faults_but_costs_nothing() {
+    let job = "--nodes 7 --rounds 6 --fit-time 5s --parameter-bytes 1kB --min-fit-clients 1 --durability disk \
+               --fault restart@random,poisson:6s,after:2s --fault partition@aggregator,random:5,for:4s";
+    let [ideal, raft] = ["ideal", "raft"].map(|backend| simulated(&format!("{job} --backend {backend}")));
+    let first_victims = |files: &BTreeMap<String, Vec<u8>>| {
+        let events = String::from_utf8(files["events.csv"].clone()).unwrap();
+        let faults = events.lines().filter_map(|line| Some(line.split_once("fault_injected")?.1.to_owned()));
+        faults.filter(|fault| fault.contains("poisson")).take(3).collect::<Vec<_>>()
+    };
+    assert_eq!(first_victims(&ideal).len(), 3);
+    assert_eq!(first_victims(&ideal), first_victims(&raft));
+
+    let ideal = summary(&ideal);
+    assert_eq!(ideal["checkpoints_lost"], 0);
+    assert_eq!(ideal["put_ns_median"], 0);
+    assert!(ideal["failovers"]["median_ns"]["elected"].as_u64().unwrap() <= 1_000_000, "{ideal}");
+}
+
+#[test]
+fn an_impossible_comparison_starts_nothing() {
+    for (arguments, expected) in [
+        ("compare raft raft", "already named \"raft\""),
+        ("compare raft etcd --simulate", "etcd: --backend etcd: a real system cannot be simulated"),
+        ("compare raft gossip 'ledger --voters 3'", "ledger --voters 3: --voters 3: not supported"),
+        ("compare --model missing.pt", "--model missing.pt"),
+        ("compare --backend raft", "as in `compare raft gossip`"),
+        ("compare --workload kv", "needs a training job"),
+        ("compare --nodes 4 --survive 3", "--survive"),
+        ("run --backend ideal", "can only be simulated"),
+    ] {
+        let words = shell::words(arguments).unwrap();
+        let error = refused_in_a_line(&words.iter().map(String::as_str).collect::<Vec<_>>());
+        assert!(error.contains(expected), "{arguments}: {error}");
+    }
+}
