@@ -150,7 +150,7 @@ fn the_baseline_suffers_the_same_faults_but_costs_nothing() {
                --fault restart@random,poisson:6s,after:2s --fault partition@aggregator,random:5,for:4s";
     let [ideal, raft] = ["ideal", "raft"].map(|backend| simulated(&format!("{job} --backend {backend}")));
     let first_victims = |files: &BTreeMap<String, Vec<u8>>| {
-        let events = String::from_utf8(files["events.csv"].clone()).unwrap();
+        let events = String::from_utf8(files["events.jsonl"].clone()).unwrap();
         let faults = events.lines().filter_map(|line| Some(line.split_once("fault_injected")?.1.to_owned()));
         faults.filter(|fault| fault.contains("poisson")).take(3).collect::<Vec<_>>()
     };

@@ -197,7 +197,7 @@ fn an_experiment_is_run_from_a_file_to_a_folder() {
     assert_whole(&dir);
     let printed = text(&output);
     let report = format!("harness report results/small/{}\n", dir.file_name().unwrap().display());
-    assert!(printed.contains("Sent per round, and below it put") && printed.contains(&report), "{printed}");
+    assert!(printed.contains("Store traffic, and below it put") && printed.contains(&report), "{printed}");
     // Running a finished experiment again leaves its results unchanged.
     let before = fs::read(dir.join("trials.csv")).unwrap();
     let again = place.output(&["run", dir.to_str().unwrap()]);
@@ -344,7 +344,7 @@ fn the_store_that_finishes_is_best_and_a_resumed_simulation_gives_the_same_rows(
     let output = place.output(&["run", "small.toml", "--only", "majority lost"]);
     assert!(output.status.success(), "{}", text(&output));
     let report = place.report();
-    assert!(report.contains("| Majority lost | 0/2 finish<br>0 lost | **"), "{report}");
+    assert!(report.contains("Only Weak gossip finishes this job."), "{report}");
 
     let dir = place.folder().unwrap();
     let table = dir.join("trials.csv");
@@ -421,7 +421,8 @@ fn key_value_and_leaderboard_trials_share_the_table() {
 
 #[test]
 fn the_baseline_keeps_its_backend_and_ignores_the_options_of_the_other_stores() {
-    let place = Place::new(&RANKED.replace("nodes = [5, 12]", "backend = ['gossip'], fan-out = [3]"));
+    let definition = RANKED.replace("nodes = [5, 12]", "backend = ['gossip'], fan-out = [3]");
+    let place = Place::new(&definition.replace("Nodes: 12", "Majority lost"));
     let output = place.output(&["show", "small.toml", "--only=Nodes", "--set=compression=on"]);
     let shown = text(&output);
     assert!(output.status.success(), "{shown}");

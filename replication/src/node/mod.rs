@@ -211,7 +211,7 @@ impl Node {
     /// Fails if the settings are invalid or an address cannot be bound.
     pub fn bind(config: NodeConfig) -> BoxFuture<'static, Result<Starting, NodeError>> {
         Box::pin(async {
-            config.store.settings.check(config.store.nodes.len() as u64)?;
+            config.store.check(config.joins)?;
             let planes = match &config.network {
                 Network::Quic(network) => network.bind(&config.store).await?,
                 Network::Provided(planes) => planes.clone(),

@@ -465,6 +465,16 @@ pub struct StoreConfig {
 }
 
 impl StoreConfig {
+    /// Validates the settings for the initial members. A node that `joins` is among `nodes` whether or not it was one
+    /// of those.
+    pub(crate) fn check(&self, joins: bool) -> Result<(), InvalidSetting> {
+        let nodes = self.nodes.len() as u64;
+        if joins && nodes > 1 && self.settings.check(nodes - 1).is_ok() {
+            return Ok(());
+        }
+        self.settings.check(nodes)
+    }
+
     /// Creates the configuration of a cluster of `nodes`, with defaults for the other fields.
     #[must_use]
     pub fn new(settings: Settings, nodes: impl IntoIterator<Item = NodeId>) -> Self {

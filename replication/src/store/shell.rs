@@ -71,7 +71,7 @@ impl Store {
     async fn start(config: StoreConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
         let description = config.settings.description();
         let local = site.transport.local();
-        config.settings.check(config.nodes.len() as u64)?;
+        config.check(site.joins)?;
         if !config.nodes.contains(&local) {
             return Err(ConfigError::NotANode(local));
         }

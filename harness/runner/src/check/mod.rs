@@ -71,6 +71,8 @@ pub async fn run(
         "a new store has no checkpoint" if true, with [] => empty_store;
         "a renewed lease is exclusive, and all nodes see its holder" if true, with [] => exclusive_lease;
         "every node reads the last put" if true, with [] => read_back;
+        "partition_safe: a node that is cut off reads no outdated checkpoint"
+            if partition_safe && replicated, with [Network] => isolated_reader;
         "tolerates: a put over slow links survives the loss of any node right after its acknowledgement"
             if replicated, with [Network] => loss_of_each_node;
         "failover: an expired lease passes to another node, with a greater token" if failover, with [] => expiry;
@@ -80,8 +82,6 @@ pub async fn run(
         "durable: a put survives a power cut of all nodes right after its acknowledgement"
             if durable, with [Power] => power_cut_after_put;
         "durable: a power cut of all nodes during a put damages nothing" if durable, with [Power] => power_cut_during_put;
-        "partition_safe: a node that is cut off reads no outdated checkpoint"
-            if partition_safe && replicated, with [Network] => isolated_reader;
         "partition_safe: nothing is lost if the writer is cut off during a put"
             if partition_safe, with [Network] => isolated_writer;
         "tolerates: a crash of the writer during a put damages nothing" if replicated, with [] => crash_during_put;
