@@ -290,7 +290,9 @@ impl Node {
                     && let Ok(mut state) = self.enter(epoch)
                 {
                     state.store(&checkpoint);
-                    return state.retained.acknowledge(id);
+                    state.retained.acknowledge(id);
+                    // No write waits for this copy, but it may be the only one after a disaster.
+                    return self.context.blobs().flush_soon();
                 }
                 sleep(self.timeout).await;
             }
