@@ -84,6 +84,14 @@ impl Criterion {
         }
     }
 
+    /// Returns whether `a` beats `b`. Costs count only finished jobs, so they cannot make up for finishing fewer.
+    fn prefers(self, a: &Cell, b: &Cell) -> bool {
+        let may_finish_less = a.value(Metric::Finished) < b.value(Metric::Finished)
+            && Self::Finishes.judge(a, b) == Outcome::Undecided;
+        let is_cost = matches!(self, Self::Time | Self::Traffic);
+        self.judge(a, b) == Outcome::Better && !(is_cost && may_finish_less)
+    }
+
     /// Returns the most important criterion by which `a` and `b` do not tie.
     pub(crate) fn first_open(a: &Cell, b: &Cell) -> Option<Self> {
         Self::ALL.into_iter().find(|criterion| criterion.judge(a, b) != Outcome::Tie)
@@ -127,7 +135,7 @@ impl<'a> Ranking<'a> {
         let mut defeats = Vec::new();
         for criterion in Criterion::ALL {
             let winner_among = |rivals: &[&'a Cell<'a>], store: &Cell| {
-                rivals.iter().copied().find(|rival| criterion.judge(rival, store) == Outcome::Better)
+                rivals.iter().copied().find(|rival| criterion.prefers(rival, store))
             };
             let mut unbeaten = best.clone();
             unbeaten.retain(|store| winner_among(&best, store).is_none());

@@ -175,6 +175,7 @@ fn finishing_and_safety_come_before_time_and_time_before_traffic() {
             flaw(row);
         })
     };
+    assert_eq!(faster_but(|row| fail_from(row, 8)), None);
     assert_eq!(faster_but(|row| fail_from(row, 4)), Some(("a".into(), Criterion::Finishes)));
     assert_eq!(
         faster_but(|row| row.checkpoints_lost = Some(1)),
