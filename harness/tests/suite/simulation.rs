@@ -42,6 +42,14 @@ pub(crate) fn summary(files: &BTreeMap<String, Vec<u8>>) -> Value {
 }
 
 #[test]
+fn a_put_before_the_first_round_is_traffic_of_the_job() {
+    let job = "--nodes 3 --rounds 1 --parameter-bytes 100kB --profile paper --payload inline --wait-for-put";
+    let sent_bytes = summary(&simulated(job))["cost"]["replication_bytes"].as_u64().unwrap();
+    // Three checkpoints go to two followers.
+    assert!(sent_bytes >= 3 * 2 * 100_000, "{sent_bytes}");
+}
+
+#[test]
 fn a_link_fault_that_ends_while_a_node_is_down_does_not_survive_its_restart() {
     let faults = "--fault partition@node:3,time:5,for:10 --fault restart@node:2,time:8,after:20 --fault kill@node:1,time:60";
     let job = "--nodes 3 --rounds 40 --fit-time 3s --min-fit-clients 1 --round-deadline 10 --durability disk";

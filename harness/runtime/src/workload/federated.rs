@@ -90,7 +90,8 @@ fn events(node: Node, outbox: Outbox) -> federated::Events {
     let begun = Once::new();
     Arc::new(move |event| {
         match event {
-            Event::RoundStarted { .. } | Event::FitStarted { .. } => {
+            // Some profiles write a checkpoint before they train.
+            Event::RoundStarted { .. } | Event::FitStarted { .. } | Event::CheckpointStarted { .. } => {
                 begun.call_once(|| node.begins_job(&outbox));
             }
             Event::RoundFinished { .. } => outbox.status(node.status(UNASKED)),
