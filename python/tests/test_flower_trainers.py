@@ -173,6 +173,46 @@ class OutlierTest(LoopbackTest):
         faults = {1: narrow, 2: narrow, 3: narrow, 4: with_metrics({"loss": np.nan})}
         self.assertEqual(self.left_out(Loopback(faulty(add_one, faults), 4, {}), app), set())
 
+    def test_infinity_in_the_model_does_not_hide_nan_in_a_reply(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            result = strategy.FedAvg().start(grid, ArrayRecord([np.array([0, -np.inf])]), 2)
+            self.assertEqual(result.arrays["0"].numpy().tolist(), [2, -np.inf])
+
+        for value in (np.nan, np.inf):
+            hosts = Loopback(faulty(add_one, {2: with_array(np.array([value, -np.inf]))}), 5, {})
+            self.assertEqual(self.left_out(hosts, app), {2})
+
+    def test_a_reply_in_another_order_takes_part_without_reordering_the_model(self) -> None:
+        def reverse(content: Any) -> None:
+            content["arrays"] = ArrayRecord(dict(reversed(list(content["arrays"].items()))))
+
+        def echo(message: Message, _: Context) -> Message:
+            content = RecordDict({"arrays": message.content["arrays"], "metrics": MetricRecord({"num-examples": 1})})
+            return Message(content, reply_to=message)
+
+        def app(grid: Grid, _: Context) -> None:
+            result = strategy.FedAvg(fraction_evaluate=0).start(grid, ArrayRecord([np.zeros(3), np.zeros(3)]), 1)
+            self.assertEqual(list(result.arrays), ["0", "1"])
+
+        self.assertEqual(self.left_out(Loopback(faulty(echo, {1: reverse}), 3, {}), app), set())
+
+    def test_a_whole_sample_may_switch_to_another_precision(self) -> None:
+        def clients(message: Message, context: Context) -> Message:
+            reply = add_one(message, context)
+            if message.content["config"]["server-round"] > 1:
+                narrow(reply.content)
+            return reply
+
+        def app(grid: Grid, _: Context) -> None:
+            result = strategy.FedAvg(0.2, fraction_evaluate=0).start(grid, ArrayRecord([np.zeros(6)]), 3)
+            self.assertEqual(result.arrays["0"].numpy().tolist(), [3] * 6)
+
+        self.assertEqual(self.left_out(Loopback(clients, 10, {}), app), set())
+
+    def test_a_metric_that_resembles_the_weight_may_be_negative(self) -> None:
+        faults = {node: with_metrics({"val_num_examples": node - 2}) for node in range(1, 6)}
+        self.assertEqual(self.train(strategy.FedAvg(), faults), set())
+
     def test_a_strategy_may_grow_the_model_for_one_client(self) -> None:
         class Growing(strategy.FedAvg):
             def aggregate_train(self, server_round: int, replies: Any) -> Any:
@@ -315,6 +355,16 @@ class CustomLoopTest(LoopbackTest):
 
                     hosts.suspects = raised.exception.node_ids
                     self.assertEqual(self.left_out(hosts, app), {1})
+
+    def test_a_difference_that_the_loop_has_accepted_is_blamed_only_if_the_error_recurs(self) -> None:
+        def fail_in_round_two(arrays: list[Any]) -> ArrayRecord:
+            if arrays[0][0] == 2:
+                raise ConnectionError("the dashboard is down")
+            return ArrayRecord(arrays[:1])
+
+        hosts = Loopback(faulty(add_one, {2: FAULTS["one more metric"]}), 5, {})
+        self.assertRaises(ConnectionError, hosts.run, self.loop(fail_in_round_two))
+        self.assertRaisesRegex(UnusualReplies, "node 2", hosts.run, self.loop(fail_in_round_two))
 
     def test_a_loop_may_handle_smaller_narrower_and_masked_arrays(self) -> None:
         with self.assertLogs(LOGGER, "WARNING") as logs:

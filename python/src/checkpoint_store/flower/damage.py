@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from .forms import INVALID_WEIGHT, NO_ARRAY, NOT_FINITE, OUT_OF_RANGE, Form, count_not_finite, is_finite
+from .forms import INVALID_WEIGHT, NO_ARRAY, NOT_FINITE, OUT_OF_RANGE, Form, count_not_finite, not_finite_kinds
 from .packing import Layout, Numbers
 from .state import StatePacker
 
@@ -34,7 +34,7 @@ def find_damage(before: Mapping[str, Layout], after: Mapping[str, Numbers], form
     """Describe what the model `after` has taken on from a reply whose `form` is not the `usual` one, if anything."""
     unusual = {description for path, description in form.items() if description != usual.get(path)}
     has_invalid_number = unusual & {NOT_FINITE, OUT_OF_RANGE, INVALID_WEIGHT}
-    if has_invalid_number and sum(not is_finite(tensor) for tensor in after.values()) > count_not_finite(usual):
+    if has_invalid_number and sum(len(not_finite_kinds(each)) for each in after.values()) > count_not_finite(usual):
         return "the new model has NaN or infinity"
 
     # Without an earlier model, as after `restore(None)`, the usual replies show what it should be like.
@@ -57,6 +57,17 @@ def can_broadcast(form: Form, usual: Form) -> bool:
 def is_narrower(form: Form, usual: Form) -> bool:
     """Return whether an array of `form` has a dtype that cannot hold the `usual` numbers."""
     return any(not np.can_cast(normal.dtype, odd.dtype) for odd, normal in _differing_arrays(form, usual))
+
+
+def differs_only_in_precision(form: Form, usual: Form) -> bool:
+    """Return whether two forms are equal apart from the widths of their floating-point numbers."""
+
+    def widened(description: str | Layout) -> str | Layout:
+        if isinstance(description, Layout) and description.dtype.kind == "f":
+            return Layout(np.dtype(float), description.shape)
+        return description
+
+    return list(form) == list(usual) and all(widened(form[path]) == widened(usual[path]) for path in form)
 
 
 def _differing_arrays(form: Form, usual: Form) -> Iterator[tuple[Layout, Layout]]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -26,6 +26,11 @@ _MAX_TEXT_CHARS = 1000
 _WEIGHTS = ("num-examples", "num_examples")
 # Where the legacy workflows carry the status of a result.
 _STATUS_CODE = join("res.status", "code")
+_NOT_FINITE_KINDS: dict[str, Callable[[Any], Any]] = {
+    "NaN": np.isnan,
+    "infinity": np.isposinf,
+    "-infinity": np.isneginf,
+}
 _ABSENT = "absent"
 NOT_FINITE = "present"
 NO_ARRAY = "bytes"
@@ -43,7 +48,7 @@ def escape(text: str) -> str:
 def form_of(content: Any, reads_arrays: bool = False) -> Form:
     """Return the form of a message's records, or of a result of the legacy API.
 
-    Only if it `reads_arrays`, each array that is not finite gets an additional entry.
+    Only if it `reads_arrays`, an array gets an additional entry for each of its `not_finite_kinds()`.
     """
     return dict(_describe(content, "", reads_arrays))
 
@@ -52,8 +57,9 @@ def _describe(value: Any, path: str, reads_arrays: bool) -> Iterator[tuple[str, 
     if isinstance(value, (Array, bytes)):
         numbers = numbers_of(value)
         yield path, NO_ARRAY if numbers is None else Layout(numbers.dtype, numbers.shape)
-        if reads_arrays and numbers is not None and not is_finite(numbers):
-            yield f"NaN or infinity in {path}", NOT_FINITE
+        if reads_arrays and numbers is not None:
+            for kind in not_finite_kinds(numbers):
+                yield f"{kind} in {path}", NOT_FINITE
     elif isinstance(value, (FitRes, EvaluateRes, Parameters)):
         yield from _describe(vars(value), path, reads_arrays)
     elif isinstance(value, Mapping):
@@ -65,7 +71,7 @@ def _describe(value: Any, path: str, reads_arrays: bool) -> Iterator[tuple[str, 
         for at, item in enumerate(value):
             if isinstance(item, bytes):
                 yield from _describe(item, join(path, at), reads_arrays)
-    elif path.endswith(_WEIGHTS) and isinstance(value, (int, float)) and not 0 < value < math.inf:
+    elif path.rpartition("/")[2] in _WEIGHTS and isinstance(value, (int, float)) and not 0 < value < math.inf:
         yield path, ZERO_WEIGHT if value == 0 else INVALID_WEIGHT
     elif path.endswith(_STATUS_CODE) and isinstance(value, int):
         yield path, f"code {value}"
@@ -73,21 +79,36 @@ def _describe(value: Any, path: str, reads_arrays: bool) -> Iterator[tuple[str, 
         yield path, _kind_of(value)
 
 
-def is_finite(numbers: Numbers) -> bool:
-    """Return whether an array has neither NaN nor infinity. Needs little memory."""
+def not_finite_kinds(numbers: Numbers) -> list[str]:
+    """Return which of NaN, infinity and -infinity an array has. Needs little memory.
+
+    They are told apart because a model may have one of them on purpose, such as -infinity in a mask.
+    """
     if numbers.dtype.kind != "f":
-        return True
+        return []
 
     if isinstance(numbers, Tensor):
         stored = read_parts(numbers.file, numbers.offset, numbers.nbytes)
-        return all(np.isfinite(np.frombuffer(part, numbers.dtype)).all() for part in stored)
-    flat = numbers.ravel("K")
-    return all(np.isfinite(flat[at : at + PART_BYTES]).all() for at in range(0, flat.size, PART_BYTES))
+        parts = (np.frombuffer(part, numbers.dtype) for part in stored)
+    else:
+        flat = numbers.ravel("K")
+        parts = (flat[at : at + PART_BYTES] for at in range(0, flat.size, PART_BYTES))
+
+    kinds: set[str] = set()
+    for part in parts:
+        if not np.isfinite(part).all():
+            kinds.update(kind for kind, finds in _NOT_FINITE_KINDS.items() if finds(part).any())
+    return sorted(kinds)
 
 
 def count_not_finite(form: Form) -> int:
-    """Return how many arrays have NaN or infinity."""
+    """Return the number of `not_finite_kinds()`, summed over all arrays."""
     return list(form.values()).count(NOT_FINITE)
+
+
+def array_paths(form: Form) -> list[str]:
+    """Return the paths of the arrays, in their order."""
+    return [path for path, description in form.items() if isinstance(description, Layout)]
 
 
 def _kind_of(value: Any) -> str:

@@ -19,12 +19,13 @@ from ..errors import StoreError
 from . import privacy
 from .calls import Call, Fit
 from .compat import APP_ERRORS
-from .damage import can_broadcast, find_damage, is_narrower, layouts_of, tensors_of
+from .damage import can_broadcast, differs_only_in_precision, find_damage, is_narrower, layouts_of, tensors_of
 from .fidelity import log
 from .forms import (
     INVALID_WEIGHT,
     ZERO_WEIGHT,
     Form,
+    array_paths,
     consensus,
     count_not_finite,
     difference,
@@ -87,9 +88,9 @@ class Aggregator:
         undo.add([reply[1] if fit.is_legacy else vars(reply) for reply in replies])
         usual = next((group.form for group in groups if group not in unexpected), self._accepted.get(call.name, {}))
 
-        # Flower sums in the dtype of the first reply, so narrower ones do no harm at the end.
-        narrower = {id(reply) for group in groups if is_narrower(group.form, usual) for reply in group.replies}
-        order = sorted(positions, key=lambda at: id(replies[at]) in narrower)
+        # Flower takes the dtypes and the order of the arrays from the first reply, so others do no harm at the end.
+        late = {id(reply) for group in groups if _must_not_lead(group.form, usual) for reply in group.replies}
+        order = sorted(positions, key=lambda at: id(replies[at]) in late)
 
         failure = None
         for omitted in self._omissions(call, groups, unexpected):
@@ -128,7 +129,11 @@ class Aggregator:
             not_finite = count_not_finite(group.form)
             if not accepted and not_finite and not_finite > count_not_finite(form_of(fit.model, reads_arrays=True)):
                 return False
-            return group.form == accepted if accepted else group.fits_model or not any_fits
+            if not accepted:
+                return group.fits_model or not any_fits
+            # An app may switch all of its clients to another precision.
+            is_unanimous = len(groups) == 1 and len(group.replies) > 1
+            return group.form == accepted or (is_unanimous and differs_only_in_precision(group.form, accepted))
 
         unexpected = tuple(group for group in groups if not is_expected(group))
         senders = _senders(fit, unexpected)
@@ -214,6 +219,14 @@ class Aggregator:
                 yield omitted
 
 
+def _must_not_lead(form: Form, usual: Form) -> bool:
+    """Return whether the model would get narrower or reordered arrays if a reply of `form` came first."""
+    paths = array_paths(form)
+    usual_paths = array_paths(usual)
+    is_reordered = paths != usual_paths and set(paths) == set(usual_paths)
+    return is_reordered or is_narrower(form, usual)
+
+
 def _is_built_in(fit: Fit, method: str) -> bool:
     """Return whether all of the aggregation is Flower's own code."""
     methods = (getattr(strategy, method, None) for strategy in fit.strategies())
@@ -247,6 +260,9 @@ class Suspects:
         self._on_left_out = on_left_out
         # How the replies of other nodes have differed, since the app has last shown that it accepts them.
         self._unusual: dict[int, str] = {}
+        # The differences that it has accepted, by node. They do not explain a later error. If such an error
+        # recurs, the next ServerApp has accepted nothing yet, and blames them.
+        self._accepted: dict[int, str] = {}
         # In a custom loop: the value that it has last restored or saved. The sender and the form of each unusual
         # result since then, with the usual form.
         self._model: dict[str, Layout] | None = None
@@ -301,12 +317,14 @@ class Suspects:
 
     def acquit(self) -> None:
         """Record that the app has aggregated the replies so far."""
+        self._accepted.update(self._unusual)
         self._unusual.clear()
 
     def blame(self, error: BaseException) -> None:
         """Raise `UnusualReplies` if such replies may have caused the app's `error`."""
-        if self._unusual:
-            replies = "; ".join(f"{name_of(node_id)}: {how}" for node_id, how in self._unusual.items())
+        new = {node_id: how for node_id, how in self._unusual.items() if how != self._accepted.get(node_id)}
+        if new:
+            replies = "; ".join(f"{name_of(node_id)}: {how}" for node_id, how in new.items())
             failure = escape(f"{type(error).__name__}: {error}")
             reason = f"the ServerApp failed with {failure} after unusual replies ({replies})"
-            raise UnusualReplies(reason, list(self._unusual)) from error
+            raise UnusualReplies(reason, list(new)) from error
