@@ -747,6 +747,24 @@ async fn a_restarted_nodes_reset_is_faster_than_the_idle_timeout() {
     close_all([one, two]).await;
 }
 
+/// The packet that closes a connection can be lost (RFC 9000, section 10.2.1). quinn-proto 0.11.19 does not even send
+/// it while congestion control holds back other frames (quinn-rs/quinn#2785).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shutdown_that_is_announced_on_one_lane_ends_both() {
+    for (announced, other) in [(Lane::Bulk, Lane::Control), (Lane::Control, Lane::Bulk)] {
+        let (network, transport) = one_node();
+        let peer = network.keys.identity(NodeId(1)).unwrap();
+        let (_endpoint, first) = greeted(&peer, transport.local_addr(), NodeId(2), announced).await;
+        let (_endpoint, second) = greeted(&peer, transport.local_addr(), NodeId(2), other).await;
+
+        first.close(VarInt::from_u32(0), b"closed");
+
+        let reason = within("the other connection to be closed", second.closed()).await;
+        assert!(matches!(reason, quinn::ConnectionError::ApplicationClosed(_)), "{other:?}: {reason}");
+        transport.close().await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pending_request_detects_that_the_peer_process_exited() {
     let mut network = QuicNetwork::new(ids(2));

@@ -249,25 +249,32 @@ impl Pool {
         Ok((PoolEntry { pool: self.clone(), link, _counting: counting }, current))
     }
 
-    /// Removes `link`, unless another connection has replaced it. Removing the control connection also closes
-    /// the bulk connection, which would time out much later.
+    /// Removes `link`, unless another connection has replaced it.
+    ///
+    /// Also closes the connection on the other lane, instead of waiting for its timeout, if `link` was the control
+    /// connection or the peer has shut down. QUIC does not retransmit the packet that closes a connection, so the
+    /// shutdown may be announced on one lane only.
     fn remove(&self, link: &Link) {
         {
             let mut state = lock(&self.state);
             let key = (link.peer, link.lane);
             let same = |current: &Link| current.connection.stable_id() == link.connection.stable_id();
             let removed = state.links.get(&key).is_some_and(same) && state.links.remove(&key).is_some();
+
+            let incarnation = link.origin.peer_incarnation;
+            let has_shut_down = link.has_peer_shut_down();
             let process = state.processes.get(&link.peer).map(|process| process.incarnation);
-            if link.has_peer_shut_down() && process == Some(link.origin.peer_incarnation) {
+            if has_shut_down && process == Some(incarnation) {
                 state.processes.remove(&link.peer);
             }
-            let bulk = state.live(link.peer, Lane::Bulk).filter(|bulk| {
-                removed
-                    && link.lane == Lane::Control
-                    && bulk.origin.peer_incarnation == link.origin.peer_incarnation
-            });
-            if let Some(bulk) = bulk {
-                bulk.connection.close(code::CLOSING, b"");
+
+            if has_shut_down || (removed && link.lane == Lane::Control) {
+                let others = [Lane::Control, Lane::Bulk].map(|lane| state.live(link.peer, lane));
+                for other in others.into_iter().flatten() {
+                    if other.origin.peer_incarnation == incarnation {
+                        other.connection.close(code::CLOSING, b"");
+                    }
+                }
             }
         }
         self.publish();
