@@ -182,12 +182,12 @@ async fn abandon_handshake(host: &Host, identity: &Identity, ip: [u8; 4], valida
 #[tokio::test]
 async fn abandoned_handshakes_do_not_keep_a_peer_out() {
     // An address that is not validated may be forged, and so may be that of the honest peer.
-    for (ip, validates) in [([127, 0, 0, 1], false), ([127, 0, 0, 2], true)] {
+    for (addresses, validates) in [(1..=1, false), (2..=2, true), (2..=100, true)] {
         let host = Host::new(NEVER);
         let identity = host.identity(2);
         let mut retries = Vec::new();
-        for _ in 0..300 {
-            retries.push(abandon_handshake(&host, &identity, ip, validates).await);
+        for address in addresses.cycle().take(300) {
+            retries.push(abandon_handshake(&host, &identity, [127, 0, 0, address], validates).await);
         }
 
         assert!(!retries[0] && retries.contains(&true), "only a busy host asks for a retry");

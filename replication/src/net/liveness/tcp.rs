@@ -19,20 +19,18 @@ use async_trait::async_trait;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::{Liveness, LivenessCount};
 use crate::checkpoint::NodeId;
+use crate::net::handshake_slots::HandshakeSlots;
 use crate::net::transport::identity::{Identity, IdentityError, PublicKey, server_name};
 
 /// Timeout of a connection attempt, and of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a failed attempt is retried.
 const RETRY: Duration = Duration::from_millis(100);
-/// Limit on concurrent incoming handshakes.
-const MAX_HANDSHAKES: usize = 64;
 /// The byte with which the accepting node confirms that it has verified the peer's key.
 const ESTABLISHED: u8 = 1;
 
@@ -196,27 +194,26 @@ struct Listener {
 }
 
 async fn listen(listener: Listener) {
-    let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+    let mut handshakes = HandshakeSlots::default();
     let listener = Arc::new(listener);
     loop {
-        let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
-        let stream = match listener.socket.accept().await {
-            Ok((stream, _)) => stream,
+        let (stream, address) = match listener.socket.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "cannot accept a liveness connection");
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
         };
+        let Some(slot) = handshakes.admit(Some(address.ip())) else { continue };
 
         let listener = listener.clone();
         tokio::spawn(async move {
-            match tokio::time::timeout(HANDSHAKE_TIMEOUT, accept(&listener, stream)).await {
-                Ok(Ok((node, connection))) => hold(&listener, node, connection),
-                Ok(Err(error)) => tracing::debug!(%error, "refused a liveness connection"),
-                Err(_) => tracing::debug!("liveness handshake timed out"),
+            match slot.run(tokio::time::timeout(HANDSHAKE_TIMEOUT, accept(&listener, stream))).await {
+                Some(Ok(Ok((node, connection)))) => hold(&listener, node, connection),
+                Some(Ok(Err(error))) => tracing::debug!(%error, "refused a liveness connection"),
+                Some(Err(_)) | None => tracing::debug!("liveness handshake not completed"),
             }
-            drop(permit);
         });
     }
 }
@@ -368,6 +365,24 @@ mod tests {
             assert_eq!(stranger.count().connections, 0);
         }
         assert_eq!(aggregator.count().connections, 0);
+    }
+
+    #[tokio::test]
+    async fn idle_connections_of_a_stranger_do_not_keep_a_peer_out() {
+        let keys = KeySet::generate([1, 2].map(NodeId)).unwrap();
+        let aggregator = node(&keys, 1, &[(2, nowhere())]).await;
+        let mut idle = Vec::new();
+        for _ in 0..150 {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+            idle.push(socket.connect(aggregator.local_addr()).await.unwrap());
+        }
+
+        let worker = node(&keys, 2, &[(1, aggregator.local_addr())]).await;
+        tokio::select! {
+            ended = worker.once(NodeId(1)) => panic!("the first attempt failed: {ended:?}"),
+            () = until("a connection", || aggregator.count().connections == 1) => {}
+        }
     }
 
     #[tokio::test]

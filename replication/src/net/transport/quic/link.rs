@@ -33,7 +33,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::admission::{HandshakeSlots, Verdict};
 use super::closing::{answers_pings, code};
 use super::demand::Usage;
 use super::pool::{Counting, Duplicate, Link, Origin, PoolEntry, lock};
@@ -42,6 +41,7 @@ use super::socket::{BULK_WINDOW_BYTES, MAX_CONTROL_STREAMS};
 use super::stream::answer;
 use super::{ConnectFailure, Shared};
 use crate::checkpoint::NodeId;
+use crate::net::handshake_slots::HandshakeSlots;
 use crate::net::transport::identity::{CLIENT, PublicKey, server_name};
 use crate::net::transport::{Lane, frame};
 
@@ -374,23 +374,22 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
     while let Some(incoming) = endpoint.accept().await {
         while serving.try_join_next().is_some() {}
         let addr = incoming.remote_address();
-        let slot = match handshakes.admit(addr.ip(), incoming.remote_address_validated()) {
-            Verdict::Accept(slot) => slot,
-            Verdict::Retry => {
-                // This fails only for an address that is already validated.
-                let _ = incoming.retry();
-                continue;
-            }
-            Verdict::Refuse => {
-                incoming.refuse();
-                continue;
-            }
+        let is_validated = incoming.remote_address_validated();
+        if !is_validated && handshakes.is_busy() {
+            // The dialler must repeat its attempt with a token that is sent to its address (RFC 9000, section
+            // 8.1.2). This fails only for an address that is already validated.
+            let _ = incoming.retry();
+            continue;
+        }
+        let Some(slot) = handshakes.admit(is_validated.then_some(addr.ip())) else {
+            incoming.refuse();
+            continue;
         };
 
         let shared = shared.clone();
         serving.spawn(async move {
-            let result = shared.handshakes.completion(accept_connection(&shared, incoming)).await;
-            drop(slot);
+            let handshake = shared.handshakes.completion(accept_connection(&shared, incoming));
+            let result = slot.run(handshake).await.flatten();
 
             match result.unwrap_or_else(|| Err(Failure::Lost("handshake not completed".into()))) {
                 Ok((admitted, mut answer)) => {

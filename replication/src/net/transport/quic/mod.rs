@@ -7,7 +7,7 @@
 //!   endpoint    the bound socket and its tasks
 //!   release     frees the socket early on close, and counts sent datagrams
 //!   link        dials, accepts, maintains the mesh
-//!   admission   slots for handshakes, connections and requests
+//!   admission   slots for connections and requests
 //!   handshakes  timers that follow the measured round trip
 //!   stream      one request and its response on one stream
 //!   demand      on-demand bulk connections
