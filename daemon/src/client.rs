@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use crate::BadInput;
-use crate::folder::{self, Checksums, Exclude, OWN_FILES, PIECE_BYTES, Source};
+use crate::folder::{self, Checksums, Exclude, PIECE_BYTES, Source};
 use crate::http::{CheckpointInfo, Code, Endpoint, JSON, Problem, TAR, archive};
 use crate::jobs::{Identity, JobName, JobStatus, LeaseState, Terms};
 
@@ -415,7 +415,7 @@ impl Download {
     /// Downloads the checkpoint into a new temporary folder in `parent`, under the name `checkpoint`.
     pub(crate) async fn stage_in(self, parent: &Path, bar: &ProgressBar) -> anyhow::Result<Staged> {
         let context = || format!("cannot write the checkpoint to {}", parent.display());
-        let staging = tempfile::Builder::new().prefix(OWN_FILES).tempdir_in(parent).with_context(context)?;
+        let staging = folder::staging_in(parent).with_context(context)?;
         let path = staging.path().join("checkpoint");
         let Self { is_folder, bytes, .. } = self;
         let write = move |body: &mut dyn Read| {

@@ -3,8 +3,10 @@
 
 use std::fmt::Write as _;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use common::user::is_own_or_root;
 use replication::net::transport::identity::{self, PublicKey};
 use replication::{Digest, NodeId};
 use serde::Deserialize;
@@ -172,8 +174,10 @@ pub(super) fn parse_secret_toml<T: serde::de::DeserializeOwned>(text: &str) -> R
 /// Writes `text` to `path` durably and atomically, so that only the file's owner can read it. Overwrites an
 /// existing file only if `replace` is true.
 pub(super) fn write_private(path: &Path, text: &str, replace: bool) -> io::Result<()> {
-    // Resolve symlinks, so that the target is replaced and not the link.
-    let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+    // The user's own link stays, and its target is replaced. Another user's link must not choose that target.
+    let is_trusted = path.symlink_metadata().is_ok_and(|metadata| is_own_or_root(metadata.uid()));
+    let resolved = is_trusted.then(|| path.canonicalize().ok()).flatten();
+    let path = resolved.map_or_else(|| std::path::absolute(path), Ok)?;
     durable::write(&path, text.as_bytes(), if replace { IfExists::Replace } else { IfExists::Fail })
 }
 
@@ -181,6 +185,23 @@ pub(super) fn write_private(path: &Path, text: &str, replace: bool) -> io::Resul
 mod tests {
     use super::*;
     use crate::cluster::roster::example_key;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn only_the_users_own_link_is_followed() {
+        for (owner, content) in [(0, "new"), (65534, "marker")] {
+            let folder = tempfile::tempdir().unwrap();
+            let target = folder.path().join("target");
+            let link = folder.path().join("cluster.toml");
+            std::fs::write(&target, "marker").unwrap();
+            std::os::unix::fs::symlink(&target, &link).unwrap();
+            std::os::unix::fs::lchown(&link, Some(owner), None).unwrap();
+
+            write_private(&link, "new", true).unwrap();
+
+            assert_eq!(std::fs::read_to_string(&target).unwrap(), content);
+        }
+    }
 
     #[test]
     fn a_file_is_read_back_as_written_and_no_error_quotes_a_value() {

@@ -39,6 +39,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long the first session of a submitted app waits for machines that are still downloading or importing it.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(300);
+/// After this part of the wait, the log names those machines.
+const QUIET_LOAD_TIME: Duration = Duration::from_secs(10);
 /// Pause before a node that did not answer is polled again. The pause ends early if a connection opens or
 /// closes.
 const ABSENT_INTERVAL: Duration = Duration::from_secs(1);
@@ -397,10 +399,18 @@ impl Session {
         }
 
         if start_up.is_some() {
-            let have_loaded =
-                |all: &Presences| all.values().all(|presence| *presence != Ok(Presence::Loading));
-            let _ =
-                timeout_at(Instant::now() + LOAD_TIMEOUT, presences.wait_for(have_loaded)).await.map(drop);
+            let loading = |all: &Presences| -> Vec<String> {
+                let loading = all.iter().filter(|(_, presence)| **presence == Ok(Presence::Loading));
+                loading.map(|(node, _)| name_of(*node)).collect()
+            };
+            let began = Instant::now();
+            let have_loaded = |all: &Presences| loading(all).is_empty();
+            if timeout_at(began + QUIET_LOAD_TIME, presences.wait_for(have_loaded)).await.map(drop).is_err() {
+                let seconds = (LOAD_TIMEOUT - QUIET_LOAD_TIME).as_secs();
+                let awaited = loading(&presences.borrow()).join(", ");
+                self.log(format!("waiting up to {seconds} s for {awaited} to load the app"));
+                let _ = timeout_at(began + LOAD_TIMEOUT, presences.wait_for(have_loaded)).await.map(drop);
+            }
         }
 
         let all = presences.borrow();

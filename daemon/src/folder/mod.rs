@@ -16,6 +16,9 @@ pub(crate) mod tar;
 mod unpack;
 
 use std::io::{self, Read};
+use std::path::Path;
+
+use replication::support::private;
 
 pub(crate) use self::checksums::Checksums;
 pub(crate) use self::exclude::{Exclude, OWN_FILES};
@@ -28,6 +31,11 @@ pub(crate) use self::unpack::{unpack, write_file};
 pub(crate) const PIECE_BYTES: usize = 256 * 1024;
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
+
+/// Creates a private temporary folder in `parent`, which no checkpoint includes.
+pub(crate) fn staging_in(parent: &Path) -> io::Result<tempfile::TempDir> {
+    tempfile::Builder::new().prefix(OWN_FILES).permissions(private::owner_only()).tempdir_in(parent)
+}
 
 /// A reader that hashes what is read from it.
 struct Hashing<'a, R>(R, &'a mut blake3::Hasher);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse};
@@ -26,6 +27,10 @@ const PLOTTED_JOBS: usize = 3;
 const PLOT_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Shared = State<Arc<Cluster>>;
+
+/// Marks a request that anyone on the network may have sent.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Public;
 
 pub(super) fn read_only_routes() -> OpenApiRouter<Arc<Cluster>> {
     OpenApiRouter::default()
@@ -195,9 +200,14 @@ async fn plotted(
 #[utoipa::path(get, path = "/", params(PageQuery), responses((status = 200, content(("text/html")))))]
 async fn status_page(
     State(cluster): Shared,
+    public: Option<Extension<Public>>,
     Query(PageQuery { job }): Query<PageQuery>,
 ) -> impl IntoResponse {
-    let overview = overview(&cluster).await;
+    let mut overview = overview(&cluster).await;
+    if public.is_some() {
+        overview.hide_app_errors();
+    }
+
     let plotted = plotted(&cluster, overview.catalogs.as_deref().unwrap_or_default(), job).await;
     let policy = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'";
     ([(header::CONTENT_SECURITY_POLICY, policy)], Html(page::render(&overview, &plotted)))

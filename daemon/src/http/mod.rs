@@ -26,13 +26,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::{Body, BodyDataStream};
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_extractor, from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::get;
+use axum::{Extension, Router};
 pub use common::server::Endpoint;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::timeout;
@@ -117,7 +117,7 @@ pub(crate) fn daemon(readiness: Readiness, cluster: Arc<Cluster>, log: Log) -> R
 /// may use them.
 pub(crate) fn monitoring(cluster: Arc<Cluster>) -> Router {
     let routes = Router::from(cluster::read_only_routes().with_state(cluster.clone()));
-    routes.layer(from_fn_with_state(cluster, guard_monitoring))
+    routes.layer(Extension(cluster::Public)).layer(from_fn_with_state(cluster, guard_monitoring))
 }
 
 /// Refuses a name that a website may have pointed at this host. Health checks often send none, but browsers do.

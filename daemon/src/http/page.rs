@@ -36,6 +36,18 @@ pub(super) struct Overview {
     pub(super) catalogs: Result<Vec<Catalog>, Error>,
 }
 
+impl Overview {
+    /// Hides the errors that users' code has raised, because they can quote a secret.
+    pub(super) fn hide_app_errors(&mut self) {
+        for job in self.jobs.iter_mut().flatten() {
+            let reasons = job.machines.iter_mut().map(|machine| &mut machine.reason);
+            for text in reasons.chain([&mut job.last_error]).flatten() {
+                *text = "see `checkpoint-store jobs`".into();
+            }
+        }
+    }
+}
+
 pub(super) fn render(
     Overview { status, jobs, catalogs }: &Overview,
     plotted: &[(JobName, Metrics)],

@@ -150,6 +150,27 @@ fn an_allowed_user_manages_jobs_but_not_machines_and_is_logged() {
     machine.hosts.logs(OWNER, "user 61002: DELETE /v1/members/1: refused (only the daemon's user");
 }
 
+/// Returns the response to a request for the status page.
+fn page(address: &str, host: &str) -> String {
+    let mut socket = TcpStream::connect(address).unwrap();
+    write!(socket, "GET / HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n").unwrap();
+    let mut response = String::new();
+    socket.read_to_string(&mut response).unwrap();
+    response
+}
+
+#[test]
+fn the_monitor_shows_no_error_of_a_job() {
+    let mut hosts = Hosts::new();
+    let monitor = format!("{}1:9466", hosts.network);
+    hosts.start(1, &format!("--advertise {}1 --monitor {monitor}", hosts.network));
+    hosts.logs(1, "ready for jobs");
+    hosts.exits(1, "checkpoint-store run --job j --dir ckpt --max-failures 1 -- false", 1, "");
+
+    assert!(hosts.http(1, "GET", "/").contains("last error of j: the command failed"));
+    assert!(page(&monitor, &monitor).contains("last error of j: see `checkpoint-store jobs`"));
+}
+
 #[test]
 fn the_monitor_refuses_the_name_of_a_website() {
     let mut hosts = Hosts::new();
@@ -161,10 +182,7 @@ fn the_monitor_refuses_the_name_of_a_website() {
     for (host, status) in
         [(&*monitor, 200), (hostname.trim(), 200), ("[::1]:9466", 200), ("example.org", 403)]
     {
-        let mut socket = TcpStream::connect(&monitor).unwrap();
-        write!(socket, "GET / HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n").unwrap();
-        let mut response = String::new();
-        socket.read_to_string(&mut response).unwrap();
+        let response = page(&monitor, host);
         assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{host}: {response}");
     }
 }

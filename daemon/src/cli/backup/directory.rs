@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use crate::BadInput;
 use crate::client::Download;
 use crate::durable::{self, IfExists};
-use crate::folder::{Exclude, OWN_FILES, Source, part_path, write_parts};
+use crate::folder::{Exclude, OWN_FILES, Source, part_path, staging_in, write_parts};
 use crate::http::CheckpointInfo;
 use crate::jobs::{Identity, JobName, JobState, Retention};
 
@@ -202,8 +202,7 @@ impl Directory {
         let (first, index) = self.paths(job, checkpoint);
         let context = || format!("cannot write {}", first.display());
 
-        let staging =
-            tempfile::Builder::new().prefix(OWN_FILES).tempdir_in(&self.root).with_context(context)?;
+        let staging = staging_in(&self.root).with_context(context)?;
         let staged = staging.path().join("checkpoint");
         let bytes = download.bytes;
         let target = staged.clone();
