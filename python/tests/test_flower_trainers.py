@@ -300,7 +300,9 @@ class OutlierTest(LoopbackTest):
             (reply,) = grid.send_and_receive([Message(content, 1001, "train")])
             self.assertEqual(reply.error.reason, "its reply is malformed")
 
-        Loopback(faulty(add_one, {1: with_metrics({"a\nMARKER": 1})}), 1, {}).run(app)
+        with self.assertLogs(LOGGER, "WARNING") as logs:
+            Loopback(faulty(add_one, {1: with_metrics({"a\nMARKER": 1})}), 1, {}).run(app)
+        self.assertRegex(logs.output[-1], "^[^\n]*reply of node 1 is malformed[^\n]* not printable[^\n]*$")
 
     def test_every_kind_of_app_finishes_and_replays_without_the_reply(self) -> None:
         def reshape(content: Any) -> None:

@@ -148,6 +148,7 @@ class JobFiles:
                 self._folder.mkdir(mode=0o700, exist_ok=True)
                 for earlier in self._records():
                     earlier.unlink()
+                record.touch(mode=0o600)
             with record.open("a") as file:
                 file.write(f"{_boundary_ns()} {is_busy:d}\n")
 

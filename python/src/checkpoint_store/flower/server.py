@@ -298,13 +298,15 @@ class Server(Grid):
                 return Error(int(header["error"][0]), escape(str(header["error"][1])))
             unpacker = Unpacker(*files.values(), is_lazy=True, reply_bytes=len(message["header"]))
             content = unpacker.unpack(header["content"])
-        except Exception:
-            content = None
-        return (
-            content
-            if isinstance(content, RecordDict)
-            else Error(compat.CLIENT_APP_RAISED_EXCEPTION, "its reply is malformed")
-        )
+        except Exception as error:
+            problem = escape(f"{type(error).__name__}: {error}")
+        else:
+            if isinstance(content, RecordDict):
+                return content
+            problem = "it has no records"
+
+        log.warning("The reply of %s is malformed, and counts as an error: %s", name_of(pending.node_id), problem)
+        return Error(compat.CLIENT_APP_RAISED_EXCEPTION, "its reply is malformed")
 
     def _follow_state(self, node_id: int, message_id: int, reply: Json) -> None:
         with self._changed:
