@@ -21,7 +21,9 @@ pub(crate) fn blocks(blocks: &[Block], prefix: &str) -> String {
         Block::Heading(text) => format!("### {}", escape(text)),
         Block::Paragraph(text) | Block::Note(text) => escape(text),
         Block::Warning(text) => format!("> {}", escape(text)),
-        Block::List(items) => format!("- {}", escape(&items.join("\n- "))),
+        Block::List(items) => {
+            items.iter().map(|item| format!("- {}", escape(item))).collect::<Vec<_>>().join("\n")
+        }
         Block::Answers(answers) => {
             let items =
                 answers.iter().map(|(ask, answer)| format!("- **{}** {}", escape(ask), escape(answer)));
@@ -38,9 +40,9 @@ pub(crate) fn blocks(blocks: &[Block], prefix: &str) -> String {
     blocks.iter().map(|block| render(block) + "\n\n").collect()
 }
 
-/// Keeps text from a results folder from becoming HTML, a link or an image.
+/// Keeps text from a results folder from becoming HTML, a link, an image or a further block.
 fn escape(text: &str) -> String {
-    printable(text).replace('<', "&lt;").replace('[', "&#91;").replace(']', "&#93;")
+    printable(text).replace('\n', " ").replace('<', "&lt;").replace('[', "&#91;").replace(']', "&#93;")
 }
 
 fn table(table: &Table) -> String {
@@ -60,7 +62,8 @@ fn table(table: &Table) -> String {
 }
 
 fn line(cells: &[String]) -> String {
-    let escaped: Vec<String> =
-        cells.iter().map(|cell| escape(cell).replace('|', "\\|").replace('\n', "<br>")).collect();
+    let escape_cell =
+        |cell: &String| cell.split('\n').map(escape).collect::<Vec<_>>().join("<br>").replace('|', "\\|");
+    let escaped: Vec<String> = cells.iter().map(escape_cell).collect();
     format!("| {} |", escaped.join(" | "))
 }

@@ -145,7 +145,7 @@ fn text_in_results_becomes_neither_markup_nor_a_path() {
     let received = Received::new();
     let markup = "<marker> ![](marker)";
     received.replace("1/experiment.toml", "two parts", markup);
-    received.replace("1/manifest.json", "small.toml", markup);
+    received.replace("1/manifest.json", "small.toml", &format!(r"{markup}\n\n# marker"));
     for file in ["1/experiment.toml", "1/trials.csv"] {
         received.replace(file, "Raft", markup);
         received.replace(file, "Job", markup);
@@ -154,6 +154,7 @@ fn text_in_results_becomes_neither_markup_nor_a_path() {
     received.succeeds("report 1 --out page");
     let markdown = received.read("page/report.md");
     assert!(!markdown.contains("<marker") && !markdown.contains("](marker"), "{markdown}");
+    assert!(!markdown.contains("\n# marker"), "{markdown}");
     assert!(!received.read("page/index.html").contains("<marker"));
 
     received.replace("1/experiment.toml", "\"small\"", "\"../../marker\"");

@@ -89,10 +89,12 @@ impl Controller {
         }
     }
 
-    /// Deletes the data of an external system, unless the user has named its folder, and the volumes. No run can
-    /// resume from them, and configuration files may contain the run's secret.
+    /// Deletes the volumes and, unless the user has named their folder, the stores that may contain secrets. These
+    /// include an external system's, whose configuration has the run's secret.
     fn remove_temporary_stores(&mut self) {
-        let is_temporary = self.trial.plan.system().is_some() || !self.volumes.is_empty();
+        let has_secrets =
+            self.trial.plan.system().is_some() || self.trial.plan.workload.settings().stores_secrets();
+        let is_temporary = has_secrets || !self.volumes.is_empty();
         self.volumes.clear();
 
         let Trial { plan, durability, .. } = &self.trial;

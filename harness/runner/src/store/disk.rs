@@ -9,9 +9,10 @@ use std::fs::{self, File, TryLockError};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use replication::support::private;
 use replication::{NodeId, Storage};
 use runtime::board;
 use schema::exit::Usage;
@@ -172,8 +173,18 @@ impl Folder {
     }
 }
 
+/// Creates a folder on disk that only this user can read. The caller must remove it.
+fn private_folder() -> anyhow::Result<PathBuf> {
+    let mut builder = tempfile::Builder::new();
+    let created = builder.prefix("harness-").permissions(private::owner_only()).tempdir_in(board::STORES);
+    let context = || format!("cannot create a folder in {}; choose one with --store", board::STORES);
+    Ok(created.with_context(context)?.keep())
+}
+
 /// Opens the folder for the stores of `trial`, and records its location in the plan. The default is the
-/// subfolder `store` of the results folder `results`. Returns `None` if the stores are in memory, simulated,
+/// subfolder `store` of the results folder `results`, or a temporary folder if the stores may receive secrets.
+///
+/// Returns `None` if the stores are in memory, simulated,
 /// remote, on temporary volumes, or managed by an external system such as etcd.
 ///
 /// # Errors
@@ -195,7 +206,12 @@ pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<F
         return Ok(None);
     }
 
-    let dir = dir.clone().unwrap_or_else(|| results.join(STORE));
+    let dir = match dir {
+        Some(dir) => dir.clone(),
+        // Deleting them from the results at the end would not suffice, because the run may be killed.
+        None if trial.plan.workload.settings().stores_secrets() => private_folder()?,
+        None => results.join(STORE),
+    };
     if trial.plan.system().is_some() || trial.fault_that_needs_volumes().is_some() {
         // No later run can use these stores, and the nodes create their own files. So create only an empty
         // folder for each member.

@@ -202,6 +202,11 @@ impl WorkloadSettings for Flower {
         LearningPlane { clients: self.trainers > 0, ..LEARNING_PLANE }
     }
 
+    /// The daemon stores the run config, and the app may copy it into its checkpoints.
+    fn stores_secrets(&self) -> bool {
+        self.app.run_config.iter().any(|option| is_config_file(option))
+    }
+
     /// Returns false for stock (unmodified) Flower, which does not write its model to the store.
     fn learns_model(&self, trial: &Trial) -> bool {
         !Self::is_stock(&trial.plan)

@@ -70,6 +70,11 @@ pub trait WorkloadSettings {
         false
     }
 
+    /// Returns whether the stores may receive secrets, and so must not stay among the results.
+    fn stores_secrets(&self) -> bool {
+        false
+    }
+
     /// Returns whether the run's final checkpoint is a complete trained model, which can be saved to a file.
     fn learns_model(&self, _trial: &Trial) -> bool {
         false
