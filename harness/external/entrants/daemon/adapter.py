@@ -27,7 +27,6 @@ import protocol
 
 JOB = "/v1/jobs/benchmark"
 LENGTH_BYTES = 4
-DEFAULT_ELECTION_TIMEOUT_MS = [1000, 2000]
 ROUNDS_PER_TOKEN = 10**9
 
 
@@ -116,9 +115,8 @@ class Daemon:
             text = re.sub(rf"{plane}_port = \d+", f"{plane}_port = {request.ports[plane]}", text)
 
         options = f'heartbeat_ms = {request.heartbeat_ms}\ncompression = "{request.compression}"\n'
-        # Only a timeout that is not set adapts to the network, as it does for users.
-        if request.election_timeout_ms != DEFAULT_ELECTION_TIMEOUT_MS:
-            options += f"election_timeout_ms = {request.election_timeout_ms}\n"
+        # A timeout that is not set would adapt to the network, which those of the other systems cannot.
+        options += f"election_timeout_ms = {request.election_timeout_ms}\n"
         return text.replace("[store]\n", f"[store]\n{options}")
 
     def open(self, request):
