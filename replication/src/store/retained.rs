@@ -58,9 +58,15 @@ impl Retained {
     /// # Errors
     /// [`StoreError::Superseded`].
     pub fn begin(&mut self, record: &Record) -> Result<bool, StoreError> {
-        let (admission, released) = self.records.insert(record.clone());
+        let last_acknowledged = self.find(Query::Newest(record.id.slot)).cloned();
+        let (admission, mut released) = self.records.insert(record.clone());
         admission.into_result(record.id)?;
         if admission == Admission::New {
+            // Retention also counts failed writes, which must not displace the checkpoint that reads return.
+            if let Some(last) = last_acknowledged {
+                released.retain(|digest| *digest != last.digest);
+                self.records.merge(last);
+            }
             self.pending.insert(record.id);
             self.added(record);
             self.save([record.id.slot], released);
@@ -82,7 +88,8 @@ impl Retained {
         self.added(record);
         self.save([slot], Vec::new());
 
-        let previous = self.records.newest_first(slot).nth(1).map(|previous| previous.id);
+        let readable = self.records.newest_first(slot).filter(|record| self.is_acknowledged(record));
+        let previous = readable.map(|record| record.id).nth(1);
         if let Some(previous) = previous {
             self.discard_before(previous, Self::capacity(self.context.config.retained) - 1);
         }

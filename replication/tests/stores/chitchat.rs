@@ -295,3 +295,20 @@ fn a_minority_continues_from_the_newest_checkpoint_that_still_exists() {
         assert_eq!(cluster.put(&checkpoint(next, 2)).await.unwrap(), [4, 5].map(NodeId));
     });
 }
+
+#[test]
+fn failed_writes_do_not_displace_the_last_acknowledged_checkpoint() {
+    simulate_with_libraries(1, async || {
+        let (mut cluster, epoch) = Cluster::start(config(3, 2, 1).retaining(1)).await;
+        cluster.put(&checkpoint(epoch, 1)).await.unwrap();
+        for node in 2..=3 {
+            cluster.crash(NodeId(node)).await;
+        }
+
+        for round in 2..=4 {
+            cluster.put(&checkpoint(epoch, round)).await.unwrap_err();
+            let held = cluster.stores[&1].held().map(|held| held.digest);
+            assert_eq!(held, Some(checkpoint(epoch, 1).digest()), "after round {round}");
+        }
+    });
+}
