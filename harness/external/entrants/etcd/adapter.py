@@ -158,7 +158,9 @@ class Etcd:
         fence = created_at(b"lease", request.token)
 
         def write(index, data):
-            self.txn(request, compare=[fence], success=[put_op(chunk_key(version, index), data)])
+            # An election can discard a proposal. Repeating it is safe, because each chunk has a key of its own.
+            chunk = put_op(chunk_key(version, index), data)
+            request.retry(grpc.RpcError, lambda: self.txn(request, compare=[fence], success=[chunk]))
 
         with open(request.file, "rb") as file:
             head = file.read(self.transfer.SMALL_BYTES)
