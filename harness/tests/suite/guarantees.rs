@@ -85,7 +85,7 @@ fn etcd_passes_the_check_and_its_dishonest_variants_do_not() {
 #[ignore = "needs root, loop devices, and etcd from scripts/install-entrants in HARNESS_ENTRANTS"]
 fn etcd_loses_checkpoints_only_without_fsync_or_fencing() {
     assert!(losses("Power cut", "etcd", "etcd-no-fsync") > 0);
-    // If the election discards a chunk, the paused put fails even without fencing. A cell of the table has five trials.
+    // The paused put loses a checkpoint in most trials, but not in all. A cell of the table has five trials.
     assert!((0..5).any(|_| losses("Pause", "etcd", "etcd-no-fencing") > 0));
 }
 
