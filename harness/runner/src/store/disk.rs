@@ -184,8 +184,8 @@ fn private_folder() -> anyhow::Result<PathBuf> {
 /// Opens the folder for the stores of `trial`, and records its location in the plan. The default is the
 /// subfolder `store` of the results folder `results`, or a temporary folder if the stores may receive secrets.
 ///
-/// Returns `None` if the stores are in memory, simulated,
-/// remote, on temporary volumes, or managed by an external system such as etcd.
+/// Returns `None` if the stores are in memory, simulated, remote, on temporary volumes, or managed by an
+/// external system such as etcd.
 ///
 /// # Errors
 /// As [`Folder::open`].
