@@ -229,5 +229,15 @@ class FilesTest(DaemonTest):
         self.assertEqual(read_tree(self.out / "folder"), read_tree(self.source))
 
 
+class StagingTest(unittest.TestCase):
+    def test_checkpoints_are_not_staged_in_memory_unless_the_user_asks_for_it(self) -> None:
+        # /dev/shm stands for the /tmp of Debian 13.
+        with patch("tempfile.tempdir", "/dev/shm"), patch.dict(os.environ):
+            os.environ.pop("TMPDIR", None)
+            self.assertEqual(files.staging_folder(), Path("/var/tmp"))
+            os.environ["TMPDIR"] = "/dev/shm"
+            self.assertEqual(files.staging_folder(), Path("/dev/shm"))
+
+
 if __name__ == "__main__":
     unittest.main()

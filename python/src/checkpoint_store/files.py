@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from fnmatch import fnmatchcase
-from functools import partial
+from functools import cache, partial
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -28,6 +28,7 @@ PIECE_BYTES = 256 * 1024
 END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
 EXCLUDE_VARIABLE = "CHECKPOINT_STORE_EXCLUDE"
 ALWAYS_EXCLUDED = ("/lost+found", "/.checkpoint-*")
+TEMPORARY_ON_DISK = Path("/var/tmp")
 # The files that may grow while they are stored. They are recognised by name, because a half-written checkpoint also
 # only grows.
 LOGS = [
@@ -324,3 +325,23 @@ class _Reader(io.RawIOBase):
         buffer[:count] = piece[:count]
         self._rest = piece[count:]
         return count
+
+
+@cache
+def is_in_memory(folder: Path) -> bool:
+    """Return whether `folder` is on a file system that keeps its files in RAM."""
+    device = folder.stat().st_dev
+    mounts = (line.split() for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
+    number = b"%d:%d" % (os.major(device), os.minor(device))
+    return any(mount[2] == number and mount[mount.index(b"-") + 1] in (b"tmpfs", b"ramfs") for mount in mounts)
+
+
+def staging_folder() -> Path:
+    """Return the folder for temporary copies of a checkpoint: `TMPDIR` if it is set, and otherwise one on a disk.
+
+    Debian 13 and Raspberry Pi OS keep /tmp in RAM, where a copy would take memory from the trainer.
+    """
+    default = Path(tempfile.gettempdir())
+    if "TMPDIR" not in os.environ and is_in_memory(default) and os.access(TEMPORARY_ON_DISK, os.W_OK):
+        return TEMPORARY_ON_DISK
+    return default

@@ -71,7 +71,7 @@ def stage(state: object, check: bool) -> IO[bytes]:
 
     A growing buffer in memory would take almost twice as long. With `check`, the file is loaded as a test.
     """
-    file = tempfile.TemporaryFile()  # noqa: SIM115 (the caller closes it)
+    file = tempfile.TemporaryFile(dir=files.staging_folder())  # noqa: SIM115 (the caller closes it)
     try:
         # Pass the open file rather than its path. Reopening would truncate the file, and ext4 then flushes the
         # file to disk when it is closed, which would slow down the save.

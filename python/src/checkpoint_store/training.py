@@ -25,7 +25,7 @@ from typing import Any, NoReturn
 
 from . import state, transport, workers
 from .errors import CheckpointLost, JobFinished, LeaseLost, OldRound, Refused, Stopped, StoreError, Unavailable
-from .files import Body
+from .files import Body, staging_folder
 from .lease import Lease, describe, is_failure
 from .ranks import Ranks
 from .store import Store
@@ -136,7 +136,7 @@ class Turn:
 
         Yields its round, the first process's file and this process's file, or None.
         """
-        with tempfile.TemporaryDirectory() as temporary:
+        with tempfile.TemporaryDirectory(dir=staging_folder()) as temporary:
             path = self.ranks.gather(Path(temporary, "checkpoint"))[0]
             round = self.ranks.first(lambda: self.download(path))
             if round is None:

@@ -13,6 +13,7 @@ from typing import Any, Literal
 from flwr.serverapp.strategy import Result, Strategy
 
 from ..errors import DiskFull, Refused
+from ..files import staging_folder
 from ..lease import Lease
 from ..store import Store
 from . import recorder
@@ -119,7 +120,7 @@ class _Mirror:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._folder = Path(tempfile.mkdtemp(), "checkpoint")
+        self._folder = Path(tempfile.mkdtemp(dir=staging_folder()), "checkpoint")
         weakref.finalize(self, shutil.rmtree, self._folder.parent, ignore_errors=True)
 
     def open(self) -> Storage:

@@ -22,6 +22,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
 
+from ..files import TEMPORARY_ON_DISK, is_in_memory
+
 # Smaller files stay in memory, so that a small model causes no writes to an SD card.
 MIN_SPOOLED_BYTES = 16 << 20
 PART_BYTES = 1 << 20
@@ -152,7 +154,7 @@ def _warn(text: str) -> None:
 
 
 def _allocate(size: int, folder: Path) -> Spooled:
-    disk = next((place for place in (folder, Path("/var/tmp")) if not _is_in_memory(place)), None)
+    disk = next((place for place in (folder, TEMPORARY_ON_DISK) if not is_in_memory(place)), None)
     if disk is None:
         raise OSError(0, "it is a tmpfs; choose a --store on a disk")
     with tempfile.TemporaryFile(dir=disk) as file:
@@ -161,11 +163,3 @@ def _allocate(size: int, folder: Path) -> Spooled:
             raise OSError(0, "too many files are open; raise `ulimit -n`")
         os.posix_fallocate(file.fileno(), 0, size)
         return Spooled(size, os.dup(file.fileno()))
-
-
-@functools.cache
-def _is_in_memory(folder: Path) -> bool:
-    device = folder.stat().st_dev
-    mounts = (line.split() for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
-    number = b"%d:%d" % (os.major(device), os.minor(device))
-    return any(mount[2] == number and mount[mount.index(b"-") + 1] in (b"tmpfs", b"ramfs") for mount in mounts)
