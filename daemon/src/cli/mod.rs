@@ -5,6 +5,7 @@ mod backup;
 mod checkpoints;
 mod flower;
 mod jobs;
+mod local;
 mod logs;
 mod metrics;
 mod operate;
@@ -36,6 +37,7 @@ const EXIT_UNAVAILABLE: u8 = 3;
 
 const AFTER_HELP: &str = "\
 Examples:
+  checkpoint-store local                   try three hosts on this machine
   checkpoint-store serve                   start a single local node
   checkpoint-store run --job plates --dir ckpt -- python train.py
   checkpoint-store serve --flower my_app   a Flower app that survives its server
@@ -65,6 +67,8 @@ enum Command {
     /// The command runs on the host that holds the job's lease, which is the exclusive right to write the
     /// job's checkpoints. If that host fails, another host resumes from the newest checkpoint.
     Run(run::RunArgs),
+    /// Start a cluster of three hosts on this machine, to try a failover.
+    Local(local::LocalArgs),
     /// Queue a Flower app on the machines that run `serve --accept-runs`.
     ///
     /// Runs take turns in the order of their submission. Nothing is installed: each machine needs the app's
@@ -172,6 +176,7 @@ impl Command {
             Self::Recover(args) => return serve::block_on(Box::pin(args.run())).map(|()| 0),
             Self::Status(args) => return block_on(Box::pin(args.run())),
             Self::Run(args) => return block_on(Box::pin(args.run())),
+            Self::Local(args) => return block_on(Box::pin(args.run())),
             Self::Ls(args) => Box::pin(args.run()),
             Self::Get(args) => Box::pin(args.run()),
             Self::Put(args) => Box::pin(args.run()),

@@ -15,6 +15,9 @@ use super::{Host, Ports, Roster, StoreOptions, Trainers, options};
 use crate::BadInput;
 use crate::durable::{self, IfExists};
 
+/// The version of the format of the cluster file, the key files and the trainers' files.
+pub(super) const FORMAT: u32 = 1;
+
 /// The content of the cluster file: the configuration that all hosts of a cluster share.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ClusterFile {
@@ -31,6 +34,8 @@ pub struct ClusterFile {
 #[serde(deny_unknown_fields)]
 struct Written {
     id: String,
+    #[serde(default, rename = "format")]
+    _format: u32,
     #[serde(default)]
     version: u64,
     #[serde(default)]
@@ -94,7 +99,7 @@ impl ClusterFile {
     /// The text is not a valid cluster file.
     pub fn parse(text: &str) -> Result<Self, String> {
         // A key file may have been named by mistake.
-        let written: Written = parse_secret_toml(text)?;
+        let written: Written = parse_file(text)?;
         let Written { id, host: hosts, version, recoveries, store, .. } = written;
         let removed = written.removed.iter().map(|host| (host.node, host.public_key)).collect();
         let trainers = Trainers {
@@ -120,7 +125,7 @@ impl ClusterFile {
         let mut text = format!(
             "# A cluster of checkpoint-store. Only the machines whose public keys are listed here can connect.\n\
              # The daemon rewrites this file when they change, so edit it only while the daemon is stopped.\n\
-             id = {}\n\n\
+             id = {}\nformat = {FORMAT}\n\n\
              # Maintained by the commands `member`, `trainer` and `recover`.\n\
              version = {version}\nrecoveries = {recoveries}\nlast_trainer = {}\n\n\
              # UDP ports of hosts whose address has none. A host with port P uses P and P + 1.\n\
@@ -159,9 +164,26 @@ impl ClusterFile {
     }
 }
 
-/// Parses TOML that contains a secret. Errors give the line number but, unlike the parser's own errors, do
-/// not quote the line.
-pub(super) fn parse_secret_toml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, String> {
+/// Fails if `text` declares another format than [`FORMAT`].
+pub(super) fn check_format(text: &str) -> Result<(), String> {
+    #[derive(Deserialize)]
+    struct Versioned {
+        format: u32,
+    }
+
+    match toml::from_str(text) {
+        Ok(Versioned { format }) if format != FORMAT => Err(format!(
+            "it has format {format}, but this program reads format {FORMAT}; use the version that wrote it"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Parses one of the cluster's files, which may contain a secret. Errors give the line number but, unlike the
+/// parser's own errors, do not quote the line.
+pub(super) fn parse_file<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, String> {
+    // First, because another format may have other keys.
+    check_format(text)?;
     toml::from_str(text).map_err(|error| {
         let line = error
             .span()

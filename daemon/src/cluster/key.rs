@@ -8,7 +8,7 @@ use replication::NodeId;
 use replication::net::transport::identity::PrivateKey;
 use serde::{Deserialize, Serialize};
 
-use super::file::{parse_secret_toml, write_private};
+use super::file::{FORMAT, check_format, parse_file, write_private};
 use super::{Host, Roster, TrainerFile};
 use crate::BadInput;
 
@@ -33,6 +33,10 @@ impl KeyFile {
     pub fn read(cluster_file: &Path, host: &Host) -> Result<Self, BadInput> {
         let Host { node, address, .. } = host;
         let path = Self::path(cluster_file, *node);
+        // Replacing the host is no remedy for this.
+        let text = std::fs::read_to_string(&path).unwrap_or_default();
+        check_format(&text).map_err(|problem| BadInput(format!("{}: {problem}", path.display())))?;
+
         let problem = match Self::read_any(&path) {
             Ok(file) if file.private_key.public_key() == host.public_key => return Ok(file),
             Ok(_) => format!("is not the key that {} lists", cluster_file.display()),
@@ -49,7 +53,7 @@ impl KeyFile {
     /// Reads the key from a host's or a trainer's file.
     fn read_any(path: &Path) -> Result<Self, String> {
         let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
-        parse_secret_toml(&text)
+        parse_file(&text)
     }
 
     /// Writes the file durably, so that only its owner can read it.
@@ -59,7 +63,7 @@ impl KeyFile {
     pub fn write(&self, path: &Path) -> io::Result<()> {
         let text = toml::to_string(self).map_err(io::Error::other)?;
         let heading = "# The key of one checkpoint-store host. Keep it secret, and only on that host.";
-        write_private(path, &format!("{heading}\n{text}"), false)
+        write_private(path, &format!("{heading}\nformat = {FORMAT}\n{text}"), false)
     }
 }
 

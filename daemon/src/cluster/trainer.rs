@@ -6,13 +6,12 @@ use std::path::Path;
 use replication::net::transport::identity::{Identity, PrivateKey};
 use serde::{Deserialize, Serialize};
 
-use super::file::{parse_secret_toml, write_private};
+use super::file::{FORMAT, parse_file, write_private};
 use super::{ClusterFile, Directory, Trainers};
 use crate::BadInput;
 
 /// The key and the host list that a trainer needs to take part.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct TrainerFile {
     /// The trainer's number.
     pub number: u32,
@@ -65,7 +64,7 @@ impl TrainerFile {
     /// # Errors
     /// The text is not a valid trainer file.
     pub fn parse(text: &str) -> Result<Self, String> {
-        parse_secret_toml(text)
+        parse_file(text)
     }
 
     /// Writes the file durably, so that only its owner can read it.
@@ -75,6 +74,6 @@ impl TrainerFile {
     pub fn write(&self, path: &Path, replace: bool) -> io::Result<()> {
         let text = toml::to_string(self).map_err(io::Error::other)?;
         let heading = "# A trainer of checkpoint-store. Keep this file secret: anyone who has it can impersonate the trainer.";
-        write_private(path, &format!("{heading}\n{text}"), replace)
+        write_private(path, &format!("{heading}\nformat = {FORMAT}\n{text}"), replace)
     }
 }

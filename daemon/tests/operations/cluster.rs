@@ -247,16 +247,6 @@ fn two_wiped_hosts_name_the_recovery_command_and_wait_for_it() {
     hosts.exits(3, "checkpoint-store recover --accept-loss", 2, "leads a running cluster");
 }
 
-/// The test's store file has format 1. Revision 3f31e44 wrote it.
-#[test]
-fn a_store_of_format_1_is_refused_untouched() {
-    let hosts = Hosts::three("");
-    std::fs::write(hosts.dir(1).join("old.gz"), include_bytes!("store-format-1.redb.gz")).unwrap();
-    hosts.ok(1, "gunzip old.gz && mkdir store && cp old store/node-1.redb");
-    hosts.exits(1, "checkpoint-store serve --listen $CHECKPOINT_STORE_URL --node 1", 1, "has format 1");
-    assert_eq!(hosts.ok(1, "cmp old store/node-1.redb && ls -A store"), "node-1.redb\n");
-}
-
 #[test]
 fn a_host_reinstalled_with_its_first_cluster_file_is_told_to_get_the_current_one() {
     let mut hosts = Hosts::new();

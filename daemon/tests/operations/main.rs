@@ -6,9 +6,11 @@
 mod backup;
 mod cluster;
 mod folders;
+mod formats;
 mod hosts;
 mod isolation;
 mod keys;
+mod local;
 mod remedies;
 mod run;
 mod runbook;

@@ -404,20 +404,6 @@ fn a_fresh_volume_carries_its_own_state() {
 }
 
 #[test]
-fn the_quick_start_of_the_readme_works_when_it_is_pasted() {
-    let hosts = Hosts::new();
-    let readme = include_str!("../../../README.md").split_once("## Keep your job alive").unwrap().1;
-    let block = readme.split("```").nth(1).unwrap();
-    let commands: Vec<&str> = block.lines().filter(|line| line.starts_with("checkpoint-store ")).collect();
-    assert!(commands.len() >= 3 && commands[0].starts_with("checkpoint-store serve &"), "{block}");
-    // Only the addresses differ, so that tests can run in parallel.
-    let serve = format!("serve --listen $CHECKPOINT_STORE_URL --advertise {}1 &", hosts.network);
-    let script = commands.join("\n").replacen("serve &", &serve, 1).replace("python train.py", "sh train");
-    fs::write(hosts.dir(1).join("train"), "date > ckpt/model && checkpoint-store put ckpt").unwrap();
-    hosts.exits(1, &format!("set -e; trap 'kill $!' EXIT\n{script}"), 0, "finished  ");
-}
-
-#[test]
 fn putting_an_unchanged_folder_again_and_again_is_no_progress() {
     let hosts = Hosts::single();
     let script = "date > ckpt/model; while :; do checkpoint-store put ckpt; done";

@@ -49,6 +49,12 @@ pub(super) struct Manifest {
     pub(super) jobs: BTreeMap<JobName, Job>,
 }
 
+/// The part of a manifest that every format has.
+#[derive(Deserialize)]
+struct Versioned {
+    checkpoint_store_backup: u32,
+}
+
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Job {
     pub(super) identity: Identity,
@@ -294,17 +300,27 @@ fn read_manifest(root: &Path) -> Result<Option<Manifest>, BadInput> {
             path.display()
         ))
     };
-    let manifest: Manifest = match fs::read(&path) {
+    let bytes = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        read => serde_json::from_slice(&read.map_err(|error| invalid(error.to_string()))?)
-            .map_err(|error| invalid(error.to_string()))?,
+        read => read.map_err(|error| invalid(error.to_string()))?,
     };
-    let is_ordered = |job: &Job| job.checkpoints.is_sorted_by(|newer, older| newer.round > older.round);
-    match manifest.checkpoint_store_backup {
-        FORMAT if manifest.jobs.values().all(is_ordered) => Ok(Some(manifest)),
-        FORMAT => Err(invalid("its rounds are out of order".into())),
-        other => Err(invalid(format!("format {other}"))),
+
+    // The format is checked first, because another one may have other fields.
+    let versioned: Versioned = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
+    let found = versioned.checkpoint_store_backup;
+    if found != FORMAT {
+        return Err(BadInput(format!(
+            "{} has format {found}, but this program reads format {FORMAT}; use the version that wrote it",
+            root.display()
+        )));
     }
+
+    let manifest: Manifest = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
+    let is_ordered = |job: &Job| job.checkpoints.is_sorted_by(|newer, older| newer.round > older.round);
+    if !manifest.jobs.values().all(is_ordered) {
+        return Err(invalid("its rounds are out of order".into()));
+    }
+    Ok(Some(manifest))
 }
 
 fn names_in(folder: &Path) -> BTreeSet<PathBuf> {

@@ -12,7 +12,7 @@ const LAUNCHERS: [&str; 6] =
 /// The options with which [`LAUNCHERS`] are told the number of hosts, with `-` for `_`.
 const HOST_OPTIONS: [&str; 3] = ["--nnodes", "--num-machines", "--num-nodes"];
 
-pub(super) fn is_executable(program: &Path) -> Result<(), BadInput> {
+pub(in crate::cli) fn is_executable(program: &Path) -> Result<(), BadInput> {
     let is_program = |path: PathBuf| {
         path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
     };

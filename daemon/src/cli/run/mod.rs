@@ -27,11 +27,13 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+pub(super) use self::check::is_executable;
 use self::failures::Failures;
 pub(super) use self::owner::restore_lineage;
 pub(super) use self::process::{KEEPER_COMMAND, keep};
 use self::process::{Process, Signals, kill_leftovers};
 use self::stopping::{Outcome, Stopping};
+pub(super) use self::workdir::belongs_to_dir;
 use self::workdir::{Lock, Workdir};
 use super::checkpoints::{DEFERRED, DIR_VARIABLE, JOB_VARIABLE, JobArgs, LEASE_VARIABLE, report_failed_put};
 use super::progress_bar;
@@ -162,7 +164,7 @@ struct Runner {
 
 impl RunArgs {
     pub(super) async fn run(self) -> anyhow::Result<u8> {
-        check::is_executable(Path::new(&self.command[0]))?;
+        is_executable(Path::new(&self.command[0]))?;
         check::uses_one_host(&self.command, |name| std::env::var(name).ok())?;
         let dir = Workdir::new(&self.dir, self.exclude.clone().with_environment()?);
         let unnamed =

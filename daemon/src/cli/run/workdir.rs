@@ -1,6 +1,7 @@
 //! The folder named by `run --dir`: who owns it, and how its content is replaced without losing a file.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -65,6 +66,16 @@ struct Swap<'a> {
     times: Vec<(PathBuf, SystemTime)>,
 }
 
+/// Returns the names of the owner file and of the folder for moved files, which lie next to the folder `name`.
+fn sibling_names(name: &str) -> [String; 2] {
+    [format!(".{name}{OWNER_FILE}"), format!("{name}.aside")]
+}
+
+/// Returns whether `entry` is the name of the folder `dir`, or of a file that `run` keeps next to it.
+pub(in crate::cli) fn belongs_to_dir(entry: &OsStr, dir: &OsStr) -> bool {
+    entry == dir || sibling_names(&dir.display().to_string()).iter().any(|sibling| entry == sibling.as_str())
+}
+
 impl Workdir {
     /// Returns `None` if `path` has no name. Writes nothing.
     pub(super) fn new(path: &Path, exclude: Exclude) -> Option<Self> {
@@ -76,10 +87,7 @@ impl Workdir {
         let (owner_file, aside) = if is_mount_point(&path) {
             (path.join(OWNER_FILE), path.join(".checkpoint-aside"))
         } else {
-            (
-                path.with_file_name(format!(".{name}{OWNER_FILE}")),
-                path.with_file_name(format!("{name}.aside")),
-            )
+            sibling_names(&name).map(|sibling| path.with_file_name(sibling)).into()
         };
         Some(Self { path, exclude, owner_file, aside })
     }

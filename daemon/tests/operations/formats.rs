@@ -1,0 +1,102 @@
+//! The files of each release stay readable, and files of another format are refused without a change.
+//!
+//! `formats/VERSION.tar.gz` has what that release wrote: the folder of a host, and a backup of its two jobs.
+//! Never replace such an archive. `formats/write.sh` makes the one of a new release.
+
+use std::fs;
+
+use crate::hosts::Hosts;
+
+const RELEASES: [&[u8]; 1] = [include_bytes!("formats/0.1.0.tar.gz")];
+const CHECKSUMS: &str = "find . -type f | sort | xargs sha256sum";
+
+/// Unpacks an archive of a release on host 1.
+fn unpacked(archive: &[u8]) -> Hosts {
+    let hosts = Hosts::new();
+    fs::write(hosts.dir(1).join("archive"), archive).unwrap();
+    hosts.ok(1, "tar --extract --gzip --no-same-owner --file archive");
+    hosts
+}
+
+fn assert_has_the_jobs(hosts: &Hosts, host: u8) {
+    hosts.ok(
+        host,
+        "checkpoint-store get --job file --round 1 first && checkpoint-store get --job file second",
+    );
+    hosts.ok(host, "checkpoint-store get --job folder folder");
+
+    assert_eq!(hosts.read(host, "first"), "first\n");
+    assert_eq!(hosts.read(host, "second"), "second\n");
+    assert_eq!(hosts.read(host, "folder/state/step"), "7\n");
+    hosts.ok(host, "yes weights | head --bytes 600000 | cmp - folder/model");
+    hosts.exits(host, "checkpoint-store ls --job file", 0, " yes ");
+}
+
+#[test]
+fn the_store_of_every_release_is_read_and_continued() {
+    for archive in RELEASES {
+        let mut hosts = unpacked(archive);
+        hosts.start(1, &format!("--advertise {}1", hosts.network));
+        hosts.logs(1, "ready for jobs");
+
+        assert_has_the_jobs(&hosts, 1);
+        hosts.exits(1, "checkpoint-store put --job file first", 0, "round 3");
+    }
+}
+
+#[test]
+fn the_backup_of_every_release_is_restored() {
+    for archive in RELEASES {
+        let mut hosts = unpacked(archive);
+        hosts.start_alone(2);
+
+        hosts.ok(2, "checkpoint-store restore ../host1/backup");
+
+        assert_has_the_jobs(&hosts, 2);
+    }
+}
+
+/// Asserts that `command` fails with `message` on host 1, and changes none of its files.
+#[track_caller]
+fn assert_refused(hosts: &Hosts, command: &str, code: i32, message: &str) {
+    let before = hosts.ok(1, CHECKSUMS);
+    hosts.exits(1, command, code, message);
+    assert_eq!(hosts.ok(1, CHECKSUMS), before);
+}
+
+/// The test's store file has format 1. Revision 3f31e44 wrote it.
+#[test]
+fn a_store_of_format_1_is_refused_untouched() {
+    let hosts = Hosts::three("");
+    fs::write(hosts.dir(1).join("old.gz"), include_bytes!("formats/store-format-1.redb.gz")).unwrap();
+    hosts.ok(1, "gunzip old.gz && mkdir store && cp old store/node-1.redb");
+    hosts.exits(1, "checkpoint-store serve --listen $CHECKPOINT_STORE_URL --node 1", 1, "has format 1");
+    assert_eq!(hosts.ok(1, "cmp old store/node-1.redb && ls -A store"), "node-1.redb\n");
+}
+
+#[test]
+fn a_later_cluster_file_key_or_trainer_file_is_refused() {
+    for (file, options) in [
+        ("cluster.toml", "--node 1"),
+        ("node-1.key", "--node 1"),
+        ("trainer-1.toml", "--accept-runs --trainer trainer-1.toml"),
+    ] {
+        let hosts = Hosts::three("--trainers 1");
+        hosts.ok(1, &format!("sed -i 's/^format = 1$/format = 99\\nnew_key = true/' {file}"));
+
+        let message = "has format 99, but this program reads format 1";
+        assert_refused(&hosts, &format!("checkpoint-store serve {options}"), 2, message);
+    }
+}
+
+#[test]
+fn a_later_backup_is_neither_restored_nor_updated() {
+    let mut hosts = unpacked(RELEASES[0]);
+    hosts.start_alone(2);
+    hosts.ok(1, r#"echo '{"checkpoint_store_backup": 99, "jobs": []}' > backup/backup.json"#);
+
+    for command in ["restore", "backup"] {
+        let command = format!("checkpoint-store {command} --url unix:../host2/api.sock backup");
+        assert_refused(&hosts, &command, 2, "backup has format 99, but this program reads format 2");
+    }
+}
