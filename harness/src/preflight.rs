@@ -94,8 +94,7 @@ fn check_flower(app: &FlowerApp) -> Result<(), Usage> {
 /// Returns Python's error message, with a remedy.
 fn check_python(python: &Path) -> Result<(), Usage> {
     let refuse = |problem: String| {
-        let remedy =
-            "run its `pip install './python[flower]'` in this project's folder, or name another --python";
+        let remedy = "install the packages checkpoint-store (from its wheel) and flwr for it, or name another --python";
         Err(Usage::option("--python", python.display(), problem, remedy))
     };
     let tried = Command::new(python)

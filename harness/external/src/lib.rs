@@ -11,4 +11,4 @@ mod system;
 
 pub use backend::External;
 pub use host::{Host, HostError, Lease, Peer, Setup, Tuning};
-pub use system::{BUILT_IN, Declared, PREFIX, Share, System, SystemError, Tolerance};
+pub use system::{BUILT_IN, Declared, PREFIX, Share, System, SystemError, Tolerance, installer};

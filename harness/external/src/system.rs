@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{self, Path, PathBuf};
+use std::process::Command;
 use std::{env, fs, io};
 
 use replication::Compression;
@@ -30,14 +31,31 @@ macro_rules! built_in {
 built_in!("etcd", "nats", "valkey", "garage", "pysyncobj", "daemon");
 const SHARED_MODULE: &str = include_str!("../entrants/protocol.py");
 
+const INSTALLER: &str = include_str!("../entrants/install.sh");
+
+/// Returns the folder that has a subfolder for each installed system.
+fn installations() -> PathBuf {
+    env::var_os("HARNESS_ENTRANTS").map_or_else(|| "target/entrants".into(), PathBuf::from)
+}
+
+/// Returns the command that installs the programs of the built-in systems `names`. `daemon` is the absolute path of
+/// `checkpoint-store`, if there is one. The command exits with 2 if this machine lacks a requirement.
+#[must_use]
+pub fn installer(names: &[&str], daemon: Option<&Path>) -> Command {
+    let mut command = Command::new("bash");
+    command.args(["-c", INSTALLER, "install"]);
+    command.arg(installations()).arg(daemon.unwrap_or(Path::new(""))).args(names);
+    command
+}
+
 /// A system cannot be used. The message ends with the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SystemError {
     /// `store.toml` is missing or invalid.
-    #[error("{}: {problem}; see docs/ADD-A-SYSTEM.md", file.display())]
+    #[error("{}: {problem}; see `harness docs add-a-system`", file.display())]
     Manifest { file: PathBuf, problem: String },
     /// The servers of a built-in system are not installed.
-    #[error("{name} is not installed in {}; run `scripts/install-entrants {name}`", dir.display())]
+    #[error("{name} is not installed for this user in {}; run `harness install {name}`", dir.display())]
     NotInstalled { name: String, dir: PathBuf },
     /// A program that `store.toml` names is missing.
     #[error("the program {0} was not found; install it, or add its folder to PATH")]
@@ -236,11 +254,10 @@ impl System {
         self.dir.as_ref().map_or_else(|| self.name().into(), |dir| format!("{PREFIX}{}", dir.display()))
     }
 
-    /// Returns the folder into which `scripts/install-entrants` installs the programs, if it does.
+    /// Returns the folder into which `harness install` installs the programs, if it does.
     fn installation(&self) -> Option<PathBuf> {
-        let root = env::var_os("HARNESS_ENTRANTS").map_or_else(|| "target/entrants".into(), PathBuf::from);
         let built_in = self.dir.is_none().then(|| self.name());
-        built_in.or(self.manifest.installation.as_deref()).map(|name| root.join(name))
+        built_in.or(self.manifest.installation.as_deref()).map(|name| installations().join(name))
     }
 
     /// Returns the `PATH` of the adapter and the servers.
@@ -255,7 +272,10 @@ impl System {
     /// # Errors
     /// [`SystemError::NotInstalled`] or [`SystemError::MissingProgram`].
     pub fn check_installed(&self) -> Result<(), SystemError> {
-        if let Some(dir) = self.installation().filter(|dir| !dir.join("installed").is_file()) {
+        // Without its own Python, the adapter would get the system's, which lacks the client.
+        let is_usable =
+            |dir: &PathBuf| ["installed", "bin/python3"].iter().all(|file| dir.join(file).is_file());
+        if let Some(dir) = self.installation().filter(|dir| !is_usable(dir)) {
             let name = self.manifest.installation.as_deref().unwrap_or(self.name()).into();
             return Err(SystemError::NotInstalled { name, dir });
         }

@@ -1,5 +1,5 @@
 //! Groups the trials of an experiment by setting, point and store. Tables and figures see trials only through
-//! these groups, which leave out the withdrawn points.
+//! these groups.
 
 use std::collections::BTreeMap;
 
@@ -43,10 +43,8 @@ pub(crate) struct Cell<'a> {
 
 impl<'a> Sweep<'a> {
     pub(crate) fn new(experiment: &'a Experiment, setting: &'a Setting) -> Self {
-        let mut points = setting.all_points();
-        points.retain(|point| setting.withdrawn.is_none() && point.withdrawn.is_none());
-
-        let comparisons = points.into_iter().map(|point| Comparison::new(experiment, setting, point));
+        let comparisons =
+            setting.all_points().into_iter().map(|point| Comparison::new(experiment, setting, point));
         Self { setting, comparisons: comparisons.collect() }
     }
 

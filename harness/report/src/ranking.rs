@@ -14,7 +14,7 @@ pub(crate) const TRAFFIC_MARGIN: f64 = 0.1;
 /// A smaller change in the whole job's traffic does not matter, however much the stores' own parts differ.
 pub(crate) const TOTAL_TRAFFIC_MARGIN: f64 = 0.05;
 /// Two seeds can agree by chance, and then give an interval without width.
-const MIN_SEEDS: usize = 3;
+pub(crate) const MIN_SEEDS: usize = 3;
 
 /// The criteria by which stores are ranked, most important first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

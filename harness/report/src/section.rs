@@ -8,7 +8,7 @@ use schema::rows::Source;
 use crate::block::Block;
 use crate::comparison::{Cell, Comparison, Sweep};
 use crate::metric::{PERFORMANCE, RESOURCES, describe};
-use crate::ranking::Ranking;
+use crate::ranking::{MIN_SEEDS, Ranking};
 use crate::reference::Reference;
 use crate::study::{Elections, Experiment, Provenance, Trial};
 use crate::{figures, headline, tables, validation, verdict};
@@ -78,7 +78,7 @@ pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
 
     let mut blocks = Vec::from_iter(description(definition));
     blocks.extend(definition.caveats.iter().cloned().map(Block::Warning));
-    if experiment.is_ranked() {
+    if experiment.definition.rank {
         blocks.extend(unequal_detection(&sweeps));
     }
     blocks.extend(trial_warnings(experiment));
@@ -88,7 +88,7 @@ pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
         blocks.extend(validation);
     } else if let [sweep] = &sweeps[..]
         && let [only] = &sweep.comparisons[..]
-        && experiment.is_ranked()
+        && experiment.definition.rank
         && !only.is_unconfirmed
     {
         blocks.extend(standings(only, &metrics));
@@ -112,7 +112,6 @@ pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
         blocks.extend([Block::Table(table), Block::Note(note)]);
         blocks.extend(unconfirmed(&sweeps));
     }
-    blocks.extend(withdrawals(definition));
     blocks
 }
 
@@ -131,6 +130,9 @@ fn standings(comparison: &Comparison, metrics: &[Metric]) -> Vec<Block> {
     for cell in comparison.cells.iter().filter(|cell| cell.value(Metric::ConfiguredWait) > Some(0.0)) {
         let wait = cell.show(Metric::ConfiguredWait);
         remarks.push(format!("The recovery of {} includes a configured wait of {wait}.", cell.store));
+    }
+    if comparison.cells.iter().all(|cell| cell.trials.len() < MIN_SEEDS) {
+        remarks.push(format!("Time and traffic are undecided with fewer than {MIN_SEEDS} repetitions."));
     }
     remarks.extend(comparison.cells.iter().filter_map(first_failure));
     blocks.extend((!remarks.is_empty()).then_some(Block::List(remarks)));
@@ -226,26 +228,10 @@ fn first_failure(cell: &Cell) -> Option<String> {
     let row = cell.rows().find(|row| !row.is_completed())?;
     let mut reason: String = row.reason.chars().take(MAX_REASON_CHARS).collect();
     if reason.len() < row.reason.len() {
-        reason.push('…');
+        reason.truncate(reason.rfind(' ').unwrap_or(reason.len()));
+        reason.push_str(" …");
     }
     Some(format!("{} failed with seed {}: {reason}", cell.name(), row.seed))
-}
-
-fn withdrawals(definition: &Definition) -> Vec<Block> {
-    let mut blocks = Vec::new();
-    let mut add = |what: &str, reason: &Option<String>| {
-        blocks.extend(reason.iter().map(|reason| Block::Warning(format!("Withdrawn ({what}): {reason}"))));
-    };
-
-    add("ranking", &definition.withdrawn.ranking);
-    add("failover times", &definition.withdrawn.failovers);
-    for setting in &definition.settings {
-        add(&setting.name, &setting.withdrawn);
-        for point in &setting.points {
-            add(&setting.label(point), &point.withdrawn);
-        }
-    }
-    blocks
 }
 
 fn trial_warnings(experiment: &Experiment) -> Vec<Block> {

@@ -43,31 +43,6 @@ impl From<TrialRow> for Trial {
 }
 
 impl Trial {
-    /// Removes the measurements that depend on how long a failover took.
-    pub(crate) fn forget_failovers(&mut self) {
-        if !self.has_faults() {
-            return;
-        }
-
-        self.failovers.clear();
-        self.rounds.clear();
-        self.row = TrialRow {
-            job_ns: None,
-            round_ns: None,
-            detection_ns: None,
-            recovery_ns: None,
-            all_bytes: None,
-            replication_bytes: None,
-            busiest_node_bytes: None,
-            idle_bytes_per_s: None,
-            bytes_per_failure: None,
-            requests_per_s: None,
-            latency_p99_ns: None,
-            longest_gap_ns: None,
-            ..self.row.clone()
-        };
-    }
-
     pub(crate) fn has_faults(&self) -> bool {
         self.row.faults_injected > Some(0)
     }
@@ -146,13 +121,6 @@ pub struct Experiment {
     /// The kinds of link on which the simulator agrees with real processes. `None` if no other experiment of the
     /// study compares them.
     pub confirmed_links: Option<BTreeSet<LinkKind>>,
-}
-
-impl Experiment {
-    /// A ranking depends on all results, so it goes with any that is withdrawn.
-    pub(crate) fn is_ranked(&self) -> bool {
-        self.definition.rank && self.definition.withdrawn.is_empty()
-    }
 }
 
 /// The contents of one results folder of `harness election`.

@@ -29,7 +29,7 @@ pub(crate) fn capitalized(text: &str) -> String {
 /// Returns the table with a row for each point and a column for each store.
 pub(crate) fn overview(experiment: &Experiment, sweeps: &[Sweep], metrics: &[Metric]) -> Table {
     let definition = &experiment.definition;
-    let is_ranked = experiment.is_ranked();
+    let is_ranked = experiment.definition.rank;
     let has_results = |store: &&str| sweeps.iter().flat_map(Sweep::cells).any(|cell| cell.store == *store);
     let stores = definition.stores.iter().map(|store| store.name.as_str()).filter(has_results);
     let names: Vec<&str> = metrics.iter().map(|metric| describe(*metric).name).collect();
@@ -64,7 +64,8 @@ pub(crate) fn ranked(cells: &[Cell], metrics: &[Metric]) -> Table {
     let mut table = Table::new("", ["store", "rank", "jobs"].into_iter().chain(names));
     for (place, cell) in places(cells) {
         let outcomes = format!("{}\n{} lost", cell.show_finished(), cell.checkpoints_lost());
-        let mut row = vec![cell.store.into(), place.to_string(), outcomes];
+        let rank = if cell.finished() > 0 { place.to_string() } else { "-".into() };
+        let mut row = vec![cell.store.into(), rank, outcomes];
         row.extend(metrics.iter().map(|metric| with_bounds(cell, *metric)));
         table.rows.push(row);
     }

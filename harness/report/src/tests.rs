@@ -124,7 +124,8 @@ fn the_sentence_says_when_a_difference_does_not_matter_for_the_job() {
     assert!(with_extra(30).starts_with("For this job, the difference between a and b does not matter"));
     assert_eq!(
         with_extra(60),
-        "a ranks first: b instead of a changes the store traffic by +100 % (+100 to +100)."
+        "a ranks first: b instead of a changes the store traffic by +100 % (+100 to +100) and the total \
+         traffic by +6.0 % (+6.0 to +6.0)."
     );
 }
 
@@ -217,18 +218,6 @@ fn the_overview_marks_the_best_and_always_shows_losses() {
 fn a_trial_that_could_not_run_does_not_count_against_its_store() {
     let text = overview(&experiment(|row| row.outcome = TrialOutcome::Error));
     assert!(text.contains("10 of 30 trials could not run") && !text.contains("0/10"), "{text}");
-}
-
-#[test]
-fn withdrawn_results_are_replaced_by_the_reason() {
-    let mut experiment = experiment(|_| ());
-    experiment.definition.withdrawn.ranking = Some("Unfair.".into());
-    let text = overview(&experiment);
-    assert!(text.contains("Withdrawn (ranking): Unfair.") && text.contains("5 | 9.0 %"), "{text}");
-
-    experiment.definition.settings[0].points[0].withdrawn = Some("Wrong.".into());
-    let text = overview(&experiment);
-    assert!(text.contains("Withdrawn (Nodes: 5): Wrong.") && !text.contains('%'), "{text}");
 }
 
 #[test]

@@ -58,6 +58,11 @@ pub(crate) fn sentence(ranking: &Ranking) -> String {
     let Some(defeat) = ranking.defeats.last() else {
         return format!("Only {} finishes this job.", first.store);
     };
+    if let Some(open) = outweighing(defeat) {
+        let names = names(&[defeat.winner, defeat.store]);
+        let difference = difference(defeat.store, defeat.winner, open);
+        return format!("Undecided between {names}: {difference}; try more repetitions.");
+    }
     let doubt =
         open_before(defeat).map(|open| format!(", but the difference in {} is undecided", open.name()));
     format!("{} ranks first: {}{}.", first.store, reason(defeat), doubt.unwrap_or_default())
@@ -65,7 +70,8 @@ pub(crate) fn sentence(ranking: &Ranking) -> String {
 
 /// Returns what the [`sentence`] leaves out: why the other stores lost, and the risks of the best.
 pub(crate) fn remarks(ranking: &Ranking) -> Vec<String> {
-    let is_last_explained = ranking.best.len() == 1 && alike(ranking).len() < 2;
+    let is_outweighed = ranking.defeats.last().and_then(outweighing).is_some();
+    let is_last_explained = ranking.best.len() == 1 && alike(ranking).len() < 2 && !is_outweighed;
     let defeats = ranking.defeats.iter().rev().skip(is_last_explained.into());
     let mut remarks: Vec<String> = defeats.map(reason).collect();
 
@@ -93,6 +99,15 @@ fn open_before(defeat: &Defeat) -> Option<Criterion> {
     Criterion::first_open(defeat.winner, defeat.store).filter(|open| *open != defeat.criterion)
 }
 
+/// Returns the undecided criterion, if `defeat` rests only on traffic that is negligible for the job.
+fn outweighing(defeat: &Defeat) -> Option<Criterion> {
+    // The total itself is too noisy to compare, because it depends on the moment of the fault.
+    let saved_bytes =
+        defeat.store.value(Metric::BytesPerRound)? - defeat.winner.value(Metric::BytesPerRound)?;
+    let is_slight = saved_bytes < TOTAL_TRAFFIC_MARGIN * defeat.winner.value(Metric::TotalTraffic)?;
+    open_before(defeat).filter(|_| defeat.criterion == Criterion::Traffic && is_slight)
+}
+
 fn reason(defeat: &Defeat) -> String {
     difference(defeat.store, defeat.winner, defeat.criterion)
 }
@@ -100,10 +115,12 @@ fn reason(defeat: &Defeat) -> String {
 /// Says how `cell` differs from `other` by `criterion`.
 fn difference(cell: &Cell, other: &Cell, criterion: Criterion) -> String {
     let store = cell.store;
-    let change = |metric| {
+    let amount = |metric| {
         let change = cell.change_from(other, metric);
-        let change = change.map_or_else(|| "an unknown amount".into(), |it| show_change(metric, it));
-        format!("{store} instead of {} changes the {} by {change}", other.store, criterion.name())
+        change.map_or_else(|| "an unknown amount".into(), |it| show_change(metric, it))
+    };
+    let change = |metric| {
+        format!("{store} instead of {} changes the {} by {}", other.store, criterion.name(), amount(metric))
     };
 
     match criterion {
@@ -122,7 +139,13 @@ fn difference(cell: &Cell, other: &Cell, criterion: Criterion) -> String {
             format!("{store} does not promise to keep checkpoints in a network partition")
         }
         Criterion::Time => change(Metric::JobTime),
-        Criterion::Traffic => change(Metric::BytesPerRound),
+        Criterion::Traffic => {
+            format!(
+                "{} and the total traffic by {}",
+                change(Metric::BytesPerRound),
+                amount(Metric::TotalTraffic)
+            )
+        }
     }
 }
 

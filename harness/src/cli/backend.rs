@@ -67,7 +67,8 @@ impl BackendParser {
         let systems = systems.map(|system| {
             PossibleValue::new(system.name().to_owned()).help(format!("External: {}", system.about()))
         });
-        let any = PossibleValue::new("external:DIR").help("Your own adapter; see docs/ADD-A-SYSTEM.md");
+        let any =
+            PossibleValue::new("external:DIR").help("Your own adapter; see `harness docs add-a-system`");
         Self(own.chain(systems).chain([any]).into())
     }
 }

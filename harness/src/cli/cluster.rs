@@ -38,7 +38,7 @@ pub(crate) struct ClusterArgs {
     hosts: HostArgs,
 
     /// Emulate links: lan, wifi-pi3, cellular, settings such as delay_ms=25,loss=0.01, a .toml file or a Mahimahi
-    /// trace. Rates need --placement netns or a simulation. See docs/NETWORKS.md.
+    /// trace. Rates need --placement netns or a simulation. See `harness docs networks`.
     #[arg(long, value_name = "LINK", help_heading = "Network")]
     pub(super) link: Option<String>,
     /// Emulate a layout, which also sets --nodes: regions, the radio networks mesh and chain (simulated only), or

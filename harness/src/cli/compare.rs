@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use schema::experiment::{Options, Store};
 use schema::shell;
 use toml::Value;
@@ -81,6 +81,16 @@ fn given_options(matches: &ArgMatches) -> Options {
         options.insert(argument.get_long().unwrap_or(id).into(), value);
     }
     options
+}
+
+/// Returns whether one store may have its own value of `option`. The job, the network and the faults must be shared.
+pub(crate) fn belongs_to_store(option: &str) -> bool {
+    const WHAT_IS_WRITTEN: [&str; 3] = ["profile", "no-reuse", "wait-for-put"];
+
+    let command = run_command();
+    let argument = command.get_arguments().find(|argument| argument.get_long() == Some(option));
+    let heading = argument.and_then(Arg::get_help_heading).unwrap_or_default();
+    heading == "Replication" || heading.starts_with("Backend") || WHAT_IS_WRITTEN.contains(&option)
 }
 
 fn parse_store(text: &str) -> Result<Store, String> {

@@ -14,7 +14,7 @@ pub enum ExperimentCommand {
     ///
     /// An experiment runs several stores in several settings, and repeats each combination with several seeds.
     /// Each of these runs is a trial. Results are saved after each trial. To resume after an interruption, run
-    /// this command with the results folder. docs/RESULTS.md describes the format of an experiment.
+    /// this command with the results folder. `harness docs results` describes the file format.
     Run(ExperimentRunArgs),
     /// Merge the results of an experiment that was split across machines with `run --part`.
     ///

@@ -23,6 +23,8 @@ struct Help {
     examples: &'static [&'static str],
 }
 
+const HAS_FLOWER: bool = cfg!(feature = "flower");
+
 const UNITS: &str =
     "A time without a unit (ms, s, m, h) is in seconds, but in ms for --election-timeout and --heartbeat.";
 
@@ -43,7 +45,7 @@ static RUN: Help = Help {
         ("nodes", "Number of nodes"),
         ROUNDS,
         SEED,
-        ("workload", "flower, kv, ..."),
+        ("workload", if HAS_FLOWER { "flower, kv, ..." } else { "kv, ..." }),
         ("resume", "Resume a run that used --durability disk"),
         BACKEND,
         ELECTION_TIMEOUT,
@@ -143,7 +145,8 @@ static COMPARE: Help = Help {
 };
 
 /// The help of the options of `run` whose default or meaning is different in `compare`.
-const COMPARE_HELP: [(&str, &str); 10] = [
+const COMPARE_HELP: [(&str, &str); 11] = [
+    ("python", "The Python interpreter for --app [default: python3]"),
     ("app", "Run this Flower app, which must train at least --rounds rounds. Implies --workload flower"),
     ("nodes", "Number of nodes [default: 5; 3 with Flower, 10 in a simulation]"),
     ("rounds", "Number of rounds [default: 5; 3 with Flower, 10 with --availability]"),
@@ -153,7 +156,7 @@ const COMPARE_HELP: [(&str, &str); 10] = [
     ("heartbeat", "Time between heartbeats [default: the shortest of the stores' own]"),
     ("seed", "Seed of the first repetition [default: 1]"),
     ("out", "Write the results to DIR/compare/TIME-HOST"),
-    ("json", "Print the rows of summary.csv as JSON, instead of the table"),
+    ("json", "Print the rows of summary.csv as JSON. The table then goes to standard error"),
 ];
 
 static ELECTION: Help = Help {
@@ -252,7 +255,7 @@ fn long_help(argument: &Arg) -> String {
     }
     if !argument.is_hide_possible_values_set() {
         for value in argument.get_possible_values() {
-            if let Some(help) = value.get_help() {
+            if let Some(help) = value.get_help().filter(|_| !value.is_hide_set()) {
                 let _ = write!(text, "\n- {}: {help}", value.get_name());
             }
         }
@@ -276,7 +279,7 @@ impl Help {
 
     fn describe(&self, argument: Arg) -> Arg {
         let Some(name) = argument.get_long() else { return argument };
-        if self.hidden.contains(&name) {
+        if self.hidden.contains(&name) || (name == "app" && !HAS_FLOWER) {
             return argument.hide(true);
         }
         let listed = self.options.iter().find(|(listed, _)| *listed == name);

@@ -10,7 +10,7 @@ use schema::inventory::{DEFAULT_PROGRAM, Inventory, Launcher, Source};
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct HostArgs {
     /// Ansible inventory (INI or YAML) that lists the remote hosts. Node i runs on the i-th host. See
-    /// docs/BOARDS.md.
+    /// `harness docs boards`.
     #[arg(long, value_name = "FILE")]
     pub inventory: Option<PathBuf>,
     /// Use only the hosts in this inventory group [default: all].

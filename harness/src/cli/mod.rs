@@ -6,6 +6,7 @@ mod cluster;
 mod compare;
 mod convert;
 mod declared;
+mod docs;
 mod election;
 mod experiment;
 mod help;
@@ -21,10 +22,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub(crate) use backend::{description_of, first_timeout_ns, mean_detection_ns};
+use clap::builder::PossibleValuesParser;
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 pub(crate) use cluster::ClusterArgs;
 pub use compare::CompareArgs;
+pub(crate) use compare::belongs_to_store;
+pub use docs::Page;
 pub use election::ElectionArgs;
 pub use experiment::{
     ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs, run_options,
@@ -46,7 +50,7 @@ use crate::kv::Action;
 #[command(name = schema::shell::program(), version, propagate_version = true, max_term_width = 110)]
 #[command(
     after_help = "Exit codes: 0 done, 1 failed, 2 bad input, 3 too few nodes left,\n130 SIGINT, 143 SIGTERM.\n\
-    Every file and column of a results folder is explained in docs/RESULTS.md."
+    `harness docs results` explains every file and column of a results folder."
 )]
 pub struct Cli {
     /// The subcommand to run.
@@ -98,11 +102,20 @@ pub enum Command {
         #[command(subcommand)]
         command: ExperimentCommand,
     },
+    /// Install real systems, such as etcd, to compare with.
+    ///
+    /// Downloads their servers and clients into target/entrants, or $HARNESS_ENTRANTS. Needs no root, but Python
+    /// 3.11 with venv. etcd and nats also need apt, valkey and garage micromamba, and daemon checkpoint-store.
+    Install {
+        /// The systems to install [default: all].
+        #[arg(value_name = "NAME", value_parser = PossibleValuesParser::new(external::BUILT_IN))]
+        systems: Vec<String>,
+    },
     /// Test the adapter of an external system, such as etcd.
     ///
     /// Starts the system on three nodes, and tests each guarantee in its store.toml with crashes, slow links,
     /// partitions and power cuts. Without root it only kills processes, and lists what it could not test.
-    /// Exits with code 1 if a check fails. See docs/ADD-A-SYSTEM.md.
+    /// Exits with code 1 if a check fails. See `harness docs add-a-system`.
     Check {
         /// The folder with the adapter and its store.toml, or one of etcd, nats, valkey, garage, pysyncobj and daemon.
         #[arg(value_name = "DIR|NAME")]
@@ -124,8 +137,8 @@ pub enum Command {
     ///
     /// Checks reachability, program version, free ports, clocks, capabilities, memory and disk. Connects to
     /// each host over ssh with your own configuration and keys, or with --launcher, and suggests a fix for
-    /// each problem. Exits with code 1 if a problem would prevent a run. See docs/BOARDS.md for the inventory
-    /// format.
+    /// each problem. Exits with code 1 if a problem would prevent a run. See `harness docs boards` for the
+    /// inventory format.
     Doctor(DoctorArgs),
     /// Answer queries about this host over stdin and stdout. Started by `doctor`.
     #[command(hide = true)]
@@ -153,6 +166,11 @@ pub enum Command {
         /// The leaderboard command to run.
         #[command(subcommand)]
         command: LeaderboardCommand,
+    },
+    /// Print a page of the reference documentation.
+    Docs {
+        /// The page to print.
+        page: Page,
     },
     /// Print a completion script for a shell.
     ///
@@ -261,8 +279,8 @@ pub enum DataCommand {
     Shards {
         /// Output folder for node-1.tar.gz, node-2.tar.gz, ...
         dir: PathBuf,
-        /// Name the archives after the hosts in this Ansible inventory (node i is the i-th host). The
-        /// playbook scripts/pi/deploy.yml expects these names.
+        /// Name the archives after the hosts in this Ansible inventory (node i is the i-th host), so that
+        /// a playbook can give each host its own.
         #[arg(long, value_name = "FILE")]
         inventory: Option<PathBuf>,
         /// Use only the hosts in this inventory group [default: all].

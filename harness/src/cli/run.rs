@@ -66,7 +66,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "join@WHEN|leave@WHO,WHEN", help_heading = "Faults")]
     pub(super) member: Vec<Change>,
     /// Replay a trace of when machines joined and failed, with at most --nodes at a time. spot is a built-in
-    /// example. See docs/NETWORKS.md.
+    /// example. See `harness docs networks`.
     #[arg(long, value_name = "spot|FILE", conflicts_with_all = ["fault", "member"], help_heading = "Faults")]
     pub(super) availability: Option<String>,
     /// Replay the trace this many times as fast [default: 1].

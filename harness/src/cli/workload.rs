@@ -20,6 +20,7 @@ pub(crate) enum WorkloadArg {
     #[default]
     Federated,
     /// A Flower app that survives the failure of its server.
+    #[value(hide = !cfg!(feature = "flower"))]
     Flower,
     /// A key-value store under a load of small operations.
     Kv,

@@ -114,7 +114,7 @@ impl ExperimentShowArgs {
             return Ok(text.to_owned());
         }
         files::text(Path::new(&self.source)).map_err(|error| {
-            let names = shipped::SHIPPED.map(|(name, _)| name).join(", ");
+            let names = Vec::from_iter(shipped::SHIPPED.iter().map(|(name, _)| *name)).join(", ");
             let problem = format!("not a built-in experiment or a readable file ({error})");
             Usage::option("experiment", &self.source, problem, format!("name a file, or one of {names}"))
         })
@@ -234,7 +234,7 @@ fn merge(args: &ExperimentMergeArgs) -> anyhow::Result<Exit> {
 
 fn list() -> anyhow::Result<Exit> {
     let mut table = Table::new("", ["name", "trials", "what it measures"]);
-    for (name, text) in shipped::SHIPPED {
+    for &(name, text) in shipped::SHIPPED {
         let definition = Definition::parse(text, name)?;
         let trials = definition.trial_count();
         let first_sentence = definition.about.split_inclusive(". ").next().unwrap_or_default();

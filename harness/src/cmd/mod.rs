@@ -7,6 +7,7 @@ mod data;
 mod doctor;
 mod election;
 mod experiment;
+mod install;
 mod kv;
 mod leaderboard;
 mod node;
@@ -29,6 +30,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Run(args) | Command::Simulate(args) => run::run(&args),
         Command::Experiment { command } => experiment::run(&command),
         Command::Compare(args) => compare::run(&args),
+        Command::Install { systems } => install::run(&systems),
         Command::Check { system } => check::run(&system),
         Command::Election(args) => election::run(&args),
         Command::Node => node::run(),
@@ -42,6 +44,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Kv(args) => kv::run(&args),
         Command::Leaderboard { command: LeaderboardCommand::Serve(args) } => leaderboard::serve(*args),
         Command::Data { command } => data::run(&command),
+        Command::Docs { page } => print(page.text().as_bytes()).map(|()| Exit::Success),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), schema::shell::program(), &mut script);

@@ -8,6 +8,8 @@ use rustix::termios::tcgetwinsize;
 
 /// Spaces around the content of a column.
 const PADDING: u16 = 2;
+const NO_BREAK: char = '\u{a0}';
+const UNITS: [&str; 7] = ["%", "s", "ms", "B", "kB", "MB", "GB"];
 
 /// Returns the terminal width, or `None` if standard output is not a terminal.
 pub(super) fn width() -> Option<u16> {
@@ -21,7 +23,7 @@ pub(super) fn fit(mut table: Table, width: Option<u16>) -> String {
             let cells = table.column_cells_with_header_iter(column).flatten();
             let widths = cells.map(|cell| {
                 let content = cell.content();
-                content.split_whitespace().map(|word| word.chars().count()).max().unwrap_or(0)
+                content.split_ascii_whitespace().map(|word| word.chars().count()).max().unwrap_or(0)
             });
             widths.max().unwrap_or(0) as u16
         };
@@ -46,9 +48,23 @@ pub(super) fn table(source: &report::Table, width: Option<u16>) -> String {
         rows[row][column].insert(0, '*');
     }
 
+    let rows = rows.iter().map(|row| row.iter().map(|cell| bind_units(cell)));
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(&source.head).add_rows(rows);
-    fit(table, width)
+    table.load_style(presets::NOTHING).set_header(&source.head).add_rows(rows.map(Vec::from_iter));
+    fit(table, width).replace(NO_BREAK, " ")
+}
+
+/// Keeps each unit in `text` on the line of its number.
+fn bind_units(text: &str) -> String {
+    let mut bound = String::new();
+    for (index, word) in text.split(' ').enumerate() {
+        let first_line = word.lines().next().unwrap_or_default();
+        if index > 0 {
+            bound.push(if UNITS.contains(&first_line) { NO_BREAK } else { ' ' });
+        }
+        bound.push_str(word);
+    }
+    bound
 }
 
 /// Renders the text and the tables of a report, each followed by a blank line.
@@ -77,6 +93,17 @@ pub(super) fn blocks(blocks: &[Block], width: Option<u16>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_unit_stays_with_its_number() {
+        let cells = ["a store with a long name", "10.02 s\n9.98–10.31 s", "12 % or a little more"];
+        let rows = vec![cells.map(String::from).into()];
+        let source = report::Table { head: vec![String::new(); 3], rows, ..report::Table::default() };
+
+        let text = table(&source, Some(32));
+
+        assert!(["10.02 s", "9.98–10.31 s", "12 %"].iter().all(|quantity| text.contains(quantity)), "{text}");
+    }
 
     #[test]
     fn no_word_is_broken_and_no_line_is_too_long() {

@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn shipped_experiments_are_valid_and_small_enough() {
-        for (name, text) in SHIPPED {
+        for &(name, text) in SHIPPED {
             let definition = Definition::parse(text, name).unwrap();
             assert_eq!(definition.name, name);
             assert!(!definition.about.is_empty());

@@ -1,7 +1,7 @@
 //! The built-in experiments, embedded from `experiments/` in the source tree.
 
 /// The name and TOML text of each built-in experiment, in the order of `harness experiment list`.
-pub(crate) const SHIPPED: [(&str, &str); 12] = [
+pub(crate) const SHIPPED: &[(&str, &str)] = &[
     ("smoke", include_str!("../../experiments/smoke.toml")),
     ("answer", include_str!("../../experiments/answer.toml")),
     ("map", include_str!("../../experiments/map.toml")),
@@ -10,6 +10,7 @@ pub(crate) const SHIPPED: [(&str, &str); 12] = [
     ("fig3", include_str!("../../experiments/fig3.toml")),
     ("fig4", include_str!("../../experiments/fig4.toml")),
     ("accuracy", include_str!("../../experiments/accuracy.toml")),
+    #[cfg(feature = "flower")]
     ("flower", include_str!("../../experiments/flower.toml")),
     ("kv-grid", include_str!("../../experiments/kv-grid.toml")),
     ("leaderboard", include_str!("../../experiments/leaderboard.toml")),

@@ -435,3 +435,37 @@ fn the_trainers_of_a_flower_run_can_start_the_daemon_from_this_executable() {
         command.arg0(runner::workload::flower::DAEMON_NAME).args(["serve", "--help"]).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stdout).contains("--trainer"), "{output:?}");
 }
+
+/// Returns the help of `words` and of all their subcommands.
+fn all_help(command: &clap::Command, words: &str) -> String {
+    let subcommands = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+    let nested =
+        subcommands.map(|subcommand| all_help(subcommand, &format!("{words} {}", subcommand.get_name())));
+    let words: Vec<&str> = words.split_whitespace().chain(["--help"]).collect();
+    harness(Path::new("."), &words).out + &nested.collect::<String>()
+}
+
+#[test]
+fn help_names_no_file_of_the_repository_and_its_pages_are_built_in() {
+    let mut help = all_help(&<harness::cli::Cli as clap::CommandFactory>::command(), "");
+    for workload in ["flower", "kv", "leaderboard"] {
+        help += &long_help(&format!("run --workload {workload}"), None);
+    }
+    let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
+    for path in ["docs/", "scripts/", "python/", "examples/", "README"] {
+        assert!(!help.contains(path), "the help names {path}");
+    }
+
+    let empty = tempfile::tempdir().unwrap();
+    let pages: Vec<&str> =
+        help.split("`harness docs ").skip(1).filter_map(|rest| rest.split('`').next()).collect();
+    assert!(pages.len() >= 5, "{pages:?}");
+    for page in pages {
+        assert!(harness(empty.path(), &["docs", page]).out.starts_with("# "), "{page}");
+    }
+}
+
+#[test]
+fn an_unknown_system_is_not_installed() {
+    assert!(refused(&["install", "etcd", "zookeeper"]).contains("possible values: etcd"));
+}

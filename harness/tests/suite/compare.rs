@@ -56,6 +56,7 @@ fn the_default_stores_take_turns_on_real_processes_and_lose_their_aggregator() {
     compared.assert_says("Equal settings: in memory, reuse of the training's copies");
     compared.assert_says("chitchat does not promise to keep checkpoints in a network partition");
     compared.assert_says("Undecided between raft and gossip");
+    compared.assert_says("undecided with fewer than 3 repetitions");
 
     let trials = compared.trials();
     assert_eq!(trials.len(), 6);
@@ -81,6 +82,23 @@ fn a_store_has_options_of_its_own_and_the_model_has_the_size_of_a_file() {
     );
     compared.assert_says("raft-subset --voters 3 ranks first: raft instead of");
     assert!(compared.trials().iter().all(|row| row["parameter_bytes"] == "300004"));
+}
+
+#[test]
+fn negligible_traffic_names_no_winner_with_any_seed() {
+    let dir = tempfile::tempdir().unwrap();
+    for seed in [1, 11, 21] {
+        let job = format!("--simulate --nodes 5 --rounds 3 --fit-time 5s --seed {seed}");
+        let compared = Compared::run(dir.path(), &format!("raft gossip {job}"));
+        compared.assert_says("and the total traffic by");
+        assert!(!compared.text.contains("ranks first"), "{}", compared.text);
+    }
+}
+
+#[test]
+fn a_store_that_finishes_nothing_has_no_rank() {
+    let dir = tempfile::tempdir().unwrap();
+    Compared::run(dir.path(), &format!("raft none {SMALL}")).assert_says("none - 0/3");
 }
 
 #[test]
@@ -166,7 +184,11 @@ fn the_baseline_suffers_the_same_faults_but_costs_nothing() {
 #[test]
 fn an_impossible_comparison_starts_nothing() {
     for (arguments, expected) in [
-        ("compare raft raft", "already named \"raft\""),
+        ("compare raft raft", "raft is named twice"),
+        ("compare 'raft --fit-time 10s' gossip", "--fit-time must be the same for all stores"),
+        ("compare raft 'gossip --link lan'", "--link must be the same for all stores"),
+        ("compare 'raft --fault kill@worker,round:2' gossip", "--fault must be the same for all stores"),
+        ("compare 'raft --nodes 7' gossip", "--nodes must be the same for all stores"),
         ("compare raft etcd --simulate", "etcd: --backend etcd: a real system cannot be simulated"),
         ("compare raft gossip 'ledger --voters 3'", "ledger --voters 3: --voters 3: not supported"),
         ("compare --model missing.pt", "--model missing.pt"),

@@ -65,7 +65,7 @@ fn a_checkpoint_above_the_declared_limit_is_refused() {
 fn what_an_external_system_cannot_do_is_refused() {
     let backend = format!("external:{}", example().display());
     for (words, message) in [
-        ("simulate", "a real system cannot be simulated; use `run --placement netns`"),
+        ("simulate", "a real system cannot be simulated; run it on real processes"),
         ("run", "use --placement netns"),
         ("run --placement netns --link lan", "add netem=true, or give only a rate"),
         ("run --placement netns --workload kv", "runs only the federated workload"),
@@ -77,8 +77,8 @@ fn what_an_external_system_cannot_do_is_refused() {
         assert!(code == 2 && text.contains(message), "{words}: {text}");
     }
     for (words, message) in [
-        ("run --placement netns --backend nats", "run `scripts/install-entrants nats`"),
-        ("check valkey", "run `scripts/install-entrants valkey`"),
+        ("run --placement netns --backend nats", "run `harness install nats`"),
+        ("check valkey", "run `harness install valkey`"),
         ("run --fault power-cycle@all,ack:2 --store kept", "it needs temporary disks"),
         ("run --fault power-cycle@all,ack:2 --durability memory", "there is no store on disk"),
         ("run --backend external:nowhere", "nowhere/store.toml: No such file"),
@@ -155,7 +155,7 @@ fn a_checkpoint_that_the_system_forgets_counts_as_lost() {
 }
 
 #[test]
-#[ignore = "needs root, and etcd from scripts/install-entrants in HARNESS_ENTRANTS"]
+#[ignore = "needs root, and etcd from `harness install` in HARNESS_ENTRANTS"]
 fn etcd_survives_faults_and_is_measured() {
     // Nodes that are killed, stopped and cut off, and a model that is larger than one request of etcd.
     for fault in [

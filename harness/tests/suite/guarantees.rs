@@ -66,7 +66,7 @@ fn losses(setting: &str, honest: &str, variant: &str) -> u64 {
 }
 
 #[test]
-#[ignore = "needs root, loop devices, and etcd from scripts/install-entrants in HARNESS_ENTRANTS"]
+#[ignore = "needs root, loop devices, and etcd from `harness install` in HARNESS_ENTRANTS"]
 fn etcd_passes_the_check_and_its_dishonest_variants_do_not() {
     let variants = [
         ("etcd-no-fencing", "fencing: a put with an outdated token", "was stored after token"),
@@ -82,7 +82,7 @@ fn etcd_passes_the_check_and_its_dishonest_variants_do_not() {
 }
 
 #[test]
-#[ignore = "needs root, loop devices, and etcd from scripts/install-entrants in HARNESS_ENTRANTS"]
+#[ignore = "needs root, loop devices, and etcd from `harness install` in HARNESS_ENTRANTS"]
 fn etcd_loses_checkpoints_only_without_fsync_or_fencing() {
     assert!(losses("Power cut", "etcd", "etcd-no-fsync") > 0);
     // The paused put loses a checkpoint in most trials, but not in all. A cell of the table has five trials.
@@ -90,7 +90,7 @@ fn etcd_loses_checkpoints_only_without_fsync_or_fencing() {
 }
 
 #[test]
-#[ignore = "needs root, and Valkey from scripts/install-entrants in HARNESS_ENTRANTS"]
+#[ignore = "needs root, and Valkey from `harness install` in HARNESS_ENTRANTS"]
 fn valkey_that_does_not_wait_fails_the_check_and_loses_checkpoints() {
     assert_caught("valkey-no-wait", "tolerates: a put over slow links", ", although put");
     assert!(losses("Partition", "valkey", "valkey-no-wait") > 0);

@@ -127,23 +127,6 @@ fn copy(dir: &Path, name: &str, to: &str, file: &str, change: impl Fn(String) ->
 }
 
 #[test]
-fn withdrawn_failover_times_are_in_no_table_or_figure() {
-    let dir = tempfile::tempdir().unwrap();
-    let withdrawn = copy(dir.path(), "recovery", "withdrawn", "experiment.toml", |text| {
-        text + "withdrawn = { failovers = 'Unfair.' }"
-    });
-
-    for (folder, is_shown) in [("recovery", true), (&withdrawn, false)] {
-        let markdown = String::from_utf8(report(dir.path(), "out", &[folder])["report.md"].clone()).unwrap();
-        for part in ["| recovery |", "| detection |", "reelection.svg", "stages.svg"] {
-            assert_eq!(markdown.contains(part), is_shown, "{part} in {markdown}");
-        }
-        assert_eq!(markdown.contains("Withdrawn (failover times): Unfair."), !is_shown);
-        assert!(markdown.contains("| put time |"), "{markdown}");
-    }
-}
-
-#[test]
 fn single_runs_are_compared_by_job_with_a_warning_if_that_is_unfair() {
     let dir = tempfile::tempdir().unwrap();
     for options in ["raft --nodes 3 --payload inline", "gossip --nodes 3", "gossip --nodes 4"] {

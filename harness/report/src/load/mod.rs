@@ -98,9 +98,6 @@ fn experiment(folder: &Folder) -> Result<Experiment, Usage> {
     if definition.details {
         folder.add_details(&mut trials)?;
     }
-    if definition.withdrawn.failovers.is_some() {
-        trials.iter_mut().for_each(Trial::forget_failovers);
-    }
     Ok(Experiment { definition, provenance: vec![folder.provenance()], trials, ..Experiment::default() })
 }
 

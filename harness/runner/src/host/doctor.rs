@@ -253,8 +253,7 @@ fn fatal_problems(host: &Host, info: &HostInfo, wanted: &Requirements) -> Vec<(S
         found.push((refused.clone(), "copy the data to the host, or omit --data".into()));
     }
     if wanted.torch && !info.has_torch {
-        let remedy =
-            "build with --features torch (scripts/cross-build aarch64-torch), or use --engine builtin";
+        let remedy = "build it with --features torch, or use --engine builtin";
         found.push(("its binary lacks the torch engine".into(), remedy.into()));
     }
 
@@ -290,7 +289,7 @@ fn warnings(host: &Host, checked: &Checked) -> Vec<(String, String)> {
     let away_ns = utc.offset_ns.unsigned_abs();
     if away_ns > MAX_UTC_OFFSET_NS + utc.uncertainty_ns {
         let side = if utc.offset_ns > 0 { "ahead" } else { "behind" };
-        found.push((format!("its clock is {} {side}", show_ns(away_ns)), "run chrony on it".into()));
+        found.push((format!("its clock is {} {side}", show_ns(away_ns)), "synchronize it by NTP".into()));
     }
 
     if info.board.is_throttled() {

@@ -163,7 +163,7 @@ fn ssh_diagnosis(host: &Host, code: Option<i32>, error_output: &str) -> Problem 
         // unknown format as a script.
         Some(code) if code == CANNOT_EXECUTE || error_output.contains("Syntax error") => means(
             &format!("{program} is for another architecture"),
-            "build for it (scripts/cross-build) and copy that binary".into(),
+            "copy the binary for the architecture that `uname -m` prints there".into(),
         ),
         Some(NOT_FOUND) => means(
             &format!("there is no {program}"),
@@ -238,17 +238,12 @@ mod tests {
                 "harness_program",
             ),
             (126, "sh: 1: exec: /usr/local/bin/harness: Permission denied", "cannot be executed", "chmod"),
-            (
-                126,
-                "sh: cannot execute binary file: Exec format error",
-                "another architecture",
-                "scripts/cross-build",
-            ),
+            (126, "sh: cannot execute binary file: Exec format error", "another architecture", "uname -m"),
             (
                 2,
                 "/usr/local/bin/harness: 1: Syntax error: \"(\" unexpected",
                 "another architecture",
-                "scripts/cross-build",
+                "uname -m",
             ),
             (2, "error: unrecognized subcommand 'probe'", "another version", "copy this one"),
             (1, "", "its program failed (no error output)", "--version"),

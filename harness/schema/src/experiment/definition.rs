@@ -57,8 +57,6 @@ pub struct Definition {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub show: Vec<Metric>,
     pub headline: Option<Headline>,
-    #[serde(skip_serializing_if = "Withdrawn::is_empty")]
-    pub withdrawn: Withdrawn,
     /// Options of every trial.
     pub options: Options,
     /// Options from `--set`, which take precedence over all others.
@@ -66,23 +64,6 @@ pub struct Definition {
     pub overrides: Options,
     pub stores: Vec<Store>,
     pub settings: Vec<Setting>,
-}
-
-/// Results of the whole experiment that reports leave out, each with the reason that they show instead.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Withdrawn {
-    /// Which stores are best, or tie.
-    pub ranking: Option<String>,
-    /// Every measurement that depends on how long a failover took.
-    pub failovers: Option<String>,
-}
-
-impl Withdrawn {
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
 }
 
 impl Default for Definition {
@@ -98,7 +79,6 @@ impl Default for Definition {
             rank: false,
             show: Vec::new(),
             headline: None,
-            withdrawn: Withdrawn::default(),
             options: Options::new(),
             overrides: Options::new(),
             stores: Vec::new(),

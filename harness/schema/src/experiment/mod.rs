@@ -11,7 +11,7 @@ mod setting;
 mod tests;
 mod trial;
 
-pub use definition::{Cell, Definition, Withdrawn};
+pub use definition::{Cell, Definition};
 pub use headline::{Column, Headline, Metric, Number, PLACEHOLDER, Question};
 pub use setting::{Options, Point, Setting, Store, show_value, values_of};
 pub use trial::{TrialOutcome, TrialRow};

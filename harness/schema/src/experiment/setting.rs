@@ -70,8 +70,6 @@ pub struct Setting {
     /// Whether trials in network namespaces may run at the same time, because they mostly wait.
     #[serde(skip_serializing_if = "Not::not")]
     pub parallel: bool,
-    /// Why the results are misleading. Reports show this instead of them.
-    pub withdrawn: Option<String>,
     #[serde(skip_serializing_if = "Options::is_empty")]
     pub options: Options,
     /// Options with several values. Each combination is a point.
@@ -87,8 +85,6 @@ pub struct Setting {
 pub struct Point {
     /// Empty for the only point of a setting that is not a sweep.
     pub name: String,
-    /// As [`Setting::withdrawn`], for this point alone.
-    pub withdrawn: Option<String>,
     #[serde(skip_serializing_if = "Options::is_empty")]
     pub options: Options,
 }

@@ -66,7 +66,9 @@ impl Replay {
             BUILT_IN => Self::parse(include_str!("../../profiles/spot.csv"), nodes, speed),
             _ => read_input(Path::new(source)).and_then(|text| Self::parse(&text, nodes, speed)),
         };
-        replay.map_err(|problem| Usage::option("--availability", source, problem, "see docs/NETWORKS.md"))
+        replay.map_err(|problem| {
+            Usage::option("--availability", source, problem, "see `harness docs networks`")
+        })
     }
 
     /// Like [`load`](Self::load), from the text of a trace.

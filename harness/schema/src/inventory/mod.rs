@@ -218,11 +218,7 @@ fn look_up(name: &str) -> Result<Ipv4Addr, InventoryError> {
 /// # Errors
 /// If the file cannot be read or is invalid, or if Ansible is not installed.
 pub fn load(path: &Path, group: Option<&str>) -> Result<Vec<Host>, Usage> {
-    let remedy = if path.exists() {
-        "correct the file (see docs/BOARDS.md)"
-    } else {
-        "start from a copy of scripts/pi/inventory.example.ini"
-    };
+    let remedy = "`harness docs boards` has an example";
     let invalid = |error: InventoryError| Usage::option("--inventory", path.display(), error, remedy);
 
     // Check the path first, because Ansible would accept a folder, and gives no clear error for a missing

@@ -318,7 +318,7 @@ pub fn parse(name: &str, text: &str) -> Result<Link, Usage> {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or("");
         let line = before.matches('\n').count() + 1;
         let problem = error.message().replace('\n', " ").replace("expected f64", "expected a number");
-        Usage::option("--link", name, format_args!("line {line}: {problem}"), "see docs/NETWORKS.md")
+        Usage::option("--link", name, format_args!("line {line}: {problem}"), "see `harness docs networks`")
     })?;
     let Some(problem) = link.contradiction() else { return Ok(link) };
     // Find the line to name in the error. Most error messages start with the name of the invalid setting, so

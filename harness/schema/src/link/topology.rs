@@ -70,7 +70,8 @@ impl Topology {
     /// # Errors
     /// If the topology is unreadable or invalid. The error names the file, the line and the problem.
     pub fn load(source: &str) -> Result<Self, Usage> {
-        let refuse = |problem: String| Usage::option("--topology", source, problem, "see docs/NETWORKS.md");
+        let refuse =
+            |problem: String| Usage::option("--topology", source, problem, "see `harness docs networks`");
         let path = Path::new(source);
         let parsed = match BUILT_IN.iter().find(|(name, _)| *name == source) {
             Some((_, text)) => parse(text),

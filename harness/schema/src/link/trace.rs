@@ -45,7 +45,7 @@ pub(super) fn load_trace(name: &str) -> Result<Arc<Trace>, Usage> {
         Some((_, text)) => parse_trace(text),
         None => read_input(Path::new(name)).and_then(|text| parse_trace(&text)),
     };
-    let remedy = "use a Mahimahi trace; see docs/NETWORKS.md";
+    let remedy = "use a Mahimahi trace; see `harness docs networks`";
     trace.map(Arc::new).map_err(|problem| Usage::option("--link", name, problem, remedy))
 }
 

@@ -24,7 +24,10 @@ impl Trial {
         let refuse = |problem, remedy| Err(Usage::option("--backend", system.selector(), problem, remedy));
         match plan.placement {
             PlacementKind::Simulated => {
-                return refuse("a real system cannot be simulated", "use `run --placement netns`");
+                return refuse(
+                    "a real system cannot be simulated",
+                    "run it on real processes, with --placement netns",
+                );
             }
             PlacementKind::Process => {
                 return refuse(

@@ -48,7 +48,7 @@ impl Plan {
         let Some(topology) = &self.topology else { return Ok(()) };
         let refuse =
             |problem: &str, remedy: &str| Usage::option("--topology", &topology.source, problem, remedy);
-        topology.check().map_err(|problem| refuse(&problem, "see docs/NETWORKS.md"))?;
+        topology.check().map_err(|problem| refuse(&problem, "see `harness docs networks`"))?;
         let places = topology.names.len();
         let nodes = self.members.len();
         let link = &self.link;

@@ -11,12 +11,13 @@ use runner::place::netns::Namespace;
 use schema::exit::Usage;
 use schema::experiment::{Definition, Metric, Options, Store, show_value};
 use schema::link::{self, LinkKind, Topology};
+use schema::plan::workload::federated::MAX_MODEL_BYTES;
 use schema::plan::{Durability, Trial, WorkloadPlan};
-use schema::units::{NS_PER_MS, exact_ms};
+use schema::units::{NS_PER_MS, exact_ms, show_bytes};
 use toml::Value;
 
 use super::describe;
-use crate::cli::{CompareArgs, description_of, first_timeout_ns};
+use crate::cli::{CompareArgs, belongs_to_store, description_of, first_timeout_ns};
 use crate::experiment::options::validate;
 
 /// The fewest samples whose median has a 95 % interval.
@@ -34,6 +35,7 @@ pub(super) fn definition(args: &CompareArgs, folder: &Path) -> Result<Definition
         return Err(Usage::option("--backend", show_value(backend), "not an option of `compare`", remedy));
     }
 
+    check_stores(&args.stores)?;
     design.hand_out_flags();
     design.choose_placement(args.simulate)?;
     design.choose_job(args.model.as_deref())?;
@@ -68,6 +70,21 @@ pub(super) fn definition(args: &CompareArgs, folder: &Path) -> Result<Definition
     };
     definition.check()?;
     Ok(definition)
+}
+
+fn check_stores(stores: &[Store]) -> Result<(), Usage> {
+    for (index, Store { name, options, .. }) in stores.iter().enumerate() {
+        if stores[..index].iter().any(|earlier| earlier.name == *name) {
+            return Err(Usage(format!("{name} is named twice; name each store once")));
+        }
+        if let Some(option) = options.keys().find(|option| *option != "backend" && !belongs_to_store(option))
+        {
+            return Err(Usage(format!(
+                "{name}: --{option} must be the same for all stores; put it outside the quotes"
+            )));
+        }
+    }
+    Ok(())
 }
 
 struct Design<'a> {
@@ -306,6 +323,11 @@ fn model_bytes(path: &Path) -> Result<u64, Usage> {
     let refuse = |problem: String| Usage::option("--model", path.display(), problem, "name a saved model");
     match size_bytes(path).map_err(|error| refuse(error.to_string()))? {
         0 => Err(refuse("it is empty".into())),
+        bytes if bytes > MAX_MODEL_BYTES => {
+            let problem =
+                format!("it has {}, and the limit is {}", show_bytes(bytes), show_bytes(MAX_MODEL_BYTES));
+            Err(Usage::option("--model", path.display(), problem, "compare with a part of it"))
+        }
         bytes => Ok(bytes.next_multiple_of(size_of::<f32>() as u64)),
     }
 }

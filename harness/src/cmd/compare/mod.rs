@@ -3,6 +3,8 @@
 mod describe;
 mod design;
 
+use std::io::{self, Write as _};
+
 use report::{Report, load, points, publish};
 use runner::record::Outcome;
 use schema::exit::{Exit, print_error, print_warning, printable};
@@ -46,10 +48,12 @@ fn conclude(recorder: &Recorder, as_json: bool) -> anyhow::Result<()> {
     let out = recorder.dir.join("report");
     publish(&out, &Report::of(&study)?.files())?;
 
+    let ranking = terminal::blocks(&Report::overview(&study), terminal::width().or(Some(COLUMNS)));
     if as_json {
+        // The rows lack the caveats and the verdict.
+        let _ = write!(io::stderr(), "\n{}", printable(&ranking));
         return print((serde_json::to_string_pretty(&points::summary(&study))? + "\n").as_bytes());
     }
-    let ranking = terminal::blocks(&Report::overview(&study), terminal::width().or(Some(COLUMNS)));
     let out = out.display();
     print(printable(&format!("\n{ranking}CSV:  {out}/summary.csv\npage: {out}/index.html\n")).as_bytes())
 }

@@ -103,12 +103,7 @@ fn sick_hosts(testbed: &Testbed) -> Vec<Sick> {
             "there is no /nowhere/harness",
             "harness_program",
         ),
-        (
-            "foreign",
-            other("10.8.8.97", foreign_program(testbed)),
-            "is for another architecture",
-            "scripts/cross-build",
-        ),
+        ("foreign", other("10.8.8.97", foreign_program(testbed)), "is for another architecture", "uname -m"),
         ("unknown", own(three, ""), "its host key is not known", "accept it: ssh"),
         ("full", own(four, ""), "of space in /var/tmp are free", "free at least"),
         (
@@ -170,7 +165,7 @@ fn an_invalid_inventory_is_refused_before_any_host_is_contacted() {
     };
     for words in [&["doctor"][..], &["run", "--placement", "ssh"]] {
         let printed = refused(words, "a ansible_host=10.0.0.1\nb ansible_host=10.0.0.1\n");
-        let named = "hosts.ini: hosts a and b have the same address 10.0.0.1; correct";
+        let named = "hosts.ini: hosts a and b have the same address 10.0.0.1; `harness docs boards`";
         assert!(printed.starts_with("error: --inventory ") && printed.contains(named), "{printed}");
         assert!(refused(words, "").contains("it lists no host"));
     }

@@ -144,7 +144,7 @@ fn an_emulated_board_and_two_others_run_a_job() {
 }
 
 #[test]
-#[ignore = "needs root, OpenSSH, Ansible, and etcd from scripts/install-entrants in HARNESS_ENTRANTS"]
+#[ignore = "needs root, OpenSSH, Ansible, and etcd from `harness install` in HARNESS_ENTRANTS"]
 fn an_external_system_runs_on_remote_hosts_and_is_stopped_with_its_node() {
     let testbed = Testbed::new(3);
     fs::write(testbed.path("hosts.ini"), testbed.inventory(3, |_| String::new())).unwrap();
@@ -155,7 +155,7 @@ fn an_external_system_runs_on_remote_hosts_and_is_stopped_with_its_node() {
     let (code, _, printed) = run("--fault partition@aggregator,round:2");
     assert!(code == Some(2) && printed.contains("not supported with etcd on remote hosts"), "{printed}");
     let (code, _, printed) = run("--quiet");
-    assert!(code == Some(1) && printed.contains("run `scripts/install-entrants etcd`"), "{printed}");
+    assert!(code == Some(1) && printed.contains("run `harness install etcd`"), "{printed}");
 
     // A host looks for the servers below the folder in which ssh starts the node.
     for host in 1..=3 {

@@ -12,7 +12,7 @@ use crate::plan::{MAX_ROUNDS, PlacementKind, Plan, TEST_EXAMPLES, TRAIN_EXAMPLES
 use crate::units::NS_PER_MS;
 
 /// Limit on a model that is not trained. The machine's memory may allow less.
-const MAX_MODEL_BYTES: u64 = 16 << 30;
+pub const MAX_MODEL_BYTES: u64 = 16 << 30;
 /// Estimated time to train on one sample (forward and backward pass) on one core.
 const EXAMPLE_NS: f64 = 140_000.0;
 /// Estimated total throughput between nodes that run on the same machine. It is used to predict the duration

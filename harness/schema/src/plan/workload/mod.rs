@@ -1,7 +1,7 @@
 //! The list of workloads. Each has its settings in its own file and implements [`WorkloadSettings`].
 
 pub mod elections;
-mod federated;
+pub mod federated;
 pub mod flower;
 pub mod kv;
 

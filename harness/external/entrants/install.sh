@@ -1,19 +1,19 @@
-#!/usr/bin/env bash
-# Installs the servers and client libraries of the real systems in harness/external/entrants/, without root:
+# What `harness install` runs: installs the servers and client libraries of the real systems in this folder.
 #
-#   scripts/install-entrants [NAME...]        etcd, nats, valkey, garage, pysyncobj or daemon; all by default
+#   bash install.sh FOLDER DAEMON NAME...
 #
-# Each goes to $HARNESS_ENTRANTS/NAME (target/entrants/NAME by default), whose bin/ has the servers and a python3 with the client.
-# Needs Python 3.11 or newer with venv. etcd and nats need apt, because conda-forge has only etcd 3.4 and no NATS server.
-# valkey and garage need micromamba. Our own daemon is built from this repository.
+# Each goes to FOLDER/NAME, whose bin/ has the servers and a python3 with the client. DAEMON is the path of `checkpoint-store`.
+# etcd and nats come from Debian, because conda-forge has only etcd 3.4 and no NATS server.
 set -euo pipefail
-root=$(realpath -m "${HARNESS_ENTRANTS:-$(dirname "$0")/../target/entrants}")
+root=$(realpath -m "$1")
+daemon=$2
+shift 2
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
 fail() {
-    echo "install-entrants: $*" >&2
-    exit 1
+    echo "error: $*" >&2
+    exit 2
 }
 
 # Sets the source and the pinned versions of an entrant.
@@ -29,16 +29,29 @@ describe() {
         clients=(boto3==1.45.8 botocore==1.45.8 PyNaCl==1.6.2) ;;
     pysyncobj) from=pypi package=pysyncobj version=0.3.17
         clients=(cryptography==51.0.1) ;;
-    daemon) ;;
-    *) fail "unknown entrant '$1'; choose from etcd, nats, valkey, garage, pysyncobj and daemon" ;;
+    daemon) from=here ;;
+    esac
+}
+
+keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+
+# Fails unless the entrant $1 can be installed on this machine.
+check_requirements() {
+    describe "$1"
+    case $from in
+    debian) [ -f $keyring ] || fail "$1 needs apt and Debian's keys: apt-get install debian-archive-keyring" ;;
+    conda)
+        command -v micromamba >/dev/null ||
+            fail "$1 needs micromamba on the PATH: https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html"
+        ;;
+    here) [ -x "$daemon" ] || fail "checkpoint-store is neither next to this program nor on the PATH; install it first" ;;
     esac
 }
 
 # Unpacks a package of Debian 14 (forky), whose Go programs also run on Debian 12. The private source list leaves the system's
 # packages alone.
 from_debian() {
-    local keyring=/usr/share/keyrings/debian-archive-keyring.gpg found
-    [ -f $keyring ] || fail "$package needs apt and Debian's keys: apt-get install debian-archive-keyring"
+    local found
     local apt=(apt-get -qq -o "Dir::Etc::SourceList=$work/sources.list" -o Dir::Etc::SourceParts=-
         -o "Dir::State::Lists=$work/lists" -o "Dir::Cache=$work/cache" -o "APT::Sandbox::User=$(id -un)")
     if [ ! -d "$work/lists" ]; then
@@ -50,7 +63,7 @@ from_debian() {
     found=$(dpkg-deb --field "$work/$package"_*.deb Version)
     # Until forky is released, its archive keeps only the newest version.
     if [ "${found%-*}" != "$version" ]; then
-        echo "install-entrants: warning: Debian no longer has $package $version; installing ${found%-*}" >&2
+        echo "warning: Debian no longer has $package $version; installing ${found%-*}" >&2
         version=${found%-*}
     fi
     dpkg-deb --extract "$work/$package"_*.deb "$work/$package"
@@ -58,8 +71,6 @@ from_debian() {
 }
 
 from_conda() {
-    command -v micromamba >/dev/null ||
-        fail "$package needs micromamba on the PATH: https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html"
     micromamba create --quiet --yes --prefix "$folder/conda" --override-channels --channel conda-forge "$package==$version"
     ln -s "../conda/bin/$program" "$folder/bin"
 }
@@ -69,15 +80,17 @@ from_pypi() {
     "$folder/bin/pip" install --quiet --disable-pip-version-check --use-pep517 "$package==$version"
 }
 
-# Always runs cargo, because the source may have changed since the last time.
+# A link follows rebuilds and upgrades of the daemon.
 install_daemon() {
-    cargo install --quiet --locked --force --no-track --path "$(dirname "$0")/../daemon" --root "$folder"
     python3 -m venv --without-pip "$folder"
+    ln -sf "$daemon" "$folder/bin/checkpoint-store"
     "$folder/bin/checkpoint-store" --version >"$folder/installed"
 }
 
-[ $# -gt 0 ] || set -- etcd nats valkey garage pysyncobj daemon
-for name; do describe "$name"; done
+python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null ||
+    fail "the clients need Python 3.11 or newer with venv: apt-get install python3-venv"
+for name; do check_requirements "$name"; done
+
 for name; do
     describe "$name"
     folder=$root/$name
@@ -86,7 +99,7 @@ for name; do
         install_daemon
     elif [ ! -f "$folder/installed" ] || [ "$(cat "$folder/pins")" != "$pins" ] || [ ! -x "$folder/bin/python3" ]; then
         rm -rf "$folder"
-        python3 -m venv "$folder" || fail "cannot create a Python environment: apt-get install python3-venv"
+        python3 -m venv "$folder"
         "from_$from"
         "$folder/bin/pip" install --quiet --disable-pip-version-check --only-binary :all: "${clients[@]}"
         echo "$pins" >"$folder/pins"
