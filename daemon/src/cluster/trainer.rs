@@ -12,6 +12,7 @@ use crate::BadInput;
 
 /// The key and the host list that a trainer needs to take part.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct TrainerFile {
     /// The trainer's number.
     pub number: u32,
@@ -19,6 +20,17 @@ pub struct TrainerFile {
     pub private_key: PrivateKey,
     /// The hosts. The trainer updates them in its file when the cluster's membership changes.
     pub directory: Directory,
+}
+
+/// The layout of a trainer's file in TOML, for parsing.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Written {
+    #[serde(default, rename = "format")]
+    _format: u32,
+    number: u32,
+    private_key: PrivateKey,
+    directory: Directory,
 }
 
 impl TrainerFile {
@@ -64,7 +76,8 @@ impl TrainerFile {
     /// # Errors
     /// The text is not a valid trainer file.
     pub fn parse(text: &str) -> Result<Self, String> {
-        parse_file(text)
+        let Written { number, private_key, directory, .. } = parse_file(text)?;
+        Ok(Self { number, private_key, directory })
     }
 
     /// Writes the file durably, so that only its owner can read it.

@@ -1,9 +1,11 @@
-//! The files of each release stay readable, and files of another format are refused without a change.
+//! The files of each release stay readable, and files of another format are refused.
 //!
 //! `formats/VERSION.tar.gz` has what that release wrote: the folder of a host, and a backup of its two jobs.
 //! Never replace such an archive. `formats/write.sh` makes the one of a new release.
 
 use std::fs;
+
+use checkpoint_store::cluster::TrainerFile;
 
 use crate::hosts::Hosts;
 
@@ -87,6 +89,17 @@ fn a_later_cluster_file_key_or_trainer_file_is_refused() {
         let message = "has format 99, but this program reads format 1";
         assert_refused(&hosts, &format!("checkpoint-store serve {options}"), 2, message);
     }
+}
+
+#[test]
+fn an_unknown_key_in_a_trainer_file_is_refused() {
+    let hosts = Hosts::three("--trainers 1");
+    let text = hosts.read(1, "trainer-1.toml");
+    assert!(TrainerFile::parse(&text).is_ok());
+
+    let error = TrainerFile::parse(&format!("numbr = 2\n{text}")).unwrap_err();
+
+    assert!(error.contains("unknown field `numbr`"), "{error}");
 }
 
 #[test]

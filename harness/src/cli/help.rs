@@ -279,7 +279,7 @@ impl Help {
 
     fn describe(&self, argument: Arg) -> Arg {
         let Some(name) = argument.get_long() else { return argument };
-        if self.hidden.contains(&name) || (name == "app" && !HAS_FLOWER) {
+        if self.hidden.contains(&name) || (matches!(name, "app" | "python") && !HAS_FLOWER) {
             return argument.hide(true);
         }
         let listed = self.options.iter().find(|(listed, _)| *listed == name);

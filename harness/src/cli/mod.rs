@@ -105,7 +105,7 @@ pub enum Command {
     /// Install real systems, such as etcd, to compare with.
     ///
     /// Downloads their servers and clients into target/entrants, or $HARNESS_ENTRANTS. Needs no root, but Python
-    /// 3.11 with venv. etcd and nats also need apt, valkey and garage micromamba, and daemon checkpoint-store.
+    /// 3.11 with venv. etcd and nats need apt. valkey and garage need micromamba. daemon needs checkpoint-store.
     Install {
         /// The systems to install [default: all].
         #[arg(value_name = "NAME", value_parser = PossibleValuesParser::new(external::BUILT_IN))]
