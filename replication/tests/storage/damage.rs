@@ -108,16 +108,21 @@ fn an_empty_file_is_reported_as_damaged() {
     }
 }
 
-#[test]
-fn another_format_version_is_reported() {
-    let disk = Disk::default();
-    let storage = Storage::inline_on(disk.clone()).unwrap();
+#[tokio::test]
+async fn a_later_format_is_refused_without_a_write() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("node.redb");
+    let storage = Storage::open(&path).unwrap();
     let mut batch = Batch::default();
     batch.put("meta", &b"format"[..], vec![9, 0, 0, 0]);
     storage.write(batch);
-    drop(storage);
-    let error = Storage::inline_on(disk).unwrap_err();
-    assert!(matches!(error, StorageError::OtherFormat { expected: 3, .. }), "{error}");
+    storage.close().await;
+    let before = std::fs::read(&path).unwrap();
+
+    let error = Storage::open(&path).unwrap_err();
+
+    assert!(error.to_string().contains("has format 9, this program reads and writes format 3"), "{error}");
+    assert!(std::fs::read(&path).unwrap() == before, "the file was changed");
 }
 
 #[tokio::test(start_paused = true)]

@@ -29,7 +29,7 @@ use super::wal::Changes;
 use super::wal::{LOG_BYTES, Logged, Space, Wal};
 use crate::support::private;
 
-/// Version of the table format.
+/// Version of the table format. Later formats must keep its row readable, so that this version can name them.
 const FORMAT: u32 = 3;
 
 /// Size of redb's page cache. Rows are read only once, when a node starts, so the default of 1 GiB is not

@@ -193,9 +193,8 @@ impl Storage {
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StorageError> {
         let path = path.as_ref();
         let chunks = Self::chunk_file(path);
-        // A database without a chunk file may have format 1. Check that read-only first, so that
-        // an old store is refused without being changed.
-        if path.exists() && !chunks.exists() {
+        // redb writes to every file that it opens, so check the format on a read-only view first.
+        if path.exists() {
             Database::inspect(path)?;
         }
         let (database, medium) = Database::open(path)?;
