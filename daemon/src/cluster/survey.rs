@@ -227,7 +227,12 @@ impl Cluster {
             }
             ConnectFailure::Revoked { .. } => "it has removed this host from the cluster".into(),
             ConnectFailure::Protocol => {
-                "it runs an incompatible version; install the same version on all hosts".into()
+                "another service answers on its port; check its address in the cluster file".into()
+            }
+            ConnectFailure::Version { ours, theirs } => {
+                format!(
+                    "it has wire format {theirs}, and this host {ours}; install the same version on all hosts"
+                )
             }
             ConnectFailure::Refused(reason) => {
                 format!("the connection was refused ({reason}); give both hosts the current cluster file")

@@ -202,7 +202,7 @@ async fn dial(
             continue;
         }
         let problem = (!trust.trusts_any_host()).then(|| connection_problem(transport, &peers));
-        if let Some(problem) = problem.filter(|_| problem != logged) {
+        if let Some(problem) = problem.as_ref().filter(|_| problem != logged) {
             log(format!("cannot connect to the hosts: {problem}"));
         }
         logged = problem;
@@ -210,23 +210,29 @@ async fn dial(
 }
 
 /// Returns why this trainer works for none of `peers`, and the remedy.
-fn connection_problem(transport: &QuicTransport, peers: &BTreeMap<NodeId, SocketAddr>) -> &'static str {
+fn connection_problem(transport: &QuicTransport, peers: &BTreeMap<NodeId, SocketAddr>) -> String {
     if !transport.connected().borrow().is_empty() {
-        return UNCONFIRMED;
+        return UNCONFIRMED.into();
     }
 
     let mut failures = peers.keys().filter_map(|node| transport.failure(*node));
-    match failures.find(|failure| *failure != ConnectFailure::NoAnswer) {
+    let problem = match failures.find(|failure| *failure != ConnectFailure::NoAnswer) {
         Some(ConnectFailure::WrongKey) => {
             "they have other keys than this trainer knows; restart it with --cluster and a copy of the current cluster.toml"
         }
         Some(ConnectFailure::AlreadyRunning(_)) => {
             "another machine uses this credential file; get one for each with `checkpoint-store trainer add`"
         }
-        Some(ConnectFailure::Protocol) => "the hosts run an incompatible version; install the same one here",
+        Some(ConnectFailure::Protocol) => "another service answers on their port; check their addresses",
+        Some(ConnectFailure::Version { ours, theirs }) => {
+            return format!(
+                "they have wire format {theirs}, and this trainer {ours}; install their version here"
+            );
+        }
         Some(_) => {
             "the hosts do not know this trainer's key, so it was removed or renewed; ask for a new file"
         }
         None => "no host answers; check that they are running, and that their UDP ports are open",
-    }
+    };
+    problem.into()
 }

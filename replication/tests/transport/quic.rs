@@ -16,7 +16,7 @@ use replication::NodeId;
 use replication::net::transport::frame::{self, Decoder, FrameError, HEADER_BYTES, MAX_HEAD_BYTES, Status};
 use replication::net::transport::identity::{Identity, KeySet, Plane, generate_key, server_name};
 use replication::net::transport::quic::{
-    BindError, MAX_BULK_MESH, QuicConfig, QuicTransport, Refusals, SOCKET_BUFFER_BYTES,
+    BindError, ConnectFailure, MAX_BULK_MESH, QuicConfig, QuicTransport, Refusals, SOCKET_BUFFER_BYTES,
 };
 use replication::net::transport::{Class, DatagramCount, Frame, Lane, Transport, TransportError};
 use tokio::sync::watch;
@@ -130,8 +130,6 @@ async fn unanswered_connection_attempts_are_counted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_reason_for_a_failed_connection_is_known_until_it_succeeds() {
-    use replication::net::transport::quic::{ConnectFailure, QuicConfig};
-
     let [ours, theirs] = [1, 2].map(|_| KeySet::generate(ids(3)).unwrap());
     let bind = |keys: &KeySet, node, plane| {
         QuicTransport::bind(QuicConfig::new(keys.identity(NodeId(node)).unwrap(), plane, localhost()))
@@ -275,14 +273,14 @@ async fn a_client_with_this_nodes_own_or_a_strangers_id_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_plane_or_protocol_version_is_refused() {
+async fn another_plane_or_protocol_is_refused() {
     let (network, transport) = one_node();
     let mut refusals = transport.refusals();
     let identity = network.keys.identity(NodeId(1)).unwrap();
     let other_plane = identity.client_config(Plane::Learning, Lane::Control).unwrap();
-    let mut other_version = identity.client_config(Plane::Replication, Lane::Control).unwrap();
-    other_version.alpn_protocols = vec![b"checkpoint-replication/99/control".to_vec()];
-    for (count, config) in (1..).zip([other_plane, other_version]) {
+    let mut other_protocol = identity.client_config(Plane::Replication, Lane::Control).unwrap();
+    other_protocol.alpn_protocols = vec![b"h3".to_vec()];
+    for (count, config) in (1..).zip([other_plane, other_protocol]) {
         let dialled = dial(config, transport.local_addr(), "node-2").await;
         assert!(dialled.is_err(), "{dialled:?}");
         drop(within("the refusal", refusals.wait_for(|refusals| refusals.connections == count)).await);
@@ -300,12 +298,36 @@ async fn another_version_in_the_greeting_is_reported() {
     let (mut send, _recv) = connection.open_bi().await.unwrap();
     send.write_all(&[&frame::MAGIC[..], &[99; 17]].concat()).await.unwrap();
     send.finish().unwrap();
-    let reason = within("the connection to be closed", connection.closed()).await.to_string();
-    assert!(
-        reason.contains("version 99") && reason.contains(&format!("speaks {}", frame::VERSION)),
-        "{reason}"
-    );
-    refused(&mut transport.refusals(), "version 99").await;
+
+    let reason = within("the connection to be closed", connection.closed()).await;
+    let quinn::ConnectionError::ApplicationClosed(close) = reason else { panic!("{reason}") };
+    assert_eq!(close.error_code, OTHER_VERSION);
+    assert_eq!(close.reason, frame::VERSION.to_string());
+    refused(&mut transport.refusals(), &format!("version 99, this node speaks {}", frame::VERSION)).await;
+    transport.close().await;
+}
+
+/// The close code with which every release refuses another version of the wire format.
+const OTHER_VERSION: VarInt = VarInt::from_u32(6);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_learns_the_version_of_the_peer_that_refuses_it() {
+    let (network, transport) = one_node();
+    let tls = network.keys.identity(NodeId(1)).unwrap().server_config(Plane::Replication).unwrap();
+    let crypto = QuicServerConfig::try_from(tls).unwrap();
+    let config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
+    let later = Endpoint::server(config, "127.0.0.1:0".parse().unwrap()).unwrap();
+    transport.set_peers([(NodeId(1), later.local_addr().unwrap())].into()).unwrap();
+
+    let expected = ConnectFailure::Version { ours: frame::VERSION, theirs: 99 };
+    let refusing = async {
+        while transport.failure(NodeId(1)).as_ref() != Some(&expected) {
+            let connection = later.accept().await.unwrap().await.unwrap();
+            let _greeting = connection.accept_bi().await.unwrap();
+            connection.close(OTHER_VERSION, b"99");
+        }
+    };
+    within("both versions", refusing).await;
     transport.close().await;
 }
 

@@ -24,8 +24,7 @@ use super::{Class, Frame, TransportError};
 /// First bytes of every frame.
 pub const MAGIC: [u8; 2] = [0xC7, 0x1E];
 
-/// Version of this wire format. It is also part of the TLS application protocol name (ALPN), so nodes of
-/// different versions fail to connect.
+/// Version of this wire format. Nodes compare it in the greeting of a connection, and refuse any other.
 pub const VERSION: u8 = 9;
 
 /// Size of the fixed header that precedes a frame's head and body.

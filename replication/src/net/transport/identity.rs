@@ -38,8 +38,8 @@ pub enum Plane {
 }
 
 impl Plane {
-    /// Returns the application protocol name (ALPN) of a connection on `lane`. It consists of the plane, the
-    /// version of the wire format and the lane, for example `checkpoint-replication/5/bulk`.
+    /// Returns the application protocol name (ALPN) of a connection on `lane`, for example
+    /// `checkpoint-replication/bulk`. It has no version, because TLS would refuse another one without naming it.
     #[must_use]
     pub fn protocol(self, lane: Lane) -> Vec<u8> {
         let plane = match self {
@@ -50,7 +50,7 @@ impl Plane {
             Lane::Control => "control",
             Lane::Bulk => "bulk",
         };
-        format!("checkpoint-{plane}/{}/{lane}", frame::VERSION).into_bytes()
+        format!("checkpoint-{plane}/{lane}").into_bytes()
     }
 }
 

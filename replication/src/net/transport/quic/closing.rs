@@ -26,6 +26,8 @@ pub(super) mod code {
     pub(in super::super) const UNUSED: VarInt = VarInt::from_u32(4);
     /// The reason is the generation of the revocation, in decimal.
     pub(in super::super) const REVOKED: VarInt = VarInt::from_u32(5);
+    /// The reason is the closing node's version of the wire format, in decimal.
+    pub(in super::super) const OTHER_VERSION: VarInt = VarInt::from_u32(6);
 }
 
 /// Returns whether the peer closed `connection` because it was unused. In that case the peer has not read any

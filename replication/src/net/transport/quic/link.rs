@@ -89,7 +89,7 @@ const NO_APPLICATION_PROTOCOL: u8 = 120;
 const UNKNOWN_CA: u8 = 48;
 
 /// The first message on a new connection. The dialling node sends it, and the accepting node responds with a
-/// greeting whose `attempt` is 0.
+/// greeting whose `attempt` is 0. Later versions must keep its length and its first three bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Greeting {
     incarnation: u64,
@@ -114,10 +114,7 @@ impl Greeting {
             return Err(Failure::refused(frame::FrameError::Foreign));
         }
         if *version != frame::VERSION {
-            return Err(Failure::refused(frame::FrameError::Version {
-                ours: frame::VERSION,
-                theirs: *version,
-            }));
+            return Err(Failure::Version { theirs: *version });
         }
         let word =
             |at: usize| rest.get(at..at + 8).and_then(|word| word.try_into().ok()).map(u64::from_be_bytes);
@@ -151,6 +148,10 @@ enum Failure {
     Revoked {
         generation: u32,
     },
+    /// The peer has this other version of the wire format.
+    Version {
+        theirs: u8,
+    },
     /// The TLS handshake failed with this alert.
     Tls {
         alert: u8,
@@ -183,6 +184,9 @@ impl fmt::Display for Failure {
             | Self::Tls { reason, .. }
             | Self::Lost(reason) => f.write_str(reason),
             Self::Revoked { .. } => f.write_str("the key is revoked"),
+            Self::Version { theirs } => {
+                frame::FrameError::Version { ours: frame::VERSION, theirs: *theirs }.fmt(f)
+            }
             Self::Duplicate => f.write_str("duplicate connection"),
         }
     }
@@ -212,6 +216,9 @@ impl From<ConnectionError> for Failure {
             }
             ConnectionError::ApplicationClosed(close) if close.error_code == code::REVOKED => {
                 Self::Revoked { generation: String::from_utf8_lossy(&close.reason).parse().unwrap_or(0) }
+            }
+            ConnectionError::ApplicationClosed(close) if close.error_code == code::OTHER_VERSION => {
+                Self::Version { theirs: String::from_utf8_lossy(&close.reason).parse().unwrap_or(0) }
             }
             ConnectionError::ConnectionClosed(close)
                 if let Some(failure) = tls(close.error_code.into(), true) =>
@@ -363,6 +370,9 @@ fn close_on(connection: &Connection, failure: &Failure) {
     match failure {
         Failure::Refused(reason) => connection.close(code::REFUSED, reason.as_bytes()),
         Failure::Revoked { generation } => connection.close(code::REVOKED, generation.to_string().as_bytes()),
+        Failure::Version { .. } => {
+            connection.close(code::OTHER_VERSION, frame::VERSION.to_string().as_bytes())
+        }
         _ => {}
     }
 }
@@ -412,6 +422,9 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
                 }
                 Err(Failure::RefusedByPeer(reason) | Failure::Tls { reason, .. }) => {
                     shared.refused_by_peer(addr, &reason)
+                }
+                Err(failure @ Failure::Version { .. }) => {
+                    shared.refused_connection(addr, &failure.to_string())
                 }
                 Err(failure) => tracing::debug!(%addr, %failure, "incoming connection not established"),
             }
@@ -662,6 +675,9 @@ impl Shared {
             Failure::Refused(reason) | Failure::RefusedByPeer(reason) => {
                 Some(ConnectFailure::Refused(reason.clone()))
             }
+            Failure::Version { theirs } => {
+                Some(ConnectFailure::Version { ours: frame::VERSION, theirs: *theirs })
+            }
             Failure::Lost(_) => Some(ConnectFailure::NoAnswer),
             Failure::Duplicate => None,
         };
@@ -674,6 +690,7 @@ impl Shared {
             Failure::RefusedByPeer(reason) | Failure::Tls { reason, .. } => {
                 self.refused_by_peer(peer, reason)
             }
+            Failure::Version { .. } => self.refused_by_peer(peer, &failure.to_string()),
             failure => tracing::debug!(%peer, ?lane, %failure, "not connected"),
         }
     }
@@ -693,9 +710,7 @@ mod tests {
         }
         let mut other = bytes;
         other[2] = 77;
-        let Err(Failure::Refused(reason)) = Greeting::decode(&other) else {
-            panic!("version 77 was accepted")
-        };
+        let reason = Greeting::decode(&other).unwrap_err().to_string();
         assert!(reason.contains("77") && reason.contains(&frame::VERSION.to_string()), "{reason}");
     }
 

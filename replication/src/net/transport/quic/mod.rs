@@ -243,8 +243,10 @@ pub enum ConnectFailure {
     UnknownToPeer,
     /// The peer has [revoked](identity::Revoked) this node's key.
     Revoked { generation: u32 },
-    /// The peer speaks another version of the protocol, or belongs to the other plane.
+    /// Another program, or the other plane, answers at the peer's address.
     Protocol,
+    /// The peer has another version of the wire format.
+    Version { ours: u8, theirs: u8 },
     /// The keys are valid, but one node refused the other for the given reason.
     Refused(String),
     /// The peer is connected to another process with this node's id. The text says where that process runs.
