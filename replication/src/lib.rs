@@ -93,8 +93,8 @@
 //!
 //! # Feature flags
 //!
-//! - `conformance`: a test suite that checks any [`CheckpointStore`] against the contract. Requires
-//!   `--cfg tokio_unstable`.
+//! - `conformance`: a test suite that checks any [`CheckpointStore`] against the contract. A seed repeats its
+//!   run only with `--cfg tokio_unstable`.
 //! - `fuzz`: exposes decoders to this project's fuzz targets.
 
 pub mod acknowledged;

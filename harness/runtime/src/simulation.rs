@@ -13,14 +13,14 @@
 use anyhow::Context as _;
 use futures_util::future::LocalBoxFuture;
 use randomness::Seeded;
-use tokio::runtime::{Builder, RngSeed};
+use tokio::runtime::Builder;
 use tokio::task::LocalSet;
 
 use crate::clock;
 use crate::node::simulated::Simulation;
 
 /// Runs `future` and the tasks that it spawns in virtual time. The execution depends only on `seed`, if this
-/// thread has not created a hash map yet.
+/// thread has not created a hash map yet and the build has `--cfg tokio_unstable`.
 /// The tasks cannot use sockets, processes or signals.
 ///
 /// # Errors
@@ -36,12 +36,12 @@ fn schedule(seed: u64, future: LocalBoxFuture<'_, ()>) -> anyhow::Result<()> {
     // First, because building a runtime draws the keys of this thread's hash maps.
     let _seeded = Seeded::new(seed);
     // No I/O driver: it would cost a system call for each step of the clock, and another for many timers.
-    let runtime = Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
-        .build()
-        .context("cannot start the runtime")?;
+    let mut builder = Builder::new_current_thread();
+    builder.enable_time().start_paused(true);
+    #[cfg(tokio_unstable)]
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+    let runtime = builder.build().context("cannot start the runtime")?;
+
     LocalSet::new().block_on(&runtime, clock::in_virtual_time(future));
     Simulation::end();
     Ok(())

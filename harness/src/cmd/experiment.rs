@@ -13,7 +13,7 @@ use schema::shell::program;
 use schema::units::show_ns;
 use schema::{files, shell};
 
-use super::run::DEBUG_BUILD;
+use super::run::build_warnings;
 use super::{print, terminal};
 use crate::cli::{ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs};
 use crate::experiment::manifest::Manifest;
@@ -180,8 +180,8 @@ pub(super) fn check_machine(schedule: &Schedule, out: &Path) -> Result<(), Usage
 }
 
 fn run_to_end(mut recorder: Recorder, quiet: bool) -> anyhow::Result<Exit> {
-    if cfg!(debug_assertions) {
-        print_warning(DEBUG_BUILD);
+    for warning in build_warnings() {
+        print_warning(warning);
     }
     recorder.run(quiet)?;
     print_outcome(&recorder.dir, &recorder.manifest)

@@ -20,8 +20,19 @@ use crate::preflight;
 use crate::signals::{block_on, stop_signals};
 use crate::trust::References;
 
-pub(super) const DEBUG_BUILD: &str =
-    "this is a debug build: timings are not representative; use cargo run --release";
+/// Returns warnings about how this program was compiled.
+pub(super) fn build_warnings() -> Vec<&'static str> {
+    let mut warnings = Vec::new();
+    if cfg!(debug_assertions) {
+        warnings.push("this is a debug build: timings are not representative; use cargo run --release");
+    }
+    if !cfg!(tokio_unstable) {
+        warnings.push(
+            "this build cannot repeat a simulation from its seed; add `--cfg tokio_unstable` to RUSTFLAGS",
+        );
+    }
+    warnings
+}
 
 pub(super) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
     let words: Vec<String> = std::env::args().collect();
@@ -92,8 +103,8 @@ pub(super) fn random_seed() -> u64 {
 
 /// Prints warnings and notes that affect how to read the results.
 fn announce(trial: &Trial, progress: &Progress) {
-    if cfg!(debug_assertions) {
-        progress.warn(DEBUG_BUILD);
+    for warning in build_warnings() {
+        progress.warn(warning);
     }
     for warning in trial.plan.backend.rules().warnings() {
         progress.warn(&warning);

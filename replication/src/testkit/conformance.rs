@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 pub use randomness::on_seeded_thread;
-use tokio::runtime::{Builder, RngSeed};
+use tokio::runtime::Builder;
 use tokio::sync::Notify;
 
 use crate::Query;
@@ -67,7 +67,8 @@ thread_local! {
     static PANICKED: RefCell<Option<Arc<Notify>>> = const { RefCell::new(None) };
 }
 
-/// Runs `work` in virtual time on one thread, so that the same `seed` always gives the same run.
+/// Runs `work` in virtual time on one thread, so that the same `seed` always gives the same run. That needs
+/// `--cfg tokio_unstable`, without which `select!` chooses its branches at random.
 ///
 /// # Panics
 /// Panics if any task panics. This uses a panic hook instead of tokio's `UnhandledPanic::ShutdownRuntime`,
@@ -87,12 +88,12 @@ pub fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> T {
 
     let panicked = Arc::new(Notify::new());
     PANICKED.set(Some(panicked.clone()));
-    let runtime = Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
-        .build();
-    runtime.expect("a runtime").block_on(async {
+
+    let mut builder = Builder::new_current_thread();
+    builder.enable_time().start_paused(true);
+    #[cfg(tokio_unstable)]
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+    builder.build().expect("a runtime").block_on(async {
         tokio::select! {
             biased;
             () = panicked.notified() => panic!("a task panicked with seed {seed}"),

@@ -10,7 +10,7 @@ use runner::record::Outcome;
 use schema::exit::{Exit, print_error, print_warning, printable};
 
 use super::experiment::check_machine;
-use super::run::DEBUG_BUILD;
+use super::run::build_warnings;
 use super::{print, terminal};
 use crate::cli::CompareArgs;
 use crate::experiment::manifest::Manifest;
@@ -26,8 +26,8 @@ pub(super) fn run(args: &CompareArgs) -> anyhow::Result<Exit> {
     let schedule = Schedule::new(design::definition(args, &here)?, &here)?;
     check_machine(&schedule, &cluster.out)?;
 
-    if cfg!(debug_assertions) {
-        print_warning(DEBUG_BUILD);
+    for warning in build_warnings() {
+        print_warning(warning);
     }
     let mut recorder = Recorder::create(&schedule, Manifest::starting(&schedule), &cluster.out)?;
     recorder.run(cluster.quiet)?;

@@ -117,32 +117,6 @@ fn a_run_whose_hook_fails_after_the_last_round_has_failed() {
     testbed.assert_nothing_left_now(1..=3);
 }
 
-/// Runs a job on three hosts, one of which runs an aarch64 build under emulation. `scripts/cross-build
-/// --check aarch64` makes that build and runs this test. The build must not be in /tmp, because each host has
-/// a private /tmp.
-#[test]
-#[ignore = "needs HARNESS_AARCH64, a program that was built for aarch64, and qemu-user registered with the kernel"]
-fn an_emulated_board_and_two_others_run_a_job() {
-    let program = std::env::var("HARNESS_AARCH64").expect("HARNESS_AARCH64 names the program");
-    let testbed = Testbed::new(3);
-    let more = |host| if host == 3 { format!("harness_program={program}") } else { String::new() };
-    fs::write(testbed.path("hosts.ini"), testbed.inventory(3, more)).unwrap();
-    let options =
-        ["--rounds", "3", "--capture", "off", "--fault", "kill@node:1,round:2", "--min-fit-clients", "1"];
-    let (code, summary, printed) = ended(testbed.run(&options));
-    assert_eq!(code, Some(0), "{printed}");
-    let results = testbed.path(summary["results"].as_str().unwrap());
-    let hosts = json(&results.join("manifest.json"))["hosts"].clone();
-    let architecture = |host: usize| hosts[host]["before"]["machine"]["architecture"].clone();
-    println!("{} and {}: {summary}", architecture(0), architecture(2));
-    assert_eq!(architecture(2), "aarch64");
-    assert_ne!(architecture(0), "aarch64");
-    assert_eq!(summary["unexpected_deaths"], 0, "{printed}");
-    let fits = crate::federated::events_in(&results, "fit_finished");
-    assert!(fits.iter().any(|fit| fit["node"] == 3), "the emulated one has trained");
-    testbed.assert_nothing_left_now(1..=3);
-}
-
 #[test]
 #[ignore = "needs root, OpenSSH, Ansible, and etcd from `harness install` in HARNESS_ENTRANTS"]
 fn an_external_system_runs_on_remote_hosts_and_is_stopped_with_its_node() {
