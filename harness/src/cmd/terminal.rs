@@ -37,8 +37,8 @@ pub(super) fn fit(mut table: Table, width: Option<u16>) -> String {
 /// Wraps `words` at `width`, with the same indentation as a table.
 pub(super) fn paragraph(words: &str, width: Option<u16>) -> String {
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).add_row([words]);
-    fit(table, width)
+    table.load_style(presets::NOTHING).add_row([bind_units(words)]);
+    fit(table, width).replace(NO_BREAK, " ")
 }
 
 /// Renders the rows of a report's table. An asterisk marks the best cells.
@@ -58,9 +58,9 @@ pub(super) fn table(source: &report::Table, width: Option<u16>) -> String {
 fn bind_units(text: &str) -> String {
     let mut bound = String::new();
     for (index, word) in text.split(' ').enumerate() {
-        let first_line = word.lines().next().unwrap_or_default();
+        let start = word.split(['\n', '–', ',', '.']).next().unwrap_or_default();
         if index > 0 {
-            bound.push(if UNITS.contains(&first_line) { NO_BREAK } else { ' ' });
+            bound.push(if UNITS.contains(&start) { NO_BREAK } else { ' ' });
         }
         bound.push_str(word);
     }
@@ -103,6 +103,12 @@ mod tests {
         let text = table(&source, Some(32));
 
         assert!(["10.02 s", "9.98–10.31 s", "12 %"].iter().all(|quantity| text.contains(quantity)), "{text}");
+    }
+
+    #[test]
+    fn an_interval_with_two_units_stays_on_one_line() {
+        let text = paragraph("between 986 ms–1.24 s.", Some(18));
+        assert!(text.contains("986 ms–1.24 s."), "{text}");
     }
 
     #[test]

@@ -202,3 +202,11 @@ fn an_impossible_comparison_starts_nothing() {
         assert!(error.contains(expected), "{arguments}: {error}");
     }
 }
+
+#[test]
+fn nodes_that_fail_together_are_described_as_one_fault() {
+    let dir = tempfile::tempdir().unwrap();
+    let compared = Compared::run(dir.path(), &format!("raft gossip {SMALL} --survive 2"));
+    compared
+        .assert_says("Faults: kill@aggregator,random:3, with 1 of the other nodes killed at the same time.");
+}

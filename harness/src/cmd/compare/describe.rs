@@ -74,16 +74,29 @@ pub(super) fn job(trials: &[Trial], options: &Options) -> String {
         }
     }
 
-    let faults = ["fault", "availability"].into_iter().filter_map(|it| options.get(it)).flat_map(values_of);
     let equal = PROPERTIES.into_iter().filter_map(|property| {
         property(&trials[0]).filter(|first| trials.iter().all(|it| property(it).as_ref() == Some(first)))
     });
     format!(
         "{}. Faults: {}.\nEqual settings: {}.",
         parts.join(", "),
-        faults.collect::<Vec<_>>().join(" "),
+        faults(options),
         equal.collect::<Vec<_>>().join(", "),
     )
+}
+
+/// Kills one more node together with the previous fault, because each fault waits for the one before it.
+pub(super) const KILL_ANOTHER: &str = "kill@random,time:0";
+
+fn faults(options: &Options) -> String {
+    let values = ["fault", "availability"].into_iter().filter_map(|option| options.get(option));
+    let faults: Vec<String> = values.flat_map(values_of).collect();
+    match faults.as_slice() {
+        [first, others @ ..] if !others.is_empty() && others.iter().all(|fault| fault == KILL_ANOTHER) => {
+            format!("{first}, with {} of the other nodes killed at the same time", others.len())
+        }
+        _ => faults.join(" "),
+    }
 }
 
 fn nodes(plan: &Plan) -> &'static str {

@@ -307,8 +307,7 @@ impl Design<'_> {
             true => format!("restart@aggregator,{moment},after:10s"),
             false => format!("kill@aggregator,{moment}"),
         }];
-        // Each fault waits for the previous one, so these follow the aggregator's at once.
-        faults.resize(killed as usize, "kill@random,time:0".into());
+        faults.resize(killed as usize, describe::KILL_ANOTHER.into());
         self.default_to("fault", faults);
         Ok(())
     }
