@@ -61,10 +61,11 @@ pub struct Program {
     pub version: String,
     /// [`PROTOCOLS`], or `None` in results from before it was recorded.
     pub protocols: Option<u32>,
-    /// Output of `rustc --version` on the machine of the run, if a compiler is installed.
+    /// Output of `rustc --version`. This and the git commit are known for a release, and for
+    /// a binary that is still where cargo built it.
     pub rustc: Option<String>,
     pub debug_build: bool,
-    /// Commit of the git working tree that contains the binary. `None` outside a working tree.
+    /// Commit of the git working tree in which the binary was built.
     pub git_revision: Option<String>,
     /// Whether that working tree had changes that are not committed.
     pub git_dirty: Option<bool>,
@@ -73,20 +74,32 @@ pub struct Program {
 impl Program {
     #[must_use]
     pub fn this() -> Self {
-        let own_folder = std::env::current_exe().ok().and_then(|file| file.parent().map(Path::to_path_buf));
-        // Both tools obey files in their working directory, and the user's may be somebody else's results.
-        let ask = |program: &str, words: &[&str]| {
-            output_of(Command::new(program).args(words).current_dir(own_folder.as_ref()?))
-        };
-        let git = |words: &[&str]| ask("git", words);
-        Self {
+        let own_file = std::env::current_exe().ok();
+        Self::in_folder(own_file.as_deref().and_then(Path::parent))
+    }
+
+    fn in_folder(folder: Option<&Path>) -> Self {
+        // `scripts/release` sets these variables.
+        let mut program = Self {
             version: env!("CARGO_PKG_VERSION").into(),
             protocols: Some(PROTOCOLS),
-            rustc: ask("rustc", &["--version"]),
+            rustc: option_env!("HARNESS_BUILD_RUSTC").map(Into::into),
             debug_build: cfg!(debug_assertions),
-            git_revision: git(&["rev-parse", "HEAD"]),
-            git_dirty: git(&["status", "--porcelain"]).map(|changes| !changes.is_empty()),
+            git_revision: option_env!("HARNESS_BUILD_REVISION").map(Into::into),
+            git_dirty: option_env!("HARNESS_BUILD_DIRTY").map(|dirty| dirty == "true"),
+        };
+
+        // An installed binary may lie in an unrelated repository, for example in its virtual environment.
+        if let Some(build_folder) = folder.filter(|folder| folder.join(".cargo-lock").exists()) {
+            // Both tools obey files in their working directory, and the user's may be somebody else's results.
+            let ask = |tool: &str, words: &[&str]| {
+                output_of(Command::new(tool).args(words).current_dir(build_folder))
+            };
+            program.rustc = ask("rustc", &["--version"]);
+            program.git_revision = ask("git", &["rev-parse", "HEAD"]);
+            program.git_dirty = ask("git", &["status", "--porcelain"]).map(|changes| !changes.is_empty());
         }
+        program
     }
 }
 
@@ -106,6 +119,17 @@ mod tests {
         assert!(!machine.host.is_empty() && machine.kernel.starts_with("Linux "), "{machine:?}");
         assert!(machine.cpu_cores > 0 && machine.memory_bytes > 1_000_000, "{machine:?}");
         assert_eq!(Program::this().version, env!("CARGO_PKG_VERSION"));
+    }
+
+    #[test]
+    fn only_a_binary_in_its_build_folder_asks_the_tools_around_it() {
+        let installed = Program::in_folder(Some(Path::new(env!("CARGO_MANIFEST_DIR"))));
+        assert_eq!(installed.rustc, None);
+        assert_eq!(installed.git_revision, None);
+
+        // Cargo puts tests one level below the programs.
+        let test = std::env::current_exe().unwrap();
+        assert!(Program::in_folder(test.ancestors().nth(2)).rustc.is_some());
     }
 
     #[test]
