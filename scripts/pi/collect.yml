@@ -1,4 +1,4 @@
-# Copies the boards' system logs since boot (under-voltage, throttling, Wi-Fi) into a run's folder, and generates the report.
+# Copies the boards' system logs (under-voltage, throttling, Wi-Fi) into a run's folder, and generates the report.
 # The nodes' logs and captures are already in that folder.
 #
 #   ansible-playbook -i boards.ini scripts/pi/collect.yml -e results=$PWD/results/run/20261127T001923Z-vm
@@ -9,10 +9,11 @@
   vars:
     questions:
       - uname -a
-      - chronyc -n tracking
+      - timedatectl
       - vcgencmd get_throttled
       - iw dev
       - dmesg --level=emerg,alert,crit,err,warn
+      - journalctl --boot=-1 --priority=warning --lines=100 --no-pager
   tasks:
     - name: Check that a results folder was given
       ansible.builtin.assert:

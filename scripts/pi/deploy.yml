@@ -1,6 +1,6 @@
 # Copies the program to each board where its checksum differs. The old binary is replaced atomically.
 #
-#   ansible-playbook -i boards.ini scripts/pi/deploy.yml -e binary=$PWD/harness-aarch64
+#   ansible-playbook -i boards.ini scripts/pi/deploy.yml -e binary=$PWD/dist/harness-aarch64
 #
 # With `-e shards=$PWD/shards` (the output of `harness data shards --inventory boards.ini`), also copies each board's shard of
 # the dataset. Run with `--data /var/lib/harness/shard.tar.gz` to use it.
@@ -18,11 +18,11 @@
         fail_msg: "name the binary for these boards: -e binary=/path/to/harness"
       run_once: true
 
-    - name: Create the program folder
-      ansible.builtin.file:
-        path: "{{ program | dirname }}"
-        state: directory
-        mode: "0755"
+    # An existing folder keeps its mode, because it may be a user's home.
+    - name: Create the program folder if it is missing
+      ansible.builtin.command:
+        argv: ["install", "--directory", "--mode=0755", "{{ program | dirname }}"]
+        creates: "{{ program | dirname }}"
 
     - name: Find the login user
       ansible.builtin.command:

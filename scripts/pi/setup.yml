@@ -5,13 +5,23 @@
   become: true
   # No other facts are used.
   gather_subset: ["!all", "!min", network, service_mgr]
+  vars:
+    packages: [ethtool, iproute2, iw, libcap2-bin]
   tasks:
-    - name: Install packages
-      ansible.builtin.apt:
-        name: [chrony, ethtool, iproute2, iw, libcap2-bin]
-        state: present
-        update_cache: true
-        cache_valid_time: 3600
+    - name: Look for the packages
+      ansible.builtin.command:
+        argv: "{{ ['dpkg-query', '--show', '--showformat=${Package} ${db:Status-Status}\\n'] + packages }}"
+      register: present
+      changed_when: false
+      failed_when: false
+      tags: packages
+
+    # Only this step needs the internet. Ansible's module `apt` skips the update on a board whose clock is behind.
+    - name: Install the missing packages
+      ansible.builtin.shell: apt-get update && apt-get install --yes --no-install-recommends {{ packages | join(' ') }}
+      environment:
+        DEBIAN_FRONTEND: noninteractive
+      when: present.stdout.count(' installed') < packages | length
       tags: packages
 
     # With `-e harness_user=NAME`, and its key in `-e harness_key=$HOME/.ssh/id_ed25519.pub`. Then log in as NAME
@@ -54,12 +64,15 @@
         mode: "0600"
       when: harness_user is defined
 
-    - name: Enable clock synchronization
-      ansible.builtin.systemd:
-        name: chrony.service
-        enabled: true
-        state: started
+    # Raspberry Pi OS keeps the journal in memory, so a board that has crashed could not say why.
+    - name: Keep the journal on disk
+      ansible.builtin.copy:
+        src: 80-harness-journal.conf
+        dest: /etc/systemd/journald.conf.d/
+        mode: "0644"
+        directory_mode: "0755"
       when: ansible_service_mgr == "systemd"
+      notify: Move the journal
 
     - name: Install the benchmark settings
       ansible.builtin.copy:
@@ -93,3 +106,6 @@
   handlers:
     - name: Apply the settings
       ansible.builtin.command: /usr/local/sbin/harness-measuring
+
+    - name: Move the journal
+      ansible.builtin.shell: systemctl restart systemd-journald && journalctl --flush

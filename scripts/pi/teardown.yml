@@ -1,4 +1,4 @@
-# Reverts setup.yml, deploy.yml and serve.yml, but leaves Debian's packages installed. The CPU governor and the interface
+# Reverts setup.yml, deploy.yml and serve.yml, but leaves Debian's packages installed. The journal, the CPU governor and the interface
 # settings return to their defaults at the next boot.
 - name: Revert all changes
   hosts: all
@@ -12,6 +12,12 @@
         enabled: false
       when: ansible_service_mgr == "systemd"
       failed_when: false
+
+    - name: Stop and disable the jobs
+      ansible.builtin.shell:
+        cmd: systemctl stop 'checkpoint-store-run@*' && systemctl disable checkpoint-store-run@.service
+        removes: /etc/systemd/system/checkpoint-store-run@.service
+      when: ansible_service_mgr == "systemd"
 
     - name: Stop and disable the checkpoint store
       ansible.builtin.systemd:
@@ -31,9 +37,11 @@
         - /usr/local/sbin/harness-measuring
         - /etc/default/harness-measuring
         - /etc/systemd/system/harness-measuring.service
+        - /etc/systemd/journald.conf.d/80-harness-journal.conf
         - /usr/local/bin/checkpoint-store
         - /etc/default/checkpoint-store
         - /etc/systemd/system/checkpoint-store.service
+        - /etc/systemd/system/checkpoint-store-run@.service
 
     # With `-e harness_user=NAME`. Only a user that setup.yml created is removed.
     - name: Check whether the nodes' user exists

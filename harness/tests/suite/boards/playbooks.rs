@@ -2,7 +2,7 @@
 //! services, packages and CPU settings are not touched.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
@@ -76,7 +76,11 @@ impl Stage {
         let mut strip = Command::new("strip");
         assert!(strip.arg("-o").arg(&binary).arg(PROGRAM).status().unwrap().success());
         let deployed = json!({ "binary": binary });
+        let home = self.testbed.path("own1/bin");
+        fs::DirBuilder::new().mode(0o700).create(&home).unwrap();
+
         self.play("deploy.yml", &deployed);
+        assert_eq!(fs::metadata(home).unwrap().mode() & 0o777, 0o700, "a private folder was opened");
         assert_eq!(fs::metadata(self.program(1)).unwrap().mode() & 0o077, 0, "other users could capture");
         let again = self.play("deploy.yml", &deployed);
         assert_eq!(again.matches("changed=0").count() as u64, self.boards, "{again}");
