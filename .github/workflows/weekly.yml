@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [soak, trainers, flower, entrants]
+        step: [soak, trainers, flower, entrants, wheel, criterion]
     container:
       image: debian:12
       # As in the gate: tests create namespaces and use the IPv6 loopback address.
@@ -28,11 +28,19 @@ jobs:
       - name: Install the prerequisites of .ci/run
         run: |
           apt-get update
-          apt-get install --yes --no-install-recommends ca-certificates curl gcc git libc6-dev
+          apt-get install --yes --no-install-recommends bzip2 ca-certificates curl gcc git libc6-dev
           curl --proto '=https' --tlsv1.2 --silent --show-error --fail https://sh.rustup.rs |
             sh -s -- -y --profile minimal
           echo "$HOME/.cargo/bin" >> "$GITHUB_PATH"
       - uses: actions/checkout@v4
+      # Valkey and Garage come from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
+        if: matrix.step == 'entrants'
       # The random runs of `soak` start at another seed each time. A failed run prints its seed.
       - run: SOAK_SEED=$((GITHUB_RUN_NUMBER * 1000)) .ci/run ${{ matrix.step }}
         shell: bash
+      - uses: actions/upload-artifact@v4
+        if: matrix.step == 'criterion'
+        with:
+          name: criterion
+          path: target/criterion

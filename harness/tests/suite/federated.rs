@@ -454,6 +454,26 @@ fn with_libtorch_the_job_learns_and_outlives_its_aggregator() {
     assert!(summary["loss"].as_f64().unwrap() < 2.0, "hardly better than guessing: {summary}");
 }
 
+#[cfg(feature = "torch")]
+#[test]
+#[ignore = "needs the dataset CIFAR-10 in the folder that CIFAR10 names"]
+fn libtorch_and_the_builtin_engine_learn_cifar10_equally_well() {
+    let data = std::env::var("CIFAR10").expect("CIFAR10 names the folder of the dataset");
+    let [torch, builtin] = ["torch", "builtin"].map(|engine| {
+        let job = ["--nodes", "4", "--rounds", "3", "--seed", "1", "--fault", "kill@aggregator,round:2"];
+        let examples = ["--examples-per-node", "3000", "--test-examples-per-node", "2000"];
+        let run = run(&[&job[..], &examples, &["--engine", engine, "--data", &data]].concat());
+        run.assert_completed(3);
+        run.assert_restored_the_newest();
+        run.summary()["accuracy"].as_f64().unwrap()
+    });
+
+    println!("accuracy with libtorch: {torch:.3}, with the built-in engine: {builtin:.3}");
+    // Guessing reaches 0.1. The runs may elect different aggregators, and so train on different shards.
+    assert!(torch > 0.25 && builtin > 0.25);
+    assert!((torch - builtin).abs() < 0.05);
+}
+
 /// Runs only in builds without libtorch, because libtorch alone uses more memory than the test allows.
 #[cfg(not(feature = "torch"))]
 #[test]

@@ -21,7 +21,7 @@ pub fn open_engine(kind: EngineKind) -> Result<Box<dyn Engine>, EngineError> {
         #[cfg(not(feature = "torch"))]
         EngineKind::Torch => Err(EngineError::Unavailable {
             engine: "torch",
-            remedy: "install libtorch with scripts/install-libtorch and build with --features torch, or choose the engine 'builtin'",
+            remedy: "in the source folder, run scripts/install-libtorch and build with --features torch, or choose the engine 'builtin'",
         }),
     }
 }

@@ -198,7 +198,8 @@ impl Process {
 pub(in crate::cli) async fn keep(command: Vec<OsString>) -> anyhow::Result<()> {
     // Without a controlling terminal, a command that asks for a password fails instead of being suspended.
     process::setsid()?;
-    process::set_child_subreaper(Some(process::getpid()))?;
+    process::set_child_subreaper(Some(process::getpid()))
+        .context("cannot supervise the command: this kernel or emulator has no PR_SET_CHILD_SUBREAPER")?;
     rustix::thread::set_name(KEEPER_NAME)?;
     // At a shutdown, systemd sends a login's processes SIGHUP right after SIGTERM. That would kill a saving command.
     ignore_signal(Signal::HUP);
