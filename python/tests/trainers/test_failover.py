@@ -15,14 +15,27 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 import jobs
 from daemon import BINARY, TIMEOUT_S, Cluster, stop, wait_until
 
 PAUSE_AT = 11
-# Up to three processes import PyTorch at the same time.
+# This leaves out waiting for a core. Importing Lightning takes a process many seconds even on an idle machine, and
+# Lightning starts its second process only after the first one has done so.
 START_TIMEOUT_S = 180.0
 TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 DDP = {"devices": 2, "strategy": "ddp"}
+
+
+def starved_s(pid: int) -> float:
+    """Return how long the process `pid` has waited for a core, plus the longest such time among its children."""
+    try:
+        own_ns = int(Path(f"/proc/{pid}/schedstat").read_text().split()[1])
+        children = psutil.Process(pid).children()
+    except (OSError, psutil.NoSuchProcess):
+        return 0.0
+    return own_ns / 1e9 + max((starved_s(child.pid) for child in children), default=0.0)
 
 
 class Host:
@@ -54,9 +67,14 @@ class Host:
         return (self.folder / "log").read_text()
 
     def await_text(self, text: str) -> None:
-        with suppress(TimeoutError):
-            wait_until(lambda: self.process.poll() is not None or text in self.log(), repr(text), START_TIMEOUT_S)
-        assert text in self.log(), self.log()
+        deadline = time.monotonic() + START_TIMEOUT_S
+        allowance_s = 0.0
+        while self.process.poll() is None and text not in self.log():
+            if time.monotonic() > deadline + allowance_s:
+                allowance_s = starved_s(self.process.pid)
+                assert time.monotonic() < deadline + allowance_s, f"timed out waiting for {text!r}:\n{self.log()}"
+            time.sleep(0.02)
+        assert text in self.log(), f"exit code {self.process.returncode} before {text!r}:\n{self.log()}"
 
     def trainer(self) -> int:
         """Return the id of the first training process."""
