@@ -36,9 +36,9 @@
     # Whoever can run the program can capture everybody's packets. The kernel drops the capabilities if its owner changes it.
     - name: Copy the program, for the login user only
       ansible.builtin.copy:
-        src: "{{ binary }}"
+        src: "{{ binary | realpath }}"
         dest: "{{ program }}"
-        owner: "{{ login.stdout }}"
+        owner: "{{ harness_user | default(login.stdout) }}"
         mode: "0500"
 
     - name: Read the program's capabilities
@@ -72,7 +72,7 @@
       ansible.builtin.copy:
         src: "{{ shards }}/{{ inventory_hostname }}.tar.gz"
         dest: "{{ data_file }}"
-        owner: "{{ login.stdout }}"
+        owner: "{{ harness_user | default(login.stdout) }}"
         mode: "0600"
       when: shards is defined
 

@@ -46,11 +46,26 @@
       ansible.builtin.set_fact:
         trainer: "{{ trainer_user | default(login.stdout) }}"
 
-    - name: Copy the program
+    - name: Read the id of the board's cluster
+      ansible.builtin.command:
+        cmd: grep --max-count 1 '^id =' /var/lib/checkpoint-store/cluster.toml
+      register: present
+      changed_when: false
+      failed_when: false
+
+    - name: Refuse a board of another cluster
+      ansible.builtin.fail:
+        msg: >-
+          this board belongs to another cluster than {{ cluster }}; to start afresh, run teardown.yml, and move
+          /var/lib/checkpoint-store away on each board
+      when: present.rc == 0 and present.stdout not in lookup('ansible.builtin.file', cluster | realpath).splitlines()
+
+    - name: Copy the program, if it runs on the board
       ansible.builtin.copy:
-        src: "{{ binary }}"
+        src: "{{ binary | realpath }}"
         dest: /usr/local/bin/checkpoint-store
         mode: "0755"
+        validate: "%s --version"
       notify: Note that a restart is due
 
     - name: Create the folder for the cluster file
@@ -63,7 +78,7 @@
     # The daemon keeps its copy up to date.
     - name: Copy the cluster file if it is missing
       ansible.builtin.copy:
-        src: "{{ cluster }}"
+        src: "{{ cluster | realpath }}"
         dest: /var/lib/checkpoint-store/cluster.toml
         force: false
         owner: "{{ trainer }}"
@@ -78,7 +93,7 @@
 
     - name: Copy the board's key if it has none
       ansible.builtin.copy:
-        src: "{{ cluster | dirname }}/{{ key }}"
+        src: "{{ cluster | realpath | dirname }}/{{ key }}"
         dest: /var/lib/checkpoint-store/{{ key }}
         owner: "{{ trainer }}"
         mode: "0600"

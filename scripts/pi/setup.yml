@@ -24,8 +24,8 @@
       when: present.stdout.count(' installed') < packages | length
       tags: packages
 
-    # With `-e harness_user=NAME`, and its key in `-e harness_key=$HOME/.ssh/id_ed25519.pub`. Then log in as NAME
-    # (ansible_user in the inventory); deploy.yml needs a user who may use sudo.
+    # With `-e harness_user=NAME`, and its key in `-e harness_key=$HOME/.ssh/id_ed25519.pub`. That user has no sudo. Pass the same
+    # harness_user to deploy.yml, and log in as NAME only for runs.
     - name: Check whether the user exists
       ansible.builtin.getent:
         database: passwd

@@ -54,6 +54,11 @@ impl Stage {
     }
 
     fn play(&self, name: &str, variables: &Value) -> String {
+        self.try_play(name, variables).unwrap_or_else(|printed| panic!("{name}: {printed}"))
+    }
+
+    /// Returns the playbook's output, as an error if it has failed.
+    fn try_play(&self, name: &str, variables: &Value) -> Result<String, String> {
         let begun = Instant::now();
         let dir = self.testbed.dir.path();
         let mut command = Command::new("ansible-playbook");
@@ -65,9 +70,8 @@ impl Stage {
         command.env("HOME", dir).env("ANSIBLE_SSH_CONTROL_PATH_DIR", self.sockets.path());
         let output = self.testbed.inside(0, || command.output());
         let printed = String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.success(), "{name}: {printed}");
         println!("{name} on {} boards: {:?}", self.boards, begun.elapsed());
-        printed
+        if output.status.success() { Ok(printed) } else { Err(printed) }
     }
 
     fn deploy_twice(&self) {
@@ -97,17 +101,24 @@ impl Stage {
             fs::write(self.testbed.path(&format!("node-{node}.key")), "").unwrap();
         }
         let options = "--monitor 0.0.0.0:9466";
-        let serve = json!({"ansible_service_mgr": "none", "cluster": cluster, "binary": binary, "serve_options": options});
+        let serve = json!({"ansible_service_mgr": "none", "cluster": "cluster.toml", "binary": binary, "serve_options": options});
         self.play("serve.yml", &serve);
         let copied = self.testbed.relative_to(1, "/var/lib/checkpoint-store/cluster.toml");
         assert!(copied.with_file_name("node-1.key").exists());
         assert!(!copied.with_file_name("node-2.key").exists());
-        assert_eq!(fs::read(copied).unwrap(), fs::read(cluster).unwrap());
+        assert_eq!(fs::read(copied).unwrap(), fs::read(&cluster).unwrap());
         let installed = self.testbed.relative_to(1, "/usr/local/bin/checkpoint-store");
-        assert_eq!(fs::read(installed).unwrap(), fs::read(binary).unwrap());
+        assert_eq!(fs::read(&installed).unwrap(), fs::read(&binary).unwrap());
         let written =
             fs::read_to_string(self.testbed.relative_to(1, "/etc/default/checkpoint-store")).unwrap();
         assert_eq!(written, "SERVE_OPTIONS=--monitor 0.0.0.0:9466\n");
+
+        fs::write(&binary, "#!/bin/sh\nexit 1\n").unwrap();
+        assert!(self.try_play("serve.yml", &serve).unwrap_err().contains("failed to validate"));
+        assert_eq!(fs::read(installed).unwrap(), b"#!/bin/sh\n");
+
+        fs::write(cluster, "id = 'other'\n").unwrap();
+        assert!(self.try_play("serve.yml", &serve).unwrap_err().contains("belongs to another cluster"));
     }
 
     /// Runs a job whose aggregator is killed, and returns its results folder.
