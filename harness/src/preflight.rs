@@ -116,7 +116,8 @@ fn check_python(python: &Path) -> Result<(), Usage> {
 
 /// Checks that this process may create network namespaces and that the required tools are installed.
 fn check_namespaces(plan: &Plan) -> Result<(), Usage> {
-    let or_loopback = if plan.system().is_none() { ", or use --placement process" } else { "" };
+    let or_loopback =
+        if plan.system().is_none() { "; a single run can use --placement process instead" } else { "" };
     let refuse = |problem| {
         let remedy = format!("run it as root, for example with sudo{or_loopback}");
         Err(Usage::option("--placement", "netns", problem, remedy))

@@ -108,3 +108,4 @@ for name; do
     fi
     echo "$name: $(cat "$folder/installed")"
 done
+printf 'To use them from another folder, set HARNESS_ENTRANTS=%q\n' "$root"

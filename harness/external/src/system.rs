@@ -55,7 +55,7 @@ pub enum SystemError {
     #[error("{}: {problem}; see `harness docs add-a-system`", file.display())]
     Manifest { file: PathBuf, problem: String },
     /// The servers of a built-in system are not installed.
-    #[error("{name} is not installed for this user in {}; run `harness install {name}`", dir.display())]
+    #[error("{name} is not installed in {}, or this user cannot read it; run `harness install {name}`, or set HARNESS_ENTRANTS to the folder of an earlier installation", dir.display())]
     NotInstalled { name: String, dir: PathBuf },
     /// A program that `store.toml` names is missing.
     #[error("the program {0} was not found; install it, or add its folder to PATH")]
