@@ -37,6 +37,8 @@ pub(crate) struct Cell<'a> {
     pub(crate) store: &'a str,
     /// Never empty.
     pub(crate) trials: Vec<&'a Trial>,
+    /// Whether traffic may be missing in this experiment, so that it must not decide a rank.
+    pub(crate) partial_traffic: bool,
     /// The baseline's finished trials at the same point, by seed.
     baselines: BTreeMap<u64, &'a TrialRow>,
 }
@@ -86,7 +88,12 @@ impl<'a> Comparison<'a> {
             baselines.filter(|row| row.is_completed()).map(|row| (row.seed, row)).collect();
         let mut cells = Vec::new();
         for store in experiment.definition.stores.iter().filter(|store| !store.baseline) {
-            cells.push(Cell { store: &store.name, trials: trials_of(store), baselines: baselines.clone() });
+            cells.push(Cell {
+                store: &store.name,
+                trials: trials_of(store),
+                partial_traffic: experiment.definition.partial_traffic,
+                baselines: baselines.clone(),
+            });
         }
         cells.retain(|cell| !cell.trials.is_empty());
 

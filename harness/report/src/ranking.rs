@@ -80,6 +80,7 @@ impl Criterion {
             }
             Self::PartitionSafety => Outcome::of_property(a.is_partition_safe(), b.is_partition_safe()),
             Self::Time => judge_cost(a, b, Metric::JobTime, TIME_MARGIN),
+            Self::Traffic if a.partial_traffic => Outcome::Undecided,
             Self::Traffic => judge_cost(a, b, Metric::BytesPerRound, TRAFFIC_MARGIN),
         }
     }
@@ -108,6 +109,7 @@ fn judge_cost(a: &Cell, b: &Cell, metric: Metric, margin: f64) -> Outcome {
 /// Returns whether the job as a whole is shown to fare alike with `a` and with `b`.
 pub(crate) fn is_negligible(a: &Cell, b: &Cell) -> bool {
     matches!(Criterion::first_open(a, b), None | Some(Criterion::Traffic))
+        && !a.partial_traffic
         && judge_cost(a, b, Metric::TotalTraffic, TOTAL_TRAFFIC_MARGIN) == Outcome::Tie
 }
 

@@ -20,7 +20,8 @@ const OVERVIEW_METRICS: [Metric; 5] =
 const MAX_REASON_CHARS: usize = 240;
 /// Stores count as unlike if the median detection time of one is this many times that of another.
 const MAX_DETECTION_RATIO: f64 = 1.25;
-const INTERVALS: &str = "Below each value is its 95 % confidence interval.";
+const INTERVALS: &str =
+    "Below each value is its 95 % confidence interval, or the range for a median of fewer than six samples.";
 
 #[derive(Debug)]
 pub(crate) struct Section {

@@ -49,6 +49,9 @@ pub(crate) fn sentence(ranking: &Ranking) -> String {
     }
     if let Some((a, b, criterion)) = ranking.undecided() {
         let names = names(&ranking.best);
+        if criterion == Criterion::Traffic && a.partial_traffic {
+            return format!("Undecided between {names}: their traffic cannot be compared here.");
+        }
         return format!("Undecided between {names}: {}; try more repetitions.", difference(a, b, criterion));
     }
     if ranking.best.len() > 1 {

@@ -136,6 +136,17 @@ fn raft_sends_about_as_much_as_etcd() {
 }
 
 #[test]
+#[ignore = "needs root and etcd"]
+fn a_catch_up_that_only_our_store_waits_for_decides_no_rank() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = "--nodes 3 --repetitions 3 --fault restart@aggregator,round:2,after:60s";
+    let compared = Compared::run(dir.path(), &format!("raft etcd {job}"));
+
+    compared.assert_says("Traffic decides no rank");
+    assert!(!compared.text.contains("changes the store traffic"), "{}", compared.text);
+}
+
+#[test]
 fn the_stores_detect_a_failure_equally_fast() {
     let dir = tempfile::tempdir().unwrap();
     let stores = ["raft", "raft-subset", "gossip", "chitchat", "ledger"];

@@ -53,6 +53,9 @@ pub struct Definition {
     /// Whether the report ranks the stores.
     #[serde(skip_serializing_if = "Not::not")]
     pub rank: bool,
+    /// Whether the trials may miss a part of some store's traffic. Traffic then decides no rank.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub partial_traffic: bool,
     /// The metrics of the overview table. If empty, the report chooses them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub show: Vec<Metric>,
@@ -77,6 +80,7 @@ impl Default for Definition {
             details: true,
             expect_failures: false,
             rank: false,
+            partial_traffic: false,
             show: Vec::new(),
             headline: None,
             options: Options::new(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use schema::experiment::{Options, Store, show_value, values_of};
-use schema::fault::When;
+use schema::fault::{Fault, When};
 use schema::link::LinkKind;
 use schema::plan::{Durability, PlacementKind, Plan, Trial, WorkloadPlan};
 use schema::units::{NS_PER_MS, exact_ms, show_bytes, show_ns};
@@ -137,9 +137,24 @@ pub(super) fn caveats(stores: &[Store], trials: &[Trial], options: &Options) -> 
                 .into(),
         );
     }
+    if misses_catch_up(trials) {
+        caveats.push(
+            "Traffic decides no rank: behind an adapter, a node that returns may not have caught up when the run \
+             ends. Compare traffic with --fault kill@aggregator,random:3."
+                .into(),
+        );
+    }
     caveats.extend(simulator(&trials[0].plan).map(String::from));
     caveats.extend(trace(&trials[0]).filter(|_| options.contains_key("availability")));
     caveats
+}
+
+/// Returns whether a trial can end before a returning node has caught up. A run waits for the replicas of our
+/// stores, but cannot see those of an external system.
+pub(super) fn misses_catch_up(trials: &[Trial]) -> bool {
+    let is_temporary =
+        |fault: &Fault| !fault.kind.ends_processes() || fault.kind.restart_after_ns().is_some();
+    trials.iter().any(|trial| trial.plan.system().is_some() && trial.faults.iter().any(is_temporary))
 }
 
 fn simulator(plan: &Plan) -> Option<&'static str> {

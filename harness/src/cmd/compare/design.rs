@@ -62,6 +62,7 @@ pub(super) fn definition(args: &CompareArgs, folder: &Path) -> Result<Definition
         repetitions: args.repetitions.unwrap_or(repetitions),
         details: !is_simulated,
         expect_failures: true,
+        partial_traffic: describe::misses_catch_up(&trials),
         rank: true,
         show: vec![time, Metric::Put, Metric::Recovery, Metric::TrafficAdded],
         options: design.options,
