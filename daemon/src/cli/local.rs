@@ -83,8 +83,8 @@ impl LocalArgs {
     pub(super) async fn run(self) -> anyhow::Result<u8> {
         self.check_command()?;
         let stop = stop_signal()?;
+        let _lock = self.lock_root()?;
         let roster = self.open_cluster()?;
-        let _lock = self.lock()?;
 
         let mut hosts = Vec::new();
         let mut printers = JoinSet::new();
@@ -106,16 +106,11 @@ impl LocalArgs {
         run::is_executable(Path::new(program))?;
 
         let leaves_folder = |part| !matches!(part, Component::CurDir | Component::Normal(_));
-        if self.own_entry().is_none() || self.dir.components().any(leaves_folder) {
+        if self.dir.file_name().is_none() || self.dir.components().any(leaves_folder) {
             let problem = "each host needs its own; name a subfolder, such as ckpt";
             return Err(BadInput(format!("--dir {}: {problem}", self.dir.display())));
         }
         Ok(())
-    }
-
-    /// Returns the entry of the current folder that the hosts do not share, because it holds the checkpoint.
-    fn own_entry(&self) -> Option<&OsStr> {
-        self.dir.iter().find(|part| *part != ".")
     }
 
     fn host_dir(&self, node: NodeId) -> PathBuf {
@@ -129,19 +124,20 @@ impl LocalArgs {
             return Ok(ClusterFile::read(&first_file)?.roster);
         }
 
-        let refuse = |problem: String| {
-            BadInput(format!("--root {}: {problem}; name another folder", self.root.display()))
-        };
         if self.root.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
-            bail!(refuse("it is not empty, and has no cluster".into()));
+            bail!(self.refuse_root("it is not empty, and has no cluster"));
         }
-        private::create_dir_all(&self.root)
-            .map_err(|error| refuse(format!("cannot be created ({error})")))?;
         self.create_cluster().with_context(|| format!("cannot create a cluster in {}", self.root.display()))
     }
 
-    fn lock(&self) -> anyhow::Result<File> {
-        let root = File::open(&self.root)?;
+    fn refuse_root(&self, problem: &str) -> BadInput {
+        BadInput(format!("--root {}: {problem}; name another folder", self.root.display()))
+    }
+
+    /// Creates the root folder if necessary, and locks it.
+    fn lock_root(&self) -> anyhow::Result<File> {
+        let root = private::create_dir_all(&self.root).and_then(|()| File::open(&self.root));
+        let root = root.map_err(|error| self.refuse_root(&format!("cannot be opened ({error})")))?;
         if let Err(TryLockError::WouldBlock) = root.try_lock() {
             let problem = "its cluster is running already; stop it, or name another folder";
             bail!(BadInput(format!("--root {}: {problem}", self.root.display())));
@@ -219,18 +215,34 @@ impl LocalArgs {
         Ok(pipe::Receiver::from_owned_fd(reader.into())?)
     }
 
-    /// Links the entries of the current folder into `work_dir`, so that the command finds its code and data.
+    /// Links the entries of the current folder into `work_dir`, so that the command finds its code and data. Only
+    /// the checkpoint folder and its parents are the host's own.
     fn link_files(&self, work_dir: &Path) -> io::Result<()> {
-        private::create_dir_all(work_dir)?;
-        let root = self.root.canonicalize()?;
-        let own_entry = self.own_entry().unwrap_or_default();
+        let mut from = env::current_dir()?;
+        let mut to = work_dir.to_owned();
+        for own_entry in self.dir.iter().filter(|part| *part != ".") {
+            private::create_dir_all(&to)?;
+            if from.is_dir() {
+                self.link_entries(&from, &to, own_entry)?;
+            }
+            from.push(own_entry);
+            to.push(own_entry);
+        }
+        Ok(())
+    }
 
-        for entry in env::current_dir()?.read_dir()? {
+    /// Links the entries of `from` into `to`, except for `own_entry` and the cluster.
+    fn link_entries(&self, from: &Path, to: &Path, own_entry: &OsStr) -> io::Result<()> {
+        let root = self.root.canonicalize()?;
+        for entry in from.read_dir()? {
             let entry = entry?;
-            let link = work_dir.join(entry.file_name());
+            let link = to.join(entry.file_name());
             let is_shared = entry.path() != root && !run::belongs_to_dir(&entry.file_name(), own_entry);
             if is_shared && link.symlink_metadata().is_err() {
                 std::os::unix::fs::symlink(entry.path(), link)?;
+            } else if !is_shared && link.is_symlink() {
+                // An earlier job had another `--dir`. Through its link, all hosts would write to the user's folder.
+                fs::remove_file(link)?;
             }
         }
         Ok(())

@@ -53,6 +53,19 @@ fn a_standby_resumes_the_job_and_the_users_own_checkpoint_is_untouched() {
 }
 
 #[test]
+fn hosts_share_the_neighbours_of_a_nested_checkpoint_folder_but_never_the_folder() {
+    let hosts = Hosts::new();
+    fs::write(hosts.dir(1).join("train"), "cp model/config model/ckpt/step").unwrap();
+    hosts.ok(1, "mkdir -p model/ckpt && echo theirs > model/config && echo mine > model/ckpt/step");
+    // This job shares all of `model`.
+    hosts.ok(1, "timeout 60 checkpoint-store local --job earlier -- true");
+
+    hosts.ok(1, "timeout 60 checkpoint-store local --dir model/ckpt -- sh train");
+
+    assert_eq!(hosts.ok(1, "cat model/ckpt/step; ls -A model"), "mine\nckpt\nconfig\n");
+}
+
+#[test]
 fn the_cluster_outlives_a_host_and_keeps_its_checkpoints_across_a_restart() {
     let hosts = Hosts::new();
     let mut local = start(&hosts, "", "export CHECKPOINT_STORE_URL=");
