@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use report::{Document, Report, check, load, publish};
+use runner::record::OwnerGuard;
 use schema::exit::{Exit, Usage, printable};
 use schema::files;
 
@@ -35,6 +36,7 @@ pub(super) fn run(args: &ReportArgs) -> anyhow::Result<Exit> {
         None => None,
     };
 
+    let _owner = args.dirs.iter().find(|dir| out.starts_with(dir)).cloned().map(OwnerGuard);
     publish(&out, &report.files())?;
     let left_out = study.left_out.iter().map(|(folder, problem)| format!("left out: {folder} {problem}\n"));
     let mut printed: String = left_out.collect();

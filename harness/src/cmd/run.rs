@@ -4,7 +4,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
 
 use runner::progress::Progress;
-use runner::record::Outcome;
+use runner::record::{Outcome, OwnerGuard};
 use runner::run::Setup;
 use runner::store::resume::Earlier;
 use runner::workload;
@@ -66,6 +66,8 @@ pub(super) fn start(
     let rounds = trial.plan.job().map_or(0, |job| job.rounds);
     let progress = Progress::new(rounds, args.quiet);
     announce(&trial, &progress);
+    // A resumed run writes to the stores in the earlier folder.
+    let _owner = earlier.as_ref().map(|earlier| OwnerGuard(earlier.dir.clone()));
     let setup = Setup {
         rounds_before: earlier.as_ref().map_or(0, |earlier| earlier.rounds),
         resumed_from: earlier.map(|earlier| earlier.dir),

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use runner::host::machine::{Machine, Program};
-use runner::record::{ManifestFile, Outcome, make_folder};
+use runner::record::{ManifestFile, Outcome, OwnerGuard, make_folder};
 use runner::run::Stop;
 use runtime::clock;
 use schema::exit::{Usage, print_warning};
@@ -27,6 +27,7 @@ pub(crate) struct Recorder<'a> {
     schedule: &'a Schedule,
     tables: Tables,
     file: ManifestFile,
+    _owner: OwnerGuard,
 }
 
 impl<'a> Recorder<'a> {
@@ -37,7 +38,8 @@ impl<'a> Recorder<'a> {
         write_whole(&dir, DEFINITION, definition.as_bytes())?;
 
         let tables = Tables::create(&dir)?;
-        Ok(Self { file: ManifestFile::create(&dir, &manifest)?, dir, manifest, schedule, tables })
+        let file = ManifestFile::create(&dir, &manifest)?;
+        Ok(Self { _owner: OwnerGuard(dir.clone()), file, dir, manifest, schedule, tables })
     }
 
     /// Opens the results folder `dir`, from which `manifest` was read.
@@ -53,7 +55,8 @@ impl<'a> Recorder<'a> {
 
         let tables = Tables::open(dir)?;
         manifest.resume();
-        Ok(Self { file: ManifestFile::create(dir, &manifest)?, dir: dir.into(), manifest, schedule, tables })
+        let file = ManifestFile::create(dir, &manifest)?;
+        Ok(Self { _owner: OwnerGuard(dir.into()), file, dir: dir.into(), manifest, schedule, tables })
     }
 
     /// Runs the trials that are not recorded yet, until all are done or a signal arrives. The manifest then

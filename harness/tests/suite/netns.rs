@@ -270,3 +270,25 @@ fn without_root_the_placement_is_refused_and_says_why() {
     assert!(refused.starts_with("error: --capture required: a raw socket needs CAP_NET_RAW"), "{refused}");
     assert!(refused.contains("sudo setcap cap_net_raw,cap_net_admin=ep /"), "{refused}");
 }
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn results_belong_to_the_user_who_ran_sudo() {
+    let dir = tempfile::tempdir().unwrap();
+    let sudo = [("SUDO_UID", "61001"), ("SUDO_GID", "61002")];
+    let run = |mut command: Command, words: &str| {
+        let output = command.args(words.split(' ')).envs(sudo).current_dir(&dir).output().unwrap();
+        assert!(output.status.success(), "{words}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let program = || Command::new(env!("CARGO_BIN_EXE_harness"));
+
+    run(harness(dir.path(), &[]), "--rounds 1 --durability disk");
+    run(program(), "compare raft gossip --simulate --nodes 3");
+
+    let first = run(Command::new("find"), "results/run -mindepth 1 -maxdepth 1");
+    run(program(), &format!("report {}", first.trim()));
+
+    let not_given = run(Command::new("find"), ". ! -uid 61001 -o ! -gid 61002");
+    assert_eq!(not_given, ".\n");
+}

@@ -11,6 +11,7 @@ mod failover;
 mod manifest;
 mod manifest_file;
 mod rows;
+mod sudo;
 mod summary;
 mod traffic;
 
@@ -34,6 +35,7 @@ use schema::rows::{
     Capture, CaptureTotal, Checkpoint, Clock, Failover, Node, RareEvent, Round, Row, Traffic,
 };
 use serde::Serialize;
+pub use sudo::OwnerGuard;
 pub use summary::{AnySummary, FinalCheckpoint, RunSummary, Summary};
 use time::OffsetDateTime;
 pub use traffic::{Sent, traffic_of};
@@ -327,10 +329,10 @@ pub fn make_folder(out: &Path, started: OffsetDateTime, host: &str) -> anyhow::R
             remedy,
         )
     };
-    fs::create_dir_all(out).map_err(refuse)?;
+    sudo::create_dir_all(out).map_err(refuse)?;
     for suffix in 1..MAX_SUFFIX {
         let name = if suffix == 1 { name.clone() } else { format!("{name}-{suffix}") };
-        match fs::create_dir(out.join(&name)) {
+        match sudo::create_dir(&out.join(&name)) {
             Ok(()) => return Ok(out.join(name)),
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(refuse(error).into()),

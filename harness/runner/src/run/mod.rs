@@ -61,7 +61,8 @@ use crate::host::machine::Machine;
 use crate::place::Placement;
 use crate::progress::Progress;
 use crate::record::{
-    AnySummary, CaptureBook, ControllerEvent, Failovers, Manifest, Outcome, Recorder, RunSummary, make_folder,
+    AnySummary, CaptureBook, ControllerEvent, Failovers, Manifest, Outcome, OwnerGuard, Recorder, RunSummary,
+    make_folder,
 };
 use crate::store::disk::{self, Folder};
 use crate::store::volume::Volume;
@@ -270,6 +271,8 @@ pub struct Controller {
     pub(crate) start_ns: Option<u64>,
     /// Set once nodes were asked to finish, so their exits are expected.
     ending: bool,
+    /// Dropped last, when the nodes have exited and their volumes are unmounted.
+    _owner: OwnerGuard,
 }
 
 impl Controller {
@@ -290,6 +293,7 @@ impl Controller {
         let identities = issue(&all_nodes).context("cannot create the nodes' credentials")?;
 
         let (dir, folder) = open_folders(&mut trial)?;
+        let owner = OwnerGuard(dir.clone());
         let volumes = disk::mount_volumes(&trial)?;
         let model = learns_here(&trial).then(|| path::absolute(dir.join(MODEL)));
 
@@ -337,6 +341,7 @@ impl Controller {
             asked: Instant::now(),
             start_ns: None,
             ending: false,
+            _owner: owner,
             trial,
             identities,
             timeouts,
