@@ -71,12 +71,8 @@ pub(super) struct FlowerArgs {
 impl FlowerArgs {
     /// Returns the apps that this machine runs, if any. `key_file` holds its private key.
     pub(super) fn apps(&self, state_dir: &Path, key_file: &Path) -> Result<Option<Apps<App>>, BadInput> {
-        // Prefer the Python next to this executable: a system service does not activate the virtual
-        // environment into which the wheel was installed.
-        let beside = std::env::current_exe().ok().map(|program| program.with_file_name("python3"));
-        let in_environment = |python: &PathBuf| python.with_file_name("../pyvenv.cfg").is_file();
         let environment = Environment {
-            python: self.python.clone().or(beside.filter(in_environment)).unwrap_or_else(|| "python3".into()),
+            python: self.python.clone().unwrap_or_else(common::flower::default_python),
             node_config: self.node_config.clone(),
             trains: !self.no_train,
             state_dir: state_dir.into(),

@@ -146,7 +146,7 @@ static COMPARE: Help = Help {
 
 /// The help of the options of `run` whose default or meaning is different in `compare`.
 const COMPARE_HELP: [(&str, &str); 11] = [
-    ("python", "The Python interpreter for --app [default: python3]"),
+    ("python", "The Python interpreter for --app"),
     ("app", "Run this Flower app, which must train at least --rounds rounds. Implies --workload flower"),
     ("nodes", "Number of nodes [default: 5; 3 with Flower, 10 in a simulation]"),
     ("rounds", "Number of rounds [default: 5; 3 with Flower, 10 with --availability]"),

@@ -85,7 +85,7 @@ impl WorkloadArgs {
         let given = &self.options.values;
         Ok(match self.kind {
             WorkloadArg::Federated => WorkloadPlan::Federated(federated::settings(given, nodes, placement)?),
-            WorkloadArg::Flower => WorkloadPlan::Flower(flower::OPTIONS.parse(given)?),
+            WorkloadArg::Flower => WorkloadPlan::Flower(flower::settings(given, placement)?),
             WorkloadArg::Kv => WorkloadPlan::Service(kv::settings(&kv::OPTIONS, given, backend)?),
             WorkloadArg::Leaderboard => {
                 WorkloadPlan::Service(kv::settings(&kv::LEADERBOARD_OPTIONS, given, backend)?)

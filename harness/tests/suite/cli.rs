@@ -466,6 +466,29 @@ fn help_names_no_file_of_the_repository_and_its_pages_are_built_in() {
 }
 
 #[test]
+fn flower_defaults_to_the_python_of_the_environment_of_the_program() {
+    let environment = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let bin = environment.path().canonicalize().unwrap().join("bin");
+    fs::create_dir(&bin).unwrap();
+    fs::write(environment.path().join("pyvenv.cfg"), "").unwrap();
+    fs::hard_link(env!("CARGO_BIN_EXE_harness"), bin.join("harness")).unwrap();
+
+    for (options, python) in [(&[][..], bin.join("python3")), (&["--python", "other"], "other".into())] {
+        let mut command = Command::new(bin.join("harness"));
+        command
+            .args(["run", "--workload", "flower"])
+            .args(options)
+            .current_dir(&environment)
+            .env("PATH", &bin);
+        let error = String::from_utf8(command.output().unwrap().stderr).unwrap();
+        assert!(
+            error.contains(&format!("--python {}: there is no such program", python.display())),
+            "{error}"
+        );
+    }
+}
+
+#[test]
 fn an_unknown_system_is_not_installed() {
     assert!(refused(&["install", "etcd", "zookeeper"]).contains("possible values: etcd"));
 }

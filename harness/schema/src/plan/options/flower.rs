@@ -1,9 +1,24 @@
 //! The options of the Flower workload.
 
-use replication::support::options::{OptionSpec, OptionTable, Syntax, one, optional, parse};
+use common::flower::default_python;
+use replication::support::options::{OptionSpec, OptionTable, OptionValues, Syntax, one, optional, parse};
 
+use crate::exit::Usage;
+use crate::plan::PlacementKind;
 use crate::plan::workload::flower::Flower;
 use crate::units::parse_bytes;
+
+/// Returns the settings for the `given` options.
+///
+/// # Errors
+/// Names the option whose value is invalid.
+pub fn settings(given: &OptionValues, placement: PlacementKind) -> Result<Flower, Usage> {
+    let mut flower = OPTIONS.parse(given)?;
+    if given.get("python").is_none() && !placement.is_remote() {
+        flower.app.python = default_python();
+    }
+    Ok(flower)
+}
 
 /// The options of `--workload flower`.
 pub static OPTIONS: OptionTable<Flower> = OptionTable {
@@ -33,7 +48,8 @@ pub static OPTIONS: OptionTable<Flower> = OptionTable {
         OptionSpec {
             name: "python",
             syntax: Syntax::Value("PROGRAM"),
-            about: "Python interpreter on each host, with the packages flwr and checkpoint-store",
+            about: "Python interpreter on each host, with the packages flwr and checkpoint-store. \
+                    Local nodes default to the virtual environment of `harness`, if it has one",
             set: |flower, text| parse(text).map(|value| flower.app.python = value),
             get: |flower| one(flower.app.python.display()),
         },
