@@ -13,7 +13,7 @@ pub enum Page {
     Networks,
     /// Inventories and remote hosts.
     Boards,
-    /// How to write an adapter.
+    /// How to write an adapter, with a complete example.
     AddASystem,
 }
 
@@ -25,7 +25,14 @@ impl Page {
             Self::Results => include_str!("../../../docs/RESULTS.md"),
             Self::Networks => include_str!("../../../docs/NETWORKS.md"),
             Self::Boards => include_str!("../../../docs/BOARDS.md"),
-            Self::AddASystem => include_str!("../../../docs/ADD-A-SYSTEM.md"),
+            Self::AddASystem => concat!(
+                include_str!("../../../docs/ADD-A-SYSTEM.md"),
+                "\n## examples/shared-folder\n\n`store.toml`:\n\n```toml\n",
+                include_str!("../../../examples/shared-folder/store.toml"),
+                "```\n\n`adapter.py`:\n\n```python\n",
+                include_str!("../../../examples/shared-folder/adapter.py"),
+                "```\n",
+            ),
         }
     }
 }
