@@ -14,6 +14,8 @@ use crate::federated::start_in;
 /// Time limit for one run. It is longer than all of the controller's timeouts combined, so a run that exceeds
 /// it has hung.
 const LONGEST_RUN: Duration = Duration::from_secs(300);
+/// The outcome of options that `harness` does not accept together.
+const REFUSED: &str = "refused";
 
 /// The options of a random run, and whether the run's store guarantees to keep every acknowledged write as
 /// long as an aggregator can be elected.
@@ -98,7 +100,7 @@ fn try_out(Drawn { options, promises }: &Drawn) -> Result<String, String> {
     }
     let run = running.wait();
     if run.code() == 2 {
-        return Ok("refused".into());
+        return Ok(REFUSED.into());
     }
     let judged = catch_unwind(AssertUnwindSafe(|| {
         let summary = run.summary();
@@ -129,15 +131,17 @@ fn random_runs() {
     let first = setting("SOAK_SEED", 1);
     let ends = Instant::now() + Duration::from_secs(seconds);
     let mut failures = Vec::new();
+    let mut started = 0;
     for seed in first.. {
         if Instant::now() >= ends {
-            println!("seeds {first} to {}: {} failed", seed - 1, failures.len());
+            println!("seeds {first} to {}: {started} started, {} failed", seed - 1, failures.len());
             break;
         }
         let drawn = draw(seed);
         let begun = Instant::now();
         let outcome = try_out(&drawn);
         let took = begun.elapsed().as_secs();
+        started += u32::from(outcome.as_deref() != Ok(REFUSED));
         match outcome {
             Ok(outcome) => println!("seed {seed}: {outcome} after {took} s"),
             Err(reason) => {
@@ -150,4 +154,5 @@ fn random_runs() {
         }
     }
     assert!(failures.is_empty(), "seeds {failures:?}");
+    assert!(started > 0, "every run was refused");
 }

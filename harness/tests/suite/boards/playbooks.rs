@@ -74,7 +74,7 @@ impl Stage {
         if output.status.success() { Ok(printed) } else { Err(printed) }
     }
 
-    fn deploy_twice(&self) {
+    fn deploy(&self) {
         // Strip the binary, because it is copied many times.
         let binary = self.testbed.path("binary");
         let mut strip = Command::new("strip");
@@ -88,6 +88,9 @@ impl Stage {
         assert_eq!(fs::metadata(self.program(1)).unwrap().mode() & 0o077, 0, "other users could capture");
         let again = self.play("deploy.yml", &deployed);
         assert_eq!(again.matches("changed=0").count() as u64, self.boards, "{again}");
+
+        self.play("deploy.yml", &json!({ "binary": binary, "harness_user": "nobody" }));
+        assert_eq!(fs::metadata(self.program(1)).unwrap().uid(), 65_534);
     }
 
     /// Runs the playbook serve.yml, and checks that it installs the daemon, its cluster file and its options
@@ -158,7 +161,7 @@ fn playbooks_take_boards_from_set_up_to_a_report_and_back() {
     let no_services = json!({"ansible_service_mgr": "none"});
     stage.play("setup.yml", &no_services);
     stage.assert_set_up();
-    stage.deploy_twice();
+    stage.deploy();
     stage.serve();
     let results = stage.run();
     stage.play("collect.yml", &json!({"controller": PROGRAM, "results": results}));
