@@ -460,16 +460,18 @@ fn with_libtorch_the_job_learns_and_outlives_its_aggregator() {
 fn libtorch_and_the_builtin_engine_learn_cifar10_equally_well() {
     let data = std::env::var("CIFAR10").expect("CIFAR10 names the folder of the dataset");
     let [torch, builtin] = ["torch", "builtin"].map(|engine| {
-        let job = ["--nodes", "4", "--rounds", "3", "--seed", "1", "--fault", "kill@aggregator,round:2"];
+        let job = ["--nodes", "4", "--rounds", "3", "--fault", "restart@aggregator,round:2,after:3s"];
+        // Otherwise the elections decide which shards are used, which matters more than the engine.
+        let all_shards = ["--aggregator-trains", "--min-fit-clients", "4"];
         let examples = ["--examples-per-node", "3000", "--test-examples-per-node", "2000"];
-        let run = run(&[&job[..], &examples, &["--engine", engine, "--data", &data]].concat());
+        let run = run(&[&job[..], &all_shards, &examples, &["--engine", engine, "--data", &data]].concat());
         run.assert_completed(3);
         run.assert_restored_the_newest();
         run.summary()["accuracy"].as_f64().unwrap()
     });
 
     println!("accuracy with libtorch: {torch:.3}, with the built-in engine: {builtin:.3}");
-    // Guessing reaches 0.1. The runs may elect different aggregators, and so train on different shards.
+    // Guessing reaches 0.1.
     assert!(torch > 0.25 && builtin > 0.25);
     assert!((torch - builtin).abs() < 0.05);
 }
