@@ -531,7 +531,7 @@ class TorchTest(Adapter):
     def test_a_full_temporary_folder_does_not_end_training(self) -> None:
         files = iter([partial(open, "/dev/full", "wb"), tempfile.TemporaryFile])
         with (
-            patch("tempfile.TemporaryFile", lambda: next(files)()),
+            patch("tempfile.TemporaryFile", lambda **_: next(files)()),
             self.assertLogs("checkpoint_store", "WARNING") as logs,
         ):
             self.assertEqual(list(resumable(range(2), self.store, model=torch.nn.Linear(99, 99))), [0, 1])
