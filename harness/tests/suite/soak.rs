@@ -10,12 +10,22 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use crate::federated::start_in;
+use crate::network;
 
 /// Time limit for one run. It is longer than all of the controller's timeouts combined, so a run that exceeds
 /// it has hung.
 const LONGEST_RUN: Duration = Duration::from_secs(300);
-/// The outcome of options that `harness` does not accept together.
-const REFUSED: &str = "refused";
+/// Some seeds draw options that `harness` does not accept together. This many in a row have another cause,
+/// such as a renamed option, and the soak would pass without testing anything.
+const TOO_MANY_REFUSALS: u32 = 15;
+
+/// How a run ended that did not fail.
+enum Ending {
+    /// It ran, with this outcome in its summary.
+    Ran(String),
+    /// It did not start, with this error message.
+    Refused(String),
+}
 
 /// The options of a random run, and whether the run's store guarantees to keep every acknowledged write as
 /// long as an aggregator can be elected.
@@ -92,15 +102,16 @@ fn fault(rng: &mut ChaCha8Rng, rounds: u64) -> String {
 }
 
 /// Executes a run. The error describes what went wrong.
-fn try_out(Drawn { options, promises }: &Drawn) -> Result<String, String> {
-    let options: Vec<&str> = options.iter().map(String::as_str).collect();
+fn try_out(Drawn { options, promises }: &Drawn) -> Result<Ending, String> {
+    let network = network();
+    let options: Vec<&str> = options.iter().map(String::as_str).chain(["--network", &network]).collect();
     let mut running = start_in(tempfile::tempdir().unwrap(), &options);
     if !running.ends_within(LONGEST_RUN) {
         return Err(format!("did not end within {LONGEST_RUN:?}"));
     }
     let run = running.wait();
     if run.code() == 2 {
-        return Ok(REFUSED.into());
+        return Ok(Ending::Refused(run.text().trim().to_owned()));
     }
     let judged = catch_unwind(AssertUnwindSafe(|| {
         let summary = run.summary();
@@ -110,7 +121,7 @@ fn try_out(Drawn { options, promises }: &Drawn) -> Result<String, String> {
         if *promises {
             run.assert_restored_the_newest();
         }
-        summary["outcome"].as_str().unwrap().to_owned()
+        Ending::Ran(summary["outcome"].as_str().unwrap().to_owned())
     }));
     judged.map_err(|panic| {
         let kept = run.dir.keep();
@@ -132,6 +143,7 @@ fn random_runs() {
     let ends = Instant::now() + Duration::from_secs(seconds);
     let mut failures = Vec::new();
     let mut started = 0;
+    let mut refusals_in_a_row = 0;
     for seed in first.. {
         if Instant::now() >= ends {
             println!("seeds {first} to {}: {started} started, {} failed", seed - 1, failures.len());
@@ -141,9 +153,14 @@ fn random_runs() {
         let begun = Instant::now();
         let outcome = try_out(&drawn);
         let took = begun.elapsed().as_secs();
-        started += u32::from(outcome.as_deref() != Ok(REFUSED));
         match outcome {
-            Ok(outcome) => println!("seed {seed}: {outcome} after {took} s"),
+            Ok(Ending::Ran(outcome)) => println!("seed {seed}: {outcome} after {took} s"),
+            Ok(Ending::Refused(message)) => {
+                println!("seed {seed}: refused: {message}");
+                refusals_in_a_row += 1;
+                assert!(refusals_in_a_row < TOO_MANY_REFUSALS, "too many runs in a row were refused");
+                continue;
+            }
             Err(reason) => {
                 println!(
                     "seed {seed}: FAILED after {took} s: {reason}\n  harness run {}",
@@ -152,7 +169,9 @@ fn random_runs() {
                 failures.push(seed);
             }
         }
+        started += 1;
+        refusals_in_a_row = 0;
     }
     assert!(failures.is_empty(), "seeds {failures:?}");
-    assert!(started > 0, "every run was refused");
+    assert!(started > 0, "no run started");
 }
