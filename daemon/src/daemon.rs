@@ -182,7 +182,11 @@ impl Daemon {
         let own = node.clone();
         let joins = cluster.clone();
         tasks.spawn(async move {
-            let (never, _) = tokio::join!(leases.maintain_leases(), joins.complete_joins(&own));
+            let (never, ..) = tokio::join!(
+                leases.maintain_leases(),
+                leases.free_finished_replays(),
+                joins.complete_joins(&own)
+            );
             match never {}
         });
         tasks.spawn(log_problems(jobs.problems(), log.clone(), readiness.clone()));

@@ -9,12 +9,14 @@ import sys
 from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
+from urllib.request import ProxyHandler, build_opener
 
 from checkpoint_store.flower import compat
 from checkpoint_store.flower.loopback import Loopback
-from daemon import Cluster, wait_until
+from daemon import TIMEOUT_S, Cluster, wait_until
 
 KINDS_APP = Path(__file__).with_name("kinds_app").absolute()
+SITES_APP = Path(__file__).with_name("sites_app").absolute()
 sys.path.insert(0, str(KINDS_APP))
 
 from kinds import client, server  # noqa: E402
@@ -31,6 +33,11 @@ def uninterrupted(**changes: Any) -> str:
     with redirect_stdout(io.StringIO()) as output:
         Loopback(client.app, config(**changes)["nodes"], config(**changes)).run(server.app)
     return output.getvalue().splitlines()[-1]
+
+
+def get(url: str) -> str:
+    with build_opener(ProxyHandler({})).open(url, timeout=TIMEOUT_S) as response:
+        return str(response.read().decode())
 
 
 def files_in(folder: Path) -> dict[str, bytes]:

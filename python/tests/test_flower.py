@@ -9,7 +9,6 @@ import collections
 import dataclasses
 import io
 import itertools
-import json
 import logging
 import random
 import threading
@@ -424,22 +423,6 @@ class RuntimeTest(FlowerTest):
 
         self.assert_resumes_anywhere(app)
 
-    def test_a_failed_round_gets_another_sample(self) -> None:
-        def fail(message: Message, context: Context) -> Message:
-            raise ValueError
-
-        def app(grid: Grid, _: Context) -> None:
-            random.seed(0)
-            FedAvg(fraction_train=0.1, min_train_nodes=1).start(grid, model())
-
-        hosts = Loopback(fail, NODES, {})
-        reasons = set()
-        for failures in range(5):
-            with self.assertRaisesRegex(RoundFailed, rf"\(sample {failures + 1}\)") as failed:
-                hosts.run(app, failures)
-            reasons.add(str(failed.exception).partition("(")[0])
-        self.assertGreater(len(reasons), 1)
-
     def test_the_legacy_api_samples_the_same_clients_in_any_connection_order(self) -> None:
         def sample(order: Iterable[int]) -> list[str]:
             def app(*_: Any) -> Any:
@@ -535,15 +518,6 @@ class RuntimeTest(FlowerTest):
             with self.subTest(kind), self.assertRaisesRegex(RoundFailed, "round 2 .* node 1: ValueError: no data"):
                 hosts.finish(server.KINDS[kind])
             self.assertEqual(list(hosts.checkpoints), [1])
-
-    def test_a_malformed_reply_is_an_error_of_its_client(self) -> None:
-        hosts = Mortal(answer)
-        replies = itertools.cycle(
-            [("[", {}), ('{"content":1}', {}), (json.dumps({"content": {"path": "/"}}), {MODEL: b"x"})]
-        )
-        with patch.object(hosts.clients[1], "answer", lambda *_: next(replies)):
-            hosts.finish(lambda grid, _: start(FedAvg(), grid))
-        self.assertEqual(list(hosts.checkpoints), [1, 2, 3])
 
     def test_a_custom_loop_without_checkpoints_gets_a_warning(self) -> None:
         with self.assertLogs("flwr.checkpoint_store", logging.WARNING) as logs:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import logging
 import os
 import random
@@ -29,8 +30,8 @@ from checkpoint_store.flower import Replicated, effects, fidelity, main, replica
 from checkpoint_store.flower.checkpoints import KEPT
 from checkpoint_store.flower.loopback import Loopback
 from compatibility import try_kind
-from daemon import DaemonTest
-from flower_hosts import Hosts, client, config, files_in, selective, server, uninterrupted
+from daemon import DaemonTest, wait_until
+from flower_hosts import SITES_APP, Hosts, client, config, files_in, selective, server, uninterrupted
 from test_flower import FlowerTest, Killed, Mortal, Plain, answer, model
 from test_flower_memory import COLLECT, MODEL_BYTES, SpoolTest, add_one, large_model
 
@@ -585,8 +586,9 @@ class ProcessTest(unittest.TestCase):
         self.assertEqual(try_kind("best-model-files"), "resumed after round 4, same bits, 4 identical files")
 
     def test_a_long_history_survives_a_restore_from_a_backup_and_is_not_downloaded(self) -> None:
-        with Hosts(1, run_config="kind='long' nodes=1") as hosts:
-            self.assertEqual(hosts.outcome(), uninterrupted(kind="long", nodes=1))
+        run_config = f"kind='long' nodes=1 hold='hold' hold-call={selective.LONG_ROUNDS}"
+        with Hosts(1, run_config=run_config) as hosts:
+            hosts.wait_for(f"call {selective.LONG_ROUNDS}")
             # The oldest checkpoint is the base of the others.
             self.assertEqual(len(hosts.rounds("kinds")), 3)
             hosts.command(1, "get", "--job", "kinds", "model")
@@ -595,19 +597,48 @@ class ProcessTest(unittest.TestCase):
                 ["metrics.csv", "model.safetensors", "results-0.jsonl", "run.json", "state.safetensors"],
             )
             hosts.command(1, "backup", "copy")
-            with Hosts(1, run_config="kind='long' nodes=1", start=False) as other:
+            with Hosts(1, run_config=run_config, start=False) as other:
+                other.hold.unlink()
                 other.start(1)
                 other.command(1, "restore", str(hosts.folder / "copy"))
                 # The restored rounds are cut into other chunks, but still belong to the same job.
                 for command in ("restore", "backup"):
                     other.command(1, command, str(hosts.folder / "copy"))
-                other.command(1, "rollback", "--job", "kinds", str(selective.LONG_ROUNDS - 1))
+                other.command(1, "rollback", "--job", "kinds", str(selective.LONG_ROUNDS - 2))
                 other.command(1, "resume", "--job", "kinds")
                 other.kill(1)
                 other.start(1, options=other.options)
-                self.assertEqual(other.outcome(), hosts.outcome())
-                self.assertIn(f"resumes after round {selective.LONG_ROUNDS - 1}", other.log())
+                self.assertEqual(other.outcome(), uninterrupted(kind="long", nodes=1))
+                self.assertIn(f"resumes after round {selective.LONG_ROUNDS - 2}", other.log())
                 self.assertNotIn("not faithful", other.log())
+
+    def test_a_finished_job_frees_its_earlier_rounds_on_every_host_and_can_still_resume(self) -> None:
+        def held_models(node: int) -> int:
+            return int(json.loads(hosts.command(node, "ls", "--json"))[0]["held_bytes"] // 1e6)
+
+        def model(folder: str) -> bytes:
+            hosts.command(2, "get", "--job", "sites", folder)
+            return (hosts.folder / folder / "model.safetensors").read_bytes()
+
+        run_config = "nodes=2 size=250000 rounds=30 faults='shape' first-faulty-round=30"
+        with Hosts(2, app=SITES_APP, run_config=run_config) as hosts:
+            hosts.wait_for("giving up")
+            wait_until(lambda: held_models(1) == 30, "the failed job to hold all models")
+            hosts.command(1, "pin", "--job", "sites", "28")
+            hosts.command(1, "retain", "--job", "sites", "--last", "1")
+            hosts.command(1, "backup", "copy")
+
+            (hosts.work / "repaired").touch()
+            hosts.command(1, "resume", "--job", "sites")
+            wait_until(lambda: held_models(1) == held_models(2) == 2, "the finished job to hold two models")
+            wait_until(lambda: hosts.rounds("sites") == [30, 28], "the base to be dropped")
+            hosts.command(1, "backup", "copy")
+
+            before = model("before")
+            hosts.command(1, "rollback", "--job", "sites", "28")
+            hosts.wait_for("job sites has finished", count=2)
+            self.assertEqual(model("after"), before)
+            self.assertRegex(hosts.log(), "rounds 1 to 27 is not faithful: .* frees them when it finishes")
 
 
 if __name__ == "__main__":

@@ -115,9 +115,9 @@ class FailoverTest(unittest.TestCase):
 
 
 class FailureTest(unittest.TestCase):
-    def test_a_server_app_that_raises_is_logged_once_and_not_retried_forever(self) -> None:
+    def test_a_server_app_that_raises_is_logged_once_and_not_restarted(self) -> None:
         with Hosts(1, run_config="nodes=1 fault='server'") as hosts:
-            hosts.wait_for("giving up .* 3 times in a row: KeyError: 'accuracy'")
+            hosts.wait_for("giving up .* kinds: KeyError: 'accuracy'")
             self.assertEqual(hosts.log().count("Traceback"), 1)
             self.assertIn("Aggregated MetricRecord", hosts.log())
             self.assertEqual(hosts.rounds("kinds"), [2, 1])

@@ -237,7 +237,11 @@ class ProcessTest(unittest.TestCase):
             metrics = (hosts.folder / "before/metrics.csv").read_text()
             sources = ("train", "client_evaluation", "server_evaluation")
             self.assertEqual(
-                [(int(row["round"]), row["source"]) for row in csv.DictReader(metrics.splitlines())],
+                [
+                    (int(row["round"]), row["source"])
+                    for row in csv.DictReader(metrics.splitlines())
+                    if row["source"] in sources
+                ],
                 [(0, "server_evaluation"), *((at, source) for at in range(1, 5) for source in sources)],
             )
 

@@ -17,7 +17,6 @@ from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
-from urllib.request import ProxyHandler, build_opener
 
 import numpy as np
 from flwr.app import ArrayRecord, Context, MetricRecord
@@ -28,13 +27,8 @@ from checkpoint_store.flower import metrics
 from checkpoint_store.flower.loopback import Loopback
 from checkpoint_store.flower.packing import Files, Json
 from daemon import BINARY, TIMEOUT_S, stop, wait_until
-from flower_hosts import KINDS_APP, Hosts, client, config, server
+from flower_hosts import KINDS_APP, Hosts, client, config, get, server
 from test_flower_state import remember
-
-
-def get(url: str) -> str:
-    with build_opener(ProxyHandler({})).open(url, timeout=TIMEOUT_S) as response:
-        return str(response.read().decode())
 
 
 def browse(hosts: Hosts, url: str) -> str:
@@ -99,7 +93,8 @@ class WatchTest(unittest.TestCase):
             hosts.hold.unlink()
             self.assertEqual(follower.wait(TIMEOUT_S), 0)
             log = hosts.command(others[1], "logs", "--job", "kinds")
-            self.assertEqual((hosts.folder / "followed").read_text(), log)
+            warning = "warning: job kinds lacked machines, first in round 1; see `checkpoint-store jobs --job kinds`\n"
+            self.assertEqual((hosts.folder / "followed").read_text(), log + warning)
             story = (
                 rf"started on node {first}.*ROUND 1/4.*ROUND 3/4.*failover from node {first} to.*"
                 r"resumes after round 2.*ROUND 4/4"
@@ -126,7 +121,7 @@ class WatchTest(unittest.TestCase):
             self.assertEqual(max(re.findall(r" in round (\d)</li>", get(hosts.url(others[0])))), "3")
 
     def test_an_app_that_all_hosts_have_given_up_shows_its_error_everywhere(self) -> None:
-        with Hosts(2, run_config="nodes=2 fault='server'") as hosts:
+        with Hosts(2, run_config="nodes=2 fault='start'") as hosts:
             follower = self.follow(hosts, 2)
             hosts.wait_for("giving up", 1)
             hosts.wait_for("giving up", 2)

@@ -76,7 +76,7 @@ async fn warn_if_stale(client: &Client) {
 #[derive(Debug, Args)]
 pub(super) struct LsArgs {
     /// List all checkpoints of this job, and count their intact copies on the reachable hosts. By default,
-    /// only each job's newest checkpoint is listed.
+    /// only each job's newest checkpoint is listed, with the space that the whole job holds on this host.
     #[arg(long, value_name = "NAME")]
     job: Option<JobName>,
     /// Print JSON instead of a table.
@@ -112,20 +112,13 @@ impl LsArgs {
                 info.metric.map_or("-".into(), |metric| (metric as f32).to_string()),
                 if info.pinned { "yes" } else { "-" }.into(),
                 info.digest.chars().take(16).collect(),
-                info.replicas.len().to_string(),
+                info.held_bytes.map_or_else(|| info.replicas.len().to_string(), size),
             ]
         };
 
-        let header = ["JOB", "ROUND", "SIZE", "KIND", "METRIC", "PINNED", "DIGEST", "COPIES"];
-        let rows = listed.into_iter().map(row);
-        if self.job.is_some() {
-            print_line(Table::new(header, rows));
-        } else {
-            // Only the listing of one job counts the copies, so drop that column.
-            let [header @ .., _] = header;
-            let rows = rows.map(|[row @ .., _]| row);
-            print_line(Table::new(header, rows));
-        }
+        let last = if self.job.is_some() { "COPIES" } else { "JOB HOLDS" };
+        let header = ["JOB", "ROUND", "SIZE", "KIND", "METRIC", "PINNED", "DIGEST", last];
+        print_line(Table::new(header, listed.into_iter().map(row)));
         Ok(())
     }
 }

@@ -13,11 +13,17 @@ use super::{Connection, print_json, print_line};
 use crate::BadInput;
 use crate::client::RETRY_INTERVAL;
 use crate::http::CheckpointInfo;
-use crate::jobs::{JobState, JobStatus};
+use crate::jobs::{JobName, JobState, JobStatus, Metrics};
 use crate::view::{self, list};
+
+/// How many rows the list of all jobs has for each step of a Flower app.
+const ATTENDANCE_ROWS: usize = 3;
 
 #[derive(Debug, Args)]
 pub(super) struct JobsArgs {
+    /// Show only this job. For a Flower app, also show who has answered in its earlier rounds.
+    #[arg(long, value_name = "NAME")]
+    job: Option<JobName>,
     /// Print JSON instead of a table.
     #[arg(long)]
     json: bool,
@@ -27,7 +33,11 @@ pub(super) struct JobsArgs {
 
 impl JobsArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let jobs = self.connection.client().jobs().await?;
+        let client = self.connection.client();
+        let jobs = match &self.job {
+            Some(job) => vec![client.job(job).await?],
+            None => client.jobs().await?,
+        };
         if self.json {
             return print_json(&jobs);
         } else if jobs.is_empty() {
@@ -37,6 +47,19 @@ impl JobsArgs {
         print_line(view::jobs(&jobs));
         if let Some(machines) = view::machines(&jobs) {
             print_line(format_args!("\n{machines}"));
+        }
+
+        let mut attendance = Vec::new();
+        for job in view::attended_jobs(&jobs, None) {
+            let metrics: Metrics = client.get(&format!("/v1/jobs/{job}/metrics")).await?;
+            attendance.push((job.clone(), metrics.attendance));
+        }
+        let max_rows = if self.job.is_some() { usize::MAX } else { ATTENDANCE_ROWS };
+        if let Some(mut table) = view::attendance(&attendance, max_rows) {
+            if self.job.is_none() {
+                table.notes.extend(jobs.iter().filter_map(view::absence_warning));
+            }
+            print_line(format_args!("\n{table}"));
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use super::checkpoints::JobArgs;
 use crate::client::{Client, RETRY_TIMEOUT, code_of};
 use crate::http::Code;
 use crate::jobs::{JobName, JobState, LogPart};
+use crate::view::absence_warning;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a job must stay failed. A new leader takes a moment to learn of the standbys.
@@ -68,11 +69,18 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
             return Ok(());
         }
 
-        match status.filter(|_| part.is_current).map(|status| (status.state, status.last_error)) {
-            Some((JobState::Finished, _)) => return Ok(()),
-            Some((JobState::Failed, error)) => {
-                if failed_since.get_or_insert_with(Instant::now).elapsed() >= FAILED_AFTER {
-                    bail!("job {job} has failed: {}", error.unwrap_or_default());
+        match status.filter(|_| part.is_current).map(|status| (status.state, status)) {
+            Some((JobState::Finished, status)) => {
+                if let Some(warning) = absence_warning(&status) {
+                    warn(&warning);
+                }
+                return Ok(());
+            }
+            Some((JobState::Failed, status)) => {
+                if status.needs_resume
+                    || failed_since.get_or_insert_with(Instant::now).elapsed() >= FAILED_AFTER
+                {
+                    bail!("job {job} has failed: {}", status.last_error.unwrap_or_default());
                 }
             }
             _ => failed_since = None,

@@ -5,7 +5,7 @@
 //! | requests | [`Gate`]: permission first, then the trainer's own slots and deadlines |
 //! | downloads | [`Downloads`]: only its own messages, and at full speed only a few times |
 //! | answers | [`ask`]: their size and their text. [`Pace`]: their rate |
-//! | the replies of its ClientApp | [`fetch_arrays`], and the [reply limit](super::reply_limit) |
+//! | the replies of its ClientApp | [`ask_for_reply`] and [`fetch_arrays`]: their size |
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,8 +18,9 @@ use replication::{BlobRef, Courier, Digest, NodeId, PinnedBlob};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
-use super::protocol::{Presence, REQUEST_TAG, Request};
+use super::protocol::{Letter, Presence, REQUEST_TAG, Request};
 use crate::cluster::{Directory, Trainers};
+use crate::view::size;
 use crate::{Error, lock, rpc};
 
 /// An honest trainer has two connections, and more only while it reconnects. It downloads eight pieces at a time.
@@ -33,6 +34,8 @@ pub(super) const MAX_ANSWER_BYTES: u64 = 512 * 1024;
 const MIN_MANIFEST_BYTES: u64 = 64 * 1024;
 const ARRAY_BYTES_PER_MANIFEST_BYTE: u64 = 32;
 const MAX_TEXT_BYTES: usize = 1000;
+/// Python needs about this many bytes for each byte of JSON that it parses.
+const JSON_EXPANSION: u64 = 16;
 
 /// For each message, a trainer may download this many times its size at full speed, and the spare bytes. An
 /// honest one repeats only the pieces that were in flight when its connection broke.
@@ -207,10 +210,32 @@ pub(super) async fn ask<T: DeserializeOwned>(
         let reason = escape(&error.to_string());
         AskError::Failed(match error {
             Error::Refused(_) => Error::Refused(reason),
-            Error::Unavailable(_) => Error::Unavailable(reason),
-            _ => Error::Invalid(reason),
+            Error::Invalid(_) => Error::Invalid(reason),
+            _ => Error::Unavailable(reason),
         })
     })
+}
+
+/// Delivers a message to `trainer`, and returns the reply without fetching its arrays.
+///
+/// Fails with [`Error::Invalid`] if the reply would take more than `max_bytes` of memory.
+pub(super) async fn ask_for_reply(
+    transport: &dyn Transport,
+    trainer: NodeId,
+    request: &Request,
+    max_bytes: u64,
+) -> Result<Letter, Error> {
+    let too_large = |bytes| {
+        Error::Invalid(format!("it needs {} of memory, but --max-reply is {}", size(bytes), size(max_bytes)))
+    };
+
+    let reply: Letter = match ask(transport, trainer, request, max_bytes / JSON_EXPANSION).await {
+        Err(AskError::TooLarge { bytes }) => return Err(too_large(bytes.saturating_mul(JSON_EXPANSION))),
+        reply => reply?,
+    };
+    let array_bytes = reply.arrays.map_or(0, |arrays| arrays.bytes);
+    let bytes = array_bytes.saturating_add(reply.header.len() as u64 * JSON_EXPANSION);
+    if bytes > max_bytes { Err(too_large(bytes)) } else { Ok(reply) }
 }
 
 /// Fetches the `arrays` of a trainer's reply. They must be one file of the announced size.
@@ -225,7 +250,7 @@ pub(super) async fn fetch_arrays(
 
     // The digest may be that of a larger blob, which this host had already.
     let is_as_announced = blob.size() == arrays.bytes && blob.files().is_some_and(|files| files.len() == 1);
-    is_as_announced.then_some(blob).ok_or_else(|| Error::Refused("its reply is malformed".into()))
+    is_as_announced.then_some(blob).ok_or_else(|| Error::Invalid("its arrays are malformed".into()))
 }
 
 /// Returns `presence` with its text escaped.

@@ -16,7 +16,7 @@
 //!   app       an app in a folder, with its config and files           inputs    what a job was started with
 //!   runs      runs submitted apps in turn                             package   packs and installs them
 //!   host      what the sessions on one host share                     gate      what a trainer may do to a host
-//!   reply_limit  how large a trainer's reply may be                   omit      what is no part of an app
+//!   omit      what is no part of an app
 //!   trust     which hosts a trainer obeys
 //! ```
 //!
@@ -37,7 +37,6 @@ mod output;
 pub(crate) mod package;
 mod process;
 pub mod protocol;
-mod reply_limit;
 mod runs;
 mod server;
 mod session;
@@ -68,8 +67,9 @@ pub(crate) use self::runs::{Bystander, Dispatcher};
 use self::server::Server;
 pub use self::settings::{Replay, Settings};
 use self::worker::Worker;
-use crate::cluster::{Log, Trainers};
+use crate::cluster::Log;
 use crate::jobs::Jobs;
+use crate::view::name_of;
 use crate::{BadInput, lock, rpc};
 
 /// The apps that a machine runs.
@@ -123,11 +123,6 @@ pub enum Event {
 
 /// Receives events. It must not block.
 pub type Observer = Arc<dyn Fn(Event) + Send + Sync>;
-
-/// Returns the name of a host or a trainer for log lines.
-fn name_of(node: NodeId) -> String {
-    Trainers::number(node).map_or_else(|| format!("node {node}"), |number| format!("trainer {number}"))
-}
 
 /// A Flower app that is ready to run.
 #[derive(Debug)]

@@ -121,7 +121,7 @@ impl Process {
             Ok((FromPython::Ready { protocol: VERSION }, _)) => {
                 Ok(Self { group, reader, writer: Writer(writer), output })
             }
-            Ok((FromPython::Failed { reason, details }, _)) => {
+            Ok((FromPython::Failed { reason, details, .. }, _)) => {
                 Err(BadInput(format!("{reason}\n{details}").trim_end().into()))
             }
             Err(error) if is_closed(&error) => Err(match group.exit().await {

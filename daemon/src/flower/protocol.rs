@@ -7,14 +7,14 @@ use replication::{BlobRef, Digest, Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::{RunConfig, Settings};
-use crate::jobs::{JobName, Run, Source};
+use crate::jobs::{Attendance, JobName, Run, Source};
 
 /// The byte that marks a message as a Flower [`Request`]. Flower, job and cluster requests share the
 /// connections for training traffic (the learning plane), and the receiver uses this tag to pick the handler.
 pub const REQUEST_TAG: u8 = 0x72;
 
 /// The version of the protocol between the daemon and Python. It must equal `PROTOCOL` in `channel.py`.
-pub(super) const VERSION: u32 = 3;
+pub(super) const VERSION: u32 = 4;
 
 /// Maximum total size of the arrays in one message. The limit exists because Python holds them all in memory.
 pub(super) const MAX_ARRAY_BYTES: u64 = 16 << 30;
@@ -113,13 +113,6 @@ pub struct Letter {
     pub arrays: Option<BlobRef>,
 }
 
-impl Letter {
-    /// Returns whether this reply reports an error instead of a result. `client.py` puts that key first.
-    pub(super) fn is_error(&self) -> bool {
-        self.header.starts_with(r#"{"error":"#)
-    }
-}
-
 /// A message that the ServerApp asks the daemon to deliver to one node.
 #[derive(Debug, Deserialize)]
 pub(super) struct Outgoing {
@@ -136,10 +129,15 @@ pub(super) enum FromPython {
     /// The process has imported the app and is ready.
     Ready { protocol: u32 },
     /// The app cannot be imported, or the ServerApp has raised an exception. `details` is the traceback.
-    Failed { reason: String, details: String },
+    /// If `is_final`, the ServerApp must not be restarted, because that could hide the exception.
+    Failed {
+        reason: String,
+        details: String,
+        #[serde(default)]
+        is_final: bool,
+    },
     /// The ServerApp had to abandon the current round for a reason other than an error in the app.
-    /// `suspects` has the Flower ids of the nodes whose unusual replies were the probable reason.
-    Interrupted { reason: String, suspects: Vec<u64> },
+    Interrupted { reason: String },
     /// The ServerApp has returned.
     Finished,
     /// Asks the daemon to send messages that all carry the same arrays. The arrays are the files that follow
@@ -156,8 +154,21 @@ pub(super) enum FromPython {
     ListRounds,
     /// Metrics of `round`, for the status page. `None` stands for NaN or infinity.
     Metrics { round: u64, source: Source, values: Vec<(String, Option<f64>)> },
+    /// Who has answered in a step of a round. It replaces an earlier report of that step.
+    Attendance(Attendance),
     /// The ClientApp's reply. It has a `traceback` if the ClientApp has raised an exception.
     Reply { header: String, traceback: Option<String> },
+}
+
+/// Why a message gets no reply.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum NoReplyCause {
+    Unreachable,
+    /// The ClientApp's process has died.
+    Crash,
+    /// The reply is too large or malformed, which fails the job.
+    Unusable,
 }
 
 /// A message from the daemon to a Python process. Files may follow it on the socket.
@@ -168,14 +179,12 @@ pub(super) enum ToPython {
     /// files that follow are those of them that hold no tensors.
     ///
     /// `trainers` lists the nodes that run a ClientApp or are expected to. `ready` lists the subset that
-    /// accepts messages now. `failures` counts how often the ServerApp has failed since that checkpoint.
-    /// `suspects` are those of the earlier `Interrupted` messages.
+    /// accepts messages now. `attempt` changes when an operator resumes the job.
     Start {
         token: u64,
         stored: BTreeMap<String, u64>,
         settings: Settings,
-        failures: usize,
-        suspects: Vec<u64>,
+        attempt: Option<u64>,
         trainers: Vec<NodeId>,
         ready: Vec<NodeId>,
     },
@@ -183,8 +192,8 @@ pub(super) enum ToPython {
     Nodes { trainers: Vec<NodeId>, ready: Vec<NodeId> },
     /// The reply to the message `id`.
     Reply { id: u64, header: String },
-    /// No reply to the message `id` will arrive. `is_crash` is true if the cause is a crash of the ClientApp.
-    NoReply { id: u64, reason: String, is_crash: bool },
+    /// No reply to the message `id` will arrive.
+    NoReply { id: u64, reason: String, cause: NoReplyCause },
     /// The store has committed the checkpoint of the last `Save`. The hosts' disks have room for `room_bytes` of
     /// kept files.
     Saved { room_bytes: u64 },

@@ -121,8 +121,16 @@ impl Server {
             };
             let session = async {
                 *attempt = jobs.attempt(job).await.ok();
-                Box::pin(session::run(self.host.clone(), process, token, start_up, &mut failures, stopped))
-                    .await
+                Box::pin(session::run(
+                    self.host.clone(),
+                    process,
+                    token,
+                    *attempt,
+                    start_up,
+                    &mut failures,
+                    stopped,
+                ))
+                .await
             };
 
             let ending = tokio::select! {
@@ -142,12 +150,18 @@ impl Server {
 
             // Release the lease, so that another host can run the ServerApp while this host imports the app
             // again. If that takes long, dropping the claim does it.
-            if let Some(release) = release.clone() {
-                let _ = timeout(CLOSING_TIMEOUT, jobs.release(job, token, release)).await;
+            match release.clone() {
+                // Dropping the claim would let another host restart the app, so this waits for the leader.
+                Some(release @ Release::Abandoned(_)) => {
+                    let _ = jobs.release(job, token, release).await;
+                    self.dismiss_machines().await;
+                }
+                Some(release) => drop(timeout(CLOSING_TIMEOUT, jobs.release(job, token, release)).await),
+                None => {}
             }
             drop(claim);
             self.is_serving.send_replace(false);
-            if is_final && let Some(Release::Failed(reason)) = release {
+            if is_final && let Some(Release::Failed(reason) | Release::Abandoned(reason)) = release {
                 return reason;
             }
         }
@@ -284,6 +298,7 @@ fn conclude(
     failures: &mut Failures,
     log: &dyn Fn(String),
 ) -> (Option<Release>, bool) {
+    let remedy = format!("Correct the cause, then run `checkpoint-store resume --job {job}`");
     let (reason, line) = match ending {
         Ending::Finished => {
             log(format!("the ServerApp of job {job} has finished"));
@@ -302,9 +317,12 @@ fn conclude(
             (reason.clone(), format!("{reason}; resuming the ServerApp from the last checkpoint"))
         }
         Ending::Unfit(reason) => (reason.clone(), format!("this host cannot run the ServerApp: {reason}")),
-        Ending::Failed { reason, details } => match failures.record(&reason) {
+        Ending::Failed { reason, details, is_final: true } => {
+            log(format!("the ServerApp failed: {reason}\n{details}").trim_end().into());
+            return (Some(Release::Abandoned(format!("{reason}. {remedy}"))), true);
+        }
+        Ending::Failed { reason, details, .. } => match failures.record(&reason) {
             FailureCount { identical, all } if identical >= MAX_IDENTICAL_FAILURES || all >= MAX_FAILURES => {
-                let remedy = format!("Correct the cause, then run `checkpoint-store resume --job {job}`");
                 return (
                     Some(Release::Failed(format!("it failed {all} times in a row: {reason}. {remedy}"))),
                     true,

@@ -16,19 +16,17 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::archive::Archive;
 use super::delivery::{Absence, Contacts};
-use super::gate::{self, AskError, Pace};
+use super::gate::{self, Pace};
 use super::host::{Host, KEPT_MESSAGES};
 use super::machines::{Presences, Training};
 use super::output::Output;
 use super::process::{Process, Reader, Writer, is_closed};
-use super::protocol::{DECLINES, FromPython, Letter, Outgoing, Presence, Request, ToPython};
-use super::reply_limit::{ExpectedReply, ReplyLimit, message_bytes};
+use super::protocol::{DECLINES, FromPython, Letter, NoReplyCause, Outgoing, Presence, Request, ToPython};
 use super::sharing::{Plan, Prefetched, Sharing};
 use super::worker::fetch;
 use super::{Event, Participants, inputs, name_of};
 use crate::cluster::Trainers;
 use crate::jobs::{Fence, Release};
-use crate::view::size;
 use crate::{Error, lock};
 
 /// Before a session starts the ServerApp, it asks each node whether its ClientApp is ready, and waits this
@@ -66,9 +64,11 @@ pub(super) enum Ending {
     Interrupted(String),
     /// This host cannot run the app now, but another one may.
     Unfit(String),
+    /// The app has raised an exception or died. If that `is_final`, no host restarts it.
     Failed {
         reason: String,
         details: String,
+        is_final: bool,
     },
 }
 
@@ -77,7 +77,7 @@ impl From<Error> for Ending {
         match error {
             Error::LeaseLost => Self::LeaseLost("another host has it, or the job was rolled back".into()),
             Error::DiskFull(reason) | Error::Unavailable(reason) => Self::Unfit(reason),
-            error => Self::Failed { reason: error.to_string(), details: String::new() },
+            error => Self::Failed { reason: error.to_string(), details: String::new(), is_final: false },
         }
     }
 }
@@ -87,9 +87,6 @@ impl From<Error> for Ending {
 pub(super) struct Failures {
     round: Option<u64>,
     reasons: Vec<String>,
-    /// The nodes whose unusual replies Python leaves out. They outlast checkpoints, but not a failure that occurs
-    /// without those replies.
-    suspects: Vec<u64>,
 }
 
 pub(super) struct FailureCount {
@@ -108,7 +105,6 @@ impl Failures {
 
     /// Records a failure.
     pub(super) fn record(&mut self, reason: &str) -> FailureCount {
-        self.suspects.clear();
         self.reasons.push(reason.into());
         FailureCount {
             identical: self.reasons.iter().filter(|other| *other == reason).count(),
@@ -139,6 +135,7 @@ struct Nodes {
 struct Session {
     host: Arc<Host>,
     token: u64,
+    attempt: Option<u64>,
     predecessor: Option<NodeId>,
     /// The free space on the fullest disk of the hosts.
     free_bytes: Mutex<Option<u64>>,
@@ -147,7 +144,6 @@ struct Session {
     training: Training,
     output: Output,
     sharing: Sharing,
-    reply_limit: ReplyLimit,
     to_python: mpsc::Sender<(ToPython, Option<PinnedBlob>)>,
 }
 
@@ -157,6 +153,7 @@ pub(super) async fn run(
     host: Arc<Host>,
     process: Process,
     token: u64,
+    attempt: Option<u64>,
     start_up: Option<Instant>,
     failures: &mut Failures,
     stopped: impl Future<Output = ()>,
@@ -170,9 +167,9 @@ pub(super) async fn run(
         contacts,
         free_bytes: Mutex::new(host.jobs.node().free_disk_bytes()),
         sharing: Sharing::new(host.clone(), token),
-        reply_limit: ReplyLimit::new(host.app.options.settings.max_reply_bytes),
         host,
         token,
+        attempt,
         predecessor,
         presences: watch::Sender::default(),
         training: Training::default(),
@@ -204,7 +201,11 @@ pub(super) async fn run(
         Ok(ending) => ending,
         Err(error) if is_closed(&error) => {
             let status = group.exit().await.map(|status| format!(" ({status})")).unwrap_or_default();
-            Ending::Failed { reason: format!("its process died{status}"), details: String::new() }
+            Ending::Failed {
+                reason: format!("its process died{status}"),
+                details: String::new(),
+                is_final: false,
+            }
         }
         Err(error) => {
             error.downcast::<Error>().map_or_else(|error| Ending::Unfit(format!("{error:#}")), Ending::from)
@@ -224,7 +225,7 @@ async fn log_ending(session: &Session, ending: &Ending) {
         Ending::Unfit(reason) => {
             session.close_log(&format!("this host cannot run the ServerApp: {reason}")).await
         }
-        Ending::Failed { reason, details } => {
+        Ending::Failed { reason, details, .. } => {
             session.close_log(&format!("the ServerApp failed: {reason}\n{details}")).await;
         }
     }
@@ -506,8 +507,7 @@ impl Session {
                 stored,
                 token: self.token,
                 settings: self.host.app.options.settings,
-                failures: failures.reasons.len(),
-                suspects: failures.suspects.clone(),
+                attempt: self.attempt,
                 trainers,
                 ready,
             },
@@ -608,23 +608,23 @@ impl Session {
                 (FromPython::Metrics { round, source, values }, _) => {
                     self.output.journal.measure(round, source, &values);
                 }
+                (FromPython::Attendance(attendance), _) => self.output.journal.attend(attendance),
                 (FromPython::Finished, _) => {
                     self.close_log("the ServerApp has finished").await;
                     self.retry(|| jobs.release(job, self.token, Release::Finished)).await?;
                     return Ok(Ending::Finished);
                 }
-                (FromPython::Failed { reason, details }, _) => return Ok(Ending::Failed { reason, details }),
-                (FromPython::Interrupted { reason, suspects }, _) => {
-                    failures.suspects.extend(suspects);
-                    return Ok(Ending::Interrupted(reason));
+                (FromPython::Failed { reason, details, is_final }, _) => {
+                    return Ok(Ending::Failed { reason, details, is_final });
                 }
+                (FromPython::Interrupted { reason }, _) => return Ok(Ending::Interrupted(reason)),
                 _ => anyhow::bail!("the ServerApp's process sent an unexpected message"),
             }
         }
     }
 
     /// Delivers `message` to its node, and passes the reply to Python.
-    async fn deliver(&self, message: Outgoing, arrays: Option<PinnedBlob>, expected: ExpectedReply) {
+    async fn deliver(&self, message: Outgoing, arrays: Option<PinnedBlob>) {
         let Outgoing { id, node, trains, header } = message;
         if let Some(arrays) = &arrays {
             self.host.record_sent(node, arrays.digest());
@@ -635,21 +635,16 @@ impl Session {
         let attempt = || async {
             let is_trainer = gate::is_trainer(node);
             let reply: Letter = if is_trainer {
-                self.ask_trainer(node, &request, &expected).await?
+                let transport = &*self.host.jobs.node().planes.learning;
+                let max_bytes = self.host.app.options.settings.max_reply_bytes;
+                gate::ask_for_reply(transport, node, &request, max_bytes).await?
             } else {
                 self.host.ask(node, request.clone()).await?
             };
 
-            let bytes =
-                message_bytes(reply.header.len() as u64, reply.arrays.map_or(0, |arrays| arrays.bytes));
-            if !reply.is_error() {
-                expected.announce(bytes);
-            }
-
             let courier = &self.host.courier;
             let fetched = match reply.arrays {
                 Some(announced) if is_trainer => {
-                    self.admit(node, &expected, bytes).await?;
                     Some(gate::fetch_arrays(courier, node, announced, arrays.as_ref()).await?)
                 }
                 announced => fetch(courier, node, announced, arrays.as_ref()).await?,
@@ -660,43 +655,15 @@ impl Session {
         match self.contacts.persist(node, attempt).await {
             Ok((header, arrays)) => self.send(ToPython::Reply { id, header }, arrays).await,
             Err(error) => {
-                let is_crash = matches!(error, Error::Refused(_));
+                let cause = match error {
+                    Error::Refused(_) => NoReplyCause::Crash,
+                    Error::Invalid(_) | Error::TooLarge { .. } => NoReplyCause::Unusable,
+                    _ => NoReplyCause::Unreachable,
+                };
                 let reason = error.to_string();
-                self.send(ToPython::NoReply { id, reason, is_crash }, None).await;
+                self.send(ToPython::NoReply { id, reason, cause }, None).await;
             }
         }
-    }
-
-    /// Delivers a message to `trainer`. If the header of the reply is large, it is read only once its size was
-    /// admitted. That repeats the request, but not the training.
-    async fn ask_trainer(
-        &self,
-        trainer: NodeId,
-        request: &Request,
-        expected: &ExpectedReply,
-    ) -> Result<Letter, Error> {
-        let transport = &*self.host.jobs.node().planes.learning;
-        match gate::ask(transport, trainer, request, self.reply_limit.header_bytes()).await {
-            Err(AskError::TooLarge { bytes }) => {
-                self.admit(trainer, expected, message_bytes(bytes, 0)).await?;
-                Ok(gate::ask(transport, trainer, request, bytes).await?)
-            }
-            reply => Ok(reply?),
-        }
-    }
-
-    async fn admit(&self, trainer: NodeId, expected: &ExpectedReply, bytes: u64) -> Result<(), Error> {
-        if expected.admits(bytes).await {
-            return Ok(());
-        }
-
-        let reason = format!(
-            "it needs {} of memory, and the limit is {}; if that is intended, set --max-reply",
-            size(bytes),
-            size(self.reply_limit.bytes())
-        );
-        self.log(format!("refused the reply of {}: {reason}", name_of(trainer)));
-        Err(Error::Refused(format!("its reply was refused: {reason}")))
     }
 }
 
@@ -763,9 +730,6 @@ impl Outbox {
             let previous = self.last.insert(node, waiting);
             let swarm = swarm.clone().filter(|_| relays.contains(&node));
             let previous = prefetched.remove(&node).or(previous);
-            let bytes =
-                message_bytes(message.header.len() as u64, arrays.as_ref().map_or(0, PinnedBlob::size));
-            let expected = session.reply_limit.sent(node, message.trains, bytes);
 
             let delivery = self.deliveries.spawn(async move {
                 let _answered = answered;
@@ -777,7 +741,7 @@ impl Outbox {
                 if let Some(previous) = previous {
                     let _ = previous.await;
                 }
-                Box::pin(session.deliver(message, arrays, expected)).await;
+                Box::pin(session.deliver(message, arrays)).await;
                 id
             });
             self.pending.insert(id, delivery);

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 const DEFAULT_REPLAY_BUDGET: &str = "4GB";
 const DEFAULT_REPLAY_BUDGET_BYTES: u64 = 4_000_000_000;
 const DEFAULT_RECONNECT_TIMEOUT_S: u32 = 60;
+const DEFAULT_MAX_REPLY: &str = "4GB";
+const DEFAULT_MAX_REPLY_BYTES: u64 = 4_000_000_000;
 
 /// What the ServerApp sees of the stored rounds after a failover.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
@@ -30,10 +32,9 @@ pub struct Settings {
     /// How long a round waits for a machine that has lost its connection.
     #[arg(long = "reconnect-timeout", value_name = "SECONDS", default_value_t = DEFAULT_RECONNECT_TIMEOUT_S)]
     pub reconnect_timeout_s: u32,
-    /// The largest reply that a trainer may send [default: 2MB plus three times the model, or three times what most
-    /// machines send].
-    #[arg(long = "max-reply", value_name = "SIZE", value_parser = parse_bytes)]
-    pub max_reply_bytes: Option<u64>,
+    /// The largest reply that a trainer may send. A larger one fails the job.
+    #[arg(long = "max-reply", value_name = "SIZE", default_value = DEFAULT_MAX_REPLY, value_parser = parse_bytes)]
+    pub max_reply_bytes: u64,
 }
 
 impl Default for Settings {
@@ -42,7 +43,7 @@ impl Default for Settings {
             replay: Replay::default(),
             replay_budget_bytes: DEFAULT_REPLAY_BUDGET_BYTES,
             reconnect_timeout_s: DEFAULT_RECONNECT_TIMEOUT_S,
-            max_reply_bytes: None,
+            max_reply_bytes: DEFAULT_MAX_REPLY_BYTES,
         }
     }
 }
@@ -64,6 +65,7 @@ mod tests {
     #[test]
     fn sizes_have_decimal_units() {
         assert_eq!(parse_bytes(DEFAULT_REPLAY_BUDGET), Ok(DEFAULT_REPLAY_BUDGET_BYTES));
+        assert_eq!(parse_bytes(DEFAULT_MAX_REPLY), Ok(DEFAULT_MAX_REPLY_BYTES));
         assert_eq!(["0", "7B", "2kB"].map(parse_bytes), [Ok(0), Ok(7), Ok(2000)]);
         assert!(["", "MB", "1.5GB", "1GiB", "99999999999TB"].iter().all(|text| parse_bytes(text).is_err()));
     }

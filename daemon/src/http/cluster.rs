@@ -19,7 +19,8 @@ use utoipa_axum::routes;
 use super::extract::{Json, Path, Problem, Query};
 use super::page::{self, Overview};
 use crate::cluster::{Address, Cluster, Directory, Host, Operation, Status, Trainers};
-use crate::jobs::{Catalog, JobName, Metrics};
+use crate::jobs::{Catalog, JobName, JobStatus, Metrics};
+use crate::view::{self, JobsAttendance};
 
 /// The page plots this many jobs: those that have stored a checkpoint most recently.
 const PLOTTED_JOBS: usize = 3;
@@ -196,6 +197,15 @@ async fn plotted(
     join_all(catalogs.into_iter().take(PLOTTED_JOBS).map(read)).await.into_iter().flatten().collect()
 }
 
+/// Returns who has answered in the rounds of the `wanted` job, or else of the most recent ones.
+async fn attendance(cluster: &Cluster, jobs: &[JobStatus], wanted: Option<&JobName>) -> JobsAttendance {
+    let read = async |job: &JobName| {
+        let metrics = timeout(PLOT_TIMEOUT, cluster.jobs().ok()?.metrics(job)).await.ok()?.ok()?;
+        Some((job.clone(), metrics.attendance))
+    };
+    join_all(view::attended_jobs(jobs, wanted).into_iter().map(read)).await.into_iter().flatten().collect()
+}
+
 /// A read-only page with hosts, jobs, their metrics and checkpoints.
 #[utoipa::path(get, path = "/", params(PageQuery), responses((status = 200, content(("text/html")))))]
 async fn status_page(
@@ -208,15 +218,18 @@ async fn status_page(
         overview.hide_app_errors();
     }
 
+    let attendance = attendance(&cluster, overview.jobs.as_deref().unwrap_or_default(), job.as_ref()).await;
     let plotted = plotted(&cluster, overview.catalogs.as_deref().unwrap_or_default(), job).await;
     let policy = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'";
-    ([(header::CONTENT_SECURITY_POLICY, policy)], Html(page::render(&overview, &plotted)))
+    ([(header::CONTENT_SECURITY_POLICY, policy)], Html(page::render(&overview, &attendance, &plotted)))
 }
 
 /// Metrics in the OpenMetrics text format.
 #[utoipa::path(get, path = "/metrics", responses((status = 200, content(("application/openmetrics-text")))))]
 async fn metrics(State(cluster): Shared) -> impl IntoResponse {
     let Overview { status, jobs, catalogs } = overview(&cluster).await;
-    let text = super::metrics::render(&status, &jobs.unwrap_or_default(), &catalogs.unwrap_or_default());
+    let jobs = jobs.unwrap_or_default();
+    let attendance = attendance(&cluster, &jobs, None).await;
+    let text = super::metrics::render(&status, &jobs, &attendance, &catalogs.unwrap_or_default());
     ([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)
 }

@@ -99,6 +99,10 @@ pub(crate) struct CheckpointInfo {
     /// The nodes that are known to store the checkpoint. Filled in only in the response to an upload, and
     /// in a job's list of checkpoints with `replicas=true`.
     pub(crate) replicas: Vec<u64>,
+    /// What the whole job takes in this host's store, with its older checkpoints, the rounds that a Flower job
+    /// keeps for a replay, its app and its log. Filled in only in the list of jobs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) held_bytes: Option<u64>,
 }
 
 impl CheckpointInfo {
@@ -114,6 +118,7 @@ impl CheckpointInfo {
             metric,
             pinned,
             replicas: replicas.iter().map(|node| node.0).collect(),
+            held_bytes: None,
         }
     }
 
@@ -209,7 +214,13 @@ async fn transfer_progress(Ready(jobs): Ready) -> Json<TransferProgress> {
 #[utoipa::path(get, path = "/v1/jobs", responses((status = 200, body = [CheckpointInfo])))]
 async fn list(Ready(jobs): Ready) -> Answer<Vec<CheckpointInfo>> {
     let newest = |catalog: &Catalog| Some(CheckpointInfo::new(&catalog.job, catalog.newest()?));
-    Ok(Json(jobs.list().await?.iter().filter_map(newest).collect()))
+    let mut listed: Vec<CheckpointInfo> = jobs.list().await?.iter().filter_map(newest).collect();
+
+    let held = jobs.held_bytes(listed.iter().map(|info| &info.job));
+    for (info, bytes) in listed.iter_mut().zip(held) {
+        info.held_bytes = Some(bytes);
+    }
+    Ok(Json(listed))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -1,22 +1,31 @@
 //! The metrics of hosts and jobs, in the OpenMetrics text format.
 
+use std::collections::BTreeMap;
+
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use crate::cluster::{Health, HostStatus, Role, Status, TrainerStatus};
-use crate::jobs::{Catalog, JobState, JobStatus, MachineState};
+use crate::jobs::{Catalog, JobState, JobStatus, MachineState, Outcome};
+use crate::view::{JobsAttendance, name_of};
 
 /// One sample of a metric: its label, and its value if the value is known.
 type Sample = ([(&'static str, String); 1], Option<u64>);
 
-pub(super) fn render(status: &Status, jobs: &[JobStatus], catalogs: &[Catalog]) -> String {
+pub(super) fn render(
+    status: &Status,
+    jobs: &[JobStatus],
+    attendance: &JobsAttendance,
+    catalogs: &[Catalog],
+) -> String {
     let mut registry = Registry::with_prefix("checkpoint_store");
     register_health(&mut registry, status);
     register_hosts(&mut registry, status);
     register_checkpoints(&mut registry, catalogs);
     register_jobs(&mut registry, jobs);
     register_machines(&mut registry, jobs);
+    register_attendance(&mut registry, attendance);
 
     let mut text = String::new();
     // Writing into a string does not fail.
@@ -115,6 +124,12 @@ fn register_jobs(registry: &mut Registry, jobs: &[JobStatus]) {
     );
     register_family(
         registry,
+        "job_first_incomplete_round",
+        "The first round of a Flower app that has lacked a machine",
+        per_job(|job| job.attendance?.first_incomplete_round),
+    );
+    register_family(
+        registry,
         "job_restarts",
         "Number of trainers after the first",
         per_job(|job| Some(job.restarts)),
@@ -164,6 +179,29 @@ fn register_machines(registry: &mut Registry, jobs: &[JobStatus]) {
 
     registry.register("job_machines", "Number of a Flower app's machines in this state", counts);
     registry.register("job_machine_problem", "Why a machine does not train, as a label", problems);
+}
+
+fn register_attendance(registry: &mut Registry, jobs: &JobsAttendance) {
+    let rounds = Family::<_, Gauge>::default();
+    let asked = Family::<_, Gauge>::default();
+    let answered = Family::<_, Gauge>::default();
+    for (job, all) in jobs {
+        let latest: BTreeMap<_, _> = all.iter().map(|attendance| (attendance.step, attendance)).collect();
+        for attendance in latest.values() {
+            let name = || ("name", job.to_string());
+            let step = || ("step", attendance.step.to_string());
+            rounds.get_or_create(&[name(), step()]).set(gauge(attendance.round));
+            for (node, outcome) in attendance.outcomes() {
+                let labels = [name(), step(), ("machine", name_of(node))];
+                asked.get_or_create(&labels).set((outcome != Outcome::Offline).into());
+                answered.get_or_create(&labels).set((outcome == Outcome::Answered).into());
+            }
+        }
+    }
+
+    registry.register("job_step_round", "The latest round in which a Flower app has had this step", rounds);
+    registry.register("job_step_asked", "Whether the machine was asked in that round, or was offline", asked);
+    registry.register("job_step_answered", "Whether the machine has sent a result in that round", answered);
 }
 
 /// Registers a gauge with those of the `samples` whose value is known.

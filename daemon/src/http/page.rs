@@ -6,7 +6,7 @@ use super::plot;
 use crate::Error;
 use crate::cluster::{Health, Status};
 use crate::jobs::{Catalog, JobName, JobStatus, Metrics};
-use crate::view::{self, Table, list, size};
+use crate::view::{self, JobsAttendance, Table, list, size};
 
 const STYLE: &str = "
 :root { color-scheme: light dark; font: 15px/1.5 system-ui, sans-serif }
@@ -16,11 +16,12 @@ section { overflow-x: auto }
 table { border-collapse: collapse; width: 100% }
 th, td { padding: .3rem 1.2rem .3rem 0; text-align: left; border-bottom: 1px solid #8884 }
 #hosts table, #jobs table { min-width: 50rem }
+#attendance { max-height: 24rem; overflow-y: auto }
 .machine { white-space: nowrap }
 .number { text-align: right; font-variant-numeric: tabular-nums; white-space: nowrap }
-#verdict { padding: .6rem 1rem; border-left: .4rem solid; font-weight: 600 }
+#verdict, .warning { padding: .6rem 1rem; border-left: .4rem solid; font-weight: 600 }
 #verdict.healthy { border-color: #2a2; background: #2a22 }
-#verdict.degraded { border-color: #d90; background: #d902 }
+#verdict.degraded, .warning { border-color: #d90; background: #d902 }
 #verdict.unavailable { border-color: #d33; background: #d332 }
 a { color: inherit }
 .failed, .unreachable, .rejected, .broken { color: #d33; font-weight: 600 }
@@ -50,6 +51,7 @@ impl Overview {
 
 pub(super) fn render(
     Overview { status, jobs, catalogs }: &Overview,
+    attendance: &JobsAttendance,
     plotted: &[(JobName, Metrics)],
 ) -> String {
     let class = match status.health {
@@ -68,6 +70,7 @@ pub(super) fn render(
             style { (PreEscaped(STYLE)) (PreEscaped(plot::STYLE)) }
             h1 { "checkpoint-store: node " (status.node) }
             p #verdict .(class) { (status.verdict) }
+            @for warning in jobs.iter().flatten().filter_map(view::absence_warning) { p.warning { (warning) } }
             h2 { "Hosts" }
             section #hosts { (table(&view::hosts(status))) }
             h2 { "Jobs" }
@@ -81,6 +84,10 @@ pub(super) fn render(
             @if let Some(machines) = jobs.as_deref().ok().and_then(view::machines) {
                 h2 { "Machines" }
                 section.machines { (table(&machines)) }
+            }
+            @if let Some(attendance) = view::attendance(attendance, usize::MAX) {
+                h2 { "Attendance" }
+                section #attendance { (table(&attendance)) }
             }
             @for (job, metrics) in plotted {
                 h2 { "Metrics of " (job) " by round" }

@@ -346,6 +346,14 @@ impl Catalog {
         Ok(next)
     }
 
+    /// Returns the next version, for when no checkpoint relies on a base any more.
+    pub(super) fn without_bases(mut self) -> Self {
+        self.version += 1;
+        self.bases.clear();
+        self.discard_unretained();
+        self
+    }
+
     fn set_lineage(&mut self, lineage: Lineage) -> Result<(), Error> {
         if self.newest().is_some() && self.lineage != Some(lineage) {
             return Err(Error::Refused(format!(

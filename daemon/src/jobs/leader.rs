@@ -17,7 +17,7 @@ use super::lease::{Claim, Claims, Control, Holder, JobState, JobStatus, Lease, L
 use super::outage::Outage;
 use super::queue::{self, Attachment, Kind, Submission};
 use super::register::{Register, Versioned as _};
-use super::{CLAIM_INTERVAL, Clock, JobName, Observer, Use, fetch, read};
+use super::{CLAIM_INTERVAL, Clock, JobName, Observer, Use, fetch, read, replay};
 use crate::{Error, lock};
 
 /// Maximum number of retries of a catalog change. The leader retries when it discovers a write of an earlier
@@ -147,6 +147,7 @@ impl Leader {
             let standing_by = self.standing_by(&name);
             let history = newest.get(&name.history_slot()).copied().and_then(Index::of);
             JobStatus {
+                attendance: history.as_ref().and_then(|index| index.attendance),
                 output: history.and_then(|index| index.output),
                 round: catalog.and_then(Catalog::newest).map(|stored| stored.round),
                 checkpoint_age_s: put_unix_s.map(|time| unix_s.saturating_sub(time)),
@@ -489,6 +490,17 @@ impl Leader {
             return Err(Error::LeaseLost);
         }
         tracing::info!(job = %name, ?release, "lease released");
+        Ok(())
+    }
+
+    /// Frees the kept rounds of a job if it has finished.
+    pub(super) async fn free_replay(&self, name: &JobName) -> Result<(), Error> {
+        let job = self.job(name);
+        // If the job is resumed meanwhile, its ServerApp waits for this lock before it reads a checkpoint.
+        let mut writer = job.catalog.writer().await;
+        if job.lease.read().await?.status == Status::Finished {
+            replay::free(&self.node, &mut writer).await?;
+        }
         Ok(())
     }
 

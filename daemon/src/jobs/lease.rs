@@ -16,6 +16,7 @@ use replication::{Digest, EPOCH_BOUND_KEY, Epoch, Metadata, NodeId, RETAIN_KEY, 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::history::AttendanceSummary;
 use super::register::Versioned;
 use super::{JobName, Machine, OutputLocation};
 use crate::error::error_line;
@@ -109,7 +110,7 @@ pub struct JobStatus {
     pub job: JobName,
     /// What the job is doing.
     pub state: JobState,
-    /// Whether no trainer starts until the job is resumed, because an operator has stopped it or no host can run it.
+    /// Whether no trainer starts until the job is resumed, because an operator has stopped it or it has failed for good.
     pub needs_resume: bool,
     /// The node on which the trainer runs.
     #[schema(value_type = Option<u64>)]
@@ -130,6 +131,8 @@ pub struct JobStatus {
     pub machines: Vec<Machine>,
     /// Where a Flower app has written its own files.
     pub output: Option<OutputLocation>,
+    /// Whether all machines have answered a Flower app. The job's metrics have each round.
+    pub attendance: Option<AttendanceSummary>,
 }
 
 impl JobStatus {
@@ -152,6 +155,8 @@ pub enum Release {
     Stopped,
     /// The trainer has failed with this error. A standby may continue.
     Failed(String),
+    /// The job itself has failed with this error. It gets no new lease until it is resumed.
+    Abandoned(String),
 }
 
 /// An operator's request to a job.
@@ -222,7 +227,7 @@ pub(super) enum Status {
     Granted(Holder, Epoch),
     Stopped,
     Failed,
-    /// No host can run the submitted app.
+    /// The job has failed, and another host would not help.
     Abandoned,
     Finished,
 }
@@ -344,8 +349,10 @@ impl Lease {
             Release::Finished => (Status::Finished, reported),
             Release::Stopped => (Status::Stopped, reported),
             Release::Failed(error) => (Status::Failed, Some(error_line(error))),
+            Release::Abandoned(error) => (Status::Abandoned, Some(error_line(error))),
         };
-        Self { last_error: self.last_error(true, error), ..self.next(status) }
+        let is_stopped = self.is_stopped || status == Status::Abandoned;
+        Self { is_stopped, last_error: self.last_error(true, error), ..self.next(status) }
     }
 
     /// Returns the record that carries out `control`, or `None` if nothing changes.
@@ -426,6 +433,7 @@ impl Lease {
             round: None,
             machines: Vec::new(),
             output: None,
+            attendance: None,
             checkpoint_age_s: None,
             restarts: self.starts.saturating_sub(1),
             last_error: self.last_error(is_alive, reported),

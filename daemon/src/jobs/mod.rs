@@ -19,6 +19,7 @@
 //!   identity  what makes a job the same job after a restore
 //!   history   a job's log, metrics and failovers        machines   who trains for a Flower app
 //!   queue     the order of submitted apps               runs       a host's requests about them
+//!   replay    frees the kept rounds of a finished Flower job
 //! ```
 
 mod catalog;
@@ -40,6 +41,7 @@ mod outage;
 mod queue;
 mod readiness;
 mod register;
+mod replay;
 mod runs;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,11 +56,11 @@ use replication::blobs::storage::RESERVED_BYTES;
 use replication::net::transport::{Frame, Handler, Refusal};
 use replication::{
     AnyStore, BlobRef, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Digest, Epoch, HeldCheckpoint,
-    Node, NodeId, PinnedBlob, Query, Receipt, Record, Slot, StoreError, Timers,
+    Node, NodeId, PinnedBlob, Query, RETAIN_KEY, Receipt, Record, Slot, StoreError, Timers,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 pub use self::catalog::{
@@ -74,8 +76,8 @@ pub use self::drain::Dependent;
 use self::expiry::{Expiry, Predecessor};
 use self::fitness::Fitness;
 pub use self::history::{
-    Failover, Journal, LogPart, MAX_LOG_BYTES, MAX_POINTS, MAX_SERIES, Metrics, OutputLocation, Series,
-    Source,
+    Attendance, AttendanceSummary, Failover, Journal, LogPart, MAX_LOG_BYTES, MAX_POINTS, MAX_SERIES,
+    Metrics, Outcome, OutputLocation, Series, Source, Step,
 };
 pub use self::identity::{Identity, Lineage};
 use self::leader::Leader;
@@ -305,6 +307,8 @@ pub struct Jobs {
     standing: Mutex<Standing>,
     /// The problem in `fitness`, for subscribers.
     problem: watch::Sender<Option<String>>,
+    /// Notified when this host, as the leader, has recorded the release of a lease.
+    released: Notify,
 }
 
 impl std::fmt::Debug for Jobs {
@@ -333,6 +337,7 @@ impl Jobs {
             followed: Mutex::default(),
             fitness: Mutex::default(),
             problem: watch::Sender::default(),
+            released: Notify::new(),
         };
         jobs.load_deferred();
         jobs
@@ -454,7 +459,9 @@ impl Jobs {
             }
             Request::Claims(claims) => reply(leader()?.claims(from, claims).await),
             Request::Release { job, token, release } => {
-                reply(leader()?.release(from, &job, token, release).await?)
+                leader()?.release(from, &job, token, release).await?;
+                self.released.notify_one();
+                reply(())
             }
             Request::Control { job, control } => reply(leader()?.control(&job, control).await?),
             Request::Statuses => reply(self.statuses_as(&*leader()?).await?),
@@ -813,6 +820,25 @@ impl Jobs {
     pub async fn copies(&self) -> Option<Vec<Copies>> {
         let timers = Timers::new(self.node.planes.learning.clone());
         timers.reply(3 * rpc::REPLY_TIMEOUT, self.try_call(Request::Copies)).await.ok()??.ok()
+    }
+
+    /// Returns how many bytes each of `jobs` holds in this host's store: its checkpoints, its submitted app and
+    /// its history. What they have in common counts once.
+    pub(crate) fn held_bytes<'a>(&self, jobs: impl Iterator<Item = &'a JobName>) -> Vec<u64> {
+        let records = self.store().known();
+        let newest: BTreeMap<_, _> = records.iter().map(|record| (record.id.slot, record)).collect();
+
+        let of_job = |job: &JobName| {
+            let slots = [job.slot(), job.history_slot(), queue::Kind::App.slot(job)];
+            let mut digests = Vec::new();
+            for record in slots.iter().filter_map(|slot| newest.get(slot)) {
+                let retained = record.metadata.get(RETAIN_KEY).into_iter().flat_map(|list| list.split(','));
+                digests.extend(retained.filter_map(Digest::from_hex));
+                digests.push(record.digest);
+            }
+            self.store().blobs().distinct_bytes(&digests)
+        };
+        jobs.map(of_job).collect()
     }
 
     /// Returns the least free space, in bytes, on the disks of this host and of the hosts that answer in time.

@@ -1,13 +1,16 @@
 //! The state of the cluster and its jobs as an operator reads it. The commands `status` and `jobs`, the status
 //! page and the daemon's log all show these tables and lines. This module does no I/O.
 
+mod attendance;
 mod log;
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use comfy_table::{ContentArrangement, presets};
+use replication::NodeId;
 
+pub(crate) use self::attendance::{JobsAttendance, absence_warning, attendance, attended_jobs};
 pub(crate) use self::log::StatusLog;
 use crate::cluster::{HostStatus, Status, TrainerStatus, Trainers};
 use crate::jobs::{JobStatus, Machine, OutputLocation};
@@ -15,6 +18,11 @@ use crate::jobs::{JobStatus, Machine, OutputLocation};
 /// Formats a size in decimal units, such as kB or MB.
 pub(crate) fn size(bytes: u64) -> String {
     indicatif::DecimalBytes(bytes).to_string()
+}
+
+/// Returns the name under which operators know a host or a trainer.
+pub(crate) fn name_of(node: NodeId) -> String {
+    Trainers::number(node).map_or_else(|| format!("node {node}"), |number| format!("trainer {number}"))
 }
 
 /// Formats how long ago something happened.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -10,8 +11,6 @@ from flwr.app import ArrayRecord, Context, Error, Message, MetricRecord, RecordD
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
-
-from checkpoint_store.flower import restore, save
 
 client = ClientApp()
 server = ServerApp()
@@ -24,11 +23,11 @@ def train(message: Message, context: Context) -> Message:
     model = message.content.array_records["arrays"]["0"].numpy() + 1
     metrics = MetricRecord({"num-examples": 1, "site": site})
 
-    match faults.get(site):
+    is_repaired = Path("repaired").exists()
+    is_early = model[0] < int(context.run_config["first-faulty-round"])
+    match None if is_repaired or is_early else faults.get(site):
         case "shape":
             model = model[1:]
-        case "nan":
-            model[-1] = np.nan
         case "metric":
             metrics["extra"] = 1
         case "large":
@@ -45,17 +44,6 @@ def report(results: list[Any], *_: Any) -> MetricRecord:
     return MetricRecord()
 
 
-def own_loop(grid: Grid, arrays: ArrayRecord, rounds: int) -> ArrayRecord:
-    done, arrays = restore(arrays)
-    for server_round in range(done + 1, rounds + 1):
-        messages = [Message(RecordDict({"arrays": arrays}), node, "train") for node in grid.get_node_ids()]
-        results: list[Any] = [reply.content for reply in grid.send_and_receive(messages)]
-        arrays = ArrayRecord([np.mean([result["arrays"]["0"].numpy() for result in results], axis=0)])
-        save(server_round, arrays)
-        report(results)
-    return arrays
-
-
 @server.main()
 def main(grid: Grid, context: Context) -> None:
     config = context.run_config
@@ -63,7 +51,4 @@ def main(grid: Grid, context: Context) -> None:
         time.sleep(0.1)
 
     arrays = ArrayRecord([np.random.default_rng(0).random(int(config["size"]), np.float32)])
-    if config["own-loop"]:
-        own_loop(grid, arrays, int(config["rounds"]))
-    else:
-        FedAvg(fraction_evaluate=0, train_metrics_aggr_fn=report).start(grid, arrays, int(config["rounds"]))
+    FedAvg(fraction_evaluate=0, train_metrics_aggr_fn=report).start(grid, arrays, int(config["rounds"]))

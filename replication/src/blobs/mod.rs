@@ -307,6 +307,22 @@ impl Blobs {
         self.index().total_bytes()
     }
 
+    /// Returns the size in bytes of those of the blobs `digests` that this node has. A shared chunk counts once.
+    #[must_use]
+    pub fn distinct_bytes(&self, digests: &[Digest]) -> u64 {
+        let mut sizes = std::collections::BTreeMap::new();
+        for blob in digests.iter().filter_map(|digest| self.get(*digest)) {
+            match blob.manifest() {
+                Some(manifest) => {
+                    sizes
+                        .extend(manifest.chunks().iter().map(|chunk| (chunk.digest, u64::from(chunk.bytes))));
+                }
+                None => drop(sizes.insert(blob.digest(), blob.size())),
+            }
+        }
+        sizes.into_values().sum()
+    }
+
     /// Starts a streaming upload of a file.
     #[must_use]
     pub fn upload_file(&self) -> Upload {

@@ -5,6 +5,7 @@ use std::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use super::attendance::Attendance;
 use super::segment::{Segment, Source};
 use crate::lock;
 
@@ -124,6 +125,11 @@ impl Journal {
         self.change(|_, batch| {
             values.iter().for_each(|(name, value)| batch.content.metrics.insert(round, source, name, *value));
         });
+    }
+
+    /// Adds or replaces the attendance of a step.
+    pub fn attend(&self, attendance: Attendance) {
+        self.change(|_, batch| batch.content.metrics.attend(attendance));
     }
 
     /// Completes a line that the process has left unfinished.

@@ -3,12 +3,14 @@
 //!
 //! ```text
 //!   journal   what a process has produced since the last write      segment   the content, and its limits
+//!   attendance   who has answered in each round
 //! ```
 //!
 //! Each write adds a record whose data is one segment, and whose metadata lists the earlier segments to retain.
 //! As in a log-structured merge tree, the new segment absorbs its predecessors while they are less than twice
 //! its size. A history therefore has few segments, and most writes are as small as the lines that they add.
 
+mod attendance;
 mod journal;
 mod segment;
 
@@ -20,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use utoipa::ToSchema;
 
+pub use self::attendance::{Attendance, AttendanceSummary, Outcome, Step};
 pub(super) use self::journal::Batch;
 pub use self::journal::Journal;
 use self::segment::Segment;
@@ -93,6 +96,8 @@ pub(super) struct Index {
     author: Option<Author>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) output: Option<OutputLocation>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) attendance: Option<AttendanceSummary>,
 }
 
 impl Versioned for Index {
@@ -140,10 +145,23 @@ impl Index {
         if let Some(folders) = folders {
             self.output = Some(OutputLocation { node, folders });
         }
+        self.summarize_attendance(&segment.metrics, unix_s);
         self.version += 1;
         self.next_line += line_count;
         self.author = Some(Author { node, token, sequence, has_closed: is_last, replaces });
         Some(segment)
+    }
+
+    fn summarize_attendance(&mut self, new: &Metrics, unix_s: u64) {
+        // A ServerApp that resumes reports all stored rounds again.
+        if new.resumed.is_some() {
+            self.attendance = None;
+        }
+        if !new.attendance.is_empty() {
+            let earlier = self.attendance.and_then(|summary| summary.first_incomplete_round);
+            let first_incomplete_round = earlier.or(new.first_incomplete_round());
+            self.attendance = Some(AttendanceSummary { unix_s, first_incomplete_round });
+        }
     }
 }
 

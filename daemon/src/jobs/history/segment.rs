@@ -6,6 +6,8 @@ use std::fmt;
 use replication::{Digest, NodeId};
 use serde::{Deserialize, Serialize};
 
+use super::attendance::Attendance;
+
 /// A log keeps its newest lines up to this total size.
 pub const MAX_LOG_BYTES: usize = 1 << 20;
 /// Maximum number of series. Further ones are left out.
@@ -16,6 +18,8 @@ const MAX_NAME_CHARS: usize = 100;
 const NAME_HASH_DIGITS: usize = 8;
 /// Only this many of the newest failovers are kept.
 const MAX_FAILOVERS: usize = 100;
+/// The attendance of only this many of the newest steps is kept.
+const MAX_STEPS: usize = 500;
 /// What a line costs besides its text, so that empty lines are limited too.
 const LINE_OVERHEAD_BYTES: usize = 8;
 
@@ -82,7 +86,7 @@ pub struct Failover {
     pub to: NodeId,
 }
 
-/// A job's metrics and failovers, by round.
+/// A job's metrics, failovers and attendance, by round.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Metrics {
     /// The series of each metric, by its name.
@@ -91,6 +95,10 @@ pub struct Metrics {
     pub has_more: bool,
     /// The newest failovers, oldest first.
     pub failovers: Vec<Failover>,
+    /// The attendance of the newest steps, oldest first.
+    pub attendance: Vec<Attendance>,
+    /// The first incomplete round among the steps that were dropped from `attendance`.
+    dropped_incomplete_round: Option<u64>,
     /// The lowest round from which the job has resumed. Earlier segments are void after that round.
     pub(super) resumed: Option<u64>,
 }
@@ -123,6 +131,27 @@ impl Metrics {
         }
     }
 
+    /// Adds or replaces the attendance of a step.
+    pub(super) fn attend(&mut self, new: Attendance) {
+        match self.attendance.binary_search_by_key(&(new.round, new.step), |old| (old.round, old.step)) {
+            Ok(at) => self.attendance[at] = new,
+            Err(at) => self.attendance.insert(at, new),
+        }
+
+        if self.attendance.len() > MAX_STEPS {
+            let oldest = self.attendance.remove(0);
+            if !oldest.is_complete() {
+                self.dropped_incomplete_round.get_or_insert(oldest.round);
+            }
+        }
+    }
+
+    /// Returns the first round that has lacked a machine.
+    pub(super) fn first_incomplete_round(&self) -> Option<u64> {
+        let kept = self.attendance.iter().find(|step| !step.is_complete());
+        self.dropped_incomplete_round.or(kept.map(|step| step.round))
+    }
+
     /// Forgets what happened after `round`, because the job continues from there.
     pub fn rewind(&mut self, round: u64) {
         self.series.retain(|_, sources| {
@@ -133,6 +162,8 @@ impl Metrics {
             !sources.is_empty()
         });
         self.failovers.retain(|failover| failover.round <= round);
+        self.attendance.retain(|step| step.round <= round);
+        self.dropped_incomplete_round.take_if(|first| *first > round);
         self.resumed = Some(self.resumed.map_or(round, |earlier| earlier.min(round)));
     }
 
@@ -145,6 +176,8 @@ impl Metrics {
                 points.into_iter().for_each(|(round, value)| series.insert(round, value));
             }
         }
+        newer.attendance.into_iter().for_each(|step| self.attend(step));
+        self.dropped_incomplete_round = self.dropped_incomplete_round.or(newer.dropped_incomplete_round);
         self.has_more |= newer.has_more;
         self.failovers.extend(newer.failovers);
         self.failovers.drain(..self.failovers.len().saturating_sub(MAX_FAILOVERS));

@@ -13,6 +13,7 @@ on Flower's own server (the SuperLink), wrap its strategy in `Replicated`.
 
 The recorder uses `calls` (the app's fits and calls), `checkpoints` (their files, and the kept rounds), `effects` (what
 skipped calls do), `replay` (answers for stored rounds), `replies` (stand-ins for clients) and `fidelity` (warnings).
+The server uses `attendance` (who has answered) and `forms` (how replies differ).
 """
 
 from .recorder import OtherJob, RoundFailed, restore, save

@@ -14,7 +14,7 @@ from flwr.common import Parameters
 
 from .checkpoints import Key
 from .packing import Json
-from .state import STRATEGIES, StateUnpacker, Tracker
+from .state import StateUnpacker, Tracker
 
 
 @dataclass
@@ -37,8 +37,6 @@ class Fit:
     model: Any = None
     # Number of messages sent in a round that is not aggregated yet.
     awaited: int = 0
-    # Number of training messages in `round`.
-    sampled: int = 0
     has_initial_model: bool = False
     # The state of `random` before Flower samples a client for the initial model.
     random_state: Any = None
@@ -50,13 +48,6 @@ class Fit:
     # `is_replayed`: the training of `round` was replayed. `is_exact`: the app has the model that it had originally.
     is_replayed: bool = False
     is_exact: bool = True
-
-    def strategies(self) -> list[Any]:
-        """Return the strategy, followed by those that it wraps as Flower's wrappers do."""
-        chain = [self.strategy()]
-        while isinstance(inner := getattr(chain[-1], "strategy", None), STRATEGIES) and inner not in chain:
-            chain.append(inner)
-        return chain
 
     def pack_flags(self) -> Json:
         """Update and return `flags`. This also warns of attributes that cannot be stored."""
@@ -96,10 +87,6 @@ class Call:
     method: Callable[..., Any]
     args: list[Any]
     kwargs: dict[str, Any]
-
-    def copy(self) -> Call:
-        """Return a call whose arguments can be replaced without changing this one."""
-        return Call(self.name, self.method, list(self.args), dict(self.kwargs))
 
     def _key(self, position: int, names: tuple[str, ...]) -> str:
         return (

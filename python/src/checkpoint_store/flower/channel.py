@@ -19,7 +19,7 @@ from typing import TypeAlias
 from .packing import Files, Json
 from .spool import PART_BYTES, File, Stream, keep, parts_of
 
-PROTOCOL = 3
+PROTOCOL = 4
 
 # Sends or receives one message with its files.
 Port: TypeAlias = Callable[[Json, Files], None]

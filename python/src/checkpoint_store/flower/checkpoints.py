@@ -7,15 +7,16 @@ A checkpoint is a folder:
     optimizer.safetensors   the part of that state that is needed only to continue the training
     run.json                what is known about the run as a whole
     results-N.jsonl         the journal: one line for each call that has ended, with its result but without models,
-                            and a JSON object for each report of metrics, which `checkpoint-store get` turns into CSV
-    .replay/N.*             the model and the state of the earlier checkpoint N, while the budget lasts
+                            and a JSON object for each report of metrics or attendance, which `get` turns into CSV
+    .replay/N.*             the model and the state of the earlier checkpoint N, while the budget lasts and until
+                            the job has finished
 """
 
 from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -144,9 +145,13 @@ class Checkpoints:
             details["file"] = b64encode(bytes(packer.take_file())).decode()
         self._append([*key, details])
 
-    def add_metrics(self, report: Json) -> None:
-        """Add a result of `metrics.report()` to the journal."""
+    def add_report(self, report: Json) -> None:
+        """Add a report of metrics or of attendance to the journal."""
         self._append(report)
+
+    def reports(self) -> Iterator[Json]:
+        """Yield the reports in the journal, oldest first."""
+        return (json.loads(line) for file in self._results for line in file.splitlines() if line.startswith(b"{"))
 
     def supersede_optimizer(self) -> None:
         """Do not keep the optimizer's state of the newest checkpoint, because the next one has its successor."""
@@ -171,9 +176,12 @@ class Checkpoints:
                     forget += (_kept(at, name) for name in sizes if at != self.round)
         keep = {name: _kept(self.round, name) for name in self._sizes.get(self.round, ())}
         self._append(server_round)
+        # The daemon leaves these files when it frees the kept rounds of a finished job.
+        needed_files = [_kept(at, name) for at, sizes in self._sizes.items() if at in needed for name in sizes]
+        header = {"format": FORMAT, "round": server_round, "needed_files": needed_files}
 
         def pack() -> Files:
-            about = json.dumps({"format": FORMAT, "round": server_round, **run()}, separators=(",", ":")).encode()
+            about = json.dumps(header | run(), separators=(",", ":")).encode()
             return {**files, **{f"results-{index}.jsonl": file for index, file in enumerate(self._results)}, RUN: about}
 
         self.room_bytes = self.storage.save(server_round, pack, keep, forget)

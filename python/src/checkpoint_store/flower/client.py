@@ -15,13 +15,15 @@ from flwr.app import Context, Message, RecordDict
 
 from . import compat
 from .forms import escape
-from .packing import MODEL, Files, Json, Packer, Unpacker, about_of
+from .packing import MODEL, Files, Json, Packer, Unpacker, about_of, why_too_large
 from .spool import Collector, keep, parts_of
 from .versions import VersionStore
 
 # Number of replies to cache. After a failover, the new server repeats up to two messages: the evaluation of
 # the last stored round and the training of the next round.
 _CACHED_REPLIES = 2
+# `resume` starts a new attempt. The operator may have repaired this machine's data before, so it trains again.
+_CACHE_KEY = ("task", "run_id", "attempt", "round", "run_config", "node_config")
 
 
 @dataclass
@@ -71,12 +73,12 @@ class Client:
             return json.dumps({"error": [compat.CLIENT_APP_RAISED_EXCEPTION, reason]}), {}
         self._collector.count(*files.values(), *reply.files.values(), reply.state)
         self._collector.collect()
+        if problem := why_too_large(text):
+            return json.dumps({"unusable": problem}), {}
         return text, reply.files
 
     def _reply(self, header: Json, files: Files, state: bytes) -> _Reply:
-        key = hashlib.blake2b(
-            json.dumps([header[part] for part in ("task", "run_id", "round", "run_config", "node_config")]).encode()
-        )
+        key = hashlib.blake2b(json.dumps([header[part] for part in _CACHE_KEY]).encode())
         for file in (*files.values(), state):
             for part in parts_of(file):
                 key.update(part)

@@ -15,8 +15,6 @@ import flwr
 from flwr.app import Error, Message, Metadata, RecordDict
 from flwr.common import Parameters, config
 from flwr.server import LegacyContext
-from flwr.server.workflow import SecAggPlusWorkflow
-from flwr.serverapp.exception import AggregationError, InconsistentMessageReplies
 
 NEWEST_TESTED = (1, 42)
 VERSION = tuple(map(int, flwr.__version__.split(".")[:2]))
@@ -26,9 +24,6 @@ SERVER_NODE_ID = 1
 CLIENT_APP_RAISED_EXCEPTION = 2
 MESSAGE_UNAVAILABLE = 3
 NODE_UNAVAILABLE = 5
-
-# What an app raises when it fails. In flwr 1.22, the errors of strategies are no subclasses of `Exception`.
-APP_ERRORS = (Exception, AggregationError, InconsistentMessageReplies)
 
 
 def read_project(app_dir: Path) -> dict[str, Any]:
@@ -113,30 +108,6 @@ def set_workflow_model(context: LegacyContext, model: Parameters) -> None:
     """Replace the global model of a legacy workflow."""
     workflows = importlib.import_module("flwr.server.workflow.default_workflows")
     context.state.array_records[workflows.MAIN_PARAMS_RECORD] = workflows.compat.parameters_to_arrayrecord(model, True)
-
-
-def parse_fit_result(content: RecordDict) -> Any:
-    """Return the `FitRes` in a reply to a legacy workflow. Raises an `Exception` if it has none."""
-    workflows = importlib.import_module("flwr.server.workflow.default_workflows")
-    return workflows.compat.recorddict_to_fitres(content, True)
-
-
-def allow_early_dropouts() -> None:
-    """Let SecAgg+ finish without the clients that drop out before they have shared their keys.
-
-    Flower asks the other clients for shares of those keys, which they do not have. No mask depends on them, so the
-    protocol continues with the set U2 only (Bonawitz et al., CCS 2017, figure 4). The threshold stays the same.
-    """
-    share_keys = SecAggPlusWorkflow.share_keys_stage
-
-    def share_and_forget(workflow: Any, grid: Any, context: Any, state: Any) -> bool:
-        can_continue = share_keys(workflow, grid, context, state)
-        state.sampled_node_ids = set(state.active_node_ids)
-        for neighbours in state.nid_to_neighbours.values():
-            neighbours &= state.active_node_ids
-        return can_continue
-
-    SecAggPlusWorkflow.share_keys_stage = share_and_forget  # type: ignore[method-assign, assignment]
 
 
 def color_only_terminals() -> None:

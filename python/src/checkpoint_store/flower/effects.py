@@ -88,7 +88,7 @@ class Variables(MutableMapping[str, Any]):
                 self._changed.pop(name, None)
         self._cells |= cells
 
-    def everything(self) -> dict[str, Any]:
+    def _everything(self) -> dict[str, Any]:
         """Return all variables that can have state, also those that have not changed."""
         values = {name: self[name] for name in self._cells if name in self}
         for name, scope in _scopes(len(sys.modules)).items():
@@ -101,7 +101,7 @@ class Variables(MutableMapping[str, Any]):
 
     def fingerprints(self) -> Snapshot:
         """Return the names of the app's modules and classes, and the `fingerprint()` of each variable."""
-        return _scopes(len(sys.modules)), {name: fingerprint(value) for name, value in self.everything().items()}
+        return _scopes(len(sys.modules)), {name: fingerprint(value) for name, value in self._everything().items()}
 
     def note_changes(self, before: Snapshot) -> None:
         """Store from now on the variables that have changed since `before`, except those of newly imported modules."""

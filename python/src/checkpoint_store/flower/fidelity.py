@@ -13,7 +13,7 @@ log = logging.getLogger("flwr.checkpoint_store")
 # Each cause is followed by its remedy.
 NOT_KEPT = (
     "their models were not kept, so the app gets a later model in their place, and they are not evaluated again. "
-    "To keep more rounds in future, raise {option} and leave the disks half empty"
+    "A job frees them when it finishes. To keep more rounds until then, raise {option} and leave the disks half empty"
 )
 FAST = (
     "the replay is fast, so the app's evaluation is not run again. "

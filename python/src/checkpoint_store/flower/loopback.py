@@ -42,18 +42,16 @@ class Loopback:
         self._run_config = run_config
         self._folder = folder
         self.settings = {"replay": "faithful", "replay_budget_bytes": 1 << 30}
-        self.suspects: list[int] = []
         self.room_bytes = 1 << 40
         self._tokens = itertools.count(1)
         self._arrays: Files = {}
         self._lock = threading.Lock()
 
-    def run(self, server_app: Callable[[Grid, Context], None], failures: int = 0) -> None:
+    def run(self, server_app: Callable[[Grid, Context], None]) -> None:
         """Run `server_app` from the newest checkpoint, as a new server would."""
         start: Json = {
             "token": next(self._tokens),
-            "failures": failures,
-            "suspects": self.suspects,
+            "attempt": 0,
             "trainers": list(self.clients),
             "ready": list(self.clients),
         }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import importlib
 import importlib.metadata
+import itertools
 import json
 import os
 import re
@@ -26,7 +27,6 @@ from .channel import PROTOCOL, Channel
 from .cleanup import JobFiles
 from .client import Client, format_traceback
 from .loopback import self_check
-from .outliers import UnusualReplies
 from .packing import Files, Json
 from .recorder import RoundFailed, log
 from .server import Server
@@ -34,6 +34,10 @@ from .server import Server
 # The ClientApp runs at a lower priority, so that training does not delay the daemon's heartbeats on a host
 # with few cores.
 _CLIENT_NICENESS = 10
+# The log lists this many differences between the replies of a failed round.
+_MAX_DIFFERENCES = 20
+# The job's last error is short, and must have room for the first difference.
+_MAX_EXCEPTION_CHARS = 300
 
 
 def main() -> None:
@@ -195,12 +199,21 @@ def _is_installed(requirement: str) -> bool:
 
 def _failure(error: BaseException) -> Json:
     if isinstance(error, RoundFailed) and not error.is_app_fault:
-        return {"type": "interrupted", "reason": str(error), "suspects": []}
-    if isinstance(error, UnusualReplies):
-        return {"type": "interrupted", "reason": str(error), "suspects": error.node_ids}
+        return {"type": "interrupted", "reason": str(error)}
     if isinstance(error, StoreError):
         return {"type": "failed", "reason": str(error), "details": ""}
     return {"type": "failed", "reason": f"{type(error).__name__}: {error}", "details": format_traceback(error)}
+
+
+def _server_failure(error: BaseException, server: Server) -> Json:
+    failure = _failure(error) | {"is_final": server.is_failure_final}
+    differences = list(itertools.islice(server.differences(), _MAX_DIFFERENCES))
+    # The runtime's own errors name the machine already.
+    if differences and not isinstance(error, StoreError):
+        exception = failure["reason"][:_MAX_EXCEPTION_CHARS].rstrip(".")
+        failure["reason"] = f"{exception}. The replies differ in {differences[0]}"
+        failure["details"] += "".join(f"\nThe replies also differ in {line}" for line in differences[1:])
+    return failure
 
 
 def _serve_client(channel: Channel, client: Client, job_files: JobFiles) -> None:
@@ -232,10 +245,14 @@ def _run_server(channel: Channel, app: ServerApp, job: str, run_config: dict[str
 
     try:
         server = Server(job, run_config, *channel.receive(), send)
+    except Exception as error:
+        return _failure(error)
+
+    try:
         threading.Thread(target=forward, name="checkpoint-store replies", daemon=True).start()
         with closing(job_files.guard_server(server.run.run_id, server.is_resumed)) as guard:
             server.run_app(app)
-    except (Exception, SystemExit) as error:
+    except BaseException as error:
         if not isinstance(error, SystemExit) or error.code:
-            return _failure(error)
+            return _server_failure(error, server)
     return {"type": "finished"}

@@ -5,6 +5,7 @@
 _HOST_OFFSET = 1000
 _FIRST_TRAINER = 10_000_000_000
 _MAX_TRAINERS = 1 << 32
+_MAX_NAMES = 8
 
 
 def flower_id(node: int) -> int:
@@ -21,3 +22,9 @@ def name_of(node_id: int) -> str:
     """Return the name under which operators know Flower's node. A stock SuperLink has random ids of 64 bits."""
     number = node_id - _FIRST_TRAINER
     return f"trainer {number}" if 0 <= number < _MAX_TRAINERS else f"node {daemon_id(node_id)}"
+
+
+def names_of(node_ids: list[int]) -> str:
+    """Return a short list of the nodes' names."""
+    names = ", ".join(map(name_of, node_ids[:_MAX_NAMES]))
+    return names if len(node_ids) <= _MAX_NAMES else f"{names} and {len(node_ids) - _MAX_NAMES} more"

@@ -39,6 +39,8 @@ _INDEX_BYTES_PER_JSON_BYTE = 8
 # Enough for about 100,000 arrays.
 _MAX_REPLY_INDEX_BYTES = 16 << 20
 _MAX_NAME_CHARS = 1000
+# The daemons exchange requests of up to 32 MiB. Arrays travel apart from them.
+_MAX_MESSAGE_JSON_BYTES = 32_000_000
 _METADATA_KEY = "checkpoint_store"
 # An .npy file starts with a magic string, a version, and two bytes with the length of the rest of its header.
 _NPY_PREFIX_BYTES = 10
@@ -153,17 +155,12 @@ class Packer:
         """
         return {name: source for name, (source, _) in self._tensors.items()}
 
-    @property
-    def tensors(self) -> dict[str, Numbers]:
-        """Return the tensors of the next file, by name."""
-        return {name: tensor for name, (_, tensor) in self._tensors.items()}
-
     def take_file(self, about: Json = None) -> Stream:
         """Return the tensors added since the last call as a safetensors file, with `about` as metadata.
 
         The file refers to the tensors instead of copying them. Values packed later may still refer to them too.
         """
-        tensors = self.tensors
+        tensors = {name: tensor for name, (_, tensor) in self._tensors.items()}
         self._tensors = {}
         metadata = None if about is None else {_METADATA_KEY: json.dumps(about, separators=(",", ":"))}
         return save(tensors, metadata)
@@ -277,6 +274,14 @@ class Unpacker:
         if kind not in ("raw", "npy") or order not in ("C", "F"):
             raise ValueError("a reference to a tensor is malformed")
         return _Data(self._tensors.pop(name) if self._is_reply else self._tensors[name], kind, order)
+
+
+def why_too_large(header: str) -> str | None:
+    """Return why the daemon cannot carry a message with `header`, or None if it can."""
+    # The daemon quotes the header once more.
+    if len(json.dumps(header)) <= _MAX_MESSAGE_JSON_BYTES:
+        return None
+    return f"its metrics and configs exceed {_MAX_MESSAGE_JSON_BYTES // 10**6} MB as JSON; send them as arrays"
 
 
 def join(prefix: str, key: object) -> str:

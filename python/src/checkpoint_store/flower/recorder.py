@@ -29,19 +29,15 @@ from flwr.common import Parameters
 from flwr.server.strategy import Strategy as LegacyStrategy
 
 from ..errors import Refused, StoreError
-from . import effects, fidelity, metrics, privacy
+from . import effects, fidelity, metrics
 from .calls import Call, Fit, checksum_of, copy_of, sort_replies
 from .checkpoints import FORMAT, OPTIMIZER, RUN, STATE, Checkpoints, Key, Storage
-from .damage import tensors_of
 from .fidelity import Fidelity
 from .fidelity import log as log
-from .nodes import name_of
-from .outliers import Aggregator
-from .packing import MODEL, Files, Json, Numbers
+from .packing import MODEL, Files, Json
 from .replay import Options, Replay
 from .replies import SortedClients, describe_replies, replay_workflow, stand_ins
 from .state import OPTIMIZER_ATTRIBUTES, Generators, StatePacker, Tracker, is_app_code, pack_error
-from .undo import Undo
 
 _T = TypeVar("_T")
 
@@ -77,10 +73,9 @@ class RoundFailed(StoreError):
     `is_app_fault` is false if the clients were only unreachable.
     """
 
-    def __init__(self, reason: str, is_app_fault: bool, clients: int) -> None:
+    def __init__(self, reason: str, is_app_fault: bool) -> None:
         super().__init__(reason)
         self.is_app_fault = is_app_fault
-        self.clients = clients
 
 
 class Recorder:
@@ -94,9 +89,6 @@ class Recorder:
         self.job = job
         self.notes: Json = {}
         self.ignore: set[str] = set()
-        # The number of failed attempts at the next round. It is part of the sampling seed, so that each
-        # attempt samples different clients.
-        self.failures = 0
         # The `LegacyContext` of a legacy workflow, if the caller has set it. Replayed results are written to it.
         self.workflow: Any = None
         # For each client that failed in this round, by node id: the reason, and whether the app was at fault.
@@ -105,11 +97,10 @@ class Recorder:
         # Receives the job's round, the method and the result of each call. Replayed calls count too, because the
         # previous server may have died before it stored their metrics.
         self.on_result: Callable[[int, str, Any], None] = lambda *_: None
-        # Receives the arrays that a custom loop restores or saves. If it raises, they are not stored.
-        self.check_model: Callable[[dict[str, Numbers]], None] = lambda _: None
+        # Called before each checkpoint is written. If it raises, nothing is stored.
+        self.before_checkpoint: Callable[[], None] = lambda: None
         self._options = options
-        self.aggregator = Aggregator(self._run, self.on_left_out)
-        self._checkpoints = Checkpoints(storage, options.budget_bytes)
+        self.checkpoints = Checkpoints(storage, options.budget_bytes)
         self._context: Context | None = None
         self._variables = effects.Variables()
         self._shared = Tracker(self._warn)
@@ -140,7 +131,7 @@ class Recorder:
             self._stop_watching_appends = effects.on_repeated_appends(self._report_append, lambda: bool(self._fits))
             self._replay = Replay(
                 run,
-                self._checkpoints,
+                self.checkpoints,
                 options,
                 self._fidelity,
                 self._shared,
@@ -151,7 +142,12 @@ class Recorder:
     @property
     def stored_round(self) -> int:
         """The round of the newest checkpoint, or 0."""
-        return self._checkpoints.round
+        return self.checkpoints.round
+
+    @property
+    def round(self) -> int:
+        """The round that is running, or 0 before the first. In a custom loop, the one after its last `save()`."""
+        return self.stored_round + 1 if self._is_manual else self._round
 
     @property
     def is_recording(self) -> bool:
@@ -185,12 +181,6 @@ class Recorder:
             if caller.f_code.co_name in effects.GRID_METHODS and is_app_code(caller.f_code.co_filename):
                 self._foresee(fidelity.READS_MESSAGES.format(place=effects.place_of(caller.f_code)))
 
-    def on_left_out(self, node_id: int, reason: str) -> None:
-        """Call this for each reply that is kept from the app."""
-        server_round = self._round or self.stored_round + 1
-        log.warning("Round %s continues without the reply of %s: %s", server_round, name_of(node_id), reason)
-        self.errors.setdefault(node_id, (f"{name_of(node_id)}: {reason}", True))
-
     def on_node_ids(self, node_ids: list[int]) -> list[int]:
         """Return what `Grid.get_node_ids()` should return if `node_ids` are available.
 
@@ -205,7 +195,7 @@ class Recorder:
         # The last answer of a round counts, because the app may be waiting for nodes.
         if self._last_node_ids != (key, node_ids):
             self._last_node_ids = key, list(node_ids)
-            self._checkpoints.add(key, result=node_ids)
+            self.checkpoints.add(key, result=node_ids)
         return node_ids
 
     def wrap(self, strategy: Any, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -251,11 +241,10 @@ class Recorder:
         if self._replay is not None:
             if "fits" in self._replay.run:
                 raise self._other_job("it was not written by save()")
-            about, unpacker = self._checkpoints.read(self.stored_round)
+            about, unpacker = self.checkpoints.read(self.stored_round)
             value = unpacker.unpack(about["value"], value)
             self._resume(self._replay)
             self._stop_watching_appends()
-        self.check_model(tensors_of(value))
         return self.stored_round, value
 
     def save(self, server_round: int, value: Any) -> None:
@@ -272,9 +261,8 @@ class Recorder:
                 f"save({server_round}, ...): the value contains {error}; "
                 "implement state_dict() and load_state_dict() on it"
             ) from None
-        self.check_model(packer.tensors)
         # Such a loop is not replayed, so it needs no earlier rounds.
-        self._checkpoints.budget_bytes = 0
+        self.checkpoints.budget_bytes = 0
         self._store(server_round, {}, {MODEL: packer.take_file(), STATE: packer.take_file({"value": packed})})
 
     # The intercepted methods.
@@ -333,7 +321,7 @@ class Recorder:
         if not fit.index and isinstance(model, ArrayRecord):
             self._check_origin(model)
         if self._replay is None:
-            self._checkpoints.add(key, checksum=checksum_of(model))
+            self.checkpoints.add(key, checksum=checksum_of(model))
             self._unstored[repr(key)] = copy_of(model)
         else:
             self._replay.correct_initial_model(fit, key, model)
@@ -357,7 +345,7 @@ class Recorder:
             self.errors.clear()
             fit.model = copy_of(model)
             messages = self._sample(fit, call, caller, "train", checksum=checksum_of(model))
-            fit.awaited = fit.sampled = len(messages)
+            fit.awaited = len(messages)
             return messages
         last_round = self._replay.run["fits"][fit.index]["round"]
         if fit.round > last_round or self._round > self.stored_round:
@@ -404,7 +392,7 @@ class Recorder:
             place = effects.wrapper_of(call.get(3, "grid")) if len(call.args) + len(call.kwargs) > 3 else None
         if place:
             self._foresee(fidelity.READS_MESSAGES.format(place=place))
-        with _seeded(repr((self._sampling_seed, self._round, phase, self.failures if phase == "train" else 0))):
+        with _seeded(repr((self._sampling_seed, self._round, phase))):
             return list(self._record(fit, f"configure_{phase}", call, **details) or ())
 
     def _aggregate_train(self, fit: Fit, call: Call) -> Any:
@@ -423,15 +411,12 @@ class Recorder:
             for reply in filter(lambda reply: reply.has_error(), replies):
                 self.errors.setdefault(reply.metadata.src_node_id, (reply.error.reason, True))
         if fit.awaited and not any(fit.is_legacy or reply.has_content() for reply in replies):
-            raise self._round_failed(fit)
+            raise self._round_failed()
         fit.awaited = 0
         key = fit.key("aggregate_train")
         aggregate = self._record(fit, "aggregate_train", call, replies=replies)
         if aggregate[0] is None and self.errors:
-            failure = self._round_failed(fit, "too few results for its strategy")
-            if privacy.wrapper_of(fit):
-                raise failure
-            log.warning("The model stays the same, because %s", failure)
+            log.warning("The model stays the same, because %s", self._round_failed("too few results for its strategy"))
         model = aggregate[0] or fit.model
         fit.model = None
         # Rounds that no strategy has configured are not counted, and so never stored.
@@ -542,12 +527,12 @@ class Recorder:
         # Fail if the previous round sent messages but was never aggregated. Flower's secure aggregation
         # (SecAgg+) silently skips the aggregation if too many clients fail.
         if fit and fit.is_legacy and fit.awaited and self.errors:
-            raise self._round_failed(fit)
+            raise self._round_failed()
 
-    def _round_failed(self, fit: Fit, what: str = "no result from its clients") -> RoundFailed:
+    def _round_failed(self, what: str = "no result from its clients") -> RoundFailed:
         errors = sorted(self.errors.items(), key=lambda entry: (not entry[1][1], entry[0]))
         reason, is_app_fault = errors[0][1] if errors else ("none has replied in time", True)
-        return RoundFailed(f"round {self._round} has {what}: {reason}", is_app_fault, fit.sampled)
+        return RoundFailed(f"round {self._round} has {what}: {reason}", is_app_fault)
 
     def _other_job(self, reason: str) -> OtherJob:
         hint = ". The cause may be that the replay is not faithful, as the warnings above explain" * (
@@ -578,14 +563,10 @@ class Recorder:
         )
         try:
             with self._watching(fit, key, call.name) as files:
-                if replies is None:
-                    result = self._run(call)
-                else:
-                    result, used = self.aggregator.aggregate(fit, call, replies, lambda: self._save_state(fit))
-                    described = described and [described[at] for at in used]
+                result = self._run(call)
         except Exception as error:
             # The exception reaches a checkpoint only if the app catches it and continues, as after an early stop.
-            self._checkpoints.add(key, raised=pack_error(error), **details)
+            self.checkpoints.add(key, raised=pack_error(error), **details)
             raise
         if files and name == "aggregate_evaluate" and described is not None:
             # These replies are small, so a replay can run the call again, and it writes its files on the new host.
@@ -597,20 +578,14 @@ class Recorder:
         stored = None if name.startswith("configure") else list(result[1:]) if name == "aggregate_train" else result
         self.on_result(fit.job_round, fit.reported_as(name), stored)
         if report := metrics.report(fit.job_round, fit.reported_as(name), stored):
-            self._checkpoints.add_metrics(report)
+            self.checkpoints.add_report(report)
         try:
-            self._checkpoints.add(key, result=stored, **details)
+            self.checkpoints.add(key, result=stored, **details)
         except TypeError:
-            self._checkpoints.add(key, is_unstorable=True)
+            self.checkpoints.add(key, is_unstorable=True)
             if name != "evaluate":
                 self._foresee(fidelity.UNSTORABLE.format(method=call.name, name="its result"))
         return result
-
-    def _save_state(self, fit: Fit) -> Undo:
-        undo = Undo()
-        undo.add([fit.strategy(), self._context and self._context.state])
-        undo.add_variables(self._variables)
-        return undo
 
     @contextmanager
     def _watching(self, fit: Fit, key: Key, method: str) -> Iterator[list[str]]:
@@ -666,14 +641,14 @@ class Recorder:
         if any(about.values()):
             files[OPTIMIZER] = packer.take_file(about)
         if self._last_trained <= trackers.keys():
-            self._checkpoints.supersede_optimizer()
+            self.checkpoints.supersede_optimizer()
         self._last_trained = set(trackers)
         for fit in trained:
             fit.checkpoint = self._round
         self._unstored = {}
         fits = [{"name": fit.name, "round": fit.round, "flags": fit.pack_flags()} for fit in self._fits]
         if dropped := self._store(self._round, {"fits": fits, "last": key, "origin": self._origin}, files):
-            room = self._checkpoints.room_bytes
+            room = self.checkpoints.room_bytes
             is_full = room is not None and room < self._options.budget_bytes
             limit = "the disks have too little free space" if is_full else f"{self._options.budget_name} is too small"
             if limit not in self._warned and self._options.budget_bytes:
@@ -685,6 +660,7 @@ class Recorder:
                 )
 
     def _store(self, server_round: int, run: dict[str, Json], files: Files) -> list[int]:
+        self.before_checkpoint()
         run |= {
             "foreseen": self._fidelity.foreseen,
             "generators": self._generators.describe() if self._generators else [],
@@ -692,10 +668,9 @@ class Recorder:
         # A fit that may train again cannot resume without its last round. An app often uses the result of a finished
         # one.
         needed = {fit.checkpoint for fit in self._fits if not fit.has_ended and fit.strategy() is not None}
-        dropped = self._checkpoints.write(
+        dropped = self.checkpoints.write(
             server_round, lambda: {"notes": self.notes, **run}, files, needed, {fit.checkpoint for fit in self._fits}
         )
-        self.failures = 0
         self._stop_watching_appends()
         return dropped
 

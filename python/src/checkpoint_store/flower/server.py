@@ -10,7 +10,7 @@ import secrets
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -18,14 +18,14 @@ from flwr.app import Context, Error, Message, RecordDict
 from flwr.serverapp import Grid
 
 from ..errors import StoreError
-from . import compat, metrics, recorder, secagg
+from . import compat, metrics, recorder
+from .attendance import Step, is_undisturbed
 from .channel import Port
 from .checkpoints import Storage
-from .forms import escape
+from .forms import escape, form_of
 from .nodes import daemon_id, flower_id, name_of
-from .outliers import Suspects
-from .packing import MODEL, Files, Json, Packer, Unpacker
-from .recorder import METHODS, Recorder, RoundFailed, log
+from .packing import MODEL, Files, Json, Packer, Unpacker, why_too_large
+from .recorder import METHODS, Recorder, log
 from .replay import Options
 from .spool import Collector
 from .state import STRATEGIES, is_app_code
@@ -42,6 +42,10 @@ _OWN_LOOP = (
 )
 
 
+class Undeliverable(StoreError):
+    """The runtime cannot pass on a message or a reply. The job fails, because its result would lack that site."""
+
+
 @dataclass
 class _Pending:
     """A message whose reply has not been pulled."""
@@ -51,6 +55,7 @@ class _Pending:
     group_id: str
     ttl_s: float
     expires_at: float
+    step: Step
     reply: tuple[Json, Files] | None = None
 
 
@@ -64,6 +69,7 @@ class Server(Grid):
         self._run_config = run_config
         self._send = send
         self._token = start["token"]
+        self._attempt = start["attempt"]
         self._session = secrets.randbits(48)
         self._changed = threading.Condition()
         self._sending = threading.Lock()
@@ -73,11 +79,15 @@ class Server(Grid):
         # The daemon's answer to the last `save`, `load` or `list_rounds`.
         self._answer: tuple[Json, Files] | None = None
         self._has_warned = False
+        # The steps of the latest round that has sent messages, by kind.
+        self._steps: dict[str, Step] = {}
+        # The steps that have changed since they were reported, by round and kind.
+        self._unreported: dict[tuple[int, str], Step] = {}
+        self._undeliverable: Undeliverable | None = None
         self._collector = Collector()
         options = Options(start["settings"]["replay_budget_bytes"], start["settings"]["replay"] == "fast")
         self._recorder = Recorder(job, Storage(start["stored"], files, self._load, self._write), options)
-        self._suspects = Suspects(start["suspects"], self._recorder.on_left_out)
-        self._recorder.check_model = self._suspects.check
+        self._recorder.before_checkpoint = self._conclude_steps
         # Metadata that is stored with every checkpoint. `partitions` has the node id that trains on each data
         # partition. `versions` names the `Context.state` of each client.
         self._notes = self._recorder.notes = self._recorder.notes or {
@@ -86,10 +96,10 @@ class Server(Grid):
             "partitions": [flower_id(node) for node in start["trainers"]],
         }
         self._versions = VersionIndex(self._notes["versions"])
-        self._recorder.failures = start["failures"]
         self._recorder.on_result = self._report
         self._run = compat.make_run(int(self._notes["run_id"]))
         self._ready: list[int] = []
+        self._offline: set[int] = set()
         self.is_resumed = bool(self._recorder.stored_round)
         if self.is_resumed:
             log.info("Job %s resumes after round %s", job, self._recorder.stored_round)
@@ -106,24 +116,35 @@ class Server(Grid):
         compat.set_identity(context.run_id, context.node_id)
         self._recorder.track(context)
         recorder.active = self._recorder
+
+        # The previous server may have died before these reached the job's history.
+        for report in self._recorder.checkpoints.reports():
+            if "step" in report:
+                self._send({"type": "attendance", **report}, {})
+
         try:
             app(self, context)
             self._recorder.close()
-        except RoundFailed as error:
-            if error.clients >= len(self._ready):
-                raise
-            # Add the attempt's number to the error, so that the daemon does not count it as a repeat of the
-            # same failure. The next attempt samples other clients and may succeed.
-            raise RoundFailed(
-                f"{error} (sample {self._recorder.failures + 1})", error.is_app_fault, error.clients
-            ) from None
-        except compat.APP_ERRORS as error:
-            if not isinstance(error, StoreError):
-                self._suspects.blame(error)
-            raise
         finally:
             self._recorder.abandon()
             recorder.active = None
+            self._conclude_steps()
+
+    @property
+    def is_failure_final(self) -> bool:
+        """Whether an exception of the app fails the job, instead of restarting the app.
+
+        A restart could sample other clients, and so get past replies that the app has refused. It is safe if the app
+        has seen no replies, and needed if the loss of a machine may be the cause.
+        """
+        with self._changed:
+            return self._undeliverable is not None or is_undisturbed(self._steps.values())
+
+    def differences(self) -> Iterator[str]:
+        """Yield a line for each way in which the replies of the latest round differ."""
+        for step in reversed(list(self._steps.values())):
+            for difference in step.differences():
+                yield f"round {step.round} ({step.kind}): {difference}"
 
     def receive(self, message: Json, files: Files) -> None:
         """Record a message from the daemon: a new node list, the answer to a request, or a client's reply.
@@ -196,11 +217,13 @@ class Server(Grid):
                 if pending.reply or pending.expires_at <= now
             }
         self._cancel({key: pending for key, pending in due.items() if pending.reply is None})
-        return [self._reply(key, pending) for key, pending in sorted(due.items(), key=lambda entry: entry[1].node_id)]
+
+        replies = [self._reply(key, due[key]) for key in sorted(due, key=lambda key: due[key].node_id)]
+        if self._undeliverable is not None:
+            raise self._undeliverable
+        return replies
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
-        # SecAgg+ passes a list. Other iterables may be read only once.
-        instructions = secagg.instructions_in(messages) if isinstance(messages, list) else {}
         ids = self.push_messages(messages)
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         with self._changed:
@@ -211,13 +234,33 @@ class Server(Grid):
         with self._changed:
             late = {key: self._pending.pop(key) for key in ids if key in self._pending}
         self._cancel(late)
-        if not instructions:
-            return self._suspects.screen(replies)
+        if not self._recorder.is_recording:
+            self._conclude_steps()
+        return replies
 
-        dropouts = secagg.find_dropouts(instructions, replies)
-        for node_id, reason in dropouts.items():
-            self._recorder.on_left_out(node_id, reason)
-        return [reply for reply in replies if reply.metadata.src_node_id not in dropouts]
+    def _step_of(self, message_type: str) -> Step:
+        """Return the step to which a new message belongs."""
+        category = message_type.partition(".")[0]
+        kind = category if category in ("train", "evaluate") else "query"
+        server_round = self._recorder.round
+        if any(step.round != server_round for step in self._steps.values()):
+            self._steps = {}
+        return self._steps.setdefault(kind, Step(server_round, kind, self._offline))
+
+    def _conclude_steps(self) -> None:
+        """Report who has answered, to the daemon and in the next checkpoint.
+
+        Raises an earlier `Undeliverable` again, because the app may have caught it, as Flower's legacy server does.
+        """
+        with self._changed:
+            reports = [step.report() for step in self._unreported.values()]
+            self._unreported = {}
+        for report in reports:
+            self._recorder.checkpoints.add_report(report)
+            self._send({"type": "attendance", **report}, {})
+
+        if self._undeliverable is not None:
+            raise self._undeliverable
 
     def _register(self, message: Message, content: Json) -> Json:
         metadata = message.metadata
@@ -234,8 +277,11 @@ class Server(Grid):
             # oldest first.
             while self._pending and (oldest := next(iter(self._pending.items())))[1].expires_at + oldest[1].ttl_s < now:
                 del self._pending[oldest[0]]
+            step = self._step_of(metadata.message_type)
+            step.ask(node_id)
+            self._unreported[step.round, step.kind] = step
             self._pending[str(key)] = _Pending(
-                node_id, metadata.message_type, metadata.group_id, metadata.ttl, now + metadata.ttl
+                node_id, metadata.message_type, metadata.group_id, metadata.ttl, now + metadata.ttl, step
             )
             versions = self._versions.of(node_id)
             partitions = self._notes["partitions"]
@@ -250,6 +296,7 @@ class Server(Grid):
             "node_id": node_id,
             "run_id": self._run.run_id,
             "token": self._token,
+            "attempt": self._attempt,
             "round": self._recorder.stored_round,
             "session": self._session,
             "versions": versions,
@@ -258,8 +305,11 @@ class Server(Grid):
             "run_config": self._run_config,
             "node_config": defaults,
         }
-        node = daemon_id(node_id)
-        return {"id": key, "node": node, "trains": trains, "header": json.dumps(header, separators=(",", ":"))}
+        text = json.dumps(header, separators=(",", ":"))
+        if problem := why_too_large(text):
+            self._undeliverable = Undeliverable(f"the message to {name_of(node_id)} cannot be sent: {problem}")
+            raise self._undeliverable
+        return {"id": key, "node": daemon_id(node_id), "trains": trains, "header": text}
 
     def _cancel(self, late: dict[str, _Pending]) -> None:
         if late:
@@ -268,30 +318,47 @@ class Server(Grid):
 
     def _reply(self, key: str, pending: _Pending) -> Message:
         body = self._body(int(key), pending)
-        if isinstance(body, Error):
-            # Only the daemon can say so. A client that claimed it could have a round repeated without end.
-            is_unavailable = (
-                body.code == compat.NODE_UNAVAILABLE and pending.reply and pending.reply[0]["type"] == "no_reply"
-            )
-            self._recorder.errors[pending.node_id] = f"{name_of(pending.node_id)}: {body.reason}", not is_unavailable
+        self._note_reply(pending, body)
         route = pending.node_id, compat.SERVER_NODE_ID
         return compat.make_message(
             body, self._run.run_id, route, (f"{key}-reply", key), pending.kind, pending.group_id, pending.ttl_s
         )
 
+    def _note_reply(self, pending: _Pending, body: RecordDict | Error) -> None:
+        step = pending.step
+        node_id = pending.node_id
+        # Only the daemon can say so. A client that claimed it could have a round repeated without end.
+        is_unreachable = pending.reply is not None and pending.reply[0].get("cause") == "unreachable"
+        form = form_of(body) if isinstance(body, RecordDict) else {}
+
+        with self._changed:
+            self._unreported[step.round, step.kind] = step
+            if isinstance(body, RecordDict):
+                step.answer(node_id, form)
+                return
+            self._recorder.errors[node_id] = f"{name_of(node_id)}: {body.reason}", not is_unreachable
+            if is_unreachable:
+                step.lose(node_id)
+            elif pending.reply is not None:
+                step.fail(node_id, str(body.reason))
+
     def _body(self, message_id: int, pending: _Pending) -> RecordDict | Error:
         if pending.reply is None:
             return Error(compat.MESSAGE_UNAVAILABLE, "no reply within the message's time to live")
+
         message, files = pending.reply
-        if message["type"] == "no_reply":
-            return Error(
-                compat.CLIENT_APP_RAISED_EXCEPTION if message["is_crash"] else compat.NODE_UNAVAILABLE,
-                message["reason"],
-            )
-        # Turn any parsing failure into an error reply, so that a malformed reply from an untrusted client
-        # cannot stop the server.
+        match message.get("cause"):
+            case "unreachable":
+                return Error(compat.NODE_UNAVAILABLE, message["reason"])
+            case "crash":
+                return Error(compat.CLIENT_APP_RAISED_EXCEPTION, message["reason"])
+            case "unusable":
+                return self._refuse(pending.node_id, message["reason"])
+
         try:
             header = json.loads(message["header"])
+            if "unusable" in header:
+                return self._refuse(pending.node_id, str(header["unusable"]))
             if "version" in header:
                 self._follow_state(pending.node_id, message_id, header)
             if "error" in header:
@@ -299,14 +366,14 @@ class Server(Grid):
             unpacker = Unpacker(*files.values(), is_lazy=True, reply_bytes=len(message["header"]))
             content = unpacker.unpack(header["content"])
         except Exception as error:
-            problem = escape(f"{type(error).__name__}: {error}")
-        else:
-            if isinstance(content, RecordDict):
-                return content
-            problem = "it has no records"
+            return self._refuse(pending.node_id, f"it is malformed ({type(error).__name__}: {error})")
+        return content if isinstance(content, RecordDict) else self._refuse(pending.node_id, "it has no records")
 
-        log.warning("The reply of %s is malformed, and counts as an error: %s", name_of(pending.node_id), problem)
-        return Error(compat.CLIENT_APP_RAISED_EXCEPTION, "its reply is malformed")
+    def _refuse(self, node_id: int, problem: str) -> Error:
+        """Fail the job because of a reply, once the other replies have been recorded."""
+        reason = escape(f"the reply of {name_of(node_id)} cannot be used: {problem}")
+        self._undeliverable = self._undeliverable or Undeliverable(reason)
+        return Error(compat.CLIENT_APP_RAISED_EXCEPTION, reason)
 
     def _follow_state(self, node_id: int, message_id: int, reply: Json) -> None:
         with self._changed:
@@ -333,7 +400,6 @@ class Server(Grid):
         """
         partitions = self._notes["partitions"]
         trainers = set(map(flower_id, message["trainers"]))
-        self._recorder.aggregator.node_count = len(trainers)
         ready = list(map(flower_id, message["ready"]))
         for node_id in ready:
             if node_id not in partitions:
@@ -348,10 +414,11 @@ class Server(Grid):
                     len(partitions),
                 )
         self._ready = ready
+        self._offline = trainers.difference(ready)
 
     def _report(self, server_round: int, method: str, result: Any) -> None:
         if method.startswith("aggregate"):
-            self._suspects.acquit()
+            self._conclude_steps()
         if report := metrics.report(server_round, method, result):
             self._send({"type": "metrics", **report}, {})
 
@@ -401,4 +468,3 @@ def _intercept_strategies() -> None:
     for base in STRATEGIES:
         cast(Any, base).__getattribute__ = lookup
     compat.on_new_workflow(remember)
-    compat.allow_early_dropouts()

@@ -22,6 +22,7 @@ FAULTS = {
     "crash": "the process of partition 0 is killed in its second training, once",
     "hang": "partition 0 hangs in its second training, once; the ServerApp has a timeout",
     "server": "the ServerApp raises in its second round",
+    "start": "the ServerApp raises before its first round",
 }
 
 

@@ -42,7 +42,7 @@ def outcome(result: strategy.Result) -> Outcome:
 
 def message_api(grid: Grid, context: Context) -> Outcome:
     def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord:
-        if context.run_config["fault"] == "server" and server_round == 2:
+        if (context.run_config["fault"], server_round) in (("start", 0), ("server", 2)):
             raise KeyError("accuracy")
         return MetricRecord({"sum": float(arrays["0"].numpy().sum())})
 
