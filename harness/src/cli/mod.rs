@@ -115,7 +115,7 @@ pub enum Command {
     ///
     /// Starts the system on three nodes, and tests each guarantee in its store.toml with crashes, slow links,
     /// partitions and power cuts. Without root it only kills processes, and lists what it could not test.
-    /// Exits with code 1 if a check fails. See `harness docs add-a-system`.
+    /// Exits with code 1 if a check fails or could not be made. See `harness docs add-a-system`.
     Check {
         /// The folder with the adapter and its store.toml, or one of etcd, nats, valkey, garage, pysyncobj and daemon.
         #[arg(value_name = "DIR|NAME")]

@@ -46,11 +46,12 @@ pub(super) fn run(source: &Path) -> anyhow::Result<Exit> {
     })?;
     if exit == Exit::Failed {
         print(log_tails(&scratch.dir).as_bytes())?;
-    } else if untested > 0 {
+    } else if exit == Exit::Success && untested > 0 {
         print(
             format!("\nThe check is incomplete: it could not test {untested} of the promised properties.\n")
                 .as_bytes(),
         )?;
+        return Ok(Exit::Failed);
     }
     Ok(exit)
 }

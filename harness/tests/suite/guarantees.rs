@@ -129,7 +129,7 @@ fn without_root_the_check_says_what_it_could_not_test() {
     let mut command = Command::new(dir.path().join("harness"));
     let (code, text) = outcome(command.args(["check", "."]).current_dir(&dir).uid(NOBODY).gid(NOBODY));
     let untested = text.lines().filter(|line| line.starts_with("UNTESTED") && line.ends_with("need root)"));
-    assert!(code == 0 && untested.count() == 6 && text.contains("could not test 6 of"), "{text}");
+    assert!(code == 1 && untested.count() == 6 && text.contains("could not test 6 of"), "{text}");
 }
 
 /// Returns the number of loop devices whose image is below `dir`.
