@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 
 use blake3::{Hash, Hasher};
 
-use super::source::is_log;
 use super::tar;
 
 /// The BLAKE3 hash of each regular file of a folder, by its path from the top of the folder.
@@ -35,15 +34,5 @@ impl Checksums {
     pub(crate) fn includes(&self, other: &Path, relative: &Path) -> bool {
         let Some(own) = self.0.get(relative) else { return false };
         File::open(other.join(relative)).and_then(hash).is_ok_and(|found| found == *own)
-    }
-
-    /// Returns a hash of what a trainer resumes from: the files other than logs, or the logs if there are no others.
-    pub(crate) fn state(&self) -> Hash {
-        let has_only_logs = self.0.keys().all(|path| is_log(path));
-        let mut hasher = Hasher::new();
-        for (path, content) in self.0.iter().filter(|(path, _)| has_only_logs || !is_log(path)) {
-            hasher.update(path.as_os_str().as_encoded_bytes()).update(content.as_bytes());
-        }
-        hasher.finalize()
     }
 }

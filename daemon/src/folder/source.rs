@@ -60,7 +60,7 @@ enum Check {
     Checksum(String),
 }
 
-pub(super) fn is_log(relative: &Path) -> bool {
+fn is_log(relative: &Path) -> bool {
     static PATTERNS: LazyLock<Vec<Pattern>> =
         LazyLock::new(|| LOGS.split(' ').flat_map(str::parse).collect());
     PATTERNS.iter().any(|log| log.matches(relative))

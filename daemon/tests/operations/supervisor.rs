@@ -147,16 +147,17 @@ fn no_host_starts_from_nothing_after_all_stores_were_wiped() {
 }
 
 #[test]
-fn only_a_checkpoint_with_new_content_resets_the_count_of_failures() {
-    // The step that the command saves in its start number `n`, and the number of starts until `run` gives up.
-    for (step, starts) in [("7", 3), ("n % 2", 4), ("n >= 3", 5), ("n < 4 ? n : 4", 6)] {
+fn a_failure_is_forgotten_only_after_its_window_and_a_new_round() {
+    let save = "date +%N > ckpt/saved-at; checkpoint-store put ckpt";
+    let short_window = "--failure-window 0.5";
+
+    for (options, work, code, starts) in
+        [("", save, 1, 3), (short_window, "true", 1, 3), (short_window, save, 0, 5)]
+    {
         let hosts = single();
-        let script = format!(
-            "echo >> ckpt/train.log; n=$(wc -l < ckpt/train.log)
-            echo $(({step})) > ckpt/step; checkpoint-store put ckpt; exit 1"
-        );
-        assert_eq!(start(&hosts, 1, "", &script).wait().code(), Some(1));
-        assert_eq!(hosts.read(1, "ckpt/train.log").len(), starts, "{step}");
+        let script = format!("echo >> starts; {work}; [ $(wc -l < starts) = 5 ]");
+        assert_eq!(start(&hosts, 1, options, &script).wait().code(), Some(code), "{options} {work}");
+        assert_eq!(hosts.read(1, "starts").len(), starts, "{options} {work}");
     }
 }
 

@@ -1,29 +1,26 @@
-//! Counts the failures of the command since it last made progress. This module does no I/O.
+//! Counts the recent failures of the command, like the start limit of systemd. This module does no I/O.
 
-use std::collections::VecDeque;
+use std::time::Duration;
 
-use blake3::Hash;
+use tokio::time::Instant;
 
-/// How many states are remembered, so that a command that alternates between a few makes no progress either.
-const REMEMBERED_STATES: usize = 64;
-
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Failures {
-    count: u32,
-    /// The states at the latest failures, newest first.
-    states: VecDeque<Hash>,
+    window: Duration,
+    /// The time of each failure, and the job's newest round at that time.
+    counted: Vec<(Instant, Option<u64>)>,
 }
 
 impl Failures {
-    /// Records a failure after which the newest checkpoint has this [`state`](crate::folder::Checksums::state), if it
-    /// can be read. Returns how many failures there have been without a new state between them.
-    pub(super) fn record(&mut self, state: Option<Hash>) -> u32 {
-        if let Some(new) = state.filter(|state| !self.states.contains(state)) {
-            self.count = 0;
-            self.states.push_front(new);
-            self.states.truncate(REMEMBERED_STATES);
-        }
-        self.count += 1;
-        self.count
+    pub(super) fn new(window: Duration) -> Self {
+        Self { window, counted: Vec::new() }
+    }
+
+    /// Records a failure at which the job's newest round is `round`, and returns how many failures count now.
+    pub(super) fn record(&mut self, round: Option<u64>, now: Instant) -> usize {
+        // Time alone must not excuse a failure, or a command that hangs for hours would start for ever.
+        self.counted.retain(|(failed_at, round_then)| now < *failed_at + self.window || *round_then == round);
+        self.counted.push((now, round));
+        self.counted.len()
     }
 }

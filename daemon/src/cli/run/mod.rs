@@ -99,11 +99,12 @@ pub(super) struct RunArgs {
     /// the election timeout, normally 2].
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     lease_timeout: Option<Duration>,
-    /// Give up after the command has failed or hung this many times in a row without a new checkpoint.
-    ///
-    /// A checkpoint is not new if only its times or its logs have changed.
+    /// Give up after the command has failed or hung this many times on this host (see --failure-window).
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     max_failures: u32,
+    /// Forget a failure after this long, if the job has stored a round since.
+    #[arg(long, value_name = "SECONDS", default_value = "3600", value_parser = seconds)]
+    failure_window: Duration,
     /// Keep this many of the newest folders in DIR.aside, and the largest.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     keep_aside: u32,
@@ -244,7 +245,7 @@ impl Runner {
     }
 
     async fn keep_running(&self, lock: &Lock, signals: &mut Signals) -> anyhow::Result<u8> {
-        let mut failures = Failures::default();
+        let mut failures = Failures::new(self.args.failure_window);
         loop {
             let (claim, token) = match unless_signalled(signals, self.acquire(lock)).await {
                 Err(signal) => return Ok(exit_code(signal)),
@@ -294,12 +295,12 @@ impl Runner {
         Ok(0)
     }
 
-    /// Fails if it is time to give up. A new round alone is no progress, because a command may save what it has
-    /// just loaded.
+    /// Fails if it is time to give up.
     async fn count_failure(&self, failures: &mut Failures, reason: &str) -> anyhow::Result<()> {
-        let count = failures.record(self.newest_checksums().await.ok().map(|files| files.state()));
-        if count >= self.args.max_failures {
-            bail!("giving up after {count} failures without a new checkpoint: {reason}");
+        let round = self.status().await.and_then(|status| status.round);
+        let count = failures.record(round, Instant::now());
+        if count >= self.args.max_failures as usize {
+            bail!("giving up after {count} failures (see --max-failures): {reason}");
         }
         Ok(())
     }

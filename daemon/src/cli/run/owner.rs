@@ -138,7 +138,7 @@ impl Runner {
         }
     }
 
-    pub(super) async fn newest_checksums(&self) -> anyhow::Result<Checksums> {
+    async fn newest_checksums(&self) -> anyhow::Result<Checksums> {
         let download = self.client.retrying(Duration::MAX).open(self.job(), None, None, true).await?;
         Ok(download.checksums().await?)
     }
