@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::os::fd::AsRawFd as _;
 
-use rustix::process::{Signal, kill_process};
+use rustix::process::{Signal, kill_process, test_kill_process};
 
 use crate::hosts::{Hosts, wait_for};
 use crate::supervisor::{PREEMPTIBLE, logs, start, take_pid};
@@ -79,6 +79,49 @@ fn run_waits_for_its_daemon_and_the_hangup_of_a_shutdown_spares_the_save() {
     hosts.ok(1, "touch go");
     assert_eq!(run.wait().code(), Some(143));
     hosts.exits(1, RESUME, 0, "last\n");
+}
+
+#[test]
+fn a_signal_to_every_process_reaches_the_trainer_once() {
+    // `run` passes signals on in order, so a second one would arrive before SIGUSR2.
+    const TRAINER: &str = r#"
+        trap 'echo >> signals; echo $$ > saving' TERM INT USR1
+        trap 'is_done=yes' USR2
+        echo $$ > pid
+        until [ "$is_done" ]; do sleep 0.05; done"#;
+
+    for (launch, signal, order) in [
+        ("exec sh trainer", Signal::TERM, "run keeper"),
+        ("exec sh trainer", Signal::USR1, "keeper run"),
+        ("exec sh trainer", Signal::INT, "daemon run keeper"),
+        ("sh trainer; true", Signal::TERM, "wrapper keeper run"),
+    ] {
+        let hosts = Hosts::single();
+        fs::write(hosts.dir(1).join("trainer"), TRAINER).unwrap();
+        let mut run = start(&hosts, 1, "", &format!("echo $PPID > keeper; echo $$ > wrapper; {launch}"));
+        let trainer = take_pid(&hosts, 1, "pid");
+        let keeper = take_pid(&hosts, 1, "keeper");
+        let wrapper = take_pid(&hosts, 1, "wrapper");
+
+        // The kernel would merge a second signal with one that the trainer has not handled yet.
+        kill_process(trainer, signal).unwrap();
+        take_pid(&hosts, 1, "saving");
+        for process in order.split(' ') {
+            match process {
+                "daemon" => hosts.daemons[&1].signal(signal),
+                "run" => run.signal(signal),
+                "keeper" => kill_process(keeper, signal).unwrap(),
+                _ => kill_process(wrapper, signal).unwrap(),
+            }
+        }
+
+        if wrapper != trainer {
+            wait_for("the wrapper to die", || test_kill_process(wrapper).err());
+        }
+        run.signal(Signal::USR2);
+        run.wait();
+        assert_eq!(hosts.read(1, "signals").len(), 1, "{order}");
+    }
 }
 
 #[test]

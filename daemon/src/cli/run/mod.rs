@@ -4,12 +4,14 @@
 //!   check     mistakes in the command       workdir    the folder: its lock, and restores
 //!   owner     whose folder it is            failures   when to give up
 //!   process   the command's processes       stopping   signals, the grace period, and what an exit means
+//!   relay     spares it a second signal
 //! ```
 
 mod check;
 mod failures;
 mod owner;
 mod process;
+mod relay;
 mod stopping;
 mod workdir;
 
@@ -31,7 +33,8 @@ pub(super) use self::check::is_executable;
 use self::failures::Failures;
 pub(super) use self::owner::restore_lineage;
 pub(super) use self::process::{KEEPER_COMMAND, keep};
-use self::process::{Process, Signals, kill_leftovers};
+use self::process::{Process, Report, Signals, kill_leftovers};
+use self::relay::Relay;
 use self::stopping::{Outcome, Stopping};
 pub(super) use self::workdir::belongs_to_dir;
 use self::workdir::{Lock, Workdir};
@@ -136,6 +139,14 @@ pub(super) async fn wait_for_markers(token: u64) {
     let Some(dir) = std::env::var_os(DIR_VARIABLE).map(PathBuf::from) else { return };
     while markers(token).iter().any(|marker| dir.join(marker).exists()) {
         sleep(MARKER_INTERVAL).await;
+    }
+}
+
+/// Waits until `deadline`, or for ever if there is none.
+async fn wait_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => std::future::pending().await,
     }
 }
 
@@ -523,26 +534,39 @@ impl Runner {
         signals: &mut Signals,
     ) -> anyhow::Result<Outcome> {
         let mut stopping = Stopping::new(self.args.grace, self.args.explicit_finish);
+        let mut relay = Relay::new(self.args.grace);
         let has_exited = Cell::new(false);
         let mut storing = pin!(self.store_on_request(token, &has_exited));
 
         loop {
-            let signal = tokio::select! {
+            tokio::select! {
                 biased;
-                signal = signals.next() => stopping.on_signal(signal, Instant::now()),
-                state = claim.next(), if stopping.has_lease() => stopping.on_lease(state, Instant::now()),
-                exit = process.next() => match exit {
-                    Some(status) => stopping.on_exit(status, Instant::now()),
-                    None => break,
-                },
-                () = sleep_until(stopping.deadline.unwrap_or_else(Instant::now)), if stopping.deadline.is_some() => {
+                signal = signals.next() => {
+                    let now = Instant::now();
+                    relay.request(stopping.on_signal(signal, now), now);
+                }
+                state = claim.next(), if stopping.has_lease() => {
+                    let now = Instant::now();
+                    relay.request(stopping.on_lease(state, now), now);
+                }
+                report = process.next() => {
+                    let now = Instant::now();
+                    match report {
+                        Some(Report::Exited(status)) => relay.request_for_leftovers(stopping.on_exit(status, now), now),
+                        Some(Report::Broadcast(signal)) => relay.on_broadcast(signal, now),
+                        None => break,
+                    }
+                }
+                () = wait_until(relay.due_at()) => {
+                    if let Some(signal) = relay.take_due() {
+                        process.signal(signal).await;
+                    }
+                }
+                () = wait_until(stopping.deadline) => {
                     log("killing the command's remaining processes (see --grace)");
                     break;
                 }
                 () = &mut storing => unreachable!("it runs until the command has exited"),
-            };
-            if let Some(signal) = signal {
-                process.signal(signal).await;
             }
         }
 

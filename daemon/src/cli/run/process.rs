@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   run -- signal numbers --> keeper --> command --> workers, in any process group or session
-//!       <-- exit status -----
+//!       <------ reports -----
 //! ```
 //!
 //! The *keeper* is this program again. It is a subreaper (see `prctl(2)`), so every process that the command
@@ -136,6 +136,31 @@ pub(super) async fn kill_leftovers(tag: &str) -> anyhow::Result<usize> {
     }
 }
 
+/// What the keeper tells `run`.
+pub(super) enum Report {
+    /// The command's main process has exited.
+    Exited(ExitStatus),
+    /// The keeper has got a signal, and so presumably has every process of the command.
+    Broadcast(Signal),
+}
+
+impl Report {
+    /// A wait status is never negative, which leaves those numbers for signals.
+    fn encode(self) -> [u8; 4] {
+        match self {
+            Self::Exited(status) => status.into_raw().to_le_bytes(),
+            Self::Broadcast(signal) => (-signal.as_raw()).to_le_bytes(),
+        }
+    }
+
+    fn decode(bytes: [u8; 4]) -> Option<Self> {
+        match i32::from_le_bytes(bytes) {
+            status @ 0.. => Some(Self::Exited(ExitStatus::from_raw(status))),
+            negated => Signal::from_named_raw(-negated).map(Self::Broadcast),
+        }
+    }
+}
+
 /// The user's running command, with all its descendants.
 pub(super) struct Process {
     keeper: Child,
@@ -174,12 +199,12 @@ impl Process {
         let _ = self.socket.write_u8(signal.as_raw() as u8).await;
     }
 
-    /// First returns the exit status of the main process, and then `None` once no process is left. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Option<ExitStatus> {
-        // The keeper sends the status with one write, so it is never split.
-        let mut status = [0; 4];
-        let length = self.socket.read(&mut status).await.ok()?;
-        (length == status.len()).then(|| ExitStatus::from_raw(i32::from_le_bytes(status)))
+    /// Returns the keeper's next report, or `None` once no process is left. Cancel-safe.
+    pub(super) async fn next(&mut self) -> Option<Report> {
+        // The keeper sends a report with one write, so it is never split.
+        let mut bytes = [0; 4];
+        let length = self.socket.read(&mut bytes).await.ok()?;
+        Report::decode(bytes).filter(|_| length == bytes.len())
     }
 
     /// Kills the processes that are left, and waits until they have exited.
@@ -203,8 +228,8 @@ pub(in crate::cli) async fn keep(command: Vec<OsString>) -> anyhow::Result<()> {
     rustix::thread::set_name(KEEPER_NAME)?;
     // At a shutdown, systemd sends a login's processes SIGHUP right after SIGTERM. That would kill a saving command.
     ignore_signal(Signal::HUP);
-    // Survive the signals that systemd and Slurm send to every process of a job.
-    let _signals = Signals::new()?;
+    // Survive and report the signals that systemd and Slurm send to every process of a job.
+    let mut broadcasts = Signals::new()?;
     let mut exits = unix::signal(SignalKind::child())?;
     let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.set_nonblocking(true)?;
@@ -216,7 +241,7 @@ pub(in crate::cli) async fn keep(command: Vec<OsString>) -> anyhow::Result<()> {
         .spawn();
     let main = Pid::from_child(&main.with_context(|| format!("cannot start {}", command[0].display()))?);
 
-    // `parting` is the signal for the processes that the command has left, and `told` are those that got it.
+    // `parting` is the signal for the processes that the command has left, and `signalled` are those that got it.
     let mut has_exited = false;
     let mut is_killing = false;
     let mut parting = None;
@@ -224,8 +249,13 @@ pub(in crate::cli) async fn keep(command: Vec<OsString>) -> anyhow::Result<()> {
     loop {
         tokio::select! {
             _ = exits.recv() => {}
+            signal = broadcasts.next() => {
+                let _ = socket.write_all(&Report::Broadcast(signal).encode()).await;
+            }
             () = sleep(KILL_INTERVAL), if is_killing => {}
             byte = socket.read_u8(), if !is_killing => match byte.map(|byte| Signal::from_named_raw(byte.into())) {
+                // A signal for the main process may have crossed the report of its exit.
+                Ok(signal) if signal == parting => {}
                 Ok(signal) if has_exited => {
                     parting = signal;
                     signalled = HashSet::new();
@@ -241,7 +271,8 @@ pub(in crate::cli) async fn keep(command: Vec<OsString>) -> anyhow::Result<()> {
             match process::wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if pid == main && !has_exited => {
                     has_exited = true;
-                    let _ = socket.write_all(&status.as_raw().to_le_bytes()).await;
+                    let report = Report::Exited(ExitStatus::from_raw(status.as_raw()));
+                    let _ = socket.write_all(&report.encode()).await;
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => break,

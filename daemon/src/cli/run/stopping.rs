@@ -101,7 +101,7 @@ impl Stopping {
 
     /// The main process has exited. The signal is for the processes that it has left, such as the trainer of a
     /// shell script that has died of the signal.
-    pub(super) fn on_exit(&mut self, status: ExitStatus, now: Instant) -> Option<Signal> {
+    pub(super) fn on_exit(&mut self, status: ExitStatus, now: Instant) -> Signal {
         self.status = Some(status);
         if let Some((signal, _)) =
             self.notice.filter(|(_, at)| self.signal.is_none() && now < *at + self.grace.max(NOTICE_PERIOD))
@@ -110,7 +110,7 @@ impl Stopping {
             self.stop(signal, now);
         }
         self.deadline.get_or_insert(now + self.grace.min(LEFTOVER_GRACE));
-        Some(self.signal.map_or(Signal::TERM, for_command))
+        self.signal.map_or(Signal::TERM, for_command)
     }
 
     pub(super) fn outcome(self) -> Outcome {
