@@ -96,6 +96,11 @@ impl ClusterArgs {
             "Then start `checkpoint-store serve --cluster {}` on each host.",
             self.out.display()
         ));
+        if self.hosts.len() == 2 {
+            eprintln!(
+                "warning: two hosts tolerate no failure, because a write needs both. Add a third; it need not train"
+            );
+        }
         Ok(())
     }
 

@@ -5,6 +5,7 @@ use std::fs;
 use rustix::process::Signal;
 
 use crate::hosts::{Hosts, Process, wait_for};
+use crate::supervisor::logs;
 
 /// A training script that counts to 6, and asks `run` to store each round by creating `.checkpoint-ready`. It
 /// hangs at round 3 if its host has a file named `hangs`.
@@ -194,4 +195,26 @@ fn bad_input_gets_one_line_with_a_remedy_and_changes_nothing() {
         );
     }
     hosts.ok(1, "test -e mine/data && test ! -e new && ! ls -a | grep checkpoint-");
+}
+
+#[test]
+fn two_hosts_get_a_warning_and_run_explains_why_it_waits_for_them() {
+    let mut hosts = Hosts::new();
+    let cluster = format!("checkpoint-store cluster {0}1 {0}2", hosts.network);
+    assert!(!hosts.ok(3, &format!("{cluster} {}3", hosts.network)).contains("warning"));
+    hosts.exits(1, &cluster, 0, "two hosts tolerate no failure");
+    hosts.provision(1, 2, 2);
+
+    hosts.start(1, "");
+    let _run = hosts.spawn(1, "checkpoint-store run --job j --dir ckpt -- sleep 600", "run.log");
+    logs(&hosts, 1, "--bootstrap");
+    hosts.start(2, "");
+    logs(&hosts, 1, "the cluster is available");
+
+    hosts.daemons.remove(&2);
+    hosts.ok(1, "rm run.log");
+    let _second = train(&hosts, 1, "");
+    logs(&hosts, 1, "a write needs 2 working hosts, and there are 1");
+    logs(&hosts, 1, &format!("node 2 ({}2): no answer", hosts.network));
+    logs(&hosts, 1, "`checkpoint-store recover`");
 }

@@ -4,11 +4,12 @@
 //!   check     mistakes in the command       workdir    the folder: its lock, and restores
 //!   owner     whose folder it is            failures   when to give up
 //!   process   the command's processes       stopping   signals, the grace period, and what an exit means
-//!   relay     spares it a second signal
+//!   relay     spares it a second signal     outage     why the cluster is unavailable
 //! ```
 
 mod check;
 mod failures;
+mod outage;
 mod owner;
 mod process;
 mod relay;
@@ -183,23 +184,31 @@ impl RunArgs {
             || BadInput(format!("--dir {}: the path must end with a folder name", self.dir.display()));
         let runner =
             Runner { client: self.job.connection.client(), dir: dir.ok_or_else(unnamed)?, args: self };
+
+        tokio::select! {
+            code = runner.run() => code,
+            never = outage::explain_outages(&runner.client) => match never {},
+        }
+    }
+}
+
+impl Runner {
+    async fn run(&self) -> anyhow::Result<u8> {
         let mut signals = Signals::new()?;
-        let lock = match unless_signalled(&mut signals, runner.lock()).await {
+        let lock = match unless_signalled(&mut signals, self.lock()).await {
             Ok(lock) => lock?,
             Err(signal) => return Ok(exit_code(signal)),
         };
 
         let code = tokio::select! {
-            code = runner.keep_running(&lock, &mut signals) => code,
-            never = runner.keep_recording_lineage(&lock) => match never {},
+            code = self.keep_running(&lock, &mut signals) => code,
+            never = self.keep_recording_lineage(&lock) => match never {},
         };
         // The job's first checkpoint may be only a moment old.
-        let _ = timeout(LINEAGE_TIMEOUT, runner.record_lineage(&lock)).await;
+        let _ = timeout(LINEAGE_TIMEOUT, self.record_lineage(&lock)).await;
         code
     }
-}
 
-impl Runner {
     fn job(&self) -> &JobName {
         &self.args.job.job
     }

@@ -25,8 +25,6 @@ use crate::jobs::{Identity, JobName};
 const FIRST_LINEAGE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often it asks later. The lineage then changes only if the job is deleted.
 const LINEAGE_INTERVAL: Duration = Duration::from_secs(30);
-/// After how many attempts `run` says that it waits for its daemon to join the cluster.
-const SILENT_ATTEMPTS: u64 = 20;
 
 /// If `run` has used `folder` for a `job` that the cluster has since lost, makes the next put continue that job.
 pub(in crate::cli) async fn restore_lineage(
@@ -86,17 +84,11 @@ impl Runner {
 
     /// Returns the owner, without its lineage, of a folder that is used now. Waits until the daemon has joined.
     async fn current_owner(&self) -> anyhow::Result<Owner> {
-        let mut attempts = 0;
         loop {
             let ClusterInfo { id, incarnation } =
                 self.client.retrying(Duration::MAX).get("/v1/cluster").await?;
             if let Some(incarnation) = incarnation {
                 return Ok(Owner { job: self.job().clone(), cluster: id, incarnation, lineage: None });
-            }
-
-            attempts += 1;
-            if attempts == SILENT_ATTEMPTS {
-                log("waiting for the other hosts; see `checkpoint-store status`");
             }
             sleep(RETRY_INTERVAL).await;
         }
