@@ -36,7 +36,7 @@ pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a daemon may take from its start until it listens.
 const DAEMON_START: Duration = Duration::from_secs(5);
 /// The environment variable that names another user whose daemon may be used.
-const OWNER_VARIABLE: &str = "CHECKPOINT_STORE_OWNER";
+pub(crate) const OWNER_VARIABLE: &str = "CHECKPOINT_STORE_OWNER";
 
 /// The daemon did not answer.
 #[derive(Debug, thiserror::Error)]
@@ -48,8 +48,8 @@ pub(crate) fn code_of(error: &anyhow::Error) -> Option<Code> {
     error.downcast_ref::<Problem>().map(|problem| problem.error)
 }
 
-/// Returns whether this process may use a daemon of user `uid`.
-fn is_trusted(uid: u32) -> bool {
+/// Returns whether this process may use a daemon or a folder of user `uid`.
+pub(crate) fn is_trusted(uid: u32) -> bool {
     let is_named_by = |variable| {
         std::env::var(variable).is_ok_and(|name| name.parse().is_ok_and(|user: User| user.uid == uid))
     };

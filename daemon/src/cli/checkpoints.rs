@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::{Connection, print_json, print_line, progress_bar, stop_signal};
 use crate::BadInput;
+use crate::cli::paths::own_path;
 use crate::client::{Client, RETRY_TIMEOUT};
 use crate::cluster::{Role, Status};
 use crate::durable;
@@ -126,6 +127,7 @@ impl LsArgs {
 #[derive(Debug, Args)]
 pub(super) struct GetArgs {
     /// Where to write the checkpoint: a new path, or an empty folder if the checkpoint is a folder.
+    #[arg(value_parser = own_path())]
     path: PathBuf,
     #[command(flatten)]
     job: JobArgs,

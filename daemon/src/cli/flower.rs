@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use super::operate::name_uninformed_hosts;
 use super::{Connection, print_line};
 use crate::BadInput;
+use crate::cli::paths::own_path;
 use crate::client::{Client, RETRY_TIMEOUT};
 use crate::cluster::{ClusterFile, TrainerFile, Trainers};
 use crate::daemon::Running;
@@ -165,7 +166,7 @@ pub(super) async fn run_beside(
 #[derive(Debug, Args)]
 pub(super) struct IssueArgs {
     /// The credential file to write. It must not exist [default: trainer-N.toml].
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = own_path())]
     out: Option<PathBuf>,
 }
 

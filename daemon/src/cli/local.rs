@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{CLUSTER_FILE, EXIT_FAILED, print_line, run, stop_signal};
 use crate::BadInput;
+use crate::cli::paths::{create_own_dir, own_path};
 use crate::client::Client;
 use crate::cluster::{Address, ClusterFile, KeyFile, Roster, Status};
 use crate::http::{DEFAULT_PORT, Endpoint};
@@ -53,13 +54,13 @@ Example:
 #[command(after_help = AFTER_HELP)]
 pub(super) struct LocalArgs {
     /// The folder for the hosts' files. If it has a cluster already, that one starts again.
-    #[arg(long, value_name = "DIR", default_value = "local-cluster")]
+    #[arg(long, value_name = "DIR", default_value = "local-cluster", value_parser = own_path())]
     root: PathBuf,
     /// The name of the job.
     #[arg(long, value_name = "NAME", default_value = "local", requires = "command")]
     job: JobName,
     /// The folder in which the command keeps its checkpoint, as a relative path.
-    #[arg(long, value_name = "DIR", default_value = "ckpt", requires = "command")]
+    #[arg(long, value_name = "DIR", default_value = "ckpt", requires = "command", value_parser = own_path())]
     dir: PathBuf,
     /// Kill the host that trains, once it has stored this round.
     #[arg(long, value_name = "ROUND", requires = "command")]
@@ -136,7 +137,7 @@ impl LocalArgs {
 
     /// Creates the root folder if necessary, and locks it.
     fn lock_root(&self) -> anyhow::Result<File> {
-        let root = private::create_dir_all(&self.root).and_then(|()| File::open(&self.root));
+        let root = create_own_dir(&self.root).and_then(|()| File::open(&self.root));
         let root = root.map_err(|error| self.refuse_root(&format!("cannot be opened ({error})")))?;
         if let Err(TryLockError::WouldBlock) = root.try_lock() {
             let problem = "its cluster is running already; stop it, or name another folder";

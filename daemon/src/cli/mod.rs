@@ -9,6 +9,7 @@ mod local;
 mod logs;
 mod metrics;
 mod operate;
+mod paths;
 mod put;
 mod recover;
 mod run;

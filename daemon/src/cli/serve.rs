@@ -14,7 +14,6 @@ use common::user::{User, own_uid};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use replication::net::transport::identity::{IdentityError, PrivateKey, generate_key};
-use replication::support::private;
 use replication::{Bootstrap, NodeId};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
@@ -22,6 +21,7 @@ use tracing_subscriber::prelude::*;
 use super::flower::{FlowerArgs, announce_work_dir, run_beside};
 use super::{CLUSTER_FILE, ignore_trainer_signals, print_line, stop_signal};
 use crate::BadInput;
+use crate::cli::paths::{check_own, create_own_dir, own_path};
 use crate::cluster::key::{exposure_warning, leftover_warning};
 use crate::cluster::network::{is_local, resolve};
 use crate::cluster::{Address, ClusterFile, Directory, Host, KeyFile, Roster, TrainerFile, Trainers};
@@ -50,7 +50,7 @@ pub(super) struct ClusterArgs {
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=MAX_TRAINERS as i64))]
     trainers: u32,
     /// The cluster file to write. It must not exist. The hosts' keys are written next to it.
-    #[arg(long, value_name = "FILE", default_value = CLUSTER_FILE)]
+    #[arg(long, value_name = "FILE", default_value = CLUSTER_FILE, value_parser = own_path())]
     out: PathBuf,
 }
 
@@ -139,7 +139,7 @@ pub(super) struct HostArgs {
     #[arg(long, value_name = "FILE")]
     cluster: Option<PathBuf>,
     /// The folder for this host's checkpoints [default: "store", next to the cluster file].
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = own_path())]
     store: Option<PathBuf>,
     /// This host's node id in the cluster file [default: detected].
     ///
@@ -453,8 +453,14 @@ fn check_listen(address: SocketAddr, is_new: bool) -> Result<(), BadInput> {
     )))
 }
 
+/// Checks the folders of this machine, which no option need have named, before an app starts in them.
+fn check_folders(store_dir: &Path, work_dir: Option<&Path>) -> Result<(), BadInput> {
+    check_own(store_dir)?;
+    work_dir.map_or(Ok(()), check_own)
+}
+
 fn create_store_dir(dir: &Path) -> Result<(), BadInput> {
-    let created = private::create_dir_all(dir);
+    let created = create_own_dir(dir);
     created.and_then(|()| durable::sync(dir)).map_err(|error| {
         BadInput(format!(
             "--store {}: cannot be created ({error}); name a folder that can be written",
@@ -475,6 +481,7 @@ fn secure_credentials(path: &Path) -> anyhow::Result<()> {
 async fn serve(daemon: &Daemon, unsaved: Unsaved, app: Option<Apps<App>>) -> anyhow::Result<()> {
     let mut stop = pin!(stop_signal()?.map(drop));
     let work_dir = app.as_ref().and_then(|app| app.environment().work_dir.clone());
+    check_folders(&daemon.store_dir, work_dir.as_deref())?;
     let app = match app {
         Some(app) => tokio::select! {
             loaded = app.load() => Some(loaded?),
@@ -519,6 +526,7 @@ async fn train(app: Apps<App>, file: PathBuf, cluster_file: Option<&Path>) -> an
     let mut stop = pin!(stop_signal()?.map(drop));
     let dir = app.environment().state_dir.clone();
     let work_dir = app.environment().work_dir.clone();
+    check_folders(&dir, work_dir.as_deref())?;
     let trainer = tokio::select! {
         loaded = Trainer::load(app, file.clone(), cluster_file) => loaded?,
         () = &mut stop => return Ok(()),

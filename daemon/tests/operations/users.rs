@@ -7,6 +7,7 @@ use std::net::TcpStream;
 use common::server::MAX_CONNECTIONS;
 
 use crate::hosts::{Hosts, Process, wait_for};
+use crate::supervisor::logs;
 
 /// Each user works in the folder of the host with this number, and has the user id 6100N.
 const OWNER: u8 = 1;
@@ -239,4 +240,73 @@ fn a_file_that_another_user_has_put_into_a_shared_folder_is_refused() {
 
     machine.exits(OWNER, "checkpoint-store run --job k --dir ../shared/ckpt -- true", 2, "--dir");
     assert_eq!(machine.hosts.read(OWNER, "../shared/.ckpt.checkpoint-job"), "");
+}
+
+/// The commands that keep checkpoints or keys at `PLACE`.
+const COMMANDS_WITH_A_PLACE: [&str; 10] = [
+    "backup PLACE",
+    "backup saved --store PLACE",
+    "restore PLACE",
+    "get --job j PLACE",
+    "run --job k --dir PLACE -- true",
+    "serve --store PLACE",
+    "recover --store PLACE",
+    "local --root PLACE -- true",
+    "cluster 10.0.0.1 --out PLACE/cluster.toml",
+    "trainer add --out PLACE/trainer.toml",
+];
+
+#[test]
+fn a_remote_place_is_not_taken_for_a_local_folder() {
+    let hosts = Hosts::single();
+    let before = hosts.ok(1, "ls -A");
+    for place in ["s3://bucket/x", "gs://bucket", "host:/path", "me@host:path", "remote:"] {
+        for command in COMMANDS_WITH_A_PLACE {
+            hosts.exits(1, &format!("checkpoint-store {}", command.replace("PLACE", place)), 2, "rclone");
+        }
+    }
+    assert_eq!(hosts.ok(1, "ls -A"), before);
+
+    hosts.ok(1, "checkpoint-store backup ./at-12:30 && checkpoint-store backup saved/at-12:30");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_folder_that_another_user_has_made_first_is_refused() {
+    const REFUSAL: &str = "belongs to user 61002";
+    let machine = Machine::new(false, "");
+    machine.hosts.ok(OWNER, "mkdir -m 1777 ../shared");
+    machine.exits(OTHER, "cd ../shared; mkdir -m 777 store; ln -s ../host1/mine link", 0, "");
+    machine.exits(OWNER, "mkdir mine; ln -s ../shared/store own-link", 0, "");
+
+    for place in ["../shared/store", "../shared/store/new", "../shared/link/", "own-link/new"] {
+        for command in COMMANDS_WITH_A_PLACE {
+            machine.exits(
+                OWNER,
+                &format!("checkpoint-store {}", command.replace("PLACE", place)),
+                2,
+                REFUSAL,
+            );
+        }
+    }
+    machine.exits(OWNER, "cd ../shared; timeout 60 checkpoint-store serve --listen unix:api", 2, REFUSAL);
+    assert_eq!(machine.hosts.ok(OWNER, "find mine ../shared/store -mindepth 1"), "");
+
+    machine.exits(OWNER, "checkpoint-store backup ../shared/new", 0, "copied");
+    machine.exits(OWNER, "CHECKPOINT_STORE_OWNER=61002 checkpoint-store backup ../shared/store", 0, "copied");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_folder_that_another_user_makes_while_run_waits_is_refused_but_a_volume_is_not() {
+    let mut hosts = Hosts::new();
+    let command = "checkpoint-store run --job j --dir ckpt -- true";
+    let mut run = hosts.spawn(1, command, "run.log");
+    logs(&hosts, 1, "no daemon answers");
+    hosts.ok(1, "install -d -o 61002 ckpt");
+    hosts.start_alone(1);
+    assert_eq!(run.wait().code(), Some(2));
+    logs(&hosts, 1, "belongs to user 61002");
+
+    hosts.ok(1, &format!("unshare --mount sh -c 'mount --bind ckpt ckpt && {command}'"));
 }

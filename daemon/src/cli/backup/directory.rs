@@ -24,6 +24,7 @@ use replication::support::private;
 use serde::{Deserialize, Serialize};
 
 use crate::BadInput;
+use crate::cli::paths::{check_own, create_own_dir};
 use crate::client::Download;
 use crate::durable::{self, IfExists};
 use crate::folder::{Exclude, OWN_FILES, Source, part_path, staging_in, write_parts};
@@ -141,7 +142,7 @@ impl Directory {
 
         let unwritable =
             |error| BadInput(format!("{shown} cannot be written ({error}); name another folder"));
-        private::create_dir_all(root).map_err(unwritable)?;
+        create_own_dir(root).map_err(unwritable)?;
         let lock =
             private::open(&root.join(LOCK), File::options().write(true).create(true)).map_err(unwritable)?;
         match lock.try_lock() {
@@ -291,8 +292,10 @@ fn check_plain(path: &Path) -> Result<(), BadInput> {
 
 fn read_manifest(root: &Path) -> Result<Option<Manifest>, BadInput> {
     let path = root.join(MANIFEST);
-    check_plain(&path)?;
-    check_plain(&root.join(JOBS))?;
+    for entry in [&path, &root.join(JOBS)] {
+        check_plain(entry)?;
+        check_own(entry)?;
+    }
 
     let invalid = |reason: String| {
         BadInput(format!(

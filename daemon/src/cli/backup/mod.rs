@@ -15,6 +15,7 @@ use self::origin::Origin;
 pub(super) use self::restore::RestoreArgs;
 use super::{Connection, print_line, progress_bar};
 use crate::BadInput;
+use crate::cli::paths::own_path;
 use crate::client::NoAnswer;
 use crate::jobs::JobName;
 use crate::view::size;
@@ -25,9 +26,10 @@ const MAX_LISTINGS: usize = 10;
 #[derive(Debug, Args)]
 pub(super) struct BackupArgs {
     /// The folder of the backup: a new or empty one, or an earlier backup to update.
+    #[arg(value_parser = own_path())]
     dir: PathBuf,
     /// Read the store folder of a stopped host instead of the running cluster. The store is not changed.
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "FOLDER", value_parser = own_path())]
     store: Option<PathBuf>,
     /// Give up what the backup has of this job, and keep only what the cluster has now. May be repeated.
     ///

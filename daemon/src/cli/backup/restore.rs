@@ -12,6 +12,7 @@ use super::directory::{Checkpoint, Directory, Job};
 use super::origin::{checkpoints, statuses};
 use super::rounds;
 use crate::BadInput;
+use crate::cli::paths::own_path;
 use crate::cli::{Connection, print_line, progress_bar};
 use crate::client::{Client, Put, RETRY_TIMEOUT};
 use crate::http::CheckpointInfo;
@@ -20,6 +21,7 @@ use crate::jobs::{Identity, JobName, JobState};
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RestoreArgs {
     /// The folder that `backup` wrote, or a copy of it.
+    #[arg(value_parser = own_path())]
     dir: PathBuf,
     /// Restore only this job. May be repeated.
     #[arg(long = "job", value_name = "NAME")]

@@ -42,6 +42,7 @@ use self::workdir::{Lock, Workdir};
 use super::checkpoints::{DEFERRED, DIR_VARIABLE, JOB_VARIABLE, JobArgs, LEASE_VARIABLE, report_failed_put};
 use super::progress_bar;
 use crate::BadInput;
+use crate::cli::paths::own_path;
 use crate::client::{Claim, Client, NoAnswer, Put, RETRY_INTERVAL, Staged, code_of};
 use crate::folder::Exclude;
 use crate::http::{CheckpointInfo, ClusterInfo, Code};
@@ -83,7 +84,7 @@ pub(super) struct RunArgs {
     /// Each time the command starts, the folder's content is replaced with the job's newest checkpoint. Files
     /// that the checkpoint does not have are moved to DIR.aside. On first use, the folder must be empty or hold
     /// the job's newest checkpoint.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = own_path())]
     dir: PathBuf,
     #[command(flatten)]
     exclude: Exclude,

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use replication::support::private;
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 
+use crate::cli::paths::{create_own_dir, is_mount_root};
 use crate::folder::{Exclude, PIECE_BYTES};
 use crate::jobs::{JobName, Lineage};
 
@@ -117,7 +117,7 @@ impl Workdir {
 
     /// Creates the folder and locks it. The error is `WouldBlock` if another `run` has the lock.
     pub(super) fn lock(&self) -> io::Result<Lock> {
-        private::create_dir_all(&self.path)?;
+        create_own_dir(&self.path)?;
         let file = private::open(&self.owner_file, File::options().create(true).append(true))?;
         file.try_lock()?;
 
@@ -141,7 +141,7 @@ impl Workdir {
 
     /// Creates an empty folder for a download, which is removed when the result is dropped.
     pub(super) fn staging(&self) -> io::Result<tempfile::TempDir> {
-        private::create_dir_all(&self.path)?;
+        create_own_dir(&self.path)?;
         // A killed `run` leaves it behind, with nothing in it that the store lacks.
         let _ = fs::remove_dir_all(self.path.join(STAGING));
         tempfile::Builder::new()
@@ -289,9 +289,7 @@ impl Swap<'_> {
 fn is_mount_point(path: &Path) -> bool {
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
     // Only `statx` recognises a bind mount from the same file system, and only since Linux 5.8.
-    let found = statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
-    found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
-        || device(path).is_some_and(|own| path.parent().and_then(device) != Some(own))
+    is_mount_root(path) || device(path).is_some_and(|own| path.parent().and_then(device) != Some(own))
 }
 
 /// Lists everything below `root` by its path from there. Follows no links, and enters only folders that `enters`
