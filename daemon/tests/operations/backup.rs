@@ -8,6 +8,7 @@ use rustix::process::Signal;
 
 use crate::folders::{ORDINARY_FOLDER, listing};
 use crate::hosts::{Hosts, Process, wait_for};
+use crate::runbook::RUNBOOK;
 
 const BACKUP: &str = "checkpoint-store backup ../backup";
 const RESTORE: &str = "checkpoint-store restore ../backup";
@@ -96,7 +97,7 @@ fn a_backup_outlives_all_hosts_and_a_copy_that_keeps_only_contents() {
     put(&hosts, 1, "3");
     hosts.exits(3, BACKUP, 0, "job a: rounds 3, 2; copied 300");
     hosts.exits(3, BACKUP, 0, "job best: rounds 5, 2, 1; copied 0 ");
-    assert_eq!(hosts.ok(1, "ls ../backup/jobs/a | cut -c 1 | xargs"), "2 2 3 3\n");
+    assert_eq!(hosts.ok(1, "ls ../backup/jobs/a | cut -c 1 | xargs"), "2 2 2 3 3 3\n");
     hosts.ok(1, "cmp ../round-3 ../backup/jobs/a/3-*.data");
     let jobs = ["a", "best", "done"];
     let expected = jobs.map(|job| shown(&hosts, 1, job));
@@ -288,7 +289,7 @@ fn a_killed_backup_stays_usable_and_an_interrupted_restore_continues() {
     hosts.ok(2, "checkpoint-store get --job a got && cmp got ../round-2");
 
     hosts.exits(1, BACKUP, 0, "job a: rounds 4, 3; copied 300");
-    assert_eq!(hosts.ok(1, "cd ../backup; find . -type f | wc -l"), "6\n");
+    assert_eq!(hosts.ok(1, "cd ../backup; find . -type f | wc -l"), "8\n");
 }
 
 #[test]
@@ -373,4 +374,83 @@ fn a_host_without_a_leader_writes_no_backup() {
     hosts.daemons.retain(|host, _| *host == 1);
     hosts.exits(1, BACKUP, 3, "a backup needs a leader");
     assert!(!hosts.dir(1).join("../backup").exists());
+}
+
+#[test]
+fn intact_rounds_are_restored_in_whatever_order_an_upload_has_copied_the_files() {
+    let mut hosts = Hosts::single();
+    hosts.start_alone(2);
+    let back_up_as = |name: &str, options: &str| {
+        hosts.ok(1, &format!("{BACKUP} {options} && cp -r ../backup ../{name}"));
+    };
+    put(&hosts, 1, "1 2");
+    back_up_as("old", "");
+    put(&hosts, 1, "3 4");
+    back_up_as("new", "");
+    hosts.ok(1, "checkpoint-store rollback --job a 3");
+    back_up_as("rolled-back", "--forget a");
+    hosts.ok(1, "checkpoint-store rm --job a");
+    back_up_as("forgotten", "--forget a");
+    put(&hosts, 1, "9");
+    back_up_as("anew", "");
+
+    for (base, upload, newest) in [
+        ("old", "cp ../new/backup.json .", Some(2)),
+        ("old", "cp -r ../new/* .; rm jobs/a/[34]-*.data", Some(2)),
+        ("old", "cp -r ../new/* .; truncate -s 9 jobs/a/4-*", Some(3)),
+        ("old", "rm -r jobs; cp -r ../new/jobs .", Some(4)),
+        ("old", "rm backup.json", Some(2)),
+        ("old", "truncate -s 9 backup.json", Some(2)),
+        ("new", "cp ../rolled-back/backup.json .", Some(3)),
+        ("new", "cp ../forgotten/backup.json .", None),
+        ("new", "cp ../anew/backup.json .", None),
+    ] {
+        hosts.ok(
+            2,
+            &format!("set -e; rm -rf got ../bucket; cp -r ../{base} ../bucket; cd ../bucket; {upload}"),
+        );
+        let restore = format!("checkpoint-store restore ../bucket --skip-damaged # after {upload}");
+        let Some(newest) = newest else {
+            hosts.exits(2, &restore, 2, "no intact checkpoints");
+            continue;
+        };
+
+        hosts.ok(2, &restore);
+        hosts.ok(2, &format!("checkpoint-store get --job a got && cmp got ../round-{newest}"));
+        hosts.ok(2, "checkpoint-store rm --job a");
+    }
+}
+
+#[test]
+#[ignore = "needs rclone"]
+fn the_recipe_for_a_bucket_survives_an_interrupted_upload() {
+    let (_, section) = RUNBOOK.split_once("### Keep a backup in a bucket").unwrap();
+    let mut blocks = section.split("```").filter_map(|block| block.strip_prefix("sh\n"));
+    let remote = "set -e; export RCLONE_CONFIG_REMOTE_TYPE=alias RCLONE_CONFIG_REMOTE_REMOTE=$PWD/..";
+    let upload = format!("{remote}\n{}", blocks.next().unwrap());
+    let download = format!("{remote}\n{}", blocks.next().unwrap());
+
+    let mut hosts = Hosts::single();
+    put(&hosts, 1, "1 2");
+    hosts.ok(1, &upload);
+
+    // At this rate for each file, the small ones arrive minutes before the large ones.
+    hosts.ok(
+        1,
+        "for n in 3 4; do head -c 9000000 /dev/urandom > large; checkpoint-store put --job a large; done",
+    );
+    let script = upload.replace("rclone", "exec rclone --bwlimit-file 20k");
+    let uploading = hosts.spawn(1, &format!("sh -c '{script}'"), "run.log");
+    let has_manifest = || hosts.succeeds(1, "grep -q 9000000 ../bucket/backup/backup.json");
+    wait_for("the new manifest", || has_manifest().then_some(()));
+    drop(uploading);
+
+    hosts.start_alone(2);
+    let output = hosts.exits(2, &download, 0, "job a: restored rounds 2, 1");
+    assert!(output.contains("skipping round 4"), "{output}");
+    hosts.ok(2, "checkpoint-store get --job a got && cmp got ../round-2");
+
+    hosts.ok(1, &format!("{upload} diff -r backup ../bucket/backup"));
+    hosts.start_alone(3);
+    hosts.exits(3, &download, 0, "job a: restored rounds 4, 3");
 }

@@ -5,6 +5,7 @@
 //!   jobs/JOB/ROUND-DIGEST.tar    a checkpoint that is a folder; a large one continues in .tar.001 and so on
 //!   jobs/JOB/ROUND-DIGEST.data   a checkpoint that is a file, split in the same way
 //!   jobs/JOB/ROUND-DIGEST.json   its index: the size and checksum of each part
+//!   jobs/JOB/ROUND-DIGEST.job    a manifest of only its job, from the time when it was copied
 //! ```
 //!
 //! The layout needs only what every file system offers: regular files below 2 GiB, with lowercase ASCII names. It
@@ -12,11 +13,14 @@
 //!
 //! A checkpoint is written before its index, the index before the manifest that names it, and nothing is deleted
 //! before a manifest without it is on disk. A backup that is killed at any point therefore stays usable.
+//! A program that uploads the folder keeps no such order, so `backup.json` may arrive long before or after its rounds.
+//! The `.job` files then describe the rounds that are there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, bail, ensure};
 use indicatif::ProgressBar;
@@ -33,6 +37,7 @@ use crate::jobs::{Identity, JobName, JobState, Retention};
 
 const MANIFEST: &str = "backup.json";
 const JOBS: &str = "jobs";
+const JOB_EXTENSION: &str = "job";
 const LOCK: &str = ".checkpoint-lock";
 const NOT_KEPT: &str = "the disk has not kept what was written, so use another one";
 const FORMAT: u32 = 2;
@@ -47,7 +52,49 @@ const DIGEST_DIGITS: usize = 16;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Manifest {
     checkpoint_store_backup: u32,
+    /// Orders the manifests of a folder. It is the Unix time, unless the clock has gone back.
+    #[serde(default)]
+    written_ms: u64,
     pub(super) jobs: BTreeMap<JobName, Job>,
+}
+
+impl Manifest {
+    const EMPTY: Self = Self { checkpoint_store_backup: FORMAT, written_ms: 0, jobs: BTreeMap::new() };
+
+    /// Returns `written_ms` for a manifest that follows this one.
+    fn next_ms(&self) -> u64 {
+        let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        now_ms.max(self.written_ms.saturating_add(1))
+    }
+
+    /// Returns the jobs of this manifest and the `others`. The latest manifest of a job gives its state and its rounds.
+    /// Earlier ones add the rounds that are still there, but only older ones, so that no rollback is undone.
+    fn merged(
+        &self,
+        mut others: Vec<Self>,
+        is_there: impl Fn(&JobName, &Checkpoint) -> bool,
+    ) -> BTreeMap<JobName, Job> {
+        others.push(self.clone());
+        others.sort_by_key(|manifest| manifest.written_ms);
+
+        let mut merged = BTreeMap::new();
+        for Self { written_ms, jobs, .. } in others.into_iter().rev() {
+            for (name, job) in jobs {
+                // What `--forget` has given up must not return.
+                let is_wanted = match self.jobs.get(&name).or(merged.get(&name)) {
+                    Some(known) => known.identity.lineage == job.identity.lineage,
+                    None => written_ms > self.written_ms,
+                };
+                if is_wanted {
+                    let latest = merged.entry(name.clone()).or_insert_with(|| job.clone());
+                    latest.add_older(
+                        job.checkpoints.into_iter().filter(|checkpoint| is_there(&name, checkpoint)),
+                    );
+                }
+            }
+        }
+        merged
+    }
 }
 
 /// The part of a manifest that every format has.
@@ -63,6 +110,19 @@ pub(super) struct Job {
     pub(super) retention: Retention,
     /// Newest first.
     pub(super) checkpoints: Vec<Checkpoint>,
+}
+
+impl Job {
+    /// Adds those of `checkpoints` whose round is missing, and is before the newest.
+    fn add_older(&mut self, checkpoints: impl Iterator<Item = Checkpoint>) {
+        for checkpoint in checkpoints {
+            if let Err(position @ 1..) =
+                self.checkpoints.binary_search_by(|own| checkpoint.round.cmp(&own.round))
+            {
+                self.checkpoints.insert(position, checkpoint);
+            }
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -123,13 +183,48 @@ pub(super) struct Directory {
 impl Directory {
     /// Opens a backup for reading. It may be on a read-only disk.
     pub(super) fn open(root: &Path) -> anyhow::Result<Self> {
-        let lock = private::open(&root.join(LOCK), File::options().read(true)).ok();
-        if lock.as_ref().is_some_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock))) {
-            bail!(in_use(root));
+        let lock = lock_shared(root)?;
+        let Some(manifest) = read_manifest(root)? else {
+            bail!(BadInput(format!(
+                "{} has no {MANIFEST}; name a folder that `backup` wrote, or if its upload was interrupted, add \
+                 --skip-damaged",
+                root.display()
+            )));
+        };
+        Ok(Self { root: root.into(), manifest, _lock: lock })
+    }
+
+    /// Opens a backup whose upload may have been interrupted. The result lists every round that may be there.
+    pub(super) fn salvage(root: &Path) -> anyhow::Result<Self> {
+        let lock = lock_shared(root)?;
+        check_entries(root)?;
+
+        let path = root.join(MANIFEST);
+        let is_json = |bytes: &[u8]| serde_json::from_slice::<serde::de::IgnoredAny>(bytes).is_ok();
+        let is_torn = fs::read(&path).is_ok_and(|bytes| !is_json(&bytes));
+        let listed = if is_torn { None } else { parse_manifest(root, &path)? };
+        if listed.is_none() {
+            eprintln!("warning: {} is missing or damaged, so whole jobs may be missing", path.display());
         }
-        let missing =
-            || BadInput(format!("{} has no {MANIFEST}; name a folder that `backup` wrote", root.display()));
-        Ok(Self { root: root.into(), manifest: read_manifest(root)?.ok_or_else(missing)?, _lock: lock })
+
+        let mut others = Vec::new();
+        for job in names_in(&root.join(JOBS)) {
+            let folder = root.join(JOBS).join(job);
+            for name in names_in(&folder) {
+                if name.extension() == Some(JOB_EXTENSION.as_ref()) {
+                    others.extend(parse_manifest(root, &folder.join(name)).unwrap_or_default());
+                }
+            }
+        }
+
+        let mut directory =
+            Self { root: root.into(), manifest: listed.unwrap_or(Manifest::EMPTY), _lock: lock };
+        let is_there = |job: &JobName, checkpoint: &Checkpoint| {
+            let (_, index) = directory.paths(job, checkpoint);
+            index.exists()
+        };
+        directory.manifest.jobs = directory.manifest.merged(others, is_there);
+        Ok(directory)
     }
 
     /// Opens a backup for writing, or starts one in a new or empty folder.
@@ -153,9 +248,11 @@ impl Directory {
             Ok(()) => {}
         }
 
-        let empty = Manifest { checkpoint_store_backup: FORMAT, jobs: BTreeMap::new() };
-        let directory =
-            Self { root: root.into(), manifest: read_manifest(root)?.unwrap_or(empty), _lock: Some(lock) };
+        let directory = Self {
+            root: root.into(),
+            manifest: read_manifest(root)?.unwrap_or(Manifest::EMPTY),
+            _lock: Some(lock),
+        };
 
         // Remove the temporary files of a backup that was killed.
         for name in names_in(root) {
@@ -228,9 +325,26 @@ impl Directory {
         self.verify(job, checkpoint).context(NOT_KEPT)
     }
 
+    /// Gives each checkpoint of `job` its own manifest, unless it has one.
+    fn describe_rounds(&self, name: &JobName, job: &Job) -> anyhow::Result<()> {
+        for checkpoint in &job.checkpoints {
+            let path = self.folder_of(name).join(checkpoint.name()).with_extension(JOB_EXTENSION);
+            if !path.exists() {
+                let jobs = [(name.clone(), job.clone())].into();
+                write_json(&path, &Manifest { jobs, ..self.manifest })?;
+            }
+        }
+        Ok(())
+    }
+
     /// Replaces the manifest's entry of `job`, or removes it. Then deletes the job's other checkpoints.
     pub(super) fn commit(&mut self, name: &JobName, job: Option<Job>) -> anyhow::Result<()> {
         if self.manifest.jobs.get(name) != job.as_ref() {
+            self.manifest.written_ms = self.manifest.next_ms();
+            if let Some(job) = &job {
+                self.describe_rounds(name, job)?;
+            }
+
             self.manifest.jobs.remove(name);
             self.manifest.jobs.extend(job.map(|job| (name.clone(), job)));
             write_json(&self.root.join(MANIFEST), &self.manifest)?;
@@ -271,6 +385,14 @@ fn write_json(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
     write().with_context(|| format!("cannot write {}", path.display()))
 }
 
+fn lock_shared(root: &Path) -> anyhow::Result<Option<File>> {
+    let lock = private::open(&root.join(LOCK), File::options().read(true)).ok();
+    if lock.as_ref().is_some_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock))) {
+        bail!(in_use(root));
+    }
+    Ok(lock)
+}
+
 fn in_use(root: &Path) -> anyhow::Error {
     anyhow::anyhow!("another backup or restore is using {}; wait until it has ended", root.display())
 }
@@ -290,20 +412,29 @@ fn check_plain(path: &Path) -> Result<(), BadInput> {
     }
 }
 
-fn read_manifest(root: &Path) -> Result<Option<Manifest>, BadInput> {
-    let path = root.join(MANIFEST);
-    for entry in [&path, &root.join(JOBS)] {
-        check_plain(entry)?;
-        check_own(entry)?;
+fn check_entries(root: &Path) -> Result<(), BadInput> {
+    for entry in [root.join(MANIFEST), root.join(JOBS)] {
+        check_plain(&entry)?;
+        check_own(&entry)?;
     }
+    Ok(())
+}
 
+fn read_manifest(root: &Path) -> Result<Option<Manifest>, BadInput> {
+    check_entries(root)?;
+    parse_manifest(root, &root.join(MANIFEST))
+}
+
+/// Reads the manifest `path` of the backup `root`, if it exists.
+fn parse_manifest(root: &Path, path: &Path) -> Result<Option<Manifest>, BadInput> {
     let invalid = |reason: String| {
         BadInput(format!(
-            "{} is not a manifest that this version can read ({reason}); name another folder",
+            "{} is not a manifest that this version can read ({reason}); name another folder, or try \
+             `restore --skip-damaged`",
             path.display()
         ))
     };
-    let bytes = match fs::read(&path) {
+    let bytes = match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(|error| invalid(error.to_string()))?,
     };

@@ -27,6 +27,8 @@ pub(in crate::cli) struct RestoreArgs {
     #[arg(long = "job", value_name = "NAME")]
     jobs: Vec<JobName>,
     /// Leave out the checkpoints whose files are missing or damaged, instead of restoring nothing.
+    ///
+    /// This also finds the intact rounds of a backup whose upload was interrupted.
     #[arg(long)]
     skip_damaged: bool,
     #[command(flatten)]
@@ -35,7 +37,8 @@ pub(in crate::cli) struct RestoreArgs {
 
 impl RestoreArgs {
     pub(in crate::cli) async fn run(self) -> anyhow::Result<()> {
-        let directory = Directory::open(&self.dir)?;
+        let directory =
+            if self.skip_damaged { Directory::salvage(&self.dir)? } else { Directory::open(&self.dir)? };
         let shown = self.dir.display();
         let mut jobs = directory.manifest.jobs.clone();
         if let Some(unknown) = self.jobs.iter().find(|name| !jobs.contains_key(name)) {
