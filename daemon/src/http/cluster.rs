@@ -215,7 +215,7 @@ async fn status_page(
 ) -> impl IntoResponse {
     let mut overview = overview(&cluster).await;
     if public.is_some() {
-        overview.hide_app_errors();
+        overview.hide_private_text();
     }
 
     let attendance = attendance(&cluster, overview.jobs.as_deref().unwrap_or_default(), job.as_ref()).await;

@@ -1,4 +1,6 @@
 //! The metrics of hosts and jobs, in the OpenMetrics text format.
+//!
+//! Anyone may read them on `--monitor`. Labels therefore hold only names, numbers and states, never free text.
 
 use std::collections::BTreeMap;
 
@@ -142,18 +144,13 @@ fn register_jobs(registry: &mut Registry, jobs: &[JobStatus]) {
     );
 
     let current = Family::<_, Gauge>::default();
-    let errors = Family::<_, Gauge>::default();
-    for JobStatus { job, state: actual, last_error, .. } in jobs {
+    for JobStatus { job, state: actual, .. } in jobs {
         let name = || ("name", job.to_string());
         for state in JobState::ALL {
             current.get_or_create(&[name(), ("state", state.to_string())]).set((state == *actual).into());
         }
-        if let Some(error) = last_error {
-            errors.get_or_create(&[name(), ("error", error.clone())]).set(1);
-        }
     }
     registry.register("job_state", "Whether the job is in this state", current);
-    registry.register("job_last_error", "The job's most recent error, as a label", errors);
 }
 
 fn register_machines(registry: &mut Registry, jobs: &[JobStatus]) {
@@ -165,20 +162,14 @@ fn register_machines(registry: &mut Registry, jobs: &[JobStatus]) {
             let count = machines.iter().filter(|machine| machine.state == state).count();
             counts.get_or_create(&[name(), ("state", state.to_string())]).set(gauge(count as u64));
         }
-        for machine in machines {
-            let Some(reason) = &machine.reason else { continue };
-            let labels = [
-                name(),
-                ("machine", machine.name.clone()),
-                ("state", machine.state.to_string()),
-                ("reason", reason.clone()),
-            ];
+        for machine in machines.iter().filter(|machine| machine.reason.is_some()) {
+            let labels = [name(), ("machine", machine.name.clone()), ("state", machine.state.to_string())];
             problems.get_or_create(&labels).set(1);
         }
     }
 
     registry.register("job_machines", "Number of a Flower app's machines in this state", counts);
-    registry.register("job_machine_problem", "Why a machine does not train, as a label", problems);
+    registry.register("job_machine_problem", "Set for each machine that cannot train", problems);
 }
 
 fn register_attendance(registry: &mut Registry, jobs: &JobsAttendance) {

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! The listener refuses other users (see [`common::server::Access`]). The interface must not be usable by websites that are open in
-//! a local browser. A request is therefore refused if its `Origin` header names another site, or if its
-//! `Host` header is not local (which prevents DNS rebinding).
+//! a local browser. A request is therefore refused if the browser says that another origin has caused it, or if
+//! its `Host` header is not local (which prevents DNS rebinding).
 
 pub(crate) mod archive;
 mod audit;
@@ -52,6 +52,13 @@ pub(crate) const JSON: &str = "application/json";
 pub(crate) const TAR: &str = "application/x-tar";
 /// How long the daemon waits for more data of a request body before it fails the request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Headers that make a browser withhold a response from other origins. Refusing requests is not enough: without
+/// TLS, browsers send Fetch Metadata only to loopback addresses.
+const NO_EMBEDDING: [(&str, &str); 3] = [
+    ("cross-origin-resource-policy", "same-origin"),
+    ("x-content-type-options", "nosniff"),
+    ("x-frame-options", "DENY"),
+];
 
 /// The OpenAPI document of the whole interface.
 #[must_use]
@@ -117,7 +124,10 @@ pub(crate) fn daemon(readiness: Readiness, cluster: Arc<Cluster>, log: Log) -> R
 /// may use them.
 pub(crate) fn monitoring(cluster: Arc<Cluster>) -> Router {
     let routes = Router::from(cluster::read_only_routes().with_state(cluster.clone()));
-    routes.layer(Extension(cluster::Public)).layer(from_fn_with_state(cluster, guard_monitoring))
+    routes
+        .layer(Extension(cluster::Public))
+        .layer(from_fn(guard_origin))
+        .layer(from_fn_with_state(cluster, guard_monitoring))
 }
 
 /// Refuses a name that a website may have pointed at this host. Health checks often send none, but browsers do.
@@ -158,7 +168,33 @@ fn local_only(router: Router) -> Router {
             StatusCode::METHOD_NOT_ALLOWED,
             "the route does not take this method",
         ))
+        .layer(from_fn(guard_origin))
         .layer(from_fn(guard))
+}
+
+/// Returns whether a page of another origin has caused `request`, other than by a link to the status page.
+///
+/// Browsers send no `Origin` for scripts, images and frames, but they do send W3C's Fetch Metadata headers.
+fn is_cross_origin(request: &Request) -> bool {
+    let value_of = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
+    let own_origin = format!("http://{}", value_of("host").unwrap_or_default());
+
+    let names_other_origin = value_of("origin").is_some_and(|origin| origin != own_origin);
+    let is_from_other_page = !matches!(value_of("sec-fetch-site"), None | Some("none" | "same-origin"));
+    let opens_status_page = request.uri().path() == "/" && value_of("sec-fetch-dest") == Some("document");
+    names_other_origin || (is_from_other_page && !opens_status_page)
+}
+
+async fn guard_origin(request: Request, next: Next) -> Result<Response, Problem> {
+    if is_cross_origin(&request) {
+        return Err(Problem::new(Code::Forbidden, "not for web pages of other origins"));
+    }
+
+    let mut response = next.run(request).await;
+    for (name, value) in NO_EMBEDDING {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    Ok(response)
 }
 
 /// Returns the name or IP address in the value of a `Host` header.
@@ -181,10 +217,8 @@ async fn guard(request: Request, next: Next) -> Result<Response, Problem> {
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     if !is_this_host(host) {
         return Err(Problem::new(Code::Forbidden, "only for processes of this host; use http://127.0.0.1"));
-    } else if request.headers().get(header::ORIGIN).is_some_and(|origin| *origin != format!("http://{host}"))
-    {
-        return Err(Problem::new(Code::Forbidden, "not for web pages of other origins"));
     }
+
     // Time out a stalled request body, so that a client that stops sending cannot hold its connection for
     // ever.
     let next_chunk = |mut chunks: BodyDataStream| async {

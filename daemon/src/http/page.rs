@@ -38,9 +38,10 @@ pub(super) struct Overview {
 }
 
 impl Overview {
-    /// Hides the errors that users' code has raised, because they can quote a secret.
-    pub(super) fn hide_app_errors(&mut self) {
+    /// Hides the errors that users' code has raised, because they can quote a secret, and the apps' folders.
+    pub(super) fn hide_private_text(&mut self) {
         for job in self.jobs.iter_mut().flatten() {
+            job.output = None;
             let reasons = job.machines.iter_mut().map(|machine| &mut machine.reason);
             for text in reasons.chain([&mut job.last_error]).flatten() {
                 *text = "see `checkpoint-store jobs`".into();

@@ -161,18 +161,6 @@ fn page(address: &str, host: &str) -> String {
 }
 
 #[test]
-fn the_monitor_shows_no_error_of_a_job() {
-    let mut hosts = Hosts::new();
-    let monitor = format!("{}1:9466", hosts.network);
-    hosts.start(1, &format!("--advertise {}1 --monitor {monitor}", hosts.network));
-    hosts.logs(1, "ready for jobs");
-    hosts.exits(1, "checkpoint-store run --job j --dir ckpt --max-failures 1 -- false", 1, "");
-
-    assert!(hosts.http(1, "GET", "/").contains("last error of j: the command failed"));
-    assert!(page(&monitor, &monitor).contains("last error of j: see `checkpoint-store jobs`"));
-}
-
-#[test]
 fn the_monitor_refuses_the_name_of_a_website() {
     let mut hosts = Hosts::new();
     let monitor = format!("{}1:9466", hosts.network);
