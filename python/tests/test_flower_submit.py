@@ -14,10 +14,13 @@ import zipfile
 from contextlib import suppress
 from pathlib import Path
 
+from checkpoint_store.flower import compat
 from daemon import BINARY, stop, wait_until
 from flower_hosts import KINDS_APP, Hosts, files_in, uninterrupted
 
 ACCEPT = ["--accept-runs", "--python", sys.executable]
+# `submit` asks the Flower of the first python3 on the path.
+os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 
 
 class Machines(Hosts):
@@ -188,15 +191,15 @@ class SubmitTest(unittest.TestCase):
                 (["absolute.fab"], "leaves the app's folder"),
                 (["outside"], "it is not a FAB"),
                 (["store-1"], "it has no pyproject.toml"),
-                (["app"], "link is a link, and not to a file of the app"),
-                (["app", "--exclude", "link", "--run-config", "nods=1"], "the app has no key nods"),
+                (["app", "--include", "link"], "link is a link, and not to a file of the app"),
+                (["app", "--run-config", "nods=1"], "the app has no key nods"),
             ]
             for arguments, message in cases:
                 self.assertRegex(machines.refusal("submit", *arguments), f"^error: .*{message}")
             self.assertEqual((machines.command(1, "jobs"), outside.read_text()), ("no jobs\n", ""))
 
             shutil.copy(machines.folder / "cluster.toml", app)
-            shutil.copy(machines.folder / "trainer-1.toml", app / "notes.txt")
+            shutil.copy(machines.folder / "trainer-1.toml", app / "notes.md")
             for name, text in {
                 ".gitignore": "link\n*.csv\n!public.csv",
                 ".env": "",
@@ -204,12 +207,25 @@ class SubmitTest(unittest.TestCase):
                 "public.csv": "",
             }.items():
                 (app / name).write_text(text)
-            machines.command(1, "submit", "app", "--run-config", "nodes=1")
+            machines.command(1, "submit", "app", "--run-config", "nodes=1", "--include", "public.csv")
             (installed,) = machines.folder.glob("store-1/apps/*")
             self.assertEqual(
                 sorted(path.name for path in installed.iterdir()),
                 [".submission.json", "kinds", "public.csv", "pyproject.toml"],
             )
+
+    def test_the_project_file_is_sent_as_flower_rewrites_it_and_still_counts_as_the_same_code(self) -> None:
+        with Machines(1, trainers=1, start=False) as machines:
+            with (machines.source / "pyproject.toml").open("a") as project:
+                project.write('# marker\n[tool.flwr.federations.own]\naddress = "marker:9093"\n')
+            machines.app = ["--flower", "app", "--python", sys.executable]
+            machines.start_trainer(1)
+            machines.start(1, options=machines.options)
+
+            machines.command(1, "submit", "app", "--run-config", "nodes=1")
+            machines.until("kinds", "finished")
+            (installed,) = machines.folder.glob("store-1/apps/*/pyproject.toml")
+            self.assertNotIn("marker", installed.read_text())
 
     def test_an_app_starts_away_from_the_key_and_its_config_stays_private(self) -> None:
         secret = secrets.token_hex()
@@ -261,6 +277,7 @@ class ContentsTest(unittest.TestCase):
     def setUp(self) -> None:
         self.home = Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.app = self.home / "repository/apps/mine"
+        self.env = {**os.environ, "HOME": str(self.home), "XDG_CONFIG_HOME": str(self.home / ".config")}
         self.write({"pyproject.toml": (KINDS_APP / "pyproject.toml").read_text()})
 
     def write(self, files: dict[str, str]) -> None:
@@ -268,48 +285,106 @@ class ContentsTest(unittest.TestCase):
             (self.app / name).parent.mkdir(parents=True, exist_ok=True)
             (self.app / name).write_text(text)
 
-    def dry_run(self, app: str = ".") -> subprocess.CompletedProcess[str]:
-        command = [BINARY, "submit", app, "--dry-run"]
-        return subprocess.run(command, cwd=self.app, env={"HOME": self.home}, capture_output=True, text=True)
+    def git(self, folder: str, *arguments: str) -> None:
+        subprocess.run(["git", *arguments], cwd=self.app / folder, env=self.env, check=True, capture_output=True)
 
-    def sent(self, app: str = ".") -> list[str]:
-        listing = self.dry_run(app)
+    def dry_run(self, app: str = ".", *options: str) -> subprocess.CompletedProcess[str]:
+        command = [BINARY, "submit", app, "--dry-run", *options]
+        return subprocess.run(command, cwd=self.app, env=self.env, capture_output=True, text=True)
+
+    def sent(self, app: str = ".", *options: str) -> list[str]:
+        listing = self.dry_run(app, *options)
         self.assertEqual(listing.returncode, 0, listing.stderr)
         return [line.split()[-1] for line in listing.stdout.partition("gets:\n")[2].splitlines()[:-1]]
 
+    def assert_refused(self, message: str, *options: str) -> None:
+        listing = self.dry_run(".", *options)
+        self.assertEqual((listing.returncode, listing.stdout), (2, ""))
+        self.assertIn(message, listing.stderr)
+
+    def test_no_more_is_sent_than_flwr_build_packs(self) -> None:
+        self.write(dict.fromkeys(["kinds/server.py", "kinds/client.py"], "app = None"))
+        self.write(dict.fromkeys(["patients.csv", "scans/1.png", "conf.yaml", "test_a.py", "README.md"], ""))
+        build = [sys.executable, "-c", "from flwr.cli.build import build, Path; build(Path('repository/apps/mine'))"]
+        subprocess.run(build, cwd=self.home, env=self.env, check=True, capture_output=True)
+
+        with zipfile.ZipFile(next(self.home.glob("*.fab"))) as bundle:
+            self.assertCountEqual([*self.sent(), ".info/CONTENT"], bundle.namelist())
+
+    def test_fab_exclude_is_never_ignored(self) -> None:
+        project = (self.app / "pyproject.toml").read_text()
+        self.write({"pyproject.toml": project.replace("publisher", 'fab-exclude = ["private/**"]\npublisher')})
+        self.write({"private/cohort.md": ""})
+
+        if compat.VERSION < (1, 30):
+            self.assert_refused("would ignore fab-exclude")
+        else:
+            self.assertEqual(self.sent(), ["pyproject.toml"])
+
+    def test_a_further_file_is_sent_only_if_it_is_named(self) -> None:
+        self.write(dict.fromkeys(["a.csv", "start.pt", "words/a.txt", "words/b.pt", "models/c.pt", "tls.key"], ""))
+        self.write({".gitignore": "*.pt"})
+        self.assertEqual(
+            self.sent(".", "--include", "./start.pt", "--include", "words/"),
+            ["pyproject.toml", "start.pt", "words/a.txt"],
+        )
+
+        for path, message in {
+            "absent": "no such file",
+            "models": "git ignores its files",
+            "tls.key": "left out (credential)",
+            "../mine": "inside the app's folder",
+            ".": "inside the app's folder",
+        }.items():
+            self.assert_refused(message, "--include", path)
+
     def test_the_rules_of_the_whole_repository_apply(self) -> None:
+        self.git("../..", "init", "--separate-git-dir", "../separate")
+        self.git(".", "config", "core.ignoreCase", "true")
         self.write(
             {
                 "../../../.gitignore": "*.py",
-                "../../../.config/git/ignore": "global",
-                "../../.git/info/exclude": "/apps/mine/local",
-                "../../.gitignore": "data/\n/apps/mine/lib/deep/raw\n*.csv\n/lib",
-                "../.gitignore": "mine/runs",
-                "lib/.gitignore": "!public.csv\n!.env\n/nested",
+                "../../../.config/git/ignore": "global.py",
+                "../../../separate/info/exclude": "/apps/mine/local.py",
+                "../../.gitignore": "data/\n/apps/mine/src/deep/raw\n*.md\n/src",
+                "../.gitignore": "\ufeffmine/runs\r\nsite[[:digit:]]/\n{site}/",
+                "src/.gitignore": "!public.md\n!.env\n/nested.py",
+                "inner/.git/info/exclude": "own.py",
             }
         )
-        ignored = ["global", "local", "data/a", "lib/deep/raw/a", "a.csv", "runs/a", "lib/nested", "lib/.env"]
-        wanted = ["lib/a.py", "lib/data", "lib/public.csv", "nested"]
-        self.write(dict.fromkeys(ignored + wanted, ""))
+        self.git("inner", "init")
+        folders = ["DATA", "src/deep/raw", "runs", "site1", "{site}"]
+        ignored = ["global.py", "local.py", "a.md", ":(é)\n*.md", "src/nested.py", "src/.env", "inner/own.py"]
+        wanted = ["inner/a.py", "nested.py", "src/a.py", "src/public.md"]
+        self.write(dict.fromkeys(ignored + wanted + [f"{folder}/a.py" for folder in folders], ""))
         (self.home / "link").symlink_to(self.app)
 
         for app in (".", "../mine", str(self.home / "link")):
-            self.assertEqual(self.sent(app), [*wanted, "pyproject.toml"])
-        self.assertIn("gitignore  data\n", self.dry_run().stdout)
-
-        (self.app / "../.gitignore").write_text("# é", encoding="latin-1")
-        self.assertIn(".gitignore must be readable UTF-8", self.dry_run().stderr)
+            self.assertCountEqual(self.sent(app), [*wanted, "pyproject.toml"])
+        self.assertIn("gitignore  runs/a.py\n", self.dry_run().stdout)
 
     def test_the_excludes_file_of_the_repository_applies(self) -> None:
-        self.write({"../../../rules": "/apps/mine/private", "private": "", "lib/private": ""})
-        for command in (["init", "--quiet"], ["config", "core.excludesFile", "~/rules"]):
-            subprocess.run(["git", *command], cwd=self.home / "repository", check=True)
+        self.write({"../../../rules": "/apps/mine/private.py", "private.py": "", "src/private.py": ""})
+        self.git("../..", "init")
+        self.git(".", "config", "core.excludesFile", "~/rules")
 
-        self.assertEqual(self.sent(), ["lib/private", "pyproject.toml"])
+        self.assertEqual(self.sent(), ["pyproject.toml", "src/private.py"])
+
+    def test_nothing_is_sent_if_flower_or_git_cannot_be_asked(self) -> None:
+        self.assert_refused("--python absent", "--python", "absent")
+
+        self.git("../..", "init")
+        (self.app / "../.gitignore").symlink_to(".gitignore")
+        self.assert_refused("git cannot say which files it ignores")
+
+        self.env["PATH"] = str(self.home)
+        self.assert_refused("install git", "--python", sys.executable)
+        shutil.rmtree(self.home / "repository/.git")
+        self.assertEqual(self.sent(".", "--python", sys.executable), ["pyproject.toml"])
 
     def test_the_working_folder_of_a_daemon_is_left_out(self) -> None:
-        self.write({"work/data.csv": ""})
-        self.assertEqual(self.sent(), ["pyproject.toml", "work/data.csv"])
+        self.write({"work/data.md": ""})
+        self.assertEqual(self.sent(), ["pyproject.toml", "work/data.md"])
 
         self.write({"node-1.key": ""})
         self.assertEqual(self.sent(), ["pyproject.toml"])

@@ -1,6 +1,6 @@
 //! `submit`: queues a Flower app on the machines that accept runs.
 
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::bail;
@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep};
 use super::{Connection, logs, print_line, progress_bar};
 use crate::BadInput;
 use crate::client::{Client, RETRY_INTERVAL, RETRY_TIMEOUT, code_of};
-use crate::flower::package::{Contents, Package};
-use crate::flower::{Inputs, Options, RunConfig, Settings};
+use crate::flower::package::{Contents, Package, Selection};
+use crate::flower::{Inputs, Options, Reason, RunConfig, Settings};
 use crate::folder::Exclude;
 use crate::http::Code;
 use crate::jobs::{JobName, JobState, JobStatus, MAX_NAME_BYTES, MachineState, RunFailure, Standing};
@@ -25,8 +25,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) struct SubmitArgs {
     /// The folder that `flwr run` takes, or a file that `flwr build` has written.
     ///
-    /// Every machine gets the whole folder, except for what git ignores, hidden files, environments, stores,
-    /// backups and credentials.
+    /// Every machine gets the files that `flwr build` packs, except for what git ignores, hidden files,
+    /// environments, stores, backups and credentials.
     #[arg(value_name = "APP_DIR_OR_FAB")]
     app: PathBuf,
     /// Override the app's run config, as with `flwr run`. Repeatable.
@@ -48,6 +48,17 @@ pub(super) struct SubmitArgs {
     /// Only list the files that would be sent, and those that are left out.
     #[arg(long)]
     dry_run: bool,
+    /// Also send this file or folder, given by its path from the app's folder. Repeatable.
+    ///
+    /// A file that git ignores is sent only if you name the file itself.
+    #[arg(long, value_name = "PATH", value_parser = path_in_app)]
+    include: Vec<PathBuf>,
+    /// The Python interpreter whose Flower chooses the files of a folder.
+    ///
+    /// If this program is installed in a virtual environment, the default is that environment's Python.
+    /// Otherwise it is python3.
+    #[arg(long, value_name = "PATH")]
+    python: Option<PathBuf>,
     #[command(flatten)]
     exclude: Exclude,
     #[command(flatten)]
@@ -59,7 +70,12 @@ pub(super) struct SubmitArgs {
 impl SubmitArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let options = Options { overrides: RunConfig::parse(&self.run_config)?, settings: self.settings };
-        let package = Package::new(&self.app, &self.exclude.clone().with_environment()?, &options)?;
+        let selection = Selection {
+            python: self.python.clone().unwrap_or_else(common::flower::default_python),
+            include: self.include.clone(),
+            exclude: self.exclude.clone().with_environment()?,
+        };
+        let package = Package::new(&self.app, &selection, &options)?;
         let files = &package.contents.files;
         let total = format!("{} files, {}", files.len(), size(files.values().sum()));
         if self.dry_run {
@@ -154,6 +170,15 @@ impl SubmitArgs {
     }
 }
 
+fn path_in_app(text: &str) -> Result<PathBuf, &'static str> {
+    let path: PathBuf = Path::new(text).components().filter(|part| *part != Component::CurDir).collect();
+    let is_inside = path.components().all(|part| matches!(part, Component::Normal(_)));
+    if !is_inside || path.as_os_str().is_empty() {
+        return Err("use a path inside the app's folder, such as conf/labels.txt");
+    }
+    Ok(path)
+}
+
 fn print_contents(Contents { files, left_out }: &Contents) {
     let shown = |path: &Path| path.to_string_lossy().replace(char::is_control, "?");
 
@@ -162,6 +187,9 @@ fn print_contents(Contents { files, left_out }: &Contents) {
     }
     for (path, reason) in left_out {
         print_line(format_args!("{:>12}  {}", reason.to_string(), shown(path)));
+    }
+    if left_out.values().any(|reason| *reason == Reason::NotBundled) {
+        print_line("if the app needs a file that `flwr build` leaves out, name it with --include");
     }
 
     print_line("every machine gets:");

@@ -114,7 +114,11 @@ fn is_hashed(entry: &FileEntry) -> bool {
 
 /// Returns the fingerprint of the file that begins with `head`.
 pub(super) fn fingerprint(entry: &FileEntry, head: &[u8]) -> String {
-    let hash = if is_source(&entry.path) {
+    let hash = if entry.path == PROJECT_FILE
+        && let Some(project) = normalized_project(head)
+    {
+        blake3::hash(project.as_bytes())
+    } else if is_source(&entry.path) {
         // Line endings depend on the checkout.
         blake3::hash(&head.iter().copied().filter(|byte| *byte != b'\r').collect::<Vec<_>>())
     } else if is_hashed(entry) {
@@ -123,6 +127,13 @@ pub(super) fn fingerprint(entry: &FileEntry, head: &[u8]) -> String {
         blake3::hash(format!("{} {}", entry.bytes, entry.modified_ns).as_bytes())
     };
     hash.to_hex()[..16].into()
+}
+
+/// Returns the same text for a `pyproject.toml` and for the copy that `flwr build` makes of it.
+fn normalized_project(content: &[u8]) -> Option<String> {
+    let mut project: toml::Table = toml::from_slice(content).ok()?;
+    project.get_mut("tool")?.get_mut("flwr")?.as_table_mut()?.remove("federations");
+    serde_json::to_string(&project).ok()
 }
 
 /// Where the fingerprints of an app's files come from.

@@ -16,8 +16,8 @@
 //!   app       an app in a folder, with its config and files           inputs    what a job was started with
 //!   runs      runs submitted apps in turn                             package   packs and installs them
 //!   host      what the sessions on one host share                     gate      what a trainer may do to a host
+//!   trust     which hosts a trainer obeys                             git       which files git ignores
 //!   omit      what is no part of an app
-//!   trust     which hosts a trainer obeys
 //! ```
 //!
 //! This module only transports messages and checkpoints. The Python package `checkpoint_store.flower`
@@ -29,6 +29,7 @@ mod config;
 mod delivery;
 mod files;
 mod gate;
+mod git;
 mod host;
 mod inputs;
 mod machines;
@@ -60,7 +61,7 @@ pub use self::config::RunConfig;
 pub use self::gate::Gate;
 use self::host::Host;
 pub(crate) use self::inputs::Inputs;
-pub(crate) use self::omit::WORK_DIR;
+pub(crate) use self::omit::{Reason, WORK_DIR};
 pub use self::package::check_bundle;
 use self::process::{Process, Role};
 pub(crate) use self::runs::{Bystander, Dispatcher};

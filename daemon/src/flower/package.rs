@@ -1,9 +1,9 @@
 //! Packs an app for `submit`, and installs it on a machine.
 //!
-//! A package is the app's folder with one more file, which has the options of the run. It travels through the
+//! A package has the app's files, and one more with the options of the run. It travels through the
 //! chunk store like a checkpoint, so no path and no link in it can leave the folder.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{Read, Seek};
 use std::os::unix::fs::MetadataExt as _;
@@ -19,6 +19,7 @@ use replication::{FileEntry, FileKind, PinnedBlob};
 use super::app::{App, Environment, Options, Project};
 use super::files::{self, Fingerprints, Listing, Origin, PROJECT_FILE};
 use super::omit::{self, Reason};
+use super::{git, process};
 use crate::BadInput;
 use crate::client::Download;
 use crate::folder::{Exclude, Source, Spool, modified_ns};
@@ -31,6 +32,15 @@ const OPTIONS_FILE: &str = ".submission.json";
 const MAX_FILES: usize = 20_000;
 /// The folder, inside a machine's state folder, that has the installed apps.
 const APPS_FOLDER: &str = "apps";
+
+/// How the files of an app's folder are chosen.
+pub(crate) struct Selection {
+    /// The interpreter whose Flower chooses them.
+    pub(crate) python: PathBuf,
+    /// Further files and folders, as normalized paths from the top of the folder.
+    pub(crate) include: Vec<PathBuf>,
+    pub(crate) exclude: Exclude,
+}
 
 /// A copy of an app, ready to be sent.
 pub(crate) struct Package {
@@ -47,15 +57,41 @@ pub(crate) struct Contents {
     pub(crate) left_out: BTreeMap<PathBuf, Reason>,
 }
 
+impl Contents {
+    /// Fails if nothing is sent of the file or folder `included`.
+    fn check_included(&self, included: &Path) -> anyhow::Result<()> {
+        if self.files.keys().any(|path| path.starts_with(included)) {
+            return Ok(());
+        }
+
+        let option = format!("--include {}", included.display());
+        match self.left_out.iter().find(|(path, _)| included.starts_with(path) || path.starts_with(included))
+        {
+            Some((_, Reason::Ignored)) => {
+                bail!("{option}: git ignores its files; name each one that is to be sent")
+            }
+            Some((_, reason)) => {
+                bail!("{option}: it is left out ({reason}); copy it to the machines yourself")
+            }
+            None => bail!("{option}: the app has no such file; give its path from the app's folder"),
+        }
+    }
+}
+
 impl Package {
     /// Packs the folder or the Flower App Bundle (FAB) at `app`.
     ///
     /// # Errors
     /// [`BadInput`] if it is not a valid app, or if `options` do not fit it.
-    pub(crate) fn new(app: &Path, exclude: &Exclude, options: &Options) -> anyhow::Result<Self> {
+    pub(crate) fn new(app: &Path, selection: &Selection, options: &Options) -> anyhow::Result<Self> {
         let invalid = |error: anyhow::Error| BadInput(format!("{}: {error:#}", app.display()));
         let mut packer = Packer::new()?;
-        packer.add_app(app, exclude).map_err(invalid)?;
+        packer.add_app(app, selection).map_err(invalid)?;
+        selection
+            .include
+            .iter()
+            .try_for_each(|path| packer.contents.check_included(path))
+            .map_err(invalid)?;
         let table = packer.project_table().map_err(invalid)?;
 
         let Packer { mut spool, contents, fingerprints, .. } = packer;
@@ -94,25 +130,21 @@ impl Packer {
         })
     }
 
-    fn add_app(&mut self, app: &Path, exclude: &Exclude) -> anyhow::Result<()> {
+    fn add_app(&mut self, app: &Path, selection: &Selection) -> anyhow::Result<()> {
         if app.is_dir() {
-            return self.add_folder(&app.canonicalize()?, exclude);
+            return self.add_folder(&app.canonicalize()?, selection);
         }
         let bundle =
             File::open(app).map_err(|error| anyhow!("it cannot be read ({error}); {NAME_AN_APP}"))?;
-        self.add_bundle(bundle, exclude)
+        self.add_bundle(bundle, &selection.exclude)
     }
 
     /// Adds the app in the canonical folder `root`. Links become copies.
-    fn add_folder(&mut self, root: &Path, exclude: &Exclude) -> anyhow::Result<()> {
+    fn add_folder(&mut self, root: &Path, selection: &Selection) -> anyhow::Result<()> {
         ensure!(root.join(PROJECT_FILE).is_file(), "it has no {PROJECT_FILE}; {NAME_AN_APP}");
 
-        let not_ignored = omit::not_ignored(root, exclude)?;
-        let omits = |path: &Path| {
-            let excluded = exclude.matches(path).then_some(Reason::Excluded);
-            excluded.or((!not_ignored.contains(path)).then_some(Reason::Ignored))
-        };
-        let Listing { files, left_out } = files::list(root, omits)?;
+        let bundle = process::bundle(&selection.python, root)?;
+        let Listing { files, left_out } = select(root, &bundle.files, selection)?;
         self.contents.left_out = left_out;
 
         let entries = files.iter().map(|path| describe(root, path, &files));
@@ -120,6 +152,11 @@ impl Packer {
         check_limits(&entries)?;
 
         for entry in &entries {
+            if entry.path == PROJECT_FILE {
+                let rewritten = FileEntry { bytes: bundle.project.len() as u64, ..entry.clone() };
+                self.add_file(&rewritten, bundle.project.as_bytes())?;
+                continue;
+            }
             let mut add = || self.add_file(entry, File::open(root.join(&entry.path))?);
             add().map_err(|error| anyhow!("{} cannot be copied ({error}); {EXCLUDE_IT}", entry.path))?;
         }
@@ -187,6 +224,27 @@ impl Packer {
             |error: toml::de::Error| anyhow!("{PROJECT_FILE} is not valid TOML ({})", error.message());
         String::from_utf8_lossy(bytes).parse().map_err(invalid)
     }
+}
+
+/// Lists what to send of the canonical folder `root`, of which Flower packs the files `bundled`.
+fn select(root: &Path, bundled: &[PathBuf], selection: &Selection) -> anyhow::Result<Listing> {
+    let Selection { include, exclude, .. } = selection;
+    let with_parents: BTreeSet<&Path> =
+        bundled.iter().chain(include).flat_map(|path| path.ancestors()).collect();
+    let omits = |path: &Path| {
+        if exclude.matches(path) {
+            return Some(Reason::Excluded);
+        }
+        let is_chosen = with_parents.contains(path) || include.iter().any(|folder| path.starts_with(folder));
+        (!is_chosen).then_some(Reason::NotBundled)
+    };
+    let mut listing = files::list(root, omits)?;
+
+    let mut ignored = git::ignored(root, &listing.files)?;
+    ignored.retain(|path| !include.contains(path));
+    listing.files.retain(|path| !ignored.contains(path));
+    listing.left_out.extend(ignored.into_iter().map(|path| (path, Reason::Ignored)));
+    Ok(listing)
 }
 
 /// Returns the entry of a file that is created now.

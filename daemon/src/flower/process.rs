@@ -5,8 +5,10 @@
 //! The Python process exits when the socket is closed.
 
 use std::ffi::OsString;
+use std::fmt::Display;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -23,7 +25,7 @@ use tokio::time::timeout;
 use super::app::{App, Environment};
 use super::config::RunConfig;
 use super::output::Output;
-use super::protocol::{FromPython, ToPython, VERSION};
+use super::protocol::{Bundle, FromPython, ToPython, VERSION};
 use crate::BadInput;
 
 /// Maximum size of the JSON line of a frame. One line can contain the headers of all messages of a broadcast.
@@ -33,15 +35,44 @@ const READ_BUFFER_BYTES: usize = 256 * 1024;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The exit code of [`BOOTSTRAP`] if the packages are missing.
 const NOT_INSTALLED: i32 = 86;
-/// The Python code that starts the process. It removes the working directory from `sys.path`, and exits with
+/// The Python code that every process begins with. It removes the working directory from `sys.path`, and exits with
 /// `NOT_INSTALLED` instead of a traceback if a required package is missing.
 const BOOTSTRAP: &str = "\
 import sys
 sys.path[:] = filter(None, sys.path)
 from importlib.util import find_spec
-if not all(map(find_spec, ('checkpoint_store', 'flwr'))): sys.exit(86)
-from checkpoint_store.flower.main import main
-main()";
+if not all(map(find_spec, ('checkpoint_store', 'flwr'))): sys.exit(86)";
+const LACKS_PACKAGES: &str = "it lacks checkpoint_store or flwr";
+
+/// Returns the Python code that runs a module of the runtime.
+fn entry_point(module: &str) -> String {
+    format!("{BOOTSTRAP}\nfrom checkpoint_store.flower.{module} import main\nmain()")
+}
+
+fn unusable(python: &Path, problem: &dyn Display) -> BadInput {
+    let remedy = "install the package checkpoint-store[flower] there, or name another one";
+    BadInput(format!("--python {}: {problem}; {remedy}", python.display()))
+}
+
+/// Asks the Flower in `python` what it packs of the app in `dir`. Blocks.
+pub(super) fn bundle(python: &Path, dir: &Path) -> anyhow::Result<Bundle> {
+    let mut command = std::process::Command::new(python);
+    command.args(["-c", &entry_point("bundle")]).arg(dir).env("FLWR_TELEMETRY_ENABLED", "0");
+    let output = command.output().map_err(|error| unusable(python, &error))?;
+
+    ensure!(output.status.code() != Some(NOT_INSTALLED), unusable(python, &LACKS_PACKAGES));
+    ensure!(
+        output.status.success(),
+        "`flwr build` cannot pack it ({}): {}",
+        output.status,
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+
+    // A start-up script of the interpreter may have printed something first.
+    let text = String::from_utf8_lossy(&output.stdout);
+    Ok(serde_json::from_str(text.lines().last().unwrap_or_default())
+        .map_err(|error| unusable(python, &error))?)
+}
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Role {
@@ -103,10 +134,7 @@ impl Process {
         app: &[OsString],
         overrides: &RunConfig,
     ) -> Result<Self, BadInput> {
-        let refuse = |problem: &dyn std::fmt::Display| {
-            let remedy = "install the package checkpoint-store[flower] there, or name another one";
-            BadInput(format!("--python {}: {problem}; {remedy}", environment.python.display()))
-        };
+        let refuse = |problem: &dyn Display| unusable(&environment.python, problem);
 
         let (mut group, socket, output) = spawn(environment, role, app).map_err(|error| refuse(&error))?;
         let (reader, mut writer) = socket.into_split();
@@ -128,7 +156,7 @@ impl Process {
                 Some(status) if status.code() != Some(NOT_INSTALLED) => BadInput(format!(
                     "Python exited while importing the app ({status}); any output is in this machine's log"
                 )),
-                _ => refuse(&"it lacks checkpoint_store or flwr"),
+                _ => refuse(&LACKS_PACKAGES),
             }),
             _ => Err(refuse(&"its checkpoint_store version differs from that of this program")),
         }
@@ -167,7 +195,10 @@ fn spawn(environment: &Environment, role: Role, app: &[OsString]) -> io::Result<
         Role::Client => "client",
         Role::Check => "check",
     };
-    command.args(["-u", "-c", BOOTSTRAP, role]).arg(std::path::absolute(&environment.state_dir)?).args(app);
+    command
+        .args(["-u", "-c", &entry_point("main"), role])
+        .arg(std::path::absolute(&environment.state_dir)?)
+        .args(app);
     if let Some(dir) = &environment.work_dir {
         command.arg("--work-dir").arg(dir);
     }

@@ -2,6 +2,7 @@
 //! its Python processes. Messages are JSON. Model arrays are transferred separately, as blobs.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
 
 use replication::{BlobRef, Digest, Epoch, NodeId};
 use serde::{Deserialize, Serialize};
@@ -111,6 +112,14 @@ pub struct Letter {
     pub header: String,
     /// A reference to the message's arrays, which the receiver fetches from the sender.
     pub arrays: Option<BlobRef>,
+}
+
+/// What `flwr build` packs of an app, as `bundle.py` prints it.
+#[derive(Debug, Deserialize)]
+pub(super) struct Bundle {
+    pub(super) files: Vec<PathBuf>,
+    /// The text of `pyproject.toml`, from which Flower removes comments and federations.
+    pub(super) project: String,
 }
 
 /// A message that the ServerApp asks the daemon to deliver to one node.

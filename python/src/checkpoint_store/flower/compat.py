@@ -31,6 +31,22 @@ def read_project(app_dir: Path) -> dict[str, Any]:
     return config.get_project_config(app_dir)
 
 
+def build_bundle(app_dir: Path) -> bytes:
+    """Return the zip archive that `flwr build` would write."""
+    build = importlib.import_module("flwr.cli.build")
+    settings = read_project(app_dir)["tool"]["flwr"]["app"]
+    for key in ("fab-include", "fab-exclude"):
+        if key in settings and not hasattr(build, "FAB_EXCLUDE_KEY"):
+            raise ValueError(
+                f"flwr {flwr.__version__} would ignore {key} in pyproject.toml; "
+                "name a --python with flwr 1.30 or newer, or replace that key with --exclude"
+            )
+
+    if hasattr(build, "build_fab_from_disk"):
+        return bytes(build.build_fab_from_disk(app_dir))
+    return bytes(build.build_fab(app_dir)[0])
+
+
 def parse_config(changes: list[str]) -> dict[str, Any]:
     """Parse the values of `--node-config`."""
     return dict(config.parse_config_args(changes))
