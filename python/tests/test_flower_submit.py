@@ -115,6 +115,23 @@ class SubmitTest(unittest.TestCase):
             machines.command(2, "resume", "--job", "kinds")
             self.assertIn(uninterrupted(nodes=1), machines.command(1, "logs", "--job", "kinds", "--follow"))
 
+    def test_a_machine_that_does_not_meet_the_apps_pins_is_named_and_still_trains(self) -> None:
+        with Machines(1, trainers=1) as machines:
+            pins = ["flwr[simulation]>=1", "numpy<1", "other; os_name == 'nt'", "absent @ https://token@a.invalid", "?"]
+            project = machines.source / "pyproject.toml"
+            project.write_text(project.read_text().replace("[project]", f"[project]\ndependencies = {pins}"))
+            warning = r"the app asks for numpy<1 \(found [\d.]+\), absent \(not installed\), \? \(cannot be checked\);"
+            wait_until(lambda: "online" in machines.command(1, "trainer", "list"), "the trainer to connect")
+
+            output = machines.command(1, "submit", "app", "--run-config", "nodes=1 hold='hold'")
+            self.assertRegex(output, f"warning: on trainer 1, {warning}")
+            self.assertRegex(machines.command(1, "jobs"), f"trainer 1 .*{warning}")
+
+            machines.hold.unlink()
+            log = machines.command(1, "logs", "--job", "kinds", "--follow")
+            self.assertRegex(log, f"(?s)On this machine, {warning}.*on trainer 1, {warning}")
+            self.assertIn(uninterrupted(nodes=1), log)
+
     def test_a_run_that_no_machine_can_train_yields_to_the_next(self) -> None:
         with Machines(1) as machines:
             client = Path(shutil.copytree(machines.source, machines.folder / "broken"), "kinds/client.py")

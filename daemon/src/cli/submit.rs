@@ -251,5 +251,8 @@ async fn report_start(client: &Client, job: &JobName) -> anyhow::Result<()> {
     for machine in status.machines.iter().filter(|machine| machine.reason.is_some()) {
         print_line(format_args!("warning: {} does not train: {}", machine.name, list(&machine.reason)));
     }
+    for machine in status.machines.iter().filter(|machine| machine.warning.is_some()) {
+        print_line(format_args!("warning: on {}, {}", machine.name, list(&machine.warning)));
+    }
     Ok(())
 }

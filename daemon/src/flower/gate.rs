@@ -256,6 +256,7 @@ pub(super) async fn fetch_arrays(
 /// Returns `presence` with its text escaped.
 pub(super) fn escape_presence(presence: Presence) -> Presence {
     match presence {
+        Presence::ReadyWithWarning(warning) => Presence::ReadyWithWarning(escape(&warning)),
         Presence::Differs(what) => Presence::Differs(escape(&what)),
         Presence::Broken(reason) => Presence::Broken(escape(&reason)),
         Presence::Ready | Presence::Loading | Presence::ServesOnly | Presence::Declines => presence,

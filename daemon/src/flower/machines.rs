@@ -15,19 +15,29 @@ use crate::lock;
 /// entry until the first request to it completes.
 pub(super) type Presences = BTreeMap<NodeId, Result<Presence, String>>;
 
-/// The nodes that have been asked to train, and have not replied yet.
+/// What a session knows about its nodes besides their presence.
 #[derive(Debug, Default)]
-pub(super) struct Training(Mutex<BTreeMap<NodeId, Arc<()>>>);
+pub(super) struct Training {
+    /// The nodes that have been asked to train, and have not replied yet.
+    requests: Mutex<BTreeMap<NodeId, Arc<()>>>,
+    warnings: Mutex<BTreeMap<NodeId, Option<String>>>,
+}
 
 impl Training {
     /// Counts `node` as training until the result is dropped.
     pub(super) fn begin(&self, node: NodeId) -> Arc<()> {
-        lock(&self.0).entry(node).or_default().clone()
+        lock(&self.requests).entry(node).or_default().clone()
+    }
+
+    /// Sets the escaped warning of `node`, and returns whether it has changed.
+    pub(super) fn set_warning(&self, node: NodeId, warning: Option<&str>) -> bool {
+        let before = lock(&self.warnings).insert(node, warning.map(String::from));
+        before.flatten().as_deref() != warning
     }
 
     /// Describes the nodes in `presences` that are meant to train.
     pub(super) fn describe(&self, presences: &Presences, contacts: &Contacts) -> Vec<Machine> {
-        let requests = lock(&self.0);
+        let requests = lock(&self.requests);
         let describe = |(node, presence): (&NodeId, &Result<Presence, String>)| {
             let is_training = requests.get(node).is_some_and(|count| Arc::strong_count(count) > 1);
             let (state, reason) = match presence {
@@ -37,7 +47,7 @@ impl Training {
                 }
                 Ok(Presence::Loading) => (MachineState::Loading, None),
                 Ok(Presence::Ready) if is_training => (MachineState::Training, None),
-                Ok(Presence::Ready) => (MachineState::Ready, None),
+                Ok(Presence::Ready | Presence::ReadyWithWarning(_)) => (MachineState::Ready, None),
                 Ok(Presence::Differs(what)) => {
                     (MachineState::Rejected, Some(format!("its {what} differs from the server's")))
                 }
@@ -45,7 +55,8 @@ impl Training {
                 Ok(Presence::Broken(reason)) => (MachineState::Broken, Some(reason.clone())),
                 Err(reason) => (MachineState::Unreachable, Some(reason.clone())),
             };
-            Some(Machine::new(name_of(*node), state, reason.as_deref()))
+            let warning = lock(&self.warnings).get(node).cloned().flatten();
+            Some(Machine { warning, ..Machine::new(name_of(*node), state, reason.as_deref()) })
         };
         presences.iter().filter_map(describe).collect()
     }

@@ -110,6 +110,8 @@ pub(super) struct Process {
     pub(super) reader: Reader,
     pub(super) writer: Writer,
     pub(super) output: Output,
+    /// Which of the app's dependencies this machine does not meet.
+    pub(super) warning: Option<String>,
 }
 
 impl Process {
@@ -146,8 +148,8 @@ impl Process {
         output.catch_up().await;
 
         match first {
-            Ok((FromPython::Ready { protocol: VERSION }, _)) => {
-                Ok(Self { group, reader, writer: Writer(writer), output })
+            Ok((FromPython::Ready { protocol: VERSION, warning }, _)) => {
+                Ok(Self { group, reader, writer: Writer(writer), output, warning })
             }
             Ok((FromPython::Failed { reason, details, .. }, _)) => {
                 Err(BadInput(format!("{reason}\n{details}").trim_end().into()))

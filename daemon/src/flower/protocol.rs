@@ -92,6 +92,9 @@ pub enum Request {
 pub enum Presence {
     /// The worker accepts messages.
     Ready,
+    /// The worker accepts messages, but its packages are not those that the app asks for. The server shows the
+    /// string, and records the worker as `Ready`.
+    ReadyWithWarning(String),
     /// The machine is downloading or importing a submitted app.
     Loading,
     /// The host was started with `--no-train`, so it runs no ClientApp.
@@ -135,8 +138,8 @@ pub(super) struct Outgoing {
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum FromPython {
-    /// The process has imported the app and is ready.
-    Ready { protocol: u32 },
+    /// The process has imported the app and is ready. `warning` names the app's unmet dependencies.
+    Ready { protocol: u32, warning: Option<String> },
     /// The app cannot be imported, or the ServerApp has raised an exception. `details` is the traceback.
     /// If `is_final`, the ServerApp must not be restarted, because that could hide the exception.
     Failed {

@@ -158,7 +158,7 @@ pub(super) async fn run(
     failures: &mut Failures,
     stopped: impl Future<Output = ()>,
 ) -> Ending {
-    let Process { mut group, reader, writer, output } = process;
+    let Process { mut group, reader, writer, output, .. } = process;
     let (to_python, queue) = mpsc::channel(QUEUED_REPLIES);
     let predecessor = *lock(&host.worker.last_server);
     let reconnect_timeout = Duration::from_secs(host.app.options.settings.reconnect_timeout_s.into());
@@ -303,14 +303,15 @@ impl Session {
 
             let answer = self.host.ask(node, request).await.map_err(|error| error.to_string());
             known = answer.clone().ok();
+            let answer = answer.map(|presence| self.take_warning(node, gate::escape_presence(presence)));
 
             let name = name_of(node);
             let now = Instant::now();
             let Err(reason) = &answer else {
-                if let Some(away) = self.contacts.answered(node, known == Some(Presence::Ready), now) {
+                if let Some(away) = self.contacts.answered(node, answer == Ok(Presence::Ready), now) {
                     self.log(format!("{name} has reconnected after {} s", away.as_secs()));
                 }
-                self.record(node, answer.map(gate::escape_presence));
+                self.record(node, answer);
                 if gate::is_trainer(node) {
                     pace.wait().await;
                 }
@@ -331,6 +332,18 @@ impl Session {
             }
             let _ = timeout_at(now + ABSENT_INTERVAL, connected.changed()).await;
         }
+    }
+
+    /// Shows the warning in `presence` to the operator, and returns the presence without it.
+    fn take_warning(&self, node: NodeId, presence: Presence) -> Presence {
+        let Presence::ReadyWithWarning(warning) = presence else {
+            self.training.set_warning(node, None);
+            return presence;
+        };
+        if self.training.set_warning(node, Some(&warning)) {
+            self.log(format!("warning: on {}, {warning}", name_of(node)));
+        }
+        Presence::Ready
     }
 
     fn record(&self, node: NodeId, now: Result<Presence, String>) {

@@ -104,8 +104,8 @@ impl Worker {
         observer: Observer,
     ) -> (Arc<Self>, impl Future<Output = Infallible> + Send) {
         let (tasks, queue) = mpsc::channel(QUEUED_MESSAGES);
-        let presence = watch::Sender::new(match process {
-            Some(_) => Presence::Ready,
+        let presence = watch::Sender::new(match &process {
+            Some(process) => presence_of(process),
             None if app.environment.trains => Presence::Loading,
             None => Presence::ServesOnly,
         });
@@ -164,7 +164,9 @@ impl Worker {
             Request::Files => reply(self.app.rescan(|path| self.is_host || is_source(path)).await),
             Request::End { job } => reply((job == *self.app.job()).then(|| self.ended.notify_waiters())),
             Request::Deliver { token, code, trains, letter } => {
-                if code != self.app.project.code || *self.presence.borrow() != Presence::Ready {
+                let is_ready =
+                    matches!(*self.presence.borrow(), Presence::Ready | Presence::ReadyWithWarning(_));
+                if code != self.app.project.code || !is_ready {
                     return Err(Error::Unavailable("it is not accepting messages".into()));
                 }
                 tokio::select! {
@@ -317,7 +319,7 @@ impl Worker {
     async fn reload(&self) -> Option<Process> {
         let process = Process::restart(&self.app, Role::Client).await;
         let presence = match &process {
-            Ok(_) => Presence::Ready,
+            Ok(process) => presence_of(process),
             Err(BadInput(reason)) => Presence::Broken(reason.lines().next().unwrap_or_default().into()),
         };
         if self.presence.send_replace(presence.clone()) != presence
@@ -379,6 +381,10 @@ impl Handler for Worker {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         Ok(rpc::encode(REQUEST_TAG, &self.answer(from, rpc::decode(request)?).await))
     }
+}
+
+fn presence_of(process: &Process) -> Presence {
+    process.warning.clone().map_or(Presence::Ready, Presence::ReadyWithWarning)
 }
 
 /// Fetches the arrays of a message that `from` has sent.

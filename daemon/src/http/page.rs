@@ -42,7 +42,8 @@ impl Overview {
     pub(super) fn hide_private_text(&mut self) {
         for job in self.jobs.iter_mut().flatten() {
             job.output = None;
-            let reasons = job.machines.iter_mut().map(|machine| &mut machine.reason);
+            let reasons =
+                job.machines.iter_mut().flat_map(|machine| [&mut machine.reason, &mut machine.warning]);
             for text in reasons.chain([&mut job.last_error]).flatten() {
                 *text = "see `checkpoint-store jobs`".into();
             }

@@ -61,13 +61,15 @@ pub struct Machine {
     pub state: MachineState,
     /// Why it does not train.
     pub reason: Option<String>,
+    /// Which of the app's dependencies it does not meet.
+    pub warning: Option<String>,
 }
 
 impl Machine {
     /// Describes a machine. `reason` may come from that machine, and is made safe to show.
     #[must_use]
     pub fn new(name: String, state: MachineState, reason: Option<&str>) -> Self {
-        Self { name, state, reason: reason.map(error_line) }
+        Self { name, state, reason: reason.map(error_line), warning: None }
     }
 }
 

@@ -156,8 +156,13 @@ pub(crate) fn jobs(jobs: &[JobStatus]) -> Table {
 /// The machines that train for the running Flower apps, if there are any.
 pub(crate) fn machines(jobs: &[JobStatus]) -> Option<Table> {
     let rows = jobs.iter().flat_map(|status| {
-        status.machines.iter().map(|Machine { name, state, reason }| {
-            [status.job.to_string(), name.clone(), state.to_string(), list(reason)]
+        status.machines.iter().map(|Machine { name, state, reason, warning }| {
+            [
+                status.job.to_string(),
+                name.clone(),
+                state.to_string(),
+                list(reason.as_ref().or(warning.as_ref())),
+            ]
         })
     });
     Some(Table::new(["Job", "Machine", "State", "Reason"], rows)).filter(|table| !table.rows.is_empty())

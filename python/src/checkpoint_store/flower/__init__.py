@@ -10,7 +10,7 @@ on Flower's own server (the SuperLink), wrap its strategy in `Replicated`.
     main       the processes that the daemon starts                    channel   their socket to the daemon
     tensors    the safetensors format, one tensor at a time            spool     keeps large files out of memory
     loopback   runs an app in one process, to check an untested flwr version
-    bundle     what `flwr build` packs of an app
+    bundle     what `flwr build` packs of an app                       requirements  checks its dependencies
 
 The recorder uses `calls` (the app's fits and calls), `checkpoints` (their files, and the kept rounds), `effects` (what
 skipped calls do), `replay` (answers for stored rounds), `replies` (stand-ins for clients) and `fidelity` (warnings).

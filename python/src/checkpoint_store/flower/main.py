@@ -22,7 +22,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
 from ..errors import Refused, StoreError
-from . import compat, effects, recorder
+from . import compat, effects, recorder, requirements
 from .channel import PROTOCOL, Channel
 from .cleanup import JobFiles
 from .client import Client, format_traceback
@@ -55,6 +55,7 @@ def main() -> None:
     configs, _ = channel.receive()
     job_files = JobFiles(given.state_dir / f"{given.job}.files")
     compat.color_only_terminals()
+    warning = None
     try:
         if given.role != "client":
             _check_version()
@@ -69,6 +70,8 @@ def main() -> None:
             _list_outputs(given.app_dir, given.state_dir / f"{given.job}.outputs")
             with closing(job_files.guard_import()):
                 app = _load(given.app_dir, project, given.role)
+            if warning := requirements.warning(project["project"].get("dependencies", [])):
+                log.warning("On this machine, %s", warning)
     except (Exception, SystemExit) as error:
         failure = _failure(error)
         if not isinstance(error, Refused):
@@ -77,7 +80,7 @@ def main() -> None:
             failure["details"] += f"\nRelative paths start at {os.getcwd()}, away from this machine's key"
         channel.send(failure, {})
     else:
-        channel.send({"type": "ready", "protocol": PROTOCOL}, {})
+        channel.send({"type": "ready", "protocol": PROTOCOL, "warning": warning}, {})
         if given.role == "client":
             _serve_client(channel, Client(app, node_config, given.state_dir / f"{given.job}.states"), job_files)
         if given.role == "server":
