@@ -1,4 +1,4 @@
-"""A checkpoint or a backup from somebody else names no code and no path."""
+"""A checkpoint or a backup from somebody else names no library's class, and no path that the runtime uses."""
 
 from __future__ import annotations
 
