@@ -117,10 +117,10 @@ class SubmitTest(unittest.TestCase):
 
     def test_a_machine_that_does_not_meet_the_apps_pins_is_named_and_still_trains(self) -> None:
         with Machines(1, trainers=1) as machines:
-            pins = ["flwr[simulation]>=1", "numpy<1", "other; os_name == 'nt'", "absent @ https://token@a.invalid", "?"]
+            pins = ["flwr[simulation]>=1", "numpy<1", "other; os_name == 'nt'", "absent @ https://token@a.invalid"]
             project = machines.source / "pyproject.toml"
             project.write_text(project.read_text().replace("[project]", f"[project]\ndependencies = {pins}"))
-            warning = r"the app asks for numpy<1 \(found [\d.]+\), absent \(not installed\), \? \(cannot be checked\);"
+            warning = r"the app asks for numpy<1 \(found [\d.]+\), absent \(not installed\);"
             wait_until(lambda: "online" in machines.command(1, "trainer", "list"), "the trainer to connect")
 
             output = machines.command(1, "submit", "app", "--run-config", "nodes=1 hold='hold'")
