@@ -14,8 +14,9 @@ from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
 from daemon import PORT, TIMEOUT_S, wait_until
+from flower_hosts import get
 from test_flower_submit import Machines
-from test_flower_watch import browse, get
+from test_flower_watch import browse
 
 MONITOR_PORT = 9466
 
