@@ -26,6 +26,7 @@ from flwr.common import log, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
+from checkpoint_store import Refused
 from checkpoint_store.flower import Replicated, effects, fidelity, main, replicated
 from checkpoint_store.flower.checkpoints import KEPT
 from checkpoint_store.flower.loopback import Loopback
@@ -579,6 +580,39 @@ class ReplicatedTest(ReplayTest, DaemonTest):
                 bool(re.search("rounds 1 to 3 is not faithful: .* raise replay_budget_bytes", text.getvalue())),
                 not budget,
             )
+
+
+class FinishedTest(FlowerTest):
+    def extend(self, app: Callable[[Grid, int], Any]) -> Any:
+        """Run three rounds, free the kept ones as the daemon does, and return the result of five."""
+        hosts = Mortal(answer)
+        hosts.finish(lambda grid, _: app(grid, 3))
+        newest = hosts.checkpoints[max(hosts.checkpoints)]
+        needed = json.loads(bytes(newest["run.json"]))["needed_files"]
+        for path in [path for path in newest if path.startswith(KEPT) and path not in needed]:
+            del newest[path]
+        return hosts.finish(lambda grid, _: app(grid, 5))
+
+    def test_strategies_that_take_turns_continue_from_their_own_models(self) -> None:
+        def app(grid: Grid, rounds: int) -> Any:
+            strategies = [FedAvg(), FedAdam()]
+            models = [small(), ArrayRecord([np.ones(2)])]
+            for turn in [0, 1] * rounds:
+                models[turn] = strategies[turn].start(grid, models[turn], 2).arrays
+            return [each["0"].numpy().tolist() for each in models]
+
+        self.assertEqual(self.extend(app), Mortal(answer).finish(lambda grid, _: app(grid, 5)))
+
+    def test_a_loop_that_needs_the_freed_rounds_is_refused(self) -> None:
+        def app(grid: Grid, rounds: int) -> None:
+            averaging = FedAvg()
+            smoothed = np.zeros(2)
+            for at in range(1, rounds + 1):
+                messages = averaging.configure_train(at, ArrayRecord([smoothed]), ConfigRecord(), grid)
+                average, _ = averaging.aggregate_train(at, grid.send_and_receive(messages))
+                smoothed = (smoothed + average["0"].numpy()) / 2
+
+        self.assertRaisesRegex(Refused, "freed when the job finished", self.extend, app)
 
 
 class ProcessTest(unittest.TestCase):

@@ -71,7 +71,17 @@ class LoopbackTest(unittest.TestCase):
 
     def test_a_name_cannot_forge_a_line_of_the_log(self) -> None:
         hosts = with_odd_node(lambda content: content["m"].update({"a\nMARKER": 1}))
-        self.assertRaisesRegex(Undeliverable, "^the reply of node 2 .* not printable.$", hosts.run, ask_all)
+        self.assertRaisesRegex(Undeliverable, "^the reply of node 2 .* a control character.$", hosts.run, ask_all)
+
+    def test_a_name_may_have_any_space_or_joiner(self) -> None:
+        with_odd_node(lambda content: content["m"].update({"a\u00a0b\u200cc": 1})).run(ask_all)
+
+    def test_a_legacy_result_with_an_error_status_is_no_answer(self) -> None:
+        status = ConfigRecord({"code": 3, "message": "no fit"})
+        hosts = with_odd_node(lambda content: content.update({"fitres.status": status}))
+        with patch.object(hosts, "send", wraps=hosts.send) as send:
+            hosts.run(ask_all)
+        self.assertEqual(send.call_args.args[0]["machines"], {"answered": [1, 3], "failed": [2]})
 
     def test_records_that_the_daemon_cannot_carry_fail_the_job_in_both_directions(self) -> None:
         large = RecordDict({"c": ConfigRecord({"text": '"' * 9_000_000})})

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::protocol::{Letter, Presence, REQUEST_TAG, Request};
 use crate::cluster::{Directory, Trainers};
-use crate::view::size;
+use crate::view::{name_of, size};
 use crate::{Error, lock, rpc};
 
 /// An honest trainer has two connections, and more only while it reconnects. It downloads eight pieces at a time.
@@ -203,7 +203,10 @@ pub(super) async fn ask<T: DeserializeOwned>(
         Err(TransportError::TooLarge { bytes, limit }) if limit == max_bytes => {
             return Err(AskError::TooLarge { bytes });
         }
-        Err(error) => Err(Error::Unavailable(error.to_string())),
+        // The transport knows a trainer only by its node id.
+        Err(error) => {
+            Err(Error::Unavailable(error.to_string().replace(&format!("node {trainer}"), &name_of(trainer))))
+        }
     };
 
     answer.map_err(|error| {

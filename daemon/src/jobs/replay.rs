@@ -24,7 +24,7 @@ const MAX_RUN_FILE_BYTES: u64 = 64 << 20;
 /// A part of the [`RUN_FILE`]; see `checkpoints.py`.
 #[derive(Deserialize)]
 struct RunFile {
-    /// The kept files without which the job could not resume, because several strategies take turns.
+    /// The kept files that a resumed job needs: the result of each call of a strategy's `start()`.
     needed_files: Vec<String>,
 }
 

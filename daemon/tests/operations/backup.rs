@@ -163,7 +163,7 @@ fn a_job_stays_the_same_through_backups_losses_and_restores() {
 
         // The backup knows neither these rounds nor their token, and must not undo them.
         hosts.ok(1, &train);
-        hosts.exits(1, RESTORE, 0, "already restored");
+        hosts.exits(1, RESTORE, 0, "nothing restored");
 
         hosts.daemons.clear();
         hosts.ok(1, "rm -r store serve.log");
@@ -285,7 +285,7 @@ fn a_killed_backup_stays_usable_and_an_interrupted_restore_continues() {
     assert_eq!(state(&hosts, 2, "a"), "stopped");
     hosts.exits(2, RESTORE, 0, "job a: restored rounds 2, 1");
     assert_eq!(state(&hosts, 2, "a"), "waiting");
-    hosts.exits(2, RESTORE, 0, "job a: already restored");
+    hosts.exits(2, RESTORE, 0, "job a: nothing restored");
     hosts.ok(2, "checkpoint-store get --job a got && cmp got ../round-2");
 
     hosts.exits(1, BACKUP, 0, "job a: rounds 4, 3; copied 300");
@@ -330,6 +330,17 @@ fn damage_in_a_backup_is_found_before_anything_is_restored_and_is_repaired() {
 
     hosts.ok(1, &format!("checkpoint-store rm --job a; {rot}"));
     hosts.exits(1, BACKUP, 1, "job a: round 2 is damaged");
+}
+
+#[test]
+fn a_job_without_an_intact_round_fails_a_restore_after_the_others_are_back() {
+    let hosts = Hosts::single();
+    put(&hosts, 1, "1");
+    hosts.ok(1, &format!("checkpoint-store put --job b ../round-1 && {BACKUP}"));
+    hosts.ok(1, "checkpoint-store rm --job a && checkpoint-store rm --job b && rm ../backup/jobs/a/*.data");
+
+    hosts.exits(1, &format!("{RESTORE} --skip-damaged"), 1, "has no intact round of them: a");
+    hosts.ok(1, "checkpoint-store get --job b got && cmp got ../round-1");
 }
 
 #[test]

@@ -17,6 +17,7 @@ use crate::cli::{Connection, print_line, progress_bar};
 use crate::client::{Client, Put, RETRY_TIMEOUT};
 use crate::http::CheckpointInfo;
 use crate::jobs::{Identity, JobName, JobState};
+use crate::view::list;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RestoreArgs {
@@ -68,7 +69,8 @@ impl RestoreArgs {
                 }
             }
         }
-        jobs.retain(|_, job| !job.checkpoints.is_empty());
+        let lost: Vec<JobName> =
+            jobs.extract_if(.., |_, job| job.checkpoints.is_empty()).map(|(name, _)| name).collect();
         ensure!(
             !jobs.is_empty(),
             BadInput(format!("{shown} has no intact checkpoints; name another backup"))
@@ -90,7 +92,7 @@ impl RestoreArgs {
                 plan.push((name, job, present.newest()));
             } else {
                 print_line(format_args!(
-                    "job {name}: already restored, and {} with {}",
+                    "job {name}: nothing restored, because the cluster's job is at least as far: {} with {}",
                     present.state,
                     rounds(&present.checkpoints)
                 ));
@@ -111,6 +113,12 @@ impl RestoreArgs {
                 rounds(&checkpoints(&client, name).await?)
             ));
         }
+
+        ensure!(
+            lost.is_empty(),
+            "some jobs were not restored, because {shown} has no intact round of them: {}",
+            list(lost)
+        );
         Ok(())
     }
 }

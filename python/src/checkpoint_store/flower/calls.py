@@ -35,6 +35,8 @@ class Fit:
     checkpoint: int = 0
     # The model that the clients are training. It is stored if the aggregation returns none.
     model: Any = None
+    # The checksum of the model after the last aggregation.
+    checksum: int | None = None
     # Number of messages sent in a round that is not aggregated yet.
     awaited: int = 0
     has_initial_model: bool = False

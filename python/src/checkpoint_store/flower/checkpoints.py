@@ -114,6 +114,11 @@ class Checkpoints:
                 entries[line[0], line[1], line[2], line[3]] = unstored[-1]
         return entries
 
+    @property
+    def kept_rounds(self) -> int:
+        """How many checkpoints before the newest one can be read."""
+        return len(self._sizes.keys() - {self.round})
+
     def has(self, server_round: int) -> bool:
         """Return whether the checkpoint of `server_round` can be read."""
         return server_round in self._sizes
@@ -177,8 +182,13 @@ class Checkpoints:
         keep = {name: _kept(self.round, name) for name in self._sizes.get(self.round, ())}
         self._append(server_round)
         # The daemon leaves these files when it frees the kept rounds of a finished job.
-        needed_files = [_kept(at, name) for at, sizes in self._sizes.items() if at in needed for name in sizes]
-        header = {"format": FORMAT, "round": server_round, "needed_files": needed_files}
+        needed_files = [_kept(at, name) for at, sizes in self._sizes.items() if at in final for name in sizes]
+        header = {
+            "format": FORMAT,
+            "round": server_round,
+            "kept_rounds": len(self._sizes),
+            "needed_files": needed_files,
+        }
 
         def pack() -> Files:
             about = json.dumps(header | run(), separators=(",", ":")).encode()

@@ -126,6 +126,14 @@ def set_workflow_model(context: LegacyContext, model: Parameters) -> None:
     context.state.array_records[workflows.MAIN_PARAMS_RECORD] = workflows.compat.parameters_to_arrayrecord(model, True)
 
 
+def legacy_failure(content: RecordDict) -> str | None:
+    """Return the status in a reply of the legacy API if Flower counts it as a failure, and otherwise None."""
+    for name, status in content.config_records.items():
+        if name.endswith("res.status") and status.get("code"):
+            return f"status {status['code']!r}: {status.get('message')!r}"
+    return None
+
+
 def color_only_terminals() -> None:
     """Disable colours unless the output is a terminal. Flower would write escape sequences to files too."""
     for handler in logging.getLogger("flwr").handlers:

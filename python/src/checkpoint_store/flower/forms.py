@@ -23,8 +23,6 @@ Form: TypeAlias = dict[str, str | Layout]
 
 _MAX_TEXT_CHARS = 1000
 _WEIGHTS = ("num-examples", "num_examples")
-# Where the legacy workflows carry the status of a result.
-_STATUS_CODE = join("res.status", "code")
 _NOT_FINITE_KINDS: dict[str, Callable[[Any], Any]] = {
     "NaN": np.isnan,
     "infinity": np.isposinf,
@@ -73,8 +71,6 @@ def _describe(value: Any, path: str) -> Iterator[tuple[str, str | Layout]]:
                 yield from _describe(item, join(path, at))
     elif path.rpartition("/")[2] in _WEIGHTS and isinstance(value, (int, float)) and value <= 0:
         yield path, "zero" if value == 0 else "negative"
-    elif path.endswith(_STATUS_CODE) and isinstance(value, int):
-        yield path, f"code {value}"
     else:
         yield path, _kind_of(value)
 

@@ -39,6 +39,8 @@ _INDEX_BYTES_PER_JSON_BYTE = 8
 # Enough for about 100,000 arrays.
 _MAX_REPLY_INDEX_BYTES = 16 << 20
 _MAX_NAME_CHARS = 1000
+# What could forge a line of the log: controls, line separators, overrides of the direction, and lone surrogates.
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 # The daemons exchange requests of up to 32 MiB. Arrays travel apart from them.
 _MAX_MESSAGE_JSON_BYTES = 32_000_000
 _METADATA_KEY = "checkpoint_store"
@@ -257,8 +259,8 @@ class Unpacker:
         # Add the items one by one, because the constructor of `ArrayRecord` would read each array's data.
         record = _RECORDS[kind]()
         for key, item in content.items():
-            if self._is_reply and not (len(key) <= _MAX_NAME_CHARS and key.isprintable()):
-                raise ValueError("a name is too long or not printable")
+            if self._is_reply and (len(key) > _MAX_NAME_CHARS or _CONTROL_CHARACTER.search(key)):
+                raise ValueError(f"the key {key[:50]!r} is too long or has a control character")
             record[key] = self.unpack(item)
         return record
 

@@ -17,6 +17,7 @@ import inspect
 import json
 import random
 import sys
+import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -113,7 +114,9 @@ class Recorder:
         self._deferred: set[int] = set()
         # The fits whose state is in the newest checkpoint.
         self._last_trained: set[int] = set()
-        self._in_start = self._in_call = self._in_skipped_call = self._is_manual = False
+        # The thread that is in a strategy's `start()`.
+        self._in_start: threading.Thread | None = None
+        self._in_call = self._in_skipped_call = self._is_manual = False
         self._last_node_ids: tuple[Key, list[int]] | None = None
         self._sampling_seed: bytes | None = None
         self._warned: set[str] = set()
@@ -121,6 +124,8 @@ class Recorder:
         self._unstored: dict[str, Any] = {}
         run = self._read_run(storage)
         self._fidelity = Fidelity(run["foreseen"] if run else {})
+        # Whether the app's loop has trained another model than the last aggregate. It may then depend on all of them.
+        self._changes_aggregate = bool(run and run.get("changes_aggregate"))
         # None once the stored rounds have been replayed.
         self._replay: Replay | None = None
         self._stop_watching_appends: Callable[[], None] = lambda: None
@@ -138,6 +143,12 @@ class Recorder:
                 self._run,
                 lambda *given: self.on_result(*given),
             )
+            if self._changes_aggregate and self.checkpoints.kept_rounds < run["kept_rounds"]:
+                self.abandon()
+                raise Refused(
+                    f"job {job} cannot resume: its loop computes the model from earlier rounds, which are lost or were "
+                    "freed when the job finished. Its result is intact; to train further, use another job name"
+                )
 
     @property
     def stored_round(self) -> int:
@@ -209,6 +220,8 @@ class Recorder:
             is_unrelated = name in ("start", "initialize_parameters", "evaluate") and isinstance(
                 strategy, LegacyStrategy
             ) == (name == "start")
+            if name == "start" and self._in_start not in (None, threading.current_thread()):
+                self._warn("This job cannot resume after a failover, because it runs strategies in parallel threads")
             if self._in_call or self._is_manual or is_unrelated:
                 return method(*args, **kwargs)
             call = Call(name, method, list(args), kwargs)
@@ -280,11 +293,11 @@ class Recorder:
         self._note_initial_model(
             fit, next((value for value in (*call.args, *call.kwargs.values()) if isinstance(value, ArrayRecord)), None)
         )
-        self._in_start = True
+        self._in_start = threading.current_thread()
         try:
             return call.method(*call.args, **call.kwargs)
         finally:
-            self._in_start = False
+            self._in_start = None
             for own in self._fits[fit.index :]:
                 own.has_ended = True
 
@@ -344,7 +357,9 @@ class Recorder:
         if self._replay is None:
             self.errors.clear()
             fit.model = copy_of(model)
-            messages = self._sample(fit, call, caller, "train", checksum=checksum_of(model))
+            checksum = checksum_of(model)
+            self._changes_aggregate |= fit.checksum not in (None, checksum)
+            messages = self._sample(fit, call, caller, "train", checksum=checksum)
             fit.awaited = len(messages)
             return messages
         last_round = self._replay.run["fits"][fit.index]["round"]
@@ -419,6 +434,7 @@ class Recorder:
             log.warning("The model stays the same, because %s", self._round_failed("too few results for its strategy"))
         model = aggregate[0] or fit.model
         fit.model = None
+        fit.checksum = checksum_of(model)
         # Rounds that no strategy has configured are not counted, and so never stored.
         if self._round:
             fit.checkpoint = 0
@@ -663,6 +679,7 @@ class Recorder:
         self.before_checkpoint()
         run |= {
             "foreseen": self._fidelity.foreseen,
+            "changes_aggregate": self._changes_aggregate,
             "generators": self._generators.describe() if self._generators else [],
         }
         # A fit that may train again cannot resume without its last round. An app often uses the result of a finished

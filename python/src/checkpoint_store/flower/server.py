@@ -330,17 +330,18 @@ class Server(Grid):
         # Only the daemon can say so. A client that claimed it could have a round repeated without end.
         is_unreachable = pending.reply is not None and pending.reply[0].get("cause") == "unreachable"
         form = form_of(body) if isinstance(body, RecordDict) else {}
+        error = compat.legacy_failure(body) if isinstance(body, RecordDict) else str(body.reason)
 
         with self._changed:
             self._unreported[step.round, step.kind] = step
-            if isinstance(body, RecordDict):
+            if error is None:
                 step.answer(node_id, form)
                 return
-            self._recorder.errors[node_id] = f"{name_of(node_id)}: {body.reason}", not is_unreachable
+            self._recorder.errors[node_id] = f"{name_of(node_id)}: {escape(error)}", not is_unreachable
             if is_unreachable:
                 step.lose(node_id)
             elif pending.reply is not None:
-                step.fail(node_id, str(body.reason))
+                step.fail(node_id, escape(error))
 
     def _body(self, message_id: int, pending: _Pending) -> RecordDict | Error:
         if pending.reply is None:
