@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use redb::backends::InMemoryBackend;
 use tokio::time::Instant;
 
 use super::conformance::Cluster;
+use crate::blobs::storage::SimulatedDisk;
 use crate::net::transport::Transport;
 use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
 use crate::{
@@ -46,6 +46,14 @@ macro_rules! protocol_tests {
         )));
         $crate::fault_schedules!(faults_on_disk, |seed| $crate::testkit::faults::on_disk(five_nodes(seed)));
         $crate::replacement_tests!(replacement, five_nodes(1));
+
+        #[test]
+        fn acknowledged_checkpoints_survive_blackouts() {
+            use $crate::testkit::faults::{Kinds, gated, on_disk, schedules};
+
+            let test = "acknowledged_checkpoints_survive_blackouts";
+            schedules(test, Kinds::Blackouts, gated(200), |seed| on_disk(five_nodes(seed)));
+        }
 
         #[test]
         fn members_change_under_faults() {
@@ -102,10 +110,7 @@ impl ChannelCluster {
 
     /// Like [`Self::start`], with a disk for every node.
     pub async fn start_on_disk(backend: StoreConfig) -> Self {
-        Self::start_with(backend, || {
-            Some(Storage::inline_on(InMemoryBackend::new()).expect("the store opens"))
-        })
-        .await
+        Self::start_with(backend, || Some(SimulatedDisk::default().open().expect("the store opens"))).await
     }
 
     async fn start_with(backend: StoreConfig, storage: impl Fn() -> Option<Storage>) -> Self {

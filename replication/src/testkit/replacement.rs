@@ -11,11 +11,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::site;
 use super::conformance::{TIMEOUT, checkpoint, until};
-use super::faults::Disk;
+use crate::blobs::storage::SimulatedDisk;
 use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
 use crate::{
-    AnyStore, Bootstrap, Checkpoint, CheckpointStoreExt as _, ConfigError, Epoch, NodeId, Site, Storage,
-    StoreConfig, StoreError, admit, open,
+    AnyStore, Bootstrap, Checkpoint, CheckpointStoreExt as _, ConfigError, Epoch, NodeId, Site, StoreConfig,
+    StoreError, admit, open,
 };
 
 /// Defines the tests of wiped disks and replaced members for the [`StoreConfig`] `$config`.
@@ -63,7 +63,7 @@ pub async fn refilled_disks_hold_what_was_acknowledged(config: StoreConfig) {
     let mut refilled = BTreeMap::new();
     for node in cluster.followers(epoch) {
         cluster.crash(node).await;
-        let disk = Disk::default();
+        let disk = SimulatedDisk::default();
         let site = cluster.admit(node, disk.clone()).await.expect("a wiped node is admitted");
         refilled.insert(node, disk.image());
         cluster.open(site).await;
@@ -98,7 +98,7 @@ pub async fn a_wiped_node_waits_for_enough_donors(config: StoreConfig) {
         cluster.network.cut(wiped, follower);
     }
 
-    let admitted = cluster.admit(wiped, Disk::default()).await;
+    let admitted = cluster.admit(wiped, SimulatedDisk::default()).await;
     assert!(admitted.is_none(), "a wiped node was admitted with only one donor");
 }
 
@@ -115,14 +115,14 @@ pub async fn members_change_as_described(config: StoreConfig) {
 
     if !description.changes_members {
         let node = NodeId(unused_id);
-        let joined = open(cluster.config_of(node), cluster.site(node, Disk::default())).await;
+        let joined = open(cluster.config_of(node), cluster.site(node, SimulatedDisk::default())).await;
         assert!(matches!(joined, Err(ConfigError::FixedMembers)), "a node joined fixed members");
         assert_eq!(cluster.leader().await.leave().await, Err(StoreError::FixedMembers));
         return;
     }
 
     for (old, new) in config.nodes.iter().zip((unused_id..).map(NodeId)) {
-        cluster.start_on([(new, Disk::default())]).await;
+        cluster.start_on([(new, SimulatedDisk::default())]).await;
         // If the backend chooses its voters, a new node is only a spare.
         if !description.replaces_voters {
             let is_candidate = || cluster.stores[old].candidates().contains(&new);
@@ -156,11 +156,11 @@ impl Cluster {
     /// Starts the initial members on empty disks.
     async fn start(config: StoreConfig) -> Self {
         let mut cluster = Self::new(config.clone());
-        cluster.start_on(config.nodes.iter().map(|node| (*node, Disk::default()))).await;
+        cluster.start_on(config.nodes.iter().map(|node| (*node, SimulatedDisk::default()))).await;
         cluster
     }
 
-    async fn start_on(&mut self, disks: impl IntoIterator<Item = (NodeId, Disk)>) {
+    async fn start_on(&mut self, disks: impl IntoIterator<Item = (NodeId, SimulatedDisk)>) {
         let sites = join_all(disks.into_iter().map(|(node, disk)| self.admit(node, disk))).await;
         for site in sites {
             self.open(site.expect("the node is admitted")).await;
@@ -173,16 +173,16 @@ impl Cluster {
         config
     }
 
-    fn site(&self, node: NodeId, disk: Disk) -> Site {
+    fn site(&self, node: NodeId, disk: SimulatedDisk) -> Site {
         Site {
-            storage: Some(Storage::inline_on(disk).expect("the disk works")),
+            storage: Some(disk.open().expect("the disk works")),
             joins: !self.config.nodes.contains(&node),
             ..site(self.network.join(node), self.begun)
         }
     }
 
     /// Returns `None` if the node is still waiting for admission after the timeout.
-    async fn admit(&self, node: NodeId, disk: Disk) -> Option<Site> {
+    async fn admit(&self, node: NodeId, disk: SimulatedDisk) -> Option<Site> {
         let nonce = self.begun.elapsed().as_nanos() as u64 + node.0;
         let admission = admit(&self.config_of(node), self.site(node, disk), Bootstrap::Unanimous, nonce);
         Some(timeout(TIMEOUT, admission).await.ok()?.expect("the disk works"))

@@ -117,6 +117,23 @@ replacement_tests!(replacement_in_gossip_3, gossip(3, 1));
 replacement_tests!(replacement_in_chitchat_3, chitchat(3, 1));
 replacement_tests!(replacement_in_ledger, ledger(1));
 
+/// Tests that a backend has flushed whatever it acknowledges.
+macro_rules! simulated_blackouts {
+    ($name:ident, $backend:expr) => {
+        #[test]
+        fn $name() {
+            schedules(stringify!($name), Kinds::Blackouts, gated(100), $backend);
+        }
+    };
+}
+
+simulated_blackouts!(blackouts_of_raft_inline, |seed| on_disk(raft(Raft, Payload::Inline, seed)));
+simulated_blackouts!(blackouts_of_raft_digest, |seed| on_disk(raft(Raft, Payload::Digest, seed)));
+simulated_blackouts!(blackouts_of_raft_subset, |seed| on_disk(subset(Payload::Digest, seed)));
+simulated_blackouts!(blackouts_of_gossip, |seed| on_disk(gossip(3, seed)));
+simulated_blackouts!(blackouts_of_chitchat, |seed| on_disk(chitchat(3, seed)));
+simulated_blackouts!(blackouts_of_ledger, |seed| on_disk(ledger(seed)));
+
 /// Tests that the autopilot is safe, and that it gives every vote back, when partitions and pauses look like deaths.
 macro_rules! simulated_autopilot {
     ($name:ident, $backend:expr) => {

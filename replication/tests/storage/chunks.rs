@@ -95,7 +95,7 @@ async fn the_chunk_file_holds_common_chunks_once_and_does_not_grow_with_the_roun
             sleep(Duration::from_secs(1)).await;
         }
         for (node, disk) in &group.disks {
-            let bytes = disk.chunks().len();
+            let bytes = disk.chunk_file().len();
             assert!(bytes <= FROZEN_BYTES + (RETAINED + 2) * TRAINED_BYTES, "node {node}: {bytes} bytes");
         }
     }
@@ -106,7 +106,7 @@ async fn small_files_of_a_folder_share_pages() {
     let (group, leader) = written(&local(), 1).await;
     let files: Vec<Bytes> =
         (0..3000).map(|file| parameters(file, if file % 1000 == 500 { 300_000 } else { 100 })).collect();
-    let before = group.disks[&leader].chunks().len();
+    let before = group.disks[&leader].chunk_file().len();
     let mut upload = group.members[&leader].blobs().upload_folder();
     for (name, bytes) in files.iter().enumerate() {
         upload.next_file(&name.to_string()).await.unwrap();
@@ -114,7 +114,7 @@ async fn small_files_of_a_folder_share_pages() {
     }
     let folder = upload.finish().await.unwrap();
     assert!(read(&folder).await.unwrap() == files.concat());
-    assert!(group.disks[&leader].chunks().len() - before < folder.size() as usize * 12 / 10);
+    assert!(group.disks[&leader].chunk_file().len() - before < folder.size() as usize * 12 / 10);
 }
 
 #[tokio::test(start_paused = true)]
@@ -172,22 +172,22 @@ async fn an_upload_that_is_aborted_or_cut_off_by_a_power_loss_leaves_nothing() {
     let backend = local();
     let (group, leader) = written(&backend, 1).await;
     let blobs = group.members[&leader].blobs().clone();
-    let before = group.disks[&leader].chunks().len();
+    let before = group.disks[&leader].chunk_file().len();
     let begin = async || {
         let mut upload = blobs.upload_file();
         upload.write(&parameters(7, 20_000_000)).await.unwrap();
         sleep(Duration::from_secs(10)).await;
-        assert!(group.disks[&leader].chunks().len() > 10_000_000, "it is streamed to the disk");
+        assert!(group.disks[&leader].chunk_file().len() > 10_000_000, "it is streamed to the disk");
         upload
     };
     drop(begin().await);
-    until("the space to be freed", || group.disks[&leader].chunks().len() == before).await;
+    until("the space to be freed", || group.disks[&leader].chunk_file().len() == before).await;
 
     let _unfinished = begin().await;
     let mut group = Group::start(&backend, 2, group.power_off(1).await).await;
     group.value = value;
     sleep(GRACE).await;
-    assert_eq!(group.disks[&leader].chunks().len(), before);
+    assert_eq!(group.disks[&leader].chunk_file().len(), before);
     assert_resumes(&group, 1, "after the power loss").await;
 }
 
@@ -263,7 +263,7 @@ async fn a_write_does_not_build_on_damaged_chunks() {
         let first = group.members[&leader].open(Query::Newest(Slot::Global)).await.unwrap().unwrap();
         let frozen = &value(0)[100_000..100_032];
         for disk in group.disks.values() {
-            if let Some(offset) = disk.chunks().windows(frozen.len()).position(|bytes| bytes == frozen) {
+            if let Some(offset) = disk.chunk_file().windows(frozen.len()).position(|bytes| bytes == frozen) {
                 disk.flip_chunk_bit(offset);
             }
         }

@@ -2,11 +2,10 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use replication::blobs::storage::Batch;
+use replication::blobs::storage::{Batch, SimulatedDisk};
 use replication::testkit::conformance::parameters;
 use replication::{CheckpointStoreExt, ConfigError, Payload, Storage, StorageError};
 
-use super::disk::Disk;
 use super::restart::{Member, bytes, put};
 
 const ROWS: &str = "rows";
@@ -24,11 +23,11 @@ fn rows() -> Vec<(Bytes, Bytes)> {
 fn file() -> Vec<u8> {
     let (disk, storage) = written();
     drop(storage);
-    disk.content()
+    disk.database_file()
 }
 
-fn written() -> (Disk, Storage) {
-    let disk = Disk::default();
+fn written() -> (SimulatedDisk, Storage) {
+    let disk = SimulatedDisk::default();
     let storage = Storage::inline_on(disk.clone()).unwrap();
     for (key, value) in rows() {
         let mut batch = Batch::default();
@@ -40,7 +39,9 @@ fn written() -> (Disk, Storage) {
 }
 
 fn opens_right_or_not_at_all(content: Vec<u8>) -> Result<(), TestCaseError> {
-    match Storage::inline_on(Disk::holding(content)).and_then(|storage| storage.load(ROWS)) {
+    match Storage::inline_on(SimulatedDisk::with_database_file(content))
+        .and_then(|storage| storage.load(ROWS))
+    {
         Ok(found) => prop_assert_eq!(found, rows()),
         Err(StorageError::Damaged { .. } | StorageError::OtherFormat { .. }) => {}
         Err(other) => prop_assert!(false, "{other}"),
@@ -82,13 +83,14 @@ proptest! {
 #[test]
 fn damage_in_the_write_ahead_log_is_not_mistaken_for_its_end() {
     let (disk, _storage) = written();
-    let content = disk.content();
+    let content = disk.database_file();
     let last = content[..LOG_BYTES].iter().rposition(|byte| *byte != 0).unwrap() / 4096;
     assert!(last >= rows().len(), "all commits are in the log");
     for page in 0..=last {
         let mut content = content.clone();
         content[page * 4096 + 1 + page % 60] ^= 1;
-        let found = Storage::inline_on(Disk::holding(content)).and_then(|storage| storage.load(ROWS));
+        let found = Storage::inline_on(SimulatedDisk::with_database_file(content))
+            .and_then(|storage| storage.load(ROWS));
         match found {
             Ok(found) => assert!(page == last && found == rows()[..rows().len() - 1], "page {page}"),
             Err(error) => assert!(page < last && matches!(error, StorageError::Damaged { .. }), "{error}"),
@@ -128,7 +130,7 @@ async fn a_later_format_is_refused_without_a_write() {
 #[tokio::test(start_paused = true)]
 async fn bytes_that_changed_under_a_valid_checksum_are_not_served() {
     for payload in [Payload::Inline, Payload::Digest] {
-        let disk = Disk::default();
+        let disk = SimulatedDisk::default();
         let member = Member::start_alone(payload, disk.clone()).await.unwrap();
         let epoch = member.store.await_aggregator().await.unwrap();
         put(&member, epoch, 1).await.unwrap();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use replication::blobs::storage::Batch;
+use replication::blobs::storage::{Batch, SimulatedDisk};
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::testkit::conformance::parameters;
 use replication::{
@@ -14,7 +14,6 @@ use replication::{
     StoreConfig, StoreError, open,
 };
 
-use super::disk::Disk;
 use super::nodes::{Group, assert_resumes, fresh_disks, gossip, ledger, local, raft};
 use super::restart::id;
 
@@ -46,7 +45,7 @@ fn found(storage: &Storage) -> BTreeMap<Vec<u8>, Vec<u8>> {
 async fn writes_that_do_not_fit_stay_queued_in_order() {
     let mut points = 0;
     for full_from in 0.. {
-        let disk = Disk::default();
+        let disk = SimulatedDisk::default();
         disk.full_from(full_from);
         let storage = match Storage::inline_on(disk.clone()) {
             Ok(storage) => storage,
@@ -90,7 +89,7 @@ async fn writes_that_do_not_fit_stay_queued_in_order() {
 
 #[tokio::test]
 async fn priority_writes_overtake_writes_that_do_not_fit() {
-    let disk = Disk::default();
+    let disk = SimulatedDisk::default();
     let storage = Storage::on(disk.clone()).unwrap();
     storage.write(step(0));
     storage.flush().await.unwrap();
@@ -118,7 +117,7 @@ async fn priority_writes_overtake_writes_that_do_not_fit() {
 
 #[tokio::test]
 async fn priority_writes_fit_when_the_write_ahead_log_cannot_be_emptied() {
-    let disk = Disk::default();
+    let disk = SimulatedDisk::default();
     let storage = Storage::inline_on(disk.clone()).unwrap();
     disk.fill();
     for number in 0_u64.. {
@@ -140,7 +139,7 @@ async fn priority_writes_fit_when_the_write_ahead_log_cannot_be_emptied() {
 
 #[tokio::test]
 async fn a_priority_flush_succeeds_if_another_flush_has_committed_its_rows() {
-    let disk = Disk::default();
+    let disk = SimulatedDisk::default();
     let storage = Storage::inline_on(disk.clone()).unwrap();
     storage.write(step(0));
     storage.flush().await.unwrap();
@@ -160,9 +159,9 @@ async fn a_priority_flush_succeeds_if_another_flush_has_committed_its_rows() {
 
 #[tokio::test]
 async fn a_failed_sync_is_permanent_even_if_the_disk_is_only_full() {
-    let disk = Disk::default();
+    let disk = SimulatedDisk::default();
     let storage = Storage::inline_on(disk.clone()).unwrap();
-    disk.fail_flushes();
+    disk.fail_syncs();
     storage.write(step(0));
     assert!(matches!(storage.flush().await, Err(StorageError::Io { .. })));
     disk.make_room();
@@ -227,7 +226,7 @@ async fn raft_needs_only_a_majority_with_space() {
         assert!(matches!(failed, Some(Err(StoreError::DiskFull { .. }))), "{payload}: {failed:?}");
         let latest = group.members[&leader].latest().await.unwrap().unwrap();
         assert_eq!(latest.id().round, 2, "{payload}: acknowledged checkpoints are served");
-        group.disks.values().for_each(Disk::make_room);
+        group.disks.values().for_each(SimulatedDisk::make_room);
         let written = group.write_next().await;
         let Some(Ok(receipt)) = written else { panic!("{payload}: {written:?}") };
         let acknowledged = receipt.id.round;

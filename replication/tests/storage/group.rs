@@ -4,10 +4,8 @@
 use std::sync::mpsc;
 
 use futures_util::FutureExt;
-use replication::blobs::storage::Batch;
+use replication::blobs::storage::{Batch, SimulatedDisk};
 use replication::{Storage, StorageError};
-
-use super::disk::Disk;
 
 const ROWS: &str = "rows";
 
@@ -20,9 +18,9 @@ fn row(number: u64, content: u64) -> Batch {
 #[tokio::test]
 async fn flushes_end_in_order_and_share_transactions() {
     const FLUSHES: u64 = 2000;
-    let disk = Disk::default();
+    let disk = SimulatedDisk::default();
     let storage = Storage::on(disk.clone()).unwrap();
-    let before = disk.flushes();
+    let before = disk.syncs();
     let (results, order) = mpsc::channel();
     for number in 0..FLUSHES {
         // Add a new row, and overwrite one shared row. The shared row must end up with the last value, which
@@ -36,7 +34,7 @@ async fn flushes_end_in_order_and_share_transactions() {
     let order: Vec<_> = order.try_iter().collect();
     let expected: Vec<_> = (0..FLUSHES).map(|number| (number, Ok(()))).collect();
     assert_eq!(order, expected);
-    let flushes = disk.flushes() - before;
+    let flushes = disk.syncs() - before;
     assert!(flushes < FLUSHES, "{flushes} flushes of the disk");
     let rows = storage.load(ROWS).unwrap();
     assert_eq!(rows.len() as u64, FLUSHES + 1);
@@ -45,7 +43,7 @@ async fn flushes_end_in_order_and_share_transactions() {
 
 #[tokio::test]
 async fn nothing_is_written_after_a_write_that_failed() {
-    let disk = Disk::default();
+    let disk = SimulatedDisk::default();
     let storage = Storage::on(disk.clone()).unwrap();
     storage.write(row(1, 1));
     storage.flush().await.unwrap();
@@ -63,7 +61,7 @@ async fn nothing_is_written_after_a_write_that_failed() {
 #[tokio::test]
 async fn a_long_queue_causes_backpressure() {
     const BATCH_BYTES: usize = 1024 * 1024;
-    let disk = Disk::default();
+    let disk = SimulatedDisk::default();
     let storage = Storage::on(disk.clone()).unwrap();
     let mut queued = 0;
     {

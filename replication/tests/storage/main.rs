@@ -4,7 +4,6 @@
 
 mod chunks;
 mod damage;
-mod disk;
 mod full;
 mod group;
 mod nodes;

@@ -8,13 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Ledger, Local, Raft};
+use replication::blobs::storage::SimulatedDisk;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
     AnyStore, Checkpoint, CheckpointStoreExt as _, ElectionTimeout, Epoch, Metadata, NodeId, Payload,
     Receipt, Settings, Silent, Site, Storage, StoreConfig, StoreError, open,
 };
 
-use super::disk::Disk;
 use super::restart::{bytes, id};
 
 /// Timeout of the tests' operations. It is longer than any successful operation takes.
@@ -82,21 +82,25 @@ pub(crate) fn ledger() -> StoreConfig {
 }
 
 /// An empty disk for each node of `backend`.
-pub(crate) fn fresh_disks(backend: &StoreConfig) -> BTreeMap<NodeId, Disk> {
-    backend.nodes.iter().map(|node| (*node, Disk::default())).collect()
+pub(crate) fn fresh_disks(backend: &StoreConfig) -> BTreeMap<NodeId, SimulatedDisk> {
+    backend.nodes.iter().map(|node| (*node, SimulatedDisk::default())).collect()
 }
 
 pub(crate) struct Group {
     network: ChannelNetwork,
     pub(crate) members: BTreeMap<NodeId, AnyStore>,
-    pub(crate) disks: BTreeMap<NodeId, Disk>,
+    pub(crate) disks: BTreeMap<NodeId, SimulatedDisk>,
     /// Returns the checkpoint bytes for a round.
     pub(crate) value: fn(u64) -> Bytes,
 }
 
 impl Group {
     /// Starts all nodes whose disks are usable.
-    pub(crate) async fn start(backend: &StoreConfig, seed: u64, disks: BTreeMap<NodeId, Disk>) -> Self {
+    pub(crate) async fn start(
+        backend: &StoreConfig,
+        seed: u64,
+        disks: BTreeMap<NodeId, SimulatedDisk>,
+    ) -> Self {
         let network = ChannelNetwork::new(seed, LinkSpec::default(), disks.keys().copied());
         let mut members = BTreeMap::new();
         for (node, disk) in &disks {
@@ -144,7 +148,7 @@ impl Group {
     }
 
     /// Cuts the power of all nodes; returns the content of their disks.
-    pub(crate) async fn power_off(mut self, seed: u64) -> BTreeMap<NodeId, Disk> {
+    pub(crate) async fn power_off(mut self, seed: u64) -> BTreeMap<NodeId, SimulatedDisk> {
         for disk in self.disks.values() {
             disk.cut_power();
         }

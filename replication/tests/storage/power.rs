@@ -4,11 +4,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use replication::blobs::storage::Batch;
+use replication::blobs::storage::{Batch, SimulatedDisk};
 use replication::testkit::conformance::parameters;
 use replication::{CheckpointStore, CheckpointStoreExt, NodeId, Payload, Storage, StorageError, StoreConfig};
 
-use super::disk::Disk;
 use super::nodes::{Group, assert_resumes, chitchat, fresh_disks, gossip, ledger, local};
 use super::restart::{Member, put};
 
@@ -74,7 +73,7 @@ async fn flushed_writes_survive_a_power_loss_at_any_point() {
     let states = states();
     let mut points = 0;
     for cut in 0.. {
-        let disk = Disk::default();
+        let disk = SimulatedDisk::default();
         disk.cut_power_at(cut);
         let mut flushed = 0;
         let storage = Storage::inline_on(disk.clone());
@@ -127,7 +126,7 @@ async fn a_node_keeps_what_it_acknowledged_wherever_power_fails() {
     for payload in [Payload::Inline, Payload::Digest] {
         let mut points = 0;
         for cut in 0.. {
-            let disk = Disk::default();
+            let disk = SimulatedDisk::default();
             disk.cut_power_at(cut);
             let acknowledged = match Member::start_alone(payload, disk.clone()).await {
                 Ok(member) => {
@@ -208,7 +207,7 @@ pub(crate) async fn cut_everywhere_with(
         if !made {
             // Give the victim an empty disk. On a real disk it would have no store file yet, because
             // `Storage::open` gives a new file its final name only when the file is complete.
-            disks.insert(victim, Disk::default());
+            disks.insert(victim, SimulatedDisk::default());
         }
         let nodes = disks.len();
         let mut group = Group::start(&backend, cut + 1, disks).await;

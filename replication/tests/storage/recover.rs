@@ -29,6 +29,6 @@ async fn one_replica_has_the_acknowledged_checkpoints() {
 
 #[tokio::test]
 async fn an_empty_storage_has_nothing_to_recover() {
-    let storage = Storage::inline_on(super::disk::Disk::default()).unwrap();
+    let storage = Storage::inline_on(replication::blobs::storage::SimulatedDisk::default()).unwrap();
     assert!(Survivor::read(&storage).await.unwrap().is_none());
 }

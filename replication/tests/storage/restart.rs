@@ -8,6 +8,7 @@ use bytes::Bytes;
 use protocols::Raft;
 use replication::Store;
 use replication::Survivor;
+use replication::blobs::storage::SimulatedDisk;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::{Class, Frame, Transport, TransportError};
 use replication::node::recover::recover_storage;
@@ -17,8 +18,6 @@ use replication::{
     Epoch, Metadata, NodeId, Payload, Phase, Receipt, Settings, Silent, Site, Slot, Storage, StorageError,
     StoreConfig, StoreError,
 };
-
-use super::disk::Disk;
 
 const RETAINED: usize = 4;
 const CHECKPOINT_BYTES: usize = 30_000;
@@ -34,7 +33,7 @@ pub(crate) fn id(epoch: Epoch, round: u64) -> CheckpointId {
 /// One node with its disk.
 pub(crate) struct Member {
     pub(crate) store: Arc<Store>,
-    disk: Disk,
+    disk: SimulatedDisk,
 }
 
 fn config(nodes: &BTreeSet<NodeId>, payload: Payload) -> StoreConfig {
@@ -55,7 +54,7 @@ impl Member {
         network: &ChannelNetwork,
         node: NodeId,
         config: StoreConfig,
-        disk: Disk,
+        disk: SimulatedDisk,
     ) -> Result<Self, ConfigError> {
         let storage = Storage::eager_on(disk.clone())?;
         let site = Site { storage: Some(storage), ..Site::new(network.join(node), Arc::new(Silent)) };
@@ -63,7 +62,7 @@ impl Member {
     }
 
     /// Starts node 1 on `disk` as the only member of its cluster.
-    pub(crate) async fn start_alone(payload: Payload, disk: Disk) -> Result<Self, ConfigError> {
+    pub(crate) async fn start_alone(payload: Payload, disk: SimulatedDisk) -> Result<Self, ConfigError> {
         let alone = BTreeSet::from([NodeId(1)]);
         let network = ChannelNetwork::new(1, LinkSpec::default(), alone.iter().copied());
         Self::start(&network, NodeId(1), config(&alone, payload), disk).await
@@ -82,7 +81,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start(payload: Payload, seed: u64, disks: BTreeMap<NodeId, Disk>) -> Self {
+    async fn start(payload: Payload, seed: u64, disks: BTreeMap<NodeId, SimulatedDisk>) -> Self {
         let nodes: BTreeSet<NodeId> = disks.keys().copied().collect();
         let link = LinkSpec { delay: Duration::from_millis(1), ..LinkSpec::default() };
         let network = ChannelNetwork::new(seed, link, nodes.iter().copied());
@@ -94,13 +93,13 @@ impl Cluster {
         cluster
     }
 
-    async fn restart(&mut self, node: NodeId, disk: Disk) {
+    async fn restart(&mut self, node: NodeId, disk: SimulatedDisk) {
         let member = Member::start(&self.network, node, self.config.clone(), disk).await.unwrap();
         self.members.insert(node, member);
     }
 
     /// Cuts the power of a node; returns the content of its disk.
-    async fn cut_power(&mut self, node: NodeId, seed: u64) -> Disk {
+    async fn cut_power(&mut self, node: NodeId, seed: u64) -> SimulatedDisk {
         let member = self.members.remove(&node).unwrap();
         member.disk.cut_power();
         self.network.crash(node);
@@ -131,8 +130,8 @@ impl Cluster {
     }
 }
 
-fn disks(nodes: u64) -> BTreeMap<NodeId, Disk> {
-    (1..=nodes).map(|node| (NodeId(node), Disk::default())).collect()
+fn disks(nodes: u64) -> BTreeMap<NodeId, SimulatedDisk> {
+    (1..=nodes).map(|node| (NodeId(node), SimulatedDisk::default())).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -217,7 +216,7 @@ async fn a_restarted_node_does_not_lead_in_its_old_epoch() {
 async fn disk_and_memory_stay_bounded_over_many_rounds_and_restarts() {
     const ROUNDS: u64 = 400;
     for payload in [Payload::Inline, Payload::Digest] {
-        let mut disk = Disk::default();
+        let mut disk = SimulatedDisk::default();
         let mut largest = 0;
         for life in 0..3 {
             let member = Member::start_alone(payload, disk.clone()).await.unwrap();
@@ -234,8 +233,11 @@ async fn disk_and_memory_stay_bounded_over_many_rounds_and_restarts() {
                 "{payload}: {held} bytes in memory"
             );
             member.store.close().await;
-            largest = largest.max(disk.content().len());
-            let rows = Storage::inline_on(Disk::holding(disk.content())).unwrap().load("blobs").unwrap();
+            largest = largest.max(disk.database_file().len());
+            let rows = Storage::inline_on(SimulatedDisk::with_database_file(disk.database_file()))
+                .unwrap()
+                .load("blobs")
+                .unwrap();
             let kept: usize = rows.iter().map(|(_, bytes)| bytes.len()).sum();
 
             assert!(kept <= logged + (RETAINED + 1) * CHECKPOINT_BYTES, "{payload}: {kept} bytes of blobs");
@@ -248,7 +250,7 @@ async fn disk_and_memory_stay_bounded_over_many_rounds_and_restarts() {
 
 #[tokio::test(start_paused = true)]
 async fn a_disk_of_another_node_or_cluster_is_refused() {
-    let disk = Disk::default();
+    let disk = SimulatedDisk::default();
     Member::start_alone(Payload::Digest, disk.clone()).await.unwrap().store.close().await;
     let two: BTreeSet<NodeId> = [NodeId(1), NodeId(2)].into();
     for (node, nodes) in [(NodeId(1), two.clone()), (NodeId(2), two)] {
@@ -288,25 +290,30 @@ async fn asks_for_a_vote(from: &Arc<dyn Transport>, node: NodeId) -> bool {
 async fn a_vote_and_pushed_bytes_are_on_disk_before_they_are_answered() {
     let nodes: BTreeSet<NodeId> = (1..=3).map(NodeId).collect();
     let voter = NodeId(3);
+    // Unlike that of a `Member`, this storage commits nothing before it is flushed.
+    let start = async |network: &ChannelNetwork, disk: &SimulatedDisk| {
+        let site =
+            Site { storage: Some(disk.open().unwrap()), ..Site::new(network.join(voter), Arc::new(Silent)) };
+        Store::open(config(&nodes, Payload::Digest), site).await.unwrap()
+    };
+
     for seed in 0..4 {
         let network = ChannelNetwork::new(seed, LinkSpec::default(), nodes.iter().copied());
         let candidates = [network.join(NodeId(1)), network.join(NodeId(2))];
-        let disk = Disk::default();
-        let member =
-            Member::start(&network, voter, config(&nodes, Payload::Digest), disk.clone()).await.unwrap();
+        let disk = SimulatedDisk::default();
+        let store = start(&network, &disk).await;
         assert!(asks_for_a_vote(&candidates[0], voter).await);
         disk.cut_power();
-        member.store.close().await;
+        store.close().await;
         let disk = disk.after_power_loss(seed);
-        let member =
-            Member::start(&network, voter, config(&nodes, Payload::Digest), disk.clone()).await.unwrap();
+        let store = start(&network, &disk).await;
         assert!(!asks_for_a_vote(&candidates[1], voter).await, "it voted already");
 
         let head = postcard::to_stdvec(&(Digest::of(&bytes(1)), None::<()>, None::<()>)).unwrap();
         let push = Frame::new(BLOB_OFFER, head).with_segment(bytes(1));
         candidates[1].request(voter, Class::Blob, push).await.unwrap();
         disk.cut_power();
-        member.store.close().await;
+        store.close().await;
         let found = Storage::inline_on(disk.after_power_loss(seed)).unwrap().load("blobs").unwrap();
         assert_eq!(found.iter().map(|(_, found)| found).collect::<Vec<_>>(), [&bytes(1)]);
     }
@@ -348,6 +355,6 @@ async fn a_new_group_resumes_from_one_survivor_when_the_majority_is_gone() {
 
 #[tokio::test]
 async fn an_empty_storage_has_nothing_to_recover() {
-    let storage = Storage::inline_on(Disk::default()).unwrap();
+    let storage = Storage::inline_on(SimulatedDisk::default()).unwrap();
     assert!(Survivor::read(&storage).await.unwrap().is_none());
 }

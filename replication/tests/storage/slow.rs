@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use replication::blobs::storage::SimulatedDisk;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::testkit::conformance::until;
 use replication::{
@@ -12,7 +13,6 @@ use replication::{
     StoreConfig, StoreEvent, open,
 };
 
-use super::disk::Disk;
 use super::nodes::{chitchat, fresh_disks, gossip, ledger, raft};
 use super::restart::{bytes, id};
 
@@ -46,7 +46,7 @@ impl Events {
 
 /// A test cluster whose disks can be stalled. It runs in real time, not virtual time.
 struct SlowCluster {
-    disks: BTreeMap<NodeId, Disk>,
+    disks: BTreeMap<NodeId, SimulatedDisk>,
     stores: BTreeMap<NodeId, AnyStore>,
     events: Events,
 }
@@ -160,9 +160,9 @@ async fn is_succeeded(backend: StoreConfig) {
     store.put(checkpoint(later, latest + 1)).await.unwrap();
     let disk = |healthy: bool| {
         let events = slow.events.by(epoch.node);
-        events
-            .iter()
-            .any(|event| matches!(event, StoreEvent::Disk { trouble } if trouble.is_none() == healthy))
+        events.iter().any(
+            |event| matches!(event, StoreEvent::Disk { trouble } if trouble.is_none() == healthy),
+        )
     };
     until("the report of the failure", || disk(false)).await;
     drop(stalled);

@@ -8,12 +8,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use protocols::Raft;
+use replication::blobs::storage::SimulatedDisk;
 use replication::net::transport::Transport;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::testkit::faults::Disk;
 use replication::{
     AnyStore, CheckpointStoreExt as _, Digest, ElectionTimeout, Exchange, NodeId, Payload, Phase, Settings,
-    Silent, Site, Slot, Storage, StoreConfig,
+    Silent, Site, Slot, StoreConfig,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -124,7 +124,7 @@ pub(crate) struct Job {
     backend: StoreConfig,
     exchange: Exchange,
     /// The disks of the nodes, if nodes can restart.
-    disks: Option<BTreeMap<NodeId, Disk>>,
+    disks: Option<BTreeMap<NodeId, SimulatedDisk>>,
     worker: Box<dyn Fn(NodeId) -> FakeLearner>,
     pub(crate) replication: ChannelNetwork,
     pub(crate) learning: ChannelNetwork,
@@ -151,7 +151,8 @@ impl Job {
         count: u64,
         worker: impl Fn(NodeId) -> FakeLearner + 'static,
     ) -> Self {
-        let disks = on_disk.then(|| (1..=count).map(|node| (NodeId(node), Disk::default())).collect());
+        let disks =
+            on_disk.then(|| (1..=count).map(|node| (NodeId(node), SimulatedDisk::default())).collect());
         Self::start_by(Exchange::Star, backend, disks, config, count, worker).await
     }
 
@@ -163,7 +164,7 @@ impl Job {
     async fn start_by(
         exchange: Exchange,
         backend: StoreConfig,
-        disks: Option<BTreeMap<NodeId, Disk>>,
+        disks: Option<BTreeMap<NodeId, SimulatedDisk>>,
         config: Config,
         count: u64,
         worker: impl Fn(NodeId) -> FakeLearner + 'static,
@@ -211,7 +212,7 @@ impl Job {
         let exchange = self.exchange;
         let mut site = Site { joins, exchange, ..Site::new(replication.clone(), Arc::new(Silent)) };
         let disk = self.disks.as_ref().map(|disks| disks[&node].clone());
-        site.storage = disk.map(|disk| Storage::inline_on(disk).unwrap());
+        site.storage = disk.map(|disk| disk.open().unwrap());
         let store = replication::open(backend, site).await.unwrap();
         let events = self.events.clone();
         let sized = self.config.engine == EngineKind::None;
@@ -253,6 +254,9 @@ impl Job {
     pub(crate) async fn crash(&mut self, node: NodeId) {
         self.replication.crash(node);
         self.learning.crash(node);
+        if let Some(disks) = &self.disks {
+            disks[&node].cut_power();
+        }
         let ended = self.nodes.remove(&node).unwrap();
         ended.job.abort();
         ended.store.close().await;

@@ -319,51 +319,11 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 
 #[cfg(test)]
 mod tests {
-    use redb::StorageBackend;
-    use redb::backends::InMemoryBackend;
-    use replication::blobs::storage::Device;
+    use replication::blobs::storage::SimulatedDisk;
     use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
 
     use super::super::types::Command;
     use super::*;
-
-    /// A disk that records its content at every flush.
-    #[derive(Debug, Clone, Default)]
-    struct Recorder {
-        disk: Arc<InMemoryBackend>,
-        flushed: Arc<Mutex<Vec<Vec<u8>>>>,
-    }
-
-    impl StorageBackend for Recorder {
-        fn len(&self) -> io::Result<u64> {
-            self.disk.len()
-        }
-
-        fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-            self.disk.read(offset, out)
-        }
-
-        fn set_len(&self, len: u64) -> io::Result<()> {
-            self.disk.set_len(len)
-        }
-
-        fn sync_data(&self) -> io::Result<()> {
-            let mut content = vec![0; self.disk.len()? as usize];
-            self.disk.read(0, &mut content)?;
-            self.flushed.lock().unwrap().push(content);
-            Ok(())
-        }
-
-        fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-            self.disk.write(offset, data)
-        }
-    }
-
-    impl Device for Recorder {
-        fn files(self) -> [Box<dyn StorageBackend>; 2] {
-            [Box::new(self), Box::new(InMemoryBackend::new())]
-        }
-    }
 
     async fn open(storage: Storage) -> RaftLog {
         RaftLog::open(storage.clone(), Blobs::open(storage).unwrap()).await.unwrap()
@@ -378,41 +338,39 @@ mod tests {
         Entry::new(LogId::new_term_index(term, index), EntryPayload::Normal(command))
     }
 
-    #[tokio::test]
-    async fn entries_have_their_bytes_after_a_crash_at_any_flush() {
-        let recorder = Recorder::default();
-        let storage = Storage::eager_on(recorder.clone()).unwrap();
-        // Discard the disk contents that were recorded while the database was still being created.
-        recorder.flushed.lock().unwrap().clear();
-        let mut log = open(storage).await;
-        log.append((0..4).map(|index| entry(1, index, index)), IOFlushed::noop()).await.unwrap();
-        log.append([entry(2, 3, 7)], IOFlushed::noop()).await.unwrap();
-        log.truncate_after(Some(entry(1, 1, 1).log_id)).await.unwrap();
-        log.append([entry(3, 2, 9)], IOFlushed::noop()).await.unwrap();
-        log.purge(entry(1, 1, 1).log_id).await.unwrap();
-        assert_eq!(log.size(), LogSize { entries: 1, inline_bytes: 100 });
-        let states = recorder.flushed.lock().unwrap().clone();
-        assert!(states.len() > 10, "{}", states.len());
-        for content in states {
-            opened_again(&content).await;
-        }
+    async fn rewrite(log: &mut RaftLog) -> io::Result<()> {
+        log.append((0..4).map(|index| entry(1, index, index)), IOFlushed::noop()).await?;
+        log.append([entry(2, 3, 7)], IOFlushed::noop()).await?;
+        log.truncate_after(Some(entry(1, 1, 1).log_id)).await?;
+        log.append([entry(3, 2, 9)], IOFlushed::noop()).await?;
+        log.purge(entry(1, 1, 1).log_id).await
     }
 
-    async fn opened_again(content: &[u8]) -> RaftLog {
-        let disk = InMemoryBackend::new();
-        disk.set_len(content.len() as u64).unwrap();
-        disk.write(0, content).unwrap();
-        open(Storage::inline_on(disk).unwrap()).await
+    #[tokio::test]
+    async fn entries_have_their_bytes_after_a_crash_at_any_flush() {
+        for cut in 0.. {
+            let disk = SimulatedDisk::default();
+            let mut log = open(Storage::eager_on(disk.clone()).unwrap()).await;
+            disk.cut_power_at(disk.operations() + cut);
+            let outcome = rewrite(&mut log).await;
+
+            let reopened = open(disk.image().open().unwrap()).await;
+            if !disk.has_lost_power() {
+                outcome.unwrap();
+                assert_eq!(reopened.size(), LogSize { entries: 1, inline_bytes: 100 });
+                assert!(cut > 20, "{cut} operations");
+                break;
+            }
+        }
     }
 
     #[tokio::test]
     async fn an_entry_at_the_maximum_index_is_reloaded() {
-        let recorder = Recorder::default();
-        let storage = Storage::eager_on(recorder.clone()).unwrap();
-        let mut log = open(storage).await;
+        let disk = SimulatedDisk::default();
+        let mut log = open(disk.open().unwrap()).await;
         log.purge(entry(1, u64::MAX - 1, 1).log_id).await.unwrap();
         log.append([entry(1, u64::MAX, 2)], IOFlushed::noop()).await.unwrap();
-        let content = recorder.flushed.lock().unwrap().last().unwrap().clone();
-        assert_eq!(opened_again(&content).await.size(), LogSize { entries: 1, inline_bytes: 100 });
+        disk.cut_power();
+        assert_eq!(open(disk.open().unwrap()).await.size(), LogSize { entries: 1, inline_bytes: 100 });
     }
 }

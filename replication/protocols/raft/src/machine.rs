@@ -331,3 +331,31 @@ impl RaftStateMachine<TypeConfig> for Machine {
             .map(|(meta, image)| RaftSnapshot { meta: meta.clone(), snapshot: image.clone() }))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use openraft::testing::log::{StoreBuilder, Suite};
+    use replication::blobs::storage::SimulatedDisk;
+    use replication::{DEFAULT_RETAINED, Silent};
+
+    use super::super::log::RaftLog;
+    use super::*;
+
+    struct OnDisk;
+
+    impl StoreBuilder<TypeConfig, RaftLog, Machine> for OnDisk {
+        async fn build(&self) -> Result<((), RaftLog, Machine), openraft::StorageError<TypeConfig>> {
+            let storage = SimulatedDisk::default().open().unwrap();
+            let blobs = Blobs::open(storage.clone()).unwrap();
+            let log = RaftLog::open(storage.clone(), blobs.clone()).await.unwrap();
+            let (missing, _) = mpsc::unbounded_channel();
+            let machine = Machine::new(DEFAULT_RETAINED, blobs, Arc::new(Silent), missing);
+            Ok(((), log, machine.resume(storage, DEFAULT_RETAINED).unwrap()))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_log_and_the_state_machine_pass_the_storage_suite_of_openraft() {
+        Box::pin(Suite::test_all(OnDisk)).await.unwrap();
+    }
+}

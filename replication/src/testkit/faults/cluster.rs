@@ -12,10 +12,9 @@ use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::disk::Disk;
 use super::history::{Ended, History, Learned, Life, Read, Recorder, Sighting, Write, content};
 use super::schedule::{Bounds, Event, Fault, Kinds, events};
-use crate::blobs::storage::Storage;
+use crate::blobs::storage::SimulatedDisk;
 use crate::net::liveness::SimulatedLiveness;
 use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
 use crate::store::byzantine::falsify;
@@ -152,7 +151,7 @@ struct Member {
 struct Cluster {
     seed: u64,
     subject: Subject,
-    disks: BTreeMap<NodeId, Disk>,
+    disks: BTreeMap<NodeId, SimulatedDisk>,
     network: ChannelNetwork,
     liveness: SimulatedLiveness,
     begun: Instant,
@@ -189,7 +188,7 @@ impl Cluster {
         let mut cluster = Self {
             seed,
             subject,
-            disks: initial_members.iter().map(|node| (*node, Disk::default())).collect(),
+            disks: BTreeMap::new(),
             network: ChannelNetwork::new(seed, HEALTHY, initial_members.clone()),
             liveness: SimulatedLiveness::default(),
             begun: Instant::now(),
@@ -210,8 +209,8 @@ impl Cluster {
         let mut site = Site::new(self.network.join(life.node), Arc::new(log));
         site.resources.cpu_mb_per_s = 1000 * life.node.0;
         if self.subject.on_disk {
-            let disk = self.disks.entry(life.node).or_default().clone();
-            site.storage = Some(Storage::inline_on(disk).expect("the simulation is set up correctly"));
+            let disk = self.disks.entry(life.node).or_default();
+            site.storage = Some(disk.open().expect("the simulation is set up correctly"));
         }
         if self.subject.liveness {
             site.liveness = Some(self.liveness.of(life.node));
@@ -358,6 +357,7 @@ impl Cluster {
             Fault::Crash(node) => {
                 self.network.crash(node);
                 self.liveness.crash(node);
+                self.disks.entry(node).or_default().cut_power();
                 let Some(mut dead) = self.members.remove(&node) else { return };
                 dead.tasks.abort_all();
                 let death = (dead.life, self.recorder.now());

@@ -6,7 +6,6 @@
 
 mod check;
 mod cluster;
-mod disk;
 mod history;
 mod schedule;
 
@@ -16,7 +15,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use self::check::{Score, Violation};
 pub use self::cluster::Subject;
-pub use self::disk::Disk;
 use self::history::{History, Recorder};
 pub use self::schedule::Kinds;
 use super::conformance;
@@ -27,7 +25,7 @@ pub fn in_memory(backend: StoreConfig) -> Subject {
     Subject { backend, on_disk: false, liveness: false }
 }
 
-/// Runs `backend` on nodes with disks, which also restart.
+/// Runs `backend` on nodes with disks, which also restart. Their crashes are power cuts.
 pub fn on_disk(backend: StoreConfig) -> Subject {
     Subject { backend, on_disk: true, liveness: false }
 }
@@ -103,7 +101,7 @@ fn check(history: &History, guarantees: Guarantees, kinds: Kinds, retained: u64)
     check::all_agree(history)?;
     // Even a backend without the `linear` guarantee must keep acknowledged checkpoints if the only faults are
     // crashes, because the schedule crashes no more nodes than the backend tolerates.
-    if guarantees.linear || kinds == Kinds::Crashes {
+    if guarantees.linear || matches!(kinds, Kinds::Crashes | Kinds::Blackouts) {
         check::acknowledged_survives(history, retained)?;
         check::no_round_is_repeated(history)?;
         check::one_aggregator_per_counter(history)?;

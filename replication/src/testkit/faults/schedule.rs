@@ -16,7 +16,7 @@ use crate::NodeId;
 /// A fault, or the end of one.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Fault {
-    /// The node crashes and loses its memory.
+    /// The node loses power, and with it its memory and its unflushed writes.
     Crash(NodeId),
     /// A crashed node restarts with what it has on disk.
     Restart(NodeId),
@@ -58,6 +58,8 @@ pub enum Kinds {
     Any,
     /// Only crashes of nodes.
     Crashes,
+    /// All nodes lose power at once, several times. Some return late, so the others must do without their disks.
+    Blackouts,
     /// The standard mix, while two nodes join and one leaves.
     Members,
     /// The standard mix, while one in a hundred frames has a flipped bit.
@@ -101,6 +103,10 @@ fn between(rng: &mut ChaCha8Rng, from_ms: u64, to_ms: u64) -> Duration {
 /// up, and all links are repaired.
 fn schedule(seed: u64, bounds: &Bounds) -> Vec<(Duration, Fault)> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    if bounds.kinds == Kinds::Blackouts {
+        return blackout_track(&mut rng, bounds);
+    }
+
     let mut schedule = node_track(&mut rng, bounds);
     match bounds.kinds {
         Kinds::Crashes => {}
@@ -171,6 +177,27 @@ fn node_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
         at = ends + between(rng, 100, 3000);
     }
     track
+}
+
+fn blackout_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
+    assert!(bounds.restarts, "only nodes with disks survive a blackout");
+    let mut track = Vec::new();
+    let mut nodes = bounds.nodes.clone();
+    let mut at = FIRST_FAULT + between(rng, 0, 2000);
+    loop {
+        let first_return = at + between(rng, 100, 500);
+        let last_return = first_return + between(rng, 1000, 4000);
+        if last_return >= bounds.until {
+            return track;
+        }
+
+        nodes.shuffle(rng);
+        let (late, early) = nodes.split_at(rng.random_range(0..=bounds.losses) as usize);
+        track.extend(nodes.iter().map(|node| (at, Fault::Crash(*node))));
+        track.extend(early.iter().map(|node| (first_return, Fault::Restart(*node))));
+        track.extend(late.iter().map(|node| (last_return, Fault::Restart(*node))));
+        at = last_return + between(rng, 100, 3000);
+    }
 }
 
 fn link_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {

@@ -1,9 +1,8 @@
-//! An in-memory disk for simulations, with power cuts and [faults](DiskFault).
-//!
-//! A power cut loses every write since the last sync. Torn and reordered writes are not modelled.
+//! The in-memory disk of simulations and tests. It can lose unsynced writes, tear them, fail a sync, fill up,
+//! flip bits and [hang](DiskFault).
 
-use std::collections::BTreeMap;
-use std::ops::Range;
+mod file;
+
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::{fmt, io};
 
@@ -11,11 +10,13 @@ use bytes::Bytes;
 use redb::StorageBackend;
 use rustix::io::Errno;
 
+use self::file::{Change, File};
 use super::{Device, Storage, StorageError};
 use crate::checkpoint::pool;
 use crate::support::changes::Changes;
 
-/// The position of the chunk file among the [files of a device](Device::files).
+/// The positions of the [files of a device](Device::files).
+const DATABASE_FILE: usize = 0;
 const CHUNK_FILE: usize = 1;
 
 const PAGE_BYTES: u64 = 4096;
@@ -43,9 +44,25 @@ struct Shared {
     state: Mutex<State>,
     /// Notified when pending writes may continue.
     changes: Changes,
+    /// Locked during a [stall](SimulatedDisk::stall).
+    stalled: Mutex<()>,
 }
 
 impl SimulatedDisk {
+    /// Returns a disk whose database file has the synced `content`.
+    #[must_use]
+    pub fn with_database_file(content: Vec<u8>) -> Self {
+        let mut file = File::default();
+        file.apply(Change::SetLen(content.len()));
+        file.apply(Change::Write { offset: 0, bytes: content.into() });
+        file.sync();
+        Self::with_files([file, File::default()])
+    }
+
+    fn with_files(files: [File; 2]) -> Self {
+        Self(Arc::new(Shared { state: Mutex::new(State { files, ..State::default() }), ..Shared::default() }))
+    }
+
     /// Opens the storage on this disk, or creates it if the disk is empty. The disk is not locked: close the
     /// previous storage or [cut the power](Self::cut_power) first.
     ///
@@ -79,12 +96,43 @@ impl SimulatedDisk {
     /// Flips a bit wherever the chunk file contains `bytes`, as a worn-out card might.
     pub fn damage(&self, bytes: &[u8]) {
         let file = &mut self.state().files[CHUNK_FILE];
-        let mut content = vec![0; file.len];
-        file.read(0, &mut content);
-        for at in memchr::memmem::find_iter(&content, bytes) {
-            file.take(at..at + 1);
-            file.extents.insert(at, vec![content[at] ^ 1].into());
+        for offset in memchr::memmem::find_iter(&file.content(), bytes) {
+            file.flip_bit(offset);
         }
+    }
+
+    /// Flips a bit of the chunk file's byte at `offset`.
+    pub fn flip_chunk_bit(&self, offset: usize) {
+        self.state().files[CHUNK_FILE].flip_bit(offset);
+    }
+
+    /// Returns the database file, as a running program reads it.
+    #[must_use]
+    pub fn database_file(&self) -> Vec<u8> {
+        self.state().files[DATABASE_FILE].content()
+    }
+
+    /// Returns the chunk file, as a running program reads it.
+    #[must_use]
+    pub fn chunk_file(&self) -> Vec<u8> {
+        self.state().files[CHUNK_FILE].content()
+    }
+
+    /// Returns the number of writes, changes of length and syncs so far. They are numbered from 0.
+    #[must_use]
+    pub fn operations(&self) -> u64 {
+        self.state().operations
+    }
+
+    /// Returns the number of successful syncs so far.
+    #[must_use]
+    pub fn syncs(&self) -> u64 {
+        self.state().syncs
+    }
+
+    /// Blocks the threads that write, until the guard is dropped. In virtual time, use [`DiskFault::Hung`].
+    pub fn stall(&self) -> MutexGuard<'_, ()> {
+        self.0.stalled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes reads of the chunk file fail, or work again.
@@ -94,7 +142,28 @@ impl SimulatedDisk {
 
     /// Makes the disk appear full when the chunk file would grow beyond `bytes`. `None` removes the limit.
     pub fn limit_chunk_file(&self, bytes: Option<u64>) {
-        self.state().max_chunk_file_bytes = bytes;
+        self.state().space.max_file_bytes[CHUNK_FILE] = bytes;
+    }
+
+    /// Makes the disk full: the files can still be overwritten, but can no longer grow.
+    pub fn fill(&self) {
+        let mut state = self.state();
+        state.space.max_file_bytes = state.files.each_ref().map(|file| Some(file.len() as u64));
+    }
+
+    /// Refuses all changes from this [operation](Self::operations) on, as a full copy-on-write file system does.
+    pub fn full_from(&self, operation: u64) {
+        self.state().space.full_from = Some(operation);
+    }
+
+    /// Lets writes succeed, but fails their sync because the disk is full.
+    pub fn fail_syncs(&self) {
+        self.state().space.fails_syncs = true;
+    }
+
+    /// Ends every kind of being full.
+    pub fn make_room(&self) {
+        self.state().space = Space::default();
     }
 
     pub(crate) fn gate(&self) -> Gate {
@@ -117,7 +186,18 @@ impl SimulatedDisk {
     /// Makes the next sync fail and [cut the power](Self::cut_power). An earlier power cut or wipe cancels
     /// this.
     pub fn cut_power_before_next_sync(&self) {
-        self.state().fail_next_sync = true;
+        self.state().planned_cut = Some(PlannedCut::AtNextSync);
+    }
+
+    /// Makes this [operation](Self::operations) fail and cut the power.
+    pub fn cut_power_at(&self, operation: u64) {
+        self.state().planned_cut = Some(PlannedCut::AtOperation(operation));
+    }
+
+    /// Returns whether the power was ever cut.
+    #[must_use]
+    pub fn has_lost_power(&self) -> bool {
+        self.state().power_cuts > 0
     }
 
     /// [Cuts the power](Self::cut_power) and erases the disk.
@@ -129,9 +209,14 @@ impl SimulatedDisk {
     /// Returns an independent disk with a copy of the synced content, and without a fault.
     #[must_use]
     pub fn image(&self) -> Self {
-        let mut copy = State { fault: None, writer: None, ..self.state().clone() };
-        copy.cut_power();
-        Self(Arc::new(Shared { state: Mutex::new(copy), changes: Changes::default() }))
+        self.after_power_loss(0)
+    }
+
+    /// Like [`image`](Self::image), but also with changes that are unsynced or that the power cut has just
+    /// reverted: none for the `seed` 0, and all for 1. With other seeds, each is lost, kept or torn at random.
+    #[must_use]
+    pub fn after_power_loss(&self, seed: u64) -> Self {
+        Self::with_files(self.state().files.each_ref().map(|file| file.after_power_loss(seed)))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -161,7 +246,7 @@ impl Gate {
 
     pub(super) async fn probe(&self, bytes: usize) -> io::Result<()> {
         self.pass().await;
-        let handle = Handle { disk: self.disk.clone(), file: 0, power_cuts: self.power_cuts };
+        let handle = Handle { disk: self.disk.clone(), file: DATABASE_FILE, power_cuts: self.power_cuts };
         handle.writable()?.written_bytes += bytes as u64;
         Ok(())
     }
@@ -180,104 +265,45 @@ impl Gate {
 impl Device for SimulatedDisk {
     fn files(self) -> [Box<dyn StorageBackend>; 2] {
         let power_cuts = self.state().power_cuts;
-        [0, 1].map(|file| Box::new(Handle { disk: self.clone(), file, power_cuts }) as _)
+        [DATABASE_FILE, CHUNK_FILE].map(|file| Box::new(Handle { disk: self.clone(), file, power_cuts }) as _)
     }
 }
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Copy)]
+enum PlannedCut {
+    AtNextSync,
+    AtOperation(u64),
+}
+
+/// The ways in which a disk is full.
+#[derive(Debug, Default)]
+struct Space {
+    max_file_bytes: [Option<u64>; 2],
+    full_from: Option<u64>,
+    fails_syncs: bool,
+}
+
+#[derive(Debug, Default)]
 struct State {
     files: [File; 2],
     power_cuts: u64,
-    fail_next_sync: bool,
+    planned_cut: Option<PlannedCut>,
+    operations: u64,
+    syncs: u64,
     fault: Option<DiskFault>,
     device_writes: u64,
     written_bytes: u64,
-    max_chunk_file_bytes: Option<u64>,
+    space: Space,
     fails_chunk_reads: bool,
     /// The writer of the storage that was opened last.
     writer: Option<Weak<dyn Resume>>,
-}
-
-/// A sparse file.
-#[derive(Clone, Default)]
-struct File {
-    len: usize,
-    /// What reads see, including unsynced writes, by offset. Extents do not overlap, and the gaps hold zeros.
-    extents: BTreeMap<usize, Bytes>,
-    /// The undo log with which a power cut reverts unsynced changes: one entry per change since the last
-    /// sync, oldest first.
-    undo: Vec<Undo>,
-}
-
-/// The length of the file before a change, the range that it overwrote or truncated, and what was there.
-#[derive(Clone)]
-struct Undo {
-    len: usize,
-    range: Range<usize>,
-    extents: Vec<(usize, Bytes)>,
-}
-
-impl File {
-    fn range(&self, offset: u64, len: usize) -> io::Result<Range<usize>> {
-        let start = usize::try_from(offset).map_err(io::Error::other)?;
-        let end = start.checked_add(len).filter(|end| *end <= self.len);
-        Ok(start..end.ok_or(io::ErrorKind::UnexpectedEof)?)
-    }
-
-    fn read(&self, offset: usize, out: &mut [u8]) {
-        let mut end = offset + out.len();
-        for (start, bytes) in self.extents.range(..end).rev() {
-            let from = offset.max(*start);
-            let to = end.min(start + bytes.len());
-            if to <= offset {
-                break;
-            }
-            out[to - offset..end - offset].fill(0);
-            out[from - offset..to - offset].copy_from_slice(&bytes[from - start..to - start]);
-            end = from;
-        }
-        out[..end - offset].fill(0);
-    }
-
-    /// Removes and returns the content of `range`.
-    fn take(&mut self, range: Range<usize>) -> Vec<(usize, Bytes)> {
-        for at in [range.start, range.end] {
-            if let Some((start, bytes)) = self.extents.range_mut(..at).next_back()
-                && start + bytes.len() > at
-            {
-                let tail = bytes.split_off(at - start);
-                self.extents.insert(at, tail);
-            }
-        }
-        self.extents.extract_if(range, |_, _| true).collect()
-    }
-
-    /// Zeroes `range`, in a way that a power cut undoes.
-    fn clear(&mut self, range: Range<usize>) {
-        let extents = self.take(range.clone());
-        self.undo.push(Undo { len: self.len, range, extents });
-    }
-
-    fn roll_back(&mut self) {
-        while let Some(Undo { len, range, extents }) = self.undo.pop() {
-            self.take(range);
-            self.extents.extend(extents);
-            self.len = len;
-        }
-    }
 }
 
 impl State {
     fn cut_power(&mut self) {
         self.files.iter_mut().for_each(File::roll_back);
         self.power_cuts += 1;
-        self.fail_next_sync = false;
-    }
-}
-
-impl fmt::Debug for File {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("File").field("len", &self.len).field("unsynced", &self.undo.len()).finish()
+        self.planned_cut = None;
     }
 }
 
@@ -303,6 +329,45 @@ impl Handle {
         let state = self.state()?;
         if state.fault == Some(DiskFault::ReadOnly) { Err(Errno::ROFS.into()) } else { Ok(state) }
     }
+
+    /// Makes `change`, or syncs the file if that is `None`.
+    fn operate(&self, change: Option<Change>) -> io::Result<()> {
+        drop(self.disk.stall());
+        let mut state = self.writable()?;
+        let operation = state.operations;
+        state.operations += 1;
+
+        let Space { max_file_bytes, full_from, fails_syncs } = state.space;
+        let is_full = match &change {
+            None => fails_syncs,
+            Some(Change::SetLen(len)) if max_file_bytes[self.file].is_some_and(|most| *len as u64 > most) => {
+                true
+            }
+            Some(_) => full_from.is_some_and(|from| operation >= from),
+        };
+        if is_full {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+
+        let loses_power = state.planned_cut.is_some_and(|cut| match cut {
+            PlannedCut::AtNextSync => change.is_none(),
+            PlannedCut::AtOperation(at) => operation >= at,
+        });
+        match change {
+            // A change that the power cut interrupts may still reach the disk.
+            Some(change) => state.files[self.file].apply(change),
+            None if loses_power => {}
+            None => {
+                state.files[self.file].sync();
+                state.syncs += 1;
+            }
+        }
+        if loses_power {
+            state.cut_power();
+            return Err(no_power());
+        }
+        Ok(())
+    }
 }
 
 fn no_power() -> io::Error {
@@ -311,7 +376,7 @@ fn no_power() -> io::Error {
 
 impl StorageBackend for Handle {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.state()?.files[self.file].len as u64)
+        Ok(self.state()?.files[self.file].len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -324,37 +389,20 @@ impl StorageBackend for Handle {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        if self.file == CHUNK_FILE && self.state()?.max_chunk_file_bytes.is_some_and(|most| len > most) {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        let file = &mut self.writable()?.files[self.file];
-        let old = file.len;
-        let new = usize::try_from(len).map_err(io::Error::other)?;
-        file.clear(new.min(old)..old);
-        file.len = new;
-        Ok(())
+        self.operate(Some(Change::SetLen(usize::try_from(len).map_err(io::Error::other)?)))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut state = self.writable()?;
-        if state.fail_next_sync {
-            state.cut_power();
-            return Err(no_power());
-        }
-        state.files[self.file].undo.clear();
-        Ok(())
+        self.operate(None)
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut state = self.writable()?;
-        state.written_bytes += (data.len() as u64).next_multiple_of(PAGE_BYTES);
-        let file = &mut state.files[self.file];
-        let range = file.range(offset, data.len())?;
-        file.clear(range.clone());
-        if !data.is_empty() {
-            let shared = (self.file == CHUNK_FILE).then(|| pool::window(data)).flatten();
-            file.extents.insert(range.start, shared.unwrap_or_else(|| Bytes::copy_from_slice(data)));
-        }
+        let offset = self.state()?.files[self.file].range(offset, data.len())?.start;
+        let shared = (self.file == CHUNK_FILE && !data.is_empty()).then(|| pool::window(data)).flatten();
+        let bytes = shared.unwrap_or_else(|| Bytes::copy_from_slice(data));
+        self.operate(Some(Change::Write { offset, bytes }))?;
+
+        self.disk.state().written_bytes += (data.len() as u64).next_multiple_of(PAGE_BYTES);
         Ok(())
     }
 }
@@ -364,6 +412,19 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_power_cut_loses_keeps_or_tears_the_write_that_it_interrupts() {
+        let disk = SimulatedDisk::with_database_file(vec![0; 1024]);
+        let [file, _] = disk.clone().files();
+        disk.cut_power_at(0);
+        file.write(0, &[1; 1024]).unwrap_err();
+
+        let contents = (0..100).map(|seed| disk.after_power_loss(seed).database_file());
+        let sectors: Vec<_> = contents.map(|content| [content[511], content[512]]).collect();
+        assert_eq!(sectors[..2], [[0, 0], [1, 1]]);
+        assert!(sectors.contains(&[0, 1]) && sectors.contains(&[1, 0]));
+    }
 
     proptest! {
         #[test]
