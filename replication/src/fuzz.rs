@@ -1,4 +1,4 @@
-//! Exposes this crate's private decoders to the fuzz targets in `fuzz/` (feature `fuzz`).
+//! Exposes this crate's private decoders to the fuzz targets in `tests/fuzz/` (feature `fuzz`).
 //!
 //! Each function decodes bytes as a receiving node does. If the input is accepted, the function re-encodes it
 //! and panics unless the result is no longer than the input, is accepted again, and encodes to the same

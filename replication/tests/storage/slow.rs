@@ -160,9 +160,9 @@ async fn is_succeeded(backend: StoreConfig) {
     store.put(checkpoint(later, latest + 1)).await.unwrap();
     let disk = |healthy: bool| {
         let events = slow.events.by(epoch.node);
-        events.iter().any(
-            |event| matches!(event, StoreEvent::Disk { trouble } if trouble.is_none() == healthy),
-        )
+        events
+            .iter()
+            .any(|event| matches!(event, StoreEvent::Disk { trouble } if trouble.is_none() == healthy))
     };
     until("the report of the failure", || disk(false)).await;
     drop(stalled);

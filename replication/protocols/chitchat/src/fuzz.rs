@@ -1,4 +1,4 @@
-//! Exposes the decoders of this backend's messages to the fuzz tests in `fuzz/`.
+//! Exposes the decoders of this backend's messages to the fuzz tests in `tests/fuzz/`.
 
 use replication::net::wire::{again, stable};
 use replication::prelude::*;

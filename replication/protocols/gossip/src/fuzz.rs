@@ -1,4 +1,4 @@
-//! Exposes the decoders of the gossip backend's messages to the fuzz tests in `fuzz/`.
+//! Exposes the decoders of the gossip backend's messages to the fuzz tests in `tests/fuzz/`.
 
 use replication::checkpoint::{CheckpointId, Epoch, Metadata, NodeId};
 use replication::net::transport::{Frame, Refusal};

@@ -1,4 +1,4 @@
-//! Decoders of the messages of this backend, for `fuzz/`.
+//! Decoders of the messages of this backend, for `tests/fuzz/`.
 
 use replication::checkpoint::Digest;
 use replication::net::transport::{Frame, Refusal};

@@ -1,4 +1,4 @@
-//! Exposes the Raft backend's message decoders to the fuzz tests in `fuzz/`.
+//! Exposes the Raft backend's message decoders to the fuzz tests in `tests/fuzz/`.
 
 use std::collections::BTreeSet;
 

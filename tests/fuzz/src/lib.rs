@@ -10,7 +10,7 @@
 //!   results   results folders
 //! ```
 //!
-//! `fuzz_targets/` passes the targets to libFuzzer. `harness/tests/suite/fuzz/` in the workspace runs them on the seeds in
+//! `fuzz_targets/` passes the targets to libFuzzer. `tests/suite/fuzz/` in the workspace runs them on the seeds in
 //! `corpus/` and on mutations of those seeds.
 
 use std::path::PathBuf;

@@ -32,6 +32,7 @@ mod packets;
 mod policy;
 mod protocol_version;
 mod reports;
+mod schedule;
 mod signals;
 mod simulation;
 mod soak;

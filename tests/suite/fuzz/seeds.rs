@@ -40,7 +40,7 @@ fn write(target: &str, name: &str, bytes: &[u8]) {
         return;
     }
     assert!(bytes.len() <= MAX_SEED_BYTES, "{target}/{name}: {} bytes", bytes.len());
-    std::fs::write(root().join("fuzz/corpus").join(target).join(name), bytes).unwrap();
+    std::fs::write(root().join("tests/fuzz/corpus").join(target).join(name), bytes).unwrap();
 }
 
 /// The recorded messages, keyed by message tag and by whether they are responses. For each key, only the
@@ -221,7 +221,7 @@ fn message(frame: &Frame, answers: bool, with_length: bool) -> Vec<u8> {
 }
 
 #[test]
-#[ignore = "writes fuzz/corpus"]
+#[ignore = "writes tests/fuzz/corpus"]
 fn of_the_replication_plane_and_storage() {
     for (name, backend) in backends() {
         let (heard, rows) = block_on(live(backend));
@@ -297,7 +297,7 @@ async fn job() -> Step {
 }
 
 #[test]
-#[ignore = "writes fuzz/corpus"]
+#[ignore = "writes tests/fuzz/corpus"]
 fn of_the_learning_plane() {
     for ((tag, answers), [frame, _]) in block_on(job()) {
         let bytes = message(&Frame { body: Vec::new(), ..frame }, answers, false);
@@ -320,7 +320,7 @@ fn of_the_learning_plane() {
 }
 
 #[test]
-#[ignore = "writes fuzz/corpus"]
+#[ignore = "writes tests/fuzz/corpus"]
 fn of_the_key_value_store() {
     let key = || "a key".to_owned();
     let epoch = Epoch { counter: 3, node: NodeId(1) };

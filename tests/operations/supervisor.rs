@@ -374,7 +374,7 @@ fn an_operator_sees_stops_resumes_and_deletes_a_job() {
     assert!(table.lines().all(|line| line.len() <= 80), "{table}");
     assert!(hosts.http(3, "GET", "/").contains(">stopped</td>"));
     let metrics = hosts.http(3, "GET", "/metrics");
-    let rules = include_str!("../../alerts.yml");
+    let rules = include_str!("../../daemon/alerts.yml");
     assert!(metrics.contains("job_state{name=\"j\",state=\"stopped\"} 1"), "{metrics}");
     for name in
         rules.split([' ', '{', '[', '(', ')', '\n']).filter(|word| word.starts_with("checkpoint_store_"))

@@ -6,7 +6,7 @@ use std::fs;
 
 use crate::hosts::{Hosts, Process, wait_for};
 
-pub(crate) const RUNBOOK: &str = include_str!("../../../docs/OPERATIONS.md");
+pub(crate) const RUNBOOK: &str = include_str!("../../docs/OPERATIONS.md");
 
 /// A training script whose checkpoints record their own history, so that the test can detect a lost round.
 /// The file `lineage` lists every round so far, with the lease token under which it was written. The weights

@@ -70,7 +70,7 @@ async fn messages<T: Message + PartialEq + Debug + Sync>(bytes: &[u8]) -> bool {
     }
 }
 
-const OPENAPI: &str = include_str!("../../workloads/src/leaderboard/openapi.json");
+const OPENAPI: &str = include_str!("../../../workloads/src/leaderboard/openapi.json");
 
 /// Fuzzes the leaderboard's HTTP API. The input is a request as text (method and path, headers, an empty
 /// line, the body). The response must be listed in the service's OpenAPI description.

@@ -15,7 +15,7 @@ use crate::netns::await_some_for;
 use crate::testbed::{LONG, PROGRAM, Testbed};
 
 const RECIPE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/slurm/train.sbatch");
-const TRAINER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/suite/boards/trainer.py");
+const TRAINER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/suite/boards/trainer.py");
 
 /// A Slurm cluster on the hosts of a testbed, named pi1, pi2 and so on.
 struct Slurm {

@@ -19,7 +19,7 @@ fn source(named: &[&str]) -> (PathBuf, String) {
         "jobs" => "workloads/tests/jobs",
         "storage" | "simulation" | "transport" | "raft" | "gossip" | "chitchat" => "replication/tests",
         "serve" => "daemon/tests/serve",
-        "suite" => "harness/tests/suite",
+        "suite" => "tests/suite",
         _ => panic!("a document names a test of {binary}, which is none of the test binaries it knows"),
     };
     let file = match (*binary, modules) {
@@ -45,7 +45,7 @@ fn check(document: &str, least_parts: usize) -> usize {
             fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         if named[0] == "simulation" {
             // The test kit defines one of the macros.
-            source += include_str!("../../../replication/src/testkit/faults/mod.rs");
+            source += include_str!("../../replication/src/testkit/faults/mod.rs");
         }
         assert!(source.contains(&format!("fn {test}()")), "{} has no test {test}", file.display());
         if let ["simulation", backend, test] = named[..] {
@@ -80,9 +80,9 @@ fn every_test_that_the_table_of_failures_names_exists() {
 #[test]
 fn every_test_that_the_security_page_names_exists() {
     let folders = [
-        "daemon/tests/operations",
+        "tests/operations",
         "daemon/tests/serve",
-        "harness/tests/suite",
+        "tests/suite",
         "python/tests",
         "replication/tests/transport",
     ];
@@ -147,6 +147,7 @@ fn every_linked_file_and_heading_exists() {
         "scripts/kubernetes",
         "scripts/pi",
         "scripts/slurm",
+        "tests",
     ];
     let mut count = 0;
     let mut broken = Vec::new();

@@ -46,11 +46,11 @@ fn the_protocols_behave_as_recorded_for_their_version() {
 
     // An existing recording is never replaced, so a change in behaviour needs a new version.
     let recording =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/protocols-{PROTOCOLS}.csv"));
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/golden/protocols-{PROTOCOLS}.csv"));
     if std::env::var_os("UPDATE_GOLDEN").is_some() && !recording.exists() {
         fs::copy(&table, &recording).unwrap();
     }
-    assert!(recording.exists(), "version {PROTOCOLS} has no recording; see harness/tests/golden/README.md");
+    assert!(recording.exists(), "version {PROTOCOLS} has no recording; see tests/golden/README.md");
 
     let recorded = rows(&recording);
     let simulated = rows(&table);
@@ -68,5 +68,5 @@ fn the_protocols_behave_as_recorded_for_their_version() {
             }
         }
     }
-    assert!(changes.is_empty(), "raise PROTOCOLS; see harness/tests/golden/README.md: {changes:#?}");
+    assert!(changes.is_empty(), "raise PROTOCOLS; see tests/golden/README.md: {changes:#?}");
 }

@@ -1,11 +1,11 @@
-//! Runs every fuzz target on its seed inputs in `fuzz/corpus` and on mutations of those inputs.
+//! Runs every fuzz target on its seed inputs in `tests/fuzz/corpus` and on mutations of those inputs.
 //! `scripts/fuzz` runs the same targets under libFuzzer. These tests do not use libFuzzer, so they take only
 //! seconds in CI.
 //!
 //! A target must reject a seed whose name starts with `refused` or that once crashed a decoder. It must
 //! accept every other seed.
 
-#[path = "../../../../fuzz/src/lib.rs"]
+#[path = "../../fuzz/src/lib.rs"]
 #[allow(unreachable_pub, reason = "this module is also the root of the fuzz crate")]
 mod decoders;
 mod mutations;
@@ -28,7 +28,7 @@ fn root() -> PathBuf {
 
 /// Returns the seeds of a target by name.
 fn corpus(target: &str) -> BTreeMap<String, Vec<u8>> {
-    let folder = root().join("fuzz/corpus").join(target);
+    let folder = root().join("tests/fuzz/corpus").join(target);
     let files = fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
     let seed = |file: std::io::Result<fs::DirEntry>| {
         let path = file.unwrap().path();
@@ -51,7 +51,7 @@ fn run(target: &str, bytes: &[u8]) -> bool {
 fn holds(target: &str) {
     let seeds = corpus(target);
     for (name, seed) in &seeds {
-        assert_eq!(run(target, seed), !name.starts_with("refused"), "fuzz/corpus/{target}/{name}");
+        assert_eq!(run(target, seed), !name.starts_with("refused"), "tests/fuzz/corpus/{target}/{name}");
     }
     let mut rng = ChaCha8Rng::seed_from_u64(9);
     let seeds: Vec<Vec<u8>> = seeds.into_values().collect();
@@ -72,7 +72,7 @@ macro_rules! targets {
             let tested = [$(stringify!($target)),*];
             assert_eq!(decoders::TARGETS.map(|(name, _)| name), tested);
             for name in tested {
-                let source = fs::read_to_string(root().join(format!("fuzz/fuzz_targets/{name}.rs"))).unwrap();
+                let source = fs::read_to_string(root().join(format!("tests/fuzz/fuzz_targets/{name}.rs"))).unwrap();
                 assert!(source.contains(&format!("fuzz::run(\"{name}\", bytes)")), "{source}");
             }
         }

@@ -1,4 +1,4 @@
-//! Tests reports built from small results folders (harness/tests/golden).
+//! Tests reports built from small results folders (tests/golden).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +18,7 @@ fn workspace() -> PathBuf {
 }
 
 fn golden(name: &str) -> String {
-    workspace().join("harness/tests/golden").join(name).to_str().unwrap().to_owned()
+    workspace().join("tests/golden").join(name).to_str().unwrap().to_owned()
 }
 
 /// Runs the binary in `dir` and returns its exit code, standard output and standard error.
@@ -56,11 +56,11 @@ fn a_report_matches_the_golden_files_and_is_reproducible() {
     let dir = tempfile::tempdir().unwrap();
     let first = report(dir.path(), "first", &GOLDEN);
     let markdown = String::from_utf8(first["report.md"].clone()).unwrap();
-    let golden = workspace().join("harness/tests/golden/report.md");
+    let golden = workspace().join("tests/golden/report.md");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         fs::write(&golden, &markdown).unwrap();
     }
-    assert_eq!(markdown, fs::read_to_string(golden).unwrap(), "see harness/tests/golden/README.md");
+    assert_eq!(markdown, fs::read_to_string(golden).unwrap(), "see tests/golden/README.md");
     // Write to the same folder again: a report replaces an earlier one.
     assert!(report(dir.path(), "first", &GOLDEN) == first, "rebuilt from the same files, it differs");
 }
