@@ -4,6 +4,7 @@
 
 mod chunks;
 mod damage;
+mod fsync;
 mod full;
 mod group;
 mod nodes;

@@ -134,6 +134,7 @@ impl Wal {
         medium.read(0, &mut log)?;
         let mut wal = Self { medium, generation, end: 0, logged_bytes: 0 };
         let mut changes = Vec::new();
+        let mut last_commit = None;
         for page in 0..PAGES {
             let Some(commit) = Commit::decode(&log[page * PAGE_BYTES..], generation) else { continue };
             // A commit is written only when all earlier ones are durable, so only the last one can be torn.
@@ -147,7 +148,15 @@ impl Wal {
             };
             changes.extend(wire::decode::<Vec<Logged>>(&rows).map_err(|_| damaged("is malformed"))?);
             wal.end = page + commit.pages;
+            last_commit = Some(page * PAGE_BYTES..wal.end * PAGE_BYTES);
             wal.logged_bytes += rows.len();
+        }
+
+        // If the sync of the last commit has failed, Linux still has it in its cache, but will never write it. The
+        // next power cut would then leave a gap in the log.
+        if let Some(range) = last_commit {
+            wal.medium.write(range.start as u64, &log[range])?;
+            wal.medium.sync_data()?;
         }
         Ok((wal, changes))
     }
