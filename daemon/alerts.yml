@@ -24,13 +24,6 @@ groups:
         for: 10m
         annotations:
           summary: A machine of job {{ $labels.name }} is {{ $labels.state }}. `checkpoint-store jobs` shows which, and why.
-      - alert: RoundsLackMachine
-        expr: >
-          min by (name, machine) (checkpoint_store_job_step_answered) == 0
-          and on (name) checkpoint_store_job_state{state="running"} == 1
-        for: 10m
-        annotations:
-          summary: Job {{ $labels.name }} continues without results from {{ $labels.machine }}. `checkpoint-store jobs` shows since when.
       - alert: JobStoresNothing
         # Use a few times the job's interval between checkpoints. A job that has never stored one has no age.
         expr: >
