@@ -18,8 +18,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The gate, and in parallel the lints and tests with libtorch.
-        steps: ["", torch]
+        # The gate, and in parallel the slow tests of the harness, and the lints and tests with libtorch.
+        steps: ["", suite, torch]
     container:
       # The oldest supported system.
       image: debian:12
