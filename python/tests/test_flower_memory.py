@@ -26,6 +26,7 @@ from flwr.serverapp.strategy import FedAvg
 from checkpoint_store.flower import spool, tensors
 from checkpoint_store.flower.loopback import Loopback
 from checkpoint_store.flower.packing import MODEL, Packer, Unpacker
+from checkpoint_store.flower.server import Undeliverable
 from flower_hosts import agree, client, config, server, uninterrupted
 from test_flower import STRATEGIES, FlowerTest, Mortal, Plain, answer, echo, model, outcome, start
 
@@ -211,7 +212,7 @@ class FormatTest(SpoolTest):
             np.testing.assert_array_equal(array, arrays[name].numpy(), strict=True)
         self.assertEqual(dict(Unpacker(file).unpack(packed)), arrays)
 
-    def test_a_lying_reply_is_an_error_and_allocates_little(self) -> None:
+    def test_a_lying_reply_fails_the_job_and_allocates_little(self) -> None:
         def received(file: bytes, references: int = 1) -> Message:
             arrays = {
                 str(at): {"Array": ["float32", [1], "numpy.ndarray", ["npy", "a", "C"]]} for at in range(references)
@@ -252,8 +253,9 @@ class FormatTest(SpoolTest):
         for threshold in (1, huge):
             with patch.object(spool, "MIN_SPOOLED_BYTES", threshold):
                 self.assertTrue(received(file_of({"a": entry()})).has_content())
-                for reply in [*map(received, lies), received(megabyte, references=100)]:
-                    self.assertEqual(reply.error.reason, "its reply is malformed")
+                for lie in lies:
+                    self.assertRaisesRegex(Undeliverable, "it is malformed", received, lie)
+                self.assertRaisesRegex(Undeliverable, "it is malformed", received, megabyte, references=100)
         self.assertLess(tracemalloc.get_traced_memory()[1], 8 << 20)
 
     def test_an_honest_reply_may_hold_an_array_twice(self) -> None:
