@@ -34,7 +34,7 @@ use crate::store::config::{ConfigError, Site};
 use crate::store::settings::InvalidSetting;
 use crate::store::suitability::Resources;
 use crate::store::survivor::LogEnd;
-use crate::store::{AnyStore, Store};
+use crate::store::{AnyStore, Protocol, Store};
 use crate::support::supervisor::Supervisor;
 
 /// The configuration of one node, for [`Node::start`].
@@ -196,6 +196,12 @@ impl Node {
     #[must_use]
     pub fn log_end(&self) -> Option<LogEnd> {
         self.shell.log_end()
+    }
+
+    /// Returns the protocol if it has the type `P`, so that a test can inspect it.
+    #[must_use]
+    pub fn protocol<P: Protocol>(&self) -> Option<&P> {
+        self.shell.protocol()
     }
 
     /// Returns when this node last began to [suspect](crate::StoreEvent::Suspected) the leader of `epoch`. Returns

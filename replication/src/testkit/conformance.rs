@@ -38,7 +38,7 @@ pub trait Cluster: Send {
     /// Returns the store of a live node.
     fn store(&self, node: NodeId) -> AnyStore;
 
-    /// Crashes a node, as SIGKILL would.
+    /// Crashes a node, without letting it flush or say goodbye.
     async fn crash(&mut self, node: NodeId);
 
     /// Partitions the network between `side` and the other nodes. Returns false if this cluster does not

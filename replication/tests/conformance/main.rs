@@ -2,17 +2,17 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
-mod clusters;
-mod cuts;
+mod configs;
 
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
+use replication::testkit::cluster::for_conformance;
 use replication::testkit::conformance::Cluster;
 use replication::testkit::memory::MemoryCluster;
 use replication::{AnyStore, NodeId, Payload};
 
-use self::clusters::{ChannelCluster, QuicCluster, chitchat, gossip, ledger, local, raft, raft_subset};
+use self::configs::{chitchat, gossip, ledger, local, raft, raft_subset};
 
 fn five() -> Vec<NodeId> {
     (1..=5).map(NodeId).collect()
@@ -58,7 +58,7 @@ macro_rules! on_channel {
 
             replication::conformance_suite!(
                 #[tokio::test(start_paused = true)]
-                $cluster.await
+                $cluster.start().await
             );
         }
     };
@@ -72,43 +72,43 @@ macro_rules! on_quic {
 
             replication::conformance_suite!(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-                $cluster.await
+                $cluster.over_quic().start().await
             );
         }
     };
 }
 
-on_channel!(raft_inline_channel, ChannelCluster::start(raft(Payload::Inline)));
-on_channel!(raft_digest_channel, ChannelCluster::start(raft(Payload::Digest)));
-on_quic!(raft_inline_quic, QuicCluster::start(raft(Payload::Inline)));
-on_quic!(raft_digest_quic, QuicCluster::start(raft(Payload::Digest)));
+on_channel!(raft_inline_channel, for_conformance(raft(Payload::Inline)));
+on_channel!(raft_digest_channel, for_conformance(raft(Payload::Digest)));
+on_quic!(raft_inline_quic, for_conformance(raft(Payload::Inline)));
+on_quic!(raft_digest_quic, for_conformance(raft(Payload::Digest)));
 
-on_channel!(raft_inline_disk_channel, ChannelCluster::start_on_disk(raft(Payload::Inline)));
-on_channel!(raft_digest_disk_channel, ChannelCluster::start_on_disk(raft(Payload::Digest)));
-on_quic!(raft_inline_disk_quic, QuicCluster::start_on_disk(raft(Payload::Inline)));
-on_quic!(raft_digest_disk_quic, QuicCluster::start_on_disk(raft(Payload::Digest)));
+on_channel!(raft_inline_disk_channel, for_conformance(raft(Payload::Inline)).with_disks());
+on_channel!(raft_digest_disk_channel, for_conformance(raft(Payload::Digest)).with_disks());
+on_quic!(raft_inline_disk_quic, for_conformance(raft(Payload::Inline)).with_disks());
+on_quic!(raft_digest_disk_quic, for_conformance(raft(Payload::Digest)).with_disks());
 
-on_channel!(raft_subset_inline_channel, ChannelCluster::start(raft_subset(Payload::Inline)));
-on_channel!(raft_subset_digest_channel, ChannelCluster::start(raft_subset(Payload::Digest)));
-on_quic!(raft_subset_inline_quic, QuicCluster::start(raft_subset(Payload::Inline)));
-on_quic!(raft_subset_digest_quic, QuicCluster::start(raft_subset(Payload::Digest)));
+on_channel!(raft_subset_inline_channel, for_conformance(raft_subset(Payload::Inline)));
+on_channel!(raft_subset_digest_channel, for_conformance(raft_subset(Payload::Digest)));
+on_quic!(raft_subset_inline_quic, for_conformance(raft_subset(Payload::Inline)));
+on_quic!(raft_subset_digest_quic, for_conformance(raft_subset(Payload::Digest)));
 
-on_channel!(local_channel, ChannelCluster::start(local()));
-on_quic!(local_quic, QuicCluster::start(local()));
-on_channel!(local_disk_channel, ChannelCluster::start_on_disk(local()));
+on_channel!(local_channel, for_conformance(local()));
+on_quic!(local_quic, for_conformance(local()));
+on_channel!(local_disk_channel, for_conformance(local()).with_disks());
 
 // Gossip runs with three replicas of each checkpoint (a majority of the five nodes).
-on_channel!(gossip_channel, ChannelCluster::start(gossip(3, 200)));
-on_quic!(gossip_quic, QuicCluster::start(gossip(3, 400)));
-on_channel!(gossip_disk_channel, ChannelCluster::start_on_disk(gossip(3, 200)));
-on_quic!(gossip_disk_quic, QuicCluster::start_on_disk(gossip(3, 400)));
+on_channel!(gossip_channel, for_conformance(gossip(3, 200)));
+on_quic!(gossip_quic, for_conformance(gossip(3, 400)));
+on_channel!(gossip_disk_channel, for_conformance(gossip(3, 200)).with_disks());
+on_quic!(gossip_disk_quic, for_conformance(gossip(3, 400)).with_disks());
 
-on_channel!(chitchat_channel, ChannelCluster::start(chitchat(3)));
-on_channel!(chitchat_disk_channel, ChannelCluster::start_on_disk(chitchat(3)));
-on_quic!(chitchat_disk_quic, QuicCluster::start_on_disk(chitchat(3)));
-on_channel!(chitchat_one_replica_channel, ChannelCluster::start(chitchat(1)));
+on_channel!(chitchat_channel, for_conformance(chitchat(3)));
+on_channel!(chitchat_disk_channel, for_conformance(chitchat(3)).with_disks());
+on_quic!(chitchat_disk_quic, for_conformance(chitchat(3)).with_disks());
+on_channel!(chitchat_one_replica_channel, for_conformance(chitchat(1)));
 
-on_channel!(ledger_channel, ChannelCluster::start(ledger()));
-on_quic!(ledger_quic, QuicCluster::start(ledger()));
-on_channel!(ledger_disk_channel, ChannelCluster::start_on_disk(ledger()));
-on_quic!(ledger_disk_quic, QuicCluster::start_on_disk(ledger()));
+on_channel!(ledger_channel, for_conformance(ledger()));
+on_quic!(ledger_quic, for_conformance(ledger()));
+on_channel!(ledger_disk_channel, for_conformance(ledger()).with_disks());
+on_quic!(ledger_disk_quic, for_conformance(ledger()).with_disks());

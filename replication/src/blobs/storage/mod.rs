@@ -50,6 +50,7 @@ use self::medium::SharedBackend;
 use self::probe::Probe;
 use self::simulated::Gate;
 pub use self::simulated::{DiskFault, SimulatedDisk};
+pub use self::writer::Mode as CommitMode;
 use self::writer::{Lane, Mode, WhenFull, Writer};
 use crate::checkpoint::NodeId;
 use crate::net::wire;

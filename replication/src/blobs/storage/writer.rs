@@ -50,14 +50,15 @@ pub(super) type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 pub(super) type Released = Box<dyn FnOnce() + Send>;
 
 /// Where commits run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mode {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Mode {
     /// On a thread, so that no caller blocks on the disk.
     Thread,
     /// On the thread that requests a flush, so that simulations stay deterministic.
+    #[default]
     Inline,
     /// Each write is committed separately by its caller, so that tests see every state that a power loss
-    /// could leave.
+    /// could leave. This hides a missing flush, so a test of durability must use `Inline` too.
     Eager,
 }
 

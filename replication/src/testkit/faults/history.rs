@@ -130,6 +130,12 @@ impl Recorder {
         Self { begun: Instant::now(), history: Arc::default() }
     }
 
+    /// Returns the current life of `node`, or its next one if it is down.
+    pub(crate) fn life(&self, node: NodeId) -> Life {
+        let deaths = self.history().deaths.iter().filter(|(dead, _)| dead.node == node).count();
+        Life { node, number: deaths as u32 }
+    }
+
     pub(crate) fn now(&self) -> Duration {
         self.begun.elapsed()
     }

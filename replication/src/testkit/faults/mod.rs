@@ -5,8 +5,8 @@
 //! are counted and printed (`--nocapture`).
 
 mod check;
-mod cluster;
 mod history;
+mod run;
 mod schedule;
 
 use std::cell::OnceCell;
@@ -14,25 +14,26 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use self::check::{Score, Violation};
-pub use self::cluster::Subject;
 use self::history::{History, Recorder};
+pub use self::run::Subject;
 pub use self::schedule::Kinds;
 use super::conformance;
 use crate::{DEFAULT_RETAINED, Delivery, Guarantees, StoreConfig};
 
 /// Runs `backend` on nodes without disks.
 pub fn in_memory(backend: StoreConfig) -> Subject {
-    Subject { backend, on_disk: false, liveness: false }
+    Subject { backend, on_disk: false }
 }
 
 /// Runs `backend` on nodes with disks, which also restart. Their crashes are power cuts.
 pub fn on_disk(backend: StoreConfig) -> Subject {
-    Subject { backend, on_disk: true, liveness: false }
+    Subject { backend, on_disk: true }
 }
 
 /// Adds liveness connections, some of which report crashes that did not happen.
-pub fn with_liveness(subject: Subject) -> Subject {
-    Subject { liveness: true, ..subject }
+pub fn with_liveness(mut subject: Subject) -> Subject {
+    subject.backend.settings.common.fast_failover = true;
+    subject
 }
 
 /// Prints how to repeat a seed whose run panics.
@@ -61,7 +62,7 @@ fn simulate(seed: u64, subject: &Subject, kinds: Kinds) -> (History, Guarantees)
     let mut subject = subject.clone();
     subject.backend.settings.common.delivery = delivery_of(seed);
     conformance::simulate_with_libraries(seed, async || {
-        cluster::run(seed, &subject, kinds, Recorder::new()).await
+        run::run(seed, &subject, kinds, Recorder::new()).await
     })
 }
 
@@ -69,7 +70,7 @@ fn simulate(seed: u64, subject: &Subject, kinds: Kinds) -> (History, Guarantees)
 fn simulate_until_panic(seed: u64, subject: &Subject, kinds: Kinds) -> History {
     // The recorder must be created inside the simulation, whose clock it reads.
     let recorder = OnceCell::new();
-    let run = async { cluster::run(seed, subject, kinds, recorder.get_or_init(Recorder::new).clone()).await };
+    let run = async { run::run(seed, subject, kinds, recorder.get_or_init(Recorder::new).clone()).await };
     match catch_unwind(AssertUnwindSafe(|| conformance::simulate(seed, run))) {
         Ok((history, _)) => history,
         Err(_) => std::mem::take(&mut *recorder.get().expect("the run has begun").history()),

@@ -186,7 +186,8 @@ fn blackout_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault
     let mut at = FIRST_FAULT + between(rng, 0, 2000);
     loop {
         let first_return = at + between(rng, 100, 500);
-        let last_return = first_return + between(rng, 1000, 4000);
+        // Admission waits two seconds for the late nodes.
+        let last_return = first_return + between(rng, 3000, 5000);
         if last_return >= bounds.until {
             return track;
         }

@@ -11,7 +11,7 @@ use redb::StorageBackend;
 use rustix::io::Errno;
 
 use self::file::{Change, File};
-use super::{Device, Storage, StorageError};
+use super::{CommitMode, Device, Storage, StorageError};
 use crate::checkpoint::pool;
 use crate::support::changes::Changes;
 
@@ -69,10 +69,21 @@ impl SimulatedDisk {
     /// # Errors
     /// See [`Storage::open`].
     pub fn open(&self) -> Result<Storage, StorageError> {
+        let mode = self.state().commit_mode;
+        if mode != CommitMode::Inline {
+            return Storage::on_device(self.clone(), mode, None);
+        }
+
         let storage = Storage::behind_gate(self.clone(), self.gate())?;
         let writer = Arc::downgrade(&storage.0.0);
         self.state().writer = Some(writer);
         Ok(storage)
+    }
+
+    /// Sets how the storages that are opened from now on commit. Only with the default can the disk
+    /// [hang](DiskFault::Hung).
+    pub fn set_commit_mode(&self, mode: CommitMode) {
+        self.state().commit_mode = mode;
     }
 
     /// Sets the disk's fault, or repairs it with `None`. Writes that were pending on a hung disk continue.
@@ -287,6 +298,7 @@ struct Space {
 struct State {
     files: [File; 2],
     power_cuts: u64,
+    commit_mode: CommitMode,
     planned_cut: Option<PlannedCut>,
     operations: u64,
     syncs: u64,

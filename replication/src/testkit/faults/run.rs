@@ -1,7 +1,6 @@
 //! Runs a cluster of any backend on the simulated network under a schedule of faults. Every node keeps
 //! reading checkpoints, and also writes them while it believes that it is the aggregator.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,14 +13,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::history::{Ended, History, Learned, Life, Read, Recorder, Sighting, Write, content};
 use super::schedule::{Bounds, Event, Fault, Kinds, events};
-use crate::blobs::storage::SimulatedDisk;
-use crate::net::liveness::SimulatedLiveness;
-use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
+use crate::net::transport::channel::LinkSpec;
 use crate::store::byzantine::falsify;
+use crate::testkit::cluster::TestCluster;
 use crate::testkit::conformance::until;
 use crate::{
     AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Guarantee, Guarantees, Metadata,
-    NodeId, Observer, Outcome, Phase, Site, Slot, StoreConfig, StoreEvent, open,
+    NodeId, Observer, Outcome, Phase, Slot, StoreConfig, StoreEvent,
 };
 
 /// The time by which all faults have ended.
@@ -62,8 +60,6 @@ pub struct Subject {
     pub backend: StoreConfig,
     /// Whether nodes have a disk, so that they can restart.
     pub on_disk: bool,
-    /// Whether nodes have liveness connections to the aggregator.
-    pub liveness: bool,
 }
 
 impl Subject {
@@ -88,8 +84,8 @@ pub(crate) async fn run(
     kinds: Kinds,
     recorder: Recorder,
 ) -> (History, Guarantees) {
-    let mut cluster = Cluster::start(seed, subject.clone(), recorder).await;
-    let guarantees = cluster.members[&NodeId(1)].store.guarantees();
+    let mut run = Run::start(seed, subject.clone(), recorder).await;
+    let guarantees = run.cluster.store(NodeId(1)).guarantees();
     let bounds = Bounds {
         nodes: subject.initial_members(),
         // If a member leaves during the run, allow at most one crash, because the departure also reduces the
@@ -103,61 +99,54 @@ pub(crate) async fn run(
         // with the same ID.
         restarts: subject.on_disk,
         kinds,
-        liveness: subject.liveness,
+        liveness: subject.backend.settings.common.fast_failover,
         until: FAULTS_UNTIL,
     };
 
-    cluster.tamper(kinds).await;
+    run.tamper(kinds).await;
     let events = events(seed, &bounds);
     if kinds == Kinds::SlowLinks {
-        cluster.slow_down().await;
+        run.slow_down().await;
         // The first fault strikes during the change that follows.
         let first_fault = events.first().map_or(Duration::ZERO, |(at, _)| *at);
-        cluster.begun = Instant::now() - first_fault;
+        run.begun = Instant::now() - first_fault;
     }
     for (at, next) in events {
-        sleep_until(cluster.begun + at).await;
+        sleep_until(run.begun + at).await;
         match next {
-            Event::Fault(fault) => cluster.inject(fault).await,
-            Event::Join(node) => cluster.open(Life { node, number: 0 }).await,
-            Event::Leave(node) => cluster.leave(node),
+            Event::Fault(fault) => run.inject(fault).await,
+            Event::Join(node) => run.spawn(node),
+            Event::Leave(node) => run.leave(node),
         }
     }
-    cluster.stop_tampering(kinds);
+    run.stop_tampering(kinds);
 
-    sleep_until(cluster.begun + JOB_UNTIL).await;
-    cluster.stop_left().await;
-    cluster.settle().await;
+    sleep_until(run.begun + JOB_UNTIL).await;
+    run.stop_left().await;
+    run.settle().await;
     // If the backend chooses its voters, a new node is only a spare.
     if kinds == Kinds::Members && !subject.backend.settings.description().replaces_voters {
-        cluster.await_new_members().await;
+        run.await_new_members().await;
     }
     if kinds == Kinds::Shrinking {
-        cluster.await_votes(guarantees).await;
+        run.await_votes(guarantees).await;
     }
 
-    cluster.read_final_state().await;
-    let history = std::mem::take(&mut *cluster.recorder.history());
-    cluster.close().await;
+    run.read_final_state().await;
+    let history = std::mem::take(&mut *run.recorder.history());
+    // The network and the stores refer to each other until then, which over a soak would leak many GB.
+    run.cluster.crash_all().await;
     (history, guarantees)
 }
 
-struct Member {
-    life: Life,
-    store: AnyStore,
-    tasks: JoinSet<()>,
-}
-
-struct Cluster {
+/// A cluster with its clients and their history.
+struct Run {
     seed: u64,
     subject: Subject,
-    disks: BTreeMap<NodeId, SimulatedDisk>,
-    network: ChannelNetwork,
-    liveness: SimulatedLiveness,
+    cluster: TestCluster,
     begun: Instant,
     recorder: Recorder,
     running: Arc<AtomicBool>,
-    members: BTreeMap<NodeId, Member>,
     leaving: JoinSet<Option<NodeId>>,
 }
 
@@ -182,67 +171,60 @@ impl Observer for AggregatorLog {
     }
 }
 
-impl Cluster {
+impl Run {
     async fn start(seed: u64, subject: Subject, recorder: Recorder) -> Self {
+        let log = recorder.clone();
+        let config = StoreConfig { seed, ..subject.backend.clone() };
+        let cluster = TestCluster::new(config).with_link(HEALTHY).ranked().adjusting(move |node, config| {
+            config.observer = Arc::new(AggregatorLog { life: log.life(node), recorder: log.clone() });
+        });
+
         let initial_members = subject.initial_members();
-        let mut cluster = Self {
+        let mut run = Self {
             seed,
+            cluster: if subject.on_disk { cluster.with_disks() } else { cluster },
             subject,
-            disks: BTreeMap::new(),
-            network: ChannelNetwork::new(seed, HEALTHY, initial_members.clone()),
-            liveness: SimulatedLiveness::default(),
             begun: Instant::now(),
             recorder,
             running: Arc::new(AtomicBool::new(true)),
-            members: BTreeMap::new(),
             leaving: JoinSet::new(),
         };
-        for node in initial_members {
-            cluster.open(Life { node, number: 0 }).await;
-        }
-        cluster
+        initial_members.iter().for_each(|node| run.spawn(*node));
+        until("the nodes to start", || run.cluster.running() == initial_members).await;
+        run
     }
 
-    /// Starts an incarnation of a node.
-    async fn open(&mut self, life: Life) {
-        let log = AggregatorLog { life, recorder: self.recorder.clone() };
-        let mut site = Site::new(self.network.join(life.node), Arc::new(log));
-        site.resources.cpu_mb_per_s = 1000 * life.node.0;
-        if self.subject.on_disk {
-            let disk = self.disks.entry(life.node).or_default();
-            site.storage = Some(disk.open().expect("the simulation is set up correctly"));
-        }
-        if self.subject.liveness {
-            site.liveness = Some(self.liveness.of(life.node));
-        }
+    /// Starts a node with its clients. The schedule goes on while the node waits for admission.
+    fn spawn(&mut self, node: NodeId) {
+        let life = self.recorder.life(node);
+        let recorder = self.recorder.clone();
+        let running = self.running.clone();
+        let seed = self.seed ^ (node.0 << 32);
+        self.cluster.spawn(node, async move |node| {
+            let client = |purpose: u64| Client {
+                life,
+                store: node.store.clone(),
+                recorder: recorder.clone(),
+                running: running.clone(),
+                rng: ChaCha8Rng::seed_from_u64(seed ^ (purpose << 48)),
+            };
+            tokio::join!(client(1).write(), client(2).read());
+        });
+    }
 
-        let mut backend = self.subject.backend.clone();
-        if !self.subject.initial_members().contains(&life.node) {
-            site.joins = true;
-            backend.nodes.insert(life.node);
-        }
-        let store = open(backend, site).await.expect("the simulation is set up correctly");
-
-        let client = |purpose: u64| Client {
-            life,
-            store: store.clone(),
-            recorder: self.recorder.clone(),
-            running: self.running.clone(),
-            rng: ChaCha8Rng::seed_from_u64(self.seed ^ (life.node.0 << 32) ^ (purpose << 48)),
-        };
-        let mut tasks = JoinSet::new();
-        tasks.spawn(client(1).write());
-        tasks.spawn(client(2).read());
-        self.members.insert(life.node, Member { life, store, tasks });
+    async fn crash(&mut self, node: NodeId) {
+        let death = (self.recorder.life(node), self.recorder.now());
+        self.recorder.history().deaths.push(death);
+        self.cluster.crash(node).await;
     }
 
     /// Injects the faults that last for the whole run.
     async fn tamper(&self, kinds: Kinds) {
         match kinds {
-            Kinds::Corruption => self.network.set_corruption(CORRUPTION),
+            Kinds::Corruption => self.cluster.network.set_corruption(CORRUPTION),
             Kinds::Byzantine => self.set_byzantine(self.subject.byzantine_nodes(), FALSIFIED),
             Kinds::ByzantineLeader => {
-                let leader = || self.members[&NodeId(1)].store.aggregator().borrow().map(|epoch| epoch.node);
+                let leader = || self.cluster.store(NodeId(1)).aggregator().borrow().map(|epoch| epoch.node);
                 until("the first leader", || leader().is_some()).await;
                 self.set_byzantine(leader().as_slice(), FALSIFIED);
             }
@@ -253,16 +235,16 @@ impl Cluster {
     /// Slows down the links of a majority that includes the first leader. Returns when that leader is about to give way,
     /// or for every other seed, when its successor is about to demote voters.
     async fn slow_down(&self) {
-        let leader = || self.members[&NodeId(1)].store.aggregator().borrow().map(|epoch| epoch.node);
+        let leader = || self.cluster.store(NodeId(1)).aggregator().borrow().map(|epoch| epoch.node);
         until("the first leader", || leader().is_some()).await;
 
         let mut nodes = self.subject.initial_members();
         nodes.shuffle(&mut ChaCha8Rng::seed_from_u64(self.seed));
         nodes.sort_by_key(|node| Some(*node) != leader());
         for node in &nodes[..=nodes.len() / 2] {
-            self.network.set_bandwidth(*node, SLOW_BYTES_PER_S);
+            self.cluster.network.set_bandwidth(*node, SLOW_BYTES_PER_S);
         }
-        self.members.values().for_each(|member| member.store.expect_writes(EXPECTED_BYTES));
+        self.cluster.stores().for_each(|store| store.expect_writes(EXPECTED_BYTES));
 
         let demotes = self.subject.backend.settings.common.autopilot.is_some() && self.seed % 2 == 1;
         while self.recorder.history().rankings <= usize::from(demotes) {
@@ -273,13 +255,13 @@ impl Cluster {
     }
 
     fn stop_tampering(&self, kinds: Kinds) {
-        self.network.set_corruption(0.0);
+        self.cluster.network.set_corruption(0.0);
         if matches!(kinds, Kinds::Byzantine | Kinds::ByzantineLeader) {
             // Make the Byzantine nodes honest again, so that all nodes can agree on the final state.
             self.set_byzantine(&self.subject.initial_members(), 0.0);
         }
         if kinds == Kinds::Corruption {
-            let (refused, undetected) = self.network.corrupted();
+            let (refused, undetected) = self.cluster.network.corrupted();
             assert!(
                 refused > 0 && undetected == 0,
                 "{refused} frames refused, {undetected} accepted with a flipped bit"
@@ -289,14 +271,16 @@ impl Cluster {
 
     fn set_byzantine(&self, nodes: &[NodeId], share: f64) {
         for node in nodes {
-            self.network.set_byzantine(*node, share, falsify);
+            self.cluster.network.set_byzantine(*node, share, falsify);
         }
     }
 
     /// Makes a node leave, if it is alive.
     fn leave(&mut self, node: NodeId) {
-        let Some(member) = self.members.get(&node) else { return };
-        let store = member.store.clone();
+        if !self.cluster.running().contains(&node) {
+            return;
+        }
+        let store = self.cluster.store(node).clone();
         self.leaving.spawn(async move { store.leave().await.is_ok().then_some(node) });
     }
 
@@ -304,12 +288,7 @@ impl Cluster {
     async fn stop_left(&mut self) {
         while let Some(left) = self.leaving.join_next().await {
             let Ok(Some(node)) = left else { continue };
-            let Some(mut left) = self.members.remove(&node) else { continue };
-            self.network.crash(node);
-            left.tasks.abort_all();
-            let end = (left.life, self.recorder.now());
-            self.recorder.history().deaths.push(end);
-            left.store.close().await;
+            self.crash(node).await;
         }
     }
 
@@ -318,13 +297,11 @@ impl Cluster {
     async fn await_new_members(&self) {
         let ends = Instant::now() + SETTLING;
         let initial_members = self.subject.initial_members();
-        let joined = || self.members.keys().filter(|node| !initial_members.contains(node));
+        let joined = || self.cluster.running().into_iter().filter(|node| !initial_members.contains(node));
         let inside = || {
-            self.members.values().any(|member| {
-                let candidates = member.store.candidates();
-                let leads = *member.store.aggregator().borrow();
-                let leads = leads.is_some_and(|epoch| epoch.node == member.life.node);
-                leads && joined().all(|node| *node == member.life.node || candidates.contains(node))
+            self.cluster.epoch().is_some_and(|epoch| {
+                let candidates = self.cluster.store(epoch.node).candidates();
+                joined().all(|node| node == epoch.node || candidates.contains(&node))
             })
         };
         while !inside() {
@@ -336,15 +313,15 @@ impl Cluster {
     /// Waits until the cluster has as many voters as it began with, less the nodes that are dead for good.
     async fn await_votes(&self, initial: Guarantees) {
         let ends = Instant::now() + SETTLING;
-        let alive = self.members.len();
+        let alive = self.cluster.running().len();
         let wanted = if let Guarantee::Majority { of } = initial.acknowledged {
             alive.min(of as usize)
         } else {
             alive
         };
-        let voters = || self.members.values().map(|member| member.store.status().voters);
+        let voters = || self.cluster.stores().map(|store| store.status().voters);
         let is_whole = |voters: Vec<NodeId>| {
-            voters.len() == wanted && voters.iter().all(|voter| self.members.contains_key(voter))
+            voters.len() == wanted && voters.iter().all(|voter| self.cluster.running().contains(voter))
         };
         while !voters().all(is_whole) {
             assert!(Instant::now() < ends, "voters after {SETTLING:?}: {:?}", voters().collect::<Vec<_>>());
@@ -354,33 +331,19 @@ impl Cluster {
 
     async fn inject(&mut self, fault: Fault) {
         match fault {
-            Fault::Crash(node) => {
-                self.network.crash(node);
-                self.liveness.crash(node);
-                self.disks.entry(node).or_default().cut_power();
-                let Some(mut dead) = self.members.remove(&node) else { return };
-                dead.tasks.abort_all();
-                let death = (dead.life, self.recorder.now());
-                self.recorder.history().deaths.push(death);
-                dead.store.close().await;
-            }
-            Fault::Restart(node) => {
-                let deaths =
-                    |history: &History| history.deaths.iter().filter(|(dead, _)| dead.node == node).count();
-                let number = deaths(&self.recorder.history()) as u32;
-                self.open(Life { node, number }).await;
-            }
-            Fault::Pause(node) => self.network.pause(node),
-            Fault::Resume(node) => self.network.resume(node),
-            Fault::Partition(one, other) => self.network.partition(&[&one, &other]),
-            Fault::Cut(one, other) => self.network.cut(one, other),
-            Fault::Omit { node, to_send, to_receive } => self.network.omit(node, to_send, to_receive),
-            Fault::Repair => self.network.repair(),
+            Fault::Crash(node) => self.crash(node).await,
+            Fault::Restart(node) => self.spawn(node),
+            Fault::Pause(node) => self.cluster.network.pause(node),
+            Fault::Resume(node) => self.cluster.network.resume(node),
+            Fault::Partition(one, other) => self.cluster.network.partition(&[&one, &other]),
+            Fault::Cut(one, other) => self.cluster.network.cut(one, other),
+            Fault::Omit { node, to_send, to_receive } => self.cluster.network.omit(node, to_send, to_receive),
+            Fault::Repair => self.cluster.network.repair(),
             Fault::Impair { loss, duplication, jitter } => {
-                self.network.set_link(LinkSpec { loss, duplication, jitter, ..HEALTHY });
+                self.cluster.network.set_link(LinkSpec { loss, duplication, jitter, ..HEALTHY });
             }
-            Fault::FalseAlarm(nodes) => nodes.into_iter().for_each(|node| self.liveness.snap(node)),
-            Fault::EndImpairment => self.network.set_link(HEALTHY),
+            Fault::FalseAlarm(nodes) => nodes.into_iter().for_each(|node| self.cluster.liveness.snap(node)),
+            Fault::EndImpairment => self.cluster.network.set_link(HEALTHY),
         }
     }
 
@@ -388,12 +351,9 @@ impl Cluster {
     async fn settle(&mut self) {
         self.running.store(false, Ordering::Relaxed);
         let ends = Instant::now() + SETTLING;
-        for member in self.members.values_mut() {
-            let finished = async { while member.tasks.join_next().await.is_some() {} };
-            let Ok(()) = tokio::time::timeout_at(ends, finished).await else {
-                panic!("an operation on {:?} did not end within {SETTLING:?}", member.life);
-            };
-        }
+        let ended = timeout(SETTLING, self.cluster.await_applications()).await;
+        assert!(ended.is_ok(), "a start or an operation did not end within {SETTLING:?}: {:?}", self.cluster);
+
         let mut seen = self.views().await;
         while !agree(&seen) {
             assert!(Instant::now() < ends, "no agreement within {SETTLING:?}: {seen:?}");
@@ -404,12 +364,12 @@ impl Cluster {
 
     async fn views(&self) -> Vec<View> {
         let mut views = Vec::new();
-        for member in self.members.values() {
-            let epoch = *member.store.aggregator().borrow();
-            let latest = timeout(SETTLING, member.store.latest()).await;
+        for node in self.cluster.running() {
+            let epoch = *self.cluster.store(node).aggregator().borrow();
+            let latest = timeout(SETTLING, self.cluster.store(node).latest()).await;
             let latest = latest.map(|read| read.map(|latest| latest.as_ref().map(Checkpoint::id)));
             views.push((
-                member.life.node,
+                node,
                 epoch,
                 latest.map_err(|_| "no answer").and_then(|read| read.map_err(|_| "failed")),
             ));
@@ -420,19 +380,12 @@ impl Cluster {
     /// Reads the newest checkpoint, and every checkpoint ever acknowledged, from every node.
     async fn read_final_state(&self) {
         let names = self.recorder.history().names();
-        for member in self.members.values() {
+        for node in self.cluster.running() {
             for named in std::iter::once(None).chain(names.iter().copied().map(Some)) {
-                let read = read(&self.recorder, member.life, &member.store, named).await;
+                let read =
+                    read(&self.recorder, self.recorder.life(node), self.cluster.store(node), named).await;
                 self.recorder.history().last.push(read);
             }
-        }
-    }
-
-    async fn close(self) {
-        for (node, member) in &self.members {
-            member.store.close().await;
-            // The network and the store refer to each other until then, which over a soak would leak many GB.
-            self.network.crash(*node);
         }
     }
 }

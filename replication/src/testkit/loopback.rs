@@ -1,0 +1,48 @@
+//! The keys, addresses and partitions of a test cluster that uses QUIC.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::time::Duration;
+
+use crate::NodeId;
+use crate::net::transport::identity::KeySet;
+use crate::node::{Network, QuicNetwork};
+
+/// Each node has its own loopback address, and all use the same two ports, as real hosts do.
+pub(super) struct Loopback {
+    networks: BTreeMap<NodeId, QuicNetwork>,
+    /// These sockets on 127.0.0.1 keep other clusters from getting the same ports.
+    _reservations: [UdpSocket; 2],
+}
+
+impl Loopback {
+    pub(super) fn new(nodes: &[NodeId]) -> Self {
+        let reservations = [(); 2].map(|()| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port"));
+        let [learning_port, replication_port] =
+            reservations.each_ref().map(|socket| socket.local_addr().expect("the socket is bound").port());
+        let addresses = (1..=u8::MAX).map(|host| IpAddr::from([127, 0, 255, host]));
+        let hosts: BTreeMap<_, _> = nodes.iter().copied().zip(addresses).collect();
+
+        let keys = KeySet::generate(nodes.iter().copied()).expect("random numbers");
+        let network = |node: &NodeId| {
+            let identity = keys.identity(*node).expect("the node has a key");
+            (*node, QuicNetwork::new(identity, hosts.clone(), learning_port, replication_port))
+        };
+        Self { networks: nodes.iter().map(network).collect(), _reservations: reservations }
+    }
+
+    pub(super) fn network(&self, node: NodeId) -> Network {
+        Network::Quic(Box::new(
+            self.networks.get(&node).expect("only initial members have an address").clone(),
+        ))
+    }
+
+    /// Drops the datagrams for which `is_lost(from, to)` holds, and no others.
+    pub(super) fn drop_datagrams(&self, is_lost: impl Fn(NodeId, NodeId) -> bool) {
+        for (from, network) in &self.networks {
+            let unreachable = network.hosts.iter().filter(|(to, _)| is_lost(*from, **to));
+            let losses = unreachable.map(|(_, addresses)| (addresses.replication, 1.0));
+            network.faults.injected.set(losses.collect(), Duration::ZERO);
+        }
+    }
+}
