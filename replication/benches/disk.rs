@@ -9,22 +9,16 @@
 
 mod common;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use common::{HEARTBEAT_MS, PUT_TIMEOUT_MS};
 use criterion::Criterion;
 use protocols::Gossip;
 use protocols::gossip::Thousandths;
-use replication::net::transport::Transport as _;
-use replication::net::transport::identity::{KeySet, Plane};
-use replication::net::transport::quic::{QuicConfig, QuicTransport};
-use replication::testkit::conformance::parameters;
-use replication::{
-    AnyStore, CheckpointStoreExt, Epoch, NodeId, Payload, Settings, Silent, Site, Storage, StoreConfig, open,
-};
+use replication::testkit::TestCluster;
+use replication::{NodeId, Payload, Settings, StoreConfig};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
@@ -48,60 +42,35 @@ fn backends() -> [(&'static str, StoreConfig); 3] {
     [("raft_inline", raft(Payload::Inline)), ("raft_digest", raft(Payload::Digest)), ("gossip", gossip)]
 }
 
-struct Cluster {
+struct Variant {
     name: String,
-    epoch: Epoch,
-    aggregator: AnyStore,
-    round: u64,
-    _rest: Vec<(Arc<QuicTransport>, AnyStore)>,
+    cluster: TestCluster,
     _files: Option<TempDir>,
 }
 
-impl Cluster {
+impl Variant {
     /// Starts three nodes that keep their state in a temporary folder in `dir`, or in memory if it is `None`.
     async fn start(name: String, backend: &StoreConfig, dir: Option<&Path>) -> Self {
-        let keys = KeySet::generate((1..=3).map(NodeId)).expect("random numbers");
-        let bind = |node: &NodeId| {
-            let identity = keys.identity(*node).expect("a key");
-            let config = QuicConfig::new(identity, Plane::Replication, common::loopback());
-            (*node, QuicTransport::bind(config).expect("a socket"))
-        };
-        let transports: BTreeMap<NodeId, Arc<QuicTransport>> = nodes().iter().map(bind).collect();
-        let addresses: BTreeMap<_, _> =
-            transports.iter().map(|(node, quic)| (*node, quic.local_addr())).collect();
         let files = dir.map(|dir| TempDir::new_in(dir).expect("a folder"));
-        let mut rest = Vec::new();
-        for (node, quic) in &transports {
-            quic.set_peers(addresses.clone()).expect("peers");
-            let file = files.as_ref().map(|files| files.path().join(format!("node-{node}.redb")));
-            let storage = file.map(|file| Storage::open(file).expect("a file"));
-            let site = Site { storage, ..Site::new(quic.clone(), Arc::new(Silent)) };
-            rest.push((quic.clone(), open(backend.clone(), site).await.expect("a store")));
+        let mut cluster = TestCluster::new(backend.clone()).over_quic();
+        if let Some(files) = &files {
+            cluster = cluster.with_files(files.path());
         }
-        for (quic, _) in &rest {
-            quic.ready(&quic.peers()).await;
-        }
-        let epoch = rest[0].1.await_aggregator().await.expect("an aggregator");
-        let aggregator =
-            rest.iter().find(|(quic, _)| quic.local() == epoch.node).expect("a member").1.clone();
-        Self { name, epoch, aggregator, round: 0, _rest: rest, _files: files }
+        Self { name, cluster: common::ready(cluster).await, _files: files }
     }
 
-    async fn put(&mut self) {
-        self.round += 1;
-        let bytes = parameters(self.round, CHECKPOINT_BYTES);
-        let checkpoint = common::checkpoint(self.epoch, self.round, bytes);
-        self.aggregator.put(checkpoint).await.expect("acknowledged");
+    async fn put(&self) {
+        common::put(&self.cluster, CHECKPOINT_BYTES).await;
     }
 }
 
-fn criterion_part(runtime: &Runtime, clusters: &mut [Cluster]) {
+fn criterion_part(runtime: &Runtime, variants: &[Variant]) {
     let mut criterion = Criterion::default().configure_from_args();
     let mut group = criterion.benchmark_group("put_248024B_3_nodes");
     group.sample_size(20).measurement_time(Duration::from_secs(3));
-    for cluster in clusters {
-        let name = cluster.name.clone();
-        group.bench_function(name, |b| b.iter(|| runtime.block_on(cluster.put())));
+    for variant in variants {
+        let name = variant.name.clone();
+        group.bench_function(name, |b| b.iter(|| runtime.block_on(variant.put())));
     }
     group.finish();
     criterion.final_summary();
@@ -110,32 +79,32 @@ fn criterion_part(runtime: &Runtime, clusters: &mut [Cluster]) {
 fn main() {
     let runtime = common::runtime();
     let shm = Some(Path::new("/dev/shm")).filter(|shm| shm.is_dir());
-    let mut clusters = Vec::new();
+    let mut variants = Vec::new();
     for (backend, config) in backends() {
         let start =
-            |medium, dir| runtime.block_on(Cluster::start(format!("{backend}_{medium}"), &config, dir));
-        clusters.push(start("memory", None));
-        clusters.push(start("disk", Some(Path::new("."))));
-        clusters.extend(shm.map(|shm| start("tmpfs", Some(shm))));
+            |medium, dir| runtime.block_on(Variant::start(format!("{backend}_{medium}"), &config, dir));
+        variants.push(start("memory", None));
+        variants.push(start("disk", Some(Path::new("."))));
+        variants.extend(shm.map(|shm| start("tmpfs", Some(shm))));
     }
-    criterion_part(&runtime, &mut clusters);
+    criterion_part(&runtime, &variants);
 
-    let mut samples = vec![Vec::new(); clusters.len()];
+    let mut samples = vec![Vec::new(); variants.len()];
     for _ in 0..INTERLEAVED_SAMPLES {
-        for (cluster, samples) in clusters.iter_mut().zip(&mut samples) {
+        for (variant, samples) in variants.iter().zip(&mut samples) {
             let begun = Instant::now();
-            runtime.block_on(cluster.put());
+            runtime.block_on(variant.put());
             samples.push(begun.elapsed().as_micros());
         }
     }
     println!("interleaved medians of {INTERLEAVED_SAMPLES}:");
-    let media = clusters.len() / backends().len();
-    for (clusters, samples) in clusters.chunks(media).zip(samples.chunks_mut(media)) {
+    let media = variants.len() / backends().len();
+    for (variants, samples) in variants.chunks(media).zip(samples.chunks_mut(media)) {
         let medians: Vec<u128> = samples.iter_mut().map(|samples| common::median(samples)).collect();
-        for (cluster, median) in clusters.iter().zip(&medians) {
+        for (variant, median) in variants.iter().zip(&medians) {
             println!(
                 "  {} {median} us, {:.2} times memory",
-                cluster.name,
+                variant.name,
                 *median as f64 / medians[0] as f64
             );
         }

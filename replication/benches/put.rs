@@ -6,71 +6,27 @@
 
 mod common;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use criterion::Criterion;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, ServerConfig};
-use replication::Store;
+use replication::net::transport::Lane;
 use replication::net::transport::identity::{KeySet, Plane, server_name};
-use replication::net::transport::quic::{QuicConfig, QuicTransport};
-use replication::net::transport::{Lane, Transport as _};
+use replication::testkit::TestCluster;
 use replication::testkit::conformance::parameters;
-use replication::{CheckpointStoreExt as _, Epoch, NodeId, Payload, Silent, Site};
+use replication::{NodeId, Payload};
 use tokio::runtime::Runtime;
 
 const NODES: u64 = 10;
 const CHECKPOINT_BYTES: usize = 248_024;
 const INTERLEAVED_SAMPLES: usize = 100;
 
-/// Ten Raft nodes over QUIC.
-struct RaftCluster {
-    epoch: Epoch,
-    leader: Arc<Store>,
-    round: u64,
-    _rest: Vec<(Arc<QuicTransport>, Arc<Store>)>,
-}
-
-impl RaftCluster {
-    async fn start(payload: Payload) -> Self {
-        let keys = KeySet::generate((1..=NODES).map(NodeId)).expect("random numbers");
-        let voters: BTreeSet<NodeId> = (1..=NODES).map(NodeId).collect();
-        let bind = |node: &NodeId| {
-            let identity = keys.identity(*node).expect("a key");
-            (
-                *node,
-                QuicTransport::bind(QuicConfig::new(identity, Plane::Replication, common::loopback()))
-                    .expect("a socket"),
-            )
-        };
-        let transports: BTreeMap<NodeId, Arc<QuicTransport>> = voters.iter().map(bind).collect();
-        let addresses: BTreeMap<_, _> =
-            transports.iter().map(|(node, quic)| (*node, quic.local_addr())).collect();
-        let mut nodes = Vec::new();
-        for quic in transports.values() {
-            quic.set_peers(addresses.clone()).expect("peers");
-            let config = common::raft(voters.clone(), payload);
-            let store =
-                Store::open(config, Site::new(quic.clone(), Arc::new(Silent))).await.expect("a store");
-            nodes.push((quic.clone(), store));
-        }
-        for (quic, _) in &nodes {
-            quic.ready(&quic.peers()).await;
-        }
-        let epoch = nodes[0].1.await_aggregator().await.expect("a leader");
-        let leader =
-            nodes.iter().find(|(quic, _)| quic.local() == epoch.node).expect("it is a member").1.clone();
-        Self { epoch, leader, round: 0, _rest: nodes }
-    }
-
-    async fn put(&mut self) {
-        self.round += 1;
-        let bytes = parameters(self.round, CHECKPOINT_BYTES);
-        let checkpoint = common::checkpoint(self.epoch, self.round, bytes);
-        self.leader.put(checkpoint).await.expect("acknowledged");
-    }
+/// Starts ten Raft nodes over QUIC.
+async fn start_raft(payload: Payload) -> TestCluster {
+    let config = common::raft((1..=NODES).map(NodeId).collect(), payload);
+    common::ready(TestCluster::new(config).over_quic()).await
 }
 
 /// The baseline without replication: one endpoint with nine plain quinn connections. Each peer reads a whole
@@ -113,28 +69,28 @@ impl Bare {
     }
 }
 
-fn criterion_part(runtime: &Runtime, bare: &mut Bare, inline: &mut RaftCluster, digest: &mut RaftCluster) {
+fn criterion_part(runtime: &Runtime, bare: &mut Bare, inline: &TestCluster, digest: &TestCluster) {
     let mut criterion = Criterion::default().configure_from_args();
     let mut group = criterion.benchmark_group("248024B_to_9_peers");
     group.sample_size(20).measurement_time(Duration::from_secs(5));
     group.throughput(criterion::Throughput::Bytes((NODES - 1) * CHECKPOINT_BYTES as u64));
     group.bench_function("bare_quinn", |b| b.iter(|| runtime.block_on(bare.send())));
-    group.bench_function("raft_inline", |b| b.iter(|| runtime.block_on(inline.put())));
-    group.bench_function("raft_digest", |b| b.iter(|| runtime.block_on(digest.put())));
+    group.bench_function("raft_inline", |b| {
+        b.iter(|| runtime.block_on(common::put(inline, CHECKPOINT_BYTES)))
+    });
+    group.bench_function("raft_digest", |b| {
+        b.iter(|| runtime.block_on(common::put(digest, CHECKPOINT_BYTES)))
+    });
     group.finish();
     criterion.final_summary();
 }
 
 fn main() {
     let runtime = common::runtime();
-    let (mut bare, mut inline, mut digest) = runtime.block_on(async {
-        (
-            Bare::start().await,
-            RaftCluster::start(Payload::Inline).await,
-            RaftCluster::start(Payload::Digest).await,
-        )
+    let (mut bare, inline, digest) = runtime.block_on(async {
+        (Bare::start().await, start_raft(Payload::Inline).await, start_raft(Payload::Digest).await)
     });
-    criterion_part(&runtime, &mut bare, &mut inline, &mut digest);
+    criterion_part(&runtime, &mut bare, &inline, &digest);
 
     let mut samples = [Vec::new(), Vec::new(), Vec::new()];
     for _ in 0..INTERLEAVED_SAMPLES {
@@ -142,10 +98,10 @@ fn main() {
         runtime.block_on(bare.send());
         samples[0].push(begun.elapsed().as_micros());
         let begun = Instant::now();
-        runtime.block_on(inline.put());
+        runtime.block_on(common::put(&inline, CHECKPOINT_BYTES));
         samples[1].push(begun.elapsed().as_micros());
         let begun = Instant::now();
-        runtime.block_on(digest.put());
+        runtime.block_on(common::put(&digest, CHECKPOINT_BYTES));
         samples[2].push(begun.elapsed().as_micros());
     }
     let [bare, inline, digest] = samples.map(|mut samples| common::median(&mut samples));

@@ -8,19 +8,17 @@
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use protocols::gossip::Thousandths;
 use protocols::{Gossip, Ledger, Raft, RaftSubset};
-use replication::net::transport::identity::{KeySet, Plane};
-use replication::net::transport::quic::{QuicConfig, QuicTransport};
 use replication::net::transport::{DatagramCount, Transport};
-use replication::testkit::conformance::parameters;
+use replication::testkit::TestCluster;
+use replication::testkit::conformance::{parameters, until};
 use replication::{
-    AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt, Courier, ElectionTimeout, Epoch, Exchange,
-    Metadata, NodeId, Payload, Phase, Settings, Silent, Site, Slot, StoreConfig, open,
+    Blob, Checkpoint, CheckpointId, CheckpointStoreExt, Courier, ElectionTimeout, Epoch, Exchange, Metadata,
+    NodeId, Payload, Phase, Settings, Slot, StoreConfig,
 };
 use tokio::time::Instant;
 
@@ -65,16 +63,6 @@ fn ledger() -> StoreConfig {
     StoreConfig { min_put_timeout_ms: 10_000, ..StoreConfig::new(settings, nodes()) }
 }
 
-struct Node {
-    transport: Arc<QuicTransport>,
-    store: AnyStore,
-}
-
-struct Cluster {
-    nodes: BTreeMap<NodeId, Node>,
-    epoch: Epoch,
-}
-
 /// Who sends the bytes of a checkpoint to its replicas.
 #[derive(Clone, Copy, PartialEq)]
 enum Sender {
@@ -82,77 +70,55 @@ enum Sender {
     Courier,
 }
 
-impl Cluster {
-    async fn start(backend: StoreConfig) -> Self {
-        let keys = KeySet::generate(nodes()).unwrap();
-        let bind = |node: NodeId| {
-            let loopback: SocketAddr = "127.0.0.1:0".parse().unwrap();
-            let identity = keys.identity(node).unwrap();
-            (node, QuicTransport::bind(QuicConfig::new(identity, Plane::Replication, loopback)).unwrap())
-        };
-        let transports: BTreeMap<NodeId, Arc<QuicTransport>> = nodes().into_iter().map(bind).collect();
-        let addresses: BTreeMap<_, _> =
-            transports.iter().map(|(node, quic)| (*node, quic.local_addr())).collect();
-        let mut nodes = BTreeMap::new();
-        for (node, transport) in transports {
-            transport.set_peers(addresses.clone()).unwrap();
-            let store = open(backend.clone(), Site::new(transport.clone(), Arc::new(Silent))).await.unwrap();
-            nodes.insert(node, Node { transport, store });
-        }
-        for node in nodes.values() {
-            node.transport.ready(&node.transport.peers()).await;
-        }
-        let epoch = nodes[&NodeId(1)].store.await_aggregator().await.unwrap();
-        Self { nodes, epoch }
-    }
+/// Bytes sent by each node so far.
+fn sent_so_far(cluster: &TestCluster) -> BTreeMap<NodeId, u64> {
+    let on_the_wire = |count: DatagramCount| count.sent_bytes + HEADER_BYTES * count.sent_datagrams;
+    let of = |node| {
+        let traffic = cluster.transport(node).traffic();
+        on_the_wire(traffic.control) + on_the_wire(traffic.bulk)
+    };
+    cluster.running().into_iter().map(|node| (node, of(node))).collect()
+}
 
-    /// Bytes sent by each node so far.
-    fn sent(&self) -> BTreeMap<NodeId, u64> {
-        let on_the_wire = |count: DatagramCount| count.sent_bytes + HEADER_BYTES * count.sent_datagrams;
-        let of = |node: &Node| {
-            let traffic = node.transport.traffic();
-            on_the_wire(traffic.control) + on_the_wire(traffic.bulk)
-        };
-        self.nodes.iter().map(|(id, node)| (*id, of(node))).collect()
-    }
+/// Bytes that each node sends during `work` and shortly after it, and the elapsed time.
+async fn sent_during(
+    cluster: &TestCluster,
+    work: impl Future<Output = ()>,
+) -> (BTreeMap<NodeId, u64>, Duration) {
+    let before = sent_so_far(cluster);
+    let begun = Instant::now();
+    work.await;
+    tokio::time::sleep(STRETCH).await;
+    let sent = sent_so_far(cluster).into_iter().map(|(node, sent)| (node, sent - before[&node])).collect();
+    (sent, begun.elapsed())
+}
 
-    /// Bytes that each node sends during `work` and shortly after it, and the elapsed time.
-    async fn sent_during(&self, work: impl Future<Output = ()>) -> (BTreeMap<NodeId, u64>, Duration) {
-        let before = self.sent();
-        let begun = Instant::now();
-        work.await;
-        tokio::time::sleep(STRETCH).await;
-        let sent = self.sent().into_iter().map(|(node, sent)| (node, sent - before[&node])).collect();
-        (sent, begun.elapsed())
-    }
-
-    /// Puts a checkpoint; returns when `copies` nodes hold it.
-    async fn put(&self, round: u64, sender: Sender, copies: usize) {
-        let id = CheckpointId { epoch: self.epoch, round, phase: Phase::AggregateFit, slot: Slot::Global };
-        let blob = Blob::new(parameters(round, CHECKPOINT_BYTES));
-        let checkpoint = Checkpoint::of_blob(id, blob.clone(), Metadata::new());
-        let writer = &self.nodes[&self.epoch.node];
-        let courier = Courier::new(writer.transport.clone(), writer.store.blobs().clone(), Exchange::Star);
-        let _announcement = (sender == Sender::Courier).then(|| courier.announce(blob.digest()));
-        let carrying = async {
-            let mut received = Vec::new();
-            if sender == Sender::Courier {
-                for (_, node) in self.nodes.iter().filter(|(id, _)| **id != self.epoch.node) {
-                    received.push(node.store.blobs().import(&blob).await.unwrap());
-                }
+/// Puts a checkpoint; returns when `copies` nodes hold it.
+async fn put(cluster: &TestCluster, epoch: Epoch, round: u64, sender: Sender, copies: usize) {
+    let id = CheckpointId { epoch, round, phase: Phase::AggregateFit, slot: Slot::Global };
+    let blob = Blob::new(parameters(round, CHECKPOINT_BYTES));
+    let checkpoint = Checkpoint::of_blob(id, blob.clone(), Metadata::new());
+    let writer = cluster.node(epoch.node);
+    let courier =
+        Courier::new(writer.planes.replication.clone(), writer.store.blobs().clone(), Exchange::Star);
+    let _announcement = (sender == Sender::Courier).then(|| courier.announce(blob.digest()));
+    let carrying = async {
+        let mut received = Vec::new();
+        if sender == Sender::Courier {
+            for node in cluster.others(epoch.node) {
+                received.push(cluster.store(node).blobs().import(&blob).await.unwrap());
             }
-            received
-        };
-        let (receipt, _received) = tokio::join!(writer.store.put(checkpoint), carrying);
-        receipt.unwrap();
-        let holds = |node: &&Node| node.store.held().is_some_and(|held| held.id == id);
-        let held = async {
-            while self.nodes.values().filter(holds).count() < copies {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        tokio::time::timeout(TIMEOUT, held).await.unwrap();
-    }
+        }
+        received
+    };
+    let (receipt, _received) = tokio::join!(writer.store.put(checkpoint), carrying);
+    receipt.unwrap();
+    let held = async {
+        while cluster.replicas(blob.digest()).len() < copies {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, held).await.unwrap();
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
@@ -171,18 +137,21 @@ struct Cost {
 }
 
 async fn cost(backend: StoreConfig, sender: Sender, copies: usize) -> Cost {
-    let cluster = Cluster::start(backend).await;
+    let cluster = TestCluster::new(backend).over_quic().start().await;
+    let is_connected = |transport: &Arc<dyn Transport>| transport.connected().borrow().len() == ALL_NODES - 1;
+    until("all connections", || cluster.transports().all(is_connected)).await;
+    let epoch = cluster.agreed(None).await;
     // Warms up connections and timers.
     for round in 1..=2 {
-        cluster.put(round, sender, copies).await;
+        put(&cluster, epoch, round, sender, copies).await;
     }
     tokio::time::sleep(STRETCH).await;
-    let (sent, elapsed) = cluster.sent_during(tokio::time::sleep(IDLE)).await;
+    let (sent, elapsed) = sent_during(&cluster, tokio::time::sleep(IDLE)).await;
     let idle_bytes_per_s = sent.values().sum::<u64>() as f64 / NODES as f64 / elapsed.as_secs_f64();
     let mut all = Vec::new();
     let mut busiest = 0.0_f64;
     for round in 3..3 + PUTS {
-        let (sent, elapsed) = cluster.sent_during(cluster.put(round, sender, copies)).await;
+        let (sent, elapsed) = sent_during(&cluster, put(&cluster, epoch, round, sender, copies)).await;
         let idle = idle_bytes_per_s * elapsed.as_secs_f64();
         all.push((sent.values().sum::<u64>() as f64 - idle * NODES as f64) / CHECKPOINT_BYTES as f64);
         let most = sent.values().max().copied().unwrap() as f64 - idle;

@@ -18,9 +18,10 @@ use rand_chacha::ChaCha8Rng;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::intercept::{Intercepted, Interceptor};
 use replication::net::transport::{Class, Frame, Handler, Transport, TransportError};
+use replication::testkit::TestCluster;
 use replication::testkit::conformance::simulate;
 use replication::testkit::memory::MemoryCluster;
-use replication::{AnyStore, ElectionTimeout, NodeId, Payload, Silent, Site, StoreConfig, open};
+use replication::{AnyStore, ElectionTimeout, NodeId, Payload, StoreConfig};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use workloads::keyvalue::check::{Verdict, linearizable, staleness};
@@ -65,51 +66,36 @@ fn gossip(seed: u64) -> StoreConfig {
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
-/// A test cluster on two simulated networks: the stores replicate over one, and clients reach the servers
-/// over the other.
-struct Cluster {
-    inner: ChannelNetwork,
-    outer: ChannelNetwork,
+/// The key-value servers of a cluster. Clients reach them over the learning plane.
+struct Service {
+    cluster: TestCluster,
     servers: Vec<Server>,
-    stores: Vec<AnyStore>,
     tasks: JoinSet<()>,
 }
 
-impl Cluster {
-    fn networks(seed: u64) -> (ChannelNetwork, ChannelNetwork) {
-        let all_nodes = nodes().into_iter().chain((0..CLIENTS).map(client_id));
-        (ChannelNetwork::new(seed, LINK, nodes()), ChannelNetwork::new(seed ^ 1, LINK, all_nodes))
-    }
-
-    async fn start(seed: u64, backend: StoreConfig) -> Self {
-        let (inner, outer) = Self::networks(seed);
-        let mut stores = Vec::new();
+impl Service {
+    async fn start(backend: StoreConfig) -> Self {
+        let mut service = Self::new(TestCluster::new(backend).with_link(LINK).start().await);
         for node in nodes() {
-            stores.push(open(backend.clone(), Site::new(inner.join(node), Arc::new(Silent))).await.unwrap());
+            let node = service.cluster.node(node).clone();
+            service.serve(node.store, &*node.planes.learning);
         }
-        Self::over(stores, inner, outer)
+        service
     }
 
-    fn over(stores: Vec<AnyStore>, inner: ChannelNetwork, outer: ChannelNetwork) -> Self {
-        let mut tasks = JoinSet::new();
-        let mut servers = Vec::new();
-        for (node, store) in nodes().into_iter().zip(&stores) {
-            let server = Server::new(node, store.clone(), "the test".into());
-            outer.join(node).serve(Arc::new(server.clone()));
-            let running = server.clone();
-            tasks.spawn(async move { running.run().await });
-            servers.push(server);
-        }
-        Self { inner, outer, servers, stores, tasks }
+    fn new(cluster: TestCluster) -> Self {
+        Self { cluster, servers: Vec::new(), tasks: JoinSet::new() }
+    }
+
+    fn serve(&mut self, store: AnyStore, transport: &dyn Transport) {
+        let server = Server::new(transport.local(), store, "the test".into());
+        transport.serve(Arc::new(server.clone()));
+        self.servers.push(server.clone());
+        self.tasks.spawn(async move { server.run().await });
     }
 
     fn client(&self, number: u64, settings: Settings) -> Client {
-        Client::new(self.outer.join(client_id(number)), nodes(), number as usize, settings)
-    }
-
-    fn partition(&self, node: NodeId) {
-        let (one, others): (Vec<NodeId>, Vec<NodeId>) = nodes().into_iter().partition(|other| *other == node);
-        self.inner.partition(&[&one, &others]);
+        Client::new(self.cluster.learning.join(client_id(number)), nodes(), number as usize, settings)
     }
 
     /// Waits until every node has the same state.
@@ -129,9 +115,7 @@ impl Cluster {
 
     async fn close(mut self) {
         self.tasks.shutdown().await;
-        for store in self.stores {
-            store.close().await;
-        }
+        self.cluster.crash_all().await;
     }
 }
 
@@ -151,34 +135,34 @@ fn load(seed: u64, freshness: Freshness) -> Load {
 }
 
 /// Pauses or partitions a random node four times, and ends each fault before the next one.
-async fn inject_faults(cluster: &Cluster, seed: u64) {
+async fn inject_faults(service: &Service, seed: u64) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0xfa);
     for _ in 0..4 {
         sleep(Duration::from_millis(rng.random_range(500..2000))).await;
         let node = *nodes().choose(&mut rng).unwrap();
         if rng.random_bool(0.5) {
-            cluster.inner.pause(node);
-            cluster.outer.pause(node);
+            service.cluster.network.pause(node);
+            service.cluster.learning.pause(node);
         } else {
-            cluster.partition(node);
+            service.cluster.network.isolate(node);
         }
         sleep(Duration::from_millis(rng.random_range(500..3000))).await;
-        cluster.inner.resume(node);
-        cluster.outer.resume(node);
-        cluster.inner.repair();
+        service.cluster.network.resume(node);
+        service.cluster.learning.resume(node);
+        service.cluster.network.repair();
     }
 }
 
 /// Writes every key, runs the load while faults are injected, and then reads every key back. Returns the
 /// history of all operations.
-async fn history(cluster: &Cluster, load: Load) -> Vec<Operation> {
+async fn history(service: &Service, load: Load) -> Vec<Operation> {
     let begun = Instant::now();
     let clock: Clock = Arc::new(move || begun.elapsed().as_nanos() as u64);
-    let clients = (0..CLIENTS).map(|number| cluster.client(number, load.settings())).collect();
+    let clients = (0..CLIENTS).map(|number| service.client(number, load.settings())).collect();
     let log = Log::default();
     let clients = stage(runners(load, clients, &clock, &log), Stage::Fill).await;
-    let (clients, ()) = tokio::join!(stage(clients, Stage::Load), inject_faults(cluster, load.seed));
-    cluster.converge().await;
+    let (clients, ()) = tokio::join!(stage(clients, Stage::Load), inject_faults(service, load.seed));
+    service.converge().await;
     stage(clients, Stage::Verify).await;
     log.take()
 }
@@ -211,9 +195,9 @@ fn raft_is_linearizable_while_nodes_are_paused_and_partitioned() {
     for seed in 0..20 {
         let freshness = if seed % 2 == 0 { Freshness::Index } else { Freshness::Lease };
         let history = simulate(seed, async {
-            let cluster = Cluster::start(seed, raft(seed)).await;
-            let history = history(&cluster, load(seed, freshness)).await;
-            cluster.close().await;
+            let service = Service::start(raft(seed)).await;
+            let history = history(&service, load(seed, freshness)).await;
+            service.close().await;
             history
         });
         assert!(acknowledged(&history) > 100, "seed {seed}: {} writes", acknowledged(&history));
@@ -241,17 +225,17 @@ fn falsify(history: &[Operation]) -> Vec<Operation> {
 fn gossip_converges_with_bounded_staleness() {
     for seed in 0..5 {
         let history = simulate(seed, async {
-            let cluster = Cluster::start(seed, gossip(seed)).await;
+            let service = Service::start(gossip(seed)).await;
             let begun = Instant::now();
             let clock: Clock = Arc::new(move || begun.elapsed().as_nanos() as u64);
             let load = load(seed, Freshness::Local);
-            let clients = (0..CLIENTS).map(|number| cluster.client(number, load.settings())).collect();
+            let clients = (0..CLIENTS).map(|number| service.client(number, load.settings())).collect();
             let log = Log::default();
             let clients = stage(runners(load, clients, &clock, &log), Stage::Fill).await;
             let clients = stage(clients, Stage::Load).await;
-            cluster.converge().await;
+            service.converge().await;
             stage(clients, Stage::Verify).await;
-            cluster.close().await;
+            service.close().await;
             log.take()
         });
         let stale = staleness(&history);
@@ -269,10 +253,10 @@ fn gossip_converges_with_bounded_staleness() {
 fn replicas_of_gossip_converge_after_faults() {
     for seed in 0..5 {
         let history = simulate(seed, async {
-            let cluster = Cluster::start(seed, gossip(seed)).await;
+            let service = Service::start(gossip(seed)).await;
             let load = Load { duration_ns: 8_000_000_000, ..load(seed, Freshness::Local) };
-            let history = history(&cluster, load).await;
-            cluster.close().await;
+            let history = history(&service, load).await;
+            service.close().await;
             history
         });
         assert!(acknowledged(&history) > 100, "seed {seed}: {} writes", acknowledged(&history));
@@ -284,9 +268,9 @@ fn replicas_of_gossip_converge_after_faults() {
 fn the_same_seed_gives_the_same_history() {
     let run = |seed| {
         simulate(seed, async move {
-            let cluster = Cluster::start(seed, raft(seed)).await;
-            let history = history(&cluster, load(seed, Freshness::Index)).await;
-            cluster.close().await;
+            let service = Service::start(raft(seed)).await;
+            let history = history(&service, load(seed, Freshness::Index)).await;
+            service.close().await;
             history
         })
     };
@@ -320,11 +304,11 @@ impl Interceptor for LossyResponses {
 /// The value of a counter after each of four clients has incremented it 100 times, with a fifth of all
 /// responses lost.
 async fn counted(delivery: Delivery) -> i64 {
-    let cluster = Cluster::start(11, raft(11)).await;
+    let service = Service::start(raft(11)).await;
     let mut tasks = JoinSet::new();
     for number in 0..CLIENTS {
         let lossy = LossyResponses { share: 0.2, rng: Mutex::new(ChaCha8Rng::seed_from_u64(number)) };
-        let transport = Intercepted::new(cluster.outer.join(client_id(number)), lossy);
+        let transport = Intercepted::new(service.cluster.learning.join(client_id(number)), lossy);
         let settings = Settings { delivery, timeout: Duration::from_secs(60), ..Settings::default() };
         let mut client = Client::new(transport, nodes(), 0, settings);
         tasks.spawn(async move {
@@ -336,10 +320,10 @@ async fn counted(delivery: Delivery) -> i64 {
     while let Some(done) = tasks.join_next().await {
         done.unwrap();
     }
-    let server = &cluster.servers[0];
-    cluster.converge().await;
+    let server = &service.servers[0];
+    service.converge().await;
     let counter = server.copy().machine().get("counter").unwrap().clone();
-    cluster.close().await;
+    service.close().await;
     std::str::from_utf8(&counter).unwrap().parse().unwrap()
 }
 
@@ -350,18 +334,21 @@ fn only_exactly_once_delivery_keeps_counters_exact_when_responses_are_lost() {
     assert!(counted_again > 430, "a fifth of the responses is lost: {counted_again}");
 }
 
-fn over_memory() -> Cluster {
+fn over_memory() -> Service {
     let memory = MemoryCluster::new(nodes());
-    let stores = nodes().into_iter().map(|node| memory.store(node) as AnyStore).collect();
-    let (inner, outer) = Cluster::networks(1);
-    Cluster::over(stores, inner, outer)
+    // No node starts; only the network is used.
+    let mut service = Service::new(TestCluster::new(raft(1)).with_link(LINK));
+    for node in nodes() {
+        service.serve(memory.store(node), &*service.cluster.learning.join(node));
+    }
+    service
 }
 
 #[test]
 fn entries_are_read_written_and_iterated_from_any_node() {
     simulate(1, async {
-        let cluster = over_memory();
-        let mut client = cluster.client(3, Settings::default());
+        let service = over_memory();
+        let mut client = service.client(3, Settings::default());
         assert_eq!(client.get("none").await, Ok(None));
         for number in 0..400 {
             let existed =
@@ -381,7 +368,7 @@ fn entries_are_read_written_and_iterated_from_any_node() {
         assert_eq!(log.last().unwrap().command, "delete key-007");
         let too_large = client.set("k", vec![0; MAX_VALUE_BYTES + 1].into()).await.unwrap_err();
         assert!(matches!(too_large, ClientError::TooLarge(_)) && !too_large.maybe());
-        cluster.close().await;
+        service.close().await;
     });
 }
 

@@ -8,10 +8,9 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use protocols::Raft;
 use quinn::{Connection, Endpoint};
-use replication::{
-    Checkpoint, CheckpointId, ElectionTimeout, Epoch, Metadata, NodeId, Payload, Phase, Settings, Slot,
-    StoreConfig,
-};
+use replication::testkit::TestCluster;
+use replication::testkit::conformance::{parameters, until};
+use replication::{ElectionTimeout, NodeId, Payload, Settings, StoreConfig};
 use tokio::runtime::Runtime;
 
 pub(crate) const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 1000, to_ms: 2000 };
@@ -37,10 +36,19 @@ pub(crate) fn raft(nodes: BTreeSet<NodeId>, payload: Payload) -> StoreConfig {
     StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed: 1, ..StoreConfig::new(settings, nodes) }
 }
 
-/// Returns the checkpoint that the aggregator of `epoch` writes after `round`.
-pub(crate) fn checkpoint(epoch: Epoch, round: u64, bytes: Bytes) -> Checkpoint {
-    let id = CheckpointId { epoch, round, phase: Phase::AggregateFit, slot: Slot::Global };
-    Checkpoint::new(id, bytes, Metadata::new())
+/// Starts `cluster`, and waits for its connections and its leader.
+pub(crate) async fn ready(cluster: TestCluster) -> TestCluster {
+    let cluster = cluster.start().await;
+    let peers = cluster.running().len() - 1;
+    until("all connections", || cluster.transports().all(|end| end.connected().borrow().len() == peers))
+        .await;
+    cluster.agreed(None).await;
+    cluster
+}
+
+/// Writes the next round, with `size` new bytes.
+pub(crate) async fn put(cluster: &TestCluster, size: usize) {
+    cluster.put_next(parameters(cluster.next_round(), size)).await.expect("acknowledged");
 }
 
 /// Sends `bytes` over a plain quinn connection to [`read_streams`], and waits for the reply.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use replication::testkit::TestCluster;
 use replication::testkit::conformance::{parameters, until};
 use replication::{
     Checkpoint, CheckpointStoreExt as _, Metadata, NodeId, Payload, PinnedBlob, Query, Slot, StorageError,
@@ -12,7 +13,9 @@ use replication::{
 };
 use tokio::time::sleep;
 
-use super::nodes::{Group, assert_resumes, fresh_disks, gossip, ledger, local, raft};
+use super::nodes::{
+    Value, after_blackout, assert_resumes, gossip, ledger, local, on_disks, raft, write_next,
+};
 use super::power::cut_everywhere_with;
 use super::restart::id;
 
@@ -34,15 +37,14 @@ fn replicated() -> [StoreConfig; 3] {
 }
 
 /// Starts a cluster and writes `rounds` rounds. Returns the cluster and its leader.
-async fn written(backend: &StoreConfig, rounds: u64) -> (Group, NodeId) {
+async fn written(backend: &StoreConfig, rounds: u64) -> (TestCluster, NodeId) {
     println!("with {}", backend.settings.name());
-    let mut group = Group::start(backend, 1, fresh_disks(backend)).await;
-    group.value = value;
+    let mut cluster = on_disks(backend).start().await;
     for _ in 0..rounds {
-        group.write_next().await.unwrap().unwrap();
+        write_next(&cluster, value).await.unwrap().unwrap();
     }
-    let leader = group.epoch().await.unwrap().node;
-    (group, leader)
+    let leader = cluster.await_epoch(None).await.node;
+    (cluster, leader)
 }
 
 async fn read(blob: &PinnedBlob) -> Result<Vec<u8>, StoreError> {
@@ -89,12 +91,12 @@ async fn a_ledger_keeps_its_chunks_wherever_power_fails() {
 #[tokio::test(start_paused = true)]
 async fn the_chunk_file_holds_common_chunks_once_and_does_not_grow_with_the_rounds() {
     for backend in replicated() {
-        let (group, _) = written(&backend, 0).await;
+        let (cluster, _) = written(&backend, 0).await;
         for _ in 0..30 {
-            group.write_next().await.unwrap().unwrap();
+            write_next(&cluster, value).await.unwrap().unwrap();
             sleep(Duration::from_secs(1)).await;
         }
-        for (node, disk) in &group.disks {
+        for (node, disk) in &cluster.disks {
             let bytes = disk.chunk_file().len();
             assert!(bytes <= FROZEN_BYTES + (RETAINED + 2) * TRAINED_BYTES, "node {node}: {bytes} bytes");
         }
@@ -103,28 +105,28 @@ async fn the_chunk_file_holds_common_chunks_once_and_does_not_grow_with_the_roun
 
 #[tokio::test(start_paused = true)]
 async fn small_files_of_a_folder_share_pages() {
-    let (group, leader) = written(&local(), 1).await;
+    let (cluster, leader) = written(&local(), 1).await;
     let files: Vec<Bytes> =
         (0..3000).map(|file| parameters(file, if file % 1000 == 500 { 300_000 } else { 100 })).collect();
-    let before = group.disks[&leader].chunk_file().len();
-    let mut upload = group.members[&leader].blobs().upload_folder();
+    let before = cluster.disks[&leader].chunk_file().len();
+    let mut upload = cluster.store(leader).blobs().upload_folder();
     for (name, bytes) in files.iter().enumerate() {
         upload.next_file(&name.to_string()).await.unwrap();
         upload.write(bytes).await.unwrap();
     }
     let folder = upload.finish().await.unwrap();
     assert!(read(&folder).await.unwrap() == files.concat());
-    assert!(group.disks[&leader].chunk_file().len() - before < folder.size() as usize * 12 / 10);
+    assert!(cluster.disks[&leader].chunk_file().len() - before < folder.size() as usize * 12 / 10);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_reader_keeps_its_checkpoint_while_later_ones_replace_it() {
     for backend in replicated() {
-        let (group, leader) = written(&backend, 1).await;
-        let store = &group.members[&leader];
+        let (cluster, leader) = written(&backend, 1).await;
+        let store = cluster.store(leader);
         let first = store.open(Query::Newest(Slot::Global)).await.unwrap().unwrap();
         for _ in 0..3 * RETAINED {
-            group.write_next().await.unwrap().unwrap();
+            write_next(&cluster, value).await.unwrap().unwrap();
             sleep(Duration::from_secs(10)).await;
         }
         assert_eq!(store.get(first.id()).await.unwrap(), None);
@@ -140,9 +142,9 @@ async fn a_reader_keeps_its_checkpoint_while_later_ones_replace_it() {
 #[tokio::test(start_paused = true)]
 async fn an_upload_keeps_the_chunks_that_it_shares_with_a_collected_checkpoint() {
     for backend in replicated() {
-        let (mut group, leader) = written(&backend, 0).await;
-        let store = group.members[&leader].clone();
-        let epoch = group.epoch().await.unwrap();
+        let (mut cluster, leader) = written(&backend, 0).await;
+        let store = cluster.store(leader).clone();
+        let epoch = cluster.await_epoch(None).await;
         let upload = async |bytes: Bytes| {
             let mut upload = store.blobs().upload_file();
             upload.write(&bytes).await.unwrap();
@@ -152,83 +154,79 @@ async fn an_upload_keeps_the_chunks_that_it_shares_with_a_collected_checkpoint()
             let checkpoint = Checkpoint::pinned(id(epoch, round), blob, Metadata::new());
             store.commit(checkpoint).await.unwrap()
         };
-        group.value = |round| parameters(round % 5, 3_000_000);
-        commit(1, upload((group.value)(1)).await.finish().await.unwrap()).await;
-        let again = upload((group.value)(6)).await;
+        let value: Value = |round| parameters(round % 5, 3_000_000);
+        commit(1, upload(value(1)).await.finish().await.unwrap()).await;
+        let again = upload(value(6)).await;
         for round in 2..6 {
-            commit(round, upload((group.value)(round)).await.finish().await.unwrap()).await;
+            commit(round, upload(value(round)).await.finish().await.unwrap()).await;
             sleep(Duration::from_secs(10)).await;
         }
         commit(6, again.finish().await.unwrap()).await;
-        let value = group.value;
-        let mut group = Group::start(&backend, 2, group.power_off(0).await).await;
-        group.value = value;
-        assert_resumes(&group, 6, "after the collection").await;
+        let cluster = after_blackout(&mut cluster, 0).await.start().await;
+        assert_resumes(&cluster, value, 6, "after the collection").await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_upload_that_is_aborted_or_cut_off_by_a_power_loss_leaves_nothing() {
     let backend = local();
-    let (group, leader) = written(&backend, 1).await;
-    let blobs = group.members[&leader].blobs().clone();
-    let before = group.disks[&leader].chunk_file().len();
+    let (mut cluster, leader) = written(&backend, 1).await;
+    let blobs = cluster.store(leader).blobs().clone();
+    let before = cluster.disks[&leader].chunk_file().len();
     let begin = async || {
         let mut upload = blobs.upload_file();
         upload.write(&parameters(7, 20_000_000)).await.unwrap();
         sleep(Duration::from_secs(10)).await;
-        assert!(group.disks[&leader].chunk_file().len() > 10_000_000, "it is streamed to the disk");
+        assert!(cluster.disks[&leader].chunk_file().len() > 10_000_000, "it is streamed to the disk");
         upload
     };
     drop(begin().await);
-    until("the space to be freed", || group.disks[&leader].chunk_file().len() == before).await;
+    until("the space to be freed", || cluster.disks[&leader].chunk_file().len() == before).await;
 
     let _unfinished = begin().await;
-    let mut group = Group::start(&backend, 2, group.power_off(1).await).await;
-    group.value = value;
+    let cluster = after_blackout(&mut cluster, 1).await.start().await;
     sleep(GRACE).await;
-    assert_eq!(group.disks[&leader].chunk_file().len(), before);
-    assert_resumes(&group, 1, "after the power loss").await;
+    assert_eq!(cluster.disks[&leader].chunk_file().len(), before);
+    assert_resumes(&cluster, value, 1, "after the power loss").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_refuses_chunks_and_takes_them_once_there_is_room() {
     for backend in replicated() {
-        let (group, leader) = written(&backend, 1).await;
-        group.disks[&leader].fill();
-        let mut upload = group.members[&leader].blobs().upload_file();
+        let (mut cluster, leader) = written(&backend, 1).await;
+        cluster.disks[&leader].fill();
+        let mut upload = cluster.store(leader).blobs().upload_file();
         let uploaded = async {
             upload.write(&parameters(7, 5_000_000)).await?;
             upload.finish().await
         };
         assert!(matches!(uploaded.await, Err(UploadError::Storage(StorageError::Full { .. }))));
-        assert!(matches!(group.write_next().await, Some(Err(StoreError::DiskFull { .. }))));
-        group.disks[&leader].make_room();
+        assert!(matches!(write_next(&cluster, value).await, Some(Err(StoreError::DiskFull { .. }))));
+        cluster.disks[&leader].make_room();
 
         // Fill the disks of all followers. No write may be acknowledged then, because it cannot be
         // replicated.
-        group.disks.iter().filter(|(node, _)| **node != leader).for_each(|(_, disk)| disk.fill());
-        match (backend.settings.name(), group.write_next().await) {
+        cluster.disks.iter().filter(|(node, _)| **node != leader).for_each(|(_, disk)| disk.fill());
+        match (backend.settings.name(), write_next(&cluster, value).await) {
             ("raft" | "ledger", failed) => {
                 assert!(matches!(failed, Some(Err(StoreError::DiskFull { .. }))), "{failed:?}")
             }
             (_, failed) => assert!(!matches!(failed, Some(Ok(_)))),
         }
-        group.disks.values().for_each(|disk| disk.make_room());
+        cluster.disks.values().for_each(|disk| disk.make_room());
         sleep(Duration::from_secs(30)).await;
-        let acknowledged = group.write_next().await.unwrap().unwrap().id.round;
-        let mut group = Group::start(&backend, 2, group.power_off(0).await).await;
-        group.value = value;
-        assert_resumes(&group, acknowledged, "after the full disk").await;
+        let acknowledged = write_next(&cluster, value).await.unwrap().unwrap().id.round;
+        let cluster = after_blackout(&mut cluster, 0).await.start().await;
+        assert_resumes(&cluster, value, acknowledged, "after the full disk").await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_damaged_chunk_is_fetched_from_a_peer_when_it_is_read() {
     for backend in replicated() {
-        let (group, leader) = written(&backend, 1).await;
-        group.disks[&leader].flip_chunk_bit(100_000);
-        let latest = group.members[&leader].latest().await.unwrap().unwrap();
+        let (cluster, leader) = written(&backend, 1).await;
+        cluster.disks[&leader].flip_chunk_bit(100_000);
+        let latest = cluster.store(leader).latest().await.unwrap().unwrap();
         assert!(*latest.parameters() == value(1));
     }
 }
@@ -236,13 +234,13 @@ async fn a_damaged_chunk_is_fetched_from_a_peer_when_it_is_read() {
 #[tokio::test(start_paused = true)]
 async fn the_scrub_repairs_a_chunk_that_is_never_read() {
     for backend in replicated() {
-        let (mut group, leader) = written(&backend, 1).await;
+        let (mut cluster, leader) = written(&backend, 1).await;
         let blob =
-            group.members[&leader].open(Query::Newest(Slot::Global)).await.unwrap().unwrap().into_blob();
-        group.disks[&leader].flip_chunk_bit(100_000);
+            cluster.store(leader).open(Query::Newest(Slot::Global)).await.unwrap().unwrap().into_blob();
+        cluster.disks[&leader].flip_chunk_bit(100_000);
         sleep(Duration::from_secs(6 * 60)).await;
         for node in backend.nodes.iter().filter(|node| **node != leader) {
-            group.crash(*node).await;
+            cluster.crash(*node).await;
         }
         assert!(read(&blob).await.unwrap() == value(1));
     }
@@ -250,27 +248,27 @@ async fn the_scrub_repairs_a_chunk_that_is_never_read() {
 
 #[tokio::test(start_paused = true)]
 async fn damaged_bytes_are_never_served() {
-    let (group, leader) = written(&local(), 1).await;
-    group.disks[&leader].flip_chunk_bit(100_000);
-    assert!(group.members[&leader].latest().await.is_err());
+    let (cluster, leader) = written(&local(), 1).await;
+    cluster.disks[&leader].flip_chunk_bit(100_000);
+    assert!(cluster.store(leader).latest().await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_write_does_not_build_on_damaged_chunks() {
     for backend in replicated() {
-        let (mut group, leader) = written(&backend, 1).await;
+        let (mut cluster, leader) = written(&backend, 1).await;
         sleep(Duration::from_secs(10)).await;
-        let first = group.members[&leader].open(Query::Newest(Slot::Global)).await.unwrap().unwrap();
+        let first = cluster.store(leader).open(Query::Newest(Slot::Global)).await.unwrap().unwrap();
         let frozen = &value(0)[100_000..100_032];
-        for disk in group.disks.values() {
+        for disk in cluster.disks.values() {
             if let Some(offset) = disk.chunk_file().windows(frozen.len()).position(|bytes| bytes == frozen) {
                 disk.flip_chunk_bit(offset);
             }
         }
         let second = Checkpoint::new(id(first.id().epoch, 2), value(2), Metadata::new());
-        group.members[&leader].put(second).await.unwrap();
-        group.crash(leader).await;
-        let successor = group.epoch().await.unwrap().node;
-        assert!(*group.members[&successor].latest().await.unwrap().unwrap().parameters() == value(2));
+        cluster.store(leader).put(second).await.unwrap();
+        cluster.crash(leader).await;
+        let successor = cluster.await_epoch(None).await.node;
+        assert!(*cluster.store(successor).latest().await.unwrap().unwrap().parameters() == value(2));
     }
 }

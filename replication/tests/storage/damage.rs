@@ -4,9 +4,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use replication::blobs::storage::{Batch, SimulatedDisk};
 use replication::testkit::conformance::parameters;
-use replication::{CheckpointStoreExt, ConfigError, Payload, Storage, StorageError};
+use replication::{ConfigError, NodeError, Payload, Storage, StorageError};
 
-use super::restart::{Member, bytes, put};
+use super::restart::{ALONE, bytes, raft_on_disks};
 
 const ROWS: &str = "rows";
 
@@ -130,11 +130,10 @@ async fn a_later_format_is_refused_without_a_write() {
 #[tokio::test(start_paused = true)]
 async fn bytes_that_changed_under_a_valid_checksum_are_not_served() {
     for payload in [Payload::Inline, Payload::Digest] {
-        let disk = SimulatedDisk::default();
-        let member = Member::start_alone(payload, disk.clone()).await.unwrap();
-        let epoch = member.store.await_aggregator().await.unwrap();
-        put(&member, epoch, 1).await.unwrap();
-        replication::CheckpointStore::close(&*member.store).await;
+        let mut cluster = raft_on_disks(1, payload).start().await;
+        cluster.put_next(bytes(1)).await.unwrap();
+        cluster.stop(ALONE).await;
+        let disk = &cluster.disks[&ALONE];
         let storage = Storage::inline_on(disk.clone()).unwrap();
         let (key, mut value) = storage
             .load("blobs")
@@ -149,9 +148,9 @@ async fn bytes_that_changed_under_a_valid_checksum_are_not_served() {
         batch.put("blobs", key, value);
         storage.write(batch);
         drop(storage);
-        let error = Member::start_alone(payload, disk).await.err().expect("refused");
+        let error = cluster.try_start_nodes([ALONE]).await.unwrap_err();
         assert!(
-            matches!(&error, ConfigError::Storage(StorageError::Damaged { reason, .. }) if reason.contains("digest")),
+            matches!(&error, NodeError::Store(ConfigError::Storage(StorageError::Damaged { reason, .. })) if reason.contains("digest")),
             "{error}"
         );
     }

@@ -2,20 +2,18 @@
 //! continue once there is space.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use replication::blobs::storage::{Batch, SimulatedDisk};
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::testkit::TestCluster;
 use replication::testkit::conformance::parameters;
 use replication::{
-    Checkpoint, CheckpointStoreExt, Metadata, NodeId, Payload, Silent, Site, Storage, StorageError,
-    StoreConfig, StoreError, open,
+    Checkpoint, CheckpointStoreExt, Metadata, NodeId, Payload, Storage, StorageError, StoreConfig, StoreError,
 };
 
-use super::nodes::{Group, assert_resumes, fresh_disks, gossip, ledger, local, raft};
-use super::restart::id;
+use super::nodes::{after_blackout, assert_resumes, gossip, ledger, local, on_disks, raft, write_next};
+use super::restart::{bytes, id};
 
 const ROWS: &str = "rows";
 const VOTES: &str = "votes";
@@ -171,14 +169,13 @@ async fn a_failed_sync_is_permanent_even_if_the_disk_is_only_full() {
 /// Fills the disk of the node `full` while the cluster writes checkpoints, and then frees it. `aggregates`
 /// says whether that node is the aggregator, in which case the writes must fail.
 async fn fills_up(backend: StoreConfig, full: NodeId, aggregates: bool) {
-    let disks = fresh_disks(&backend);
-    let disk = disks[&full].clone();
-    let group = Group::start(&backend, 1, disks).await;
-    assert!(matches!(group.write_next().await, Some(Ok(_))));
+    let mut cluster = on_disks(&backend).start().await;
+    let disk = cluster.disks[&full].clone();
+    assert!(matches!(write_next(&cluster, bytes).await, Some(Ok(_))));
     disk.full_from(0);
     let mut acknowledged = 1;
     for _ in 0..3 {
-        match group.write_next().await {
+        match write_next(&cluster, bytes).await {
             Some(Ok(receipt)) => {
                 assert!(!receipt.replicas.contains(&full), "{receipt:?}");
                 acknowledged = receipt.id.round;
@@ -188,24 +185,24 @@ async fn fills_up(backend: StoreConfig, full: NodeId, aggregates: bool) {
         }
     }
     assert_eq!(acknowledged == 1, aggregates, "{backend:?}: the group continues without a full follower");
-    let epoch = group.epoch().await.unwrap();
-    let read = group.members[&epoch.node].latest().await.unwrap().unwrap();
+    let epoch = cluster.await_epoch(None).await;
+    let read = cluster.store(epoch.node).latest().await.unwrap().unwrap();
     assert!(read.id().round >= acknowledged, "acknowledged checkpoints are served");
     disk.make_room();
-    let written = group.write_next().await;
+    let written = write_next(&cluster, bytes).await;
     assert!(matches!(written, Some(Ok(_))), "{written:?}");
     let acknowledged = written.unwrap().unwrap().id.round;
-    let group = Group::start(&backend, 2, group.power_off(1).await).await;
-    assert_resumes(&group, acknowledged, "after a full disk").await;
+    let cluster = after_blackout(&mut cluster, 1).await.start().await;
+    assert_resumes(&cluster, bytes, acknowledged, "after a full disk").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_with_a_full_disk_keeps_running_and_recovers() {
     for backend in [local(), gossip(), ledger()] {
-        let group = Group::start(&backend, 1, fresh_disks(&backend)).await;
-        let aggregator = group.epoch().await.unwrap().node;
-        let other = group.members.keys().copied().find(|node| *node > aggregator).unwrap_or(NodeId(1));
-        group.power_off(0).await;
+        let mut cluster = on_disks(&backend).start().await;
+        let aggregator = cluster.await_epoch(None).await.node;
+        let other = cluster.running().into_iter().find(|node| *node > aggregator).unwrap_or(NodeId(1));
+        cluster.crash_all().await;
         fills_up(backend.clone(), aggregator, true).await;
         fills_up(backend, other, false).await;
     }
@@ -214,24 +211,24 @@ async fn a_node_with_a_full_disk_keeps_running_and_recovers() {
 #[tokio::test(start_paused = true)]
 async fn raft_needs_only_a_majority_with_space() {
     for payload in [Payload::Inline, Payload::Digest] {
-        let group = Group::start(&raft(payload), 1, fresh_disks(&raft(payload))).await;
-        let leader = group.epoch().await.unwrap().node;
-        let follower = group.members.keys().copied().find(|node| *node != leader).unwrap();
-        assert!(matches!(group.write_next().await, Some(Ok(_))));
-        group.disks[&follower].full_from(0);
-        let written = group.write_next().await;
+        let mut cluster = on_disks(&raft(payload)).start().await;
+        let leader = cluster.await_epoch(None).await.node;
+        let follower = cluster.others(leader)[0];
+        assert!(matches!(write_next(&cluster, bytes).await, Some(Ok(_))));
+        cluster.disks[&follower].full_from(0);
+        let written = write_next(&cluster, bytes).await;
         assert!(matches!(written, Some(Ok(_))), "{payload}: {written:?}");
-        group.disks[&leader].full_from(0);
-        let failed = group.write_next().await;
+        cluster.disks[&leader].full_from(0);
+        let failed = write_next(&cluster, bytes).await;
         assert!(matches!(failed, Some(Err(StoreError::DiskFull { .. }))), "{payload}: {failed:?}");
-        let latest = group.members[&leader].latest().await.unwrap().unwrap();
+        let latest = cluster.store(leader).latest().await.unwrap().unwrap();
         assert_eq!(latest.id().round, 2, "{payload}: acknowledged checkpoints are served");
-        group.disks.values().for_each(SimulatedDisk::make_room);
-        let written = group.write_next().await;
+        cluster.disks.values().for_each(SimulatedDisk::make_room);
+        let written = write_next(&cluster, bytes).await;
         let Some(Ok(receipt)) = written else { panic!("{payload}: {written:?}") };
         let acknowledged = receipt.id.round;
-        let group = Group::start(&raft(payload), 2, group.power_off(1).await).await;
-        assert_resumes(&group, acknowledged, "after full disks").await;
+        let cluster = after_blackout(&mut cluster, 1).await.start().await;
+        assert_resumes(&cluster, bytes, acknowledged, "after full disks").await;
     }
 }
 
@@ -254,15 +251,10 @@ fn mount_tmpfs(folder: &std::path::Path, bytes: usize) -> std::io::Result<()> {
 
 /// Runs a single aggregator on a file system that fills up and is then freed.
 async fn on_a_small_file_system(folder: &std::path::Path) {
-    let path = folder.join("node-1.redb");
     let ballast = folder.join("ballast");
-    let start = async || {
-        let network = ChannelNetwork::new(1, LinkSpec::default(), [NodeId(1)]);
-        let storage = Some(Storage::open(&path).unwrap());
-        let site = Site { storage, ..Site::new(network.join(NodeId(1)), Arc::new(Silent)) };
-        open(local(), site).await.unwrap()
-    };
-    let store = start().await;
+    let mut cluster = TestCluster::new(local()).with_files(folder);
+    cluster.start_nodes([NodeId(1)]).await;
+    let store = cluster.store(NodeId(1));
     let epoch = store.await_aggregator().await.unwrap();
     let checkpoint = |round| Checkpoint::new(id(epoch, round), parameters(round, 248_024), Metadata::new());
     store.put(checkpoint(1)).await.unwrap();
@@ -282,8 +274,9 @@ async fn on_a_small_file_system(folder: &std::path::Path) {
     assert!(matches!(store.put(checkpoint(round)).await, Err(StoreError::DiskFull { .. })));
     // Restart on the full disk. Recording the new epoch still succeeds: it is a small priority write, which
     // does not wait behind the larger writes that failed to fit.
-    store.close().await;
-    let store = start().await;
+    cluster.stop(NodeId(1)).await;
+    cluster.start_nodes([NodeId(1)]).await;
+    let store = cluster.store(NodeId(1));
     let later = store.await_aggregator().await.unwrap();
     assert!(later > epoch);
     let latest = store.latest().await.unwrap().unwrap();
@@ -292,7 +285,7 @@ async fn on_a_small_file_system(folder: &std::path::Path) {
     std::fs::remove_file(&ballast).unwrap();
     let next = Checkpoint::new(id(later, round), parameters(round, 248_024), Metadata::new());
     store.put(next).await.unwrap();
-    store.close().await;
+    cluster.stop(NodeId(1)).await;
 }
 
 #[test]

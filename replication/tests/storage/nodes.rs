@@ -1,21 +1,16 @@
-//! Test clusters of any backend in which every node has a simulated disk. They run on the simulated network
-//! in virtual time.
+//! The backends of these tests, and helpers for clusters in which every node has a simulated disk.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Ledger, Local, Raft};
-use replication::blobs::storage::SimulatedDisk;
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::testkit::TestCluster;
 use replication::{
-    AnyStore, Checkpoint, CheckpointStoreExt as _, ElectionTimeout, Epoch, Metadata, NodeId, Payload,
-    Receipt, Settings, Silent, Site, Storage, StoreConfig, StoreError, open,
+    CheckpointStoreExt as _, ElectionTimeout, NodeId, Payload, Receipt, Settings, StoreConfig, StoreError,
 };
-
-use super::restart::{bytes, id};
+use tokio::time::timeout;
 
 /// Timeout of the tests' operations. It is longer than any successful operation takes.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -81,95 +76,41 @@ pub(crate) fn ledger() -> StoreConfig {
     }
 }
 
-/// An empty disk for each node of `backend`.
-pub(crate) fn fresh_disks(backend: &StoreConfig) -> BTreeMap<NodeId, SimulatedDisk> {
-    backend.nodes.iter().map(|node| (*node, SimulatedDisk::default())).collect()
+/// Returns the checkpoint bytes for a round.
+pub(crate) type Value = fn(u64) -> Bytes;
+
+pub(crate) fn on_disks(backend: &StoreConfig) -> TestCluster {
+    TestCluster::new(backend.clone()).with_disks()
 }
 
-pub(crate) struct Group {
-    network: ChannelNetwork,
-    pub(crate) members: BTreeMap<NodeId, AnyStore>,
-    pub(crate) disks: BTreeMap<NodeId, SimulatedDisk>,
-    /// Returns the checkpoint bytes for a round.
-    pub(crate) value: fn(u64) -> Bytes,
+/// Writes the round after the newest one on the aggregator. Returns `None` if there is none, or it does not answer.
+pub(crate) async fn write_next(cluster: &TestCluster, value: Value) -> Option<Result<Receipt, StoreError>> {
+    let epoch = timeout(TIMEOUT, cluster.await_epoch(None)).await.ok()?;
+    let latest = timeout(TIMEOUT, cluster.store(epoch.node).latest()).await.ok()?.ok()?;
+    let round = latest.map_or(0, |latest| latest.id().round) + 1;
+    timeout(TIMEOUT, cluster.put(epoch, round, value(round))).await.ok()
 }
 
-impl Group {
-    /// Starts all nodes whose disks are usable.
-    pub(crate) async fn start(
-        backend: &StoreConfig,
-        seed: u64,
-        disks: BTreeMap<NodeId, SimulatedDisk>,
-    ) -> Self {
-        let network = ChannelNetwork::new(seed, LinkSpec::default(), disks.keys().copied());
-        let mut members = BTreeMap::new();
-        for (node, disk) in &disks {
-            let Ok(storage) = Storage::eager_on(disk.clone()) else { continue };
-            let site = Site { storage: Some(storage), ..Site::new(network.join(*node), Arc::new(Silent)) };
-            if let Ok(store) = open(backend.clone(), site).await {
-                members.insert(*node, store);
-            }
-        }
-        Self { network, members, disks, value: bytes }
-    }
-
-    /// Waits for the newest epoch whose leader is alive and knows that it is the leader. Returns `None` on
-    /// timeout.
-    pub(crate) async fn epoch(&self) -> Option<Epoch> {
-        let looking = async {
-            loop {
-                let own = |(node, store): (&NodeId, &AnyStore)| {
-                    (*store.aggregator().borrow()).filter(|epoch| epoch.node == *node)
-                };
-                if let Some(epoch) = self.members.iter().filter_map(own).max() {
-                    return epoch;
-                }
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        tokio::time::timeout(TIMEOUT, looking).await.ok()
-    }
-
-    /// Writes the next round on the aggregator.
-    pub(crate) async fn write_next(&self) -> Option<Result<Receipt, StoreError>> {
-        let epoch = self.epoch().await?;
-        let store = &self.members[&epoch.node];
-        let latest = tokio::time::timeout(TIMEOUT, store.latest()).await.ok()?.ok()?;
-        let round = latest.map_or(0, |latest| latest.id().round) + 1;
-        let checkpoint = Checkpoint::new(id(epoch, round), (self.value)(round), Metadata::new());
-        tokio::time::timeout(TIMEOUT, store.put(checkpoint)).await.ok()
-    }
-
-    pub(crate) async fn crash(&mut self, node: NodeId) {
-        if let Some(store) = self.members.remove(&node) {
-            self.network.crash(node);
-            store.close().await;
-        }
-    }
-
-    /// Cuts the power of all nodes; returns the content of their disks.
-    pub(crate) async fn power_off(mut self, seed: u64) -> BTreeMap<NodeId, SimulatedDisk> {
-        for disk in self.disks.values() {
-            disk.cut_power();
-        }
-        for node in self.disks.keys().copied().collect::<Vec<_>>() {
-            self.crash(node).await;
-        }
-        self.disks.iter().map(|(node, disk)| (*node, disk.after_power_loss(seed))).collect()
-    }
+/// Cuts the power of all nodes. Returns a cluster, not yet started, with what is left on their disks; see
+/// [`SimulatedDisk::after_power_loss`](replication::blobs::storage::SimulatedDisk::after_power_loss) for `seed`.
+pub(crate) async fn after_blackout(cluster: &mut TestCluster, seed: u64) -> TestCluster {
+    cluster.crash_all().await;
+    let mut next = TestCluster::new(cluster.config.clone());
+    next.disks = cluster.disks.iter().map(|(node, disk)| (*node, disk.after_power_loss(seed))).collect();
+    next
 }
 
-/// Checks that a restarted group has all checkpoints up to round `acknowledged`, and can continue.
-pub(crate) async fn assert_resumes(group: &Group, acknowledged: u64, case: &str) {
-    assert_eq!(group.members.len(), group.disks.len(), "{case}: a disk is unusable after the power loss");
-    let epoch = group.epoch().await.unwrap_or_else(|| panic!("{case}: no aggregator"));
-    let latest = group.members[&epoch.node].latest().await.unwrap_or_else(|error| panic!("{case}: {error}"));
+/// Checks that a restarted cluster has all checkpoints up to round `acknowledged`, and can continue.
+pub(crate) async fn assert_resumes(cluster: &TestCluster, value: Value, acknowledged: u64, case: &str) {
+    let epoch =
+        timeout(TIMEOUT, cluster.await_epoch(None)).await.unwrap_or_else(|_| panic!("{case}: no aggregator"));
+    let latest = cluster.store(epoch.node).latest().await.unwrap_or_else(|error| panic!("{case}: {error}"));
     let round = latest.as_ref().map_or(0, |latest| latest.id().round);
     assert!(round >= acknowledged, "{case}: {round} is the newest, {acknowledged} was acknowledged");
     if let Some(latest) = latest {
         assert!(latest.id().epoch < epoch, "{case}: a restart must start a new epoch");
-        assert!(*latest.parameters() == (group.value)(round), "{case}: round {round} has wrong bytes");
+        assert!(*latest.parameters() == value(round), "{case}: round {round} has wrong bytes");
     }
-    let written = group.write_next().await;
+    let written = write_next(cluster, value).await;
     assert!(matches!(written, Some(Ok(_))), "{case}: {written:?}");
 }

@@ -4,12 +4,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use replication::blobs::storage::{Batch, SimulatedDisk};
+use replication::blobs::storage::{Batch, CommitMode, SimulatedDisk};
+use replication::testkit::TestCluster;
 use replication::testkit::conformance::parameters;
-use replication::{CheckpointStore, CheckpointStoreExt, NodeId, Payload, Storage, StorageError, StoreConfig};
+use replication::{Bootstrap, NodeId, Payload, Storage, StorageError, StoreConfig};
 
-use super::nodes::{Group, assert_resumes, chitchat, fresh_disks, gossip, ledger, local};
-use super::restart::{Member, put};
+use super::nodes::{
+    Value, after_blackout, assert_resumes, chitchat, gossip, ledger, local, on_disks, write_next,
+};
+use super::restart::{ALONE, bytes, raft_on_disks};
 
 const ROWS: &str = "rows";
 const STEPS: u64 = 12;
@@ -104,14 +107,21 @@ async fn flushed_writes_survive_a_power_loss_at_any_point() {
     assert!(points > 60, "{points} points");
 }
 
+/// Returns the disk operations at which to cut the power of a node.
+///
+/// They begin when the storage has been created, because a real file gets its final name only then. Eager commits show
+/// every state that a power cut can leave, but hide a missing flush. A sample with ordinary commits finds that.
+fn cuts(mode: CommitMode) -> impl Iterator<Item = u64> {
+    let disk = SimulatedDisk::default();
+    let _storage = disk.open().unwrap();
+    (disk.operations()..).step_by(if mode == CommitMode::Eager { 1 } else { 3 })
+}
+
 /// Writes rounds until one fails; returns the last successful one.
-async fn rounds(member: &Member, from: u64) -> u64 {
-    let Ok(Ok(epoch)) = tokio::time::timeout(TIMEOUT, member.store.await_aggregator()).await else {
-        return 0;
-    };
+async fn rounds(cluster: &TestCluster) -> u64 {
     let mut acknowledged = 0;
-    for round in from..from + 6 {
-        match tokio::time::timeout(TIMEOUT, put(member, epoch, round)).await {
+    for round in 1..=6 {
+        match tokio::time::timeout(TIMEOUT, cluster.put_next(bytes(round))).await {
             Ok(Ok(_)) => acknowledged = round,
             _ => break,
         }
@@ -123,34 +133,31 @@ const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 #[tokio::test(start_paused = true)]
 async fn a_node_keeps_what_it_acknowledged_wherever_power_fails() {
-    for payload in [Payload::Inline, Payload::Digest] {
+    let modes = [CommitMode::Eager, CommitMode::Inline];
+    for (payload, mode) in
+        modes.into_iter().flat_map(|mode| [(Payload::Inline, mode), (Payload::Digest, mode)])
+    {
         let mut points = 0;
-        for cut in 0.. {
-            let disk = SimulatedDisk::default();
+        for cut in cuts(mode) {
+            let mut crashed = raft_on_disks(1, payload);
+            let disk = crashed.disks[&ALONE].clone();
+            disk.set_commit_mode(mode);
             disk.cut_power_at(cut);
-            let acknowledged = match Member::start_alone(payload, disk.clone()).await {
-                Ok(member) => {
-                    let acknowledged = rounds(&member, 1).await;
-                    member.store.close().await;
-                    acknowledged
-                }
-                Err(_) => 0,
-            };
+            let mut acknowledged = 0;
+            if crashed.try_start_nodes([ALONE]).await.is_ok() {
+                acknowledged = rounds(&crashed).await;
+                crashed.stop(ALONE).await;
+            }
             if disk.operations() <= cut {
                 break;
             }
             points += 1;
             for seed in 0..SEEDS {
-                let case = format!("{payload}, cut {cut}, seed {seed}");
-                let member = match Member::start_alone(payload, disk.after_power_loss(seed)).await {
-                    Ok(member) => member,
-                    Err(error) => {
-                        assert_eq!(acknowledged, 0, "{case}: {error}");
-                        continue;
-                    }
-                };
-                let epoch = member.store.await_aggregator().await.unwrap();
-                let latest = member.store.latest().await.unwrap();
+                let case = format!("{payload}, {mode:?}, cut {cut}, seed {seed}");
+                let mut cluster = after_blackout(&mut crashed, seed).await;
+                cluster.try_start_nodes([ALONE]).await.expect(&case);
+                let epoch = cluster.agreed(None).await;
+                let latest = cluster.latest().await;
                 let round = latest.as_ref().map_or(0, |latest| latest.id().round);
                 // The write that the power loss interrupted may have taken effect, so the newest round may be
                 // one beyond the last acknowledged round.
@@ -160,42 +167,59 @@ async fn a_node_keeps_what_it_acknowledged_wherever_power_fails() {
                 );
                 if let Some(latest) = latest {
                     assert!(latest.id().epoch < epoch, "{case}");
-                    assert_eq!(*latest.parameters(), super::restart::bytes(round), "{case}");
+                    assert_eq!(*latest.parameters(), bytes(round), "{case}");
                 }
-                assert_eq!(put(&member, epoch, round + 1).await.unwrap().id.round, round + 1, "{case}");
-                member.store.close().await;
+                assert_eq!(
+                    cluster.put(epoch, round + 1, bytes(round + 1)).await.unwrap().id.round,
+                    round + 1,
+                    "{case}"
+                );
+                cluster.crash_all().await;
             }
         }
-        assert!(points > 60, "{points} points");
+        assert!(points > if mode == CommitMode::Eager { 60 } else { 10 }, "{mode:?}: {points} points");
     }
 }
 
 /// Repeats one scenario for every operation of `victim`'s disk: cuts the victim's power at that operation
 /// while rounds are written, lets the other nodes continue, then cuts the power of all nodes and restarts
-/// them. Returns the number of operations tested.
+/// them. Returns the number of operations.
 pub(crate) async fn cut_everywhere_with(
     backend: StoreConfig,
     victim: NodeId,
     rounds: u64,
-    value: fn(u64) -> Bytes,
+    value: Value,
 ) -> u64 {
-    for cut in 0.. {
+    cut_in_mode(CommitMode::Inline, &backend, victim, rounds, value).await;
+    cut_in_mode(CommitMode::Eager, &backend, victim, rounds, value).await
+}
+
+async fn cut_in_mode(
+    mode: CommitMode,
+    backend: &StoreConfig,
+    victim: NodeId,
+    rounds: u64,
+    value: Value,
+) -> u64 {
+    for cut in cuts(mode) {
         let seed = cut % SEEDS;
-        let case = format!("power of node {victim} cut at {cut}, seed {seed}");
-        let disks = fresh_disks(&backend);
-        let victims = disks[&victim].clone();
+        let case = format!("{mode:?}, power of node {victim} cut at {cut}, seed {seed}");
+        // The others must form the cluster even if the victim fails before that.
+        let mut cluster = on_disks(backend).adjusting(|_, config| config.bootstrap = Bootstrap::Majority);
+        let victims = cluster.disks[&victim].clone();
+        victims.set_commit_mode(mode);
         victims.cut_power_at(cut);
-        let mut group = Group::start(&backend, cut, disks).await;
-        group.value = value;
-        let made = group.members.contains_key(&victim);
+        let started = cluster.try_start_nodes(backend.nodes.clone()).await;
+        assert!(started.is_ok() || victims.has_lost_power(), "{case}: {started:?}");
+
         let mut acknowledged = 0;
         for _ in 0..2 * rounds {
-            if acknowledged == rounds || group.members.is_empty() {
+            if acknowledged == rounds || cluster.running().is_empty() {
                 break;
             }
-            match group.write_next().await {
+            match write_next(&cluster, value).await {
                 Some(Ok(receipt)) => acknowledged = receipt.id.round,
-                _ if victims.has_lost_power() => group.crash(victim).await,
+                _ if victims.has_lost_power() => cluster.crash(victim).await,
                 failed => panic!("{case}: {failed:?}"),
             }
         }
@@ -203,24 +227,17 @@ pub(crate) async fn cut_everywhere_with(
             assert_eq!(acknowledged, rounds, "{case}");
             return cut;
         }
-        let mut disks = group.power_off(seed).await;
-        if !made {
-            // Give the victim an empty disk. On a real disk it would have no store file yet, because
-            // `Storage::open` gives a new file its final name only when the file is complete.
-            disks.insert(victim, SimulatedDisk::default());
-        }
-        let nodes = disks.len();
-        let mut group = Group::start(&backend, cut + 1, disks).await;
-        group.value = value;
-        assert_eq!(group.members.len(), nodes, "{case}: some nodes did not restart");
-        assert_resumes(&group, acknowledged, &case).await;
-        group.power_off(seed).await;
+
+        let mut cluster = after_blackout(&mut cluster, seed).await;
+        cluster.try_start_nodes(backend.nodes.clone()).await.expect(&case);
+        assert_resumes(&cluster, value, acknowledged, &case).await;
+        cluster.crash_all().await;
     }
     unreachable!("the number of disk operations is finite")
 }
 
 async fn cut_everywhere(backend: StoreConfig, victim: NodeId) -> u64 {
-    cut_everywhere_with(backend, victim, 3, super::restart::bytes).await
+    cut_everywhere_with(backend, victim, 3, bytes).await
 }
 
 #[tokio::test(start_paused = true)]

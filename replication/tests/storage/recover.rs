@@ -2,18 +2,19 @@
 
 use replication::{Storage, StoreConfig, Survivor};
 
-use super::nodes::{Group, fresh_disks, gossip, ledger, local};
+use super::nodes::{gossip, ledger, local, on_disks, write_next};
+use super::restart::bytes;
 
 /// Writes rounds, loses all nodes but the aggregator, and reads its storage.
 async fn reads_survivor(backend: StoreConfig) {
-    let group = Group::start(&backend, 1, fresh_disks(&backend)).await;
+    let mut cluster = on_disks(&backend).start().await;
     let mut acknowledged = 0;
     for _ in 0..6 {
-        acknowledged = group.write_next().await.unwrap().unwrap().id.round;
+        acknowledged = write_next(&cluster, bytes).await.unwrap().unwrap().id.round;
     }
-    let epoch = group.epoch().await.unwrap();
-    let mut disks = group.power_off(1).await;
-    let storage = Storage::inline_on(disks.remove(&epoch.node).unwrap()).unwrap();
+    let epoch = cluster.await_epoch(None).await;
+    cluster.crash_all().await;
+    let storage = cluster.disks[&epoch.node].after_power_loss(1).open().unwrap();
     let survivor = Survivor::read(&storage).await.unwrap().unwrap();
     assert_eq!(survivor.newest().unwrap().id.round, acknowledged);
     assert_eq!(survivor.position(), (epoch.counter, acknowledged));

@@ -1,22 +1,19 @@
 //! Tests restarts of single nodes and of the whole cluster, on the simulated network in virtual time.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use protocols::Raft;
-use replication::Store;
-use replication::Survivor;
 use replication::blobs::storage::SimulatedDisk;
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::{Class, Frame, Transport, TransportError};
+use replication::node::admission::ClusterId;
 use replication::node::recover::recover_storage;
+use replication::testkit::TestCluster;
 use replication::testkit::conformance::parameters;
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, ConfigError, Digest, ElectionTimeout,
-    Epoch, Metadata, NodeId, Payload, Phase, Receipt, Settings, Silent, Site, Slot, Storage, StorageError,
-    StoreConfig, StoreError,
+    Checkpoint, CheckpointId, CheckpointStoreExt, ConfigError, Digest, ElectionTimeout, Epoch, NodeError,
+    NodeId, Payload, Phase, Settings, Slot, Storage, StorageError, StoreConfig, Survivor,
 };
 
 const RETAINED: usize = 4;
@@ -30,124 +27,38 @@ pub(crate) fn id(epoch: Epoch, round: u64) -> CheckpointId {
     CheckpointId { epoch, round, phase: Phase::AggregateFit, slot: Slot::Global }
 }
 
-/// One node with its disk.
-pub(crate) struct Member {
-    pub(crate) store: Arc<Store>,
-    disk: SimulatedDisk,
-}
+/// The node of a cluster of one.
+pub(crate) const ALONE: NodeId = NodeId(1);
 
-fn config(nodes: &BTreeSet<NodeId>, payload: Payload) -> StoreConfig {
+/// Returns a Raft cluster that is not started yet.
+pub(crate) fn raft_on_disks(nodes: u64, payload: Payload) -> TestCluster {
     let settings = Settings::new(Raft)
         .with_payload(payload)
         .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
         .with_heartbeat_ms(60);
-    StoreConfig {
-        min_put_timeout_ms: 3000,
-        retained: RETAINED,
-        seed: 1,
-        ..StoreConfig::new(settings, nodes.clone())
-    }
+    let config = StoreConfig::new(settings, (1..=nodes).map(NodeId)).retaining(RETAINED);
+    TestCluster::new(StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..config }).with_disks()
 }
 
-impl Member {
-    async fn start(
-        network: &ChannelNetwork,
-        node: NodeId,
-        config: StoreConfig,
-        disk: SimulatedDisk,
-    ) -> Result<Self, ConfigError> {
-        let storage = Storage::eager_on(disk.clone())?;
-        let site = Site { storage: Some(storage), ..Site::new(network.join(node), Arc::new(Silent)) };
-        Ok(Self { store: Store::open(config, site).await?, disk })
-    }
-
-    /// Starts node 1 on `disk` as the only member of its cluster.
-    pub(crate) async fn start_alone(payload: Payload, disk: SimulatedDisk) -> Result<Self, ConfigError> {
-        let alone = BTreeSet::from([NodeId(1)]);
-        let network = ChannelNetwork::new(1, LinkSpec::default(), alone.iter().copied());
-        Self::start(&network, NodeId(1), config(&alone, payload), disk).await
-    }
-}
-
-/// Writes `round` on the aggregator.
-pub(crate) async fn put(member: &Member, epoch: Epoch, round: u64) -> Result<Receipt, StoreError> {
-    member.store.put(Checkpoint::new(id(epoch, round), bytes(round), Metadata::new())).await
-}
-
-struct Cluster {
-    network: ChannelNetwork,
-    config: StoreConfig,
-    members: BTreeMap<NodeId, Member>,
-}
-
-impl Cluster {
-    async fn start(payload: Payload, seed: u64, disks: BTreeMap<NodeId, SimulatedDisk>) -> Self {
-        let nodes: BTreeSet<NodeId> = disks.keys().copied().collect();
-        let link = LinkSpec { delay: Duration::from_millis(1), ..LinkSpec::default() };
-        let network = ChannelNetwork::new(seed, link, nodes.iter().copied());
-        let config = StoreConfig { seed, ..config(&nodes, payload) };
-        let mut cluster = Self { network, config, members: BTreeMap::new() };
-        for (node, disk) in disks {
-            cluster.restart(node, disk).await;
-        }
-        cluster
-    }
-
-    async fn restart(&mut self, node: NodeId, disk: SimulatedDisk) {
-        let member = Member::start(&self.network, node, self.config.clone(), disk).await.unwrap();
-        self.members.insert(node, member);
-    }
-
-    /// Cuts the power of a node; returns the content of its disk.
-    async fn cut_power(&mut self, node: NodeId, seed: u64) -> SimulatedDisk {
-        let member = self.members.remove(&node).unwrap();
-        member.disk.cut_power();
-        self.network.crash(node);
-        member.store.close().await;
-        member.disk.after_power_loss(seed)
-    }
-
-    /// Waits until all running nodes agree on an epoch after `before`.
-    async fn epoch(&self, before: Option<Epoch>) -> Epoch {
-        let agreed = async {
-            loop {
-                let seen: BTreeSet<Option<Epoch>> =
-                    self.members.values().map(|member| *member.store.aggregator().borrow()).collect();
-                if let [Some(epoch)] = seen.into_iter().collect::<Vec<_>>()[..]
-                    && Some(epoch) > before
-                    && self.members.contains_key(&epoch.node)
-                {
-                    return epoch;
-                }
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(60), agreed).await.expect("an aggregator")
-    }
-
-    async fn put(&self, epoch: Epoch, round: u64) {
-        put(&self.members[&epoch.node], epoch, round).await.unwrap();
-    }
-}
-
-fn disks(nodes: u64) -> BTreeMap<NodeId, SimulatedDisk> {
-    (1..=nodes).map(|node| (NodeId(node), SimulatedDisk::default())).collect()
+/// Crashes `node`. Its unsynced writes are lost, kept or torn according to `seed`.
+async fn cut_power(cluster: &mut TestCluster, node: NodeId, seed: u64) {
+    cluster.crash(node).await;
+    cluster.disks.insert(node, cluster.disks[&node].after_power_loss(seed));
 }
 
 #[tokio::test(start_paused = true)]
 async fn everything_acknowledged_survives_a_power_loss_of_all_nodes() {
     for payload in [Payload::Inline, Payload::Digest] {
         for seed in 0..8 {
-            let mut disks = disks(3);
+            let mut cluster = raft_on_disks(3, payload);
             let mut before = None;
             let mut written: Vec<CheckpointId> = Vec::new();
             for life in 1..=4 {
-                let mut cluster = Cluster::start(payload, seed * 10 + life, disks).await;
-                assert!(
-                    cluster.members.values().all(|member| member.store.guarantees().survives_full_restart)
-                );
-                let epoch = cluster.epoch(before).await;
-                let leader = &cluster.members[&epoch.node].store;
+                cluster.config.seed = seed * 10 + life;
+                cluster = cluster.start().await;
+                assert!(cluster.stores().all(|store| store.guarantees().survives_full_restart));
+                let epoch = cluster.agreed(before).await;
+                let leader = cluster.store(epoch.node);
                 let latest = leader.latest().await.unwrap();
                 assert_eq!(latest.as_ref().map(Checkpoint::id), written.last().copied(), "{payload}, {seed}");
                 for known in written.iter().rev().take(RETAINED) {
@@ -155,13 +66,12 @@ async fn everything_acknowledged_survives_a_power_loss_of_all_nodes() {
                     assert_eq!(*read.parameters(), bytes(known.round));
                 }
                 for round in life * 10..life * 10 + 3 + seed {
-                    cluster.put(epoch, round).await;
+                    cluster.put(epoch, round, bytes(round)).await.unwrap();
                     written.push(id(epoch, round));
                 }
                 before = Some(epoch);
-                disks = BTreeMap::new();
                 for node in (1..=3).map(NodeId) {
-                    disks.insert(node, cluster.cut_power(node, seed + node.0).await);
+                    cut_power(&mut cluster, node, seed + node.0).await;
                 }
             }
         }
@@ -171,22 +81,22 @@ async fn everything_acknowledged_survives_a_power_loss_of_all_nodes() {
 #[tokio::test(start_paused = true)]
 async fn a_restarted_node_votes_and_catches_up() {
     for payload in [Payload::Inline, Payload::Digest] {
-        let mut cluster = Cluster::start(payload, 2, disks(3)).await;
-        let mut epoch = cluster.epoch(None).await;
+        let mut cluster = raft_on_disks(3, payload).start().await;
+        let mut epoch = cluster.agreed(None).await;
         let mut round = 0;
         for _ in 0..6 {
             // Each iteration cuts the aggregator's power and later restarts it. The election in the next
             // iteration then needs the vote of the restarted node.
             round += 1;
-            cluster.put(epoch, round).await;
+            cluster.put(epoch, round, bytes(round)).await.unwrap();
             let old = epoch.node;
-            let disk = cluster.cut_power(old, round).await;
-            epoch = cluster.epoch(Some(epoch)).await;
+            cut_power(&mut cluster, old, round).await;
+            epoch = cluster.agreed(Some(epoch)).await;
             round += 1;
-            cluster.put(epoch, round).await;
-            cluster.restart(old, disk).await;
-            assert_eq!(cluster.epoch(None).await, epoch, "the restart causes no election");
-            let back = &cluster.members[&old].store;
+            cluster.put(epoch, round, bytes(round)).await.unwrap();
+            cluster.start_nodes([old]).await;
+            assert_eq!(cluster.agreed(None).await, epoch, "the restart causes no election");
+            let back = cluster.store(old);
             let caught_up = async {
                 while back.held().map(|held| held.id.round) != Some(round) {
                     tokio::time::sleep(Duration::from_millis(10)).await;
@@ -199,40 +109,41 @@ async fn a_restarted_node_votes_and_catches_up() {
 
 #[tokio::test(start_paused = true)]
 async fn a_restarted_node_does_not_lead_in_its_old_epoch() {
-    let mut cluster = Cluster::start(Payload::Digest, 3, disks(3)).await;
-    let epoch = cluster.epoch(None).await;
-    cluster.put(epoch, 1).await;
-    let follower = cluster.members.keys().copied().find(|node| *node != epoch.node).unwrap();
-    let disk = cluster.cut_power(follower, 1).await;
+    let mut cluster = raft_on_disks(3, Payload::Digest).start().await;
+    let epoch = cluster.agreed(None).await;
+    cluster.put(epoch, 1, bytes(1)).await.unwrap();
+    let follower = cluster.others(epoch.node)[0];
+    cut_power(&mut cluster, follower, 1).await;
     cluster.network.isolate(follower);
-    cluster.restart(follower, disk).await;
+    cluster.start_nodes([follower]).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(*cluster.members[&follower].store.aggregator().borrow(), None);
+    assert_eq!(*cluster.store(follower).aggregator().borrow(), None);
     cluster.network.repair();
-    assert_eq!(cluster.epoch(None).await, epoch);
+    assert_eq!(cluster.agreed(None).await, epoch);
 }
 
 #[tokio::test(start_paused = true)]
 async fn disk_and_memory_stay_bounded_over_many_rounds_and_restarts() {
     const ROUNDS: u64 = 400;
     for payload in [Payload::Inline, Payload::Digest] {
-        let mut disk = SimulatedDisk::default();
+        let mut cluster = raft_on_disks(1, payload);
+        let disk = cluster.disks[&ALONE].clone();
         let mut largest = 0;
         for life in 0..3 {
-            let member = Member::start_alone(payload, disk.clone()).await.unwrap();
-            let epoch = member.store.await_aggregator().await.unwrap();
-            for round in 1..=ROUNDS {
-                put(&member, epoch, life * ROUNDS + round).await.unwrap();
+            cluster.start_nodes([ALONE]).await;
+            let epoch = cluster.agreed(None).await;
+            for round in life * ROUNDS + 1..=(life + 1) * ROUNDS {
+                cluster.put(epoch, round, bytes(round)).await.unwrap();
             }
             // With inline payloads, the Raft log also holds checkpoint bytes. It is compacted only when they
             // exceed 8 MiB, so raise the limit accordingly.
             let logged = if payload == Payload::Inline { 9 * 1024 * 1024 } else { 0 };
-            let held = member.store.blobs().total_bytes();
+            let held = cluster.store(ALONE).blobs().total_bytes();
             assert!(
                 held <= (logged + 2 * RETAINED * CHECKPOINT_BYTES) as u64,
                 "{payload}: {held} bytes in memory"
             );
-            member.store.close().await;
+            cluster.stop(ALONE).await;
             largest = largest.max(disk.database_file().len());
             let rows = Storage::inline_on(SimulatedDisk::with_database_file(disk.database_file()))
                 .unwrap()
@@ -241,7 +152,7 @@ async fn disk_and_memory_stay_bounded_over_many_rounds_and_restarts() {
             let kept: usize = rows.iter().map(|(_, bytes)| bytes.len()).sum();
 
             assert!(kept <= logged + (RETAINED + 1) * CHECKPOINT_BYTES, "{payload}: {kept} bytes of blobs");
-            disk = disk.after_power_loss(0);
+            disk.cut_power();
         }
         let written = 3 * ROUNDS as usize * CHECKPOINT_BYTES;
         assert!(largest < 32 * 1024 * 1024 && largest < written, "{payload}: a file of {largest} bytes");
@@ -250,17 +161,16 @@ async fn disk_and_memory_stay_bounded_over_many_rounds_and_restarts() {
 
 #[tokio::test(start_paused = true)]
 async fn a_disk_of_another_node_or_cluster_is_refused() {
-    let disk = SimulatedDisk::default();
-    Member::start_alone(Payload::Digest, disk.clone()).await.unwrap().store.close().await;
-    let two: BTreeSet<NodeId> = [NodeId(1), NodeId(2)].into();
-    for (node, nodes) in [(NodeId(1), two.clone()), (NodeId(2), two)] {
-        let network = ChannelNetwork::new(1, LinkSpec::default(), nodes.iter().copied());
-        let started = Member::start(&network, node, config(&nodes, Payload::Digest), disk.clone()).await;
-        let error = started.err().expect("refused");
-        assert!(
-            matches!(&error, ConfigError::Storage(StorageError::OtherOwner { found: NodeId(1), .. })),
-            "{error}"
-        );
+    let mut alone = raft_on_disks(1, Payload::Digest).start().await;
+    alone.stop(ALONE).await;
+    for node in [1, 2].map(NodeId) {
+        let mut cluster = raft_on_disks(2, Payload::Digest);
+        cluster.disks.insert(node, alone.disks[&ALONE].image());
+        let error = match cluster.try_start_nodes([node]).await {
+            Err(NodeError::Storage { source, .. } | NodeError::Store(ConfigError::Storage(source))) => source,
+            other => panic!("{other:?}"),
+        };
+        assert!(matches!(error, StorageError::OtherOwner { found: ALONE, .. }), "{error}");
         assert!(error.to_string().contains("move this store away"), "{error}");
     }
 }
@@ -269,11 +179,14 @@ async fn a_disk_of_another_node_or_cluster_is_refused() {
 const VOTE: u8 = 2;
 const BLOB_OFFER: u8 = 16;
 
+/// What admission puts before the head of each frame: the sender's cluster, and the progress of its store.
+type Stamp = Option<(ClusterId, Option<(u32, u64)>)>;
+
 /// Requests the vote of `node` for `from` in term 5; returns whether it was granted.
-async fn asks_for_a_vote(from: &Arc<dyn Transport>, node: NodeId) -> bool {
+async fn asks_for_a_vote(from: &Arc<dyn Transport>, stamp: Stamp, node: NodeId) -> bool {
     type Vote = (u64, Option<u64>, bool);
     let vote: Vote = (5, Some(from.local().0), false);
-    let head = postcard::to_stdvec(&(vote, None::<u8>, false)).unwrap();
+    let head = postcard::to_stdvec(&(stamp, vote, None::<u8>, false)).unwrap();
     // Retry, because requests fail until the connection to the node's previous process has closed.
     let answer = loop {
         match from.request(node, Class::Election, Frame::new(VOTE, head.clone())).await {
@@ -282,39 +195,33 @@ async fn asks_for_a_vote(from: &Arc<dyn Transport>, node: NodeId) -> bool {
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
         }
     };
-    let (_, granted, _): (Vote, bool, Option<u8>) = postcard::from_bytes(&answer.head).unwrap();
+    let (_, _, granted, _): (Stamp, Vote, bool, Option<u8>) = postcard::from_bytes(&answer.head).unwrap();
     granted
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_vote_and_pushed_bytes_are_on_disk_before_they_are_answered() {
-    let nodes: BTreeSet<NodeId> = (1..=3).map(NodeId).collect();
     let voter = NodeId(3);
-    // Unlike that of a `Member`, this storage commits nothing before it is flushed.
-    let start = async |network: &ChannelNetwork, disk: &SimulatedDisk| {
-        let site =
-            Site { storage: Some(disk.open().unwrap()), ..Site::new(network.join(voter), Arc::new(Silent)) };
-        Store::open(config(&nodes, Payload::Digest), site).await.unwrap()
-    };
-
     for seed in 0..4 {
-        let network = ChannelNetwork::new(seed, LinkSpec::default(), nodes.iter().copied());
-        let candidates = [network.join(NodeId(1)), network.join(NodeId(2))];
-        let disk = SimulatedDisk::default();
-        let store = start(&network, &disk).await;
-        assert!(asks_for_a_vote(&candidates[0], voter).await);
-        disk.cut_power();
-        store.close().await;
-        let disk = disk.after_power_loss(seed);
-        let store = start(&network, &disk).await;
-        assert!(!asks_for_a_vote(&candidates[1], voter).await, "it voted already");
+        // The test takes the place of the other nodes before their first election.
+        let mut cluster = raft_on_disks(3, Payload::Digest).start().await;
+        let stamp: Stamp = cluster.node(voter).cluster_id.map(|id| (id, None));
+        let mut candidates = Vec::new();
+        for node in cluster.others(voter) {
+            cluster.crash(node).await;
+            candidates.push(cluster.network.join(node));
+        }
 
-        let head = postcard::to_stdvec(&(Digest::of(&bytes(1)), None::<()>, None::<()>)).unwrap();
+        assert!(asks_for_a_vote(&candidates[0], stamp, voter).await);
+        cut_power(&mut cluster, voter, seed).await;
+        cluster.start_nodes([voter]).await;
+        assert!(!asks_for_a_vote(&candidates[1], stamp, voter).await, "it voted already");
+
+        let head = postcard::to_stdvec(&(stamp, Digest::of(&bytes(1)), None::<()>, None::<()>)).unwrap();
         let push = Frame::new(BLOB_OFFER, head).with_segment(bytes(1));
         candidates[1].request(voter, Class::Blob, push).await.unwrap();
-        disk.cut_power();
-        store.close().await;
-        let found = Storage::inline_on(disk.after_power_loss(seed)).unwrap().load("blobs").unwrap();
+        cut_power(&mut cluster, voter, seed).await;
+        let found = cluster.disks[&voter].open().unwrap().load("blobs").unwrap();
         assert_eq!(found.iter().map(|(_, found)| found).collect::<Vec<_>>(), [&bytes(1)]);
     }
 }
@@ -322,18 +229,15 @@ async fn a_vote_and_pushed_bytes_are_on_disk_before_they_are_answered() {
 #[tokio::test(start_paused = true)]
 async fn a_new_group_resumes_from_one_survivor_when_the_majority_is_gone() {
     for payload in [Payload::Inline, Payload::Digest] {
-        let mut cluster = Cluster::start(payload, 5, disks(3)).await;
-        let epoch = cluster.epoch(None).await;
+        let mut cluster = raft_on_disks(3, payload).start().await;
+        let epoch = cluster.agreed(None).await;
         // Write more rounds than the store retains as checkpoints, and more than the Raft log keeps as
         // entries.
         for round in 1..=12 {
-            cluster.put(epoch, round).await;
+            cluster.put(epoch, round, bytes(round)).await.unwrap();
         }
-        let mut left = BTreeMap::new();
-        for node in [1, 2, 3].map(NodeId) {
-            left.insert(node, cluster.cut_power(node, 1).await);
-        }
-        let disk = left.remove(&epoch.node).unwrap();
+        cluster.crash_all().await;
+        let disk = &cluster.disks[&epoch.node];
         let storage = Storage::inline_on(disk.after_power_loss(1)).unwrap();
         let survivor = Survivor::read(&storage).await.unwrap().unwrap();
         assert_eq!(survivor.newest().unwrap().id, id(epoch, 12));
@@ -345,11 +249,11 @@ async fn a_new_group_resumes_from_one_survivor_when_the_majority_is_gone() {
         recover_storage(&storage, epoch.node).await.unwrap();
         storage.close().await;
 
-        cluster.restart(epoch.node, disk).await;
-        let later = cluster.epoch(Some(epoch)).await;
-        let latest = cluster.members[&later.node].store.latest().await.unwrap().unwrap();
+        cluster.start_nodes([epoch.node]).await;
+        let later = cluster.agreed(Some(epoch)).await;
+        let latest = cluster.store(later.node).latest().await.unwrap().unwrap();
         assert_eq!((latest.id(), latest.parameters()), (id(epoch, 12), &bytes(12)));
-        cluster.put(later, 13).await;
+        cluster.put(later, 13, bytes(13)).await.unwrap();
     }
 }
 

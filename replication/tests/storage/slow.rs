@@ -1,19 +1,17 @@
 //! Tests clusters in which one node's disk is slow or stops responding.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use replication::blobs::storage::SimulatedDisk;
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::blobs::storage::CommitMode;
+use replication::testkit::TestCluster;
 use replication::testkit::conformance::until;
 use replication::{
-    AnyStore, Checkpoint, CheckpointStoreExt as _, Epoch, Metadata, NodeId, Observer, Payload, Site, Storage,
-    StoreConfig, StoreEvent, open,
+    Checkpoint, CheckpointStoreExt as _, Epoch, Metadata, NodeId, Payload, StoreConfig, StoreEvent,
 };
 
-use super::nodes::{chitchat, fresh_disks, gossip, ledger, raft};
+use super::nodes::{chitchat, gossip, ledger, on_disks, raft};
 use super::restart::{bytes, id};
 
 const PUT_TIMEOUT_MS: u64 = 60_000;
@@ -25,73 +23,26 @@ const ACKNOWLEDGED_AFTER: Duration = Duration::from_millis(500);
 /// A wait of several times the longest election timeout, so that any timeout would have expired by its end.
 const BEYOND_ANY_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The events of all stores, with their nodes.
-#[derive(Debug, Clone, Default)]
-struct Events(Arc<Mutex<Vec<(NodeId, StoreEvent)>>>);
-
-struct NodeObserver(NodeId, Events);
-
-impl Observer for NodeObserver {
-    fn observe(&self, event: StoreEvent) {
-        self.1.0.lock().unwrap().push((self.0, event));
-    }
+/// Starts a cluster whose disks have writer threads, which can be stalled. It needs real time.
+async fn start(backend: &StoreConfig) -> TestCluster {
+    let cluster = on_disks(backend);
+    cluster.disks.values().for_each(|disk| disk.set_commit_mode(CommitMode::Thread));
+    cluster.start().await
 }
 
-impl Events {
-    fn by(&self, node: NodeId) -> Vec<StoreEvent> {
-        let events = self.0.lock().unwrap();
-        events.iter().filter(|(of, _)| *of == node).map(|(_, event)| event.clone()).collect()
-    }
-}
-
-/// A test cluster whose disks can be stalled. It runs in real time, not virtual time.
-struct SlowCluster {
-    disks: BTreeMap<NodeId, SimulatedDisk>,
-    stores: BTreeMap<NodeId, AnyStore>,
-    events: Events,
-}
-
-impl SlowCluster {
-    async fn start(backend: &StoreConfig) -> Self {
-        let disks = fresh_disks(backend);
-        let events = Events::default();
-        let mut stores = BTreeMap::new();
-        let network = ChannelNetwork::new(1, LinkSpec::default(), disks.keys().copied());
-        for (node, disk) in &disks {
-            let storage = Some(Storage::on(disk.clone()).unwrap());
-            let observer = Arc::new(NodeObserver(*node, events.clone()));
-            let site = Site { storage, ..Site::new(network.join(*node), observer) };
-            stores.insert(*node, open(backend.clone(), site).await.unwrap());
-        }
-        Self { disks, stores, events }
-    }
-
-    /// Waits for an epoch after `before` whose node knows that it leads.
-    async fn epoch_after(&self, before: Option<Epoch>) -> Epoch {
-        let newest = || {
-            let own = |(node, store): (&NodeId, &AnyStore)| {
-                (*store.aggregator().borrow()).filter(|epoch| epoch.node == *node)
-            };
-            self.stores.iter().filter_map(own).max().filter(|epoch| Some(*epoch) > before)
-        };
-        until("an aggregator", || newest().is_some()).await;
-        newest().unwrap()
-    }
-
-    /// Stalls the disk of `node` until the returned guard is dropped.
-    fn stall(&self, node: NodeId) -> Stalled {
-        let (stalls, stalled) = mpsc::channel();
-        let (resume, wait) = mpsc::channel::<()>();
-        let disk = self.disks[&node].clone();
-        let staller = thread::spawn(move || {
-            let _guard = disk.stall();
-            stalls.send(()).unwrap();
-            // An error means that the guard was dropped.
-            let _ = wait.recv();
-        });
-        stalled.recv().unwrap();
-        Stalled(Some((resume, staller)))
-    }
+/// Stalls the disk of `node` until the returned guard is dropped.
+fn stall(cluster: &TestCluster, node: NodeId) -> Stalled {
+    let (stalls, stalled) = mpsc::channel();
+    let (resume, wait) = mpsc::channel::<()>();
+    let disk = cluster.disks[&node].clone();
+    let staller = thread::spawn(move || {
+        let _guard = disk.stall();
+        stalls.send(()).unwrap();
+        // An error means that the guard was dropped.
+        let _ = wait.recv();
+    });
+    stalled.recv().unwrap();
+    Stalled(Some((resume, staller)))
 }
 
 struct Stalled(Option<(mpsc::Sender<()>, thread::JoinHandle<()>)>);
@@ -110,15 +61,13 @@ fn checkpoint(epoch: Epoch, round: u64) -> Checkpoint {
 
 #[tokio::test]
 async fn the_writer_is_a_replica_even_if_all_others_are_faster() {
-    let slow = SlowCluster::start(&StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, ..gossip() }).await;
-    let epoch = slow.epoch_after(None).await;
-    let stalled = slow.stall(epoch.node);
-    let writing = slow.stores[&epoch.node].put(checkpoint(epoch, 1));
+    let cluster = start(&StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, ..gossip() }).await;
+    let epoch = cluster.await_epoch(None).await;
+    let stalled = stall(&cluster, epoch.node);
+    let writing = cluster.store(epoch.node).put(checkpoint(epoch, 1));
     let others_are_done = async {
-        let holds = |(node, store): (&NodeId, &AnyStore)| {
-            *node == epoch.node || store.held().is_some_and(|held| held.id == id(epoch, 1))
-        };
-        until("the others to hold it", || slow.stores.iter().all(holds)).await;
+        let holds = |node| cluster.store(node).held().is_some_and(|held| held.id == id(epoch, 1));
+        until("the others to hold it", || cluster.others(epoch.node).into_iter().all(holds)).await;
         tokio::time::sleep(ACKNOWLEDGED_AFTER).await;
         drop(stalled);
     };
@@ -129,40 +78,38 @@ async fn the_writer_is_a_replica_even_if_all_others_are_faster() {
 
 #[tokio::test]
 async fn a_follower_that_waits_for_its_disk_does_not_suspect_its_leader() {
-    let slow = SlowCluster::start(&raft(Payload::Inline)).await;
-    let epoch = slow.epoch_after(None).await;
-    let follower = *slow.stores.keys().find(|node| **node != epoch.node).unwrap();
-    let follows = || *slow.stores[&follower].aggregator().borrow() == Some(epoch);
+    let cluster = start(&raft(Payload::Inline)).await;
+    let epoch = cluster.await_epoch(None).await;
+    let follower = cluster.others(epoch.node)[0];
+    let follows = || *cluster.store(follower).aggregator().borrow() == Some(epoch);
     until("it to follow", follows).await;
-    let stalled = slow.stall(follower);
-    let before = slow.events.by(follower).len();
-    slow.stores[&epoch.node].put(checkpoint(epoch, 1)).await.unwrap();
+    let stalled = stall(&cluster, follower);
+    let suspicions = || cluster.count_on(follower, |event| matches!(event, StoreEvent::Suspected { .. }));
+    let before = suspicions();
+    cluster.store(epoch.node).put(checkpoint(epoch, 1)).await.unwrap();
     tokio::time::sleep(BEYOND_ANY_TIMEOUT).await;
-    let events = slow.events.by(follower).split_off(before);
-    assert!(!events.iter().any(|event| matches!(event, StoreEvent::Suspected { .. })), "{events:?}");
+    assert_eq!(suspicions(), before);
     drop(stalled);
 }
 
 /// Checks that a failover follows when the aggregator's disk stalls, that the successor can write, and that
 /// the disk's failure and recovery are reported.
 async fn is_succeeded(backend: StoreConfig) {
-    let slow = SlowCluster::start(&backend).await;
-    let epoch = slow.epoch_after(None).await;
-    slow.stores[&epoch.node].put(checkpoint(epoch, 1)).await.unwrap();
-    let stalled = slow.stall(epoch.node);
-    let store = slow.stores[&epoch.node].clone();
+    let cluster = start(&backend).await;
+    let epoch = cluster.await_epoch(None).await;
+    cluster.store(epoch.node).put(checkpoint(epoch, 1)).await.unwrap();
+    let stalled = stall(&cluster, epoch.node);
+    let store = cluster.store(epoch.node).clone();
     let writing = tokio::spawn(async move { store.put(checkpoint(epoch, 2)).await });
-    let later = slow.epoch_after(Some(epoch)).await;
+    let later = cluster.await_epoch(Some(epoch)).await;
     assert_ne!(later.node, epoch.node);
-    let store = &slow.stores[&later.node];
+    let store = cluster.store(later.node);
     let latest = store.latest().await.unwrap().unwrap().id().round;
     assert!(latest >= 1);
     store.put(checkpoint(later, latest + 1)).await.unwrap();
     let disk = |healthy: bool| {
-        let events = slow.events.by(epoch.node);
-        events
-            .iter()
-            .any(|event| matches!(event, StoreEvent::Disk { trouble } if trouble.is_none() == healthy))
+        let is_report = |event: &StoreEvent| matches!(event, StoreEvent::Disk { trouble } if trouble.is_none() == healthy);
+        cluster.count_on(epoch.node, is_report) > 0
     };
     until("the report of the failure", || disk(false)).await;
     drop(stalled);

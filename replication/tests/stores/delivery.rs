@@ -8,13 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Ledger, Raft, RaftSubset};
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::net::transport::{Class, Frame, FrameCount, Handler, Refusal, Transport};
+use replication::net::transport::channel::LinkSpec;
+use replication::net::transport::{Class, Frame, FrameCount, Handler, Refusal};
+use replication::testkit::TestCluster;
 use replication::testkit::conformance::{parameters, simulate, simulate_with_libraries, until};
 use replication::{
-    AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt, Courier, DEFAULT_RETAINED, Delivery,
-    Digest, ElectionTimeout, Epoch, Exchange, Metadata, NodeId, Phase, Settings, Silent, Site, Slot,
-    StoreConfig, open,
+    Blob, CheckpointStoreExt, Courier, DEFAULT_RETAINED, Delivery, Digest, ElectionTimeout, Epoch, Exchange,
+    NodeId, Settings, StoreConfig,
 };
 use tokio::time::Instant;
 
@@ -41,67 +41,57 @@ fn backends() -> [(&'static str, StoreConfig); 2] {
     [("raft", raft), ("gossip", gossip)]
 }
 
-struct Cluster {
-    network: ChannelNetwork,
-    transports: BTreeMap<NodeId, Arc<dyn Transport>>,
-    stores: BTreeMap<NodeId, AnyStore>,
-    epoch: Epoch,
+async fn start(backend: &StoreConfig, delivery: Delivery) -> TestCluster {
+    let mut backend =
+        StoreConfig { settings: backend.settings.clone().with_delivery(delivery), ..backend.clone() };
+    // Link probes would count as checkpoint bytes.
+    backend.settings.common.ignore_links = true;
+    let link = LinkSpec { bandwidth_bytes_per_s: Some(BYTES_PER_S), ..LinkSpec::default() };
+    let cluster = TestCluster::new(backend).with_link(link).start().await;
+    for store in cluster.stores() {
+        store.await_aggregator().await.unwrap();
+    }
+    // Let the members discover each other before the first write.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    cluster
 }
 
-impl Cluster {
-    async fn start(backend: &StoreConfig, delivery: Delivery) -> Self {
-        let mut backend =
-            StoreConfig { settings: backend.settings.clone().with_delivery(delivery), ..backend.clone() };
-        // Link probes would count as checkpoint bytes.
-        backend.settings.common.ignore_links = true;
-        let link = LinkSpec { bandwidth_bytes_per_s: Some(BYTES_PER_S), ..LinkSpec::default() };
-        let network = ChannelNetwork::new(1, link, backend.nodes.iter().copied());
-        let mut transports = BTreeMap::new();
-        let mut stores = BTreeMap::new();
-        for node in backend.nodes.iter().copied() {
-            let transport = network.join(node);
-            transports.insert(node, transport.clone());
-            let site = Site::new(transport, Arc::new(Silent));
-            stores.insert(node, open(backend.clone(), site).await.unwrap());
-        }
-        let mut epoch = Epoch::default();
-        for store in stores.values() {
-            epoch = store.await_aggregator().await.unwrap();
-        }
-        // Let the members discover each other before the first write.
-        tokio::time::sleep(Duration::from_secs(5)).await;
-        Self { network, transports, stores, epoch }
-    }
+/// Returns the epoch of the first write, so that a change of leader fails the later ones.
+fn first_epoch(cluster: &TestCluster) -> Epoch {
+    cluster.acknowledged().first().map(|id| id.epoch).or(cluster.epoch()).unwrap()
+}
 
-    async fn put(&self, round: u64, bytes: Bytes) {
-        let id = CheckpointId { epoch: self.epoch, round, phase: Phase::AggregateFit, slot: Slot::Global };
-        self.stores[&self.epoch.node].put(Checkpoint::new(id, bytes, Metadata::new())).await.unwrap();
-    }
+fn writer(cluster: &TestCluster) -> NodeId {
+    first_epoch(cluster).node
+}
 
-    /// Returns the checkpoint bytes that `node` has sent or received, in multiples of the checkpoint size.
-    fn copies(&self, node: NodeId, bytes: fn(&FrameCount) -> u64) -> f64 {
-        let frames = self.transports[&node].traffic().frames;
-        let blobs = frames.iter().find(|(class, _)| *class == Class::Blob);
-        blobs.map_or(0, |(_, count)| bytes(count)) as f64 / SIZE as f64
-    }
+async fn put(cluster: &TestCluster, round: u64, bytes: Bytes) {
+    cluster.put(first_epoch(cluster), round, bytes).await.unwrap();
+}
 
-    async fn all_hold(&self, digest: Digest, but: &[NodeId]) {
-        let holds = |node: &NodeId| self.stores[node].held().is_some_and(|held| held.digest == digest);
-        until("every node to hold it", || self.stores.keys().filter(|node| !but.contains(node)).all(holds))
-            .await;
-    }
+/// Returns the checkpoint bytes that `node` has sent or received, in multiples of the checkpoint size.
+fn copies_on(cluster: &TestCluster, node: NodeId, bytes: fn(&FrameCount) -> u64) -> f64 {
+    let frames = cluster.transport(node).traffic().frames;
+    let blobs = frames.iter().find(|(class, _)| *class == Class::Blob);
+    blobs.map_or(0, |(_, count)| bytes(count)) as f64 / SIZE as f64
+}
+
+async fn others_hold(cluster: &TestCluster, digest: Digest, but: &[NodeId]) {
+    let holds = |node: &NodeId| cluster.store(*node).held().is_some_and(|held| held.digest == digest);
+    until("every node to hold it", || cluster.running().iter().filter(|node| !but.contains(node)).all(holds))
+        .await;
 }
 
 /// Returns the time until a put is acknowledged and until all nodes have it. The unit is S/B (size over
 /// bandwidth), the time to send one copy over one link.
 fn copies_of(backend: &StoreConfig, delivery: Delivery) -> (f64, f64) {
     simulate(1, async {
-        let cluster = Cluster::start(backend, delivery).await;
+        let cluster = start(backend, delivery).await;
         let bytes = parameters(7, SIZE);
         let begun = Instant::now();
-        cluster.put(1, bytes.clone()).await;
+        put(&cluster, 1, bytes.clone()).await;
         let put = begun.elapsed();
-        cluster.all_hold(Blob::new(bytes).digest(), &[]).await;
+        others_hold(&cluster, Blob::new(bytes).digest(), &[]).await;
         let copy = SIZE as f64 / BYTES_PER_S as f64;
         (put.as_secs_f64() / copy, begun.elapsed().as_secs_f64() / copy)
     })
@@ -122,10 +112,9 @@ fn a_checkpoint_reaches_all_nodes_in_about_one_and_a_half_transfer_times() {
 fn a_crash_or_partition_during_a_transfer_does_not_block_other_nodes() {
     for (name, backend) in backends() {
         simulate(2, async {
-            let cluster = Cluster::start(&backend, Delivery::Relay).await;
-            let others: Vec<NodeId> =
-                cluster.stores.keys().copied().filter(|node| *node != cluster.epoch.node).collect();
-            let received = || cluster.copies(others[1], |blobs| blobs.received_bytes);
+            let cluster = start(&backend, Delivery::Relay).await;
+            let others = followers(&cluster);
+            let received = || copies_on(&cluster, others[1], |blobs| blobs.received_bytes);
             let bytes = parameters(8, SIZE);
             let breaking = async {
                 tokio::time::sleep(Duration::from_millis(600)).await;
@@ -136,10 +125,10 @@ fn a_crash_or_partition_during_a_transfer_does_not_block_other_nodes() {
                 cluster.network.repair();
                 had
             };
-            let ((), had) = tokio::join!(cluster.put(1, bytes.clone()), breaking);
-            cluster.all_hold(Blob::new(bytes).digest(), &others[..1]).await;
+            let ((), had) = tokio::join!(put(&cluster, 1, bytes.clone()), breaking);
+            others_hold(&cluster, Blob::new(bytes).digest(), &others[..1]).await;
             // The writer sends one copy for the swarm, and at most one more for the isolated node.
-            let sent = cluster.copies(cluster.epoch.node, |blobs| blobs.sent_bytes);
+            let sent = copies_on(&cluster, writer(&cluster), |blobs| blobs.sent_bytes);
             println!("{name}: all but the crashed node have it; the writer sent {sent:.2} copies");
             assert!(sent < 2.1, "{name}: {sent}");
             // If the transfer had started over, the node would have received a whole copy on top of `had`.
@@ -163,17 +152,18 @@ fn of_31_nodes(settings: Settings) -> StoreConfig {
 fn a_small_checkpoint_goes_down_a_tree_with_every_protocol_that_pushes() {
     for settings in [Settings::new(Raft), Settings::new(RaftSubset { voters: 29 }), Settings::new(Ledger)] {
         simulate(4, async {
-            let cluster = Cluster::start(&of_31_nodes(settings.clone()), Delivery::Relay).await;
+            let cluster = start(&of_31_nodes(settings.clone()), Delivery::Relay).await;
             // The first write knows nothing about the links; the later ones have measured them.
             for round in 1..=3 {
                 let begun = Instant::now();
-                cluster.put(round, parameters(round, SMALL)).await;
+                put(&cluster, round, parameters(round, SMALL)).await;
                 assert!(begun.elapsed() < SMALL_COPY * 7, "{}: {:?}", settings.name(), begun.elapsed());
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
-            let sent =
-                |node: &NodeId| cluster.copies(*node, |blobs| blobs.sent_bytes) * (SIZE / SMALL) as f64 / 3.0;
-            let copies: Vec<f64> = cluster.stores.keys().map(sent).collect();
+            let sent = |node: &NodeId| {
+                copies_on(&cluster, *node, |blobs| blobs.sent_bytes) * (SIZE / SMALL) as f64 / 3.0
+            };
+            let copies: Vec<f64> = cluster.running().iter().map(sent).collect();
             assert!(copies.iter().all(|copies| *copies < 5.1), "{}: {copies:?}", settings.name());
             assert!(copies.iter().sum::<f64>() < 30.1, "{}: {copies:?}", settings.name());
         });
@@ -185,18 +175,18 @@ fn a_tree_goes_around_nodes_that_crash_before_or_while_they_relay() {
     // The writer's first two receivers would get three quarters of the nodes as their subtrees.
     for crash_after in [Duration::ZERO, SMALL_COPY * 3 / 2, SMALL_COPY * 5 / 2] {
         simulate(5, async {
-            let cluster = Cluster::start(&of_31_nodes(Settings::new(Raft)), Delivery::Relay).await;
-            let others = cluster.stores.keys().copied().filter(|node| *node != cluster.epoch.node);
-            let victims: Vec<NodeId> = others.take(2).collect();
+            let cluster = start(&of_31_nodes(Settings::new(Raft)), Delivery::Relay).await;
+            let victims = followers(&cluster)[..2].to_vec();
             let bytes = parameters(1, SMALL);
             let begun = Instant::now();
             let breaking = async {
                 tokio::time::sleep(crash_after).await;
                 victims.iter().for_each(|victim| cluster.network.crash(*victim));
             };
-            tokio::join!(cluster.put(1, bytes.clone()), breaking);
-            cluster.all_hold(Blob::new(bytes).digest(), &victims).await;
-            let sent = cluster.copies(cluster.epoch.node, |blobs| blobs.sent_bytes) * (SIZE / SMALL) as f64;
+            tokio::join!(put(&cluster, 1, bytes.clone()), breaking);
+            others_hold(&cluster, Blob::new(bytes).digest(), &victims).await;
+            let sent =
+                copies_on(&cluster, writer(&cluster), |blobs| blobs.sent_bytes) * (SIZE / SMALL) as f64;
             println!("crashes after {crash_after:?}: {:?}, {sent:.1} copies", begun.elapsed());
             assert!(begun.elapsed() < Duration::from_secs(4) && sent < 12.0, "{:?}, {sent}", begun.elapsed());
         });
@@ -207,39 +197,37 @@ fn a_tree_goes_around_nodes_that_crash_before_or_while_they_relay() {
 const MEDIUM: usize = 2_000_000;
 const MEDIUM_COPY: Duration = Duration::from_millis(320);
 
-impl Cluster {
-    fn followers(&self) -> Vec<NodeId> {
-        self.stores.keys().copied().filter(|node| *node != self.epoch.node).collect()
-    }
+fn followers(cluster: &TestCluster) -> Vec<NodeId> {
+    cluster.others(writer(cluster))
+}
 
-    /// Returns how long a put of `size` bytes takes. Then waits until all nodes `but` some have it.
-    async fn timed_put(&self, round: u64, size: usize, but: &[NodeId]) -> Duration {
-        let bytes = parameters(round, size);
-        let begun = Instant::now();
-        self.put(round, bytes.clone()).await;
-        let took = begun.elapsed();
-        self.all_hold(Blob::new(bytes).digest(), but).await;
-        took
-    }
+/// Returns how long a put of `size` bytes takes. Then waits until all nodes `but` some have it.
+async fn timed_put(cluster: &TestCluster, round: u64, size: usize, but: &[NodeId]) -> Duration {
+    let bytes = parameters(round, size);
+    let begun = Instant::now();
+    put(cluster, round, bytes.clone()).await;
+    let took = begun.elapsed();
+    others_hold(cluster, Blob::new(bytes).digest(), but).await;
+    took
+}
 
-    /// Returns how many copies of `size` bytes each node has sent.
-    fn sent(&self, size: usize) -> Vec<f64> {
-        let sent = |node: &NodeId| self.copies(*node, |blobs| blobs.sent_bytes) * (SIZE / size) as f64;
-        self.stores.keys().map(sent).collect()
-    }
+/// Returns how many copies of `size` bytes each node has sent.
+fn copies_sent(cluster: &TestCluster, size: usize) -> Vec<f64> {
+    let sent = |node: &NodeId| copies_on(cluster, *node, |blobs| blobs.sent_bytes) * (SIZE / size) as f64;
+    cluster.running().iter().map(sent).collect()
 }
 
 #[test]
 fn direct_delivery_serves_a_quorum_first_and_all_from_the_writer() {
     for (name, backend) in backends() {
         simulate(6, async {
-            let cluster = Cluster::start(&backend, Delivery::Direct).await;
+            let cluster = start(&backend, Delivery::Direct).await;
             for round in 1..=2 {
-                let took = cluster.timed_put(round, MEDIUM, &[]).await;
+                let took = timed_put(&cluster, round, MEDIUM, &[]).await;
                 assert!(took < MEDIUM_COPY * 11 / 2, "{name}: five copies took {took:?}");
             }
 
-            let sent = cluster.sent(MEDIUM);
+            let sent = copies_sent(&cluster, MEDIUM);
             assert!(sent.iter().any(|copies| *copies >= 18.0), "{name}: {sent:?}");
             assert!(sent.iter().sum::<f64>() < 18.1, "{name}: {sent:?}");
         });
@@ -251,15 +239,16 @@ fn relays_follow_a_quorum_of_one_copy_unless_writes_overlap() {
     let settings = Settings::new(Chitchat { replicas: 2 });
     let config = StoreConfig::new(settings, (1..=5).map(NodeId));
     simulate_with_libraries(6, async || {
-        let cluster = Cluster::start(&config, Delivery::Relay).await;
-        let sent = || cluster.copies(cluster.epoch.node, |blobs| blobs.sent_bytes) * (SIZE / MEDIUM) as f64;
-        let took = cluster.timed_put(1, MEDIUM, &[]).await;
+        let cluster = start(&config, Delivery::Relay).await;
+        let sent =
+            || copies_on(&cluster, writer(&cluster), |blobs| blobs.sent_bytes) * (SIZE / MEDIUM) as f64;
+        let took = timed_put(&cluster, 1, MEDIUM, &[]).await;
         assert!(took < MEDIUM_COPY * 6 / 5, "{took:?}");
         assert!((2.0..2.3).contains(&sent()), "one copy for the quorum, and one for the swarm: {}", sent());
 
         let before = sent();
         for round in 2..=9 {
-            cluster.put(round, parameters(round, MEDIUM)).await;
+            put(&cluster, round, parameters(round, MEDIUM)).await;
         }
         assert!(sent() - before < 10.0, "eight writes took {} copies", sent() - before);
     });
@@ -269,19 +258,19 @@ fn relays_follow_a_quorum_of_one_copy_unless_writes_overlap() {
 fn among_three_nodes_the_first_replica_relays_the_second_copy() {
     let config = StoreConfig::new(Settings::new(Raft), (1..=3).map(NodeId));
     simulate(6, async {
-        let cluster = Cluster::start(&config, Delivery::Relay).await;
-        let took = cluster.timed_put(1, MEDIUM, &[]).await;
+        let cluster = start(&config, Delivery::Relay).await;
+        let took = timed_put(&cluster, 1, MEDIUM, &[]).await;
         assert!(took < MEDIUM_COPY * 6 / 5, "{took:?}");
 
-        let sent = cluster.sent(MEDIUM);
+        let sent = copies_sent(&cluster, MEDIUM);
         assert!(sent.iter().all(|copies| *copies < 1.2), "{sent:?}");
 
         for round in 2..=8 {
             // The training between the writes.
             tokio::time::sleep(MEDIUM_COPY).await;
-            cluster.timed_put(round, MEDIUM, &[]).await;
+            timed_put(&cluster, round, MEDIUM, &[]).await;
         }
-        let most = cluster.sent(MEDIUM).into_iter().fold(0.0, f64::max);
+        let most = copies_sent(&cluster, MEDIUM).into_iter().fold(0.0, f64::max);
         assert!((9.0..9.3).contains(&most), "the eighth write measures the other receiver: {most}");
     });
 }
@@ -290,8 +279,8 @@ fn among_three_nodes_the_first_replica_relays_the_second_copy() {
 fn the_first_write_of_a_single_chunk_serves_a_quorum_first() {
     let [(_, raft), _] = backends();
     simulate(6, async {
-        let cluster = Cluster::start(&raft, Delivery::Direct).await;
-        let took = cluster.timed_put(1, SMALL, &[]).await;
+        let cluster = start(&raft, Delivery::Direct).await;
+        let took = timed_put(&cluster, 1, SMALL, &[]).await;
         assert!(took < SMALL_COPY * 6, "five copies took {took:?}");
     });
 }
@@ -303,15 +292,15 @@ fn a_quorum_of_equally_slow_receivers_is_replaced() {
     // The milder slowdown misses no deadline, so only the copies beyond the quorum reveal it.
     for slowdown in [8, 100] {
         simulate(6, async {
-            let cluster = Cluster::start(&raft, Delivery::Direct).await;
-            for node in &cluster.followers()[..2] {
+            let cluster = start(&raft, Delivery::Direct).await;
+            for node in &followers(&cluster)[..2] {
                 cluster.network.set_bandwidth(*node, BYTES_PER_S / slowdown);
             }
 
-            let first = cluster.timed_put(1, SMALL, &[]).await;
+            let first = timed_put(&cluster, 1, SMALL, &[]).await;
             assert!((SMALL_COPY * 7..SMALL_COPY * 25).contains(&first), "{slowdown}: {first:?}");
             tokio::time::sleep(Duration::from_secs(1)).await;
-            let second = cluster.timed_put(2, SMALL, &[]).await;
+            let second = timed_put(&cluster, 2, SMALL, &[]).await;
             assert!(second < SMALL_COPY * 3, "{slowdown}: {second:?}");
         });
     }
@@ -323,15 +312,15 @@ fn a_write_moves_on_from_receivers_that_become_slow_or_silent() {
     for delivery in Delivery::ALL {
         for seed in 1..=2 {
             simulate(seed, async {
-                let cluster = Cluster::start(&StoreConfig { seed, ..raft.clone() }, delivery).await;
-                cluster.timed_put(1, MEDIUM, &[]).await;
+                let cluster = start(&StoreConfig { seed, ..raft.clone() }, delivery).await;
+                timed_put(&cluster, 1, MEDIUM, &[]).await;
 
-                let bad = &cluster.followers()[..3];
+                let bad = &followers(&cluster)[..3];
                 cluster.network.pause(bad[0]);
                 bad[1..].iter().for_each(|node| cluster.network.set_bandwidth(*node, BYTES_PER_S / 100));
                 // A slow node needs the time of 100 copies. The second write knows whom to avoid.
                 for (round, copies) in [(2, 25), (3, 6)] {
-                    let took = cluster.timed_put(round, MEDIUM, bad).await;
+                    let took = timed_put(&cluster, round, MEDIUM, bad).await;
                     println!("{delivery}, seed {seed}, round {round}: {took:?}");
                     assert!(took < MEDIUM_COPY * copies);
                 }
@@ -347,10 +336,10 @@ fn an_epidemic_follows_its_fan_out_at_every_size_and_sends_no_byte_twice() {
             let [one, two, nine] = [1, 2, 9].map(|fan_out| {
                 backend.settings.common.fan_out = fan_out;
                 simulate(7, async {
-                    let cluster = Cluster::start(&backend, Delivery::Epidemic).await;
-                    let took = cluster.timed_put(1, size, &[]).await;
+                    let cluster = start(&backend, Delivery::Epidemic).await;
+                    let took = timed_put(&cluster, 1, size, &[]).await;
 
-                    let sent = cluster.sent(size);
+                    let sent = copies_sent(&cluster, size);
                     let most = sent.iter().copied().fold(0.0, f64::max);
                     assert!((most - f64::from(fan_out)).abs() < 0.1, "{name}, {size} B, {fan_out}: {sent:?}");
                     assert!(sent.iter().sum::<f64>() < 9.1, "{name}, {size} B, {fan_out}: {sent:?}");
@@ -372,19 +361,19 @@ fn a_late_epidemic_prefers_the_spare_that_was_fast_before() {
     // The random order of the two spares is the same both times, so it starts with the slow one once.
     for slow in 0..2 {
         simulate_with_libraries(12, async || {
-            let cluster = Cluster::start(&config, Delivery::Epidemic).await;
-            cluster.timed_put(1, SMALL, &[]).await;
-            cluster.put(2, parameters(2, SMALL)).await;
-            let has_both = |node: &NodeId| cluster.stores[node].held().is_some_and(|held| held.id.round == 2);
-            let (quorum, spares): (Vec<_>, Vec<_>) = cluster.followers().into_iter().partition(has_both);
+            let cluster = start(&config, Delivery::Epidemic).await;
+            timed_put(&cluster, 1, SMALL, &[]).await;
+            put(&cluster, 2, parameters(2, SMALL)).await;
+            let has_both = |node: &NodeId| cluster.store(*node).held().is_some_and(|held| held.id.round == 2);
+            let (quorum, spares): (Vec<_>, Vec<_>) = followers(&cluster).into_iter().partition(has_both);
 
-            cluster.all_hold(Blob::new(parameters(2, SMALL)).digest(), &[]).await;
+            others_hold(&cluster, Blob::new(parameters(2, SMALL)).digest(), &[]).await;
             cluster.network.set_bandwidth(spares[slow], BYTES_PER_S / 10);
-            cluster.timed_put(3, SMALL, &[]).await;
+            timed_put(&cluster, 3, SMALL, &[]).await;
 
             // The write is late after the time of two copies, and the fast spare takes that of one more.
             cluster.network.pause(quorum[0]);
-            let took = cluster.timed_put(4, SMALL, &quorum).await;
+            let took = timed_put(&cluster, 4, SMALL, &quorum).await;
             assert!((SMALL_COPY * 3..SMALL_COPY * 5).contains(&took), "spare {slow} is slow: {took:?}");
         });
     }
@@ -396,13 +385,13 @@ fn a_late_epidemic_turns_to_other_neighbours() {
     let raft = StoreConfig::new(raft.settings, (1..=5).map(NodeId));
     for pair in [[0, 1], [0, 2], [0, 3], [1, 2], [1, 3], [2, 3]] {
         simulate(11, async {
-            let cluster = Cluster::start(&raft, Delivery::Epidemic).await;
-            let usual = cluster.timed_put(1, MEDIUM, &[]).await;
-            let silent = pair.map(|place| cluster.followers()[place]);
+            let cluster = start(&raft, Delivery::Epidemic).await;
+            let usual = timed_put(&cluster, 1, MEDIUM, &[]).await;
+            let silent = pair.map(|place| followers(&cluster)[place]);
             silent.iter().for_each(|node| cluster.network.pause(*node));
 
             // At worst the first spare is silent too. The second one starts after three times the usual time.
-            let took = cluster.timed_put(2, MEDIUM, &silent).await;
+            let took = timed_put(&cluster, 2, MEDIUM, &silent).await;
             println!("{silent:?}: {took:?} instead of {usual:?}");
             assert!(took < usual * 4);
         });
@@ -420,21 +409,17 @@ impl Handler for CourierHandler {
 
 type Couriers = BTreeMap<NodeId, Arc<Courier>>;
 
-/// Gives each node a courier on a second network.
-fn couriers(cluster: &Cluster) -> (Couriers, Vec<Arc<dyn Transport>>) {
-    let link = LinkSpec { bandwidth_bytes_per_s: Some(BYTES_PER_S), ..LinkSpec::default() };
-    let learning = ChannelNetwork::new(2, link, cluster.stores.keys().copied());
-    let mut transports = Vec::new();
+/// Gives each node a courier on the learning plane.
+fn couriers(cluster: &TestCluster) -> Couriers {
     let mut couriers = BTreeMap::new();
-    for (node, store) in &cluster.stores {
-        let transport = learning.join(*node);
-        let courier = Arc::new(Courier::new(transport.clone(), store.blobs().clone(), Exchange::Star));
+    for node in cluster.running() {
+        let transport = &cluster.node(node).planes.learning;
+        let courier =
+            Arc::new(Courier::new(transport.clone(), cluster.store(node).blobs().clone(), Exchange::Star));
         transport.serve(Arc::new(CourierHandler(courier.clone())));
-        transports.push(transport);
-        couriers.insert(*node, courier);
+        couriers.insert(node, courier);
     }
-
-    (couriers, transports)
+    couriers
 }
 
 #[test]
@@ -442,14 +427,13 @@ fn the_store_sends_nothing_to_the_nodes_that_a_courier_is_serving() {
     let [(_, raft), _] = backends();
     for delivery in Delivery::ALL {
         simulate(8, async {
-            let cluster = Cluster::start(&raft, delivery).await;
-            let (couriers, _) = couriers(&cluster);
+            let cluster = start(&raft, delivery).await;
+            let couriers = couriers(&cluster);
             let model = Blob::new(parameters(1, MEDIUM));
-            let _transfer =
-                couriers[&cluster.epoch.node].send(&model, cluster.followers()[6..].to_vec()).await;
-            cluster.timed_put(1, MEDIUM, &[]).await;
+            let _transfer = couriers[&writer(&cluster)].send(&model, followers(&cluster)[6..].to_vec()).await;
+            timed_put(&cluster, 1, MEDIUM, &[]).await;
 
-            let sent = cluster.sent(MEDIUM);
+            let sent = copies_sent(&cluster, MEDIUM);
             assert!(sent.iter().sum::<f64>() < 6.1, "{delivery}: {sent:?}");
         });
     }
@@ -460,19 +444,20 @@ fn a_courier_does_not_repeat_what_the_store_is_delivering() {
     let [(_, raft), _] = backends();
     for size in [SMALL, MEDIUM] {
         simulate(9, async {
-            let cluster = Cluster::start(&raft, Delivery::Relay).await;
-            let (couriers, transports) = couriers(&cluster);
+            let cluster = start(&raft, Delivery::Relay).await;
+            let couriers = couriers(&cluster);
             let model = Blob::new(parameters(1, size));
-            let worker = cluster.followers()[8];
+            let worker = followers(&cluster)[8];
             let sending = async {
                 tokio::time::sleep(SMALL_COPY / 2).await;
-                let transfer = couriers[&cluster.epoch.node].send(&model, vec![worker]).await;
+                let transfer = couriers[&writer(&cluster)].send(&model, vec![worker]).await;
                 transfer.expect("nothing to attach").reached(worker).await;
                 assert!(couriers[&worker].received(model.digest()).is_some());
             };
-            tokio::join!(cluster.timed_put(1, size, &[]), sending);
+            tokio::join!(timed_put(&cluster, 1, size, &[]), sending);
 
-            let sent: u64 = transports.iter().map(|transport| transport.traffic().bulk.sent_bytes).sum();
+            let transports = couriers.keys().map(|node| &cluster.node(*node).planes.learning);
+            let sent: u64 = transports.map(|transport| transport.traffic().bulk.sent_bytes).sum();
             assert!(sent < 10_000, "{sent} of {size} bytes");
         });
     }
@@ -482,20 +467,20 @@ fn a_courier_does_not_repeat_what_the_store_is_delivering() {
 fn copies_of_an_older_write_do_not_start_between_a_courier_and_the_next_write() {
     let [(_, raft), _] = backends();
     simulate(10, async {
-        let cluster = Cluster::start(&raft, Delivery::Direct).await;
-        let (couriers, _) = couriers(&cluster);
-        cluster.put(1, parameters(1, MEDIUM)).await;
+        let cluster = start(&raft, Delivery::Direct).await;
+        let couriers = couriers(&cluster);
+        put(&cluster, 1, parameters(1, MEDIUM)).await;
 
         let model = Blob::new(parameters(2, MEDIUM));
-        let workers = cluster.followers()[..3].to_vec();
-        let transfer = couriers[&cluster.epoch.node].send(&model, workers.clone()).await.unwrap();
+        let workers = followers(&cluster)[..3].to_vec();
+        let transfer = couriers[&writer(&cluster)].send(&model, workers.clone()).await.unwrap();
         for worker in workers {
             transfer.reached(worker).await;
         }
         // The workers evaluate the model.
         tokio::time::sleep(Duration::from_millis(50)).await;
 
-        let took = cluster.timed_put(2, MEDIUM, &[]).await;
+        let took = timed_put(&cluster, 2, MEDIUM, &[]).await;
         assert!(took < MEDIUM_COPY * 5 / 2, "two copies took {took:?}");
     });
 }

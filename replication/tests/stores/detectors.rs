@@ -2,14 +2,13 @@
 //! often it suspects a live node. The tests run on the simulated network in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use protocols::Gossip;
 use protocols::gossip::Thousandths;
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::testkit::conformance;
-use replication::{AnyStore, CheckpointStoreExt as _, NodeId, Settings, Silent, Site, StoreConfig, open};
+use replication::net::transport::channel::LinkSpec;
+use replication::testkit::{TestCluster, conformance};
+use replication::{CheckpointStoreExt as _, NodeId, Settings, StoreConfig};
 use tokio::time::{Instant, sleep, sleep_until};
 
 const NODES: u64 = 5;
@@ -48,8 +47,9 @@ fn config(seed: u64) -> StoreConfig {
 /// The peers that each node considers alive.
 type Views = BTreeMap<NodeId, BTreeSet<NodeId>>;
 
-fn views(stores: &BTreeMap<NodeId, AnyStore>) -> Views {
-    stores.iter().map(|(node, store)| (*node, store.candidates().into_iter().collect())).collect()
+fn views(cluster: &TestCluster) -> Views {
+    let view = |node| (node, cluster.store(node).candidates().into_iter().collect());
+    cluster.running().into_iter().map(view).collect()
 }
 
 /// Counts the new suspicions: peers that a node considered alive in `before` but no longer does in `now`.
@@ -64,32 +64,29 @@ fn measure(fault: Fault, seed: u64) -> Measured {
 async fn watch(fault: Fault, seed: u64) -> Measured {
     let link =
         LinkSpec { delay: Duration::from_millis(5), jitter: Duration::from_millis(5), ..LinkSpec::default() };
-    let network = ChannelNetwork::new(seed, link, (1..=NODES).map(NodeId));
-    let mut stores = BTreeMap::new();
-    for node in (1..=NODES).map(NodeId) {
-        // The store's adaptive timeouts would hide the detector's own behaviour. They are tested in `outages.rs`.
-        let site = Site { adaptive: false, ..Site::new(network.join(node), Arc::new(Silent)) };
-        stores.insert(node, open(config(seed), site).await.unwrap());
-    }
+    let mut config = config(seed);
+    // The store's adaptive timeouts would hide the detector's own behaviour. They are tested in `outages.rs`.
+    config.settings.common.adaptive = false;
+    let mut cluster = TestCluster::new(config).with_link(link).start().await;
     sleep(Duration::from_secs(5)).await;
-    let mut before = views(&stores);
+    let mut before = views(&cluster);
     assert!(before.values().all(|alive| alive.len() as u64 == NODES - 1), "{before:?}");
 
     let mut measured = Measured::default();
     for _ in 0..20 {
         let begin = Instant::now();
         match fault {
-            Fault::Loss(loss) => network.set_loss(loss),
-            Fault::Pauses(_) => network.pause(SUBJECT),
+            Fault::Loss(loss) => cluster.network.set_loss(loss),
+            Fault::Pauses(_) => cluster.network.pause(SUBJECT),
         }
         while Instant::now() < begin + Duration::from_secs(10) {
             if let Fault::Pauses(lasts) = fault
                 && begin.elapsed() >= lasts
             {
-                network.resume(SUBJECT);
+                cluster.network.resume(SUBJECT);
             }
             sleep(POLL).await;
-            let now = views(&stores);
+            let now = views(&cluster);
             measured.false_suspicions += new_suspicions(&before, &now);
             before = now;
         }
@@ -97,17 +94,16 @@ async fn watch(fault: Fault, seed: u64) -> Measured {
         assert!(matches!(fault, Fault::Loss(_)) || all, "a resumed node is trusted again: {before:?}");
     }
 
-    network.crash(SUBJECT);
-    stores.remove(&SUBJECT);
+    cluster.crash(SUBJECT).await;
     let crashed = Instant::now();
     let mut when = BTreeMap::new();
-    while when.len() < stores.len() {
+    while when.len() < cluster.running().len() {
         assert!(
             crashed.elapsed() < Duration::from_secs(60),
             "completeness: every node suspects a crashed one"
         );
         sleep(POLL).await;
-        for (node, alive) in views(&stores) {
+        for (node, alive) in views(&cluster) {
             if !alive.contains(&SUBJECT) {
                 when.entry(node).or_insert_with(|| crashed.elapsed());
             }
@@ -117,10 +113,7 @@ async fn watch(fault: Fault, seed: u64) -> Measured {
     measured.last_detection = *when.values().max().unwrap();
     // The crashed node must still be suspected 90 s later.
     sleep_until(crashed + Duration::from_secs(90)).await;
-    assert!(views(&stores).values().all(|alive| !alive.contains(&SUBJECT)), "it stays suspected");
-    for store in stores.values() {
-        store.close().await;
-    }
+    assert!(views(&cluster).values().all(|alive| !alive.contains(&SUBJECT)), "it stays suspected");
     measured
 }
 

@@ -8,12 +8,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use protocols::Raft;
-use replication::blobs::storage::SimulatedDisk;
 use replication::net::transport::Transport;
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::channel::LinkSpec;
+use replication::node::Planes;
+use replication::testkit::TestCluster;
 use replication::{
     AnyStore, CheckpointStoreExt as _, Digest, ElectionTimeout, Exchange, NodeId, Payload, Phase, Settings,
-    Silent, Site, Slot, StoreConfig,
+    Slot, StoreConfig,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -121,13 +122,8 @@ pub(crate) fn raft_among(
 /// A running job and all events that its nodes have reported.
 pub(crate) struct Job {
     config: Config,
-    backend: StoreConfig,
-    exchange: Exchange,
-    /// The disks of the nodes, if nodes can restart.
-    disks: Option<BTreeMap<NodeId, SimulatedDisk>>,
     worker: Box<dyn Fn(NodeId) -> FakeLearner>,
-    pub(crate) replication: ChannelNetwork,
-    pub(crate) learning: ChannelNetwork,
+    pub(crate) cluster: TestCluster,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) events: watch::Sender<Vec<(NodeId, Event)>>,
 }
@@ -140,7 +136,7 @@ impl Job {
         payload: Payload,
         worker: impl Fn(NodeId) -> FakeLearner + 'static,
     ) -> Self {
-        Self::start_on(raft(count, payload), false, config, count, worker).await
+        Self::start_on(raft(count, payload), false, config, worker).await
     }
 
     /// Starts a job on any backend, with or without a disk for every node.
@@ -148,28 +144,8 @@ impl Job {
         backend: StoreConfig,
         on_disk: bool,
         config: Config,
-        count: u64,
         worker: impl Fn(NodeId) -> FakeLearner + 'static,
     ) -> Self {
-        let disks =
-            on_disk.then(|| (1..=count).map(|node| (NodeId(node), SimulatedDisk::default())).collect());
-        Self::start_by(Exchange::Star, backend, disks, config, count, worker).await
-    }
-
-    /// Starts a job with random updates of the configured size.
-    pub(crate) async fn start_sized(exchange: Exchange, config: Config, count: u64) -> Self {
-        Self::start_by(exchange, raft(count, Payload::Digest), None, config, count, |_| trains_for(1)).await
-    }
-
-    async fn start_by(
-        exchange: Exchange,
-        backend: StoreConfig,
-        disks: Option<BTreeMap<NodeId, SimulatedDisk>>,
-        config: Config,
-        count: u64,
-        worker: impl Fn(NodeId) -> FakeLearner + 'static,
-    ) -> Self {
-        let ids: BTreeSet<NodeId> = (1..=count).map(NodeId).collect();
         let link = LinkSpec {
             delay: Duration::from_millis(2),
             jitter: Duration::from_millis(1),
@@ -177,43 +153,37 @@ impl Job {
             bandwidth_bytes_per_s: Some(12_500_000),
             ..LinkSpec::default()
         };
+        let nodes = Vec::from_iter(backend.nodes.clone());
+        let cluster =
+            TestCluster::new(backend).with_link(link).adjusting(|_, node| node.carries_checkpoints = true);
         let mut job = Self {
             config,
-            backend,
-            exchange,
-            disks,
             worker: Box::new(worker),
-            replication: ChannelNetwork::new(1, link, ids.iter().copied()),
-            learning: ChannelNetwork::new(2, link, ids.iter().copied()),
+            cluster: if on_disk { cluster.with_disks() } else { cluster },
             nodes: BTreeMap::new(),
             events: watch::Sender::new(Vec::new()),
         };
-        for node in ids {
-            job.open(node).await;
-        }
+        job.start_nodes(&nodes).await;
         job
     }
 
-    /// Starts a node: for the first time, or again with only what is on its disk.
-    pub(crate) async fn open(&mut self, node: NodeId) {
-        self.spawn(node, self.backend.clone(), false).await;
+    /// Starts a job with random updates of the configured size.
+    pub(crate) async fn start_sized(exchange: Exchange, config: Config, count: u64) -> Self {
+        let mut backend = raft(count, Payload::Digest);
+        backend.settings.common.exchange = exchange;
+        Self::start_on(backend, false, config, |_| trains_for(1)).await
     }
 
-    /// Starts a node that joins the running cluster.
-    pub(crate) async fn join(&mut self, node: NodeId) {
-        let mut backend = self.backend.clone();
-        backend.nodes.insert(node);
-        self.spawn(node, backend, true).await;
+    /// Starts nodes: for the first time, or again with only what is on their disks.
+    pub(crate) async fn start_nodes(&mut self, nodes: &[NodeId]) {
+        self.cluster.start_nodes(nodes.iter().copied()).await;
+        nodes.iter().for_each(|node| self.participate(*node));
     }
 
-    async fn spawn(&mut self, node: NodeId, backend: StoreConfig, joins: bool) {
-        let replication = self.replication.join(node);
-        let learning = self.learning.join(node);
-        let exchange = self.exchange;
-        let mut site = Site { joins, exchange, ..Site::new(replication.clone(), Arc::new(Silent)) };
-        let disk = self.disks.as_ref().map(|disks| disks[&node].clone());
-        site.storage = disk.map(|disk| disk.open().unwrap());
-        let store = replication::open(backend, site).await.unwrap();
+    fn participate(&mut self, node: NodeId) {
+        let Planes { learning, replication, .. } = self.cluster.node(node).planes.clone();
+        let store = self.cluster.store(node).clone();
+        let exchange = self.cluster.config.settings.common.exchange;
         let events = self.events.clone();
         let sized = self.config.engine == EngineKind::None;
         let bytes = if sized {
@@ -246,20 +216,12 @@ impl Job {
         let leaves = self.nodes.remove(&node).unwrap();
         leaves.store.leave().await.unwrap();
         leaves.job.abort();
-        leaves.store.close().await;
-        leaves.learning.close().await;
-        leaves.replication.close().await;
+        self.cluster.stop(node).await;
     }
 
     pub(crate) async fn crash(&mut self, node: NodeId) {
-        self.replication.crash(node);
-        self.learning.crash(node);
-        if let Some(disks) = &self.disks {
-            disks[&node].cut_power();
-        }
-        let ended = self.nodes.remove(&node).unwrap();
-        ended.job.abort();
-        ended.store.close().await;
+        self.nodes.remove(&node).unwrap().job.abort();
+        self.cluster.crash(node).await;
     }
 
     /// Waits for an event; returns it with the node that reported it.

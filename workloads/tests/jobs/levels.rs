@@ -35,7 +35,7 @@ fn finished(job: &Job) -> Vec<u64> {
 
 #[tokio::test(start_paused = true)]
 async fn at_level_0_an_aggregator_crash_stops_the_job() {
-    let mut job = Job::start_on(local(4), false, config(4, 5, Profile::Once), 4, |_| trains_for(1)).await;
+    let mut job = Job::start_on(local(4), false, config(4, 5, Profile::Once), |_| trains_for(1)).await;
     assert_eq!(job.fit_started(3).await, NodeId(1));
     job.crash(NodeId(1)).await;
     tokio::time::sleep(LONG).await;
@@ -44,7 +44,7 @@ async fn at_level_0_an_aggregator_crash_stops_the_job() {
 }
 
 async fn a_worker_dies(on_disk: bool) {
-    let mut job = Job::start_on(local(4), on_disk, config(4, 4, Profile::Once), 4, |_| trains_for(1)).await;
+    let mut job = Job::start_on(local(4), on_disk, config(4, 4, Profile::Once), |_| trains_for(1)).await;
     job.fit_started(2).await;
     job.crash(NodeId(3)).await;
     assert_final_parameters(&job, 4).await;
@@ -88,12 +88,12 @@ async fn at_level_2_the_job_restarts_after_each_of_two_failovers() {
 
 #[tokio::test(start_paused = true)]
 async fn at_level_1_the_same_aggregator_resumes_from_its_disk() {
-    let mut job = Job::start_on(local(4), true, config(4, 5, Profile::Once), 4, |_| trains_for(2)).await;
+    let mut job = Job::start_on(local(4), true, config(4, 5, Profile::Once), |_| trains_for(2)).await;
     for round in [2, 4] {
         job.fit_started(round).await;
         job.crash(NodeId(1)).await;
         tokio::time::sleep(Duration::from_secs(20)).await;
-        job.open(NodeId(1)).await;
+        job.start_nodes(&[NodeId(1)]).await;
     }
     assert_final_parameters(&job, 5).await;
     assert_eq!(job.trained_after_acknowledged(), Vec::<u64>::new());
@@ -129,7 +129,7 @@ fn majority(job: &Job, aggregator: NodeId) -> Vec<NodeId> {
 /// Crashes three of five nodes, including the aggregator, in round 3. Checks that the job stalls, then
 /// restarts them.
 async fn a_majority_dies_and_comes_back(backend: StoreConfig, config: Config) -> Job {
-    let mut job = Job::start_on(backend, true, config, 5, |_| trains_for(2)).await;
+    let mut job = Job::start_on(backend, true, config, |_| trains_for(2)).await;
     let first = job.fit_started(3).await;
     let dying = majority(&job, first);
     for node in &dying {
@@ -137,9 +137,7 @@ async fn a_majority_dies_and_comes_back(backend: StoreConfig, config: Config) ->
     }
     tokio::time::sleep(LONG).await;
     assert_eq!(finished(&job), [1, 2]);
-    for node in dying {
-        job.open(node).await;
-    }
+    job.start_nodes(&dying).await;
     job
 }
 
@@ -180,14 +178,12 @@ async fn restart_all(job: &mut Job, rounds: &[u64]) {
         for node in &nodes {
             job.crash(*node).await;
         }
-        for node in &nodes {
-            job.open(*node).await;
-        }
+        job.start_nodes(&nodes).await;
     }
 }
 
 async fn resumes_after_a_restart_of_all_nodes(backend: StoreConfig, profile: Profile) {
-    let mut job = Job::start_on(backend, true, config(5, 5, profile), 5, |_| trains_for(2)).await;
+    let mut job = Job::start_on(backend, true, config(5, 5, profile), |_| trains_for(2)).await;
     restart_all(&mut job, &[2, 4]).await;
     assert_final_parameters(&job, 5).await;
     assert_eq!(job.trained_after_acknowledged(), Vec::<u64>::new());
@@ -195,7 +191,7 @@ async fn resumes_after_a_restart_of_all_nodes(backend: StoreConfig, profile: Pro
 
 #[tokio::test(start_paused = true)]
 async fn at_level_0_after_a_restart_of_all_nodes_the_job_starts_again() {
-    let mut job = Job::start_on(local(4), false, config(4, 4, Profile::Once), 4, |_| trains_for(2)).await;
+    let mut job = Job::start_on(local(4), false, config(4, 4, Profile::Once), |_| trains_for(2)).await;
     restart_all(&mut job, &[3]).await;
     assert_final_parameters(&job, 4).await;
     assert_eq!(finished(&job), [1, 2, 1, 2, 3, 4]);
@@ -210,7 +206,7 @@ async fn at_level_1_a_restart_of_all_nodes_loses_nothing() {
 async fn at_level_2_after_a_restart_of_all_nodes_the_job_starts_again() {
     let stateless = Config { stateless: true, ..config(5, 4, Profile::Once) };
     let backend = raft(5, Payload::Digest);
-    let mut job = Job::start_on(backend, true, stateless, 5, |_| trains_for(2)).await;
+    let mut job = Job::start_on(backend, true, stateless, |_| trains_for(2)).await;
     restart_all(&mut job, &[3]).await;
     job.wait_for_event("completion", |_, event| is_completed(event)).await;
     assert_eq!(finished(&job), [1, 2, 1, 2, 3, 4]);
@@ -232,7 +228,7 @@ async fn at_level_4_a_restarted_worker_reuses_its_stored_update() {
     // Let two nodes train quickly, so that at least one of them is a worker, whichever node is elected.
     let quick = [NodeId(3), NodeId(4)];
     let worker = move |node| trains_for(if quick.contains(&node) { 1 } else { 10 });
-    let mut job = Job::start_on(raft(5, Payload::Digest), true, config, 5, worker).await;
+    let mut job = Job::start_on(raft(5, Payload::Digest), true, config, worker).await;
     let aggregator = job.fit_started(2).await;
     let victim = quick.into_iter().find(|node| *node != aggregator).unwrap();
     let wrote = move |node, event: &Event| {
@@ -241,7 +237,7 @@ async fn at_level_4_a_restarted_worker_reuses_its_stored_update() {
     };
     job.wait_for_event("the worker's own write", wrote).await;
     job.crash(victim).await;
-    job.open(victim).await;
+    job.start_nodes(&[victim]).await;
     let recovered =
         move |node, event: &Event| node == victim && matches!(event, Event::UpdateRecovered { round: 2, .. });
     job.wait_for_event("recovered update", recovered).await;

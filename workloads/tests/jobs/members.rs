@@ -31,10 +31,10 @@ fn fit_workers(job: &Job) -> BTreeMap<u64, u32> {
 async fn five_become_seven_and_then_four(options: impl Into<replication::AnyOptions>, payload: Payload) {
     let config = Config { min_fit_clients: 2, ..config(5, 10, Profile::Once) };
     let backend = raft_among(options, 5, payload);
-    let mut job = Job::start_on(backend, false, config, 5, |_| trains_for(2)).await;
+    let mut job = Job::start_on(backend, false, config, |_| trains_for(2)).await;
     for (round, node) in [(2, 6), (3, 7)] {
         round_started(&job, round).await;
-        job.join(NodeId(node)).await;
+        job.start_nodes(&[NodeId(node)]).await;
     }
     let aggregator = round_started(&job, 6).await;
     let joined = |event: &Event| matches!(event, Event::RoundFinished { round: 5, fit_workers: 6, .. });
@@ -83,12 +83,12 @@ async fn a_partitioned_worker_rejoins_automatically() {
     let job = Job::start(config(5, 8, Profile::Once), 5, Payload::Inline, |_| trains_for(2)).await;
     let aggregator = round_started(&job, 2).await;
     let worker = *job.nodes.keys().find(|node| **node != aggregator).unwrap();
-    for network in [&job.replication, &job.learning] {
+    for network in [&job.cluster.network, &job.cluster.learning] {
         network.isolate(worker);
     }
     let without = |_, event: &Event| matches!(event, Event::RoundFinished { fit_workers: 3, .. });
     job.wait_for_event("a round without it", without).await;
-    for network in [&job.replication, &job.learning] {
+    for network in [&job.cluster.network, &job.cluster.learning] {
         network.repair();
     }
     assert_final_parameters(&job, 8).await;

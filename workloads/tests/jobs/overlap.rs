@@ -27,9 +27,9 @@ fn all_train(profile: Profile) -> Config {
 
 /// Starts a job whose puts take longer than its training.
 async fn with_slow_puts(config: Config) -> Job {
-    let job = Job::start_on(raft(NODES, Payload::Digest), true, config, NODES, |_| trains_for(0)).await;
+    let job = Job::start_on(raft(NODES, Payload::Digest), true, config, |_| trains_for(0)).await;
     for node in job.nodes.keys() {
-        job.replication.set_distance(*node, Duration::from_millis(20));
+        job.cluster.network.set_distance(*node, Duration::from_millis(20));
     }
     job
 }
@@ -82,7 +82,7 @@ async fn a_crash_during_the_put_costs_a_round_but_gives_the_same_model() {
         // The workers have time to train, but the put needs several round trips of 80 ms.
         tokio::time::sleep(Duration::from_millis(30)).await;
         job.crash(aggregator).await;
-        job.open(aggregator).await;
+        job.start_nodes(&[aggregator]).await;
 
         assert_eq!(job.completed().await, expected, "{profile:?}");
         let attempts = job.count(|event| matches!(event, Event::RoundStarted { round: 2, .. }));

@@ -39,7 +39,7 @@ async fn the_latency_policy_moves_leadership_off_a_distant_node_once() {
     let config = Config { policy: Policy::Latency, ..config(5, 12, Profile::Once) };
     let job = Job::start(config, 5, Payload::Digest, |_| trains_for(1)).await;
     let first = job.fit_started(1).await;
-    job.learning.set_distance(first, Duration::from_millis(40));
+    job.cluster.learning.set_distance(first, Duration::from_millis(40));
     assert_final_parameters(&job, 12).await;
     let finishers = finishers(&job);
     let moves = finishers.windows(2).filter(|pair| pair[0].1 != pair[1].1).count();

@@ -111,7 +111,7 @@ async fn a_stale_aggregator_is_refused_and_its_work_dropped() {
     let job = Job::start(config(5, 3, Profile::Once), 5, Payload::Inline, |_| trains_for(10)).await;
     let old = job.fit_started(2).await;
     // Only the replication plane is partitioned: the old aggregator still reaches the workers.
-    job.replication.isolate(old);
+    job.cluster.network.isolate(old);
     let deposed = |node, event: &Event| node == old && matches!(event, Event::Deposed { .. });
     let dropped =
         |_, event: &Event| matches!(event, Event::WorkDropped { epoch, round: 2 } if epoch.node == old);
@@ -121,7 +121,7 @@ async fn a_stale_aggregator_is_refused_and_its_work_dropped() {
     };
     let (_, restored) = job.wait_for_event("failover", failed_over).await;
     assert!(matches!(restored, Event::Restored { from: Some(id), .. } if id.round == 1), "{restored:?}");
-    job.replication.repair();
+    job.cluster.network.repair();
     job.wait_for_event("deposed", deposed).await;
     job.completed().await;
     let refused = |event: &Event| matches!(event, Event::WorkerFailed { epoch, reason, .. } if epoch.node == old && reason.contains("is in epoch"));
