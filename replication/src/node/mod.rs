@@ -166,7 +166,7 @@ pub struct Node {
     /// The cluster that the store belongs to, or `None` without a disk or without replicas. Nodes of
     /// different clusters ignore each other.
     pub cluster_id: Option<ClusterId>,
-    storage: Option<Storage>,
+    pub(crate) storage: Option<Storage>,
     /// `store` with its concrete type.
     shell: Arc<Store>,
     supervisor: Supervisor,

@@ -7,6 +7,8 @@ pub mod conformance;
 #[cfg(feature = "conformance")]
 pub mod faults;
 #[cfg(feature = "conformance")]
+pub mod flushes;
+#[cfg(feature = "conformance")]
 mod loopback;
 pub mod memory;
 #[cfg(feature = "conformance")]
@@ -15,7 +17,7 @@ pub mod replacement;
 #[cfg(feature = "conformance")]
 pub use self::cluster::TestCluster;
 
-/// Defines the conformance suite, the fault schedules and the tests of wiped disks and changing members for the
+/// Defines the conformance suite, the fault schedules and the tests of flushes, wiped disks and changing members for the
 /// protocol with the [`Options`](crate::Options) `$options`, on five nodes with and without disks. The calling crate
 /// needs `tokio` with its `macros` feature.
 #[cfg(feature = "conformance")]
@@ -44,6 +46,7 @@ macro_rules! protocol_tests {
             seed
         )));
         $crate::fault_schedules!(faults_on_disk, |seed| $crate::testkit::faults::on_disk(five_nodes(seed)));
+        $crate::flush_tests!(flushes, five_nodes(1));
         $crate::replacement_tests!(replacement, five_nodes(1));
 
         #[test]

@@ -11,7 +11,7 @@ use replication::testkit::faults::{
     Kinds, gated, in_memory, on_disk, schedules, shows_loss, shows_violation, with_liveness,
 };
 use replication::{
-    ElectionTimeout, NodeId, Payload, Settings, StoreConfig, fault_schedules, replacement_tests,
+    ElectionTimeout, NodeId, Payload, Settings, StoreConfig, fault_schedules, flush_tests, replacement_tests,
 };
 
 const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 400, to_ms: 800 };
@@ -116,6 +116,13 @@ replacement_tests!(replacement_in_raft_subset, subset(Payload::Digest, 1));
 replacement_tests!(replacement_in_gossip_3, gossip(3, 1));
 replacement_tests!(replacement_in_chitchat_3, chitchat(3, 1));
 replacement_tests!(replacement_in_ledger, ledger(1));
+
+flush_tests!(flushes_of_raft_inline, raft(Raft, Payload::Inline, 1));
+flush_tests!(flushes_of_raft_digest, raft(Raft, Payload::Digest, 1));
+flush_tests!(flushes_of_raft_subset, subset(Payload::Digest, 1));
+flush_tests!(flushes_of_gossip_3, gossip(3, 1));
+flush_tests!(flushes_of_chitchat_3, chitchat(3, 1));
+flush_tests!(flushes_of_ledger, ledger(1));
 
 /// Tests that a backend has flushed whatever it acknowledges.
 macro_rules! simulated_blackouts {
