@@ -79,7 +79,7 @@ pub enum StoreEvent {
     /// That transfer has failed.
     LeadershipTransferFailed { epoch: Epoch, to: NodeId, reason: String },
     /// The admission status of this node or of a peer has changed, for example because the node is waiting
-    /// for its peers before it starts. See [`admit`](crate::admit).
+    /// for its peers before it starts. See [`admission`](crate::node::admission).
     Admission { state: AdmissionState },
     /// This node's disk failed, or recovered.
     Disk {

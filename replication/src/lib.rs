@@ -89,7 +89,7 @@
 //! | [`blobs`] | the chunk store, its disk, and transfers |
 //! | [`store`] | [`CheckpointStore`], [`Protocol`], and the one [`Store`] between them |
 //! | [`node`] | starting a node; lost disks and disaster recovery |
-//! | [`testkit`] | the conformance suite, fault schedules, and a store in memory |
+//! | [`testkit`] | a test cluster, the conformance suite, fault schedules, and a store in memory |
 //!
 //! # Feature flags
 //!
@@ -123,7 +123,7 @@ pub use checkpoint::{
 pub use error::{Outcome, StoreError};
 pub use event::{AdmissionState, Observer, Silent, StoreEvent};
 pub use net::timers::Timers;
-pub use node::admission::{Bootstrap, admit};
+pub use node::admission::Bootstrap;
 pub use node::{Node, NodeConfig, NodeError};
 pub use store::backend::{AnyOptions, Backend, Options, Settings, StoreConfig, backends, described};
 pub use store::config::{
@@ -132,6 +132,6 @@ pub use store::config::{
 pub use store::survivor::{LogEnd, Survivor};
 pub use store::{
     AnyStore, CheckpointStore, CheckpointStoreExt, Confirmation, Context, Guarantee, Guarantees,
-    MemberChange, Protocol, Receipt, Status, Store, open,
+    MemberChange, Protocol, Receipt, Status, Store,
 };
 pub use support::supervisor::Supervisor;

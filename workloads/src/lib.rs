@@ -17,7 +17,7 @@
 //! # Example
 //!
 //! A two-node leaderboard keeps its votes when the leader crashes, and counts a retried vote only once. The
-//! example uses the in-memory store; [`replication::open`] returns a replicated one.
+//! example uses the in-memory store; [`replication::Node::start`] opens a replicated one.
 //!
 //! ```
 //! use std::sync::Arc;

@@ -24,7 +24,7 @@ use crate::support::supervisor::Supervisor;
 /// The node-local environment of a store: its transport, storage, observer and role at startup.
 ///
 /// [`Node::start`](crate::Node::start) builds one from a [`NodeConfig`](crate::NodeConfig). Build it yourself
-/// only to call [`admit`](crate::admit) and [`open`](crate::open) directly.
+/// only for a [detached context](crate::Context::detached).
 #[derive(Clone)]
 pub struct Site {
     /// This node's transport on the replication plane.
@@ -49,7 +49,7 @@ pub struct Site {
     pub exchange: Exchange,
     /// When this node compresses the chunks that it sends or requests.
     pub compression: Compression,
-    /// The chunk store, if [`admit`](crate::admit) has opened it already.
+    /// The chunk store, if admission has opened it already.
     pub blobs: Option<Blobs>,
     /// The application's transport, if the application sends checkpoint bytes to the replicas itself
     /// ([`Courier::announce`](crate::Courier::announce)). While data is moving on this transport, the store waits for the

@@ -40,4 +40,4 @@ pub use self::contract::{
     Receipt, Status,
 };
 pub use self::protocol::{Context, Protocol};
-pub use self::shell::{Store, open};
+pub use self::shell::Store;

@@ -14,9 +14,7 @@ use tokio::time::Instant;
 use super::autopilot::{Pilot, TimedWrite};
 use super::backend::StoreConfig;
 use super::config::{ConfigError, Opening, Payload, Site};
-use super::contract::{
-    AnyStore, CheckpointStore, Confirmation, Guarantee, Guarantees, MemberChange, Receipt, Status,
-};
+use super::contract::{CheckpointStore, Confirmation, Guarantee, Guarantees, MemberChange, Receipt, Status};
 use super::members::{self, Answer, Request};
 use super::probe::Prober;
 use super::protocol::{Context, Protocol, Tasks};
@@ -33,17 +31,6 @@ use crate::net::wire;
 
 /// How long a node keeps trying to leave, or to remove another node.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Opens this node's store. Most callers use [`Node::start`](crate::Node::start) instead.
-///
-/// If the node has storage, call [`admit`](crate::admit) first and pass the [`Site`] that it returns.
-/// Otherwise a node that has lost its stored data would vote as if that data were intact.
-///
-/// # Errors
-/// Fails if the configuration is invalid or the storage cannot be used.
-pub fn open(config: StoreConfig, site: Site) -> Opening<AnyStore> {
-    Box::pin(Store::open(config, site).map(|store| Ok(store? as AnyStore)))
-}
 
 /// One node's checkpoint store, replicated by a [`Protocol`]. Dropping it stops its tasks.
 pub struct Store {
@@ -63,8 +50,9 @@ struct StoreInner {
 }
 
 impl Store {
-    /// Like [`open`], but returns the concrete type.
-    pub fn open(config: StoreConfig, site: Site) -> Opening<Arc<Self>> {
+    /// Opens this node's store. If the node has storage, `site` must have passed admission. Otherwise a node that has
+    /// lost its data would vote as if that data were intact.
+    pub(crate) fn open(config: StoreConfig, site: Site) -> Opening<Arc<Self>> {
         Box::pin(Self::start(config, site))
     }
 
@@ -125,9 +113,7 @@ impl Store {
         });
     }
 
-    /// Returns the protocol if it has the type `P`, so that a test can inspect it.
-    #[must_use]
-    pub fn protocol<P: Protocol>(&self) -> Option<&P> {
+    pub(crate) fn protocol<P: Protocol>(&self) -> Option<&P> {
         (&*self.inner.protocol as &dyn Any).downcast_ref()
     }
 

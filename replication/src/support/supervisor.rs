@@ -2,7 +2,7 @@
 //!
 //! Without this, a store that has lost a protocol task could keep sending heartbeats, and its peers would
 //! never replace it. When a [`Supervisor`] reports a failure, a store that was opened with
-//! [`open`](crate::open) is closed, and the application should exit.
+//! [`Node::start`](crate::Node::start) is closed, and the application should exit.
 
 use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};

@@ -39,7 +39,7 @@ fn replicated() -> [StoreConfig; 3] {
 /// Starts a cluster and writes `rounds` rounds. Returns the cluster and its leader.
 async fn written(backend: &StoreConfig, rounds: u64) -> (TestCluster, NodeId) {
     println!("with {}", backend.settings.name());
-    let mut cluster = on_disks(backend).start().await;
+    let cluster = on_disks(backend).start().await;
     for _ in 0..rounds {
         write_next(&cluster, value).await.unwrap().unwrap();
     }

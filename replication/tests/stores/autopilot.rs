@@ -200,7 +200,7 @@ async fn a_voter_that_dies_just_before_a_promotion_prevents_it() {
 
 #[tokio::test(start_paused = true)]
 async fn five_voters_survive_a_death_every_four_seconds() {
-    let mut cluster = start(9, Settings::new(RaftSubset { voters: 5 })).await;
+    let cluster = start(9, Settings::new(RaftSubset { voters: 5 })).await;
     for voter in leading_voters(&cluster, 5).split_off(1) {
         cluster.network.crash(voter);
         sleep(Duration::from_secs(4)).await;
@@ -250,7 +250,7 @@ fn raft() -> Settings {
 #[tokio::test(start_paused = true)]
 async fn slow_nodes_give_way_until_a_quorum_is_fast_and_vote_again_once_they_recover() {
     for (name, voters) in [("raft", 5), ("gossip", 5), ("ledger", 4)] {
-        let mut cluster = start(6, unhurried(Settings::named(name, 6).unwrap())).await;
+        let cluster = start(6, unhurried(Settings::named(name, 6).unwrap())).await;
         let slow = leading_voters(&cluster, 3);
         slow_down(&cluster, &slow);
         sleep(TWO_CHECKS).await;
@@ -288,7 +288,7 @@ async fn a_slow_voter_stays_while_the_cluster_needs_it_to_survive_a_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn fast_spares_replace_slow_voters() {
-    let mut cluster = start(6, unhurried(Settings::new(RaftSubset { voters: 3 }))).await;
+    let cluster = start(6, unhurried(Settings::new(RaftSubset { voters: 3 }))).await;
     let slow = voters_of(&cluster);
     slow_down(&cluster, &slow);
     sleep(TWO_CHECKS).await;
@@ -343,7 +343,7 @@ async fn a_slow_write_moves_leadership_to_a_fit_node_and_no_vote_without_the_aut
     let mut settings = raft();
     settings.common.autopilot = None;
     for fit_place in [3, 4] {
-        let mut cluster = start(5, settings.clone()).await;
+        let cluster = start(5, settings.clone()).await;
         let nodes = leading_voters(&cluster, 5);
         nodes[..3].iter().for_each(|node| cluster.network.set_bandwidth(*node, SLOW_BYTES_PER_S));
         cluster.running().iter().for_each(|node| cluster.store(*node).set_fit(*node == nodes[fit_place]));
@@ -377,7 +377,7 @@ async fn a_leader_whose_link_is_only_busy_stays() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_slows_down_gives_way_although_earlier_checks_found_nothing() {
-    let mut cluster = start(3, raft()).await;
+    let cluster = start(3, raft()).await;
     let leader = leader_of(&cluster);
     cluster.running().iter().for_each(|node| cluster.network.set_bandwidth(*node, 800_000));
     for _ in 0..3 {

@@ -8,8 +8,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use redb::backends::InMemoryBackend;
-use replication::blobs::storage::Batch;
+use replication::blobs::storage::{Batch, SimulatedDisk};
 use replication::node::recover::recover_storage;
 use replication::{Digest, NodeId, Storage, Survivor};
 use workloads::federated::{self, SHARD_FILE, Source, Split};
@@ -47,7 +46,7 @@ pub(crate) fn storage(mut bytes: &[u8]) -> bool {
 /// Recovers a new cluster from a storage with these rows, as `--accept-loss` does, and reads the result
 /// back.
 async fn survives(rows: Batch) -> bool {
-    let storage = Storage::inline_on(InMemoryBackend::new()).expect("a storage in memory");
+    let storage = Storage::inline_on(SimulatedDisk::default()).expect("a storage in memory");
     storage.write(rows);
     storage.flush().await.expect("an in-memory write succeeds");
     let Ok(Some(survivor)) = Survivor::read(&storage).await else { return false };

@@ -13,13 +13,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Ledger, Local, Raft, RaftSubset};
-use redb::backends::InMemoryBackend;
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::net::transport::channel::LinkSpec;
 use replication::net::transport::intercept::{Intercepted, Interceptor};
 use replication::net::transport::{Class, Frame, Transport, TransportError, frame, head};
+use replication::testkit::TestCluster;
 use replication::{
-    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, DEFAULT_RETAINED, ElectionTimeout, Epoch,
-    Exchange, Metadata, NodeId, Payload, Phase, Settings, Silent, Site, Slot, Storage, StoreConfig, open,
+    Checkpoint, CheckpointId, CheckpointStoreExt as _, DEFAULT_RETAINED, ElectionTimeout, Epoch, Exchange,
+    Metadata, NodeId, Payload, Phase, Settings, Slot, Storage, StoreConfig,
 };
 use workloads::federated::{
     self, Config, EngineKind, Participant, Partition, Policy, Profile, SizedLearner, Training,
@@ -48,7 +48,7 @@ fn write(target: &str, name: &str, bytes: &[u8]) {
 type Step = BTreeMap<(u8, bool), [Frame; 2]>;
 
 /// A transport wrapper that records messages.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Clone)]
 struct Tap {
     heard: Arc<Mutex<Step>>,
 }
@@ -148,52 +148,54 @@ fn checkpoint(epoch: Epoch, round: u64, slot: Slot) -> Checkpoint {
 /// contents of one node's storage before the crash: the largest that fits in a seed.
 async fn live(backend: StoreConfig) -> (Step, Vec<u8>) {
     let heard: Arc<Mutex<Step>> = Arc::default();
-    let network = ChannelNetwork::new(7, link(), nodes());
-    let mut stores: BTreeMap<NodeId, AnyStore> = BTreeMap::new();
-    let mut storages = BTreeMap::new();
-    for node in nodes() {
-        let storage = Storage::inline_on(InMemoryBackend::new()).unwrap();
-        storages.insert(node, storage.clone());
-        let tap = Intercepted::new(network.join(node), Tap { heard: Arc::clone(&heard) });
-        let mut site = Site { storage: Some(storage), ..Site::new(tap, Arc::new(Silent)) };
-        site.resources.cpu_mb_per_s = 1000 * node.0;
-        stores.insert(node, open(backend.clone(), site).await.unwrap());
-    }
+    let cluster = || TestCluster::new(backend.clone()).with_link(link()).ranked();
+    // Nodes with disks put a stamp before each message, which the decoders of the protocols never see.
+    exercise(cluster().with_interceptor(Tap { heard: Arc::clone(&heard) })).await;
+    let rows = exercise(cluster().with_disks()).await;
+    let heard = heard.lock().unwrap().clone();
+    (heard, rows)
+}
+
+async fn exercise(cluster: TestCluster) -> Vec<u8> {
+    let mut cluster = cluster.start().await;
     let within = Duration::from_secs(20);
-    let epoch = stores[&NodeId(2)].await_aggregator().await.unwrap();
+    let epoch = cluster.store(NodeId(2)).await_aggregator().await.unwrap();
     for round in 1..=3 {
-        let _ = tokio::time::timeout(within, stores[&epoch.node].put(checkpoint(epoch, round, Slot::Global)))
-            .await;
+        let _ = tokio::time::timeout(
+            within,
+            cluster.store(epoch.node).put(checkpoint(epoch, round, Slot::Global)),
+        )
+        .await;
         for node in nodes().into_iter().filter(|node| *node != epoch.node) {
             let slot = Slot::Worker { node, part: 1 };
-            let _ = tokio::time::timeout(within, stores[&node].put(checkpoint(epoch, round, slot))).await;
+            let _ =
+                tokio::time::timeout(within, cluster.store(node).put(checkpoint(epoch, round, slot))).await;
         }
     }
-    for store in stores.values() {
+    for store in cluster.stores() {
         let _ = tokio::time::timeout(within, store.latest()).await;
         let _ = tokio::time::timeout(within, store.get(checkpoint(epoch, 2, Slot::Global).id())).await;
     }
-    let _ = tokio::time::timeout(within, stores[&epoch.node].step_down(None)).await;
+    let _ = tokio::time::timeout(within, cluster.store(epoch.node).step_down(None)).await;
     tokio::time::sleep(within).await;
-    let leads = |node: &NodeId| stores[node].aggregator().borrow().is_some_and(|epoch| epoch.node == *node);
+    let leads =
+        |node: &NodeId| cluster.store(*node).aggregator().borrow().is_some_and(|epoch| epoch.node == *node);
     let leaves = nodes().into_iter().find(|node| !leads(node)).unwrap();
-    let _ = tokio::time::timeout(within, stores[&leaves].leave()).await;
+    let _ = tokio::time::timeout(within, cluster.store(leaves).leave()).await;
     let mut longest = Vec::new();
-    for storage in storages.values() {
-        storage.flush().await.unwrap();
-        let rows = rows(storage);
+    for (node, disk) in &cluster.disks {
+        cluster.node(*node).check_disk().await.unwrap();
+        let rows = rows(&disk.image().open().unwrap());
         if rows.len() > longest.len() && rows.len() <= MAX_SEED_BYTES {
             longest = rows;
         }
     }
-    let aggregator = stores[&NodeId(2)].aggregator().borrow().map(|epoch| epoch.node);
+    let aggregator = cluster.store(NodeId(2)).aggregator().borrow().map(|epoch| epoch.node);
     if let Some(lost) = aggregator {
-        network.crash(lost);
-        stores[&lost].close().await;
+        cluster.crash(lost).await;
     }
     tokio::time::sleep(within).await;
-    let heard = heard.lock().unwrap().clone();
-    (heard, longest)
+    longest
 }
 
 /// Encodes the rows of a storage in the input format of the `storage` target.
@@ -275,17 +277,17 @@ async fn job() -> Step {
         fit_time: Default::default(),
     };
     let heard: Arc<Mutex<Step>> = Arc::default();
-    let replication = ChannelNetwork::new(1, link(), nodes());
-    let learning = ChannelNetwork::new(2, link(), nodes());
+    let cluster = TestCluster::new(raft(Raft, Payload::Inline)).with_link(link()).start().await;
     let mut jobs = tokio::task::JoinSet::new();
     for node in nodes() {
-        let site = Site::new(replication.join(node), Arc::new(Silent));
-        let store = open(raft(Raft, Payload::Inline), site).await.unwrap();
         jobs.spawn(federated::run(Participant {
             config: config.clone(),
-            store,
+            store: cluster.store(node).clone(),
             exchange: Exchange::Star,
-            learning: Intercepted::new(learning.join(node), Tap { heard: Arc::clone(&heard) }),
+            learning: Intercepted::new(
+                cluster.node(node).planes.learning.clone(),
+                Tap { heard: Arc::clone(&heard) },
+            ),
             learner: Arc::new(SizedLearner::new(&config, node)),
             score: 500,
             initial: SizedLearner::initial(&config).unwrap(),

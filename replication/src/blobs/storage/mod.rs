@@ -35,7 +35,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use redb::StorageBackend;
-use redb::backends::InMemoryBackend;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
@@ -98,12 +97,6 @@ impl Batch {
 pub trait Device {
     /// The database file and the chunk file.
     fn files(self) -> [Box<dyn StorageBackend>; 2];
-}
-
-impl Device for InMemoryBackend {
-    fn files(self) -> [Box<dyn StorageBackend>; 2] {
-        [Box::new(self), Box::new(Self::new())]
-    }
 }
 
 /// Makes the directory entry of `path` durable.

@@ -1,4 +1,4 @@
-//! Keeps a node from voting until its store can be trusted. Call [`admit`] before [`open`](crate::open).
+//! Keeps a node from voting until its store can be trusted.
 //!
 //! All protocols in this crate assume that a node remembers its votes and writes. That is not true of a node
 //! whose disk was replaced or restored from a backup, and the node cannot detect this by itself. A starting
@@ -73,7 +73,7 @@ pub enum Bootstrap {
 }
 
 /// Waits until this node may take part in its cluster. If the node's store was lost or rolled back, first
-/// rebuilds it from the peers. Returns the [`Site`] to pass to [`open`](crate::open). `nonce` must be a fresh
+/// rebuilds it from the peers. Returns the [`Site`] with which to open the store. `nonce` must be a fresh
 /// random number.
 ///
 /// Either all nodes of a cluster call this function, concurrently, or none does. There is no timeout;
@@ -82,7 +82,7 @@ pub enum Bootstrap {
 ///
 /// # Errors
 /// Fails if the storage cannot be read or written.
-pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64) -> Opening<Site> {
+pub(super) fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64) -> Opening<Site> {
     let refill = config.refill();
     let initial = config.nodes.clone();
     Box::pin(async move {
