@@ -16,15 +16,18 @@ use super::conformance::{parameters, simulate_with_libraries};
 use crate::blobs::storage::Batch;
 use crate::net::transport::intercept::Interceptor;
 use crate::net::transport::{Class, Frame, Transport, TransportError};
-use crate::{Epoch, NodeId, StoreConfig};
+use crate::{Epoch, NodeId, Storage, StoreConfig};
 
 const CHECKPOINT_BYTES: usize = 1000;
+
+/// A flush takes at least a write and a sync.
+const OPERATIONS_PER_FLUSH: usize = 2;
 
 /// More than a full disk has room for inside its database file.
 const BALLAST_BYTES: usize = 3 << 20;
 
 /// How long a check waits for a step that a correct protocol may refuse.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const ATTEMPT: Duration = Duration::from_secs(4);
 
 /// Defines the tests of flushes for the [`StoreConfig`] `$config`.
 #[macro_export]
@@ -58,26 +61,45 @@ macro_rules! flush_tests {
 /// # Panics
 /// If the second round is lost.
 pub fn every_replica_has_flushed_an_acknowledged_write(config: &StoreConfig) {
-    // Whether a loss shows depends on which node is elected next.
+    // Whether a loss shows can depend on which node is elected next.
     for seed in 0..9 {
-        simulate_with_libraries(seed, async || {
-            let mut cluster = on_disks(config, seed).start().await;
-            let epoch = cluster.agreed(None).await;
-            let mut followers = cluster.others(epoch.node);
-            for round in 1..=2 {
-                cluster.repair();
-                followers.reverse();
-                followers[..tolerated_losses(&cluster)].iter().for_each(|node| cluster.cut_off(*node));
-                cluster
-                    .put(epoch, round, parameters(round, CHECKPOINT_BYTES))
-                    .await
-                    .expect("a quorum is reachable");
-            }
-
-            let witness = witness(&cluster, epoch, seed);
-            assert_survives_blackout(cluster, witness).await;
-        });
+        simulate_with_libraries(seed, async || write_until_blackout(config, seed, None).await);
     }
+
+    // A simulated flush takes no time, so one in the background hides a missing one unless the disk stops before it.
+    for seed in 0..2 {
+        for operations in (0..).step_by(OPERATIONS_PER_FLUSH) {
+            if !simulate_with_libraries(seed, async || {
+                write_until_blackout(config, seed, Some(operations)).await
+            }) {
+                break;
+            }
+        }
+    }
+}
+
+/// The disk of the witness completes at most `operations` of the second round. Returns whether it was given more.
+async fn write_until_blackout(config: &StoreConfig, seed: u64, operations: Option<u64>) -> bool {
+    let mut cluster = on_disks(config, seed).start().await;
+    let epoch = cluster.agreed(None).await;
+    let followers = cluster.others(epoch.node);
+    let losses = tolerated_losses(&cluster);
+    followers.iter().rev().take(losses).for_each(|node| cluster.cut_off(*node));
+    cluster.put(epoch, 1, parameters(1, CHECKPOINT_BYTES)).await.expect("a quorum is reachable");
+
+    cluster.repair();
+    followers.iter().take(losses).for_each(|node| cluster.cut_off(*node));
+    let witness = witness(&cluster, epoch, seed);
+    let disk = cluster.disks[&witness].clone();
+    if let Some(operations) = operations {
+        disk.cut_power_at(disk.operations() + operations);
+    }
+    let written = timeout(ATTEMPT, cluster.put(epoch, 2, parameters(2, CHECKPOINT_BYTES))).await;
+    let has_stopped = disk.has_lost_power();
+    assert!(matches!(written, Ok(Ok(_))) || has_stopped, "a quorum is reachable: {written:?}");
+
+    assert_survives_blackout(cluster, witness).await;
+    has_stopped
 }
 
 /// Like [`every_replica_has_flushed_an_acknowledged_write`], but the replica that returns had no room for the second
@@ -88,7 +110,8 @@ pub fn every_replica_has_flushed_an_acknowledged_write(config: &StoreConfig) {
 pub fn a_full_disk_is_no_replica(config: &StoreConfig) {
     for seed in 0..2 {
         simulate_with_libraries(seed, async || {
-            let mut cluster = on_disks(config, seed).start().await;
+            let ballast = Ballast::default();
+            let mut cluster = on_disks(config, seed).with_interceptor(ballast.clone()).start().await;
             let epoch = cluster.agreed(None).await;
             let followers = cluster.others(epoch.node);
             followers[..tolerated_losses(&cluster)].iter().for_each(|node| cluster.cut_off(*node));
@@ -97,9 +120,10 @@ pub fn a_full_disk_is_no_replica(config: &StoreConfig) {
 
             let witness = witness(&cluster, epoch, seed);
             cluster.disks[&witness].fill();
-            let mut ballast = Batch::default();
-            ballast.put("ballast", "key", vec![1; BALLAST_BYTES]);
-            cluster.node(witness).storage.as_ref().expect("the node has a disk").write(ballast);
+            let storage = cluster.node(witness).storage.clone().expect("the node has a disk");
+            ballast.0.send_replace(Some((witness, storage)));
+            // No message brings the leader its record.
+            ballast.load(epoch.node);
 
             let _ = timeout(ATTEMPT, cluster.put(epoch, 2, bytes)).await;
             assert_survives_blackout(cluster, witness).await;
@@ -182,6 +206,37 @@ async fn assert_has_acknowledged(mut cluster: TestCluster) {
         cluster.running()
     );
     cluster.crash_all().await;
+}
+
+/// Queues a row that does not fit on the disk of one node, just before that node gets its next record.
+#[derive(Debug, Clone, Default)]
+struct Ballast(watch::Sender<Option<(NodeId, Storage)>>);
+
+impl Ballast {
+    fn load(&self, node: NodeId) {
+        self.0.send_modify(|target| {
+            let Some((_, storage)) = target.take_if(|(target, _)| *target == node) else { return };
+            let mut row = Batch::default();
+            row.put("ballast", "key", vec![1; BALLAST_BYTES]);
+            storage.write(row);
+        });
+    }
+}
+
+#[async_trait]
+impl Interceptor for Ballast {
+    async fn request(
+        &self,
+        inner: &dyn Transport,
+        to: NodeId,
+        class: Class,
+        request: Frame,
+    ) -> Result<Frame, TransportError> {
+        if class == Class::Digest {
+            self.load(to);
+        }
+        inner.request(to, class, request).await
+    }
 }
 
 #[derive(Debug)]
