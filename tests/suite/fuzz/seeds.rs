@@ -48,7 +48,7 @@ fn write(target: &str, name: &str, bytes: &[u8]) {
 type Step = BTreeMap<(u8, bool), [Frame; 2]>;
 
 /// A transport wrapper that records messages.
-#[derive(Debug, Clone, Clone)]
+#[derive(Debug, Clone)]
 struct Tap {
     heard: Arc<Mutex<Step>>,
 }
