@@ -212,11 +212,7 @@ impl Core {
             };
 
             let Some(own) = self.holds() else { return Commit::UnderWay };
-            let kept = async {
-                self.archive.flush_state().await?;
-                self.archive.flush().await
-            };
-            if kept.await.is_err() {
+            if self.archive.flush().await.is_err() {
                 return Commit::UnderWay;
             }
 
