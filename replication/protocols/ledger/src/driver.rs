@@ -202,8 +202,8 @@ impl Driver {
         state.decision_due = state.decision_due.max(Some(due));
     }
 
-    /// Validates a proposed block. If the bytes of its checkpoints are missing or must be flushed first, a
-    /// background task waits for them and reports the result later.
+    /// Validates a proposed block. If the bytes of its checkpoints are missing, a background task waits for them
+    /// and reports the result later.
     fn check(&mut self, proposal: Proposal) -> Vec<Action> {
         let local = self.node.context.local();
         let height = self.core.height();
@@ -217,8 +217,8 @@ impl Driver {
             return self.core.step(checked(proposal, false));
         }
 
-        let here = self.node.promise(&proposal.value.block().content);
-        if here && !self.node.journal.is_durable() {
+        // The flush of the log before the vote also makes the bytes and this promise durable.
+        if self.node.promise(&proposal.value.block().content) {
             return self.core.step(checked(proposal, true));
         }
         self.node.context.spawn(self.node.clone().obtain(proposal, height));

@@ -377,8 +377,8 @@ impl Node {
         content.puts.iter().filter_map(promise).count() == content.puts.len()
     }
 
-    /// Obtains the checkpoint bytes of a proposed block and flushes them to disk. Then tells the consensus
-    /// task that it may vote for the block.
+    /// Obtains the checkpoint bytes of a proposed block. Then tells the consensus task that it may vote for the
+    /// block.
     pub(super) async fn obtain(self: Arc<Self>, proposal: Proposal, height: u64) {
         let missing = |record: &&Record| !self.context.blobs().holds(record.digest);
         let content = &proposal.value.block().content;
@@ -389,7 +389,7 @@ impl Node {
                 return;
             }
         }
-        if self.promise(content) && self.context.blobs().flush().await.is_ok() {
+        if self.promise(content) {
             // Fails only when the store is closing.
             let _ = self.events.send(Event::Checked(proposal)).await;
         }
