@@ -24,7 +24,7 @@ const CHECKPOINT_BYTES: usize = 1000;
 const OPERATIONS_PER_FLUSH: usize = 2;
 
 /// More than a full disk has room for inside its database file.
-const BALLAST_BYTES: usize = 3 << 20;
+pub(super) const BALLAST_BYTES: usize = 3 << 20;
 
 /// How long a check waits for a step that a correct protocol may refuse.
 const ATTEMPT: Duration = Duration::from_secs(4);

@@ -13,6 +13,8 @@ mod loopback;
 pub mod memory;
 #[cfg(feature = "conformance")]
 pub mod replacement;
+#[cfg(feature = "conformance")]
+pub mod solo;
 
 #[cfg(feature = "conformance")]
 pub use self::cluster::TestCluster;

@@ -4,6 +4,7 @@
 
 mod chunks;
 mod damage;
+mod flushes;
 mod fsync;
 mod full;
 mod group;
@@ -13,3 +14,4 @@ mod recover;
 mod restart;
 mod simulated;
 mod slow;
+mod solo;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::rustls::client::AlwaysResolvesClientRawPublicKeys;
+use quinn::rustls::server::AlwaysResolvesServerRawPublicKeys;
 use quinn::rustls::sign::CertifiedKey;
 use quinn::{ClientConfig, Connection, Endpoint, SendStream, VarInt};
 use replication::NodeId;
@@ -173,6 +174,45 @@ async fn knowing_a_public_key_is_not_enough_to_connect() {
 
     refused(&mut transport.refusals(), "BadSignature").await;
     transport.close().await;
+}
+
+#[tokio::test]
+async fn a_client_with_an_unknown_key_does_not_complete_the_handshake() {
+    let keys = KeySet::generate(ids(2)).unwrap();
+    let config = keys.identity(NodeId(2)).unwrap().server_config(Plane::Replication).unwrap();
+    let config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(config).unwrap()));
+    let server = Endpoint::server(config, localhost()).unwrap();
+
+    let mut stranger = keys.identity(NodeId(1)).unwrap();
+    stranger.private_key = generate_key().unwrap();
+    let config = stranger.client_config(Plane::Replication, Lane::Control).unwrap();
+
+    let dialling = dial(config, server.local_addr().unwrap(), "node-2");
+    let accepting = async { server.accept().await.unwrap().await };
+    let (_, accepted) = within("the handshake", async { tokio::join!(dialling, accepting) }).await;
+    let error = accepted.unwrap_err().to_string();
+    assert!(error.contains("UnknownIssuer"), "{error}");
+}
+
+#[tokio::test]
+async fn knowing_a_public_key_is_not_enough_to_be_dialled() {
+    let keys = KeySet::generate(ids(3)).unwrap();
+    let identity = |node| keys.identity(NodeId(node)).unwrap();
+    let config_of = |node| identity(node).client_config(Plane::Replication, Lane::Control).unwrap();
+    let key_of = |node| config_of(node).client_auth_cert_resolver.resolve(&[], &[]).unwrap();
+
+    // Node 3 presents the public key of node 2.
+    let mismatched = CertifiedKey::new(key_of(2).cert.clone(), key_of(3).key.clone());
+    let mut config = identity(3).server_config(Plane::Replication).unwrap();
+    config.cert_resolver = Arc::new(AlwaysResolvesServerRawPublicKeys::new(mismatched.into()));
+    let config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(config).unwrap()));
+    let impostor = Endpoint::server(config, localhost()).unwrap();
+
+    let dialling = dial(config_of(1), impostor.local_addr().unwrap(), "node-2");
+    let accepting = async { impostor.accept().await.unwrap().await };
+    let (dialled, _) = within("the handshake", async { tokio::join!(dialling, accepting) }).await;
+    let error = dialled.unwrap_err().to_string();
+    assert!(error.contains("BadSignature"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -15,6 +15,8 @@ mod node;
 mod protocol;
 mod refill;
 mod socket;
+#[cfg(test)]
+mod tests;
 mod view;
 
 use std::sync::Arc;

@@ -32,6 +32,8 @@ mod recovery;
 mod refill;
 mod settings;
 mod tag;
+#[cfg(test)]
+mod tests;
 mod writer;
 
 use std::fmt;

@@ -44,6 +44,8 @@ mod network;
 mod node;
 mod refill;
 mod settings;
+#[cfg(test)]
+mod tests;
 mod writing;
 
 use std::fmt;

@@ -45,6 +45,8 @@ mod restore;
 mod runtime;
 mod settings;
 mod tag;
+#[cfg(test)]
+mod tests;
 mod types;
 mod validate;
 

@@ -430,3 +430,29 @@ impl Transport for Gated {
         self.gate.transport.close().await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::blobs::storage::SimulatedDisk;
+    use crate::event::Silent;
+    use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
+    use crate::store::config::Config;
+    use crate::store::majority::NewestOfMajority;
+    use crate::testkit::solo::{LOCAL, assert_waits_for_disk};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_ticket_a_standing_and_the_tables_are_on_disk_before_peers_learn_them() {
+        let network = ChannelNetwork::new(1, LinkSpec::default(), [LOCAL]);
+        let site = Site::new(network.join(LOCAL), Arc::new(Silent));
+        let backend = Box::new(NewestOfMajority { protocol: "test", config: Config::example(1) });
+        let disk = SimulatedDisk::default();
+
+        let opening = Gate::open(&site, disk.open().unwrap(), backend, 1);
+        let gate = assert_waits_for_disk(&disk, opening).await.unwrap();
+
+        let member = Standing::Member(Cluster::default());
+        assert_waits_for_disk(&disk, gate.commit(member, Batch::default())).await.unwrap();
+        assert_waits_for_disk(&disk, gate.donor()).await.unwrap();
+    }
+}

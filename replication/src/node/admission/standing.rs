@@ -273,3 +273,28 @@ impl Survey<'_> {
         Cluster { id, invited }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recovery_needs_a_majority_of_the_old_and_of_the_new_voters() {
+        let survey = Survey {
+            local: NodeId(1),
+            protocol: "raft",
+            standing: Standing::Empty(1),
+            mark: Mark { incarnation: 0, commits: 0 },
+            peers: (2..=5).map(NodeId).collect(),
+            reports: BTreeMap::new(),
+            byzantine_nodes: 0,
+            settled: true,
+        };
+        let joint = [[1, 2, 3], [1, 4, 5]].map(|voters| voters.map(NodeId).into());
+        let is_majority = |nodes: [u64; 3]| survey.is_majority(&joint, |node| nodes.contains(&node.0));
+
+        assert!(is_majority([1, 2, 4]));
+        assert!(!is_majority([1, 2, 3]));
+        assert!(!is_majority([1, 4, 5]));
+    }
+}
