@@ -16,5 +16,6 @@ mod run;
 mod runbook;
 mod stops;
 mod supervisor;
+mod syncs;
 mod trainer;
 mod users;

@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::net::UdpSocket;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -120,12 +121,17 @@ fn a_controller_that_is_killed_leaves_no_process_behind_stopped_ones_included() 
     let (mut controller, nodes) = running(dir.path(), &network);
     send(nodes[1], Signal::STOP);
     await_some("the node to stop", || state_and_parent(nodes[1]).filter(|(state, _)| *state == 'T'));
+    // The kernel hangs up on a stopped process whose group is orphaned, which would hide a missing parent-death
+    // signal. A child of this test in the same group prevents that.
+    let mut companion = Command::new("cat").stdin(Stdio::piped()).process_group(nodes[1]).spawn().unwrap();
+
     controller.kill().unwrap();
     controller.wait().unwrap();
     await_some("the nodes' end", || nodes.iter().all(|node| is_dead(*node)).then_some(()));
     // Wait for the ports separately: a process that already counts as dead may have threads that still hold
     // its sockets.
     await_some("the ports", || ports_in_use(&network).is_empty().then_some(()));
+    companion.wait().unwrap();
 }
 
 #[test]

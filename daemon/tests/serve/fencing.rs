@@ -7,7 +7,7 @@ use std::time::Duration;
 use checkpoint_store::Error;
 use checkpoint_store::jobs::{Change, Fence, JobName, Jobs, LeaseClaim, LeaseState, Terms};
 use replication::NodeId;
-use replication::testkit::conformance::simulate;
+use replication::testkit::conformance::{parameters, simulate};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{BOUND, Cluster, STORES, job, read, value};
@@ -94,4 +94,28 @@ fn an_unacknowledged_first_put_stays_lost_once_its_job_is_deleted() {
             stays_at(&cluster, old, Holder::on(&cluster, other, &job).await, None).await;
         });
     }
+}
+
+/// Only the token tells the two trainers apart, and it was still valid when the leader began to fetch the bytes.
+#[test]
+fn a_put_is_refused_if_another_trainer_on_its_host_gets_the_lease_during_the_transfer() {
+    simulate(1, async {
+        let cluster = Cluster::running("raft").await;
+        let host = cluster.others(cluster.leader().await)[0];
+        let job = job();
+        let old = Holder::on(&cluster, host, &job).await;
+        cluster.set_link(10, Some(20_000));
+
+        let jobs = old.jobs.clone();
+        let put = jobs.put(&job, 2, Fence::Lease(old.token), parameters(2, 400_000));
+        let takeover = async {
+            sleep(Duration::from_secs(1)).await;
+            drop(old);
+            Holder::on(&cluster, host, &job).await
+        };
+        let (put, new) = tokio::join!(put, takeover);
+
+        assert!(matches!(put, Err(Error::LeaseLost)), "{put:?}");
+        assert_eq!(new.newest_round(&cluster).await, Some(1));
+    });
 }

@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
+mod forgeries;
 mod job;
 mod levels;
 mod members;

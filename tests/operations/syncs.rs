@@ -1,0 +1,65 @@
+//! Checks that commands sync all that they write, from a trace of their system calls.
+//!
+//! A real power cut shows less, because on ext4 one sync also commits the earlier changes of other files.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use crate::hosts::Hosts;
+
+const STRACE: &str = "strace --follow-forks --successful-only --decode-fds=path --string-limit=0 --output=trace \
+                      --trace=%file,write,pwrite64,fsync,fdatasync,syncfs";
+
+/// Returns the files and folders in `root` that have unsynced changes at the end of `trace`.
+fn unsynced(trace: &str, root: &Path) -> BTreeSet<PathBuf> {
+    let mut changed = BTreeSet::new();
+    let mut writes = 0;
+
+    for line in trace.lines().filter(|line| line.contains(root.to_str().unwrap())) {
+        let (start, arguments) = line.split_once('(').unwrap();
+        let call = start.rsplit(' ').next().unwrap();
+        let descriptor = Path::new(arguments.split(['<', '>']).nth(1).unwrap_or_default());
+        let paths: Vec<&Path> = arguments.split('"').skip(1).step_by(2).map(Path::new).collect();
+
+        if call.contains("write") {
+            changed.insert(descriptor.to_owned());
+            writes += 1;
+        } else if call.starts_with("mkdir") || arguments.contains("O_CREAT") {
+            changed.insert(paths[0].parent().unwrap().to_owned());
+        } else if call.starts_with("rename") {
+            assert!(!changed.iter().any(|path| path.starts_with(paths[0])), "renamed before a sync: {line}");
+            changed.insert(paths[1].parent().unwrap().to_owned());
+        } else if call == "syncfs" {
+            changed.clear();
+        } else if call.ends_with("sync") {
+            changed.remove(descriptor);
+        }
+    }
+
+    assert!(writes > 0, "the trace has no write to {}", root.display());
+    changed.retain(|path| path.starts_with(root) && path.exists());
+    changed
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn a_command_syncs_every_file_and_folder_that_it_changes() {
+    let hosts = Hosts::single();
+    hosts.ok(1, "mkdir -p out folder/inner many && seq 1000 | tee file > folder/inner/model");
+    hosts.ok(1, "split --lines 8 file many/part");
+    for job in ["file", "folder", "many"] {
+        hosts.ok(1, &format!("checkpoint-store put --job {job} {job}"));
+    }
+    let root = hosts.dir(1).join("out").canonicalize().unwrap();
+
+    for command in [
+        "get --job file $OUT/file",
+        "get --job folder $OUT/folder",
+        "get --job many $OUT/many",
+        "cluster --out $OUT/cluster.toml 10.0.0.1",
+        "backup $OUT/new/backup",
+    ] {
+        hosts.ok(1, &format!("OUT=$(realpath out); {STRACE} checkpoint-store {command}"));
+        assert_eq!(unsynced(&hosts.read(1, "trace"), &root), BTreeSet::new(), "{command}");
+    }
+}
