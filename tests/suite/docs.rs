@@ -148,6 +148,7 @@ fn every_linked_file_and_heading_exists() {
         "scripts/pi",
         "scripts/slurm",
         "tests",
+        "tests/mutants",
     ];
     let mut count = 0;
     let mut broken = Vec::new();

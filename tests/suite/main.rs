@@ -25,6 +25,7 @@ mod leaderboard;
 mod levels;
 mod links;
 mod members;
+mod mutants;
 mod netns;
 mod networks;
 mod overlap;
