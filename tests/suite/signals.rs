@@ -3,11 +3,12 @@
 
 use std::fs;
 use std::net::UdpSocket;
-use std::os::unix::process::CommandExt as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use runtime::process::dependent_command;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::network;
@@ -119,6 +120,9 @@ fn a_controller_that_is_killed_leaves_no_process_behind_stopped_ones_included() 
     let dir = tempfile::tempdir().unwrap();
     let network = network();
     let (mut controller, nodes) = running(dir.path(), &network);
+    // A node sets its parent-death signal again before it starts its threads.
+    let threads = || fs::read_dir(format!("/proc/{}/task", nodes[1])).unwrap().count();
+    await_some("the node to start", || (threads() > 1).then_some(()));
     send(nodes[1], Signal::STOP);
     await_some("the node to stop", || state_and_parent(nodes[1]).filter(|(state, _)| *state == 'T'));
     // The kernel hangs up on a stopped process whose group is orphaned, which would hide a missing parent-death
@@ -143,4 +147,14 @@ fn a_stopped_node_does_not_keep_the_run_from_ending() {
     let status = await_some("the controller's end", || controller.try_wait().unwrap());
     assert_eq!(status.code(), Some(143));
     assert!(nodes.iter().all(|node| is_dead(*node)), "{nodes:?}");
+}
+
+#[test]
+fn a_dependent_program_is_killed_when_its_parent_ends() {
+    let mut command = dependent_command(Path::new("sleep"), None).into_std();
+    command.arg(TIMEOUT.as_secs().to_string());
+    let parent = std::thread::spawn(move || command.spawn());
+
+    let status = parent.join().unwrap().unwrap().wait().unwrap();
+    assert_eq!(status.signal(), Some(Signal::KILL.as_raw()));
 }
