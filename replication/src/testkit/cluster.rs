@@ -16,9 +16,9 @@ use super::conformance::{Cluster, TIMEOUT, until};
 use super::loopback::Loopback;
 use crate::blobs::storage::{CommitMode, SimulatedDisk};
 use crate::net::liveness::SimulatedLiveness;
-use crate::net::transport::Transport;
 use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
 use crate::net::transport::intercept::{Intercepted, Interceptor};
+use crate::net::transport::{Frame, Handler, Refusal, Transport};
 use crate::node::{Disk, Network, Planes};
 use crate::{
     AnyOptions, AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, ElectionTimeout, Epoch,
@@ -547,9 +547,24 @@ impl Cluster for TestCluster {
     }
 }
 
+/// Takes the place of a store when its cluster is dropped.
+struct Ended;
+
+#[async_trait]
+impl Handler for Ended {
+    async fn handle(&self, _: NodeId, _: Frame) -> Result<Frame, Refusal> {
+        Err(Refusal("the test has ended".into()))
+    }
+}
+
 impl Drop for TestCluster {
     /// Prints the last events if the test has failed.
     fn drop(&mut self) {
+        // A transport and its handler own each other, which would keep their sockets open.
+        if self.loopback.is_some() {
+            self.transports().for_each(|transport| transport.serve(Arc::new(Ended)));
+        }
+
         if !std::thread::panicking() {
             return;
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use crate::NodeId;
@@ -20,7 +21,11 @@ impl Loopback {
         let reservations = [(); 2].map(|()| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port"));
         let [learning_port, replication_port] =
             reservations.each_ref().map(|socket| socket.local_addr().expect("the socket is bound").port());
-        let addresses = (1..=u8::MAX).map(|host| IpAddr::from([127, 0, 255, host]));
+
+        // The sockets of a node that was not stopped may outlive its cluster, so no later one may use its address.
+        static CLUSTERS: AtomicU16 = AtomicU16::new(0);
+        let [high, low] = CLUSTERS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
+        let addresses = (1..=u8::MAX).map(|host| IpAddr::from([127, high | 0xc0, low, host]));
         let hosts: BTreeMap<_, _> = nodes.iter().copied().zip(addresses).collect();
 
         let keys = KeySet::generate(nodes.iter().copied()).expect("random numbers");
