@@ -368,6 +368,11 @@ fn with_remedy(state: &AdmissionState) -> String {
                  keep the empty hosts running, stop {host} and run `checkpoint-store recover` there"
             )
         }
+        AdmissionState::Damaged => {
+            "Nothing was deleted. If no host has an intact store, move the folders node-N.damaged out of the store \
+             folders, restart all hosts and restore a backup"
+                .into()
+        }
         AdmissionState::OtherCluster { recovered: true, .. } => {
             "To rejoin, stop this host, move its store away and start it again".into()
         }

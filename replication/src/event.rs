@@ -127,6 +127,9 @@ pub enum AdmissionState {
     },
     /// A peer runs another backend.
     OtherBackend { peer: NodeId, backend: String },
+    /// This node has set a damaged store aside, and knows of no intact one. It does not form a new cluster, which
+    /// would hide the loss.
+    Damaged,
 }
 
 impl fmt::Display for AdmissionState {
@@ -151,6 +154,9 @@ impl fmt::Display for AdmissionState {
                 write!(f, "the store must be refilled; waiting for a leader or for {}", list(unreachable))
             }
             Self::Refilling { from } => write!(f, "refilling the store from {}", list(from)),
+            Self::Damaged => {
+                f.write_str("the store was damaged and is set aside; waiting for intact peers to refill it")
+            }
             Self::Recovered => f.write_str("recovered the cluster from the reachable stores"),
             Self::OtherCluster { peer, recovered: true } => {
                 write!(f, "this store is fenced: node {peer} is in a cluster that was recovered without it")

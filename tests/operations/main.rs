@@ -5,6 +5,7 @@
 
 mod backup;
 mod cluster;
+mod damage;
 mod folders;
 mod formats;
 mod hosts;

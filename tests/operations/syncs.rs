@@ -5,6 +5,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use rustix::process::Signal;
+
 use crate::hosts::Hosts;
 
 const STRACE: &str = "strace --follow-forks --successful-only --decode-fds=path --string-limit=0 --output=trace \
@@ -62,4 +64,26 @@ fn a_command_syncs_every_file_and_folder_that_it_changes() {
         hosts.ok(1, &format!("OUT=$(realpath out); {STRACE} checkpoint-store {command}"));
         assert_eq!(unsynced(&hosts.read(1, "trace"), &root), BTreeSet::new(), "{command}");
     }
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn a_daemon_syncs_its_store() {
+    let hosts = Hosts::new();
+    hosts.ok(1, "mkdir store && seq 10000 >file");
+    let store = hosts.dir(1).join("store").canonicalize().unwrap();
+    let options =
+        format!("--listen $CHECKPOINT_STORE_URL --advertise {}1 --store {}", hosts.network, store.display());
+    // With --daemonize, the daemon itself is the child of this process.
+    let mut daemon =
+        hosts.spawn(1, &format!("{STRACE} --daemonize checkpoint-store serve {options}"), "serve.log");
+
+    hosts.ok(1, "checkpoint-store status --wait 60 && checkpoint-store put --job file file");
+    daemon.signal(Signal::TERM);
+    assert!(daemon.wait().success());
+
+    // The file for test writes need not survive.
+    let trace = hosts.read(1, "trace");
+    let trace: String = trace.split_inclusive('\n').filter(|line| !line.contains(".probe")).collect();
+    assert_eq!(unsynced(&trace, &store), BTreeSet::new());
 }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::time::Duration;
 
 use replication::NodeId;
 use replication::store::settings::majority_of;
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::Address;
-use crate::jobs::Copies;
+use crate::jobs::{Copies, is_slow_disk};
 
 /// What a host does in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -67,6 +68,10 @@ pub struct HostStatus {
     pub no_room_for: Vec<String>,
     /// The free space on the disk that holds the host's checkpoints.
     pub free_disk_bytes: Option<u64>,
+    /// The disk space that the host's store takes.
+    pub store_bytes: Option<u64>,
+    /// The median duration of the host's last five flushes, in microseconds.
+    pub flush_us: Option<u64>,
 }
 
 /// The overall health of a cluster.
@@ -75,7 +80,7 @@ pub struct HostStatus {
 pub enum Health {
     /// The cluster accepts writes, every host works, and every retained checkpoint has enough copies.
     Healthy,
-    /// The cluster accepts writes, but a host does not work or a retained checkpoint has too few copies.
+    /// The cluster accepts writes, but a host does not work or has a very slow disk, or a retained checkpoint has too few copies.
     Degraded,
     /// The cluster accepts no writes from the queried host.
     Unavailable,
@@ -125,6 +130,19 @@ impl Quorum {
         });
         quorums.min_by_key(|quorum| quorum.working.checked_sub(quorum.needed))
     }
+}
+
+/// A slow disk degrades the cluster only from this flush time on, so that a busy one raises no alert.
+const DEGRADING_FLUSH: Duration = Duration::from_secs(1);
+
+/// Returns the working hosts whose flushes take far longer than those of the fastest.
+fn slow_disks(hosts: &[HostStatus]) -> impl Iterator<Item = NodeId> {
+    let working = hosts.iter().filter(|host| host.problem.is_none());
+    let times = working.filter_map(|host| Some((host.node, Duration::from_micros(host.flush_us?))));
+    let fastest = times.clone().map(|(_, time)| time).min().unwrap_or_default();
+    times
+        .filter(move |(_, time)| *time >= DEGRADING_FLUSH && is_slow_disk(*time, fastest))
+        .map(|(node, _)| node)
 }
 
 impl Status {
@@ -183,6 +201,8 @@ impl Status {
                         tolerates.saturating_sub(matches!(host.role, Role::Leader | Role::Follower).into());
                 }
 
+                problems.extend(slow_disks(&hosts).map(|node| format!("node {node} has a slow disk")));
+
                 if copies.is_none() {
                     tolerates = 0;
                     problems.push("the leader has not counted the checkpoints' copies in time".into());
@@ -240,6 +260,8 @@ mod tests {
             missing_bytes: None,
             no_room_for: Vec::new(),
             free_disk_bytes: None,
+            store_bytes: None,
+            flush_us: None,
         };
         let hosts: Vec<_> = (1..).zip(hosts.chars()).map(host).collect();
         let voters = hosts.iter().filter(|host| host.role != Role::Joining).map(|host| host.node).collect();

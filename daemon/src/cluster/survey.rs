@@ -53,6 +53,8 @@ pub(super) struct Report {
     missing_bytes: u64,
     no_room_for: Vec<String>,
     free_disk_bytes: Option<u64>,
+    store_bytes: Option<u64>,
+    flush_us: Option<u64>,
     /// The numbers of the trainers that are connected to the host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     trainers: Vec<u32>,
@@ -101,6 +103,12 @@ impl Cluster {
             missing_bytes,
             no_room_for,
             free_disk_bytes: jobs.as_ref().ok().and_then(|jobs| jobs.node().free_disk_bytes()),
+            store_bytes: jobs.as_ref().ok().and_then(|jobs| jobs.node().store_bytes()),
+            flush_us: jobs
+                .as_ref()
+                .ok()
+                .and_then(|jobs| jobs.node().flush_time())
+                .map(|time| time.as_micros() as u64),
             trainers: self
                 .planes
                 .learning
@@ -302,6 +310,8 @@ impl Cluster {
                 .and(round_trips.get(&host.node))
                 .map(|time| time.as_micros() as u64),
             free_disk_bytes: report.as_ref().and_then(|report| report.free_disk_bytes),
+            store_bytes: report.as_ref().and_then(|report| report.store_bytes),
+            flush_us: report.as_ref().and_then(|report| report.flush_us),
             missing_bytes: report.as_ref().map(|report| report.missing_bytes),
             no_room_for: report.iter().flat_map(|report| report.no_room_for.clone()).collect(),
             version: report.as_ref().map(|report| report.version.clone()),

@@ -230,6 +230,8 @@ async fn metrics(State(cluster): Shared) -> impl IntoResponse {
     let Overview { status, jobs, catalogs } = overview(&cluster).await;
     let jobs = jobs.unwrap_or_default();
     let attendance = attendance(&cluster, &jobs, None).await;
-    let text = super::metrics::render(&status, &jobs, &attendance, &catalogs.unwrap_or_default());
+    let put_seconds = cluster.jobs().ok().map(|jobs| jobs.put_seconds.clone());
+    let text =
+        super::metrics::render(&status, &jobs, &attendance, &catalogs.unwrap_or_default(), put_seconds);
     ([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)
 }

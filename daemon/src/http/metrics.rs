@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use crate::cluster::{Health, HostStatus, Role, Status, TrainerStatus};
@@ -20,6 +21,7 @@ pub(super) fn render(
     jobs: &[JobStatus],
     attendance: &JobsAttendance,
     catalogs: &[Catalog],
+    put_seconds: Option<Histogram>,
 ) -> String {
     let mut registry = Registry::with_prefix("checkpoint_store");
     register_health(&mut registry, status);
@@ -28,6 +30,13 @@ pub(super) fn render(
     register_jobs(&mut registry, jobs);
     register_machines(&mut registry, jobs);
     register_attendance(&mut registry, attendance);
+    if let Some(histogram) = put_seconds {
+        registry.register(
+            "put_seconds",
+            "Time to replicate a checkpoint that was uploaded to this host",
+            histogram,
+        );
+    }
 
     let mut text = String::new();
     // Writing into a string does not fail.
@@ -72,6 +81,18 @@ fn register_hosts(registry: &mut Registry, status: &Status) {
         "host_free_disk_bytes",
         "Free space on the disk of its store",
         per_host(|host| host.free_disk_bytes),
+    );
+    register_family(
+        registry,
+        "host_store_bytes",
+        "Disk space that its store takes",
+        per_host(|host| host.store_bytes),
+    );
+    register_family(
+        registry,
+        "host_flush_microseconds",
+        "Median time of its last five flushes",
+        per_host(|host| host.flush_us),
     );
 
     let online =

@@ -22,6 +22,19 @@ const SILENT_TIMEOUTS: u32 = 3;
 /// that completes a write only now and then has a problem again within this time.
 const HOLD_DOWN: Duration = Duration::from_secs(10);
 
+/// A disk is slow if its flushes take at least this long, and [`SLOW_FACTOR`] times as long as those of other hosts.
+const SLOW_FLUSH: Duration = Duration::from_millis(250);
+const SLOW_FACTOR: u32 = 4;
+/// How long a disk must be slow before its host passes leadership on.
+const SLOW_GRACE: Duration = Duration::from_secs(10);
+/// How long such a host is then not chosen as a faster leader. Its disk may be slow only under a leader's load.
+const SLOW_HOLD_DOWN: Duration = Duration::from_secs(600);
+
+/// Returns whether a disk whose flushes take `own` is slow, compared with one whose flushes take `other`.
+pub(crate) fn is_slow_disk(own: Duration, other: Duration) -> bool {
+    own >= SLOW_FLUSH && own / SLOW_FACTOR >= other
+}
+
 /// What a host tells its peers about itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Condition {
@@ -32,6 +45,11 @@ pub(super) struct Condition {
     pub(super) commits: bool,
     /// See [`Node::progress`](replication::Node::progress).
     pub(super) progress: u64,
+    /// See [`Node::flush_time`](replication::Node::flush_time).
+    pub(super) flush_us: Option<u64>,
+    /// See [`Fitness::wants_to_lead`].
+    #[serde(default)]
+    pub(super) wants_to_lead: bool,
 }
 
 /// How a peer responded to a survey.
@@ -97,6 +115,11 @@ pub(super) struct Fitness {
     problem: Option<Problem>,
     /// The last time that this host had a problem.
     troubled_at: Option<Instant>,
+    flush_time: Option<Duration>,
+    /// Since when this host has led with a disk that is slow, compared with those of a quorum.
+    slow_since: Option<Instant>,
+    /// The last time that this had lasted for [`SLOW_GRACE`].
+    too_slow_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -129,6 +152,35 @@ impl Fitness {
         if self.problem.is_some() {
             self.troubled_at = Some(now);
         }
+    }
+
+    /// Compares the duration of this host's flushes with those in the last survey.
+    pub(super) fn update_flush_time(&mut self, flush_time: Option<Duration>, now: Instant) {
+        self.flush_time = flush_time;
+        self.slow_since = self.faster_host().map(|_| self.slow_since.unwrap_or(now));
+        if self.is_too_slow(now) {
+            self.too_slow_at = Some(now);
+        }
+    }
+
+    /// Returns a host of a quorum whose disks are all much faster than that of this leader.
+    fn faster_host(&self) -> Option<NodeId> {
+        let own = self.flush_time.filter(|_| self.leads)?;
+        let is_faster = |peer: Condition| {
+            peer.is_fit && peer.flush_us.is_some_and(|us| is_slow_disk(own, Duration::from_micros(us)))
+        };
+        self.among(|condition| condition.is_some_and(is_faster))?;
+        self.candidates(|condition| condition.is_some_and(|peer| is_faster(peer) && peer.wants_to_lead))
+            .next()
+    }
+
+    fn is_too_slow(&self, now: Instant) -> bool {
+        self.slow_since.is_some_and(|since| now - since >= SLOW_GRACE)
+    }
+
+    /// Returns whether leadership may move to this host to make puts faster.
+    pub(super) fn wants_to_lead(&self, now: Instant) -> bool {
+        self.is_fit(now) && self.too_slow_at.is_none_or(|at| now - at >= SLOW_HOLD_DOWN)
     }
 
     fn blocked_port(&self) -> Option<Problem> {
@@ -214,6 +266,8 @@ impl Fitness {
             is_fit: self.is_fit(now),
             commits: self.commits(),
             progress,
+            wants_to_lead: self.wants_to_lead(now),
+            flush_us: self.flush_time.map(|time| time.as_micros() as u64),
         }
     }
 
@@ -230,7 +284,10 @@ impl Fitness {
 
     /// Returns the host to which this leader should transfer leadership. There is none if too few hosts are
     /// fit, so a fault that all hosts share does not pass leadership around.
-    pub(super) fn successor(&self) -> Option<NodeId> {
+    pub(super) fn successor(&self, now: Instant) -> Option<NodeId> {
+        if self.problem.is_none() {
+            return self.faster_host().filter(|_| self.is_too_slow(now));
+        }
         match self.problem().filter(|_| self.leads && !self.is_replaced())? {
             Problem::NoLearning => self.among(|_| true),
             _ => self.among(|condition| condition.is_some_and(|peer| peer.is_fit)),

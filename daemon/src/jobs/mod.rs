@@ -52,6 +52,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use replication::blobs::storage::RESERVED_BYTES;
 use replication::net::transport::{Frame, Handler, Refusal};
 use replication::{
@@ -75,6 +76,7 @@ pub(crate) use self::deferred::surviving_catalogs;
 pub use self::drain::Dependent;
 use self::expiry::{Expiry, Predecessor};
 use self::fitness::Fitness;
+pub(crate) use self::fitness::is_slow_disk;
 pub use self::history::{
     Attendance, AttendanceSummary, Failover, Journal, LogPart, MAX_LOG_BYTES, MAX_POINTS, MAX_SERIES,
     Metrics, Outcome, OutputLocation, Series, Source, Step,
@@ -309,6 +311,8 @@ pub struct Jobs {
     problem: watch::Sender<Option<String>>,
     /// Notified when this host, as the leader, has recorded the release of a lease.
     released: Notify,
+    /// For each put from this host, the seconds from the end of its upload to its acknowledgement.
+    pub(crate) put_seconds: Histogram,
 }
 
 impl std::fmt::Debug for Jobs {
@@ -338,6 +342,8 @@ impl Jobs {
             fitness: Mutex::default(),
             problem: watch::Sender::default(),
             released: Notify::new(),
+            // From 4 ms to nine minutes.
+            put_seconds: Histogram::new(exponential_buckets(0.004, 2.0, 18)),
         };
         jobs.load_deferred();
         jobs
@@ -690,6 +696,8 @@ impl Jobs {
         let is_base = blob.range_of(BASE_FILE).is_some();
         let change =
             Change::Put { round, content, metric, unix_s: self.unix_s(), is_base, nonce: self.nonce };
+
+        let begun = Instant::now();
         let catalog = match fence {
             Fence::Epoch(epoch) => {
                 Box::pin(self.as_leader_of(epoch)?.change(epoch.node, job, None, change)).await?
@@ -699,6 +707,7 @@ impl Jobs {
             }
             Fence::Unleased => self.change(job, change).await?,
         };
+        self.put_seconds.observe(begun.elapsed().as_secs_f64());
         catalog.newest().cloned().ok_or_else(|| catalog.lacks(round))
     }
 

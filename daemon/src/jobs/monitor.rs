@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::claims::Circumstances;
-use super::fitness::{Condition, Contact, Problem, Survey};
+use super::fitness::{Condition, Contact, Problem, Survey, is_slow_disk};
 use super::{CLAIM_INTERVAL, Jobs, REQUEST_TAG, Request};
 use crate::{lock, rpc};
 
@@ -59,7 +59,10 @@ impl Jobs {
             since_page += 1;
             let [as_leader, as_follower] = PROBES_PER_PAGE;
             let due = if self.own_epoch().is_ok() { as_leader } else { as_follower };
-            let writes_page = since_page >= due || self.claims.holds_lease() || self.problem().is_some();
+            // Only further pages can show that an idle disk is fast again.
+            let may_be_slow = self.node.flush_time().is_some_and(|time| is_slow_disk(time, Duration::ZERO));
+            let writes_page =
+                since_page >= due || may_be_slow || self.claims.holds_lease() || self.problem().is_some();
             if writes_page {
                 since_page = 0;
             }
@@ -92,9 +95,12 @@ impl Jobs {
     async fn transfer_leadership_when_unfit(&self) -> Infallible {
         let mut problems = self.problems();
         loop {
-            // Waiting cannot fail, because `self` owns the sender.
-            let _ = problems.wait_for(Option::is_some).await;
-            let successor = lock(&self.fitness).successor();
+            // A problem is acted on at once. A slow disk is none, and can wait for the next survey.
+            let _ = timeout(SURVEY_INTERVAL, problems.wait_for(Option::is_some)).await;
+            let successor = lock(&self.fitness).successor(Instant::now());
+            if successor.is_none() && problems.borrow().is_none() {
+                continue;
+            }
             if successor.is_some() && self.step_down(successor).await.is_ok() {
                 lock(&self.fitness).transferred_leadership();
             }
@@ -111,7 +117,8 @@ impl Jobs {
 
         let mut fitness = lock(&self.fitness);
         fitness.update(disk, leads, now);
-        self.store().set_fit(fitness.is_fit(now));
+        fitness.update_flush_time(self.node.flush_time(), now);
+        self.store().set_fit(fitness.wants_to_lead(now));
         // Once the leader has fetched a checkpoint from this host, only the leader sees its bytes move.
         let total = own_progress.wrapping_add(fitness.leader().map_or(0, |(_, leader)| leader.progress));
         let circumstances = Circumstances {

@@ -67,6 +67,11 @@ pub(crate) struct Host {
 }
 
 impl Host {
+    /// Returns whether the daemon has failed, and has not been killed since.
+    fn has_exited(&self) -> bool {
+        self.process.is_some() && self.failure.is_some()
+    }
+
     pub(crate) fn is_running(&self) -> bool {
         self.process.is_some() && self.failure.is_none()
     }
@@ -254,7 +259,7 @@ impl Cluster {
 
     /// Starts `node`, unless it is running.
     pub(crate) fn start_with(&self, node: NodeId, bootstrap: Bootstrap) {
-        if self.host(node).failure.is_some() {
+        if self.host(node).has_exited() {
             self.kill(node);
         }
         let mut host = self.host(node);
@@ -312,6 +317,12 @@ impl Cluster {
     /// Cuts the power of `node`.
     pub(crate) fn kill(&self, node: NodeId) {
         self.host(node).disk.cut_power();
+        self.kill_process(node);
+    }
+
+    /// Kills the daemon of `node`. Its machine keeps running, and keeps what is in its cache.
+    pub(crate) fn kill_process(&self, node: NodeId) {
+        self.host(node).disk.kill_process();
         self.network(|plane| plane.crash(node));
         let mut host = self.host(node);
         host.process.take().inspect(|process| process.abort());
@@ -343,6 +354,13 @@ impl Cluster {
         host.disk = disk;
         host.lost = true;
         host.replaced_at = Some(Instant::now());
+    }
+
+    /// Kills `node` and damages its store beyond repair.
+    pub(crate) fn destroy_store(&self, node: NodeId) {
+        let disk = self.host(node).disk.clone();
+        self.replace_disk(node, disk.clone());
+        disk.destroy_database();
     }
 
     pub(crate) fn wipe(&self, node: NodeId) {

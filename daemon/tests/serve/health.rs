@@ -15,9 +15,10 @@ use crate::leases::{Trainer, on_every_store};
 
 /// The time within which a host must give up its leadership and its leases.
 const LIMIT: Duration = Duration::from_secs(15);
+const SLOW_FLUSH: Duration = Duration::from_secs(2);
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Too large for a database row, so it is written to the chunk file.
+/// More than one chunk, so its upload writes to the chunk file.
 const CHUNKED_BYTES: usize = 300_000;
 
 #[derive(Debug, Clone, Copy)]
@@ -41,7 +42,7 @@ impl Fault {
         match self {
             Self::Disk(DiskFault::Failed) => "Input/output error",
             Self::Disk(DiskFault::ReadOnly) => "Read-only file system",
-            Self::Disk(DiskFault::Hung | DiskFault::Busy) => "does not respond",
+            Self::Disk(DiskFault::Hung | DiskFault::Busy | DiskFault::Slow(_)) => "does not respond",
             Self::ReplicationPort => "replication port",
             Self::LearningPort => "learning port",
         }
@@ -179,6 +180,42 @@ fn a_slow_disk_costs_neither_leadership_nor_a_lease() {
             holder.jobs.catalog(&job(), None).await.ok()?.newest().filter(|it| it.round == 2).cloned()
         };
         assert_eq!(Some(cluster.until("round 2", stored).await.epoch), epoch);
+    });
+}
+
+#[test]
+fn a_leader_with_slow_flushes_hands_over_and_keeps_its_lease() {
+    on_every_store(async |cluster, [leader, ..]| {
+        let mut holder = Trainer::of(cluster, leader, "cups".parse().unwrap(), None).await;
+        let token = holder.token().await;
+
+        Fault::Disk(DiskFault::Slow(SLOW_FLUSH)).inject(cluster, leader);
+        cluster.until("another leader", async || cluster.epoch().filter(|epoch| epoch.node != leader)).await;
+        sleep(LIMIT).await;
+
+        let begun = Instant::now();
+        cluster.put(2).await;
+        assert!(begun.elapsed() < SLOW_FLUSH, "{:?}", begun.elapsed());
+        assert_eq!(state(&holder), LeaseState::Held { token, stop: false });
+    });
+}
+
+#[test]
+fn leadership_does_not_keep_moving_if_every_leader_becomes_slow() {
+    simulate(1, async {
+        let cluster = Cluster::running("raft").await;
+        let mut leaders = Vec::new();
+        for _ in 0..200 {
+            let leader = cluster.leader().await;
+            leaders.push(leader);
+            for node in &cluster.nodes {
+                let disk = cluster.host(*node).disk.clone();
+                disk.set_fault((*node == leader).then_some(DiskFault::Slow(SLOW_FLUSH / 4)));
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+        leaders.dedup();
+        assert_eq!(leaders.len(), 3, "each host gets one turn: {leaders:?}");
     });
 }
 

@@ -7,6 +7,7 @@
 mod chunks;
 mod cluster;
 mod copies;
+mod damage;
 mod disks;
 mod fencing;
 mod health;

@@ -7,7 +7,7 @@
 //!   drops a checkpoint only when it has a newer one.
 //! - **Fencing:** no checkpoint of an earlier trainer appears after its successor has resumed.
 //! - **Health:** the cluster never claims more copies than there are, and a host whose disk fails gives up
-//!   leadership and its leases.
+//!   leadership and its leases. One with a slow disk gives up leadership.
 //! - **Liveness:** after the last repair, each job stores a checkpoint within
 //!   [`BOUND`](crate::cluster::BOUND), and every host can read it.
 //! - **Recovery:** after the loss of all hosts but one, the jobs continue from what that host had.
@@ -30,7 +30,7 @@ use checkpoint_store::jobs::{Copies, Fence, JobName, Jobs, LeaseState, Retention
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use replication::blobs::storage::DiskFault;
+use replication::blobs::storage::{DiskFault, SimulatedDisk};
 use replication::testkit::conformance::{on_seeded_thread, parameters, simulate, with_random_limits};
 use replication::{Bootstrap, CheckpointStoreExt as _, Digest, NodeId};
 use tokio::task::{AbortHandle, JoinSet};
@@ -379,6 +379,14 @@ enum Fault {
     Disk,
     /// A disk fails, hangs or turns read-only in a cluster without other faults. The jobs must move on.
     OnlyDisk,
+    /// A bit flips in the database of every host, and in a chunk of one. Then all hosts restart.
+    Rot,
+    /// A store is damaged beyond repair.
+    DestroyStore,
+    /// A sync fails. The daemon is restarted and stores more checkpoints, and then its power fails.
+    FailedSync,
+    /// Each flush of the leader takes two seconds, in a cluster without other faults.
+    SlowLeader,
     /// A follower stalls just after it has stored the bytes of a checkpoint, before their record arrives.
     StallAfterBytes,
     Repair,
@@ -386,7 +394,9 @@ enum Fault {
 
 /// Faults that affect one host and never make a running host look dead. Backends that need no majority
 /// promise to survive these, one at a time.
-const CRASH_FAULTS: [Fault; 7] = [
+const CRASH_FAULTS: [Fault; 9] = [
+    Fault::DestroyStore,
+    Fault::FailedSync,
     Fault::Crash,
     Fault::Restart,
     Fault::PowerCut,
@@ -395,7 +405,9 @@ const CRASH_FAULTS: [Fault; 7] = [
     Fault::Claim,
     Fault::OnlyDisk,
 ];
-const OTHER_FAULTS: [Fault; 15] = [
+const OTHER_FAULTS: [Fault; 17] = [
+    Fault::Rot,
+    Fault::SlowLeader,
     Fault::CrashOthers,
     Fault::WipeBesideStaleHost,
     Fault::Pause,
@@ -442,13 +454,63 @@ impl Nemesis {
         cluster.until("all hosts to be ready", all_ready).await;
     }
 
-    /// Wipes and starts `node`, unless more stores would be lost than the backend tolerates.
-    fn wipe(&self, node: NodeId) {
+    /// Returns whether the backend tolerates that `node` loses its store now.
+    fn may_lose(&self, node: NodeId) -> bool {
         let cluster = &self.cluster;
         let lost = cluster.others(node).into_iter().filter(|other| cluster.host(*other).lost).count() as u64;
-        if lost < cluster.settings.rules().tolerated_losses(cluster.nodes.len() as u64) {
-            cluster.wipe(node);
-            cluster.start(node);
+        lost < cluster.settings.rules().tolerated_losses(cluster.nodes.len() as u64)
+    }
+
+    /// Wipes and starts `node`, unless more stores would be lost than the backend tolerates.
+    fn wipe(&self, node: NodeId) {
+        if self.may_lose(node) {
+            self.cluster.wipe(node);
+            self.cluster.start(node);
+        }
+    }
+
+    /// Ends all faults, and waits until the jobs run.
+    async fn calm_down(&self) {
+        self.cluster.set_link(2, None);
+        self.repair().await;
+        self.await_checkpoints(&self.cluster.nodes).await;
+    }
+
+    /// Cuts the power of `nodes`, applies `damage` to their disks, and checks that they start with their stores.
+    async fn restart_intact(&self, nodes: &[NodeId], mut damage: impl FnMut(&SimulatedDisk)) {
+        for node in nodes {
+            self.cluster.kill(*node);
+            let disk = self.cluster.host(*node).disk.clone();
+            damage(&disk);
+            disk.image().open().unwrap_or_else(|error| panic!("node {node} has lost its store: {error}"));
+        }
+        self.repair().await;
+    }
+
+    async fn rot(&mut self, node: NodeId) {
+        self.calm_down().await;
+        let cluster = self.cluster.clone();
+        let mut rng = ChaCha8Rng::seed_from_u64(self.rng.random());
+        self.restart_intact(&cluster.nodes, |disk| {
+            let file = disk.database_file();
+            let is_used = |offset: &usize| file[*offset] != 0;
+            let offset = std::iter::repeat_with(|| rng.random_range(0..file.len())).find(is_used);
+            disk.flip_database_bit(offset.unwrap());
+        })
+        .await;
+
+        // A damaged chunk is a lost copy until it is repaired, so no other fault may follow before that.
+        let job = self.jobs.choose(&mut self.rng).unwrap();
+        let index = job.lineage().last_acknowledged().unwrap();
+        let digest = job.lineage().0[index].digest.unwrap();
+        let copy_on = |node| cluster.jobs(node)?.store().blobs().get(digest);
+        let other_copies: Vec<_> = cluster.others(node).into_iter().filter_map(copy_on).collect();
+        if let Some(copy) = copy_on(node).filter(|_| !other_copies.is_empty()) {
+            let bytes = copy.load().await.unwrap().bytes().clone();
+            cluster.host(node).disk.damage(&bytes[..64]);
+            let repaired = cluster.until("a chunk to be repaired", async || copy.load().await.ok()).await;
+            assert!(*repaired.bytes() == bytes);
+            self.await_checkpoints(&cluster.nodes).await;
         }
     }
 
@@ -568,9 +630,7 @@ impl Nemesis {
             Fault::SlowLink => self.slow_down(node),
             Fault::Disk => self.break_disk(node),
             Fault::OnlyDisk => {
-                cluster.set_link(2, None);
-                self.repair().await;
-                self.await_checkpoints(&cluster.nodes).await;
+                self.calm_down().await;
                 self.break_disk(node);
                 sleep(STEP_DOWN_BOUND).await;
                 let leads = cluster.epoch().is_some_and(|epoch| epoch.node == node);
@@ -579,6 +639,34 @@ impl Nemesis {
                     "node {node} leads with a failed disk"
                 );
                 self.await_checkpoints(&cluster.others(node)).await;
+                self.repair().await;
+            }
+            Fault::Rot => self.rot(node).await,
+            Fault::DestroyStore => {
+                if self.may_lose(node) {
+                    cluster.destroy_store(node);
+                    cluster.start(node);
+                }
+            }
+            Fault::FailedSync => {
+                self.calm_down().await;
+                cluster.host(node).disk.fail_one_sync(self.rng.random_range(0..3));
+                self.wait_up_to(8000).await;
+                cluster.kill_process(node);
+                self.calm_down().await;
+                self.restart_intact(&[node], |_| ()).await;
+            }
+            Fault::SlowLeader => {
+                self.calm_down().await;
+                // A host that was slow before is no successor, so let all hosts forget that.
+                self.restart_intact(&cluster.nodes, |_| ()).await;
+                self.await_checkpoints(&cluster.nodes).await;
+                let slow = cluster.leader().await;
+                let disk = cluster.host(slow).disk.clone();
+                disk.set_fault(Some(DiskFault::Slow(Duration::from_secs(2))));
+                cluster
+                    .until("a faster leader", async || cluster.epoch().filter(|epoch| epoch.node != slow))
+                    .await;
                 self.repair().await;
             }
             Fault::StallAfterBytes => {
@@ -626,7 +714,8 @@ async fn recover_from_one(nemesis: &mut Nemesis, auditor: &Auditor, auditing: Ab
     }
 }
 
-async fn run(store: &str, seed: u64) {
+/// Runs a schedule of random faults, or one that repeats `only` one kind.
+async fn run(store: &str, seed: u64, only: Option<Fault>) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut cluster = Cluster::new(store, *[3, 3, 5].choose(&mut rng).unwrap(), seed);
     cluster.settings.common.delivery = replication::testkit::faults::delivery_of(seed);
@@ -650,7 +739,7 @@ async fn run(store: &str, seed: u64) {
     let auditing = is_safe.then(|| tasks.spawn(auditor.clone().run()));
 
     let others: &[Fault] = if one_at_a_time { &[Fault::Isolate] } else { &OTHER_FAULTS };
-    let faults = [&CRASH_FAULTS[..], others].concat();
+    let faults = only.map_or_else(|| [&CRASH_FAULTS[..], others].concat(), |fault| vec![fault]);
     for _ in 0..FAULTS {
         nemesis.wait_up_to(5000).await;
         if one_at_a_time {
@@ -688,7 +777,12 @@ async fn run(store: &str, seed: u64) {
 
 fn check(test: &str) {
     let store = test.replace('_', "-");
-    check_seeds(test, GATE_SEEDS, |seed| simulate(seed, run(&store, seed)));
+    check_seeds(test, GATE_SEEDS, |seed| simulate(seed, run(&store, seed, None)));
+}
+
+/// Runs one schedule in which `fault` is sure to occur. The other schedules combine it with all other faults.
+fn check_only(fault: Fault) {
+    on_seeded_thread(1, || simulate(1, run("raft", 1, Some(fault))));
 }
 
 fn check_seeds(test: &str, gate_seeds: u64, schedule: impl Fn(u64) + RefUnwindSafe + Sync) {
@@ -760,4 +854,24 @@ fn ledger() {
 #[test]
 fn operations() {
     check_seeds("operations", operations::GATE_SEEDS, |seed| simulate(seed, operations::run(seed)));
+}
+
+#[test]
+fn rot() {
+    check_only(Fault::Rot);
+}
+
+#[test]
+fn destroyed_stores() {
+    check_only(Fault::DestroyStore);
+}
+
+#[test]
+fn failed_syncs() {
+    check_only(Fault::FailedSync);
+}
+
+#[test]
+fn slow_leaders() {
+    check_only(Fault::SlowLeader);
 }

@@ -21,8 +21,8 @@ async fn written(cluster: &Cluster, work: impl Future<Output = ()>) -> Vec<u64> 
 
 #[test]
 fn a_small_put_writes_little_whatever_the_retention() {
-    // As many as between two snapshots of the ledger.
-    const PUTS: u64 = 64;
+    // Enough to fill the write-ahead log, and for two snapshots of the ledger.
+    const PUTS: u64 = 128;
     const MOST: u64 = MAX_RETAINED as u64;
     for store in STORES {
         simulate(1, async {
@@ -53,6 +53,7 @@ fn a_small_put_writes_little_whatever_the_retention() {
                 }
             };
             let bytes = written(&cluster, puts).await;
+            println!("{bytes:?} bytes for {PUTS} puts");
             assert!(bytes.iter().all(|bytes| bytes / PUTS <= 100_000), "{bytes:?} for {PUTS} puts");
 
             let before = jobs.catalog(&job(), None).await.unwrap();

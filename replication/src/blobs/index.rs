@@ -31,9 +31,11 @@ use crate::checkpoint::pool::Assembly;
 use crate::checkpoint::{CheckpointId, Chunk, Digest, Manifest, Record, Slot};
 use crate::support::limit::Limit;
 
-/// Name of the table that holds small blobs, which fit into one chunk and have no manifest. The key is the
-/// digest.
+/// Name of the table that holds the blobs of up to [`MAX_ROW_BYTES`]. The key is the digest.
 pub(super) const PLAIN: &str = "blobs";
+/// Name of the table that lists the other blobs without a manifest. Each is a single chunk with the blob's digest,
+/// which is the key. The value is its size.
+pub(super) const SINGLE_CHUNKS: &str = "blob_single_chunks";
 /// Name of the table that holds the manifests of completely received blobs. The key is the digest.
 pub(super) const MANIFESTS: &str = "manifests";
 /// Name of the table that lists the durable chunks. The key is a chunk's offset in the chunk file (8 bytes,
@@ -47,6 +49,10 @@ pub(super) const PROMISES: &str = "blob_promises";
 pub(crate) const FALLBACKS: &str = "blob_fallbacks";
 /// Name of the table that holds each [`Tag`]. The key is its name.
 pub(super) const TAGS: &str = "blob_tags";
+
+/// Size limit of a blob that is a database row, and stays in memory. As a chunk, it would take a whole page and a
+/// second sync.
+const MAX_ROW_BYTES: Limit<usize> = Limit::new("row bytes", 4096, 16);
 
 /// How long a staged blob is kept after its last use, in case a write or a resumed transfer still needs it.
 const GRACE: Limit<Duration> = Limit::new("staging grace", 600_000, 2000);
@@ -84,6 +90,8 @@ pub(super) enum Fit {
 pub(super) struct Entry {
     pub(super) manifest: Option<Arc<Manifest>>,
     pub(super) content: Content,
+    /// The chunk of a saved blob that has no manifest, and is no row. The blob holds a reference to it.
+    pub(super) single_chunk: Option<Chunk>,
     pins: u32,
     /// Whether the blob has a row in the database. A blob in the chunk file gets its row once all its chunks
     /// are durable.
@@ -100,9 +108,22 @@ impl Entry {
     pub(super) fn size(&self) -> u64 {
         match (&self.manifest, &self.content) {
             (None, Content::Bytes(bytes)) => bytes.len() as u64,
-            (manifest, _) => manifest.as_ref().map_or(0, |manifest| manifest.size()),
+            (None, _) => self.single_chunk.map_or(0, |chunk| chunk.bytes.into()),
+            (Some(manifest), _) => manifest.size(),
         }
     }
+
+    pub(super) fn chunks(&self) -> &[Chunk] {
+        self.manifest.as_ref().map_or(self.single_chunk.as_slice(), |manifest| manifest.chunks())
+    }
+}
+
+/// A blob as the database has it.
+#[derive(Debug)]
+pub(super) enum Saved {
+    Row(Bytes),
+    SingleChunk(Chunk),
+    Manifest(Manifest),
 }
 
 #[derive(Debug)]
@@ -206,6 +227,9 @@ pub(super) struct Index {
     pub(super) rows: Batch,
     /// Chunks that were written since the last sync, with their offsets.
     pub(super) unsynced: Vec<(Chunk, u64)>,
+    /// The offsets of the single chunks that are queued in the storage, by digest. Their blobs stay in memory until
+    /// they are [unloaded](Self::unload).
+    pub(super) queued: BTreeMap<Digest, u64>,
     /// Ranges of the chunk file that are no longer in use. They may be reused once the changes in `rows` are
     /// durable.
     pub(super) garbage: Vec<Range<u64>>,
@@ -221,7 +245,7 @@ impl Index {
     pub(super) fn recovered(
         length: u64,
         chunks: Vec<(Chunk, u64)>,
-        blobs: Vec<(Digest, Option<Arc<Manifest>>, Content)>,
+        blobs: Vec<(Digest, Saved)>,
         now: Instant,
     ) -> Self {
         let mut index = Self { on_disk: true, space: Space::taken(length), ..Self::default() };
@@ -247,20 +271,42 @@ impl Index {
         index.garbage.push(end..index.space.end());
         index.garbage.retain(|range| !range.is_empty());
 
-        for (digest, manifest, content) in blobs {
-            let chunks = manifest.iter().flat_map(|manifest| manifest.chunks());
-            let damaged: Vec<_> = chunks.filter(|chunk| index.offset_of(chunk).is_none()).collect();
-            index.damaged.extend(damaged.into_iter().map(|chunk| chunk.digest));
-            index.add(digest, manifest, content).saved = true;
-            index.stage(digest, Purpose::Recovered, now);
-            index.unpin(digest, now);
-        }
+        blobs.into_iter().for_each(|(digest, blob)| index.restore_blob(digest, blob, now));
 
         let (unused, used): (Vec<Chunk>, Vec<Chunk>) =
             found.into_iter().partition(|chunk| index.chunks[&chunk.digest].references == 1);
         index.release_chunks(&used);
         index.leftovers = Some((unused, now + GRACE.get()));
         index
+    }
+
+    fn restore_blob(&mut self, digest: Digest, blob: Saved, now: Instant) {
+        let in_chunk_file = Content::Chunks { present: 0 };
+        let entry = match blob {
+            Saved::Row(bytes) => self.add(digest, None, Content::Bytes(bytes)),
+            Saved::Manifest(manifest) => self.add(digest, Some(Arc::new(manifest)), in_chunk_file),
+            Saved::SingleChunk(chunk) => {
+                self.retain_chunks(&[chunk]);
+                let entry = self.add(digest, None, in_chunk_file);
+                entry.single_chunk = Some(chunk);
+                entry
+            }
+        };
+        entry.saved = true;
+
+        // Staging takes over the pin that `add` has made.
+        let bytes = entry.size();
+        self.staged.push_back(Staged {
+            digest,
+            purpose: Purpose::Recovered,
+            bytes,
+            until: now + GRACE.get(),
+        });
+
+        let chunks = self.blobs[&digest].chunks().iter();
+        let damaged: Vec<_> =
+            chunks.filter(|chunk| self.offset_of(chunk).is_none()).map(|chunk| chunk.digest).collect();
+        self.damaged.extend(damaged);
     }
 
     /// Restores the rows of the tables [`PROMISES`] and [`FALLBACKS`] at start-up.
@@ -313,7 +359,8 @@ impl Index {
     }
 
     /// Pins the blob `digest`, and adds it with `content` if it is new. If the blob is still being received
-    /// into memory and `content` holds all its bytes, `content` replaces the partial data.
+    /// into memory and `content` holds all its bytes, `content` replaces the partial data. It also replaces a
+    /// damaged single chunk.
     pub(super) fn add(
         &mut self,
         digest: Digest,
@@ -326,17 +373,25 @@ impl Index {
         {
             self.retain_chunks(manifest.chunks());
         }
+        let damaged =
+            self.blobs.get(&digest).and_then(|entry| entry.single_chunk).filter(|_| !self.is_intact(digest));
+        if let (Some(chunk), Content::Bytes(bytes)) = (damaged, &content) {
+            self.queue_chunk(chunk, bytes.clone());
+        }
+
         let entry = match self.blobs.entry(digest) {
             MapEntry::Vacant(place) => place.insert(Entry {
                 manifest,
                 content,
+                single_chunk: None,
                 pins: 0,
                 saved: false,
                 fit: Fit::Leaves { spare_bytes: 0 },
             }),
             MapEntry::Occupied(known) => {
                 let known = known.into_mut();
-                if matches!((&known.content, &content), (Content::Assembling { .. }, Content::Bytes(_))) {
+                let lacks_bytes = damaged.is_some() || matches!(known.content, Content::Assembling { .. });
+                if lacks_bytes && matches!(content, Content::Bytes(_)) {
                     known.content = content;
                 }
                 known
@@ -389,16 +444,52 @@ impl Index {
         }
     }
 
-    /// Queues a small blob (one without a manifest) for writing to the database, unless it is already there.
+    /// Queues a small blob (one without a manifest) for writing, unless it is already saved.
     /// This happens only for blobs that a checkpoint or a write needs, so short-lived blobs never reach the
     /// disk.
     pub(super) fn save(&mut self, digest: Digest) {
-        if let Some(Entry { content: Content::Bytes(bytes), saved: saved @ false, .. }) =
-            self.blobs.get_mut(&digest).filter(|_| self.on_disk)
-        {
-            self.rows.put(PLAIN, Storage::encode(&digest), bytes.clone());
-            *saved = true;
+        let Some(entry) = self.blobs.get_mut(&digest).filter(|entry| self.on_disk && !entry.saved) else {
+            return;
+        };
+        let Content::Bytes(bytes) = &entry.content else { return };
+        let bytes = bytes.clone();
+        entry.saved = true;
+        if bytes.len() <= MAX_ROW_BYTES.get() {
+            return self.rows.put(PLAIN, Storage::encode(&digest), bytes);
         }
+
+        let chunk = Chunk { digest, bytes: bytes.len() as u32, anchor: [0; 4] };
+        entry.single_chunk = Some(chunk);
+        self.retain_chunks(&[chunk]);
+        self.queue_chunk(chunk, bytes);
+        self.rows.put(SINGLE_CHUNKS, Storage::encode(&digest), Storage::encode(&chunk.bytes));
+    }
+
+    /// Has the next flush write `chunk`, so that a leader can send a blob while its own disk works.
+    fn queue_chunk(&mut self, chunk: Chunk, bytes: Bytes) {
+        let offset = self.space.allocate(chunk.bytes.into());
+        self.rows.set_chunk(offset, Some(bytes));
+        self.rows.put(CHUNKS, chunk_key(offset), Storage::encode(&(chunk.digest, chunk.bytes)));
+        self.queued.insert(chunk.digest, offset);
+    }
+
+    /// Drops a blob from memory, because the chunk that was queued for `offset` has been flushed.
+    pub(super) fn unload(&mut self, digest: Digest, offset: u64) {
+        if self.queued.get(&digest) != Some(&offset) {
+            return;
+        }
+        self.queued.remove(&digest);
+        let Some((entry, stored)) = self.blobs.get_mut(&digest).zip(self.chunks.get_mut(&digest)) else {
+            return;
+        };
+        let earlier_bytes = std::mem::replace(&mut stored.bytes, entry.size() as u32);
+        entry.content = Content::Chunks { present: 0 };
+
+        // A larger blob may contain the same chunk.
+        if let Some(earlier) = stored.offset.replace(offset) {
+            self.discard(earlier, earlier_bytes);
+        }
+        self.forget_damage(digest);
     }
 
     /// Marks a blob as complete. All its chunks must already be on this node, and durable if the store has a
@@ -687,8 +778,11 @@ impl Index {
                 })
             };
 
-            let Some(oldest) =
-                (0..self.staged.len()).find(has_successor).and_then(|at| self.staged.remove(at))
+            let may_go = |at: &usize| self.staged[*at].purpose != Purpose::Recovered;
+            let Some(oldest) = (0..self.staged.len())
+                .filter(may_go)
+                .find(has_successor)
+                .and_then(|at| self.staged.remove(at))
             else {
                 return;
             };
@@ -798,6 +892,14 @@ impl Index {
                     self.release_chunks(&earlier.unwrap_or_default());
                 }
             }
+            Entry { single_chunk: Some(chunk), .. } => {
+                self.rows.remove(SINGLE_CHUNKS, Storage::encode(&digest));
+                if let Some(offset) = self.queued.remove(&digest) {
+                    self.rows.set_chunk(offset, None);
+                    self.discard(offset, chunk.bytes);
+                }
+                self.release_chunks(&[chunk]);
+            }
             Entry { saved: true, .. } => self.rows.remove(PLAIN, Storage::encode(&digest)),
             _ => {}
         }
@@ -806,11 +908,11 @@ impl Index {
     /// Returns the indices of the missing chunks of `digest`. On disk, a chunk that occurs several times is
     /// listed once.
     pub(super) fn missing(&self, digest: Digest) -> Vec<u32> {
-        match self.blobs.get(&digest).map(|entry| (&entry.content, &entry.manifest)) {
+        match self.blobs.get(&digest).map(|entry| (&entry.content, entry.chunks())) {
             Some((Content::Assembling { missing, .. }, _)) => missing.iter().copied().collect(),
-            Some((Content::Chunks { .. }, Some(manifest))) => {
+            Some((Content::Chunks { .. }, chunks)) => {
                 let mut listed = BTreeSet::new();
-                let chunks = manifest.chunks().iter().zip(0..);
+                let chunks = chunks.iter().zip(0..);
                 let missing = chunks
                     .filter(|(chunk, _)| self.offset_of(chunk).is_none() && listed.insert(chunk.digest));
                 missing.map(|(_, index)| index).collect()

@@ -16,10 +16,9 @@
 //!   upkeep   garbage collection and scrubbing
 //! ```
 //!
-//! A blob that fits into one chunk is stored as a database row, so one fsync covers both the blob and the
-//! backend's own rows. Such a blob also stays in memory. A larger blob is stored as chunks in the chunk file,
-//! with a manifest in the database that lists them. On a node without a disk, every blob is one buffer in
-//! memory.
+//! A blob is stored as chunks in the chunk file, with a manifest in the database that lists them. A *small* blob fits
+//! into one chunk and needs no manifest. It waits in memory until a flush has written it. A blob of up to one page is
+//! a database row instead. On a node without a disk, every blob is one buffer in memory.
 //!
 //! Three ordering rules make this safe against power loss:
 //! 1. A chunk is synced before its row is written.
@@ -51,7 +50,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 pub(crate) use self::index::FALLBACKS;
-use self::index::{CHUNKS, Content, Damage, Index, MANIFESTS, PLAIN, PROMISES, TAGS};
+use self::index::{CHUNKS, Content, Damage, Index, MANIFESTS, PLAIN, PROMISES, SINGLE_CHUNKS, Saved, TAGS};
 #[cfg(feature = "fuzz")]
 pub use self::layout::fuzz_layout;
 use self::outbound::Outbound;
@@ -76,6 +75,9 @@ use crate::support::limit::Limit;
 /// Number of unsynced chunks that triggers a background sync. It bounds how much a peer must resend after
 /// this node restarts.
 const SYNC_AFTER_CHUNKS: Limit<usize> = Limit::new("chunks per sync", 64, 1);
+
+/// Number of small blobs in memory that triggers a background flush, after which they are read from the disk.
+const UNLOAD_AFTER_BLOBS: Limit<usize> = Limit::new("blobs per unloading", 16, 1);
 
 /// Number of unsynced chunks at which a writer stops to sync them. This keeps the final sync of a transfer
 /// short.
@@ -179,17 +181,21 @@ impl Blobs {
     /// no checkpoint refers to are deleted later.
     pub fn open(storage: Storage) -> Result<Self, StorageError> {
         let mut blobs = Vec::new();
-        for table in [PLAIN, MANIFESTS] {
+        for table in [PLAIN, SINGLE_CHUNKS, MANIFESTS] {
             for (key, bytes) in storage.load(table)? {
                 let digest: Digest = storage.decode(&key)?;
                 let blob = match table {
-                    PLAIN => (Digest::of(&bytes) == digest).then_some((digest, None, Content::Bytes(bytes))),
-                    _ => Manifest::verified(digest, bytes)
-                        .map(|manifest| (digest, Some(Arc::new(manifest)), Content::Chunks { present: 0 })),
+                    PLAIN => (Digest::of(&bytes) == digest).then_some(Saved::Row(bytes)),
+                    SINGLE_CHUNKS => Some(Saved::SingleChunk(Chunk {
+                        digest,
+                        bytes: storage.decode(&bytes)?,
+                        anchor: [0; 4],
+                    })),
+                    _ => Manifest::verified(digest, bytes).map(Saved::Manifest),
                 };
-                blobs.push(
-                    blob.ok_or_else(|| storage.damaged(format!("bytes do not match digest {digest}")))?,
-                );
+                let blob =
+                    blob.ok_or_else(|| storage.damaged(format!("bytes do not match digest {digest}")))?;
+                blobs.push((digest, blob));
             }
         }
 
@@ -248,7 +254,10 @@ impl Blobs {
             if !index.rows.is_empty() {
                 storage.write(std::mem::take(&mut index.rows));
             }
-            if !index.garbage.is_empty() || index.unsynced.len() >= SYNC_AFTER_CHUNKS.get() {
+            if !index.garbage.is_empty()
+                || index.unsynced.len() >= SYNC_AFTER_CHUNKS.get()
+                || index.queued.len() >= UNLOAD_AFTER_BLOBS.get()
+            {
                 self.0.upkeep.notify_one();
             }
         }
@@ -341,6 +350,7 @@ impl Blobs {
     /// # Errors
     /// [`StoreError::DiskFull`], or [`StoreError::Closed`] if the disk has failed.
     pub async fn import(&self, blob: &Blob) -> Result<PinnedBlob, StoreError> {
+        self.recheck(blob.digest()).await;
         if let Some(pinned) = self.insert(blob) {
             return Ok(pinned);
         }
@@ -366,6 +376,19 @@ impl Blobs {
         Some(pinned)
     }
 
+    /// Returns the chunk of the small blob `digest`, if it has one.
+    fn single_chunk(&self, digest: Digest) -> Option<Chunk> {
+        self.index().entry(digest)?.single_chunk
+    }
+
+    /// Reads the stored copy of a small blob that arrives again, so that a new checkpoint does not inherit damage.
+    async fn recheck(&self, digest: Digest) {
+        if let Some(chunk) = self.single_chunk(digest) {
+            let blobs = self.clone();
+            offload(true, move || drop(blobs.read_chunk(&chunk))).await;
+        }
+    }
+
     fn write_blob(&self, blob: &Blob) -> Result<PinnedBlob, StorageError> {
         let Some(manifest) = blob.manifest() else { unreachable!("plain blobs are inserted") };
         let incoming = self.begin(manifest.clone());
@@ -384,7 +407,10 @@ impl Blobs {
     /// blobs are reused. Returns `None` if the node has no disk and the blob is too large to keep in memory.
     pub(crate) async fn receive(&self, root: Root) -> Option<Incoming> {
         match root {
-            Root::Plain(blob) => self.insert(&blob).map(Incoming),
+            Root::Plain(blob) => {
+                self.recheck(blob.digest()).await;
+                self.insert(&blob).map(Incoming)
+            }
             Root::Manifest(manifest) if !self.is_on_disk() && manifest.size() > max_parameter_bytes() => None,
             Root::Manifest(manifest) => {
                 let blobs = self.clone();
@@ -707,7 +733,7 @@ impl Blobs {
     }
 
     /// Fails if the disk has no space for a small blob of size `bytes`. The check is needed because a small
-    /// blob is stored as a database row. A row that does not fit would block all later database writes,
+    /// blob is written with the next commit. One that does not fit would block all later database writes,
     /// including the deletions that free space.
     pub(crate) fn require_space(&self, bytes: u64) -> Result<(), StorageError> {
         let storage = self.0.storage.as_ref().filter(|_| (1..=MAX_CHUNK_BYTES as u64).contains(&bytes));

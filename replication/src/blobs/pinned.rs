@@ -12,7 +12,7 @@ use super::index::{Content, Entry, Purpose};
 use super::{Blobs, Promise, Renewal, offload};
 use crate::blobs::storage::StorageError;
 use crate::checkpoint::{
-    Blob, Checkpoint, CheckpointId, Digest, FileEntry, FileKind, Manifest, Metadata, Record,
+    Blob, Checkpoint, CheckpointId, Chunk, Digest, FileEntry, FileKind, Manifest, Metadata, Record,
     max_parameter_bytes, pool,
 };
 use crate::error::StoreError;
@@ -117,7 +117,10 @@ impl PinnedBlob {
     async fn read_some(&self, range: Range<u64>) -> Result<Vec<Bytes>, StoreError> {
         let is_in_memory = self.bytes_in_memory().is_some();
         let Some(manifest) = self.manifest().filter(|_| !is_in_memory) else {
-            let bytes = self.bytes_in_memory().unwrap_or_default();
+            let bytes = match self.bytes_in_memory() {
+                Some(bytes) => bytes,
+                None => self.chunks(vec![0]).await?.remove(0),
+            };
             return Ok(vec![bytes.slice(range.start as usize..range.end as usize)]);
         };
         let first = manifest.index_at(range.start);
@@ -166,16 +169,27 @@ impl PinnedBlob {
 
     /// Returns the data that the blob's digest is computed from: the encoded manifest, or the blob's own
     /// bytes if it has no manifest. A transfer sends this first, and the peer parses it into a
-    /// [`Root`](super::Root).
-    pub(crate) fn root(&self) -> Bytes {
-        self.manifest()
-            .map_or_else(|| self.bytes_in_memory().unwrap_or_default(), |manifest| manifest.encoded().clone())
+    /// [`Root`](super::Root). Returns `None` if these bytes are damaged, without waiting for their repair.
+    pub(crate) async fn root(&self) -> Option<Bytes> {
+        let manifest = self.manifest().map(|manifest| manifest.encoded().clone());
+        if let Some(root) = manifest.or_else(|| self.bytes_in_memory()) {
+            return Some(root);
+        }
+        let blob = self.clone();
+        offload(true, move || blob.chunk(0)).await
+    }
+
+    fn chunk_at(&self, index: u32) -> Option<Chunk> {
+        self.0.blobs.index().entry(self.digest())?.chunks().get(index as usize).copied()
     }
 
     /// Reads and verifies chunk `index`. Returns `None` if it does not exist or is damaged. Blocks on disk
     /// I/O.
     pub(crate) fn chunk(&self, index: u32) -> Option<Bytes> {
-        let manifest = self.manifest()?;
+        let Some(manifest) = self.manifest() else {
+            let chunk = self.chunk_at(index)?;
+            return self.bytes_in_memory().or_else(|| self.0.blobs.read_chunk(&chunk));
+        };
         let chunk = manifest.chunks().get(index as usize)?;
         let in_memory = match &self.0.blobs.index().entry(self.digest())?.content {
             Content::Bytes(bytes) => Some(bytes.slice(manifest.slice(index))),
@@ -198,8 +212,8 @@ impl PinnedBlob {
                 Ok(chunks) => return Ok(chunks),
                 Err(damaged) => damaged,
             };
-            match self.manifest().and_then(|manifest| manifest.chunks().get(damaged as usize)) {
-                Some(chunk) if blobs.repaired(chunk).await => {}
+            match self.chunk_at(damaged) {
+                Some(chunk) if blobs.repaired(self.digest(), &chunk).await => {}
                 _ => return Err(StoreError::Missing { digest: self.digest() }),
             }
         }
@@ -287,6 +301,15 @@ impl Incoming {
         self.0.manifest()
     }
 
+    pub(crate) fn digest(&self) -> Digest {
+        self.0.digest()
+    }
+
+    /// Returns false for a small blob that is damaged. Its transfer must start again with its [root](PinnedBlob::root).
+    pub(crate) fn has_root(&self) -> bool {
+        self.manifest().is_some() || self.missing().is_empty()
+    }
+
     /// Keeps the incomplete blob for `write`, as [`PinnedBlob::stage`] does, so that a retry of the transfer
     /// can reuse the chunks received so far.
     pub(crate) fn stage(&self, write: Option<CheckpointId>) {
@@ -313,8 +336,8 @@ impl Incoming {
     /// Reads every stored chunk, so that damaged ones are marked as missing.
     pub(crate) async fn verify(&self) {
         let blob = self.0.clone();
-        let count = self.manifest().map_or(0, |manifest| manifest.chunks().len());
-        offload(count > 0, move || (0..count as u32).for_each(|index| drop(blob.chunk(index)))).await;
+        let count = self.manifest().map_or(1, |manifest| manifest.chunks().len());
+        offload(true, move || (0..count as u32).for_each(|index| drop(blob.chunk(index)))).await;
     }
 
     /// Stores verified `chunks`, each with its index. If they do not fit, also frees those received earlier.
@@ -353,7 +376,7 @@ impl Incoming {
     /// blob is durable after the next flush.
     pub(crate) async fn complete(&self) -> Result<Option<PinnedBlob>, StorageError> {
         if self.manifest().is_none() {
-            return Ok(Some(self.0.clone()));
+            return Ok(self.has_root().then(|| self.0.clone()));
         }
         if !self.blobs().index().has_all_chunks(self.0.digest()) {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! Background work of a chunk store on disk: syncing chunks, collecting garbage, checking all chunks for
+//! Background work of a chunk store on disk: syncing chunks, collecting garbage, checking both files for
 //! damage (the scrub), and requesting repairs.
 
 use std::sync::PoisonError;
@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
+use super::storage::GROUP_BYTES;
 use super::{Blobs, Incoming, offload};
-use crate::checkpoint::Chunk;
+use crate::checkpoint::{Chunk, Digest};
 use crate::support::limit::Limit;
 
 /// Interval for evicting expired blobs, for flushing queued rows, and for retrying garbage collection on a full disk.
 const UPKEEP_INTERVAL: Limit<Duration> = Limit::new("upkeep interval", 5000, 1000);
 
-/// Delay from start-up to the first scrub, which reads and verifies all chunks. By then the node has usually
+/// Delay from start-up to the first scrub, which reads and verifies both files. By then the node has usually
 /// caught up with its peers.
 const FIRST_SCRUB_AFTER: Limit<Duration> = Limit::new("first scrub", 300_000, 1000);
 
@@ -49,12 +50,22 @@ impl Blobs {
                 self.index().unsynced.is_empty() || self.offload_write(move || blobs.sync()).await.is_ok();
             // Also flush the rows that no write waits for, so that a power cut loses only seconds of catching
             // up: the chunks of an unfinished transfer, fetched checkpoints, and applied log entries.
-            if synced && self.flush().await.is_ok() && self.free_garbage().await {
+            if synced && self.flush_and_unload().await && self.free_garbage().await {
                 let _ = timeout(UPKEEP_INTERVAL.get(), self.0.upkeep.notified()).await;
             } else {
                 sleep(UPKEEP_INTERVAL.get()).await;
             }
         }
+    }
+
+    /// Flushes the storage, and drops the small blobs from memory that are then on disk. Returns false if that fails.
+    async fn flush_and_unload(&self) -> bool {
+        let queued = self.update(|index, _| index.queued.clone());
+        if self.flush().await.is_err() {
+            return false;
+        }
+        self.update(|index, _| queued.into_iter().for_each(|(digest, offset)| index.unload(digest, offset)));
+        true
     }
 
     /// Frees the ranges of removed chunks. Returns false if their removal cannot be made durable now.
@@ -95,15 +106,28 @@ impl Blobs {
         true
     }
 
-    /// Reads every chunk once a day, so that damage is repaired while other copies are intact.
+    /// Reads both files once a day, so that damage is repaired while other copies are intact.
     async fn scrub(&self) {
+        let Some(storage) = &self.0.storage else { return };
+        let pace = |bytes: u64| sleep(Duration::from_micros(bytes * 1_000_000 / SCRUB_BYTES_PER_S));
+
         sleep(FIRST_SCRUB_AFTER.get()).await;
         loop {
+            for group in 0.. {
+                let storage = storage.clone();
+                if !self.offload_write(move || storage.scrub(group)).await {
+                    break;
+                }
+                pace(GROUP_BYTES).await;
+            }
+
+            let cached = storage.clone();
+            offload(true, move || cached.chunks().uncache()).await;
             let mut after = None;
             while let Some(chunk) = self.update(|index, _| index.chunk_after(after)) {
                 let blobs = self.clone();
                 offload(true, move || drop(blobs.read_chunk(&chunk))).await;
-                sleep(Duration::from_micros(u64::from(chunk.bytes) * 1_000_000 / SCRUB_BYTES_PER_S)).await;
+                pace(chunk.bytes.into()).await;
                 after = Some(chunk.digest);
             }
             sleep(SCRUB_INTERVAL.get()).await;
@@ -116,11 +140,14 @@ impl Blobs {
         self.0.repairs.borrow().requested
     }
 
-    /// Requests a repair and waits until `chunk` has been fetched from a peer. Returns false if that fails.
-    pub(super) async fn repaired(&self, chunk: &Chunk) -> bool {
+    /// Requests a repair and waits until `chunk` of `blob` has been fetched from a peer. Returns false if that fails.
+    pub(super) async fn repaired(&self, blob: Digest, chunk: &Chunk) -> bool {
         let request = self.request_repair();
         let mut repairs = self.0.repairs.subscribe();
-        let is_here = || self.index().offset_of(chunk).is_some();
+        let is_here = || {
+            let index = self.index();
+            index.offset_of(chunk).is_some() || index.queued.contains_key(&blob)
+        };
         let attempted = async {
             let _ = repairs
                 .wait_for(|repairs| repairs.attempted.is_none_or(|attempted| attempted >= request))
@@ -154,8 +181,7 @@ impl Blobs {
                 offload(true, move || blobs.reread_chunks()).await;
             }
 
-            let chunked =
-                |(digest, entry): (_, &super::index::Entry)| entry.manifest.as_ref().map(|_| digest);
+            let chunked = |(digest, entry): (_, &super::index::Entry)| entry.chunks().first().map(|_| digest);
             let digests: Vec<_> = self.index().complete().filter_map(chunked).collect();
             let mut is_intact = true;
             for blob in digests.into_iter().filter_map(|digest| self.incoming(digest)) {

@@ -258,7 +258,7 @@ impl Upload {
 }
 
 impl State {
-    /// Returns whether the upload so far is a file that fits into one chunk, and so into a database row.
+    /// Returns whether the upload so far is a file that fits into one chunk, and so needs no manifest.
     fn is_plain(&self) -> bool {
         self.files.is_none() && self.size <= MAX_CHUNK_BYTES as u64
     }
@@ -383,6 +383,11 @@ impl State {
             }
             Blob::already_verified(manifest.digest(), Some(manifest), self.take_buffer())
         };
+
+        // Find damage in an earlier copy of these bytes, so that they replace it.
+        if let Some(chunk) = self.blobs.single_chunk(blob.digest()) {
+            self.blobs.read_chunk(&chunk);
+        }
         let Some(pinned) = self.blobs.insert(&blob) else { unreachable!("the blob needs no chunk file") };
         Ok(pinned)
     }

@@ -110,21 +110,56 @@ pub enum Disk {
 }
 
 impl Disk {
-    async fn open(self, node: NodeId, cluster: &str) -> Result<Storage, NodeError> {
-        let (dir, opened) = match self {
+    /// Opens the store. If it is damaged and the node `can_refill`, sets it aside and opens an empty one. Blocks.
+    fn open_storage(&self, can_refill: bool) -> Result<Storage, StorageError> {
+        let open = || match self {
+            Self::File(file) => Storage::open(file),
+            Self::Simulated(disk) => disk.open(),
+        };
+        let reason = match open() {
+            Err(StorageError::Damaged { reason, .. }) if can_refill => reason,
+            opened => return opened,
+        };
+
+        match self {
+            Self::File(file) => {
+                let folder = Storage::set_aside(file)?;
+                tracing::warn!(
+                    "{} is damaged ({reason}); moved the store to {}, which you can delete after the refill",
+                    file.display(),
+                    folder.display()
+                );
+            }
+            Self::Simulated(disk) => disk.set_aside(),
+        }
+        open()
+    }
+
+    fn had_damaged_store(&self) -> bool {
+        match self {
+            Self::File(file) => Storage::damaged_folder(file).exists(),
+            Self::Simulated(disk) => disk.has_set_aside(),
+        }
+    }
+
+    async fn open(self, node: NodeId, config: &NodeConfig) -> Result<Storage, NodeError> {
+        let can_refill = config.store.refill().is_some()
+            && config.store.nodes.len() > 1
+            && config.bootstrap != Bootstrap::Recover;
+        let (dir, opened) = match &self {
             Self::File(file) => {
                 let dir = file.parent().map(Path::to_path_buf).unwrap_or_default();
-                let opened = tokio::task::spawn_blocking(|| Storage::open(file)).await;
+                let opened = tokio::task::spawn_blocking(move || self.open_storage(can_refill)).await;
                 (dir, opened.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())))
             }
             Self::Simulated(disk) => {
                 disk.gate().pass().await;
-                ("a simulated disk".into(), disk.open())
+                ("a simulated disk".into(), self.open_storage(can_refill))
             }
         };
         let failed = |source| NodeError::Storage { dir: dir.clone(), source };
         let storage = opened.map_err(failed)?;
-        storage.identify(node, cluster).await.map_err(failed)?;
+        storage.identify(node, &config.cluster).await.map_err(failed)?;
         Ok(storage)
     }
 }
@@ -317,6 +352,18 @@ impl Node {
         self.storage.as_ref()?.disk().free_bytes()
     }
 
+    /// Returns the disk space that the store takes in bytes, as of the last [probe](Self::probe_disk).
+    #[must_use]
+    pub fn store_bytes(&self) -> Option<u64> {
+        self.storage.as_ref()?.disk().used_bytes()
+    }
+
+    /// Returns the median duration of the last five flushes and test pages, including their time in the queue.
+    #[must_use]
+    pub fn flush_time(&self) -> Option<Duration> {
+        self.storage.as_ref()?.disk().flush_time()
+    }
+
     /// Returns a counter that changes while checkpoint bytes are being transferred, or a slow disk is writing
     /// them.
     #[must_use]
@@ -391,12 +438,13 @@ impl Starting {
     async fn site(&self) -> Result<Site, NodeError> {
         let Self { planes, config } = self;
         let storage = match config.disk.clone() {
-            Some(disk) => Some(disk.open(planes.replication.local(), &config.cluster).await?),
+            Some(disk) => Some(disk.open(planes.replication.local(), config).await?),
             None => None,
         };
         Ok(Site {
             resources: config.resources,
             storage,
+            had_damaged_store: config.disk.as_ref().is_some_and(Disk::had_damaged_store),
             joins: config.joins,
             replaces: config.replaces,
             liveness: planes.liveness.clone(),

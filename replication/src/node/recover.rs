@@ -92,7 +92,19 @@ impl Survivor {
     /// # Errors
     /// [`StorageError`]: the store is in use, or its content is invalid.
     pub async fn inspect(path: &Path) -> Result<Option<Self>, StorageError> {
-        let storage = Storage::inspect(path)?;
+        Self::read_and_close(Storage::inspect(path)?).await
+    }
+
+    /// Like [`inspect`](Self::inspect), for a database that is beyond repair. The bytes of the checkpoints are
+    /// verified, but newer checkpoints may be missing without being [listed](Self::lacking).
+    ///
+    /// # Errors
+    /// [`StorageError`]: the store is in use, or too little of it is readable.
+    pub async fn salvage(path: &Path) -> Result<Option<Self>, StorageError> {
+        Self::read_and_close(Storage::salvage(path)?).await
+    }
+
+    async fn read_and_close(storage: Storage) -> Result<Option<Self>, StorageError> {
         let survivor = Self::read_verified(&storage).await;
         storage.close().await;
         survivor

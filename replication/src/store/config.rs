@@ -35,6 +35,8 @@ pub struct Site {
     pub resources: Resources,
     /// Persistent state. Without it, the state is lost with the process.
     pub storage: Option<Storage>,
+    /// Whether a damaged store of this node was set aside. An empty `storage` then never forms a new cluster.
+    pub had_damaged_store: bool,
     /// Whether this node joins a running cluster instead of bootstrapping one. A joining node's
     /// `StoreConfig::nodes` lists the node itself and the members that it knows of.
     pub joins: bool,
@@ -73,6 +75,7 @@ impl Site {
             observer,
             resources: Resources::default(),
             storage: None,
+            had_damaged_store: false,
             joins: false,
             replaces: None,
             liveness: None,

@@ -23,7 +23,7 @@ const CHECKPOINT_BYTES: usize = 1000;
 /// A flush takes at least a write and a sync.
 const OPERATIONS_PER_FLUSH: usize = 2;
 
-/// More than a full disk has room for inside its database file.
+/// More than a full disk has room for inside its database file, if the bytes do not compress.
 pub(super) const BALLAST_BYTES: usize = 3 << 20;
 
 /// How long a check waits for a step that a correct protocol may refuse.
@@ -217,7 +217,7 @@ impl Ballast {
         self.0.send_modify(|target| {
             let Some((_, storage)) = target.take_if(|(target, _)| *target == node) else { return };
             let mut row = Batch::default();
-            row.put("ballast", "key", vec![1; BALLAST_BYTES]);
+            row.put("ballast", "key", parameters(1, BALLAST_BYTES));
             storage.write(row);
         });
     }

@@ -165,7 +165,7 @@ impl Solo {
     pub async fn fill_disk(&self) {
         self.disk.fill();
         let mut ballast = Batch::default();
-        ballast.put("ballast", "key", vec![1; BALLAST_BYTES]);
+        ballast.put("ballast", "key", super::conformance::parameters(1, BALLAST_BYTES));
         self.storage.write(ballast);
         self.storage.flush().await.expect_err("the disk is full");
     }

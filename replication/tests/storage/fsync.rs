@@ -1,11 +1,11 @@
-//! Tests a failed sync on a real ext4 file system.
+//! Tests failed syncs, on the simulated disk and on a real ext4 file system.
 //!
 //! Linux marks a page as clean when its write has failed, but keeps the new content in the page cache (Rebello et al.,
 //! "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
 
 use std::process::Command;
 
-use replication::blobs::storage::Batch;
+use replication::blobs::storage::{Batch, SimulatedDisk};
 use replication::{Storage, StorageError};
 use tempfile::TempDir;
 
@@ -35,6 +35,34 @@ async fn commit(storage: &Storage, key: &'static str) -> Result<(), StorageError
 }
 
 #[tokio::test]
+async fn a_restart_recovers_from_the_failure_of_any_sync() {
+    let used = SimulatedDisk::default();
+    commit(&used.open().unwrap(), "first").await.unwrap();
+
+    for skipped in 0.. {
+        let disk = used.image();
+        disk.fail_one_sync(skipped);
+        // The sync fails while the file is opened, appended to or closed.
+        if let Ok(storage) = disk.open() {
+            let _ = commit(&storage, "uncertain").await;
+            storage.close().await;
+        }
+        if disk.syncs() < skipped {
+            assert!(skipped > 5, "{skipped} syncs");
+            break;
+        }
+
+        disk.kill_process();
+        let storage = disk.open().unwrap();
+        commit(&storage, "acknowledged").await.unwrap();
+        let before = storage.load(ROWS).unwrap();
+        disk.cut_power();
+
+        assert_eq!(disk.open().and_then(|storage| storage.load(ROWS)), Ok(before), "sync {skipped}");
+    }
+}
+
+#[tokio::test]
 #[ignore = "needs root, loop devices and e2fsprogs"]
 async fn commits_after_a_failed_sync_and_a_restart_survive_a_power_cut() {
     let mounts = Mounts(TempDir::new().unwrap());
@@ -48,15 +76,17 @@ async fn commits_after_a_failed_sync_and_a_restart_survive_a_power_cut() {
     );
     Storage::make(&path).unwrap();
 
-    // The log's first page becomes a hole in an image that cannot grow, so only writes to that page fail.
+    // The log's first free page becomes a hole in an image that cannot grow, so only writes to that page fail.
     mounts.run(
         "umount store
-         block=$(debugfs -R 'bmap node.redb 0' device/image | cut -d ' ' -f 1)
-         fallocate --punch-hole --offset $((block * 4096)) --length 4096 device/image
-         cat /dev/zero >device/filler || true
+         debugfs -R 'bmap node.redb 1' device/image | cut -d ' ' -f 1 >block
          mount -o loop device/image store",
     );
     let storage = Storage::open(&path).unwrap();
+    mounts.run(
+        "fallocate --punch-hole --offset $(($(cat block) * 4096)) --length 4096 device/image
+         cat /dev/zero >device/filler || true",
+    );
     commit(&storage, "failed").await.unwrap_err();
     storage.close().await;
 

@@ -93,7 +93,7 @@ async fn priority_writes_overtake_writes_that_do_not_fit() {
     storage.flush().await.unwrap();
     disk.fill();
     let mut large = Batch::default();
-    large.put(ROWS, &b"large"[..], vec![1; 4 * 1024 * 1024]);
+    large.put(ROWS, &b"large"[..], parameters(1, 4 * 1024 * 1024));
     storage.write(large);
     assert!(matches!(storage.flush().await, Err(StorageError::Full { .. })));
     let waiting = storage.flush_retrying();
@@ -144,7 +144,7 @@ async fn a_priority_flush_succeeds_if_another_flush_has_committed_its_rows() {
     disk.fill();
     let mut large = Batch::default();
     let mut vote = Batch::default();
-    large.put(ROWS, &b"large"[..], vec![1; 4 * 1024 * 1024]);
+    large.put(ROWS, &b"large"[..], parameters(1, 4 * 1024 * 1024));
     vote.put(VOTES, &b"vote"[..], vec![1]);
     storage.write(large);
     storage.write_priority(vote);
@@ -269,7 +269,7 @@ async fn on_a_small_file_system(folder: &std::path::Path) {
             Err(error) => break error,
         }
     };
-    assert!(matches!(&error, StoreError::DiskFull { reason } if reason.contains("node-1.redb")), "{error}");
+    assert!(matches!(&error, StoreError::DiskFull { reason } if reason.contains("node-1.chunks")), "{error}");
     assert_eq!(store.latest().await.unwrap().unwrap().id().round, round - 1, "it is served");
     assert!(matches!(store.put(checkpoint(round)).await, Err(StoreError::DiskFull { .. })));
     // Restart on the full disk. Recording the new epoch still succeeds: it is a small priority write, which

@@ -144,18 +144,14 @@ async fn disk_and_memory_stay_bounded_over_many_rounds_and_restarts() {
                 "{payload}: {held} bytes in memory"
             );
             cluster.stop(ALONE).await;
-            largest = largest.max(disk.database_file().len());
-            let rows = Storage::inline_on(SimulatedDisk::with_database_file(disk.database_file()))
-                .unwrap()
-                .load("blobs")
-                .unwrap();
-            let kept: usize = rows.iter().map(|(_, bytes)| bytes.len()).sum();
+            largest = largest.max(disk.database_file().len() + disk.chunk_file().len());
+            let kept = replication::Blobs::open(disk.image().open().unwrap()).unwrap().total_bytes() as usize;
 
             assert!(kept <= logged + (RETAINED + 1) * CHECKPOINT_BYTES, "{payload}: {kept} bytes of blobs");
             disk.cut_power();
         }
         let written = 3 * ROUNDS as usize * CHECKPOINT_BYTES;
-        assert!(largest < 32 * 1024 * 1024 && largest < written, "{payload}: a file of {largest} bytes");
+        assert!(largest < 32 * 1024 * 1024 && largest < written, "{payload}: files of {largest} bytes");
     }
 }
 
@@ -221,8 +217,9 @@ async fn a_vote_and_pushed_bytes_are_on_disk_before_they_are_answered() {
         let push = Frame::new(BLOB_OFFER, head).with_segment(bytes(1));
         candidates[1].request(voter, Class::Blob, push).await.unwrap();
         cut_power(&mut cluster, voter, seed).await;
-        let found = cluster.disks[&voter].open().unwrap().load("blobs").unwrap();
-        assert_eq!(found.iter().map(|(_, found)| found).collect::<Vec<_>>(), [&bytes(1)]);
+        let blobs = replication::Blobs::open(cluster.disks[&voter].open().unwrap()).unwrap();
+        let found = blobs.get(Digest::of(&bytes(1))).unwrap().load().await.unwrap();
+        assert_eq!(*found.bytes(), bytes(1));
     }
 }
 

@@ -5,7 +5,7 @@ use replication::blobs::storage::{Batch, DiskFault, SimulatedDisk, Storage};
 
 const ROWS: &str = "rows";
 
-/// Queues a row that is large enough to grow the file.
+/// Queues a row that is too large for the write-ahead log.
 fn write(storage: &Storage, key: u8) {
     let mut batch = Batch::default();
     batch.put(ROWS, vec![key], vec![key; 2 << 20]);

@@ -75,6 +75,9 @@ impl BackupArgs {
             }
         }
 
+        if let Origin::Store { damage: Some(damage), .. } = &origin {
+            bail!("{damage}, so the backup may lack newer checkpoints; prefer the store of another host");
+        }
         ensure!(failed.is_empty(), "the backup of these jobs is incomplete: {}", failed.join(", "));
         if directory.manifest.jobs.is_empty() {
             print_line("no checkpoints");

@@ -13,8 +13,16 @@ use crate::http::{CheckpointInfo, Code};
 use crate::jobs::{Catalog, Identity, JobName, JobState, JobStatus, recorded_lease, surviving_catalogs};
 
 pub(super) enum Origin {
-    Cluster { client: Client, jobs: Vec<JobName> },
-    Store { survivor: Box<Survivor>, catalogs: BTreeMap<JobName, Catalog> },
+    Cluster {
+        client: Client,
+        jobs: Vec<JobName>,
+    },
+    Store {
+        survivor: Box<Survivor>,
+        catalogs: BTreeMap<JobName, Catalog>,
+        /// What is wrong with the database, if it is beyond repair.
+        damage: Option<String>,
+    },
 }
 
 /// Returns the status of every job. Fails unless a leader with a quorum answers, so the result is not stale.
@@ -44,19 +52,37 @@ impl Origin {
         let refuse = |problem: &str| BadInput(format!("--store {}: {problem}", path.display()));
         let found = path.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
         let mut files: Vec<PathBuf> = found.chain(path.is_file().then(|| path.into())).collect();
+        let set_aside = files
+            .iter()
+            .find(|file| file.extension().is_some_and(|extension| extension == "damaged"))
+            .cloned();
         files.retain(|file| file.extension().is_some_and(|extension| extension == "redb"));
 
+        let mut damage = None;
         let survivor = match &files[..] {
             [] => bail!(refuse("there is no node-N.redb; name a host's store folder")),
             [file] => match Survivor::inspect(file).await {
                 Err(StorageError::InUse { .. }) => {
                     bail!(refuse("its daemon is running; stop it, or leave out --store"))
                 }
+                Err(StorageError::Damaged { file: name, reason }) => {
+                    let problem = format!("{name} is damaged ({reason})");
+                    let Ok(Some(survivor)) = Survivor::salvage(file).await else {
+                        bail!("{problem}, and its checkpoints cannot be found; use the store of another host")
+                    };
+                    damage = Some(problem);
+                    Some(survivor)
+                }
                 opened => opened?,
             },
             _ => bail!(refuse("there are several stores; name one of the files node-N.redb")),
         };
-        let survivor = survivor.ok_or_else(|| refuse("the store is empty; use that of another host"))?;
+        let survivor = survivor.ok_or_else(|| match set_aside {
+            Some(folder) => {
+                refuse(&format!("the store is empty; name one of the folders in {}", folder.display()))
+            }
+            None => refuse("the store is empty; use that of another host"),
+        })?;
 
         // Include the records without data, so that the rounds that this store lacks are reported. If a newest
         // checkpoint is missing, its catalog may no longer list the older one that the store has kept instead.
@@ -70,7 +96,7 @@ impl Origin {
             }
         }
 
-        Ok(Self::Store { survivor: Box::new(survivor), catalogs })
+        Ok(Self::Store { survivor: Box::new(survivor), catalogs, damage })
     }
 
     pub(super) fn jobs(&self) -> Vec<JobName> {
@@ -95,7 +121,7 @@ impl Origin {
                     identity: client.retrying(RETRY_TIMEOUT).identity(job).await?,
                 }
             }
-            Self::Store { survivor, catalogs } => {
+            Self::Store { survivor, catalogs, .. } => {
                 let catalog = catalogs.get(job);
                 let (state, token) = recorded_lease(job, &survivor.records());
                 Job {
@@ -125,7 +151,7 @@ impl Origin {
                     opened => Ok(Some(opened?).filter(|download| download.digest == checkpoint.digest)),
                 }
             }
-            Self::Store { survivor, catalogs } => {
+            Self::Store { survivor, catalogs, .. } => {
                 let mut stored = catalogs.get(job).into_iter().flat_map(|catalog| &catalog.checkpoints);
                 let stored = stored.find(|stored| stored.round == checkpoint.round);
                 let blob = stored.and_then(|stored| survivor.bytes(stored.content.digest));

@@ -39,7 +39,7 @@ const GATHER: Duration = Duration::from_millis(200);
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// To spare disks and links, a job that prints all the time gets one write in this interval, and
 /// [`SUSTAINED_BYTES_PER_S`]. It may be ahead of that schedule by [`BURST`].
-const SUSTAINED_INTERVAL: Duration = Duration::from_secs(5);
+const SUSTAINED_INTERVAL: Duration = Duration::from_secs(12);
 const SUSTAINED_BYTES_PER_S: u64 = 8 * 1024;
 const BURST: Duration = Duration::from_secs(150);
 /// How long the end of a process waits for its last lines to be stored.

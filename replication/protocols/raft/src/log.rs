@@ -120,7 +120,9 @@ impl RaftLog {
                 let digest = command.record.digest;
                 let lacking = || storage.damaged(format!("the log lacks bytes {digest}"));
                 let pinned = blobs.get(digest).ok_or_else(lacking)?;
-                command.parameters = Some(pinned.load().await.map_err(|_| lacking())?);
+                // If the bytes are damaged, the entry carries only their digest, and peers supply them.
+                command.parameters = pinned.load().await.ok();
+                command.inline = command.parameters.is_some();
                 // From now on only the entry's pin keeps the bytes, so they are released when the entry
                 // leaves the log.
                 pinned.unstage();

@@ -1,4 +1,4 @@
-//! The chunk file: one sparse file next to the database that holds the bytes of all large checkpoints.
+//! The chunk file: one sparse file next to the database that holds the bytes of all but tiny checkpoints.
 //!
 //! This module only reads and writes byte ranges. [`crate::blobs`] records in the database where each chunk
 //! is in the file.
@@ -17,6 +17,7 @@ use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use tokio::time::Instant;
 
 use super::error::StorageError;
+use super::medium::uncache;
 use super::simulated::Gate;
 use crate::support::private;
 
@@ -30,7 +31,7 @@ pub const RESERVED_BYTES: u64 = 8 * 1024 * 1024;
 const WRITEBACK_BYTES: u64 = 1024 * 1024;
 
 /// The unit of `st_blocks` in stat(2).
-const STAT_BLOCK_BYTES: u64 = 512;
+pub(super) const STAT_BLOCK_BYTES: u64 = 512;
 
 #[derive(Debug)]
 enum Backing {
@@ -55,6 +56,8 @@ pub(crate) struct ChunkFile {
     full: AtomicBool,
     /// The ranges written since the last sync began, of at most [`WRITEBACK_BYTES`] each.
     unsynced: Mutex<Vec<Range<u64>>>,
+    /// Held during a sync. Linux reports a failure to only one of several concurrent syncs.
+    syncing: Mutex<()>,
     /// Bytes that the sync in progress has to write.
     syncing_bytes: AtomicU64,
     /// Start times of the writes and syncs in progress, from which the watchdog detects an unresponsive disk.
@@ -151,6 +154,7 @@ impl ChunkFile {
             failure: OnceLock::default(),
             full: AtomicBool::default(),
             unsynced: Mutex::default(),
+            syncing: Mutex::default(),
             syncing_bytes: AtomicU64::default(),
             running: Mutex::default(),
             gate: None,
@@ -207,6 +211,13 @@ impl ChunkFile {
         locked(&self.running).iter().min().copied()
     }
 
+    /// Makes the next reads go to the device instead of the kernel's cache.
+    pub(crate) fn uncache(&self) {
+        if let Backing::File(file) = &self.backing {
+            uncache(file);
+        }
+    }
+
     pub(crate) fn read(&self, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
         // Round the capacity up to a power of two: with few distinct sizes, the allocator can reuse the
         // buffers.
@@ -223,10 +234,30 @@ impl ChunkFile {
     /// Writes `bytes`, and extends the file if necessary. They are durable after the next
     /// [`sync`](Self::sync).
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
+        let reserve = match &self.backing {
+            Backing::File(file) => require_reserve(file),
+            _ => Ok(()),
+        };
+        let written = match reserve {
+            Err(error) if error.kind() == ErrorKind::StorageFull => Err(explain(&self.name, &error)),
+            _ => self.write_using_reserve(offset, bytes),
+        };
+
+        let is_full = matches!(written, Err(StorageError::Full { .. }));
+        if !self.full.swap(is_full, Ordering::Relaxed) && is_full {
+            tracing::warn!(
+                file = self.name,
+                "the disk is full; this node stores no chunks until there is room"
+            );
+        }
+        written
+    }
+
+    /// Like [`write`](Self::write), but may use the space that is reserved for the database, whose commit waits for it.
+    pub(super) fn write_using_reserve(&self, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
         let end = offset + bytes.len() as u64;
         let written = self.change(|| match &self.backing {
             Backing::File(file) => {
-                require_reserve(file)?;
                 file.write_all_at(bytes, offset)?;
                 let mut length = locked(&self.length);
                 *length = end.max(*length);
@@ -249,13 +280,6 @@ impl ChunkFile {
 
         if let Err(error @ StorageError::Io { .. }) = &written {
             self.failure.get_or_init(|| error.clone());
-        }
-        let is_full = matches!(written, Err(StorageError::Full { .. }));
-        if !self.full.swap(is_full, Ordering::Relaxed) && is_full {
-            tracing::warn!(
-                file = self.name,
-                "the disk is full; this node stores no chunks until there is room"
-            );
         }
         written
     }
@@ -286,6 +310,7 @@ impl ChunkFile {
     /// Makes all writes durable. After a failed sync all further changes are refused, because the kernel may
     /// have dropped the unsynced writes.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
+        let _syncing = locked(&self.syncing);
         let ranges = std::mem::take(&mut *locked(&self.unsynced));
         self.syncing_bytes.store(ranges.iter().map(|range| range.end - range.start).sum(), Ordering::Relaxed);
         let synced = self.change(|| {

@@ -11,7 +11,7 @@ pub enum StorageError {
     InUse { file: String },
     /// The file is truncated or corrupt, in a way that a power loss does not cause.
     #[error(
-        "{file} is damaged ({reason}): move it away and restart the node, which is then refilled from its peers"
+        "{file} is damaged ({reason}): a node with peers is refilled from them when it starts; otherwise move the store's folder away and restore a backup"
     )]
     Damaged { file: String, reason: String },
     #[error(

@@ -11,16 +11,28 @@ use std::sync::Arc;
 
 use redb::backends::FileBackend;
 use redb::{BackendError, DatabaseError, StorageBackend};
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::Errno;
+
+use super::mirror::{Mirror, Prefer};
+
+/// Drops `file` from the kernel's cache, so that the next reads show what the device has.
+pub(super) fn uncache(file: &File) {
+    // This is only advice, so reads work without it.
+    let _ = fadvise(file, 0, None, Advice::DontNeed);
+}
 
 /// The file or simulated disk under a database. Clones share it, so that the database can be closed and
 /// reopened after the disk was full.
 #[derive(Debug, Clone)]
 pub(super) struct SharedBackend {
     backend: Arc<dyn StorageBackend>,
-    /// A second handle to the backend's file, used to preallocate disk space. `None` for other backends.
+    /// The lowest layer under `backend`, which has the locks.
+    base: Arc<dyn StorageBackend>,
+    /// A second handle to the file, unless that is simulated or only inspected.
     file: Option<Arc<File>>,
+    /// `backend` with its concrete type, if the file has two copies of each page.
+    pub(super) mirror: Option<Arc<Mirror>>,
     /// The offset in the file at which this view of it starts.
     start: u64,
 }
@@ -28,11 +40,27 @@ pub(super) struct SharedBackend {
 impl SharedBackend {
     pub(super) fn of_file(file: File) -> Result<Self, DatabaseError> {
         let space = Arc::new(file.try_clone().map_err(redb::StorageError::from)?);
-        Ok(Self { backend: Arc::new(FileBackend::new(file)?), file: Some(space), start: 0 })
+        Ok(Self { file: Some(space), ..Self::of(Box::new(FileBackend::new(file)?)) })
     }
 
     pub(super) fn of(backend: Box<dyn StorageBackend>) -> Self {
-        Self { backend: backend.into(), file: None, start: 0 }
+        let base: Arc<dyn StorageBackend> = backend.into();
+        Self { backend: base.clone(), base, file: None, mirror: None, start: 0 }
+    }
+
+    /// Returns a view that is read and written only through `layer`.
+    pub(super) fn through(self, layer: impl StorageBackend) -> Self {
+        Self { backend: Arc::new(layer), file: None, ..self }
+    }
+
+    /// Returns a view that stores each page twice.
+    pub(super) fn mirrored(self, prefer: Prefer) -> Self {
+        let mirror = Arc::new(Mirror::new(self.clone(), prefer));
+        Self { backend: mirror.clone(), mirror: Some(mirror), ..self }
+    }
+
+    pub(super) fn uncache(&self) {
+        self.file.iter().for_each(|file| uncache(file));
     }
 
     /// Returns a view of the file without its first `bytes`.
@@ -52,13 +80,16 @@ impl StorageBackend for SharedBackend {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let len = len.saturating_add(self.start);
-        let Some(file) = self.file.as_ref().filter(|_| self.backend.len().is_ok_and(|now| len > now)) else {
+        let before = self.backend.len()?;
+        let Some(file) = self.file.as_ref().filter(|_| self.mirror.is_none() && len > before) else {
             return self.backend.set_len(len);
         };
         match fallocate(file, FallocateFlags::empty(), 0, len) {
             // The file system does not support allocation.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.backend.set_len(len),
-            taken => Ok(taken?),
+            // A failed allocation may have extended the file by a part of the range.
+            Err(error) => self.backend.set_len(before).and(Err(error.into())),
+            Ok(()) => Ok(()),
         }
     }
 
@@ -76,30 +107,30 @@ impl StorageBackend for SharedBackend {
     }
 
     fn close(&self) -> io::Result<()> {
-        self.backend.close()
+        self.base.close()
     }
 
     fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
-        self.backend.try_lock_range(start, end)
+        self.base.try_lock_range(start, end)
     }
 
     fn try_lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
-        self.backend.try_lock_shared_range(start, end)
+        self.base.try_lock_shared_range(start, end)
     }
 
     fn lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
-        self.backend.lock_range(start, end)
+        self.base.lock_range(start, end)
     }
 
     fn lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
-        self.backend.lock_shared_range(start, end)
+        self.base.lock_shared_range(start, end)
     }
 
     fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
-        self.backend.unlock_range(start, end)
+        self.base.unlock_range(start, end)
     }
 
     fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
-        self.backend.query_lock_range(start, end)
+        self.base.query_lock_range(start, end)
     }
 }

@@ -2,12 +2,14 @@
 //!
 //! ```text
 //!   Storage     write: queues changes in order.  flush: waits until everything written before is on disk
-//!   chunks      the chunk file beside the database, for the bytes of large checkpoints
+//!   chunks      the chunk file beside the database, for the bytes of checkpoints
 //!   writer      group commit, on its own thread or inline for simulations
 //!   database    one file: integrity check on opening, translation of redb's errors
 //!   wal         the write-ahead log at the start of that file, for small commits
+//!   mirror      two copies of every page of that file
 //!   medium      the file itself, which allocates disk space when it grows
 //!   overlay     opens a file without changing it
+//!   aside       moves a damaged store out of the way
 //!   probe       test writes and device statistics, for the watchdog
 //!   simulated   an in-memory disk with power cuts and faults
 //! ```
@@ -19,10 +21,12 @@
 //! such as votes, and often still fit on a full disk. This module does not interpret rows, so it is the same
 //! for every backend.
 
+mod aside;
 mod chunks;
 mod database;
 mod error;
 mod medium;
+mod mirror;
 mod overlay;
 mod probe;
 mod simulated;
@@ -32,6 +36,7 @@ mod writer;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use redb::StorageBackend;
@@ -43,14 +48,15 @@ use tokio::time::Instant;
 pub(crate) use self::chunks::ChunkFile;
 pub use self::chunks::RESERVED_BYTES;
 pub(crate) use self::database::Tables;
-use self::database::{Database, META};
+use self::database::{Database, META, OnDamage};
 pub use self::error::StorageError;
 use self::medium::SharedBackend;
+pub(crate) use self::mirror::GROUP_BYTES;
 use self::probe::Probe;
 use self::simulated::Gate;
 pub use self::simulated::{DiskFault, SimulatedDisk};
 pub use self::writer::Mode as CommitMode;
-use self::writer::{Lane, Mode, WhenFull, Writer};
+use self::writer::{Lane, Mode, QUEUED_CHUNKS, WhenFull, Writer};
 use crate::checkpoint::NodeId;
 use crate::net::wire;
 
@@ -71,6 +77,12 @@ impl Batch {
     /// Inserts or replaces a row.
     pub fn put(&mut self, table: &'static str, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.0.push((table, key.into(), Some(value.into())));
+    }
+
+    /// Writes `bytes` at `offset` of the chunk file, and syncs them before this batch's rows are committed. `None`
+    /// cancels such a write if it is still queued.
+    pub(crate) fn set_chunk(&mut self, offset: u64, bytes: Option<Bytes>) {
+        self.0.push((QUEUED_CHUNKS, offset.to_be_bytes().to_vec().into(), bytes));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -155,6 +167,16 @@ impl Disk {
     pub(crate) fn free_bytes(&self) -> Option<u64> {
         self.0.probe.findings().free_bytes
     }
+
+    /// Returns the disk space that the store takes, as of the last probe.
+    pub(crate) fn used_bytes(&self) -> Option<u64> {
+        self.0.probe.findings().used_bytes
+    }
+
+    /// Returns the median duration of the last flushes.
+    pub(crate) fn flush_time(&self) -> Option<Duration> {
+        self.0.probe.flush_time()
+    }
 }
 
 impl Drop for Handle {
@@ -179,7 +201,7 @@ impl Storage {
     }
 
     /// Opens the database at `path` and its [chunk file](Self::chunk_file), or creates them. Blocks while it
-    /// checks the integrity of the database.
+    /// checks and repairs the database.
     ///
     /// # Errors
     /// [`StorageError`]: a file is in use, damaged or not accessible. A store of another format is left
@@ -187,14 +209,17 @@ impl Storage {
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StorageError> {
         let path = path.as_ref();
         let chunks = Self::chunk_file(path);
-        // redb writes to every file that it opens, so check the format on a read-only view first.
-        if path.exists() {
-            Database::inspect(path)?;
+        // A new database would treat all chunks as garbage.
+        if path.try_exists().is_ok_and(|exists| !exists)
+            && chunks.metadata().is_ok_and(|chunks| chunks.len() > 0)
+        {
+            let reason = format!("it is missing, but {} is there", chunks.display());
+            return Err(StorageError::Damaged { file: path.display().to_string(), reason });
         }
-        let (database, medium) = Database::open(path)?;
+
+        let database = Database::open(path)?;
         Self::start(Writer::new(
             database,
-            medium,
             ChunkFile::open(&chunks)?,
             Probe::beside(path),
             path.display().to_string(),
@@ -207,12 +232,19 @@ impl Storage {
     /// # Errors
     /// See [`open`](Self::open).
     pub fn inspect(path: impl AsRef<Path>) -> Result<Self, StorageError> {
-        let path = path.as_ref();
+        Self::read_only(path.as_ref(), OnDamage::Fail)
+    }
+
+    /// Like [`inspect`](Self::inspect), for a damaged store. Its rows are not verified, and may be out of date.
+    pub(crate) fn salvage(path: &Path) -> Result<Self, StorageError> {
+        Self::read_only(path, OnDamage::Salvage)
+    }
+
+    fn read_only(path: &Path, on_damage: OnDamage) -> Result<Self, StorageError> {
         let chunks = Self::chunk_file(path);
-        let (database, medium) = Database::inspect(path)?;
+        let database = Database::inspect(path, on_damage)?;
         Self::start(Writer::new(
             database,
-            medium,
             ChunkFile::inspect(&chunks)?,
             Probe::without_files(None),
             path.display().to_string(),
@@ -246,17 +278,12 @@ impl Storage {
         Self::on_device(device, Mode::Eager, None)
     }
 
-    fn behind_gate(device: impl Device, gate: Gate) -> Result<Self, StorageError> {
-        Self::on_device(device, Mode::Inline, Some(gate))
-    }
-
     fn on_device(device: impl Device, mode: Mode, gate: Option<Gate>) -> Result<Self, StorageError> {
         let file = String::from("storage");
         let [database, chunks] = device.files();
-        let medium = SharedBackend::of(database);
-        let database = Database::on(medium.clone(), file.clone())?;
+        let database = Database::open_simulated(SharedBackend::of(database), file.clone())?;
         let chunks = ChunkFile::on(chunks, gate.clone())?;
-        Self::start(Writer::new(database, medium, chunks, Probe::without_files(gate), file, mode))
+        Self::start(Writer::new(database, chunks, Probe::without_files(gate), file, mode))
     }
 
     fn start(writer: Writer) -> Result<Self, StorageError> {
@@ -274,6 +301,12 @@ impl Storage {
     /// Makes the writes to the chunk file durable. Blocks. After an error nothing is written any more.
     pub(crate) fn sync_chunks(&self) -> Result<(), StorageError> {
         self.chunks().sync().inspect_err(|error| self.writer().fail(error.clone()))
+    }
+
+    /// Verifies and repairs one `group` of the database file, of [`GROUP_BYTES`]. Blocks. Returns false if there is
+    /// no such group. Damage that cannot be repaired stops all writes, and so the node.
+    pub(crate) fn scrub(&self, group: u64) -> bool {
+        self.writer().scrub(group)
     }
 
     fn writer(&self) -> &Writer {

@@ -2,17 +2,17 @@
 //! whenever it opens a file: it marks the file as in use, and repairs it after a crash.
 
 use std::io;
-use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use redb::backends::FileBackend;
-use redb::{BackendError, StorageBackend};
+use redb::StorageBackend;
+
+use super::medium::SharedBackend;
 
 /// A copy-on-write view of a file: writes are kept in memory and seen by later reads, but never reach the
 /// file.
 #[derive(Debug)]
 pub(super) struct Overlay {
-    file: FileBackend,
+    file: SharedBackend,
     changes: Mutex<Changes>,
 }
 
@@ -26,7 +26,7 @@ struct Changes {
 }
 
 impl Overlay {
-    pub(super) fn new(file: FileBackend) -> io::Result<Self> {
+    pub(super) fn new(file: SharedBackend) -> io::Result<Self> {
         let length = file.len()?;
         Ok(Self { file, changes: Mutex::new(Changes { length, visible: length, writes: Vec::new() }) })
     }
@@ -73,33 +73,5 @@ impl StorageBackend for Overlay {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.changes().writes.push((offset, data.to_vec()));
         Ok(())
-    }
-
-    fn close(&self) -> io::Result<()> {
-        self.file.close()
-    }
-
-    fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
-        self.file.try_lock_range(start, end)
-    }
-
-    fn try_lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
-        self.file.try_lock_shared_range(start, end)
-    }
-
-    fn lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
-        self.file.lock_range(start, end)
-    }
-
-    fn lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
-        self.file.lock_shared_range(start, end)
-    }
-
-    fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
-        self.file.unlock_range(start, end)
-    }
-
-    fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
-        self.file.query_lock_range(start, end)
     }
 }

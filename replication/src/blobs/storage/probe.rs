@@ -7,18 +7,21 @@
 //! A probe without a page writes zero bytes, and so causes no wear. It still finds a file system that is
 //! frozen, read-only, shut down or full, but not a device that has failed under a working file system.
 
+use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use rustix::fs::{major, minor, statvfs};
 use tokio::time::Instant;
 
-use super::RESERVED_BYTES;
+use super::chunks::STAT_BLOCK_BYTES;
 use super::error::StorageError;
 use super::simulated::Gate;
+use super::{RESERVED_BYTES, Storage};
 use crate::checkpoint::MAX_CHUNK_BYTES;
 use crate::support::private;
 
@@ -29,9 +32,13 @@ const PROBE_BYTES: usize = 4096;
 /// `Documentation/block/stat.rst`).
 const SECTORS_WRITTEN: usize = 6;
 
+/// Number of flushes whose median is the disk's flush time. So one stall does not make a disk slow.
+const TIMED_FLUSHES: usize = 5;
+
 #[derive(Debug)]
 enum Target {
     File {
+        /// The path of the database.
         path: PathBuf,
         /// The statistics of the block device under the file system. Some file systems, such as btrfs and
         /// NFS, have no such device.
@@ -50,6 +57,8 @@ pub(super) struct Findings {
     /// The error of the last probe.
     pub(super) error: Option<StorageError>,
     pub(super) free_bytes: Option<u64>,
+    /// The disk space that the two files of the store take.
+    pub(super) used_bytes: Option<u64>,
 }
 
 impl Findings {
@@ -63,6 +72,8 @@ impl Findings {
 pub(super) struct Probe {
     target: Target,
     findings: Mutex<Findings>,
+    /// The durations of the last commits and test pages, oldest first.
+    flushes: Mutex<VecDeque<Duration>>,
 }
 
 impl Probe {
@@ -70,16 +81,35 @@ impl Probe {
     pub(super) fn beside(path: &Path) -> Self {
         let open = |device| File::open(format!("/sys/dev/block/{}:{}/stat", major(device), minor(device)));
         let statistics = path.metadata().and_then(|file| open(file.dev())).ok();
-        let target = Target::File { path: path.with_extension("probe"), statistics };
-        Self { target, findings: Mutex::default() }
+        let target = Target::File { path: path.into(), statistics };
+        Self { target, findings: Mutex::default(), flushes: Mutex::default() }
     }
 
     pub(super) fn without_files(gate: Option<Gate>) -> Self {
-        Self { target: gate.map_or(Target::Nothing, Target::Simulated), findings: Mutex::default() }
+        Self {
+            target: gate.map_or(Target::Nothing, Target::Simulated),
+            findings: Mutex::default(),
+            flushes: Mutex::default(),
+        }
     }
 
     pub(super) fn findings(&self) -> MutexGuard<'_, Findings> {
         self.findings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn record_flush(&self, duration: Duration) {
+        let mut flushes = self.flushes.lock().unwrap_or_else(PoisonError::into_inner);
+        flushes.push_back(duration);
+        if flushes.len() > TIMED_FLUSHES {
+            flushes.pop_front();
+        }
+    }
+
+    /// Returns the median duration of the last flushes.
+    pub(super) fn flush_time(&self) -> Option<Duration> {
+        let mut flushes = Vec::from(self.flushes.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        flushes.sort();
+        flushes.get(flushes.len().saturating_sub(1) / 2).copied()
     }
 
     /// Writes and syncs one page or nothing, and records the outcome. Stays pending while the disk hangs.
@@ -87,23 +117,36 @@ impl Probe {
     pub(super) async fn run(&self, file: &str, writes_page: bool) {
         // Only a page shows that an error is over.
         let bytes = if writes_page || self.findings().error.is_some() { PROBE_BYTES } else { 0 };
-        self.findings().since = Some(Instant::now());
-        let (written, free_bytes) = match &self.target {
+        let begun = Instant::now();
+        self.findings().since = Some(begun);
+        let (written, free_bytes, used_bytes) = match &self.target {
             Target::File { path, .. } => {
                 let path = path.clone();
-                let probed =
-                    tokio::task::spawn_blocking(move || (write(&path, bytes), free_bytes(&path))).await;
+                let probe = move || {
+                    // This also fails if a file of the store was deleted, whose writes would still succeed.
+                    let used = used_bytes(&path);
+                    let used_bytes = used.as_ref().ok().copied();
+                    (
+                        write(&path.with_extension("probe"), bytes).and(used.map(drop)),
+                        free_bytes(&path),
+                        used_bytes,
+                    )
+                };
                 // The task fails only if the runtime is shutting down.
-                probed.unwrap_or((Ok(()), None))
+                tokio::task::spawn_blocking(probe).await.unwrap_or((Ok(()), None, None))
             }
-            Target::Simulated(gate) => (gate.probe(bytes).await, None),
-            Target::Nothing => (Ok(()), None),
+            Target::Simulated(gate) => (gate.probe(bytes).await, None, None),
+            Target::Nothing => (Ok(()), None, None),
         };
+        if bytes > 0 && written.is_ok() {
+            self.record_flush(begun.elapsed());
+        }
+
         let error = written.err().map(|error| match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StorageError::Full { file: file.into() },
             _ => StorageError::Io { file: file.into(), reason: error.to_string() },
         });
-        *self.findings() = Findings { since: None, error, free_bytes };
+        *self.findings() = Findings { since: None, error, free_bytes, used_bytes };
     }
 
     /// Returns a counter that changes whenever the device completes a write of any process, or `None` if the
@@ -138,4 +181,9 @@ fn free_bytes(path: &Path) -> Option<u64> {
     // Some file systems report a total size of 0. Their free space is unknown.
     let space = statvfs(folder).ok().filter(|space| space.f_blocks > 0)?;
     Some(space.f_bavail.saturating_mul(space.f_frsize))
+}
+
+fn used_bytes(database: &Path) -> io::Result<u64> {
+    let blocks = database.metadata()?.blocks() + Storage::chunk_file(database).metadata()?.blocks();
+    Ok(blocks * STAT_BLOCK_BYTES)
 }

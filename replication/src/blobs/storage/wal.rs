@@ -13,13 +13,15 @@
 //! ```
 //!
 //! The first byte of a page is never row data, so a stored checkpoint cannot pose as a commit. Moving the
-//! commits to redb starts a new *generation*, which makes all pages free without a write.
+//! commits to redb starts a new *generation*, which makes all pages free. Its first commit is empty, and proves
+//! that neither the log nor the tables have fallen back to an earlier state.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 
 use bytes::Bytes;
 use redb::StorageBackend;
+use zstd::bulk::{Compressor, Decompressor};
 
 use super::medium::SharedBackend;
 use crate::net::wire;
@@ -35,7 +37,7 @@ pub(super) const LOG_BYTES: u64 = (PAGES * PAGE_BYTES) as u64;
 
 /// The pages that ordinary commits may use. The others are for votes on a full disk, when the log cannot be
 /// emptied.
-const ORDINARY_PAGES: Limit<usize> = Limit::new("log pages", 192, 2);
+const ORDINARY_PAGES: Limit<usize> = Limit::new("log pages", 192, 3);
 
 /// A larger commit goes straight to redb, because writing it twice would cost more than it saves.
 const MAX_COMMIT_BYTES: usize = 128 * 1024;
@@ -65,6 +67,21 @@ pub(super) struct Wal {
     /// The first free page.
     end: usize,
     logged_bytes: usize,
+    /// The rows of the last compressed commit, which are the dictionary of the next. A job's catalog is in several
+    /// commits of each put, and changes little.
+    dictionary: Bytes,
+}
+
+/// What a log contained when it was opened.
+#[derive(Debug)]
+pub(super) enum Found {
+    /// The changes of the current generation, oldest first.
+    Changes(Vec<Logged>),
+    /// Only the previous generation. So redb's last transaction was never acknowledged.
+    PreviousGeneration,
+    /// The changes before a commit that is lost, although a power failure cannot have interrupted it.
+    Gap(Vec<Logged>),
+    Nothing,
 }
 
 /// A commit whose checksum is correct.
@@ -88,9 +105,9 @@ fn checksum(kind: u8, rest: &[u8]) -> [u8; 4] {
 
 impl Commit {
     /// Returns the pages of a commit.
-    fn encode(generation: u64, rows: &[u8]) -> io::Result<Vec<u8>> {
-        let compressed =
-            (HEADER_BYTES + rows.len() >= PAGE_BYTES).then(|| zstd::bulk::compress(rows, 1)).transpose()?;
+    fn encode(generation: u64, rows: &[u8], dictionary: &[u8]) -> io::Result<Vec<u8>> {
+        let compress = || Compressor::with_dictionary(3, dictionary)?.compress(rows);
+        let compressed = (HEADER_BYTES + rows.len() >= PAGE_BYTES).then(compress).transpose()?;
         let (kind, body) = compressed.as_deref().map_or((PLAIN, rows), |body| (COMPRESSED, body));
         let rest = [&generation.to_le_bytes()[..], &(body.len() as u32).to_le_bytes(), body].concat();
         let mut pages = Vec::new();
@@ -125,44 +142,49 @@ impl Commit {
 }
 
 impl Wal {
-    /// Reads the log, whose `generation` is stored in redb. Returns the changes in it, oldest first.
+    /// Reads the log, whose `generation` is stored in redb. Unless it has [changes](Found::Changes), it must be
+    /// [restarted](Self::restart).
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidData`] if a commit is lost that a power failure cannot have interrupted.
-    pub(super) fn open(medium: SharedBackend, generation: u64) -> io::Result<(Self, Vec<Logged>)> {
+    /// [`ErrorKind::InvalidData`] if a commit is malformed.
+    pub(super) fn open(medium: SharedBackend, generation: u64) -> io::Result<(Self, Found)> {
         let mut log = vec![0; LOG_BYTES as usize];
         medium.read(0, &mut log)?;
-        let mut wal = Self { medium, generation, end: 0, logged_bytes: 0 };
+        let mut wal = Self { medium, generation, end: 0, logged_bytes: 0, dictionary: Bytes::new() };
         let mut changes = Vec::new();
-        let mut last_commit = None;
         for page in 0..PAGES {
             let Some(commit) = Commit::decode(&log[page * PAGE_BYTES..], generation) else { continue };
             // A commit is written only when all earlier ones are durable, so only the last one can be torn.
             if page != wal.end || commit.generation != generation {
-                return Err(damaged("has a gap"));
+                return Ok((wal, Found::Gap(changes)));
             }
             let rows = if commit.is_compressed {
-                zstd::bulk::decompress(&commit.body, MAX_COMMIT_BYTES).map_err(|_| damaged("is malformed"))?
+                let rows = Decompressor::with_dictionary(&wal.dictionary)?
+                    .decompress(&commit.body, MAX_COMMIT_BYTES);
+                wal.dictionary = rows.map_err(|_| damaged("is malformed"))?.into();
+                wal.dictionary.clone()
             } else {
-                commit.body
+                commit.body.into()
             };
             changes.extend(wire::decode::<Vec<Logged>>(&rows).map_err(|_| damaged("is malformed"))?);
             wal.end = page + commit.pages;
-            last_commit = Some(page * PAGE_BYTES..wal.end * PAGE_BYTES);
             wal.logged_bytes += rows.len();
         }
 
-        // If the sync of the last commit has failed, Linux still has it in its cache, but will never write it. The
-        // next power cut would then leave a gap in the log.
-        if let Some(range) = last_commit {
-            wal.medium.write(range.start as u64, &log[range])?;
-            wal.medium.sync_data()?;
+        if wal.end == 0 {
+            let previous = Commit::decode(&log, generation.saturating_sub(1));
+            return Ok((wal, previous.map_or(Found::Nothing, |_| Found::PreviousGeneration)));
         }
-        Ok((wal, changes))
+        Ok((wal, Found::Changes(changes)))
+    }
+
+    /// Returns a value that grows with every commit.
+    pub(super) fn position(&self) -> (u64, usize) {
+        (self.generation, self.end)
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.end == 0
+        self.end <= 1
     }
 
     /// Appends `changes` as one commit, and blocks until it is on disk. Returns false and writes nothing if
@@ -174,7 +196,7 @@ impl Wal {
             return Ok(false);
         }
         let rows = wire::encode(&changes);
-        let pages = Commit::encode(self.generation, &rows)?;
+        let pages = Commit::encode(self.generation, &rows, &self.dictionary)?;
         let logged_bytes = self.logged_bytes + rows.len();
         let end = self.end + pages.len() / PAGE_BYTES;
         let fits = match space {
@@ -188,13 +210,18 @@ impl Wal {
         self.medium.sync_data()?;
         self.end = end;
         self.logged_bytes = logged_bytes;
+        if pages[0] == COMPRESSED {
+            self.dictionary = rows;
+        }
         Ok(true)
     }
 
     /// Empties the log. redb must have durably stored all commits, together with the new `generation`.
-    pub(super) fn restart(&mut self, generation: u64) {
+    pub(super) fn restart(&mut self, generation: u64) -> io::Result<()> {
         self.generation = generation;
         self.end = 0;
         self.logged_bytes = 0;
+        self.dictionary = Bytes::new();
+        self.append(&[], Space::Reserved).map(drop)
     }
 }

@@ -21,10 +21,10 @@ use super::chunks::ChunkFile;
 use super::database::{Database, META};
 use super::error::StorageError;
 use super::medium::SharedBackend;
+use super::mirror::Rewrite;
 use super::probe::Probe;
 use super::simulated::{Gate, Resume};
-use super::wal::Changes;
-use super::wal::Space;
+use super::wal::{Changes, Space};
 use super::{Backlog, WITNESSED};
 use crate::support::limit::Limit;
 
@@ -34,6 +34,9 @@ const MAX_QUEUED_BYTES: Limit<usize> = Limit::new("queued row bytes", 16 * 1024 
 /// If more than this many bytes are queued, they are committed even though no flush was requested.
 const AUTO_COMMIT_BYTES: usize = 4 * 1024 * 1024;
 
+/// Larger commits do not count towards the flush time, which must be comparable between nodes.
+const MAX_TIMED_BYTES: usize = 512 * 1024;
+
 /// Estimated overhead of a queued row, in bytes. It is added to the size of the row's key and value.
 const ROW_BYTES: usize = 64;
 
@@ -42,6 +45,9 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// The key in the table [`META`] under which the number of commits is stored.
 const COMMITS_KEY: &[u8] = b"commits";
+
+/// A table that exists only in the queue. Its rows are bytes for the chunk file, by big-endian offset.
+pub(super) const QUEUED_CHUNKS: &str = "queued chunks";
 
 /// Called with the result of a flush.
 pub(super) type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
@@ -157,6 +163,8 @@ pub(super) struct Writer {
     database: Mutex<Option<Arc<Database>>>,
     /// The underlying file, from which the database is reopened. `None` once the file is released.
     medium: Mutex<Option<SharedBackend>>,
+    /// Held while a commit or the scrub may change the database file.
+    writing: Mutex<()>,
     pub(super) chunks: ChunkFile,
     pub(super) probe: Probe,
     file: String,
@@ -196,17 +204,11 @@ impl Resume for Writer {
 }
 
 impl Writer {
-    pub(super) fn new(
-        database: Database,
-        medium: SharedBackend,
-        chunks: ChunkFile,
-        probe: Probe,
-        file: String,
-        mode: Mode,
-    ) -> Self {
+    pub(super) fn new(database: Database, chunks: ChunkFile, probe: Probe, file: String, mode: Mode) -> Self {
         Self {
+            medium: Mutex::new(Some(database.medium.clone())),
             database: Mutex::new(Some(Arc::new(database))),
-            medium: Mutex::new(Some(medium)),
+            writing: Mutex::default(),
             chunks,
             probe,
             file,
@@ -237,6 +239,10 @@ impl Writer {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn writing(&self) -> MutexGuard<'_, ()> {
+        self.writing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn open_database(&self) -> MutexGuard<'_, Option<Arc<Database>>> {
         self.database.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -260,6 +266,29 @@ impl Writer {
 
     pub(super) fn commits(&self) -> u64 {
         self.commits.load(Ordering::Acquire)
+    }
+
+    /// See [`Storage::scrub`](super::Storage::scrub).
+    pub(super) fn scrub(&self, group: u64) -> bool {
+        let _writing = self.writing();
+        let database = self.open_database().clone().filter(|_| self.failure().is_none());
+        let Some(database) = database else { return false };
+
+        if group == 0 {
+            database.medium.uncache();
+        }
+        match database.scrub(group, Rewrite::Damaged) {
+            Ok(exists) => exists,
+            Err(StorageError::Full { .. }) => true,
+            Err(error) => {
+                // The log's rows are still in memory. If the damage is in the log, this saves them.
+                if matches!(error, StorageError::Damaged { .. }) {
+                    let _ = database.empty_wal();
+                }
+                self.fail(error);
+                false
+            }
+        }
     }
 
     /// Stops all writes permanently.
@@ -332,7 +361,7 @@ impl Writer {
     }
 
     fn hangs(&self) -> bool {
-        self.chunks.gate.as_ref().is_some_and(Gate::is_closed)
+        self.chunks.gate.as_ref().is_some_and(Gate::holds_back_commit)
     }
 
     /// Waits while too many bytes are queued.
@@ -397,17 +426,23 @@ impl Writer {
     /// Commits the queue and notifies the waiters.
     fn commit(&self) {
         let mut queue = self.queue();
+        let begun =
+            queue.oldest_waiter().filter(|_| (1..=MAX_TIMED_BYTES).contains(&queue.bytes) && !queue.full);
         queue.committing = (queue.oldest_waiter(), queue.bytes);
         queue.bytes = 0;
         queue.flush_requested = false;
         let priority = std::mem::take(&mut queue.priority);
-        let ordered = std::mem::take(&mut queue.ordered);
+        let mut ordered = std::mem::take(&mut queue.ordered);
         let waiters = std::mem::take(&mut queue.waiters);
         let failed = queue.failed.clone();
         drop(queue);
 
         let is_full = |result: &Result<(), StorageError>| matches!(result, Err(StorageError::Full { .. }));
-        let all = failed.map_or_else(|| self.apply(&[&priority, &ordered], Space::Ordinary), Err);
+        let chunks = failed.map_or_else(|| self.write_chunks(&mut ordered), Err);
+        let all = chunks.and_then(|()| self.apply(&[&priority, &ordered], Space::Ordinary));
+        if let Some(begun) = begun.filter(|_| all.is_ok()) {
+            self.probe.record_flush(begun.elapsed());
+        }
         // This also succeeds without priority rows: an earlier commit may have taken those of a waiting flush.
         let priority_only =
             if is_full(&all) { self.apply(&[&priority], Space::Reserved) } else { all.clone() };
@@ -462,12 +497,30 @@ impl Writer {
         queue.full = is_full;
     }
 
+    /// Makes the [queued chunks](QUEUED_CHUNKS) of `changes` durable, and then removes them from it.
+    fn write_chunks(&self, changes: &mut Changes) -> Result<(), StorageError> {
+        let queued = changes.get(QUEUED_CHUNKS).into_iter().flatten();
+        let chunks: Vec<_> =
+            queued.filter_map(|(offset, bytes)| offset.first_chunk().zip(bytes.as_ref())).collect();
+        for (offset, bytes) in &chunks {
+            self.chunks.write_using_reserve(u64::from_be_bytes(**offset), bytes)?;
+        }
+        if !chunks.is_empty() {
+            self.chunks.sync()?;
+        }
+
+        changes.remove(QUEUED_CHUNKS);
+        Ok(())
+    }
+
     /// Commits one transaction. Closes the database if the disk is full, because redb accepts nothing
     /// afterwards.
     fn apply(&self, changes: &[&Changes], space: Space) -> Result<(), StorageError> {
         if changes.iter().all(|changes| changes.is_empty()) {
             return Ok(());
         }
+
+        let _writing = self.writing();
         let counts = changes.iter().flat_map(|changes| changes.keys()).any(|table| *table != WITNESSED);
         let commits = self.commits().saturating_add(counts.into());
         let row = (Bytes::from_static(COMMITS_KEY), Some(Bytes::copy_from_slice(&commits.to_le_bytes())));
@@ -485,6 +538,7 @@ impl Writer {
 
     fn release(&self) {
         self.chunks.close();
+        let writing = self.writing();
         let database = self.open_database().clone().filter(|_| self.queue().failed.is_none());
         // An error loses nothing, because the log is read again when the file is opened.
         let _ = database.map(|database| database.empty_wal());
@@ -493,6 +547,7 @@ impl Writer {
         // finishes.
         drop(self.open_database().take());
         drop(self.medium.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(writing);
 
         let closed = StorageError::Closed { file: self.file.clone() };
         let (waiters, closers) = {

@@ -114,8 +114,13 @@ impl Courier {
     /// # Errors
     /// The file is in use, damaged or inaccessible.
     pub async fn standalone(transport: Arc<dyn Transport>, file: PathBuf) -> Result<Self, StorageError> {
+        let open = move || match Storage::open(&file) {
+            // The blobs are only copies, which the peers can send again.
+            Err(StorageError::Damaged { .. }) => Storage::set_aside(&file).and_then(|_| Storage::open(&file)),
+            opened => opened,
+        };
         let transfers = Transfers {
-            blobs: offload(true, || Blobs::open(Storage::open(file)?)).await?,
+            blobs: offload(true, move || Blobs::open(open()?)).await?,
             compression: Compression::Auto,
             ..Transfers::new(transport, CLASSES, Arc::new(Silent), Exchange::Star)
         };

@@ -310,10 +310,13 @@ impl Transfers {
         locked(&self.leases).clear();
     }
 
-    /// Attaches `blob` to a backend's message if it fits into one chunk, which saves a round trip. In either
+    /// Attaches `blob` to a backend's message if it is small and in memory, which saves a round trip. In either
     /// case, the receiver gets the blob by calling [`obtain`](Self::obtain).
     pub fn attach(frame: Frame, blob: &PinnedBlob) -> Frame {
-        if blob.manifest().is_none() { frame.with_segment(blob.root()) } else { frame }
+        match blob.in_memory().filter(|blob| blob.manifest().is_none()) {
+            Some(blob) => frame.with_segment(blob.bytes().clone()),
+            None => frame,
+        }
     }
 
     /// Returns the blob of `record`, which node `from` referred to in `message`. Uses the bytes attached to

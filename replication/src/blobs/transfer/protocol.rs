@@ -372,7 +372,7 @@ impl Transfers {
     }
 
     async fn on_missing(&self, from: NodeId, subject: Subject) -> Result<Frame, Refusal> {
-        let Some(incoming) = self.blobs.incoming(subject.digest) else {
+        let Some(incoming) = self.blobs.incoming(subject.digest).filter(Incoming::has_root) else {
             return Ok(response(&Holding::Nothing));
         };
         self.keep_for(from, subject.write, &incoming);
@@ -452,6 +452,7 @@ impl Transfers {
         Await { digest, write, timeout_ms }: Await,
     ) -> Result<Frame, Refusal> {
         let timeout = Duration::from_millis(timeout_ms).min(MAX_PROVISION_TIMEOUT.get());
+        self.blobs.recheck(digest).await;
         let arrival =
             self.blobs.until(|| match self.blobs.incoming(digest).filter(|_| self.blobs.is_intact(digest)) {
                 Some(blob) => Some(Ok(blob)),
@@ -474,7 +475,8 @@ impl Transfers {
         let Some(blob) = blob else { return Ok(response(&Pulled::NotHere)) };
         self.lease(from, &blob, &pull);
         if pull.chunks.is_empty() {
-            return Ok(response(&Pulled::Root).with_segment(blob.root()));
+            let Some(root) = blob.root().await else { return Ok(response(&Pulled::NotHere)) };
+            return Ok(response(&Pulled::Root).with_segment(root));
         }
 
         if blob

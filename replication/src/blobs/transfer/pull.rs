@@ -145,7 +145,7 @@ impl Transfers {
         pull: &Pull,
         max_root_bytes: Option<u64>,
     ) -> Result<Incoming, PullError> {
-        if let Some(incoming) = self.blobs.incoming(pull.digest) {
+        if let Some(incoming) = self.blobs.incoming(pull.digest).filter(Incoming::has_root) {
             return Ok(incoming);
         }
         let (Pulled::Root, response) = self.ask(peer, pull, max_root_bytes).await? else {
@@ -158,11 +158,12 @@ impl Transfers {
 
     /// Pulls the missing chunks of a damaged blob from any peer.
     pub(super) async fn repair(&self, damaged: Incoming) {
-        let Some(digest) = damaged.manifest().map(|manifest| manifest.digest()) else { return };
+        let digest = damaged.digest();
         let pull = Pull::root(digest, 0);
         let peers = self.transport.connected().borrow().clone();
         for peer in peers {
-            if self.pull_chunks(peer, &damaged, pull.clone()).await.is_ok()
+            if self.pull_root(peer, &pull, None).await.is_ok()
+                && self.pull_chunks(peer, &damaged, pull.clone()).await.is_ok()
                 && self.blobs.flush().await.is_ok()
             {
                 return tracing::warn!(%digest, %peer, "repaired a damaged checkpoint");

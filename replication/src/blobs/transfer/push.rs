@@ -58,8 +58,12 @@ impl Transfers {
     }
 
     pub(super) async fn offer(&self, peer: NodeId, outgoing: &Outgoing) -> Result<Holding, TransportError> {
-        let offer =
-            Frame::new(wire::BLOB_OFFER, wire::encode(&outgoing.subject)).with_segment(outgoing.blob.root());
+        let damaged = || TransportError::Refused { peer, reason: "this node's copy is damaged".into() };
+        let root = match outgoing.blob.root().await {
+            Some(root) => root,
+            None => Box::pin(outgoing.blob.load()).await.map_err(|_| damaged())?.bytes().clone(),
+        };
+        let offer = Frame::new(wire::BLOB_OFFER, wire::encode(&outgoing.subject)).with_segment(root);
         outgoing.holding(peer, &self.request(peer, offer, outgoing.blob.size(), 1).await?)
     }
 

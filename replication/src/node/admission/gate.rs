@@ -94,6 +94,10 @@ impl Gate {
                 Standing::Empty(ticket)
             }
         };
+        let standing = match standing {
+            Standing::Empty(ticket) if site.had_damaged_store => Standing::Damaged(ticket),
+            standing => standing,
+        };
 
         let decode = |(peer, mark): (Bytes, Bytes)| Ok((storage.decode(&peer)?, storage.decode(&mark)?));
         let state = State {
@@ -258,7 +262,7 @@ impl Gate {
 pub(crate) fn cluster_of(storage: &Storage) -> Result<Option<ClusterId>, StorageError> {
     Ok(match storage.load(STANDING)?.first().map(|(_, standing)| storage.decode(standing)).transpose()? {
         Some(Standing::Member(Cluster { id, .. }) | Standing::RolledBack(_, id)) => Some(id),
-        Some(Standing::Empty(_)) | None => None,
+        Some(Standing::Empty(_) | Standing::Damaged(_)) | None => None,
     })
 }
 

@@ -7,8 +7,8 @@
 //! | local store | peers | action |
 //! |---|---|---|
 //! | empty | all reachable and empty | bootstrap a cluster |
-//! | empty or rolled back | a quorum is intact | copy their state (a *refill*), then start |
-//! | empty or rolled back | no quorum is intact | wait, and change nothing |
+//! | empty, damaged or rolled back | a quorum is intact | copy their state (a *refill*), then start |
+//! | empty, damaged or rolled back | no quorum is intact | wait, and change nothing |
 //! | intact | | start |
 //!
 //! A store counts as rolled back if a peer has seen a later state of it. The submodule `standing` chooses the

@@ -60,12 +60,14 @@ pub(super) enum Standing {
     /// backup.
     RolledBack(Ticket, ClusterId),
     Member(Cluster),
+    /// The store is empty, because a damaged one was set aside.
+    Damaged(Ticket),
 }
 
 impl Standing {
     fn ticket(&self) -> Option<Ticket> {
         match self {
-            Self::Empty(ticket) | Self::RolledBack(ticket, _) => Some(*ticket),
+            Self::Empty(ticket) | Self::Damaged(ticket) | Self::RolledBack(ticket, _) => Some(*ticket),
             Self::Member(_) => None,
         }
     }
@@ -73,7 +75,7 @@ impl Standing {
     pub(super) fn cluster(&self) -> Option<&Cluster> {
         match self {
             Self::Member(cluster) => Some(cluster),
-            Self::Empty(_) | Self::RolledBack(..) => None,
+            Self::Empty(_) | Self::Damaged(_) | Self::RolledBack(..) => None,
         }
     }
 }
@@ -133,7 +135,7 @@ impl Survey<'_> {
         let has_majority = heard_enough && self.reports.len() + 1 >= majority_of(self.peers.len() + 1);
         let newest = self.newest_cluster();
         let own = match &self.standing {
-            Standing::Empty(_) => None,
+            Standing::Empty(_) | Standing::Damaged(_) => None,
             Standing::RolledBack(_, id) | Standing::Member(Cluster { id, .. }) => Some(*id),
         };
 
@@ -160,7 +162,7 @@ impl Survey<'_> {
         let ticket = match &self.standing {
             Standing::Member(cluster) if heard_enough => return Step::Start(cluster.clone()),
             Standing::Member(_) => return Step::Wait(AdmissionState::Connecting { unreachable }),
-            Standing::Empty(ticket) | Standing::RolledBack(ticket, _) => *ticket,
+            Standing::Empty(ticket) | Standing::Damaged(ticket) | Standing::RolledBack(ticket, _) => *ticket,
         };
         if let Some((peer, report)) = self.reports.iter().find(|(_, report)| report.protocol != self.protocol)
         {
@@ -181,6 +183,9 @@ impl Survey<'_> {
             };
         }
 
+        if matches!(self.standing, Standing::Damaged(_)) {
+            return Step::Wait(AdmissionState::Damaged);
+        }
         if !self.reports.values().all(|report| matches!(report.standing, Standing::Empty(_))) {
             return Step::Wait(self.no_quorum(ClusterId::default()));
         }

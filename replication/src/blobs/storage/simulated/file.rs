@@ -1,6 +1,6 @@
 //! A sparse file in memory that knows which of its changes have been synced.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::{fmt, io};
 
@@ -10,6 +10,7 @@ use rand_chacha::ChaCha8Rng;
 
 /// A sector is written atomically.
 const SECTOR_BYTES: usize = 512;
+const PAGE_BYTES: usize = 4096;
 
 #[derive(Clone)]
 pub(super) enum Change {
@@ -26,6 +27,10 @@ pub(super) struct File {
     undo: Vec<Undo>,
     /// The changes that the last power cut has reverted, newest first. Emptied by the next change.
     lost: Vec<Change>,
+    /// What the device has, if a failed sync has left changes only in the cache.
+    device: Option<Box<File>>,
+    /// The offsets of bytes that cannot be read until they are written again.
+    pub(super) unreadable: BTreeSet<usize>,
 }
 
 /// A change, the length of the file before it, the range that it overwrote or truncated, and what was there.
@@ -90,6 +95,7 @@ impl File {
             Change::SetLen(new) => len.min(*new)..len,
         };
         let extents = self.take(range.clone());
+        self.unreadable.retain(|offset| !range.contains(offset));
 
         match &change {
             Change::Write { .. } if range.is_empty() => {}
@@ -100,7 +106,29 @@ impl File {
         self.lost.clear();
     }
 
+    /// Returns the size of the pages that the next sync writes.
+    pub(super) fn dirty_bytes(&self) -> u64 {
+        let writes = self.undo.iter().filter(|undo| matches!(undo.change, Change::Write { .. }));
+        let pages =
+            writes.flat_map(|write| write.range.start / PAGE_BYTES..write.range.end.div_ceil(PAGE_BYTES));
+        (BTreeSet::from_iter(pages).len() * PAGE_BYTES) as u64
+    }
+
     pub(super) fn sync(&mut self) {
+        let synced = std::mem::take(&mut self.undo);
+        if let Some(device) = &mut self.device {
+            synced.into_iter().for_each(|undo| device.apply(undo.change));
+            device.sync();
+        }
+    }
+
+    /// Fails a sync as Linux does: reads keep seeing the unsynced writes, but no later sync stores them.
+    pub(super) fn fail_sync(&mut self) {
+        let mut device = self.clone();
+        device.roll_back();
+        device.apply(Change::SetLen(self.len));
+        device.sync();
+        self.device = Some(Box::new(device));
         self.undo.clear();
     }
 
@@ -109,6 +137,9 @@ impl File {
         self.read(offset, &mut byte);
         self.take(offset..offset + 1);
         self.extents.insert(offset, vec![byte[0] ^ 1].into());
+        if let Some(device) = self.device.as_mut().filter(|device| offset < device.len) {
+            device.flip_bit(offset);
+        }
     }
 
     /// Reverts all unsynced changes.
@@ -118,6 +149,9 @@ impl File {
             self.extents.extend(extents);
             self.len = len;
             self.lost.push(change);
+        }
+        if let Some(device) = self.device.take() {
+            self.extents = device.extents;
         }
     }
 

@@ -1,9 +1,10 @@
 //! The in-memory disk of simulations and tests. It can lose unsynced writes, tear them, fail a sync, fill up,
-//! flip bits and [hang](DiskFault).
+//! flip bits, and [be slow or hang](DiskFault).
 
 mod file;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -19,8 +20,6 @@ use crate::support::changes::Changes;
 const DATABASE_FILE: usize = 0;
 const CHUNK_FILE: usize = 1;
 
-const PAGE_BYTES: u64 = 4096;
-
 /// A fault of a [`SimulatedDisk`]. It lasts until it is repaired, also across power cuts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskFault {
@@ -33,6 +32,8 @@ pub enum DiskFault {
     /// Like [`Hung`](Self::Hung), but the device keeps completing earlier writes, as an SD card does during a
     /// long sync.
     Busy,
+    /// Every flush takes this long, in virtual time.
+    Slow(Duration),
 }
 
 /// An in-memory disk that outlives the node that uses it. Clones share the disk.
@@ -70,13 +71,16 @@ impl SimulatedDisk {
     /// See [`Storage::open`].
     pub fn open(&self) -> Result<Storage, StorageError> {
         let mode = self.state().commit_mode;
-        if mode != CommitMode::Inline {
-            return Storage::on_device(self.clone(), mode, None);
-        }
-
-        let storage = Storage::behind_gate(self.clone(), self.gate())?;
+        let gate = (mode == CommitMode::Inline).then(|| self.gate());
+        let is_new = self.state().files[DATABASE_FILE].len() == 0;
+        let storage = Storage::on_device(self.clone(), mode, gate).inspect_err(|_| {
+            // In a file system, a new database gets its name only when it is complete.
+            if is_new {
+                self.state().files[DATABASE_FILE] = File::default();
+            }
+        })?;
         let writer = Arc::downgrade(&storage.0.0);
-        self.state().writer = Some(writer);
+        self.state().writer = (mode == CommitMode::Inline).then_some(writer);
         Ok(storage)
     }
 
@@ -98,7 +102,7 @@ impl SimulatedDisk {
         self.state().fault
     }
 
-    /// Returns how many bytes were written so far, with each write rounded up to pages of 4 KiB.
+    /// Returns how many bytes have reached the device. Each sync writes whole pages of 4 KiB.
     #[must_use]
     pub fn written_bytes(&self) -> u64 {
         self.state().written_bytes
@@ -115,6 +119,50 @@ impl SimulatedDisk {
     /// Flips a bit of the chunk file's byte at `offset`.
     pub fn flip_chunk_bit(&self, offset: usize) {
         self.state().files[CHUNK_FILE].flip_bit(offset);
+    }
+
+    /// Flips a bit of the database file's byte at `offset`.
+    pub fn flip_database_bit(&self, offset: usize) {
+        self.state().files[DATABASE_FILE].flip_bit(offset);
+    }
+
+    /// Makes reads of the database file's byte at `offset` fail until it is written again, as a bad sector does.
+    pub fn spoil_database_sector(&self, offset: usize) {
+        self.state().files[DATABASE_FILE].unreadable.insert(offset);
+    }
+
+    /// Replaces the whole database file with garbage.
+    pub fn destroy_database(&self) {
+        let file = &mut self.state().files[DATABASE_FILE];
+        file.apply(Change::Write { offset: 0, bytes: vec![0xa5; file.len()].into() });
+        file.sync();
+    }
+
+    /// Empties the disk, as moving a damaged store away does.
+    pub(crate) fn set_aside(&self) {
+        let mut state = self.state();
+        state.files = Default::default();
+        state.has_set_aside = true;
+    }
+
+    /// Returns whether a damaged store on this disk has been set aside.
+    #[must_use]
+    pub fn has_set_aside(&self) -> bool {
+        self.state().has_set_aside
+    }
+
+    /// Makes one sync fail, after `skipped` more have succeeded. As on Linux, its writes stay readable until the
+    /// next power cut, but never reach the device.
+    pub fn fail_one_sync(&self, skipped: u64) {
+        let mut state = self.state();
+        state.failing_sync = Some(state.syncs + skipped);
+    }
+
+    /// Shuts out the storages that were opened before, as if their process was killed. Unlike a
+    /// [power cut](Self::cut_power), this keeps what is in the kernel's cache.
+    pub fn kill_process(&self) {
+        self.state().end_process();
+        self.resume();
     }
 
     /// Returns the database file, as a running program reads it.
@@ -178,7 +226,7 @@ impl SimulatedDisk {
     }
 
     pub(crate) fn gate(&self) -> Gate {
-        Gate { disk: self.clone(), power_cuts: self.state().power_cuts }
+        Gate { disk: self.clone(), process: self.state().process }
     }
 
     fn resume(&self) {
@@ -208,13 +256,14 @@ impl SimulatedDisk {
     /// Returns whether the power was ever cut.
     #[must_use]
     pub fn has_lost_power(&self) -> bool {
-        self.state().power_cuts > 0
+        self.state().has_lost_power
     }
 
     /// [Cuts the power](Self::cut_power) and erases the disk.
     pub fn wipe(&self) {
         self.cut_power();
         self.state().files = Default::default();
+        self.state().has_set_aside = false;
     }
 
     /// Returns an independent disk with a copy of the synced content, and without a fault.
@@ -245,19 +294,44 @@ pub(super) trait Resume: fmt::Debug + Send + Sync {
 #[derive(Debug, Clone)]
 pub(crate) struct Gate {
     disk: SimulatedDisk,
-    power_cuts: u64,
+    process: u64,
 }
 
 impl Gate {
-    /// After a power cut the gate is open, so that the pending writes of the crashed node fail.
-    pub(super) fn is_closed(&self) -> bool {
+    /// A crashed node sees no fault here, so that its pending writes continue and fail.
+    fn fault(&self) -> Option<DiskFault> {
         let state = self.disk.state();
-        matches!(state.fault, Some(DiskFault::Hung | DiskFault::Busy)) && state.power_cuts == self.power_cuts
+        state.fault.filter(|_| state.process == self.process)
+    }
+
+    fn hangs(&self) -> bool {
+        matches!(self.fault(), Some(DiskFault::Hung | DiskFault::Busy))
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.hangs() || matches!(self.fault(), Some(DiskFault::Slow(_)))
+    }
+
+    /// Returns whether the writer must wait until it is [resumed](Resume).
+    pub(super) fn holds_back_commit(&self) -> bool {
+        let Some(DiskFault::Slow(delay)) = self.fault() else { return self.hangs() };
+        let progress = self.disk.state().slow_commit;
+        if let (SlowCommit::Idle, Ok(runtime)) = (progress, tokio::runtime::Handle::try_current()) {
+            self.disk.state().slow_commit = SlowCommit::Waiting;
+            let disk = self.disk.clone();
+            runtime.spawn(async move {
+                tokio::time::sleep(delay).await;
+                disk.state().slow_commit = SlowCommit::Due;
+                disk.resume();
+                disk.state().slow_commit = SlowCommit::Idle;
+            });
+        }
+        progress != SlowCommit::Due
     }
 
     pub(super) async fn probe(&self, bytes: usize) -> io::Result<()> {
         self.pass().await;
-        let handle = Handle { disk: self.disk.clone(), file: DATABASE_FILE, power_cuts: self.power_cuts };
+        let handle = Handle { disk: self.disk.clone(), file: DATABASE_FILE, process: self.process };
         handle.writable()?.written_bytes += bytes as u64;
         Ok(())
     }
@@ -269,14 +343,17 @@ impl Gate {
     }
 
     pub(crate) async fn pass(&self) {
-        self.disk.0.changes.until(|| (!self.is_closed()).then_some(())).await;
+        if let Some(DiskFault::Slow(delay)) = self.fault() {
+            tokio::time::sleep(delay).await;
+        }
+        self.disk.0.changes.until(|| (!self.hangs()).then_some(())).await;
     }
 }
 
 impl Device for SimulatedDisk {
     fn files(self) -> [Box<dyn StorageBackend>; 2] {
-        let power_cuts = self.state().power_cuts;
-        [DATABASE_FILE, CHUNK_FILE].map(|file| Box::new(Handle { disk: self.clone(), file, power_cuts }) as _)
+        let process = self.state().process;
+        [DATABASE_FILE, CHUNK_FILE].map(|file| Box::new(Handle { disk: self.clone(), file, process }) as _)
     }
 }
 
@@ -284,6 +361,15 @@ impl Device for SimulatedDisk {
 enum PlannedCut {
     AtNextSync,
     AtOperation(u64),
+}
+
+/// The progress of a commit on a [slow](DiskFault::Slow) disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum SlowCommit {
+    #[default]
+    Idle,
+    Waiting,
+    Due,
 }
 
 /// The ways in which a disk is full.
@@ -297,8 +383,14 @@ struct Space {
 #[derive(Debug, Default)]
 struct State {
     files: [File; 2],
-    power_cuts: u64,
     commit_mode: CommitMode,
+    /// The number of the process that may use the disk. It grows with every crash.
+    process: u64,
+    has_lost_power: bool,
+    has_set_aside: bool,
+    /// The value of `syncs` at which one sync fails.
+    failing_sync: Option<u64>,
+    slow_commit: SlowCommit,
     planned_cut: Option<PlannedCut>,
     operations: u64,
     syncs: u64,
@@ -314,8 +406,14 @@ struct State {
 impl State {
     fn cut_power(&mut self) {
         self.files.iter_mut().for_each(File::roll_back);
-        self.power_cuts += 1;
+        self.has_lost_power = true;
+        self.end_process();
+    }
+
+    fn end_process(&mut self) {
+        self.process += 1;
         self.planned_cut = None;
+        self.failing_sync = None;
     }
 }
 
@@ -324,14 +422,14 @@ impl State {
 struct Handle {
     disk: SimulatedDisk,
     file: usize,
-    power_cuts: u64,
+    process: u64,
 }
 
 impl Handle {
     fn state(&self) -> io::Result<MutexGuard<'_, State>> {
         let state = self.disk.state();
         match state.fault {
-            _ if state.power_cuts != self.power_cuts => Err(no_power()),
+            _ if state.process != self.process => Err(no_power()),
             Some(DiskFault::Failed) => Err(Errno::IO.into()),
             _ => Ok(state),
         }
@@ -369,7 +467,13 @@ impl Handle {
             // A change that the power cut interrupts may still reach the disk.
             Some(change) => state.files[self.file].apply(change),
             None if loses_power => {}
+            None if state.failing_sync == Some(state.syncs) => {
+                state.failing_sync = None;
+                state.files[self.file].fail_sync();
+                return Err(Errno::IO.into());
+            }
             None => {
+                state.written_bytes += state.files[self.file].dirty_bytes();
                 state.files[self.file].sync();
                 state.syncs += 1;
             }
@@ -396,7 +500,11 @@ impl StorageBackend for Handle {
             return Err(Errno::IO.into());
         }
         let file = &self.state()?.files[self.file];
-        file.read(file.range(offset, out.len())?.start, out);
+        let range = file.range(offset, out.len())?;
+        if file.unreadable.range(range.clone()).next().is_some() {
+            return Err(Errno::IO.into());
+        }
+        file.read(range.start, out);
         Ok(())
     }
 
@@ -412,10 +520,7 @@ impl StorageBackend for Handle {
         let offset = self.state()?.files[self.file].range(offset, data.len())?.start;
         let shared = (self.file == CHUNK_FILE && !data.is_empty()).then(|| pool::window(data)).flatten();
         let bytes = shared.unwrap_or_else(|| Bytes::copy_from_slice(data));
-        self.operate(Some(Change::Write { offset, bytes }))?;
-
-        self.disk.state().written_bytes += (data.len() as u64).next_multiple_of(PAGE_BYTES);
-        Ok(())
+        self.operate(Some(Change::Write { offset, bytes }))
     }
 }
 
