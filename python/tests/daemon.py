@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import errno
 import functools
 import itertools
 import json
@@ -177,7 +178,16 @@ class Cluster:
     def close(self) -> None:
         for node in self._processes:
             self.kill(node)
-        self._temporary.cleanup()
+        wait_until(self._remove_folder, "the daemons' children to stop writing")
+
+    def _remove_folder(self) -> bool:
+        """A killed daemon's Python processes may still create a file before they notice."""
+        try:
+            self._temporary.cleanup()
+        except OSError as error:
+            if error.errno != errno.ENOTEMPTY:
+                raise
+        return not os.path.exists(self._temporary.name)
 
     def __enter__(self) -> Cluster:
         return self
