@@ -35,8 +35,8 @@ fn raft(payload: Payload) -> StoreConfig {
 }
 
 fn backends() -> [(&'static str, StoreConfig); 3] {
-    let settings =
-        Settings::new(Gossip { replicas: 2, suspicion: Thousandths(15_000) }).with_heartbeat_ms(HEARTBEAT_MS);
+    let settings = Settings::new(Gossip { write_quorum: 2, suspicion: Thousandths(15_000) })
+        .with_heartbeat_ms(HEARTBEAT_MS);
     let gossip =
         StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed: 1, ..StoreConfig::new(settings, nodes()) };
     [("raft_inline", raft(Payload::Inline)), ("raft_digest", raft(Payload::Digest)), ("gossip", gossip)]

@@ -82,7 +82,7 @@ pub(crate) fn discard_before(records: &mut VecDeque<Record>, at: usize, retained
         return records.drain(..surplus).map(|record| record.digest).collect();
     };
     let unlisted: Vec<usize> =
-        (0..at).rev().filter(|index| !listed.remove(&records[*index].digest)).collect();
+        (0..at).rev().filter(|index| !listed.remove(&records[*index].content_digest())).collect();
     unlisted.into_iter().filter_map(|index| records.remove(index)).map(|record| record.digest).collect()
 }
 
@@ -122,7 +122,11 @@ impl Acknowledged {
             return Admission::Repeat;
         }
         match slot.back() {
-            Some(newest) if record.digest == newest.digest && record.id.repeats(newest.id) => Admission::New,
+            Some(newest)
+                if record.id.repeats(newest.id) && record.content_digest() == newest.content_digest() =>
+            {
+                Admission::New
+            }
             Some(newest) if !Self::follows(record.id, newest.id) => Admission::Superseded(newest.id),
             _ => Admission::New,
         }

@@ -27,6 +27,7 @@ pub enum Outcome {
 /// | `NotAggregator`, `Fenced` | Stop writing in this epoch and wait for the next one. |
 /// | `Superseded` | Read the newest checkpoint of the slot and resume from it. |
 /// | `Unavailable`, `Missing`, `Corrupt` | Retry. Repeating a write within its epoch is safe. |
+/// | `Lost` | Resume from an older checkpoint. The next write must still follow the lost one. |
 /// | `DiskFull` | Free disk space, then retry. |
 /// | `TooLarge`, `FixedMembers`, `TooFewWouldBeLeft` | Change the request or the cluster. |
 /// | `Closed` | Restart the node. [`Node::failure`](crate::Node::failure) reports a fatal cause. |
@@ -103,6 +104,9 @@ pub enum StoreError {
     /// The store was closed, or one of its protocol tasks failed. A write may still take effect.
     #[error("the store is closed: {reason}")]
     Closed { reason: String },
+    /// All holders of a checkpoint are gone, or have lost their copies. Only the aggregator reports this.
+    #[error("checkpoint {id} is lost: no node has a copy any more")]
+    Lost { id: CheckpointId },
 }
 
 impl StoreError {
@@ -120,6 +124,7 @@ impl StoreError {
             | Self::Superseded { .. }
             | Self::TooLarge { .. }
             | Self::FixedMembers
+            | Self::Lost { .. }
             | Self::TooFewWouldBeLeft { .. }
             | Self::Corrupt { .. } => Outcome::DidNotHappen,
             Self::Unavailable { .. } | Self::Missing { .. } | Self::DiskFull { .. } | Self::Closed { .. } => {

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId};
+use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId, Record};
 
 /// An event that a store emits to its [`Observer`]. Events have no timestamp; the observer adds one if
 /// needed.
@@ -39,6 +39,8 @@ pub enum StoreEvent {
         /// Size of the checkpoint in bytes.
         bytes: u64,
     },
+    /// The aggregator has found that a checkpoint is [lost](crate::StoreError::Lost).
+    CheckpointLost { id: CheckpointId },
     /// This node's state was replaced by a snapshot from the aggregator.
     SnapshotInstalled {
         /// The newest checkpoint in the snapshot.
@@ -92,6 +94,14 @@ pub enum StoreEvent {
         from: NodeId,
         reason: String,
     },
+}
+
+impl StoreEvent {
+    /// Returns the event [`Applied`](Self::Applied) for a protocol's `record`.
+    #[must_use]
+    pub fn applied(record: &Record) -> Self {
+        Self::Applied { id: record.id, digest: record.content_digest(), bytes: record.content_bytes() }
+    }
 }
 
 /// The progress of a node's admission to its cluster, or the reason why it is blocked. Nodes are listed in

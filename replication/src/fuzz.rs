@@ -18,6 +18,7 @@ pub use crate::net::wire::{again, stable};
 use crate::node::admission;
 use crate::store::Receipt;
 use crate::store::autopilot::survey::{LinkRequest, Report};
+use crate::store::holders::{holder, plan};
 use crate::store::members;
 
 /// Decodes a manifest without verifying its digest, which a fuzzer could not guess. Checks that the chunks of
@@ -54,6 +55,7 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
 
         wire::MEMBERSHIP => stable(frame, again::<members::Request>),
         wire::LINKS => stable(frame, again::<LinkRequest>),
+        wire::HOLDER => stable(frame, again::<holder::Request>),
         24..=25 => admission::decode(frame, true),
         unknown => Err(Refusal(format!("unknown message {unknown}"))),
     }
@@ -77,6 +79,7 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
         wire::MEMBERSHIP => stable(frame, again::<members::Answer>),
         wire::LINKS => stable(frame, again::<Report>).or_else(|_| stable(frame, again::<Option<u64>>)),
         wire::PROBE => stable(frame, again::<u64>),
+        wire::HOLDER => stable(frame, again::<plan::Inventory>),
         24..=25 => admission::decode(frame, false),
         unknown => Err(Refusal(format!("responses to message {unknown} are not decoded"))),
     }

@@ -117,8 +117,8 @@ pub use blobs::transfer::{Announcement, BlobRef, Courier, Transfer};
 pub use blobs::{Blobs, PinnedBlob, Upload, UploadError};
 pub use checkpoint::{
     Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, EPOCH_BOUND_KEY, Epoch, FileEntry, FileKind,
-    HeldCheckpoint, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Metadata, NodeId, Paths,
-    Phase, RETAIN_KEY, Record, Slot,
+    HeldCheckpoint, Holders, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Metadata, NodeId,
+    Paths, Phase, RETAIN_KEY, Record, Slot,
 };
 pub use error::{Outcome, StoreError};
 pub use event::{AdmissionState, Observer, Silent, StoreEvent};

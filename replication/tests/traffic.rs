@@ -52,7 +52,7 @@ fn raft(options: impl Into<replication::AnyOptions>, payload: Payload) -> StoreC
 
 /// Returns a gossip configuration that stores each checkpoint on six of the ten nodes.
 fn gossip() -> StoreConfig {
-    let settings = Settings::new(Gossip { replicas: 6, suspicion: Thousandths(6000) })
+    let settings = Settings::new(Gossip { write_quorum: 6, suspicion: Thousandths(6000) })
         .with_heartbeat_ms(GOSSIP_INTERVAL_MS);
     StoreConfig { min_put_timeout_ms: 10_000, seed: 1, ..StoreConfig::new(settings, nodes()) }
 }

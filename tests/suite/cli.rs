@@ -110,7 +110,10 @@ fn usage_errors_name_option_value_and_remedy() {
             "--voters 3",
             "error: --voters 3: not supported by --backend raft; leave it out, or use --backend raft-subset",
         ),
-        ("--backend gossip --replicas 1.5", "error: --replicas 1.5: not a whole number; use for example 6"),
+        (
+            "--backend gossip --write-quorum 1.5",
+            "error: --write-quorum 1.5: not a whole number; use for example 6",
+        ),
         ("--backend raft-subset --voters 0", "error: --voters 0: no node would vote; use 1 to 10"),
         ("--backend raft-subset --voters 11", "error: --voters 11: there are only 10 nodes; use 1 to 10"),
         (
@@ -125,10 +128,20 @@ fn usage_errors_name_option_value_and_remedy() {
             "--backend gossip --payload inline",
             "error: --payload inline: gossip does not carry checkpoints in its own",
         ),
-        ("--backend gossip --replicas 11", "error: --replicas 11: there are only 10 nodes; use 6 to 10"),
         (
-            "--backend gossip --replicas 5",
-            "error: --replicas 5: gossip needs a majority; use 6 to 10, or --backend chitchat",
+            "--backend gossip --write-quorum 11",
+            "error: --write-quorum 11: there are only 10 nodes; use 6 to 10",
+        ),
+        ("--replicas 0", "error: --replicas 0: no node would store a checkpoint; use 1 or more"),
+        ("--replicas 11", "error: --replicas 11: there are only 10 nodes; use 1 to 10"),
+        (
+            "--replicas 3 --backend ledger",
+            "error: --replicas 3: a Byzantine holder could claim a copy that it lacks; leave it out",
+        ),
+        ("--random-holders", "error: --random-holders: all voters keep a copy; also give --replicas"),
+        (
+            "--backend gossip --write-quorum 5",
+            "error: --write-quorum 5: gossip needs a majority; use 6 to 10, or --backend chitchat",
         ),
         (
             "--backend chitchat --heartbeat 400",

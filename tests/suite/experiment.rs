@@ -44,7 +44,7 @@ const RANKED: &str = r#"
     stores = [
         { name = "Baseline", options = { backend = "ideal" }, baseline = true },
         { name = "Raft", options = { backend = "raft" } },
-        { name = "Weak gossip", options = { backend = "chitchat", replicas = 2 } },
+        { name = "Weak gossip", options = { backend = "chitchat", write-quorum = 2 } },
         { name = "Subset", options = { backend = "raft-subset" } },
     ]
     [options]

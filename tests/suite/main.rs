@@ -32,6 +32,7 @@ mod overlap;
 mod packets;
 mod policy;
 mod protocol_version;
+mod replicas;
 mod reports;
 mod schedule;
 mod signals;

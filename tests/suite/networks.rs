@@ -80,7 +80,7 @@ fn leadership_reaches_a_well_connected_node_that_is_two_hops_away() {
 }
 
 /// A store that acknowledges a write on two nodes, and so accepts losses.
-const TWO_REPLICAS: &str = "--backend chitchat --replicas 2";
+const TWO_REPLICAS: &str = "--backend chitchat --write-quorum 2";
 
 #[test]
 fn an_isolated_worker_deposes_nobody() {
@@ -360,7 +360,7 @@ fn the_traffic_of_nodes_counts_before_they_are_first_sampled() {
 
 #[test]
 fn the_cost_of_gossip_includes_spreading_the_final_checkpoint() {
-    let options = "--backend chitchat --replicas 2 --nodes 10 --rounds 1 --fraction-train 0.12 --link rate_mbit_per_s=2";
+    let options = "--backend chitchat --write-quorum 2 --nodes 10 --rounds 1 --fraction-train 0.12 --link rate_mbit_per_s=2";
     assert!(figure(&finished(options), "/cost/replication_bytes") > 8 * 248_024);
 }
 

@@ -47,8 +47,8 @@ fn draw(seed: u64) -> Drawn {
         0 => ("--backend raft --payload inline".into(), true),
         1 => ("--backend raft --payload digest".into(), true),
         2 => ("--backend raft-subset --voters 3 --voter-grace 3s".into(), true),
-        3 => (format!("--backend gossip --replicas {}", rng.random_range(majority..=nodes)), true),
-        _ => (format!("--backend chitchat --replicas {}", rng.random_range(1..=majority)), false),
+        3 => (format!("--backend gossip --write-quorum {}", rng.random_range(majority..=nodes)), true),
+        _ => (format!("--backend chitchat --write-quorum {}", rng.random_range(1..=majority)), false),
     };
     let rounds = rng.random_range(10..=100);
     let bytes = one_of(rng, &["1000", "64000", "248024", "1000000"]);
@@ -74,6 +74,10 @@ fn draw(seed: u64) -> Drawn {
     for _ in 0..rng.random_range(0..=3) {
         let what = one_of(rng, &["join@", "leave@worker,", "leave@aggregator,", "leave@random,"]);
         options += &format!(" --member {what}round:{}", rng.random_range(1..=rounds));
+    }
+    // Whatever kills a majority of the nodes also ends the job.
+    if rng.random_ratio(1, 3) && (store.contains("digest") || store.contains("gossip")) {
+        options += &format!(" --replicas {majority}");
     }
     Drawn { options: options.split(' ').map(str::to_owned).collect(), promises }
 }

@@ -61,7 +61,7 @@ fn raft(seed: u64) -> StoreConfig {
 }
 
 fn gossip(seed: u64) -> StoreConfig {
-    let settings = replication::Settings::new(Gossip { replicas: 3, suspicion: Thousandths(6000) })
+    let settings = replication::Settings::new(Gossip { write_quorum: 3, suspicion: Thousandths(6000) })
         .with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, nodes()) }
 }

@@ -102,9 +102,14 @@ fn show(store: &StoreFile, survivor: Survivor) {
         ["JOB", "ROUND", "SIZE"],
         surviving_catalogs(&survivor).into_values().filter_map(row),
     ));
-    for catalog in Catalog::all(survivor.lacking()) {
-        if let Some(Stored { round, .. }) = catalog.newest() {
-            print_line(format_args!("job {} loses round {round}: this host has no intact copy", catalog.job));
+
+    let mut records = survivor.records();
+    records.extend(survivor.lacking());
+    records.sort_by_key(|record| record.id);
+    for Catalog { job, mut checkpoints, .. } in Catalog::all(records) {
+        checkpoints.retain(|stored| survivor.bytes(stored.content.digest).is_none());
+        for Stored { round, .. } in checkpoints {
+            print_line(format_args!("job {job} loses round {round}: this host has no intact copy"));
         }
     }
 }

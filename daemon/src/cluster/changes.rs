@@ -7,7 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use replication::net::transport::identity::PublicKey;
-use replication::{Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Metadata, Node, NodeId, Slot};
+use replication::{
+    Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Holders, Metadata, Node, NodeId, Slot,
+    StoreError,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -91,7 +94,13 @@ impl Cluster {
             }
             Operation::Remove(old) => {
                 let next = roster.without(old)?;
-                node.store.remove(old).await?;
+                node.store.remove(old).await.map_err(|error| match (&error, node.store.guarantees().replicas) {
+                    (StoreError::TooFewWouldBeLeft { left, .. }, Some(replicas)) if *left < replicas => Error::Refused(format!(
+                        "only {left} running hosts would be left for {replicas} replicas; start or add a host, or \
+                         lower `replicas`"
+                    )),
+                    _ => error.into(),
+                })?;
                 next
             }
             Operation::AddTrainer(number, key) => roster.with_trainer(number, key)?,
@@ -138,7 +147,8 @@ impl Cluster {
         let next = Roster { version: version + 1, ..next };
         let id =
             CheckpointId { slot: Slot::named(ROSTER_SLOT), ..CheckpointId::of_round(next.version, epoch) };
-        node.store.put(Checkpoint::new(id, Bytes::from(reply(&next)?.to_string()), Metadata::new())).await?;
+        let checkpoint = Checkpoint::new(id, Bytes::from(reply(&next)?.to_string()), Metadata::new());
+        node.store.put(checkpoint.with_holders(Holders::Voters)).await?;
         self.adopt(next.clone()).await?;
         // Send the new roster to all hosts. A host that does not answer receives it with the next status
         // poll.

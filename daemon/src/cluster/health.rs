@@ -165,15 +165,17 @@ impl Status {
 
     /// Computes the cluster's health, as seen by `node`, from the status of each host and the `copies` of all
     /// retained checkpoints, if those are known. `configurations` are the voters in the newest log, and are empty if
-    /// `node` has not joined its cluster yet.
+    /// `node` has not joined its cluster yet. `replicas` is the number of copies of a checkpoint, if that is fixed.
     pub(super) fn new(
         node: NodeId,
         hosts: Vec<HostStatus>,
         configurations: &[BTreeSet<NodeId>],
+        replicas: Option<usize>,
         copies: Option<&[Copies]>,
     ) -> Self {
         let working = |role| hosts.iter().filter(|host| host.role == role && host.problem.is_none()).count();
         let works = |node| hosts.iter().any(|host| host.node == node && host.problem.is_none());
+        let working_hosts = hosts.iter().filter(|host| host.problem.is_none()).count();
         let failed = hosts.iter().filter(|host| host.problem.is_some() && host.role != Role::Joining);
         let failed: Vec<String> = failed.map(|host| host.node.to_string()).collect();
 
@@ -185,8 +187,16 @@ impl Status {
                 unavailable(format!("a write needs {needed} working {hosts}, and there are {voters}"))
             }
             Some(_) if working(Role::Leader) == 0 => unavailable("there is no working leader".into()),
+            Some(_) if let Some(replicas) = replicas.filter(|replicas| working_hosts < *replicas) => {
+                unavailable(format!(
+                    "{replicas} replicas need as many working hosts, and there are {working_hosts}"
+                ))
+            }
             Some(Quorum { needed, working: voters }) => {
                 let mut tolerates = voters - needed;
+                if let Some(replicas) = replicas {
+                    tolerates = tolerates.min(replicas - 1).min(working_hosts - replicas);
+                }
                 let mut problems = match &failed[..] {
                     [] => Vec::new(),
                     [one] => vec![format!("node {one} is not working")],
@@ -207,9 +217,10 @@ impl Status {
                     tolerates = 0;
                     problems.push("the leader has not counted the checkpoints' copies in time".into());
                 } else if let Some((Copies { job, round, .. }, count)) =
-                    Copies::fewest(copies.unwrap_or_default(), works).filter(|(_, count)| *count <= tolerates)
+                    Copies::fewest(copies.unwrap_or_default(), works)
+                        .filter(|(_, count)| *count <= tolerates || Some(*count) < replicas)
                 {
-                    tolerates = count.saturating_sub(1);
+                    tolerates = tolerates.min(count.saturating_sub(1));
                     problems.push(match count {
                         0 => format!("no working host has round {round} of job {job}"),
                         1 => format!("only 1 working host has round {round} of job {job}"),
@@ -246,6 +257,10 @@ mod tests {
 
     /// Like [`verdict`], for a job whose round `n` is on the nodes `copies[n - 1]`.
     fn verdict_with(hosts: &str, copies: &[&[u64]]) -> String {
+        verdict_for(None, hosts, copies)
+    }
+
+    fn verdict_for(replicas: Option<usize>, hosts: &str, copies: &[&[u64]]) -> String {
         let host = |(node, letter): (u64, char)| HostStatus {
             node: NodeId(node),
             address: "pi".parse().unwrap(),
@@ -271,7 +286,7 @@ mod tests {
             hosts: nodes.iter().copied().map(NodeId).collect(),
         };
         let copies: Vec<Copies> = (1..).zip(copies).map(copies_of).collect();
-        Status::new(NodeId(1), hosts, &[voters], Some(&copies)).verdict
+        Status::new(NodeId(1), hosts, &[voters], replicas, Some(&copies)).verdict
     }
 
     #[test]
@@ -288,6 +303,20 @@ mod tests {
         assert_eq!(
             verdict_with("LFf", &[&[3], &[1, 2]]),
             "degraded: node 3 is not working; no working host has round 1 of job plates; tolerates no failure"
+        );
+    }
+
+    #[test]
+    fn few_replicas_limit_the_tolerance_and_many_need_their_hosts() {
+        assert_eq!(verdict_for(Some(2), "LFFFF", &[&[1, 4]]), "healthy: tolerates 1 more failure");
+        assert_eq!(verdict_for(Some(5), "LFFFF", &[]), "healthy: tolerates no failure");
+        assert_eq!(
+            verdict_for(Some(4), "LFFFF", &[&[1, 2, 3]]),
+            "degraded: only 3 working hosts have round 1 of job plates; tolerates 1 more failure"
+        );
+        assert_eq!(
+            verdict_for(Some(4), "LFFff", &[]),
+            "unavailable: 4 replicas need as many working hosts, and there are 3"
         );
     }
 

@@ -12,7 +12,7 @@ use toml::{Table, Value};
 
 /// The keys of the table. Each is the name of a store option with underscores, followed by the unit of its
 /// numbers, if they have one.
-pub(super) const KEYS: [&str; 9] = [
+pub(super) const KEYS: [&str; 10] = [
     "election_timeout_ms",
     "heartbeat_ms",
     "compression",
@@ -22,6 +22,7 @@ pub(super) const KEYS: [&str; 9] = [
     "ignore_links",
     "delivery",
     "fan_out",
+    "replicas",
 ];
 
 /// The options whose default differs from the library's.
@@ -130,6 +131,9 @@ impl fmt::Display for StoreOptions {
             Delivery::Relay => {}
             Delivery::Direct => f.write_str(", direct delivery")?,
             Delivery::Epidemic => write!(f, ", epidemic delivery, fan-out {}", common.fan_out)?,
+        }
+        if let Some(replicas) = common.replicas {
+            write!(f, ", replicas {replicas}")?;
         }
         if common.fast_failover {
             f.write_str(", fast failover")?;

@@ -78,8 +78,10 @@ impl Cluster {
             let catalogs = Catalog::all(&store.known());
             let contents =
                 catalogs.iter().flat_map(|catalog| &catalog.checkpoints).map(|stored| stored.content);
+            // With a fixed number of replicas, no host is expected to have everything.
+            let keeps_all = store.guarantees().replicas.is_none();
             missing_bytes = contents
-                .filter(|content| !store.blobs().is_intact(content.digest))
+                .filter(|content| keeps_all && !store.blobs().is_intact(content.digest))
                 .map(|content| content.bytes)
                 .sum();
             let is_too_large = |catalog: &&Catalog| {
@@ -325,8 +327,15 @@ impl Cluster {
             trainers.map(|number| TrainerStatus { number, online: online.contains(&number) }).collect();
 
         let hosts = hosts.into_iter().zip(reports).map(describe).collect();
+        let replicas = jobs.as_ref().and_then(|jobs| jobs.store().guarantees().replicas);
         let configurations = jobs.and(log).map(|log| log.configurations).unwrap_or_default();
-        let status = Status::new(local, hosts, &configurations, copies.flatten().as_deref());
+        let status = Status::new(
+            local,
+            hosts,
+            &configurations,
+            replicas.map(|count| count as usize),
+            copies.flatten().as_deref(),
+        );
         Status { trainers, ..status }
     }
 

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
-use replication::{CheckpointId, Digest, Epoch, Metadata, NodeId, PinnedBlob, RETAIN_KEY, Record};
+use replication::{CheckpointId, Digest, Epoch, Holders, Metadata, NodeId, PinnedBlob, RETAIN_KEY, Record};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -210,6 +210,10 @@ impl Versioned for Catalog {
 
     fn version(&self) -> u64 {
         self.version
+    }
+
+    fn holders(&self) -> Holders {
+        Holders::default()
     }
 
     fn metadata(&self, data: Digest) -> Metadata {

@@ -39,15 +39,20 @@ impl fmt::Display for Dependent {
     }
 }
 
-/// Returns who still needs the host `local`. `peers` are the other reachable hosts, and `log` says who votes.
+/// Returns who still needs the host `local`. `peers` are the other reachable hosts, and `log` says who votes. A put also
+/// needs `replicas` hosts.
 fn dependent(
     local: NodeId,
     own: DrainState,
     peers: &BTreeMap<NodeId, DrainState>,
     log: &LogEnd,
+    replicas: usize,
 ) -> Option<Dependent> {
-    let has_quorum = log.has_quorum(|voter| voter == local || peers.contains_key(&voter));
-    let leaves_quorum = log.has_quorum(|voter| peers.get(&voter).is_some_and(|peer| !peer.is_draining));
+    let staying = peers.values().filter(|peer| !peer.is_draining).count();
+    let has_quorum =
+        peers.len() + 1 >= replicas && log.has_quorum(|voter| voter == local || peers.contains_key(&voter));
+    let leaves_quorum = staying >= replicas
+        && log.has_quorum(|voter| peers.get(&voter).is_some_and(|peer| !peer.is_draining));
 
     if own.may_save || (own.holds_lease && has_quorum) {
         return Some(Dependent::Local);
@@ -67,7 +72,8 @@ impl Jobs {
         loop {
             self.update_drain_states(&mut peers).await;
             let own = self.claims.drain_state();
-            let Some(dependent) = dependent(self.node.id(), own, &peers, &self.log_end()) else {
+            let replicas = self.store().guarantees().replicas.unwrap_or(0) as usize;
+            let Some(dependent) = dependent(self.node.id(), own, &peers, &self.log_end(), replicas) else {
                 return;
             };
 

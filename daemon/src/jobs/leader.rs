@@ -404,6 +404,8 @@ impl Leader {
             let blob = self.data_for(change, &current, &next).await?;
             match change {
                 Change::Put { .. } => self.authorize(&job, from, token).await?,
+                // The lease holder itself goes back, so it keeps its lease.
+                Change::Rollback { .. } if token.is_some() => self.authorize(&job, from, token).await?,
                 Change::Rollback { .. } => drop(self.update_lease(&job, &Lease::revoke).await?),
                 Change::Delete => self.delete_history_and_lease(&job).await?,
                 Change::Pin { .. } | Change::Retain(_) | Change::Restore(_) => {}

@@ -278,7 +278,7 @@ async fn fetch(
 /// the job still has.
 async fn read(node: &Node, catalog: &Catalog, stored: &Stored) -> Result<PinnedBlob, Error> {
     match fetch(node, catalog.job.slot(), stored.content, &[]).await {
-        Err(error @ StoreError::Missing { .. }) => {
+        Err(error @ (StoreError::Missing { .. } | StoreError::Lost { .. })) => {
             let census = Census::take(node, std::slice::from_ref(catalog)).await;
             Err(census.explain(catalog, stored).unwrap_or(error.into()))
         }
@@ -391,7 +391,7 @@ impl Jobs {
 
     /// How many nodes it takes to acknowledge a write.
     pub(crate) fn quorum(&self) -> usize {
-        self.store().guarantees().quorum()
+        self.store().guarantees().quorum as usize
     }
 
     fn reaches_quorum(&self) -> bool {
@@ -448,7 +448,11 @@ impl Jobs {
                 reply(self.step_down(Some(from)).await?)
             }
             Request::Holds(digests) => reply(copies::intact(&self.node, &digests)),
-            Request::Copies => reply(copies::count(&self.node, &*leader()?, self.quorum()).await?),
+            Request::Copies => {
+                let guarantees = self.store().guarantees();
+                let least = guarantees.replicas.unwrap_or(guarantees.quorum);
+                reply(copies::count(&self.node, &*leader()?, least as usize).await?)
+            }
             Request::List => reply(leader()?.list().await?),
             Request::Catalog { job, token } => reply(leader()?.catalog(from, &job, token).await?),
             Request::Change { job, token, change } => {
@@ -781,10 +785,15 @@ impl Jobs {
                 // The checkpoint is not lost if the job has dropped it since its catalog was read.
                 Err(lost @ Error::Lost(_)) => {
                     let newer = self.catalog(job, token).await?;
-                    if newer.find(round).is_some_and(|now| now.content == stored.content) {
-                        return Err(lost);
-                    }
-                    catalog = newer;
+                    let is_dropped = newer.find(round).is_none_or(|now| now.content != stored.content);
+                    let may_go_back = round.is_none() && self.store().guarantees().replicas.is_some();
+                    catalog = match token {
+                        _ if is_dropped => newer,
+                        Some(token) if may_go_back => {
+                            Box::pin(self.drop_lost_rounds(&newer, token, lost)).await?
+                        }
+                        _ => return Err(lost),
+                    };
                 }
                 blob => break (Some(stored), Some(blob?)),
             }
@@ -795,6 +804,25 @@ impl Jobs {
             (self.observer)(Use::Resumed { job: job.clone(), from });
         }
         found.cloned().zip(blob).ok_or_else(|| catalog.lacks(round))
+    }
+
+    /// Rolls a job back to its newest intact round, for the holder of the lease `token`. Fails with `lost` if there is
+    /// no such round.
+    async fn drop_lost_rounds(&self, catalog: &Catalog, token: u64, lost: Error) -> Result<Catalog, Error> {
+        let job = &catalog.job;
+        for stored in &catalog.checkpoints {
+            let _pinned = match read(&self.node, catalog, stored).await {
+                Err(Error::Lost(_)) => continue,
+                blob => blob?,
+            };
+            let round = stored.round;
+            tracing::warn!(
+                "job {job} resumes from round {round}, because no host has a copy of the later ones"
+            );
+            let change = Change::Rollback { round };
+            return self.call(Request::Change { job: job.clone(), token: Some(token), change }).await;
+        }
+        Err(lost)
     }
 
     /// Returns the catalog of every job that has a checkpoint, sorted by job name. If the leader does not

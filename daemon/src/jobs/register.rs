@@ -7,8 +7,8 @@
 use std::sync::Mutex;
 
 use replication::{
-    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, Epoch, Metadata, PinnedBlob, Query,
-    Receipt, Record, Slot, StoreError,
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, Epoch, Holders, Metadata,
+    PinnedBlob, Query, Receipt, Record, Slot, StoreError,
 };
 
 use crate::{Error, lock};
@@ -21,6 +21,10 @@ pub(super) trait Versioned: Clone {
     fn version(&self) -> u64;
     /// Encodes the value for a record whose bytes have the digest `data`.
     fn metadata(&self, data: Digest) -> Metadata;
+    /// Says where the record's bytes go. By default to all hosts, because only checkpoints have a fallback.
+    fn holders(&self) -> Holders {
+        Holders::Voters
+    }
 }
 
 pub(super) struct Register<V> {
@@ -145,7 +149,8 @@ impl<V: Versioned> Writer<'_, V> {
         // the write.
         self.writes.unsettled = Some((value.clone(), blob.clone()));
         let metadata = value.metadata(blob.digest());
-        let outcome = store.commit(Checkpoint::pinned(id, blob, metadata)).await;
+        let outcome =
+            store.commit(Checkpoint::pinned(id, blob, metadata).with_holders(value.holders())).await;
         match &outcome {
             Ok(receipt) => {
                 *lock(known) = Some(value);

@@ -140,11 +140,16 @@ pub(crate) fn value(round: u64) -> Bytes {
 
 impl Cluster {
     /// Creates a cluster of `count` hosts, or of four if the store is the ledger, which needs that many.
-    /// `chitchat-2` is chitchat with two replicas, among at least five hosts. Starts no host.
+    /// `chitchat-2` is chitchat with a write quorum of two, among at least five hosts. `raft-holders` is Raft on
+    /// five hosts with three replicas. Starts no host.
     pub(crate) fn new(store: &str, count: u64, seed: u64) -> Self {
         let (name, payload) =
             store.strip_suffix("-inline").map_or((store, Payload::Digest), |name| (name, Payload::Inline));
-        let (name, count) = if store == "chitchat-2" { ("chitchat", count.max(5)) } else { (name, count) };
+        let (name, count) = match store {
+            "chitchat-2" => ("chitchat", count.max(5)),
+            "raft-holders" => ("raft", 5),
+            _ => (name, count),
+        };
         let choice = Backend::named(name).unwrap();
         let conditions = Conditions {
             nodes: if name == "ledger" { count.max(4) } else { count },
@@ -153,13 +158,14 @@ impl Cluster {
         };
         let common = CommonOptions {
             payload,
+            replicas: (store == "raft-holders").then_some(3),
             exchange: Exchange::Swarm,
             compression: Compression::Auto,
             ..CommonOptions::of(choice.description, &conditions)
         };
         let mut options = (choice.defaults)(&common, &conditions);
         if store == "chitchat-2" {
-            options = options.with_flag("replicas", "2").unwrap();
+            options = options.with_flag("write-quorum", "2").unwrap();
         }
         let settings = Settings { options, common };
         let nodes: Vec<NodeId> = (1..=conditions.nodes).map(NodeId).collect();

@@ -12,6 +12,7 @@ mod disks;
 mod fencing;
 mod health;
 mod history;
+mod holders;
 mod http;
 mod jobs;
 mod lagging;

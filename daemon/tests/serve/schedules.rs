@@ -286,6 +286,10 @@ impl Auditor {
     }
 
     fn check_copies(&self) {
+        // Copies move between holders, so no single host has to keep one.
+        if self.cluster.settings.common.replicas.is_some() {
+            return;
+        }
         for (node, job) in self.cluster.nodes.iter().flat_map(|node| self.jobs.iter().map(|job| (*node, job)))
         {
             let Some(host) = self.cluster.jobs(node) else { continue };
@@ -458,7 +462,15 @@ impl Nemesis {
     fn may_lose(&self, node: NodeId) -> bool {
         let cluster = &self.cluster;
         let lost = cluster.others(node).into_iter().filter(|other| cluster.host(*other).lost).count() as u64;
-        lost < cluster.settings.rules().tolerated_losses(cluster.nodes.len() as u64)
+
+        // Holders are replaced some time after a refill.
+        let others: Vec<_> =
+            cluster.others(node).into_iter().filter_map(|other| cluster.jobs(other)).collect();
+        let is_elsewhere = |job: &Job| {
+            job.lineage().retained().all(|(_, version)| others.iter().any(|host| version.is_on(host)))
+        };
+        let has_copies = cluster.settings.common.replicas.is_none() || self.jobs.iter().all(is_elsewhere);
+        has_copies && lost < cluster.settings.tolerated_losses(cluster.nodes.len() as u64)
     }
 
     /// Wipes and starts `node`, unless more stores would be lost than the backend tolerates.
@@ -766,7 +778,8 @@ async fn run(store: &str, seed: u64, only: Option<Fault>) {
         let lost = job.lineage().lost();
         assert!(lost.is_empty() || !is_safe, "{} lost the acknowledged rounds {lost:?}", job.name);
     }
-    if let Some(auditing) = auditing.filter(|_| nemesis.rng.random_ratio(1, 4)) {
+    let keeps_all = cluster.settings.common.replicas.is_none();
+    if let Some(auditing) = auditing.filter(|_| keeps_all && nemesis.rng.random_ratio(1, 4)) {
         recover_from_one(&mut nemesis, &auditor, auditing).await;
     }
     // Wipe the hosts to free the memory of their simulated disks. Tasks and handlers hold references to each
@@ -829,6 +842,11 @@ fn raft() {
 #[test]
 fn raft_inline() {
     check("raft_inline");
+}
+
+#[test]
+fn raft_holders() {
+    check_seeds("raft_holders", GATE_SEEDS / 4, |seed| simulate(seed, run("raft-holders", seed, None)));
 }
 
 #[test]

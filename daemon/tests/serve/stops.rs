@@ -82,6 +82,21 @@ fn hosts_that_stop_together_or_in_turn_keep_the_quorum_until_the_trainer_has_sav
 }
 
 #[test]
+fn a_host_stays_while_a_trainer_needs_it_as_a_holder() {
+    simulate(1, async {
+        let mut cluster = Cluster::new("raft", 3, 1);
+        cluster.settings.common.replicas = Some(3);
+        cluster.start_all();
+        let leader = cluster.leader().await;
+        let mut trainer = Trainer::on(&cluster, leader).await;
+        let token = trainer.token().await;
+
+        timeout(10 * SECOND, stop(&cluster, cluster.others(leader)[0])).await.unwrap_err();
+        assert!(save(&trainer, token, &value(1)).await);
+    });
+}
+
+#[test]
 fn only_the_first_save_of_an_outage_waits() {
     for (count, survivors) in [(3, 0), (5, 1)] {
         with_trainer_on_each_host(count, async |cluster, host, trainer, token| {

@@ -361,11 +361,16 @@ impl Protocol for Node {
         let nodes = self.context.config.nodes.len();
         let linear = fencing && partition_safe;
         let tolerated_losses = tolerates.of(nodes) as u32;
+        let (acknowledged, quorum) = match tolerates {
+            Tolerance::Share(Share::Minority) if linear => {
+                (Guarantee::Majority { of: nodes as u32 }, nodes as u32 - tolerated_losses)
+            }
+            _ => (Guarantee::Replicas { replicas: tolerated_losses + 1 }, tolerated_losses + 1),
+        };
         Guarantees {
-            acknowledged: match tolerates {
-                Tolerance::Share(Share::Minority) if linear => Guarantee::Majority { of: nodes as u32 },
-                _ => Guarantee::Replicas { replicas: tolerated_losses + 1 },
-            },
+            acknowledged,
+            quorum,
+            replicas: None,
             tolerated_losses,
             linear,
             minority_refuses: partition_safe,

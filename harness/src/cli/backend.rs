@@ -220,7 +220,7 @@ impl BackendArgs {
             return Err(Usage::option("--min-voters", min_voters, problem, remedy));
         }
 
-        let survived = settings.rules().tolerated_losses(nodes);
+        let survived = settings.tolerated_losses(nodes);
         if survived < losses {
             let problem =
                 format!("with {nodes} nodes and these options {name} survives the loss of {survived}");

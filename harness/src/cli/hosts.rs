@@ -19,7 +19,7 @@ pub struct HostArgs {
     /// The remote hosts, instead of --inventory. An address overrides the one that NAME resolves to.
     #[arg(long, value_name = "NAME[=A.B.C.D],...", conflicts_with = "inventory")]
     pub hosts: Option<String>,
-    /// Path of the harness binary on the remote hosts that --hosts lists.
+    /// Path of this program on the --hosts.
     #[arg(long, value_name = "PATH", requires = "hosts", conflicts_with = "inventory", default_value = DEFAULT_PROGRAM)]
     pub host_program: String,
     /// ssh configuration file for the remote hosts.

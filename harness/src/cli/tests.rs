@@ -196,7 +196,7 @@ fn every_backend_has_defaults_that_fit_it() {
     assert_eq!(subset.common.autopilot, Some(Autopilot { voter_grace_ns: 3_000_000_000, min_voters: 3 }));
     assert_eq!(subset.common.payload, Payload::Digest);
     let gossip = plan(&["--backend", "gossip"]);
-    assert_eq!(gossip.options, Gossip { replicas: 6, suspicion: Thousandths(6000) }.into());
+    assert_eq!(gossip.options, Gossip { write_quorum: 6, suspicion: Thousandths(6000) }.into());
     assert_eq!((gossip.common.payload, gossip.common.heartbeat_ns), (Payload::Digest, 250_000_000));
     assert_eq!(gossip.detection_ns().0, 1_500_000_000, "the middle of the election timeout");
     assert_eq!(plan(&["--backend", "local"]).options, Local::default().into());
@@ -331,8 +331,9 @@ fn the_repeat_command_round_trips_for_every_backend() {
         "--backend raft --voter-grace never",
         "--backend ledger --nodes 9 --voter-grace 1min --min-voters 7",
         "--backend raft-subset --voters 5 --voter-grace 1.5s --suitability 2:cpu=5,mains=no",
-        "--backend chitchat --nodes 7 --replicas 2",
-        "--backend gossip --nodes 7 --replicas 5 --suitability 1:memory=9",
+        "--backend raft --nodes 7 --replicas 3 --random-holders",
+        "--backend chitchat --nodes 7 --write-quorum 2",
+        "--backend gossip --nodes 7 --write-quorum 5 --suitability 1:memory=9",
         "--backend gossip --election-timeout 700-1500 --heartbeat 300",
         "--backend none --exchange star --no-reuse",
     ] {
@@ -427,7 +428,7 @@ fn invalid_elections_are_rejected_with_a_remedy() {
         ("--nodes 2", "--nodes 2: too few to elect"),
         ("--trials 0", "--trials 0: out of range"),
         ("--backend none", "--backend none: it has no elections; use"),
-        ("--backend gossip --replicas 3 --nodes 3", "--nodes 3: after one node fails, too few nodes"),
+        ("--backend gossip --write-quorum 3 --nodes 3", "--nodes 3: after one node fails, too few nodes"),
         (
             "--backend raft-subset --voters 2",
             "--nodes 5: after one node fails, no majority is left: 1 of 2 voters",

@@ -4,6 +4,7 @@
 pub(crate) const SHIPPED: &[(&str, &str)] = &[
     ("smoke", include_str!("../../experiments/smoke.toml")),
     ("answer", include_str!("../../experiments/answer.toml")),
+    ("replicas", include_str!("../../experiments/replicas.toml")),
     ("map", include_str!("../../experiments/map.toml")),
     ("systems", include_str!("../../experiments/systems.toml")),
     ("validation", include_str!("../../experiments/validation.toml")),

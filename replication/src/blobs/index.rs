@@ -8,6 +8,7 @@
 //! |---|---|
 //! | an open handle | when the handle is dropped |
 //! | a [promise](super::promises) to a leader | when its write is applied or can no longer commit |
+//! | a [`Hold`] | when it is released |
 //! | the newest complete checkpoint of a slot | when a newer one is complete |
 //! | staging, which only saves traffic | also after [`GRACE`], or under memory pressure |
 //!
@@ -49,6 +50,8 @@ pub(super) const PROMISES: &str = "blob_promises";
 pub(crate) const FALLBACKS: &str = "blob_fallbacks";
 /// Name of the table that holds each [`Tag`]. The key is its name.
 pub(super) const TAGS: &str = "blob_tags";
+/// Name of the table that lists each [`Hold`] under its key.
+pub(super) const HOLDS: &str = "blob_holds";
 
 /// Size limit of a blob that is a database row, and stays in memory. As a chunk, it would take a whole page and a
 /// second sync.
@@ -175,6 +178,25 @@ pub(super) struct Tag {
     pub(super) metadata: String,
 }
 
+/// Pins a blob on one of its holders.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Hold {
+    /// The newest write of the blob in its slot.
+    pub(crate) write: CheckpointId,
+    pub(crate) digest: Digest,
+    pub(crate) bytes: u64,
+}
+
+impl Hold {
+    pub(crate) fn of(record: &Record) -> Self {
+        Self { write: record.id, digest: record.digest, bytes: record.bytes }
+    }
+
+    pub(crate) fn key(self) -> (Slot, Digest) {
+        (self.write.slot, self.digest)
+    }
+}
+
 #[derive(Debug)]
 struct Staged {
     digest: Digest,
@@ -199,6 +221,7 @@ pub(super) struct Index {
     staged: VecDeque<Staged>,
     pub(super) promises: Promises,
     pub(super) tags: BTreeMap<String, Tag>,
+    pub(super) holds: BTreeMap<(Slot, Digest), Hold>,
     /// For each slot of a backend with a log, the newest complete checkpoint. It stays even if retention has
     /// dropped it, so that a node that lags behind can still be used for a disaster recovery.
     complete: BTreeMap<Slot, Complete>,
@@ -332,6 +355,52 @@ impl Index {
             Some(_) => _ = self.tags.insert(name, tag),
             None => self.rows.remove(TAGS, Storage::encode(&name)),
         }
+    }
+
+    /// Restores a row of the table [`HOLDS`] at start-up.
+    pub(super) fn restore_hold(&mut self, hold: Hold) {
+        match self.pin(hold.digest) {
+            Some(_) => _ = self.holds.insert(hold.key(), hold),
+            None => self.rows.remove(HOLDS, Storage::encode(&hold.key())),
+        }
+    }
+
+    /// Adds or renews `hold`, whose blob must be complete.
+    pub(super) fn hold(&mut self, hold: Hold, now: Instant) {
+        let Hold { write, digest, .. } = hold;
+        if self.holds.get(&hold.key()).is_none_or(|known| known.write < write) {
+            if self.holds.insert(hold.key(), hold).is_none() {
+                self.pin(digest);
+                self.save(digest);
+            }
+            if self.on_disk {
+                self.rows.put(HOLDS, Storage::encode(&hold.key()), Storage::encode(&hold));
+            }
+        }
+
+        // The hold takes the place of whatever has kept the blob during its transfer.
+        self.uploaded.take_if(|uploaded| *uploaded == digest);
+        self.end_promises(now, |promises| promises.end_one(Promise { write, digest }));
+        self.unstage_where(now, |staged| staged.digest == digest && staged.purpose == Purpose::Write(write));
+    }
+
+    /// Ends `hold`, unless a later write has renewed it.
+    pub(super) fn release(&mut self, hold: Hold, now: Instant) {
+        if self.holds.get(&hold.key()) != Some(&hold) {
+            return;
+        }
+        self.holds.remove(&hold.key());
+        if self.on_disk {
+            self.rows.remove(HOLDS, Storage::encode(&hold.key()));
+        }
+        self.unstage_where(now, |staged| {
+            staged.digest == hold.digest && staged.purpose == Purpose::Recovered
+        });
+        self.unpin(hold.digest, now);
+    }
+
+    fn holds_of(&self, slot: Slot) -> impl Iterator<Item = &Hold> {
+        self.holds.range((slot, Digest([0; 32]))..=(slot, Digest([u8::MAX; 32]))).map(|(_, hold)| hold)
     }
 
     /// Sets or removes the tag `name`. The blob of a new tag must be complete.
@@ -645,6 +714,14 @@ impl Index {
         self.unstage_where(now, |staged| staged.digest == digest);
     }
 
+    /// Drops the blobs that are staged for the writes of a slot up to `id`.
+    pub(super) fn unstage_up_to(&mut self, id: CheckpointId, now: Instant) {
+        self.unstage_where(
+            now,
+            |staged| matches!(staged.purpose, Purpose::Write(write) if write.slot == id.slot && write <= id),
+        );
+    }
+
     fn unstage_where(&mut self, now: Instant, ends: impl Fn(&Staged) -> bool) {
         while let Some(ended) = self.staged.iter().position(&ends).and_then(|at| self.staged.remove(at)) {
             self.unpin(ended.digest, now);
@@ -718,9 +795,12 @@ impl Index {
     /// Returns the disk space that the next checkpoints of the reserved slots, `except` one, are expected to take.
     pub(super) fn reserved_bytes(&self, except: Option<Slot>) -> u64 {
         let slots = self.reserved_slots.iter().filter(|slot| Some(**slot) != except);
-        let newest = slots.filter_map(|slot| self.newest.get(slot));
+        let newest = slots.filter_map(|slot| {
+            let hold = self.holds_of(*slot).max_by_key(|hold| hold.write);
+            hold.map(|hold| (hold.write, hold.digest)).or(self.newest.get(slot).copied())
+        });
         let held =
-            newest.filter_map(|(_, digest)| self.blobs.get(digest)).filter(|entry| entry.is_complete());
+            newest.filter_map(|(_, digest)| self.blobs.get(&digest)).filter(|entry| entry.is_complete());
         RESERVED_CHECKPOINTS * held.map(Entry::size).sum::<u64>()
     }
 
@@ -856,7 +936,9 @@ impl Index {
     /// Returns the newest complete blob of `slot` other than `digest`. To save traffic, the chunks of
     /// `digest` can be sent as differences from that blob.
     pub(super) fn base(&self, slot: Slot, digest: Digest) -> Option<Digest> {
-        let others = self.retained.iter().filter(|(other, id)| id.slot == slot && **other != digest);
+        let held = self.holds_of(slot).map(|hold| (&hold.digest, &hold.write));
+        let others =
+            self.retained.iter().chain(held).filter(|(other, id)| id.slot == slot && **other != digest);
         let newest = others.filter(|(other, _)| self.is_chunked(**other)).max_by_key(|(_, id)| **id);
         let fallback = self.newest_complete(slot).map(|record| record.digest);
         newest

@@ -6,6 +6,7 @@
 //!   upload   imports a file or a folder as a stream
 //!   index    blobs, chunks and their references (no I/O)
 //!   promises blobs that a leader relies on (no I/O)
+//!   holds    blobs that this node keeps as one of a few holders
 //!   tags     blobs that the application keeps under a name
 //!   ahead    chunks that arrived before their manifest (no I/O)
 //!   capacity refuses blobs that would fill the disk
@@ -28,6 +29,7 @@
 mod ahead;
 mod capacity;
 mod chunker;
+mod holds;
 mod index;
 mod layout;
 mod outbound;
@@ -49,8 +51,10 @@ use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-pub(crate) use self::index::FALLBACKS;
-use self::index::{CHUNKS, Content, Damage, Index, MANIFESTS, PLAIN, PROMISES, SINGLE_CHUNKS, Saved, TAGS};
+use self::index::{
+    CHUNKS, Content, Damage, HOLDS, Index, MANIFESTS, PLAIN, PROMISES, SINGLE_CHUNKS, Saved, TAGS,
+};
+pub(crate) use self::index::{FALLBACKS, Hold};
 #[cfg(feature = "fuzz")]
 pub use self::layout::fuzz_layout;
 use self::outbound::Outbound;
@@ -210,6 +214,9 @@ impl Blobs {
         let promises = storage.load(PROMISES)?.into_iter().map(|(key, _)| storage.decode(&key));
         let fallbacks = storage.load(FALLBACKS)?.into_iter().map(|(_, record)| storage.decode(&record));
         index.restore(promises.collect::<Result<_, _>>()?, fallbacks.collect::<Result<_, _>>()?);
+        for (_, hold) in storage.load(HOLDS)? {
+            index.restore_hold(storage.decode(&hold)?);
+        }
         for (name, tag) in storage.load(TAGS)? {
             index.restore_tag(storage.decode(&name)?, storage.decode(&tag)?);
         }

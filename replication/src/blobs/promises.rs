@@ -113,6 +113,11 @@ impl Promises {
         self.end(|held| held.renewal == renewal)
     }
 
+    /// Ends and returns `promise`, if it was made.
+    pub(super) fn end_one(&mut self, promise: Promise) -> Vec<Promise> {
+        self.end(|held| held.promise == promise)
+    }
+
     fn end(&mut self, ends: impl Fn(&Held) -> bool) -> Vec<Promise> {
         self.held.extract_if(.., |held| ends(held)).map(|held| held.promise).collect()
     }

@@ -1,6 +1,7 @@
 //! The checkpoint data model: bytes with their digest, and an id that records where in a job they were taken.
 
 mod manifest;
+mod pointer;
 pub mod pool;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::manifest::{Anchor, Chunk, MAX_MANIFEST_BYTES};
 pub use self::manifest::{FileEntry, FileKind, InvalidPath, MAX_CHUNK_BYTES, Manifest, Paths};
+pub(crate) use self::pointer::Pointer;
 use crate::support::work;
 
 /// The id of a node, which is unique within its cluster.
@@ -347,6 +349,22 @@ pub struct Record {
     pub metadata: Metadata,
 }
 
+/// Where a writer wants the bytes of a checkpoint, if the store keeps a fixed number of
+/// [`replicas`](crate::Settings::with_replicas). Other stores ignore it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Holders {
+    /// On these nodes if possible, for example because they need the bytes anyway. The store chooses the rest.
+    Preferably(Vec<NodeId>),
+    /// On all voters. This is for small state without which the cluster cannot work.
+    Voters,
+}
+
+impl Default for Holders {
+    fn default() -> Self {
+        Self::Preferably(Vec::new())
+    }
+}
+
 /// The state of a job at one point in a round: a [`Record`] and the bytes that match it.
 ///
 /// The bytes are either a [`Blob`] in memory, or a [`PinnedBlob`](crate::PinnedBlob) of any size in a node's
@@ -355,11 +373,22 @@ pub struct Record {
 pub struct Checkpoint<B = Blob> {
     record: Record,
     body: B,
+    holders: Holders,
 }
 
 impl<B> Checkpoint<B> {
     pub(crate) fn with_body(record: Record, body: B) -> Self {
-        Self { record, body }
+        Self { record, body, holders: Holders::default() }
+    }
+
+    /// Sets where a write of this checkpoint should store its bytes.
+    #[must_use]
+    pub fn with_holders(self, holders: Holders) -> Self {
+        Self { holders, ..self }
+    }
+
+    pub(crate) fn holders(&self) -> &Holders {
+        &self.holders
     }
 
     #[must_use]

@@ -284,6 +284,9 @@ impl Node {
             self.store.blobs().require_space(record.bytes)?;
             // A leader fetches what it is about to write, so a slow link shows here and not in the write.
             let _timed = self.shell.time_write_if_leading(record.bytes);
+            if let [source] = replicas {
+                self.shell.context().note_source(*source, record.digest);
+            }
             self.shell.transfers().fetch(record, replicas).await
         })
     }
@@ -302,7 +305,12 @@ impl Node {
         self.shell.transfers().sort_by_speed(&mut chain);
         chain.sort_by_key(|node| Some(*node) != leader);
         let own_copies = usize::from(counts(&self.id()));
-        chain.truncate(self.store.guarantees().quorum().saturating_sub(own_copies).max(1));
+        let guarantees = self.store.guarantees();
+        chain.truncate((guarantees.quorum as usize).saturating_sub(own_copies).max(1));
+        if guarantees.replicas.is_some() {
+            // The leader chooses the other holders later.
+            chain.retain(|node| Some(*node) == leader);
+        }
 
         self.shell.transfers().send_ahead(&mut upload, chain);
         upload

@@ -62,7 +62,7 @@ pub async fn recover_storage(storage: &Storage, node: NodeId) -> Result<(), Stor
     let rows = log.alone(storage, &survivor.checkpoints.slots, node)?;
 
     // Mark the blobs as referenced. Otherwise they would be garbage-collected once `survivor` is dropped.
-    for record in survivor.records() {
+    for record in survivor.checkpoints.slots.values().flatten() {
         blobs.retain_for_checkpoint(record.id, record.digest);
     }
     storage.write(admission::next_generation(storage, rows)?);

@@ -19,7 +19,8 @@ use super::config::{
 use super::protocol::{Context, Protocol};
 use super::refill::Refill;
 use super::settings::{
-    CommonOptions, Conditions, Description, Membership, PUT_TIMEOUT_MS, Rules, Shortfall, exact_ms,
+    CommonOptions, Conditions, Description, Membership, PUT_TIMEOUT_MS, Quorum, QuorumRule, Replicas, Rules,
+    Shortfall, exact_ms,
 };
 use super::survivor::ReadLog;
 use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
@@ -303,6 +304,16 @@ impl Settings {
         self
     }
 
+    /// Keeps the bytes of each checkpoint on `replicas` nodes, its *holders*, instead of on all voters. The writer is
+    /// one of them, and may [suggest](crate::Checkpoint::with_holders) the others.
+    ///
+    /// A write fails while fewer nodes are alive. In a cluster with fewer members, all of them are holders.
+    #[must_use]
+    pub fn with_replicas(mut self, replicas: u32) -> Self {
+        self.common.replicas = Some(replicas);
+        self
+    }
+
     /// Sets how checkpoint bytes reach the replicas.
     #[must_use]
     pub fn with_delivery(mut self, delivery: Delivery) -> Self {
@@ -390,7 +401,49 @@ impl Settings {
             let problem = format!("{} does not carry checkpoints in its own messages", self.name());
             return Err(InvalidSetting::new("payload", Payload::Inline, problem, "use --payload digest"));
         }
-        Ok(())
+        self.check_replicas()
+    }
+
+    fn check_replicas(&self) -> Result<(), InvalidSetting> {
+        let Some(replicas) = self.common.replicas else { return Ok(()) };
+        let invalid =
+            |problem: &str, remedy: &str| Err(InvalidSetting::new("replicas", replicas, problem, remedy));
+        let backend = self.description();
+        if replicas == 0 {
+            invalid("no node would store a checkpoint", "use 1 or more")
+        } else if !backend.elects || backend.is_external || backend.is_ideal {
+            invalid("the store makes no copies with this backend", "leave it out")
+        } else if self.common.payload == Payload::Inline {
+            invalid("an inline payload reaches all voters", "leave it out, or use --payload digest")
+        } else if backend.is_byzantine_tolerant {
+            invalid("a Byzantine holder could claim a copy that it lacks", "leave it out")
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns how many of `nodes` nodes can fail at once while the rest continue without losing a checkpoint.
+    #[must_use]
+    pub fn tolerated_losses(&self, nodes: u64) -> u64 {
+        let by_votes = self.rules().tolerated_losses(nodes);
+        let Some(replicas) = self.common.replicas.map(u64::from) else { return by_votes };
+        by_votes.min(replicas.saturating_sub(1)).min(nodes.saturating_sub(replicas))
+    }
+
+    /// Like [`Rules::replicas`], but considers a fixed number of replicas.
+    #[must_use]
+    pub fn replicas(&self, membership: &Membership) -> Replicas {
+        self.fixed_replicas(membership).unwrap_or_else(|| self.rules().replicas(membership))
+    }
+
+    /// Like [`Rules::eventual_replicas`], but considers a fixed number of replicas.
+    #[must_use]
+    pub fn eventual_replicas(&self, membership: &Membership) -> Replicas {
+        self.fixed_replicas(membership).unwrap_or_else(|| self.rules().eventual_replicas(membership))
+    }
+
+    fn fixed_replicas(&self, membership: &Membership) -> Option<Replicas> {
+        Some(Replicas::AnyOf(membership.alive.len().min(self.common.replicas? as usize)))
     }
 
     /// Returns the shortest and the longest time, in nanoseconds, from a node's last contact with the
@@ -432,8 +485,9 @@ impl Settings {
             Some(delivery) => format!("; {delivery} delivery"),
             None => String::new(),
         };
+        let replicas = self.common.replicas.map_or_else(String::new, |count| format!(", replicas {count}"));
         format!(
-            "backend {}, payload {}{compression}: {summary}{autopilot}{delivery}",
+            "backend {}, payload {}{replicas}{compression}: {summary}{autopilot}{delivery}",
             self.name(),
             self.common.payload
         )
@@ -444,6 +498,14 @@ impl Settings {
     #[must_use]
     pub fn shortfall(&self, membership: &Membership) -> Option<Shortfall> {
         self.rules().quorum(membership).shortfall(membership)
+    }
+
+    /// Like [`shortfall`](Self::shortfall), for a fixed number of replicas. New nodes can make up for this one.
+    #[must_use]
+    pub fn shortfall_of_holders(&self, membership: &Membership) -> Option<Shortfall> {
+        let needed = self.common.replicas? as usize;
+        Quorum { of: &membership.members, what: "nodes", needed, why: QuorumRule::Replicas }
+            .shortfall(membership)
     }
 }
 
@@ -499,6 +561,7 @@ impl StoreConfig {
             nodes: self.nodes.clone(),
             payload: common.payload,
             delivery: common.delivery,
+            replicas: common.replicas,
             fan_out: common.fan_out,
             election_timeout: common.election_timeout(),
             heartbeat_ms: common.heartbeat_ms(),

@@ -126,6 +126,8 @@ pub struct Config {
     pub payload: Payload,
     /// How the store delivers the bytes otherwise.
     pub delivery: Delivery,
+    /// See [`Settings::with_replicas`](crate::Settings::with_replicas). A protocol need not handle it.
+    pub replicas: Option<u32>,
     /// Number of peers to which a node passes news on.
     pub fan_out: u32,
     /// How long a node waits for the leader before it suspects a failure.
@@ -152,6 +154,7 @@ impl Config {
             nodes: (1..=nodes).map(NodeId).collect(),
             payload: Payload::Digest,
             delivery: Delivery::Relay,
+            replicas: None,
             fan_out: 2,
             election_timeout: ElectionTimeout { from_ms: 300, to_ms: 600 },
             heartbeat_ms: 100,

@@ -81,9 +81,13 @@ pub struct Receipt {
 /// The guarantees of a store. Callers should branch on these values, never on the name of the backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guarantees {
-    /// Every acknowledged checkpoint is stored at least this safely. A [`Receipt`] may report a stronger
-    /// guarantee.
+    /// The record of every acknowledged checkpoint is stored at least this safely. So are its bytes, unless there is a
+    /// number of [`replicas`](Self::replicas). A [`Receipt`] says where the bytes are.
     pub acknowledged: Guarantee,
+    /// How many voters it takes to acknowledge a write.
+    pub quorum: u32,
+    /// How many nodes hold the bytes of a checkpoint, or `None` if all voters do. The store sets this, not the protocol.
+    pub replicas: Option<u32>,
     /// An acknowledged checkpoint survives the loss of any `tolerated_losses` nodes.
     pub tolerated_losses: u32,
     /// Acknowledged checkpoints form one sequence: none is superseded by a checkpoint that does not build on
@@ -109,6 +113,8 @@ impl Guarantees {
     pub fn of_majority(of: u32, on_disk: bool) -> Self {
         Self {
             acknowledged: Guarantee::Majority { of },
+            quorum: of - of.saturating_sub(1) / 2,
+            replicas: None,
             tolerated_losses: of.saturating_sub(1) / 2,
             linear: true,
             minority_refuses: true,
@@ -117,17 +123,6 @@ impl Guarantees {
             reuses_chunks: true,
             in_order: true,
         }
-    }
-
-    /// Returns how many nodes it takes to acknowledge a write.
-    #[must_use]
-    pub fn quorum(&self) -> usize {
-        let nodes = match self.acknowledged {
-            Guarantee::LocalMemory | Guarantee::LocalDisk => 1,
-            Guarantee::Majority { of } => of - self.tolerated_losses,
-            Guarantee::Replicas { replicas } => replicas,
-        };
-        nodes as usize
     }
 
     /// Returns whether the store replicates without a log. The unacknowledged write of an earlier epoch can
@@ -212,7 +207,7 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     /// reachable node still has.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if no reachable node serves the bytes. On a node that still considers itself the
+    /// [`StoreError::Missing`] if no reachable node serves the bytes, or [`StoreError::Lost`]. On a node that still considers itself the
     /// aggregator, also the errors of [`confirm`](Self::confirm), because its answer could be stale.
     async fn open(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError>;
 
@@ -290,9 +285,10 @@ pub trait CheckpointStoreExt: CheckpointStore {
     /// As [`CheckpointStore::commit`].
     async fn put(&self, checkpoint: Checkpoint) -> Result<Receipt, StoreError> {
         checkpoint.record().within(max_parameter_bytes())?;
+        let holders = checkpoint.holders().clone();
         let (record, blob) = checkpoint.into_parts();
         let blob = self.blobs().import(&blob).await?;
-        self.commit(Checkpoint::of_record(record, blob)).await
+        self.commit(Checkpoint::of_record(record, blob).with_holders(holders)).await
     }
 
     /// Finds a checkpoint as [`open`](CheckpointStore::open) does, and reads its bytes into memory.

@@ -3,6 +3,7 @@
 //! ```text
 //!   contract    `CheckpointStore`, which workloads use
 //!   shell       `Store`, which implements that contract once for every protocol
+//!   holders     keeps the bytes on a fixed number of nodes
 //!   autopilot   moves votes and leadership away from dead and slow nodes
 //!   protocol    `Protocol` and its `Context`
 //!   backend     the registry of protocols, and their `Options`
@@ -20,6 +21,7 @@ pub mod config;
 mod contract;
 mod forward;
 pub mod handover;
+pub(crate) mod holders;
 pub mod majority;
 pub mod members;
 pub mod options;

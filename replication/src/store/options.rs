@@ -66,6 +66,14 @@ pub static COMMON_OPTIONS: OptionTable<CommonOptions> = OptionTable {
             get: |common| one(common.payload),
         },
         OptionSpec {
+            name: "replicas",
+            syntax: Syntax::Value("K"),
+            about: "Nodes that keep the bytes of a checkpoint, including the writer, however many nodes vote \
+                    [default: all voters]",
+            set: |common, text| parse(text).map(|replicas| common.replicas = Some(replicas)),
+            get: |common| optional(common.replicas),
+        },
+        OptionSpec {
             name: "delivery",
             syntax: Syntax::OneOf(&["direct", "relay", "epidemic"]),
             about: "How a checkpoint's bytes reach the replicas: from the writer, through relays where that is \

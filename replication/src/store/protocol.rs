@@ -25,7 +25,7 @@ use crate::acknowledged::Query;
 use crate::blobs::storage::{Storage, StorageError};
 use crate::blobs::transfer::{Transfers, stall_timeout};
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Checkpoint, Epoch, MAX_CHECKPOINT_BYTES, NodeId, Record};
+use crate::checkpoint::{Checkpoint, Digest, Epoch, MAX_CHECKPOINT_BYTES, NodeId, Record};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent, publish_epoch};
 use crate::net::liveness::Liveness;
@@ -217,6 +217,13 @@ impl Context {
     #[must_use]
     pub fn rng(&self) -> ChaCha8Rng {
         ChaCha8Rng::seed_from_u64(self.seed())
+    }
+
+    /// Records that the blob `digest` has come from `source`, which can therefore become a holder without a transfer.
+    pub(crate) fn note_source(&self, source: NodeId, digest: Digest) {
+        if self.config.replicas.is_some() {
+            self.blobs().outbound().record_sent(digest, source);
+        }
     }
 
     /// Returns the heartbeat interval.

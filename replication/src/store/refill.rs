@@ -81,8 +81,10 @@ fn salvage(
 /// What is left of a cluster's checkpoints in the store of one surviving node.
 #[derive(Debug, Clone)]
 pub struct Salvaged {
-    /// The checkpoints whose bytes are available, by slot, oldest first.
+    /// The records with which a recovery continues, by slot, oldest first.
     pub slots: BTreeMap<Slot, VecDeque<Record>>,
+    /// The checkpoints whose bytes are available, as the application wrote them.
+    pub records: Vec<Record>,
     pub bytes: BTreeMap<Digest, PinnedBlob>,
     /// The acknowledged checkpoints whose bytes are missing or damaged.
     pub lacking: Vec<Record>,
@@ -93,16 +95,27 @@ pub struct Salvaged {
 impl Salvaged {
     /// Looks up the survivor's acknowledged `records` and its `fallbacks` in its chunk store, `blobs`.
     pub fn of(records: Vec<Record>, fallbacks: Vec<Record>, blobs: &Blobs) -> Self {
-        let lacking = records.iter().filter(|record| !blobs.is_intact(record.digest));
-        let lacking = lacking.cloned().collect();
+        let digests_of = |record: &Record| [record.digest, record.content_digest()];
+        let is_intact =
+            |record: &Record| digests_of(record).into_iter().all(|digest| blobs.is_intact(digest));
+        let lacking = records.iter().filter(|record| !is_intact(record));
+        let lacking = lacking.cloned().map(Record::resolved).collect();
+        // A pointer stays although its bytes are elsewhere, because its metadata says what the slot retains.
         let slots = salvage(records, fallbacks, |digest| blobs.is_intact(digest));
         let mut tags = blobs.tags();
         tags.retain(|tagged| blobs.is_intact(tagged.blob.digest()));
 
-        let digests = slots.values().flatten().map(|record| record.digest);
+        let digests = slots.values().flatten().flat_map(digests_of).filter(|digest| blobs.is_intact(*digest));
         let digests = digests.chain(tags.iter().map(|tagged| tagged.blob.digest()));
         let bytes = digests.filter_map(|digest| Some((digest, blobs.get(digest)?))).collect();
-        Self { slots, bytes, lacking, tags }
+        let records = slots
+            .values()
+            .flatten()
+            .filter(|record| is_intact(record))
+            .cloned()
+            .map(Record::resolved)
+            .collect();
+        Self { slots, records, bytes, lacking, tags }
     }
 }
 

@@ -119,9 +119,9 @@ impl Retained {
         self.save(before.slots().chain(self.records.slots()).collect::<BTreeSet<_>>(), released.collect());
     }
 
-    fn added(&self, &Record { id, digest, bytes, .. }: &Record) {
-        self.context.blobs().retain_for_checkpoint(id, digest);
-        self.context.observer.observe(StoreEvent::Applied { id, digest, bytes });
+    fn added(&self, record: &Record) {
+        self.context.blobs().retain_for_checkpoint(record.id, record.digest);
+        self.context.observer.observe(StoreEvent::applied(record));
     }
 
     /// Releases bytes only after the rows that referred to them have been replaced.

@@ -125,12 +125,12 @@ pub struct Flag {
 }
 
 impl Flag {
-    /// `--replicas`, which several backends share.
-    pub const REPLICAS: Self = Self {
-        name: "replicas",
-        value: "K",
-        about: "Nodes that store a checkpoint before it is acknowledged, including the writer; also for chitchat, \
-                which alone allows a minority [default: a majority].",
+    /// `--write-quorum`, which several backends share.
+    pub const WRITE_QUORUM: Self = Self {
+        name: "write-quorum",
+        value: "N",
+        about: "Nodes that must acknowledge a checkpoint, including the writer; also for chitchat, which alone \
+                allows a minority [default: a majority].",
     };
 }
 
@@ -160,6 +160,10 @@ impl Conditions {
 pub struct CommonOptions {
     /// Whether checkpoint bytes are replicated in the log or separately.
     pub payload: Payload,
+    /// See [`Settings::with_replicas`](crate::Settings::with_replicas).
+    // In older manifests, `replicas` is gossip's write quorum.
+    #[serde(default, rename = "holders", skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u32>,
     /// How bytes that are not part of the log reach the replicas.
     #[serde(default)]
     pub delivery: Delivery,
@@ -253,6 +257,7 @@ impl CommonOptions {
         let election_timeout_lo_ns = stretched_ns.max(5 * conditions.answered_ns());
         Self {
             payload: backend.payload,
+            replicas: None,
             delivery: backend.delivery,
             fan_out: default_fan_out(),
             exchange: Exchange::default(),

@@ -15,6 +15,7 @@ use super::autopilot::{Pilot, TimedWrite};
 use super::backend::StoreConfig;
 use super::config::{ConfigError, Opening, Payload, Site};
 use super::contract::{CheckpointStore, Confirmation, Guarantee, Guarantees, MemberChange, Receipt, Status};
+use super::holders::Replicator;
 use super::members::{self, Answer, Request};
 use super::probe::Prober;
 use super::protocol::{Context, Protocol, Tasks};
@@ -24,7 +25,7 @@ use super::{forward, watchdog};
 use crate::acknowledged::{Query, may_write};
 use crate::blobs::transfer::{Transfers, frame_timeout, stall_timeout};
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Checkpoint, Epoch, NodeId, Record};
+use crate::checkpoint::{Checkpoint, Epoch, Holders, NodeId, Record};
 use crate::error::StoreError;
 use crate::net::transport::{Frame, Handler, Refusal};
 use crate::net::wire;
@@ -47,6 +48,7 @@ struct StoreInner {
     context: Context,
     prober: Prober,
     pilot: Arc<Pilot>,
+    replicator: Replicator,
 }
 
 impl Store {
@@ -83,7 +85,15 @@ impl Store {
         let detection = Duration::from_nanos(min_detection_ns);
         let prober = Prober::new(context.clone(), protocol.leader(), detection);
         let pilot = Arc::new(Pilot::new(protocol.clone(), description, context.clone()));
-        let inner = Arc::new(StoreInner { protocol, description, context: context.clone(), prober, pilot });
+        let replicator = Replicator::new(context.clone(), protocol.clone(), description.has_log);
+        let inner = Arc::new(StoreInner {
+            protocol,
+            description,
+            context: context.clone(),
+            prober,
+            pilot,
+            replicator,
+        });
 
         context.transport.serve(inner.clone());
         inner.spawn_tasks();
@@ -121,6 +131,10 @@ impl Store {
         self.inner.protocol.log_end()
     }
 
+    pub(crate) fn context(&self) -> &Context {
+        &self.inner.context
+    }
+
     pub(crate) fn transfers(&self) -> &Arc<Transfers> {
         &self.inner.context.transfers
     }
@@ -140,6 +154,8 @@ impl StoreInner {
         context.spawn(async move { inner.prober.run().await });
         let inner = self.clone();
         context.spawn(async move { inner.prober.detect_pauses().await });
+        let inner = self.clone();
+        context.spawn(async move { inner.replicator.run().await });
     }
 
     fn ensure_open(&self) -> Result<(), StoreError> {
@@ -173,7 +189,7 @@ impl StoreInner {
             timeout += stall_timeout(bytes);
             forward::put(&*context.transport, checkpoint, is_inline).boxed()
         } else {
-            self.protocol.propose(checkpoint)
+            self.replicator.propose(checkpoint).boxed()
         };
 
         let _timed = (leader == context.local()).then(|| self.pilot.time_write(bytes));
@@ -242,18 +258,31 @@ impl StoreInner {
         }
     }
 
+    /// Performs the next step of the departure of `node`: first its copies move, and then its vote goes.
+    async fn let_go(&self, node: NodeId) -> Answer {
+        let Ok(epoch) = self.pilot.own_epoch() else { return Answer::Elsewhere(self.pilot.current()) };
+        match self.replicator.evacuate(epoch, node).await {
+            Answer::Done => self.pilot.step(node, Request::Leave).await,
+            answer => answer,
+        }
+    }
+
     async fn remove(&self, node: NodeId) -> Result<(), StoreError> {
+        let epoch = self.pilot.own_epoch()?;
+        if node == self.context.local() {
+            self.check_may_leave(epoch).await?;
+            let current = Some(self.pilot.transfer_leadership(None).await?);
+            return Err(StoreError::NotAggregator { current });
+        }
+
+        let _removal = self.replicator.prepare_removal(epoch, node).await?;
         let deadline = Instant::now() + LEAVE_TIMEOUT;
         while Instant::now() < deadline {
-            let epoch = self.pilot.own_epoch()?;
-            if node == self.context.local() {
-                self.check_may_leave(epoch).await?;
-                let current = Some(self.pilot.transfer_leadership(None).await?);
-                return Err(StoreError::NotAggregator { current });
-            }
+            self.pilot.own_epoch()?;
             self.context.set_removed(node, true);
             let is_done = self.pilot.step(node, Request::Leave).await.into_result();
             if is_done.inspect_err(|_| self.context.set_removed(node, false))? {
+                self.replicator.announce_departure(node).await;
                 return Ok(());
             }
             tokio::time::sleep(self.context.heartbeat()).await;
@@ -274,19 +303,25 @@ impl Handler for StoreInner {
             wire::FORWARD_PUT => {
                 let record: Record = wire::decode(&request.head)?;
                 let receipt = match Box::pin(self.context.transfers.obtain(from, &record, request)).await {
-                    Ok(blob) => Box::pin(self.write(&Checkpoint::of_record(record, blob), from)).await,
+                    Ok(blob) => {
+                        self.context.note_source(from, record.digest);
+                        let checkpoint =
+                            Checkpoint::of_record(record, blob).with_holders(Holders::Preferably(vec![from]));
+                        Box::pin(self.write(&checkpoint, from)).await
+                    }
                     Err(error @ StoreError::Missing { .. }) => Err(StoreError::unavailable(error)),
                     Err(error) => Err(error),
                 };
                 Ok(wire::response(&receipt))
             }
             // The list goes into the body, because it may exceed the size limit of a head.
-            wire::RECORDS => Ok(Frame::default().with_segment(wire::encode(&self.protocol.records()))),
+            wire::RECORDS => Ok(Frame::default().with_segment(wire::encode(&self.replicator.records()))),
             wire::MEMBERSHIP => {
                 let answer = match wire::decode(&request.head)? {
                     Request::Demote | Request::Swap { .. } => {
                         Answer::Rejected("only the leader demotes a voter".into())
                     }
+                    Request::Leave => Box::pin(self.let_go(from)).await,
                     request => Box::pin(self.pilot.step(from, request)).await,
                 };
                 if let Answer::Rejected(reason) = &answer {
@@ -295,6 +330,7 @@ impl Handler for StoreInner {
                 Ok(wire::response(&answer))
             }
             wire::LINKS => Box::pin(self.pilot.answer(from, wire::decode(&request.head)?)).await,
+            wire::HOLDER => Box::pin(self.replicator.answer(from, &request)).await,
             wire::ECHO => Ok(Frame { body: request.body, ..Frame::default() }),
             wire::PROBE => Ok(self.prober.on_probe()),
             tag if Transfers::takes(tag) => Box::pin(self.context.transfers.handle(from, request)).await,
@@ -317,11 +353,11 @@ impl CheckpointStore for Store {
         if let Query::Newest(_) = query {
             self.inner.catch_up_if_leading().await?;
         }
-        self.inner.protocol.read(query).await
+        self.inner.replicator.read(query).await
     }
 
     fn known(&self) -> Vec<Record> {
-        self.inner.protocol.records()
+        self.inner.replicator.records()
     }
 
     async fn list(&self) -> Result<Vec<Record>, StoreError> {
@@ -358,18 +394,20 @@ impl CheckpointStore for Store {
             MemberChange::Remove(node) if description.changes_members => self.inner.remove(node).await,
             MemberChange::Leave if description.changes_members => {
                 context.leaving.store(true, Ordering::Relaxed);
-                self.inner.leave().await.inspect_err(|_| context.leaving.store(false, Ordering::Relaxed))
+                self.inner.leave().await.inspect_err(|_| context.leaving.store(false, Ordering::Relaxed))?;
+                self.inner.replicator.announce_departure(context.local()).await;
+                Ok(())
             }
             _ => Err(StoreError::FixedMembers),
         }
     }
 
     fn guarantees(&self) -> Guarantees {
-        self.inner.protocol.guarantees()
+        self.inner.replicator.guarantees()
     }
 
     fn status(&self) -> Status {
-        self.inner.protocol.status()
+        self.inner.replicator.status()
     }
 
     async fn close(&self) {

@@ -101,13 +101,17 @@ impl Survivor {
     /// Returns the checkpoints whose bytes are available, grouped by slot, oldest first.
     #[must_use]
     pub fn records(&self) -> Vec<&Record> {
-        self.checkpoints.slots.values().flatten().collect()
+        self.checkpoints.records.iter().collect()
     }
 
     /// Returns the newest checkpoint of [`Slot::Global`] whose bytes are available.
     #[must_use]
     pub fn newest(&self) -> Option<HeldCheckpoint> {
-        self.checkpoints.slots.get(&Slot::Global)?.back().map(HeldCheckpoint::from)
+        self.checkpoints
+            .records
+            .iter()
+            .rfind(|record| record.id.slot == Slot::Global)
+            .map(HeldCheckpoint::from)
     }
 
     /// Returns the blob with this digest, if the survivor has it.
@@ -122,7 +126,8 @@ impl Survivor {
         &self.checkpoints.tags
     }
 
-    /// Returns the known checkpoints whose bytes are missing. The new cluster starts without them.
+    /// Returns the known checkpoints whose bytes are missing. The new cluster starts without them, or reports them as
+    /// [lost](crate::StoreError::Lost) if they had holders.
     #[must_use]
     pub fn lacking(&self) -> &[Record] {
         &self.checkpoints.lacking

@@ -151,7 +151,7 @@ pub fn votes_survive_a_power_cut(config: &StoreConfig) {
 
             let mut voters = leader.status().candidates;
             let candidate = voters.pop().expect("the leader has a successor");
-            voters.truncate(leader.guarantees().quorum() - 1);
+            voters.truncate(leader.guarantees().quorum as usize - 1);
             ballot.0.send_replace(Some(Ballot { candidate, awaited: voters.iter().copied().collect() }));
             tokio::spawn(async move { leader.step_down(Some(candidate)).await });
             let _ = timeout(ATTEMPT, ballot.await_votes()).await;

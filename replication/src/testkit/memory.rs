@@ -200,6 +200,8 @@ impl CheckpointStore for MemoryStore {
         let nodes = self.cluster.shared().alive.len() as u32;
         Guarantees {
             acknowledged: Guarantee::LocalMemory,
+            quorum: 1,
+            replicas: None,
             tolerated_losses: nodes.saturating_sub(1),
             linear: true,
             minority_refuses: false,

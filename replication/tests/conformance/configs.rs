@@ -31,14 +31,14 @@ fn raft_among(options: impl Into<replication::AnyOptions>, payload: Payload) -> 
 /// gets no CPU time for a second, because the QUIC tests run in real time and share the cores with other
 /// tests.
 pub(crate) fn gossip(replicas: u32, interval_ms: u64) -> StoreConfig {
-    let settings =
-        Settings::new(Gossip { replicas, suspicion: Thousandths(8000) }).with_heartbeat_ms(interval_ms);
+    let settings = Settings::new(Gossip { write_quorum: replicas, suspicion: Thousandths(8000) })
+        .with_heartbeat_ms(interval_ms);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
 }
 
 /// Returns a chitchat configuration with `replicas` copies of every write.
 pub(crate) fn chitchat(replicas: u32) -> StoreConfig {
-    let settings = Settings::new(Chitchat { replicas }).with_heartbeat_ms(100);
+    let settings = Settings::new(Chitchat { write_quorum: replicas }).with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
 }
 

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use replication::testkit::cluster::for_conformance;
 use replication::testkit::conformance::Cluster;
 use replication::testkit::memory::MemoryCluster;
-use replication::{AnyStore, NodeId, Payload};
+use replication::{AnyStore, NodeId, Payload, StoreConfig};
 
 use self::configs::{chitchat, gossip, ledger, local, raft, raft_subset};
 
@@ -112,3 +112,12 @@ on_channel!(ledger_channel, for_conformance(ledger()));
 on_quic!(ledger_quic, for_conformance(ledger()));
 on_channel!(ledger_disk_channel, for_conformance(ledger()).with_disks());
 on_quic!(ledger_disk_quic, for_conformance(ledger()).with_disks());
+
+fn two_holders(config: StoreConfig) -> StoreConfig {
+    StoreConfig { settings: config.settings.with_replicas(2), ..config }
+}
+
+on_channel!(raft_holders_channel, for_conformance(two_holders(raft(Payload::Digest))).with_disks());
+on_channel!(raft_subset_holders_channel, for_conformance(two_holders(raft_subset(Payload::Digest))));
+on_channel!(gossip_holders_channel, for_conformance(two_holders(gossip(3, 200))));
+on_channel!(chitchat_holders_channel, for_conformance(two_holders(chitchat(3))));

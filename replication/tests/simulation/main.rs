@@ -8,7 +8,7 @@ use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Ledger, Raft, RaftSubset};
 use replication::testkit::cluster::five_nodes;
 use replication::testkit::faults::{
-    Kinds, gated, in_memory, on_disk, schedules, shows_loss, shows_violation, with_liveness,
+    Kinds, Subject, gated, in_memory, on_disk, schedules, shows_loss, shows_violation, with_liveness,
 };
 use replication::{
     ElectionTimeout, NodeId, Payload, Settings, StoreConfig, fault_schedules, flush_tests, replacement_tests,
@@ -23,13 +23,13 @@ fn nodes() -> std::collections::BTreeSet<NodeId> {
 }
 
 fn gossip(replicas: u32, seed: u64) -> StoreConfig {
-    let settings =
-        Settings::new(Gossip { replicas, suspicion: Thousandths(6000) }).with_heartbeat_ms(HEARTBEAT_MS);
+    let settings = Settings::new(Gossip { write_quorum: replicas, suspicion: Thousandths(6000) })
+        .with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
 fn chitchat(replicas: u32, seed: u64) -> StoreConfig {
-    five_nodes(Chitchat { replicas }, seed)
+    five_nodes(Chitchat { write_quorum: replicas }, seed)
 }
 
 fn raft(options: impl Into<replication::AnyOptions>, payload: Payload, seed: u64) -> StoreConfig {
@@ -268,3 +268,41 @@ fn one_replica_is_too_few_for_omission_faults() {
     let test = "one_replica_is_too_few_for_omission_faults";
     shows_loss(test, Kinds::Omissions, |seed| in_memory(chitchat(1, seed)));
 }
+
+/// Runs the schedules on a backend that keeps `$replicas` copies. They also wipe a disk, and count the copies.
+macro_rules! simulated_holders {
+    ($name:ident, $kinds:expr, $replicas:expr, $backend:expr) => {
+        #[test]
+        fn $name() {
+            schedules(stringify!($name), $kinds, gated(60), |seed| {
+                let mut subject: Subject = $backend(seed);
+                subject.backend.settings.common.replicas = Some($replicas);
+                subject
+            });
+        }
+    };
+}
+
+simulated_holders!(holders_of_raft, Kinds::Any, 3, |seed| in_memory(raft(Raft, Payload::Digest, seed)));
+simulated_holders!(holders_of_raft_members, Kinds::Members, 2, |seed| on_disk(raft(
+    Raft,
+    Payload::Digest,
+    seed
+)));
+simulated_holders!(holders_of_raft_shrinking, Kinds::Shrinking, 2, |seed| on_disk(shrinking(raft(
+    Raft,
+    Payload::Digest,
+    seed
+))));
+simulated_holders!(holders_of_raft_blackouts, Kinds::Blackouts, 2, |seed| on_disk(raft(
+    Raft,
+    Payload::Digest,
+    seed
+)));
+simulated_holders!(holders_of_raft_subset, Kinds::Members, 2, |seed| on_disk(subset(Payload::Digest, seed)));
+simulated_holders!(holders_of_gossip, Kinds::Any, 2, |seed| in_memory(gossip(3, seed).retaining(1)));
+simulated_holders!(holders_of_gossip_members, Kinds::Members, 2, |seed| on_disk(gossip(3, seed)));
+simulated_holders!(holders_of_gossip_shrinking, Kinds::Shrinking, 2, |seed| on_disk(shrinking(gossip(
+    4, seed
+))));
+simulated_holders!(holders_of_chitchat, Kinds::Crashes, 2, |seed| on_disk(chitchat(3, seed)));

@@ -9,7 +9,7 @@ use replication::testkit::solo::{MOMENT, assert_waits_for_disk};
 use replication::{AnyOptions, CheckpointStoreExt as _, Epoch, Payload, StoreError, Survivor};
 use tokio::time::{sleep, timeout};
 
-const GOSSIP: Gossip = Gossip { replicas: 3, suspicion: Thousandths(6000) };
+const GOSSIP: Gossip = Gossip { write_quorum: 3, suspicion: Thousandths(6000) };
 
 /// Starts a cluster in which all nodes hold round 1.
 async fn running(options: impl Into<AnyOptions>) -> (TestCluster, Epoch) {
@@ -35,7 +35,7 @@ async fn durable_round(disk: &SimulatedDisk) -> Option<u64> {
 
 #[test]
 fn a_node_that_cannot_save_its_epoch_is_not_elected() {
-    for options in [AnyOptions::from(Raft), GOSSIP.into(), Chitchat { replicas: 3 }.into()] {
+    for options in [AnyOptions::from(Raft), GOSSIP.into(), Chitchat { write_quorum: 3 }.into()] {
         for follower in 0..4 {
             simulate_with_libraries(1, async || {
                 let (mut cluster, epoch) = running(options.clone()).await;
@@ -114,7 +114,7 @@ fn a_ledger_member_saves_a_decided_block_at_once() {
 #[test]
 fn a_chitchat_successor_fetches_the_write_that_it_missed_before_it_leads() {
     simulate_with_libraries(1, async || {
-        let (mut cluster, epoch) = running(Chitchat { replicas: 3 }).await;
+        let (mut cluster, epoch) = running(Chitchat { write_quorum: 3 }).await;
         let successor = cluster.others(epoch.node)[0];
         cluster.network.set_bandwidth(successor, 40_000);
         let receipt = cluster.put(epoch, 2, parameters(2, 400_000)).await.unwrap();

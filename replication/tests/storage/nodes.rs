@@ -46,7 +46,8 @@ pub(crate) fn raft(payload: Payload) -> StoreConfig {
 
 /// Returns a gossip configuration in which two of three nodes hold every acknowledged checkpoint.
 pub(crate) fn gossip() -> StoreConfig {
-    let settings = Settings::new(Gossip { replicas: 2, suspicion: Thousandths(4000) }).with_heartbeat_ms(100);
+    let settings =
+        Settings::new(Gossip { write_quorum: 2, suspicion: Thousandths(4000) }).with_heartbeat_ms(100);
     StoreConfig {
         min_put_timeout_ms: PUT_TIMEOUT_MS,
         retained: RETAINED,
@@ -59,7 +60,7 @@ pub(crate) fn gossip() -> StoreConfig {
 pub(crate) fn chitchat() -> StoreConfig {
     let timeout = ElectionTimeout { from_ms: 400, to_ms: 800 };
     StoreConfig {
-        settings: Settings::new(Chitchat { replicas: 2 }).with_election_timeout(timeout),
+        settings: Settings::new(Chitchat { write_quorum: 2 }).with_election_timeout(timeout),
         ..gossip()
     }
 }

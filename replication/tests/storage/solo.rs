@@ -20,8 +20,8 @@ const NO_RELAYS: &[NodeId] = &[];
 
 /// The backends without a log, with options for a single node.
 fn without_log() -> [AnyOptions; 3] {
-    let gossip = Gossip { replicas: 1, suspicion: Thousandths(4000) };
-    [Local::default().into(), gossip.into(), Chitchat { replicas: 1 }.into()]
+    let gossip = Gossip { write_quorum: 1, suspicion: Thousandths(4000) };
+    [Local::default().into(), gossip.into(), Chitchat { write_quorum: 1 }.into()]
 }
 
 fn write_id() -> CheckpointId {

@@ -40,7 +40,10 @@ fn control_bytes(cluster: &TestCluster) -> u64 {
 }
 
 fn config(nodes: u64, replicas: u32, seed: u64) -> StoreConfig {
-    StoreConfig { seed, ..StoreConfig::new(Settings::new(Chitchat { replicas }), (1..=nodes).map(NodeId)) }
+    StoreConfig {
+        seed,
+        ..StoreConfig::new(Settings::new(Chitchat { write_quorum: replicas }), (1..=nodes).map(NodeId))
+    }
 }
 
 fn checkpoint_with(epoch: Epoch, round: u64, metadata: Metadata) -> Checkpoint {

@@ -34,8 +34,8 @@ fn backends() -> [(&'static str, StoreConfig); 2] {
         Settings::new(Raft).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(HEARTBEAT_MS);
     let raft =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
-    let settings =
-        Settings::new(Gossip { replicas: 6, suspicion: Thousandths(8000) }).with_heartbeat_ms(HEARTBEAT_MS);
+    let settings = Settings::new(Gossip { write_quorum: 6, suspicion: Thousandths(8000) })
+        .with_heartbeat_ms(HEARTBEAT_MS);
     let gossip =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
     [("raft", raft), ("gossip", gossip)]
@@ -236,7 +236,7 @@ fn direct_delivery_serves_a_quorum_first_and_all_from_the_writer() {
 
 #[test]
 fn relays_follow_a_quorum_of_one_copy_unless_writes_overlap() {
-    let settings = Settings::new(Chitchat { replicas: 2 });
+    let settings = Settings::new(Chitchat { write_quorum: 2 });
     let config = StoreConfig::new(settings, (1..=5).map(NodeId));
     simulate_with_libraries(6, async || {
         let cluster = start(&config, Delivery::Relay).await;
@@ -356,7 +356,7 @@ fn an_epidemic_follows_its_fan_out_at_every_size_and_sends_no_byte_twice() {
 
 #[test]
 fn a_late_epidemic_prefers_the_spare_that_was_fast_before() {
-    let settings = Settings::new(Chitchat { replicas: 2 });
+    let settings = Settings::new(Chitchat { write_quorum: 2 });
     let config = StoreConfig::new(settings, (1..=4).map(NodeId));
     // The random order of the two spares is the same both times, so it starts with the slow one once.
     for slow in 0..2 {

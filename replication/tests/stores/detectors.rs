@@ -39,7 +39,7 @@ struct Measured {
 }
 
 fn config(seed: u64) -> StoreConfig {
-    let settings = Settings::new(Gossip { replicas: 3, suspicion: Thousandths(SUSPICION_MILLI) })
+    let settings = Settings::new(Gossip { write_quorum: 3, suspicion: Thousandths(SUSPICION_MILLI) })
         .with_heartbeat_ms(INTERVAL_MS);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, (1..=NODES).map(NodeId)) }
 }

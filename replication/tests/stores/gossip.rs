@@ -62,7 +62,8 @@ fn sent_by_all(cluster: &TestCluster, class: Class) -> u64 {
 }
 
 fn config(nodes: u64, replicas: u32, seed: u64) -> StoreConfig {
-    let settings = Settings::new(Gossip { replicas, suspicion: Thousandths(6000) }).with_heartbeat_ms(500);
+    let settings =
+        Settings::new(Gossip { write_quorum: replicas, suspicion: Thousandths(6000) }).with_heartbeat_ms(500);
     StoreConfig { min_put_timeout_ms: 10_000, seed, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 

@@ -18,12 +18,13 @@ use tokio::time::Instant;
 const CHECKPOINT_BYTES: usize = 248_024;
 
 fn gossip(nodes: u64, replicas: u32) -> StoreConfig {
-    let settings = Settings::new(Gossip { replicas, suspicion: Thousandths(6000) }).with_heartbeat_ms(100);
+    let settings =
+        Settings::new(Gossip { write_quorum: replicas, suspicion: Thousandths(6000) }).with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
 fn chitchat(nodes: u64) -> StoreConfig {
-    StoreConfig::new(Settings::new(Chitchat { replicas: 2 }), (1..=nodes).map(NodeId))
+    StoreConfig::new(Settings::new(Chitchat { write_quorum: 2 }), (1..=nodes).map(NodeId))
 }
 
 fn ledger(nodes: u64) -> StoreConfig {

@@ -8,6 +8,7 @@ mod delivery;
 mod detectors;
 mod example;
 mod gossip;
+mod holders;
 mod joining;
 mod ledger;
 mod members;

@@ -13,6 +13,7 @@ fn plan(options: impl Into<replication::AnyOptions>) -> Settings {
             payload: Payload::Inline,
             delivery: replication::Delivery::Relay,
             fan_out: 2,
+            replicas: None,
             exchange: Exchange::Star,
             compression: Default::default(),
             election_timeout_lo_ns: 1_000_000_000,
@@ -42,7 +43,7 @@ fn subset() -> AnyOptions {
     RaftSubset { voters: 3 }.into()
 }
 fn gossip() -> AnyOptions {
-    Gossip { replicas: 6, suspicion: Thousandths(6000) }.into()
+    Gossip { write_quorum: 6, suspicion: Thousandths(6000) }.into()
 }
 
 #[test]

@@ -109,7 +109,8 @@ fn backends() -> [(&'static str, StoreConfig); 7] {
     let retained = DEFAULT_RETAINED;
     let seed = 1;
     let subset = RaftSubset { voters: 3 };
-    let settings = Settings::new(Gossip { replicas: 3, suspicion: Thousandths(8000) }).with_heartbeat_ms(50);
+    let settings =
+        Settings::new(Gossip { write_quorum: 3, suspicion: Thousandths(8000) }).with_heartbeat_ms(50);
     let gossip =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
     let settings =
@@ -120,7 +121,7 @@ fn backends() -> [(&'static str, StoreConfig); 7] {
         ("raft-digest", raft(Raft, Payload::Digest)),
         ("raft-subset", raft(subset, Payload::Inline)),
         ("gossip", gossip),
-        ("chitchat", StoreConfig::new(Settings::new(Chitchat { replicas: 3 }), nodes.clone())),
+        ("chitchat", StoreConfig::new(Settings::new(Chitchat { write_quorum: 3 }), nodes.clone())),
         ("ledger", ledger),
         (
             "local",
@@ -270,6 +271,7 @@ async fn job() -> Step {
         aggregator_trains: false,
         reuse: true,
         wait_for_put: false,
+        random_holders: false,
         stateless: false,
         policy: Policy::First,
         engine: EngineKind::None,

@@ -18,7 +18,7 @@ use replication::{
 };
 use tokio::time::Instant;
 
-use super::checkpoint::{self, Writer};
+use super::checkpoint::{self, Resumption, Writer};
 use super::dispatch::{Evaluated, Fitted};
 use super::event::Event;
 use super::leadership::{Aggregator, Leadership, RETRY_PAUSE, START_GRACE, Stopped};
@@ -39,11 +39,11 @@ impl Aggregator {
         self.registrations.send_modify(|registrations| registrations.open(epoch));
         loop {
             let restored = if self.config.stateless {
-                Ok(None)
+                Ok(Resumption::default())
             } else {
                 checkpoint::restore(self.store.as_ref(), self.config.profile).await
             };
-            let restored = match restored {
+            let Resumption { restored, lost } = match restored {
                 Err(StoreError::Unavailable { .. } | StoreError::Missing { .. }) => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                     continue;
@@ -61,6 +61,7 @@ impl Aggregator {
             (self.events)(Event::Restored { epoch, from: from.map(|held| held.id), digest: global.digest() });
 
             let mut leadership = Leadership::new(self, epoch, &failover.suspected, from, global);
+            leadership.lost = lost;
             let is_starting =
                 from.is_none() && failover.suspected.is_empty() && !self.worker.was_instructed();
             let outcome = tokio::select! {
@@ -186,6 +187,13 @@ impl Leadership<'_> {
                 self.aggregator.worker.keep(self.global.clone()).await;
             }
             fitted = self.advance(round, fitted.as_ref(), &mut selector).await?;
+        }
+
+        // If the last round was lost, its place is taken. The same model is also the start of the round after it.
+        if let Some(lost) =
+            self.lost.filter(|_| self.written().is_none_or(|held| held.id.epoch != self.epoch))
+        {
+            self.put(lost.round + 1, Phase::ConfigureFit, Metadata::new()).await?;
         }
 
         self.emit(Event::Completed {
@@ -321,7 +329,8 @@ impl Leadership<'_> {
             let mut metadata = Metadata::from([("examples".to_owned(), fitted.examples.to_string())]);
             metadata.extend(fitted.loss.map(|loss| ("train_loss".to_owned(), loss.to_string())));
             self.write(round, Phase::AggregateFit, metadata).await?;
-            unsafe_for = Some(fitted.averaged.elapsed());
+            let is_stored = self.written().is_some_and(|held| held.id.round >= round);
+            unsafe_for = is_stored.then(|| fitted.averaged.elapsed());
         }
 
         self.write(round, Phase::ConfigureEvaluate, Metadata::new()).await?;
@@ -329,17 +338,23 @@ impl Leadership<'_> {
     }
 
     /// Writes the global parameters as the checkpoint of `phase`, unless the configuration skips that phase
-    /// or the checkpoint is already written. Retries a write with an unknown outcome until it is acknowledged
-    /// or the epoch ends.
+    /// or the checkpoint is already written, even if it was lost since.
     async fn write(&self, round: u64, phase: Phase, metadata: Metadata) -> Result<(), Interruption> {
         let profile = self.config().profile;
         if self.config().stateless
             || !resume::writes_at(profile, phase)
             || self.written().is_some_and(|held| (held.id.round, held.id.phase) >= (round, phase))
+            || self.lost.is_some_and(|lost| (lost.round, lost.phase) >= (round, phase))
         {
             return Ok(());
         }
+        self.put(round, phase, metadata).await
+    }
 
+    /// Retries a write with an unknown outcome until it is acknowledged or the epoch ends.
+    async fn put(&self, round: u64, phase: Phase, metadata: Metadata) -> Result<(), Interruption> {
+        let profile = self.config().profile;
+        let next_trained = if phase == Phase::ConfigureFit { round } else { round + 1 };
         let writer = Writer { store: self.aggregator.store.as_ref(), events: &self.aggregator.events };
         // Unless workers are sampled, the instructions bring these parameters to every node.
         let _announcement = (self.config().fraction_train >= 1.0)
@@ -347,7 +362,8 @@ impl Leadership<'_> {
 
         loop {
             let id = CheckpointId { epoch: self.epoch, round, phase, slot: Slot::Global };
-            let put = writer.put_global(profile, id, &self.global, metadata.clone());
+            let put =
+                writer.put_global(profile, id, &self.global, metadata.clone(), self.holders(next_trained));
             match put.await {
                 Ok(held) => {
                     *lock(&self.written) = Some(held);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use replication::net::transport::head;
 use replication::{
     Blob, Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Digest, EPOCH_BOUND_KEY,
-    HeldCheckpoint, Metadata, Slot, StoreError,
+    HeldCheckpoint, Holders, Metadata, Query, Slot, StoreError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -50,21 +50,22 @@ impl Writer<'_> {
         id: CheckpointId,
         parameters: &Blob,
         mut metadata: Metadata,
+        holders: Holders,
     ) -> Result<HeldCheckpoint, StoreError> {
         if profile != Profile::Prototype {
             let checkpoint = Checkpoint::of_blob(id, parameters.clone(), metadata);
-            return self.put(checkpoint).await;
+            return self.put(checkpoint.with_holders(holders)).await;
         }
         let mut index = Index { digest: parameters.digest(), parts: Vec::new() };
         for (part, tensor) in tensors(parameters.bytes()) {
             let checkpoint =
                 Checkpoint::new(CheckpointId { slot: Slot::Part(part), ..id }, tensor, Metadata::new());
             index.parts.push(checkpoint.id());
-            self.put(checkpoint).await?;
+            self.put(checkpoint.with_holders(holders.clone())).await?;
         }
         metadata.insert(EPOCH_BOUND_KEY.into(), String::new());
         // Write the index of the tensors last, because it marks the checkpoint of this phase as complete.
-        self.put(Checkpoint::new(id, head::encode(&index), metadata)).await
+        self.put(Checkpoint::new(id, head::encode(&index), metadata).with_holders(holders)).await
     }
 }
 
@@ -116,12 +117,38 @@ pub(crate) struct Restored {
     pub(crate) parameters: Blob,
 }
 
-/// Reads the newest global parameters.
-pub(crate) async fn restore(
+/// Where a job resumes.
+#[derive(Debug, Default)]
+pub(crate) struct Resumption {
+    pub(crate) restored: Option<Restored>,
+    /// The newest checkpoint, if its bytes are lost.
+    pub(crate) lost: Option<CheckpointId>,
+}
+
+/// Reads the newest global parameters that are not lost.
+pub(crate) async fn restore(store: &dyn CheckpointStore, profile: Profile) -> Result<Resumption, StoreError> {
+    match read(store, profile, Query::Newest(Slot::Global)).await {
+        Err(StoreError::Lost { .. }) => {}
+        newest => return Ok(Resumption { restored: newest?, lost: None }),
+    }
+
+    let history = store.history(Slot::Global).await?;
+    let lost = history.first().map(|record| record.id);
+    for older in history.iter().skip(1) {
+        match read(store, profile, Query::Named(older.id)).await {
+            Ok(None) | Err(StoreError::Lost { .. }) => {}
+            restored => return Ok(Resumption { restored: restored?, lost }),
+        }
+    }
+    Ok(Resumption { restored: None, lost })
+}
+
+async fn read(
     store: &dyn CheckpointStore,
     profile: Profile,
+    query: Query,
 ) -> Result<Option<Restored>, StoreError> {
-    let Some(latest) = store.latest().await? else { return Ok(None) };
+    let Some(latest) = store.load(query).await? else { return Ok(None) };
     let held = HeldCheckpoint { id: latest.id(), digest: latest.digest() };
     if profile != Profile::Prototype {
         return Ok(Some(Restored { held, parameters: latest.into_blob() }));

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use rand::RngExt;
+use rand::seq::SliceRandom as _;
 use replication::support::duration::{Bare, NS_PER_MS, parse_ns};
 use replication::support::options::{parse_word, word};
 use replication::{CheckpointStore, NodeId};
@@ -164,6 +165,9 @@ pub struct Config {
     /// train during the put, and a crash of the aggregator in that time costs one more round.
     /// Profile `prototype` always waits.
     pub wait_for_put: bool,
+    /// Whether the aggregator suggests random nodes as the holders of a checkpoint, instead of the next round's workers.
+    #[serde(default)]
+    pub random_holders: bool,
     /// Whether the store is used only to elect the aggregator. No checkpoints are written, so a new
     /// aggregator restarts the job from round 1 (self-recovery level 2 in docs/RECOVERY.md).
     pub stateless: bool,
@@ -194,6 +198,7 @@ impl Default for Config {
             aggregator_trains: false,
             reuse: true,
             wait_for_put: false,
+            random_holders: false,
             stateless: false,
             policy: Policy::First,
             engine: EngineKind::Builtin,
@@ -223,6 +228,16 @@ impl Config {
             });
             available.retain(|node| ranked[..size].contains(node));
         }
+        available
+    }
+
+    /// Returns the nodes that should hold the model from which `round` trains, if it has `replicas` copies.
+    pub(super) fn holders(&self, round: u64, mut available: Vec<NodeId>, replicas: u32) -> Vec<NodeId> {
+        if !self.random_holders {
+            return self.sample(round, available);
+        }
+        available.shuffle(&mut seed::generator(self.seed, "holders", &[round]));
+        available.truncate(replicas as usize - 1);
         available
     }
 

@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use replication::net::transport::Transport;
-use replication::{AnyStore, Blob, Courier, Digest, Epoch, HeldCheckpoint, NodeId, StoreError};
+use replication::{
+    AnyStore, Blob, CheckpointId, Courier, Digest, Epoch, HeldCheckpoint, Holders, NodeId, StoreError,
+};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -85,6 +87,8 @@ pub(super) struct Leadership<'a> {
     pub(super) begun: Instant,
     /// The newest acknowledged checkpoint.
     pub(super) written: Mutex<Option<HeldCheckpoint>>,
+    /// The newest checkpoint, if its bytes are lost. The store accepts only writes that follow it.
+    pub(super) lost: Option<CheckpointId>,
     /// Whether the parameters that the workers train from are still being written to the store.
     pub(super) is_writing: watch::Sender<bool>,
     /// The digest of the parameters that each worker is known to have. A worker that is not listed may
@@ -116,6 +120,7 @@ impl<'a> Leadership<'a> {
             assembled: AtomicBool::new(false),
             begun: Instant::now(),
             written: Mutex::new(restored),
+            lost: None,
             is_writing: watch::Sender::new(false),
             delivered: Mutex::default(),
         }
@@ -141,6 +146,17 @@ impl<'a> Leadership<'a> {
 
     pub(super) fn delivered(&self) -> MutexGuard<'_, BTreeMap<NodeId, Digest>> {
         lock(&self.delivered)
+    }
+
+    /// Returns where the store should keep the model from which `round` trains.
+    pub(super) fn holders(&self, round: u64) -> Holders {
+        let Aggregator { config, store, learning, registrations, .. } = self.aggregator;
+        let Some(replicas) = store.guarantees().replicas else { return Holders::default() };
+
+        let mut available = learning.connected().borrow().clone();
+        available.retain(|node| registrations.borrow().joined.contains(node));
+        available.extend(config.aggregator_trains.then_some(self.epoch.node));
+        Holders::Preferably(config.holders(round, available, replicas))
     }
 
     /// Waits until at least `enough` workers are registered and connected, and returns them.

@@ -72,6 +72,7 @@ pub(crate) fn config(nodes: u64, rounds: u64, profile: Profile) -> Config {
         aggregator_trains: false,
         reuse: true,
         wait_for_put: false,
+        random_holders: false,
         stateless: false,
         policy: Policy::First,
         engine: EngineKind::Builtin,

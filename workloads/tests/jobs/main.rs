@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 mod forgeries;
+mod holders;
 mod job;
 mod levels;
 mod members;

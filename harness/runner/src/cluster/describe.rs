@@ -61,6 +61,7 @@ fn describe_store_event(event: &StoreEvent) -> String {
         StoreEvent::AggregatorChanged { epoch: None } => "no aggregator is known".into(),
         StoreEvent::Applied { id, .. } => format!("applied checkpoint {id}"),
         StoreEvent::SnapshotInstalled { .. } => "installed a snapshot".into(),
+        StoreEvent::CheckpointLost { id } => format!("found no copy of checkpoint {id}"),
         StoreEvent::CorruptBlob { from, .. } => format!("received corrupt data from node {from}"),
         StoreEvent::FalseClaim { from, .. } => format!("node {from} falsely claimed to hold a replica"),
         StoreEvent::RivalAggregators { stays, yields } => {

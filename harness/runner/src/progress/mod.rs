@@ -222,6 +222,7 @@ fn store_line(node: NodeId, event: &StoreEvent) -> Option<String> {
             "two aggregators at the same time: node {} (epoch {stays}) stays, node {} (epoch {yields}) yields",
             stays.node, yields.node
         )),
+        StoreEvent::CheckpointLost { id } => Some(format!("checkpoint {id} is lost with all its holders")),
         StoreEvent::CorruptBlob { from, .. } => {
             Some(format!("node {from} sent node {node} data that does not match its digest"))
         }

@@ -142,6 +142,8 @@ impl Protocol for IdealProtocol {
     fn guarantees(&self) -> Guarantees {
         Guarantees {
             acknowledged: Guarantee::LocalMemory,
+            quorum: 1,
+            replicas: None,
             tolerated_losses: (self.context.config.nodes.len() as u32).saturating_sub(1),
             linear: true,
             minority_refuses: false,

@@ -121,7 +121,7 @@ impl TrialRow {
             nodes,
             rounds: plan.job().map(|job| job.rounds),
             parameter_bytes: plan.job().map(|job| job.parameter_bytes),
-            tolerated_losses: Some(rules.tolerated_losses(nodes)),
+            tolerated_losses: Some(plan.backend.tolerated_losses(nodes)),
             partition_safe: Some(rules.is_partition_safe(nodes)),
             ..Self::default()
         }

@@ -268,6 +268,7 @@ impl Trial {
                 Change::Leave { .. } => nodes = nodes.saturating_sub(1),
             }
             let least = plan.backend.rules().least_members(plan.initial_members);
+            let least = least.max(plan.backend.common.replicas.unwrap_or(0).into());
             if nodes < least {
                 let problem = format!("it leaves {nodes} nodes, but a checkpoint needs {least} replicas");
                 let remedy = "remove fewer nodes, or use fewer replicas";
@@ -320,7 +321,7 @@ mod tests {
         let disk = Durability::Disk { dir: None };
         assert_eq!(Trial { durability: disk.clone(), ..restart }.validate(), Ok(()));
         let mut other = Trial { durability: disk, ..trial("kill@node:4,round:3") };
-        other.plan.backend.options = Gossip { replicas: 3, suspicion: Thousandths(6000) }.into();
+        other.plan.backend.options = Gossip { write_quorum: 3, suspicion: Thousandths(6000) }.into();
         other.plan.backend.common.payload = Payload::Digest;
         assert_eq!(other.validate(), Ok(()));
         other.plan.backend.options = Memory::default().into();
@@ -371,7 +372,7 @@ mod tests {
         let mut shrinks = trial(&["leave@worker,round:1"]);
         job(&mut shrinks.plan).min_fit_clients = 1;
         shrinks.plan.backend.common.payload = Payload::Digest;
-        let gossip = |replicas| Gossip { replicas, suspicion: Thousandths(6000) };
+        let gossip = |replicas| Gossip { write_quorum: replicas, suspicion: Thousandths(6000) };
         shrinks.plan.backend.options = gossip(3).into();
         let message = refused(&shrinks);
         assert!(message.contains("it leaves 2 nodes, but a checkpoint needs 3 replicas"), "{message}");

@@ -19,11 +19,31 @@ impl Plan {
             return Err(Usage::option("--link", "of the plan", problem, "correct it"));
         }
         self.backend.check(self.initial_members)?;
+        self.validate_replicas()?;
         validate_suitability(&self.suitability, &self.devices())?;
         validate_ports(self.learning_port, self.replication_port)?;
         self.members.iter().try_for_each(|member| self.validate_address(member.ip))?;
         self.validate_topology()?;
         self.validate_link()
+    }
+
+    fn validate_replicas(&self) -> Result<(), Usage> {
+        let nodes = self.initial_members;
+        match (self.backend.common.replicas, self.job()) {
+            (Some(replicas), None) => {
+                Err(Usage::option("--replicas", replicas, "only a training job has holders", "leave it out"))
+            }
+            (Some(replicas), _) if u64::from(replicas) > nodes => Err(Usage::option(
+                "--replicas",
+                replicas,
+                format!("there are only {nodes} nodes"),
+                format!("use 1 to {nodes}"),
+            )),
+            (None, Some(job)) if job.random_holders => {
+                Err(Usage("--random-holders: all voters keep a copy; also give --replicas".into()))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn validate_address(&self, ip: Ipv4Addr) -> Result<(), Usage> {
@@ -258,8 +278,9 @@ mod tests {
             })
         };
         let subset = |voters| RaftSubset { voters }.into();
-        let gossip =
-            |replicas, suspicion_milli| Gossip { replicas, suspicion: Thousandths(suspicion_milli) }.into();
+        let gossip = |replicas, suspicion_milli| {
+            Gossip { write_quorum: replicas, suspicion: Thousandths(suspicion_milli) }.into()
+        };
         assert_eq!(
             refused(|plan| plan.backend = plan.backend.clone().with_voter_grace(Duration::from_millis(1))),
             "--voter-grace 1ms: one late heartbeat would cost a voter its vote; use 200ms or more"
@@ -267,8 +288,8 @@ mod tests {
         for (options, expected) in [
             (subset(0), "--voters 0: no node would vote; use 1 to 4"),
             (subset(5), "--voters 5: there are only 4 nodes; use 1 to 4"),
-            (gossip(0, 6000), "--replicas 0:"),
-            (gossip(5, 6000), "--replicas 5:"),
+            (gossip(0, 6000), "--write-quorum 0:"),
+            (gossip(5, 6000), "--write-quorum 5:"),
             (gossip(3, 1999), "--heartbeat 100ms: one late probe"),
         ] {
             let message = with(options);

@@ -54,7 +54,7 @@ fn fast_failover(trial: &Trial) -> Option<String> {
 fn tolerance(Trial { plan, .. }: &Trial) -> Option<String> {
     Some(format!(
         "{} of {} nodes may fail",
-        plan.backend.rules().tolerated_losses(plan.initial_members),
+        plan.backend.tolerated_losses(plan.initial_members),
         plan.initial_members
     ))
 }

@@ -98,7 +98,7 @@ impl Node {
     /// can die between an acknowledgement and the spreading of its pointer.
     async fn prepare(&self, epoch: Epoch) -> Option<()> {
         // With this node, so many peers include a replica of every write.
-        let enough = self.state().members().saturating_sub(self.replicas).max(self.replicas - 1);
+        let enough = self.state().members().saturating_sub(self.write_quorum).max(self.write_quorum - 1);
         let responses = self.ask(&self.reachable(), &Message::Prepare(epoch), enough).await;
         if !self.is_quorum(responses.len()) {
             return None;

@@ -4,7 +4,7 @@
 //! records of acknowledged checkpoints. It has no acknowledgements and no elections, so this crate adds those. The
 //! store moves the bytes.
 //!
-//! Nodes do not agree on who the members are. Any group of [`replicas`](Chitchat::replicas) nodes may therefore elect
+//! Nodes do not agree on who the members are. Any group of [`write_quorum`](Chitchat::write_quorum) nodes may therefore elect
 //! a leader and acknowledge writes.
 
 mod election;
@@ -33,14 +33,15 @@ const MIN_ROUNDS_PER_TIMEOUT: u64 = 4;
 pub struct Chitchat {
     /// Number of nodes that must hold a checkpoint before it is acknowledged, including the writer. It stays the
     /// same when nodes join or leave.
-    pub replicas: u32,
+    #[serde(alias = "replicas")]
+    pub write_quorum: u32,
 }
 
 replication::register!(Chitchat);
 
 impl Options for Chitchat {
     const DESCRIPTION: Description = Description {
-        flags: &[Flag::REPLICAS],
+        flags: &[Flag::WRITE_QUORUM],
         position: 5,
         heartbeat_ns: 250_000_000,
         changes_members: true,
@@ -48,7 +49,7 @@ impl Options for Chitchat {
     };
 
     fn defaults(_: &CommonOptions, conditions: &Conditions) -> Self {
-        Self { replicas: majority_of(conditions.nodes as usize) as u32 }
+        Self { write_quorum: majority_of(conditions.nodes as usize) as u32 }
     }
 
     fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>> {
@@ -56,15 +57,15 @@ impl Options for Chitchat {
     }
 
     fn refill(&self, config: Config) -> Option<Box<dyn Refill>> {
-        Some(Box::new(refill::UnionOfDonors { replicas: self.replicas as usize, config }))
+        Some(Box::new(refill::UnionOfDonors { write_quorum: self.write_quorum as usize, config }))
     }
 }
 
 impl Rules for Chitchat {
     fn check(&self, common: &CommonOptions, nodes: u64) -> Result<(), InvalidSetting> {
         InvalidSetting::check_count(
-            "replicas",
-            self.replicas,
+            "write-quorum",
+            self.write_quorum,
             nodes,
             nodes,
             "no node would store a checkpoint",
@@ -94,14 +95,17 @@ impl Rules for Chitchat {
     fn describe(&self, common: &CommonOptions) -> String {
         let timeout = exact_ms(self.detection_ns(common).0);
         let interval = exact_ms(common.heartbeat_ns);
-        format!("{} replicas, gossip every {interval}, failure detected after about {timeout}", self.replicas)
+        format!(
+            "write quorum {}, gossip every {interval}, failure detected after about {timeout}",
+            self.write_quorum
+        )
     }
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {
         Quorum {
             of: &membership.members,
             what: "nodes",
-            needed: self.replicas as usize,
+            needed: self.write_quorum as usize,
             why: QuorumRule::Replicas,
         }
     }
@@ -111,7 +115,7 @@ impl Rules for Chitchat {
     }
 
     fn least_members(&self, _initial_members: u64) -> u64 {
-        self.replicas.into()
+        self.write_quorum.into()
     }
 
     fn is_partition_safe(&self, _nodes: u64) -> bool {
@@ -119,7 +123,7 @@ impl Rules for Chitchat {
     }
 
     fn tolerated_losses(&self, nodes: u64) -> u64 {
-        let replicas = u64::from(self.replicas);
+        let replicas = u64::from(self.write_quorum);
         replicas.saturating_sub(1).min(nodes.saturating_sub(replicas))
     }
 }

@@ -87,7 +87,7 @@ pub(crate) fn failure_timeout(range: ElectionTimeout) -> Duration {
 
 pub(crate) struct Node {
     pub(crate) context: Context,
-    pub(crate) replicas: usize,
+    pub(crate) write_quorum: usize,
     /// The [`failure_timeout`].
     pub(crate) timeout: Duration,
     pub(crate) archive: Archive,
@@ -135,7 +135,7 @@ impl Node {
 
     /// Returns whether this node and so many `peers` can acknowledge a write.
     pub(crate) fn is_quorum(&self, peers: usize) -> bool {
-        peers + 1 >= self.replicas
+        peers + 1 >= self.write_quorum
     }
 
     /// Awaits `work`, but gives up once `is_futile`.
@@ -181,19 +181,23 @@ impl Node {
         peers: BTreeSet<NodeId>,
     ) -> Result<Vec<NodeId>, StoreError> {
         let too_few = || {
-            StoreError::unavailable(format!("fewer than {} nodes can store the checkpoint", self.replicas))
+            StoreError::unavailable(format!(
+                "fewer than {} nodes can store the checkpoint",
+                self.write_quorum
+            ))
         };
         if !self.is_quorum(peers.len()) {
             return Err(too_few());
         }
         let too_few_live = |state: &State| !self.is_quorum(state.live.intersection(&peers).count());
-        let delivery = self.context.deliver(checkpoint, peers.clone(), self.replicas);
+        let delivery = self.context.deliver(checkpoint, peers.clone(), self.write_quorum);
         let mut holders =
             BTreeSet::from_iter(self.unless(too_few_live, delivery).await.ok_or_else(too_few)??);
         holders.remove(&self.context.local());
 
-        let stored =
-            self.ask(&holders, &Message::Store(epoch, checkpoint.record().clone()), self.replicas - 1).await;
+        let stored = self
+            .ask(&holders, &Message::Store(epoch, checkpoint.record().clone()), self.write_quorum - 1)
+            .await;
         self.is_quorum(stored.len())
             .then(|| stored.into_iter().map(|(peer, _)| peer).collect())
             .ok_or_else(too_few)
@@ -236,7 +240,7 @@ impl handover::Backend for Node {
         Ok(Receipt {
             id,
             digest,
-            guarantee: Guarantee::Replicas { replicas: self.replicas as u32 },
+            guarantee: Guarantee::Replicas { replicas: self.write_quorum as u32 },
             replicas,
         })
     }

@@ -21,7 +21,7 @@ use crate::{Chitchat, socket, view};
 const GENERATION: &str = "generation";
 
 pub(crate) async fn start(options: Chitchat, context: Context) -> Result<Arc<dyn Protocol>, ConfigError> {
-    let cluster = format!("chitchat with {} replicas", options.replicas);
+    let cluster = format!("chitchat with {} replicas", options.write_quorum);
     let (retained, archive) = Retained::open(&context, &cluster).await?;
     // A refilled store has lost its count, so the upper half counts the refills.
     let refills = context.storage.as_ref().map_or(Ok(0), Storage::incarnation)?;
@@ -52,7 +52,7 @@ pub(crate) async fn start(options: Chitchat, context: Context) -> Result<Arc<dyn
     };
     let node = Arc::new(Node {
         context: context.clone(),
-        replicas: options.replicas as usize,
+        write_quorum: options.write_quorum as usize,
         timeout,
         archive,
         inbox,
@@ -70,7 +70,7 @@ pub(crate) async fn start(options: Chitchat, context: Context) -> Result<Arc<dyn
 
 impl fmt::Display for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "chitchat ({} of {} replicas)", self.replicas, self.state().members())
+        write!(f, "chitchat ({} of {} replicas)", self.write_quorum, self.state().members())
     }
 }
 
@@ -147,8 +147,8 @@ impl Protocol for Node {
         let mut peers = self.reachable();
         peers.remove(&node);
         let left = peers.len() + usize::from(node != self.context.local());
-        if left < self.replicas {
-            return Answer::TooFew { left: left as u32, needed: self.replicas as u32 };
+        if left < self.write_quorum {
+            return Answer::TooFew { left: left as u32, needed: self.write_quorum as u32 };
         }
         if request == Request::MayLeave {
             return Answer::Done;
@@ -187,14 +187,16 @@ impl Protocol for Node {
     }
 
     fn guarantees(&self) -> Guarantees {
-        let replicas = self.replicas as u32;
+        let replicas = self.write_quorum as u32;
         let members = self.state().members();
         Guarantees {
             acknowledged: Guarantee::Replicas { replicas },
-            tolerated_losses: Chitchat { replicas }.tolerated_losses(members as u64) as u32,
+            quorum: replicas,
+            replicas: None,
+            tolerated_losses: Chitchat { write_quorum: replicas }.tolerated_losses(members as u64) as u32,
             linear: false,
             minority_refuses: false,
-            fails_over: members > self.replicas,
+            fails_over: members > self.write_quorum,
             survives_full_restart: self.archive.is_durable(),
             reuses_chunks: true,
             in_order: false,

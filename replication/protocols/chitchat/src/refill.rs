@@ -10,7 +10,7 @@ use replication::store::refill::{
 
 /// Gives the store the newest checkpoints and the highest epoch of all donors.
 pub(crate) struct UnionOfDonors {
-    pub(crate) replicas: usize,
+    pub(crate) write_quorum: usize,
     pub(crate) config: Config,
 }
 
@@ -27,7 +27,7 @@ impl Refill for UnionOfDonors {
         let promised = node_states::<Epoch>(donors, PROMISED)?.into_iter().max().unwrap_or_default();
         // The leader alone is enough, because the job continues from its checkpoints in any case.
         let complete = includes_leader(donors, promised.counter)
-            || intersects_quorums(donors, &self.config.nodes, self.replicas);
+            || intersects_quorums(donors, &self.config.nodes, self.write_quorum);
         let mut seed = Seed { epoch_counter: promised.counter, complete, ..Seed::default() };
         seed.rows.put(NODE_STATE, PROMISED, wire::encode(&promised));
 

@@ -6,7 +6,7 @@ use replication::testkit::solo::{Solo, assert_waits_for_disk, epoch, frame};
 use crate::Chitchat;
 use crate::node::{Message, TAG};
 
-const OPTIONS: Chitchat = Chitchat { replicas: 2 };
+const OPTIONS: Chitchat = Chitchat { write_quorum: 2 };
 const OLD: Epoch = epoch(5, 2);
 
 #[tokio::test(start_paused = true)]

@@ -202,7 +202,7 @@ impl View {
 
         let own_epoch = node.own_epoch();
         let Ok(state) = node.enter(epoch) else { return self.miss_leader() };
-        let can_split = 2 * node.replicas <= state.members();
+        let can_split = 2 * node.write_quorum <= state.members();
         if let Some(yields) = own_epoch.filter(|own| *own < epoch && stage == Stage::Leading && can_split) {
             node.context.observer.observe(StoreEvent::RivalAggregators { stays: epoch, yields });
         }

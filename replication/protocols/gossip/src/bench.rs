@@ -54,7 +54,7 @@ impl Neighbourhood {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let Ok(runtime) = runtime else { panic!("no runtime") };
         let all: BTreeSet<NodeId> = (1..=nodes).map(NodeId).collect();
-        let gossip = Gossip { replicas: nodes as u32 / 2 + 1, suspicion: super::Thousandths(8000) };
+        let gossip = Gossip { write_quorum: nodes as u32 / 2 + 1, suspicion: super::Thousandths(8000) };
         let config =
             GossipConfig { options: gossip, common: replication::store::config::Config::example(nodes) };
         let core = runtime.block_on(async {

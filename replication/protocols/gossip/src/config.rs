@@ -37,7 +37,7 @@ impl GossipConfig {
     /// Returns the [replicas that a write needs](replicas_among) among `members` nodes.
     #[must_use]
     pub(super) fn replicas_among(&self, members: usize) -> u32 {
-        replicas_among(self.options.replicas, self.common.nodes.len(), members)
+        replicas_among(self.options.write_quorum, self.common.nodes.len(), members)
     }
 
     pub(super) fn interval(&self) -> Duration {
@@ -51,7 +51,7 @@ impl GossipConfig {
 
 impl fmt::Display for GossipConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let replicas = self.options.replicas;
+        let replicas = self.options.write_quorum;
         let interval_ms = self.common.heartbeat_ms;
         let of = self.common.nodes.len();
         let after_ms = self.effective_timeout_ms();

@@ -328,6 +328,8 @@ impl Protocol for GossipProtocol {
         };
         Guarantees {
             acknowledged: Guarantee::Replicas { replicas },
+            quorum: replicas,
+            replicas: None,
             tolerated_losses: of.saturating_sub(replicas),
             linear: true,
             minority_refuses: true,

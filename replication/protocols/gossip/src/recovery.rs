@@ -42,7 +42,7 @@ impl Recovered {
         let nodes: Vec<String> = config.common.nodes.iter().map(NodeId::to_string).collect();
         // This label is compared with the one on disk, so its wording must not change.
         let cluster =
-            format!("gossip among nodes {} with {} replicas", nodes.join(", "), config.options.replicas);
+            format!("gossip among nodes {} with {} replicas", nodes.join(", "), config.options.write_quorum);
         // A store that was rebuilt from its peers has lost its restart counter, but the peers remember the
         // old values. The new counter must exceed those values, so its upper 32 bits hold the number of
         // rebuilds (`incarnation`).

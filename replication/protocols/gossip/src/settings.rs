@@ -55,7 +55,8 @@ impl TryFrom<f64> for Thousandths {
 pub struct Gossip {
     /// Number of nodes that must hold a checkpoint before it is acknowledged, including the writer. At least a
     /// majority.
-    pub replicas: u32,
+    #[serde(alias = "replicas")]
+    pub write_quorum: u32,
     /// Mean time to detect a failure, in heartbeat intervals; at least 2. By default it is the middle of the
     /// election timeout.
     pub suspicion: Thousandths,
@@ -65,7 +66,7 @@ replication::register!(Gossip);
 
 impl Options for Gossip {
     const DESCRIPTION: Description = Description {
-        flags: &[Flag::REPLICAS],
+        flags: &[Flag::WRITE_QUORUM],
         position: 4,
         heartbeat_ns: 250_000_000,
         ranks_nodes: true,
@@ -77,7 +78,10 @@ impl Options for Gossip {
     };
 
     fn defaults(common: &CommonOptions, &Conditions { nodes, .. }: &Conditions) -> Self {
-        Self { replicas: majority_of(nodes as usize) as u32, suspicion: Thousandths(middle_milli(common)) }
+        Self {
+            write_quorum: majority_of(nodes as usize) as u32,
+            suspicion: Thousandths(middle_milli(common)),
+        }
     }
 
     fn start(&self, context: Context) -> Opening<Arc<dyn Protocol>> {
@@ -93,22 +97,27 @@ impl Gossip {
     /// Returns the [replicas that a write needs](replicas_among) with the current voters.
     fn awaited(&self, membership: &Membership) -> usize {
         let voters = membership.voters_or_members().len();
-        replicas_among(self.replicas, membership.initial_members, voters) as usize
+        replicas_among(self.write_quorum, membership.initial_members, voters) as usize
     }
 }
 
 impl Rules for Gossip {
     fn check(&self, common: &CommonOptions, nodes: u64) -> Result<(), InvalidSetting> {
         let majority = majority_of(nodes as usize) as u64;
-        if u64::from(self.replicas) < majority {
+        if u64::from(self.write_quorum) < majority {
             let remedy = format!("use {majority} to {nodes}, or --backend chitchat");
-            return Err(InvalidSetting::new("replicas", self.replicas, "gossip needs a majority", remedy));
+            return Err(InvalidSetting::new(
+                "write-quorum",
+                self.write_quorum,
+                "gossip needs a majority",
+                remedy,
+            ));
         }
-        if u64::from(self.replicas) > nodes {
+        if u64::from(self.write_quorum) > nodes {
             let problem = format!("there are only {nodes} nodes");
             return Err(InvalidSetting::new(
-                "replicas",
-                self.replicas,
+                "write-quorum",
+                self.write_quorum,
                 problem,
                 format!("use {majority} to {nodes}"),
             ));
@@ -134,7 +143,10 @@ impl Rules for Gossip {
     fn describe(&self, common: &CommonOptions) -> String {
         let timeout = exact_ms(self.detection_ns(common).0);
         let interval = exact_ms(common.heartbeat_ns);
-        format!("{} replicas, probe every {interval}, failure detected after about {timeout}", self.replicas,)
+        format!(
+            "write quorum {}, probe every {interval}, failure detected after about {timeout}",
+            self.write_quorum,
+        )
     }
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {
@@ -153,7 +165,7 @@ impl Rules for Gossip {
 
     fn least_members(&self, initial_members: u64) -> u64 {
         let suffice = |left: &u64| {
-            u64::from(replicas_among(self.replicas, initial_members as usize, *left as usize)) <= *left
+            u64::from(replicas_among(self.write_quorum, initial_members as usize, *left as usize)) <= *left
         };
         (1..=initial_members).find(suffice).unwrap_or(initial_members)
     }

@@ -15,7 +15,7 @@ use crate::messages::{
 };
 use crate::{Gossip, Thousandths, tag};
 
-const OPTIONS: Gossip = Gossip { replicas: 2, suspicion: Thousandths(8000) };
+const OPTIONS: Gossip = Gossip { write_quorum: 2, suspicion: Thousandths(8000) };
 const OLD: Epoch = epoch(5, 2);
 const NEW: Epoch = epoch(6, 3);
 

@@ -240,7 +240,7 @@ impl Protocol for LedgerProtocol {
     fn guarantees(&self) -> Guarantees {
         let of = self.node.state().chain.members().len();
         let majority = Guarantees::of_majority(of as u32, self.node.journal.is_durable());
-        Guarantees { tolerated_losses: (of - quorum_of(of)) as u32, ..majority }
+        Guarantees { quorum: quorum_of(of) as u32, tolerated_losses: (of - quorum_of(of)) as u32, ..majority }
     }
 
     async fn close(&self) {

@@ -230,6 +230,8 @@ impl Protocol for LocalProtocol {
         let on_disk = self.archive.is_durable();
         Guarantees {
             acknowledged: if on_disk { Guarantee::LocalDisk } else { Guarantee::LocalMemory },
+            quorum: 1,
+            replicas: None,
             tolerated_losses: 0,
             linear: true,
             minority_refuses: false,

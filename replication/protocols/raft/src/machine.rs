@@ -214,11 +214,7 @@ impl Machine {
 
     fn acknowledge(&self, record: Record) {
         self.blobs.apply(&record);
-        self.observer.observe(StoreEvent::Applied {
-            id: record.id,
-            digest: record.digest,
-            bytes: record.bytes,
-        });
+        self.observer.observe(StoreEvent::applied(&record));
         self.request_bytes(record);
     }
 

@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use futures_util::FutureExt;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
@@ -37,7 +38,29 @@ impl Transfers {
     pub(crate) async fn deliver(
         self: &Arc<Self>,
         checkpoint: &Checkpoint<PinnedBlob>,
+        receivers: BTreeSet<NodeId>,
+        copies: usize,
+    ) -> Result<Vec<NodeId>, StoreError> {
+        self.deliver_with(checkpoint, receivers, None, copies).await
+    }
+
+    /// Like [`deliver`](Self::deliver), but stops at `copies`. The `spares` replace receivers that fail or are late.
+    pub(crate) async fn deliver_to_some(
+        self: &Arc<Self>,
+        checkpoint: &Checkpoint<PinnedBlob>,
+        receivers: &[NodeId],
+        spares: &[NodeId],
+        copies: usize,
+    ) -> Result<Vec<NodeId>, StoreError> {
+        self.deliver_with(checkpoint, receivers.iter().copied().collect(), Some(spares.to_vec()), copies)
+            .await
+    }
+
+    async fn deliver_with(
+        self: &Arc<Self>,
+        checkpoint: &Checkpoint<PinnedBlob>,
         mut receivers: BTreeSet<NodeId>,
+        spares: Option<Vec<NodeId>>,
         copies: usize,
     ) -> Result<Vec<NodeId>, StoreError> {
         let id = checkpoint.id();
@@ -59,6 +82,7 @@ impl Transfers {
             id,
             outgoing: self.outgoing(blob.clone(), Some(id)),
             is_repeated,
+            spares,
             history: locked(&self.history).clone(),
             quorum: Mutex::new(Quorum::new(
                 receivers.clone(),
@@ -175,7 +199,7 @@ async fn run(
     let sending = async {
         tokio::select! {
             biased;
-            _ = futures_util::future::join(following, send(write, others.into_iter().collect())) => {}
+            _ = futures_util::future::join3(following, send(write, others.into_iter().collect()), send_to_spares(write)) => {}
             () = transfers.obsolete(&write.outgoing) => {}
         }
     };
@@ -192,9 +216,26 @@ async fn run(
     }
 
     let _ = report.send(write.quorum().confirmed.clone());
-    if !has_ended {
+    if !has_ended && write.spares.is_none() {
         sending.await;
     }
+}
+
+/// Adds spare receivers while the write needs them.
+async fn send_to_spares(write: &Write) {
+    let mut sending = FuturesUnordered::new();
+    for &spare in write.spares.iter().flatten() {
+        while !write.quorum().wants_receiver() {
+            tokio::select! {
+                biased;
+                () = write.until(Quorum::wants_receiver) => {}
+                Some(()) = sending.next() => {}
+            }
+        }
+        write.quorum().pending.insert(spare);
+        sending.push(write.send(spare, None).map(move |is_stored| write.finish(spare, is_stored)));
+    }
+    sending.collect().await
 }
 
 async fn send(write: &Write, peers: Vec<NodeId>) {

@@ -347,7 +347,7 @@ impl Transfers {
     }
 
     /// Asks the leader of `epoch` which of the promised writes it has abandoned, and ends those promises.
-    pub(super) async fn withdraw_abandoned(&self, epoch: Epoch) {
+    pub(crate) async fn withdraw_abandoned(&self, epoch: Epoch) {
         let (promises, renewals): (Vec<_>, Vec<_>) =
             self.blobs.promises(epoch).into_iter().take(MAX_ASKED_PROMISES.get()).unzip();
         if promises.is_empty() {

@@ -203,6 +203,12 @@ impl Quorum {
         self.width() + self.finishers.len()
     }
 
+    /// Returns whether another receiver should join, because some have failed or are late. If the writer's own link
+    /// is the cause, each spare makes it worse, so there are at most as many as the write needs receivers.
+    pub(super) fn wants_receiver(&self) -> bool {
+        !self.is_reached() && self.pending.len() < self.shortfall() + self.spares.min(self.needed)
+    }
+
     /// Adds a spare for each receiver that is late.
     pub(super) fn hedge(&mut self, now: Instant) {
         let late = (self.shortfall() + self.spares).max(self.served.len());

@@ -23,6 +23,8 @@ pub(super) struct Write {
     pub(super) outgoing: Outgoing,
     /// Whether an earlier checkpoint has the same bytes.
     pub(super) is_repeated: bool,
+    /// The nodes that stand in for failed or late receivers, best first. `None` if all receivers are to get a copy.
+    pub(super) spares: Option<Vec<NodeId>>,
     /// The history at the start of the write.
     pub(super) history: History,
     pub(super) quorum: Mutex<Quorum>,
@@ -71,8 +73,14 @@ impl Write {
     pub(super) async fn hedge_until_quorum(&self, share_a_link: bool) {
         // No race precedes a single chunk, so its first receivers may all be slow.
         let is_blind = share_a_link && !self.is_tiny() && self.outgoing.blob.manifest().is_none();
-        let pace = self.history.pace.or_else(|| is_blind.then(|| Pace::assumed(self.bytes())));
-        let deadline = |quorum: &Quorum| quorum.deadline(pace, share_a_link);
+        let has_spares = self.spares.is_some();
+        let pace =
+            self.history.pace.or_else(|| (is_blind || has_spares).then(|| Pace::assumed(self.bytes())));
+        // A copy for a spare is extra traffic, so a little jitter must not cause one.
+        let patience =
+            if has_spares { self.transfers.timers.reply_timeout(HEDGE_AFTER) } else { Duration::ZERO };
+        let deadline =
+            |quorum: &Quorum| quorum.deadline(pace, share_a_link).map(|deadline| deadline + patience);
 
         while !self.quorum().is_reached() {
             let current = deadline(&self.quorum());

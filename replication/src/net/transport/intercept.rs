@@ -79,6 +79,10 @@ impl Transport for Intercepted {
         self.inner.incarnation(peer)
     }
 
+    fn has_exited(&self, peer: NodeId) -> bool {
+        self.inner.has_exited(peer)
+    }
+
     fn disconnect(&self, peer: NodeId) {
         self.inner.disconnect(peer);
     }

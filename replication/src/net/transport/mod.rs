@@ -347,6 +347,11 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Returns whether `peer` had a process that has certainly exited. Silence does not prove that.
+    fn has_exited(&self, _peer: NodeId) -> bool {
+        false
+    }
+
     /// Gives up on the connection to `peer`, which has stopped answering, without waiting for its idle
     /// timeout. A new connection is made once the peer is reachable.
     fn disconnect(&self, _peer: NodeId) {}

@@ -314,6 +314,8 @@ impl Applicant {
         if loss == Loss::Refused {
             self.transfers.blobs().untag_all();
         }
+        // Holds stay, because they may be the last copies. But their chunks may have been overwritten since a rollback.
+        self.transfers.blobs().verify_holds().await;
         self.gate.commit(Standing::Member(cluster), rows).await?;
         self.mark = self.gate.mark();
         Ok(true)

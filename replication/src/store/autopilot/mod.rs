@@ -436,7 +436,11 @@ impl Pilot {
     fn checkpoint_bytes(&self) -> u64 {
         let expected = self.state().expected_bytes;
         let written = self.state().written_bytes;
-        self.protocol.records().iter().map(|record| record.bytes).fold(expected.max(written), u64::max)
+        self.protocol
+            .records()
+            .iter()
+            .map(|record| record.content_bytes())
+            .fold(expected.max(written), u64::max)
     }
 
     /// Moves leadership and votes away from slow nodes whenever this node leads.

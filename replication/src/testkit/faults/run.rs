@@ -13,13 +13,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::history::{Ended, History, Learned, Life, Read, Recorder, Sighting, Write, content};
 use super::schedule::{Bounds, Event, Fault, Kinds, events};
+use crate::blobs::storage::SimulatedDisk;
 use crate::net::transport::channel::LinkSpec;
 use crate::store::byzantine::falsify;
 use crate::testkit::cluster::TestCluster;
 use crate::testkit::conformance::until;
 use crate::{
     AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Guarantee, Guarantees, Metadata,
-    NodeId, Observer, Outcome, Phase, Slot, StoreConfig, StoreEvent,
+    NodeId, Observer, Outcome, Phase, Record, Slot, StoreConfig, StoreEvent,
 };
 
 /// The time by which all faults have ended.
@@ -98,6 +99,8 @@ pub(crate) async fn run(
         // Restart nodes only if they have a disk, because a node that has lost its state must not come back
         // with the same ID.
         restarts: subject.on_disk,
+        // A refill brings no bytes to a holder, so the store itself must notice the loss.
+        wipes: guarantees.replicas.is_some() && guarantees.linear,
         kinds,
         liveness: subject.backend.settings.common.fast_failover,
         until: FAULTS_UNTIL,
@@ -132,6 +135,7 @@ pub(crate) async fn run(
         run.await_votes(guarantees).await;
     }
 
+    run.await_copies().await;
     run.read_final_state().await;
     let history = std::mem::take(&mut *run.recorder.history());
     // The network and the stores refer to each other until then, which over a soak would leak many GB.
@@ -329,10 +333,35 @@ impl Run {
         }
     }
 
+    /// With a fixed number of replicas, waits until each retained checkpoint has exactly that many holders.
+    async fn await_copies(&self) {
+        let Some(replicas) = self.subject.backend.settings.common.replicas else { return };
+        let holders = |record: &Record| {
+            self.cluster.stores().filter(|store| store.blobs().is_held(record.id.slot, record.digest)).count()
+        };
+        let ends = Instant::now() + SETTLING;
+        loop {
+            let leader = self.cluster.await_epoch(None).await.node;
+            let acknowledged = self.recorder.history().names();
+            let mut records = self.cluster.store(leader).known();
+            records.retain(|record| acknowledged.contains(&record.id));
+            let counts: Vec<usize> = records.iter().map(holders).collect();
+            if counts.iter().all(|count| *count == replicas as usize) {
+                return;
+            }
+            assert!(
+                Instant::now() < ends,
+                "holders of the retained checkpoints after {SETTLING:?}: {counts:?}"
+            );
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+
     async fn inject(&mut self, fault: Fault) {
         match fault {
             Fault::Crash(node) => self.crash(node).await,
             Fault::Restart(node) => self.spawn(node),
+            Fault::Wipe(node) => drop(self.cluster.disks.insert(node, SimulatedDisk::default())),
             Fault::Pause(node) => self.cluster.network.pause(node),
             Fault::Resume(node) => self.cluster.network.resume(node),
             Fault::Partition(one, other) => self.cluster.network.partition(&[&one, &other]),

@@ -20,6 +20,8 @@ pub(crate) enum Fault {
     Crash(NodeId),
     /// A crashed node restarts with what it has on disk.
     Restart(NodeId),
+    /// A crashed node gets an empty disk.
+    Wipe(NodeId),
     /// The node appears frozen: messages to and from it are held back until it resumes.
     Pause(NodeId),
     Resume(NodeId),
@@ -85,6 +87,8 @@ pub(crate) struct Bounds {
     /// crashes.
     pub(crate) losses: u32,
     pub(crate) restarts: bool,
+    /// Whether the first node that restarts has lost its disk.
+    pub(crate) wipes: bool,
     pub(crate) kinds: Kinds,
     /// Whether nodes have liveness connections, which enables false alarms.
     pub(crate) liveness: bool,
@@ -151,6 +155,7 @@ fn member_track(seed: u64) -> [(Duration, Event); 3] {
 fn node_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
     let mut track = Vec::new();
     let mut down = BTreeSet::new();
+    let mut wipes = bounds.wipes;
     let mut at = FIRST_FAULT + between(rng, 0, 2000);
     loop {
         let ends = at + between(rng, 200, 8000);
@@ -166,6 +171,7 @@ fn node_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
         if crashes && may_crash {
             track.push((at, Fault::Crash(node)));
             if bounds.restarts {
+                track.extend(std::mem::take(&mut wipes).then_some((at, Fault::Wipe(node))));
                 track.push((ends, Fault::Restart(node)));
             } else {
                 down.insert(node);
@@ -281,6 +287,7 @@ fn faults_end_and_respect_their_bounds() {
         nodes: (1..=5).map(NodeId).collect(),
         losses: 2,
         restarts,
+        wipes: restarts,
         kinds: Kinds::Any,
         liveness: restarts,
         until: Duration::from_secs(25),
@@ -310,6 +317,7 @@ fn faults_end_and_respect_their_bounds() {
                 match fault {
                     Fault::Crash(node) => assert!(down.insert(node) && down.len() <= 2),
                     Fault::Restart(node) => assert!(restarts && down.remove(&node)),
+                    Fault::Wipe(node) => assert!(down.contains(&node)),
                     Fault::Pause(node) => assert!(!down.contains(&node) && paused.insert(node)),
                     Fault::Resume(node) => assert!(paused.remove(&node)),
                     Fault::Partition(one, other) => {
@@ -330,5 +338,5 @@ fn faults_end_and_respect_their_bounds() {
             assert!(paused.is_empty() && !cut && !impaired && (!restarts || down.is_empty()), "seed {seed}");
         }
     }
-    assert_eq!(kinds.len(), 10, "every kind occurs: {kinds:?}");
+    assert_eq!(kinds.len(), 11, "every kind occurs: {kinds:?}");
 }

@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn gossip_has_a_fixed_floor_and_fast_failover_has_none() {
-        let gossip = plan(Gossip { replicas: 3, suspicion: Thousandths(7500) });
+        let gossip = plan(Gossip { write_quorum: 3, suspicion: Thousandths(7500) });
         assert_eq!(eligible(&gossip, &nodes(5), None), 1);
         let mut rng = ChaCha8Rng::seed_from_u64(1);
         let bound = Bound { eligible: 1, told_at_once: false };

@@ -1,6 +1,8 @@
 //! Counts the acknowledged checkpoints that a job has lost.
 
-use replication::{CheckpointId, Epoch, Phase};
+use std::collections::BTreeSet;
+
+use replication::{CheckpointId, Epoch, Phase, Slot};
 
 fn position(id: CheckpointId) -> (u64, Phase) {
     (id.round, id.phase)
@@ -22,6 +24,8 @@ pub(super) struct History {
     /// Each aggregator, and the checkpoint that it resumed from.
     restores: Vec<(Epoch, Option<CheckpointId>)>,
     rollbacks: Vec<Rollback>,
+    /// The checkpoints that the store itself has reported as lost.
+    reported: BTreeSet<CheckpointId>,
     /// The checkpoint that was last written or resumed from.
     head: Option<CheckpointId>,
 }
@@ -35,6 +39,17 @@ impl History {
     /// Records a put that was acknowledged after its aggregator had stopped, so that the job did not go on from it.
     pub(super) fn late_put(&mut self, id: CheckpointId) {
         self.puts.push(id);
+    }
+
+    /// Records that the bytes of `id` are gone. The loss of a part is the loss of its model.
+    pub(super) fn report_loss(&mut self, id: CheckpointId) {
+        let slot = if let Slot::Part(_) = id.slot { Slot::Global } else { id.slot };
+        self.reported.insert(CheckpointId { slot, ..id });
+    }
+
+    /// Returns the number of acknowledged checkpoints that the store has reported as lost.
+    pub(super) fn reported_losses(&self) -> u64 {
+        self.puts.iter().filter(|id| self.reported.contains(id)).count() as u64
     }
 
     pub(super) fn restored(&mut self, epoch: Epoch, from: Option<CheckpointId>) {
@@ -56,6 +71,9 @@ impl History {
     pub(super) fn lost(&self, last: Option<CheckpointId>) -> u64 {
         let end = last.or(self.head).map(position);
         let is_lost = |(index, id): &(usize, &CheckpointId)| {
+            if self.reported.contains(id) {
+                return true;
+            }
             let at = position(**id);
             let skips = |(epoch, from): &(Epoch, Option<CheckpointId>)| {
                 *epoch > id.epoch && from.map(position) < Some(at)

@@ -119,7 +119,10 @@ impl Workload for Federated {
         let last = cluster.finished.values().next_back();
         let leadership_transfers = run.leaderless.leadership_transfers_ns();
         let crash_failovers = run.leaderless.crash_failovers_ns();
-        let message = describe_ending(run, &self.job, ending);
+        let mut message = describe_ending(run, &self.job, ending);
+        if let lost @ 1.. = self.history.reported_losses() {
+            message += &format!("; the job lost {lost} of its checkpoints with all their holders");
+        }
         Summary {
             run: run.summary(ending, message),
             level: plan.level(),
@@ -294,6 +297,7 @@ impl Federated {
                 self.history.put(*id)
             }
             NodeEvent::Store(StoreEvent::AcknowledgedLate { id }) => self.history.late_put(*id),
+            NodeEvent::Store(StoreEvent::CheckpointLost { id }) => self.history.report_loss(*id),
             // After each round, ask all nodes for their status, so that a worker's traffic is known even if
             // the worker is killed later. The aggregator reports its status by itself.
             NodeEvent::Federated(Event::RoundFinished { round, digest, unsafe_ns, .. }) => {
@@ -320,12 +324,13 @@ impl Federated {
     }
 
     /// Fails a job that has reached its last round, if its store has lost checkpoints that it promises to keep.
+    /// It does not promise to keep those whose holders have all failed.
     fn judge_losses(&self, run: &Controller) -> Ending {
         let plan = &run.trial.plan;
         let resumes = !matches!(plan.level(), 0 | 2);
         let promises_to_keep = resumes && plan.backend.rules().is_partition_safe(plan.initial_members);
         let lost = self.history.lost(run.cluster.last.map(|last| last.id));
-        if lost == 0 || !promises_to_keep {
+        if lost == self.history.reported_losses() || !promises_to_keep {
             return Ending::Completed;
         }
         Ending::Failed(format!(
@@ -399,6 +404,7 @@ fn shortfall(run: &Controller) -> Option<Shortfall> {
     let membership = run.cluster.membership();
     plan.backend.shortfall(&membership).or_else(|| {
         plan.shortfall_of_workers(&membership)
+            .or_else(|| plan.backend.shortfall_of_holders(&membership))
             .filter(|_| run.replacing.is_empty() && !run.timeline.awaits_newcomers())
     })
 }
@@ -407,9 +413,9 @@ fn shortfall(run: &Controller) -> Option<Shortfall> {
 /// the final checkpoint or waiting for them has failed, and `None` until then. `since` is the time since the
 /// last round.
 fn judge_settling(run: &Controller, since: Duration) -> Option<Ending> {
-    let rules = run.trial.plan.backend.rules();
+    let settings = &run.trial.plan.backend;
     let membership = run.cluster.membership();
-    let lagging = run.cluster.lagging(&rules.replicas(&membership));
+    let lagging = run.cluster.lagging(&settings.replicas(&membership));
     if run.cluster.alive().is_empty()
         && let Some(shortfall) = shortfall(run)
     {
@@ -418,8 +424,8 @@ fn judge_settling(run: &Controller, since: Duration) -> Option<Ending> {
     if lagging.is_empty() {
         // The job is complete, but the run continues while the backend is still spreading the checkpoint or
         // restoring its fault tolerance, because that traffic is part of its cost.
-        let is_spreading = !run.cluster.lagging(&rules.eventual_replicas(&membership)).is_empty();
-        let is_busy = is_spreading || rules.is_repairing(&membership);
+        let is_spreading = !run.cluster.lagging(&settings.eventual_replicas(&membership)).is_empty();
+        let is_busy = is_spreading || settings.rules().is_repairing(&membership);
         return (!is_busy || since > run.timeouts.settle).then_some(Ending::Completed);
     }
     (since > run.timeouts.settle).then(|| {
@@ -464,7 +470,7 @@ fn describe_ending(run: &Controller, job: &Config, ending: &Ending) -> String {
                 return format!("{rounds} rounds are finished; nothing is stored");
             }
             let alive = cluster.alive();
-            let held_by = match plan.rules().replicas(&cluster.membership()) {
+            let held_by = match plan.replicas(&cluster.membership()) {
                 _ if plan.description().is_external => {
                     format!("{} has acknowledged", run.trial.plan.server())
                 }

@@ -42,7 +42,7 @@ pub static OPTIONS: OptionTable<Config> = OptionTable {
             name: "fit-time",
             syntax: Syntax::Value("TIME"),
             about: "Training time per round with --engine none: 30s, uniform:20s:40s, \
-                    lognormal:MEDIAN:SIGMA, or a list such as per-node:10s,10s,1m",
+                    lognormal:MEDIAN:SIGMA or per-node:10s,10s,1m",
             set: |job, text| parse(text).map(|value| job.fit_time = value),
             get: |job| one(&job.fit_time),
         },
@@ -78,16 +78,16 @@ pub static OPTIONS: OptionTable<Config> = OptionTable {
         OptionSpec {
             name: "policy",
             syntax: Syntax::Value("first|latency|suitability|rotate:SECONDS"),
-            about: "Who aggregates while nothing fails: the elected node, the one with the shortest round \
-                    trips or best hardware, or each in turn",
+            about: "Who aggregates while nothing fails: the elected node, the nearest, the one with the \
+                    best hardware, or each in turn",
             set: |job, text| parse(text).map(|value| job.policy = value),
             get: |job| one(job.policy),
         },
         OptionSpec {
             name: "profile",
             syntax: Syntax::OneOf(&["once", "paper", "prototype", "workers"]),
-            about: "Checkpoints per round: one, three as in Dautov and Husom (2024), one per tensor as in \
-                    their prototype, or one more for each worker",
+            about: "Checkpoints per round: one, three (Dautov and Husom, 2024), one per tensor (their \
+                    prototype), or one more per worker",
             set: |job, text| parse_word(text).map(|value| job.profile = value),
             get: |job| one(word(job.profile)),
         },
@@ -101,10 +101,16 @@ pub static OPTIONS: OptionTable<Config> = OptionTable {
         OptionSpec {
             name: "wait-for-put",
             syntax: Syntax::Switch,
-            about: "Start a round only after the previous checkpoint is acknowledged, instead of training \
-                    during the put",
+            about: "Start a round only after the previous checkpoint is acknowledged",
             set: |job, text| parse(text).map(|value| job.wait_for_put = value),
             get: |job| one(job.wait_for_put),
+        },
+        OptionSpec {
+            name: "random-holders",
+            syntax: Syntax::Switch,
+            about: "With --replicas, keep the copies on random nodes, as a control",
+            set: |job, text| parse(text).map(|value| job.random_holders = value),
+            get: |job| one(job.random_holders),
         },
         OptionSpec {
             name: "no-reuse",

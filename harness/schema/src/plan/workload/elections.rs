@@ -122,7 +122,7 @@ impl WorkloadSettings for Elections {
                 "--nodes",
                 nodes,
                 problem,
-                "use more --nodes or --voters, or fewer --replicas",
+                "use more --nodes or --voters, or a lower --write-quorum",
             ));
         }
         Ok(())

@@ -98,6 +98,7 @@ impl Default for Flower {
             aggregator_trains: true,
             reuse: false,
             wait_for_put: true,
+            random_holders: false,
             round_deadline_ms: ROUND_DEADLINE_MS,
             ..Config::default()
         };

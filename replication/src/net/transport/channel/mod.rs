@@ -804,6 +804,10 @@ impl Transport for ChannelTransport {
         }
     }
 
+    fn has_exited(&self, peer: NodeId) -> bool {
+        !lock(&self.net.endpoints).contains_key(&peer)
+    }
+
     fn serve(&self, handler: Arc<dyn Handler>) {
         if !self.endpoint.is_shut() {
             *lock(&self.endpoint.handler) = Some(handler);

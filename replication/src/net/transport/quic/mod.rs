@@ -633,6 +633,10 @@ impl Transport for QuicTransport {
         self.shared.pool.process(peer).map(|process| process.incarnation)
     }
 
+    fn has_exited(&self, peer: NodeId) -> bool {
+        self.shared.pool.has_exited(peer)
+    }
+
     fn disconnect(&self, peer: NodeId) {
         // The pool then closes the bulk connection too.
         if let Some(connection) = self.shared.pool.live(peer, Lane::Control) {

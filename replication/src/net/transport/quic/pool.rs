@@ -11,7 +11,7 @@
 //! To avoid deadlocks, no lock is held across an await, and no watch channel is updated while the pool's
 //! state is locked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -126,6 +126,8 @@ pub(super) struct Duplicate(pub(super) PoolEntry);
 struct State {
     links: BTreeMap<(NodeId, Lane), Link>,
     processes: BTreeMap<NodeId, Process>,
+    /// The peers that have ever been connected.
+    seen: BTreeSet<NodeId>,
     /// Connections whose datagrams quinn is still counting.
     counting: BTreeMap<u64, (Lane, Connection)>,
     next_serial: u64,
@@ -173,6 +175,11 @@ impl Pool {
         // Requests fail before the closed connection is removed, and their callers may ask at once.
         let has_shut_down = state.links.get(&(peer, Lane::Control)).is_some_and(Link::has_peer_shut_down);
         state.processes.get(&peer).copied().filter(|_| !has_shut_down)
+    }
+
+    pub(super) fn has_exited(&self, peer: NodeId) -> bool {
+        let was_seen = lock(&self.state).seen.contains(&peer);
+        was_seen && self.process(peer).is_none()
     }
 
     /// Records what a probe has shown about the port of `process`. `None` means that the process has exited.
@@ -227,6 +234,7 @@ impl Pool {
             }
 
             state.links.insert((link.peer, link.lane), link.clone());
+            state.seen.insert(link.peer);
             let incarnation = link.origin.peer_incarnation;
             if state.processes.get(&link.peer).is_none_or(|process| process.incarnation != incarnation) {
                 state.processes.insert(link.peer, Process { incarnation, port: Port::Unknown });
@@ -288,6 +296,7 @@ impl Pool {
                 std::mem::take(&mut state.links).into_iter().partition(|((id, _), _)| keep(*id));
             state.links = kept;
             state.processes.retain(|id, _| keep(*id));
+            state.seen.retain(|id| keep(*id));
             let removed: BTreeMap<_, _> = removed;
             removed.into_values().collect()
         };
