@@ -51,6 +51,43 @@ fn status_and_the_log_follow_a_host_that_fails_and_returns() {
     assert!(hosts.http(1, "GET", "/health").starts_with("HTTP/1.1 503"));
 }
 
+/// Starts five hosts that keep two copies. Host 1 leads.
+fn five_hosts_with_two_replicas() -> Hosts {
+    let mut hosts = Hosts::new();
+    hosts.ok(1, &format!("checkpoint-store cluster {0}1 {0}2 {0}3 {0}4 {0}5", hosts.network));
+    hosts.ok(1, "sed -i '/^\\[store]/a replicas = 2' cluster.toml");
+    (2..=5).for_each(|host| hosts.provision(1, host, host));
+    (1..=5).for_each(|host| hosts.start(host, &format!("--node {host}")));
+    hosts.ok(1, "checkpoint-store status --wait 60");
+    hosts.lead(1);
+    hosts
+}
+
+#[test]
+fn run_says_that_it_waits_for_a_holder() {
+    let mut hosts = five_hosts_with_two_replicas();
+    hosts.ok(2, "mkdir out && seq 200000 > out/model && checkpoint-store put --job a out");
+    hosts.daemons.retain(|host, _| *host > 2);
+
+    let mut run = hosts.spawn(3, "checkpoint-store run --job a --dir out -- test -s out/model", "run.log");
+    let reason = "waiting, because no reachable host has round 1";
+    wait_for(reason, || hosts.read(3, "run.log").contains(reason).then_some(()));
+    hosts.start(2, "");
+    assert!(run.wait().success());
+}
+
+#[test]
+fn two_replicas_on_five_hosts_outlive_both_of_their_first_holders() {
+    let mut hosts = five_hosts_with_two_replicas();
+    hosts.ok(2, "seq 200000 > model && checkpoint-store put --job a model");
+    hosts.exits(3, "checkpoint-store status", 0, "healthy: tolerates 1 more failure");
+
+    hosts.ok(1, "checkpoint-store member remove 2");
+    hosts.daemons.retain(|host, _| *host > 2);
+    wait_for("a read", || hosts.succeeds(3, "checkpoint-store get --job a model").then_some(()));
+    assert!(hosts.read(3, "model") == hosts.read(2, "model"));
+}
+
 #[test]
 fn dead_hosts_lose_their_vote_and_get_it_back() {
     let mut hosts = Hosts::new();

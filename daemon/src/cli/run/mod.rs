@@ -43,7 +43,7 @@ use super::checkpoints::{DEFERRED, DIR_VARIABLE, JOB_VARIABLE, JobArgs, LEASE_VA
 use super::progress_bar;
 use crate::BadInput;
 use crate::cli::paths::own_path;
-use crate::client::{Claim, Client, NoAnswer, Put, RETRY_INTERVAL, Staged, code_of};
+use crate::client::{Claim, Client, Download, NoAnswer, Put, RETRY_INTERVAL, Staged, code_of};
 use crate::folder::Exclude;
 use crate::http::{CheckpointInfo, ClusterInfo, Code};
 use crate::jobs::{JobName, JobState, JobStatus, LeaseState, Terms};
@@ -510,9 +510,26 @@ impl Runner {
         Ok(round)
     }
 
+    /// Waits until `round` can be read, and says why. The cluster may have a quorum while all copies are unreachable.
+    async fn open(&self, round: u64, token: u64) -> anyhow::Result<Download> {
+        let mut logged = String::new();
+        loop {
+            let reason = match self.client.open(self.job(), Some(round), Some(token), true).await {
+                Err(error) if matches!(code_of(&error), Some(Code::Unavailable | Code::NotReady)) => {
+                    error.to_string()
+                }
+                download => return download,
+            };
+            if reason != logged {
+                log(format_args!("waiting, because {reason}"));
+                logged = reason;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     async fn download(&self, round: u64, token: u64, parent: &Path) -> anyhow::Result<Staged> {
-        let client = self.client.retrying(Duration::MAX);
-        let open = || client.open(self.job(), Some(round), Some(token), true);
+        let open = || self.open(round, token);
         match open().await?.stage_in(parent, &progress_bar()).await {
             // The daemon aborts a download when it finds a damaged chunk. The next request then either gets the
             // repaired round, or says that it is lost.
