@@ -1,6 +1,7 @@
 //! Runs a cluster of any backend on the simulated network under a schedule of faults. Every node keeps
 //! reading checkpoints, and also writes them while it believes that it is the aggregator.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use rand::seq::{IteratorRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use tokio::task::JoinSet;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::history::{Ended, History, Learned, Life, Read, Recorder, Sighting, Write, content};
@@ -151,7 +152,8 @@ struct Run {
     begun: Instant,
     recorder: Recorder,
     running: Arc<AtomicBool>,
-    leaving: JoinSet<Option<NodeId>>,
+    /// The requests to leave. Each returns whether it has succeeded.
+    leaving: BTreeMap<NodeId, JoinHandle<bool>>,
 }
 
 /// Records the aggregator changes that one incarnation of a node observes.
@@ -191,7 +193,7 @@ impl Run {
             begun: Instant::now(),
             recorder,
             running: Arc::new(AtomicBool::new(true)),
-            leaving: JoinSet::new(),
+            leaving: BTreeMap::new(),
         };
         initial_members.iter().for_each(|node| run.spawn(*node));
         until("the nodes to start", || run.cluster.running() == initial_members).await;
@@ -219,6 +221,9 @@ impl Run {
     async fn crash(&mut self, node: NodeId) {
         let death = (self.recorder.life(node), self.recorder.now());
         self.recorder.history().deaths.push(death);
+        if let Some(request) = self.leaving.get(&node) {
+            request.abort();
+        }
         self.cluster.crash(node).await;
     }
 
@@ -285,14 +290,19 @@ impl Run {
             return;
         }
         let store = self.cluster.store(node).clone();
-        self.leaving.spawn(async move { store.leave().await.is_ok().then_some(node) });
+        self.leaving.insert(node, tokio::spawn(async move { store.leave().await.is_ok() }));
     }
 
     /// Stops the nodes that have left.
     async fn stop_left(&mut self) {
-        while let Some(left) = self.leaving.join_next().await {
-            let Ok(Some(node)) = left else { continue };
-            self.crash(node).await;
+        while let Some((node, request)) = self.leaving.pop_first() {
+            match request.await {
+                Ok(true) => self.crash(node).await,
+                Ok(false) => {}
+                // The node crashed before it had an answer. Only by asking again does it learn whether it was removed.
+                Err(error) if error.is_cancelled() => self.leave(node),
+                Err(error) => std::panic::resume_unwind(error.into_panic()),
+            }
         }
     }
 
