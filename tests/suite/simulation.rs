@@ -50,6 +50,19 @@ fn a_put_before_the_first_round_is_traffic_of_the_job() {
 }
 
 #[test]
+fn jitter_on_a_lossy_link_at_most_doubles_a_put() {
+    let put_ns = |impairment: &str| {
+        let job = "--nodes 2 --rounds 3 --parameter-bytes 2MB --no-reuse --wait-for-put";
+        let words = format!("{job} --link rate_mbit_per_s=20,delay_ms=20{impairment}");
+        summary(&simulated(&words))["put_ns_median"].as_u64().unwrap()
+    };
+
+    let clean_ns = put_ns("");
+    let impaired_ns = put_ns(",loss=0.02,jitter_ms=10");
+    assert!(impaired_ns < 2 * clean_ns, "{impaired_ns} ns against {clean_ns} ns");
+}
+
+#[test]
 fn a_link_fault_that_ends_while_a_node_is_down_does_not_survive_its_restart() {
     let faults = "--fault partition@node:3,time:5,for:10 --fault restart@node:2,time:8,after:20 --fault kill@node:1,time:60";
     let job = "--nodes 3 --rounds 40 --fit-time 3s --min-fit-clients 1 --round-deadline 10 --durability disk";

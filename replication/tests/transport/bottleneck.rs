@@ -1,6 +1,6 @@
 //! Real QUIC endpoints in virtual time. Their datagrams pass through one shared drop-tail queue in memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -26,7 +26,7 @@ use crate::support::{Actor, ECHO, MEASURE, ids, localhost};
 const HEADERS_BYTES: u64 = 42;
 
 /// The limit on socket buffers in Debian 12 and 13.
-const STOCK_BUFFER_BYTES: usize = 212_992;
+pub(crate) const STOCK_BUFFER_BYTES: usize = 212_992;
 
 /// A transfer consists of this many concurrent requests.
 const PIECES: usize = 8;
@@ -39,6 +39,26 @@ pub(crate) struct Link {
     pub(crate) queue_ms: u64,
     /// Fraction of the datagrams that are lost at random.
     pub(crate) loss: f64,
+    pub(crate) jitter: Jitter,
+    pub(crate) socket_buffer_bytes: usize,
+}
+
+/// How the delay varies between datagrams.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Jitter {
+    None,
+    /// A uniformly distributed additional delay. A datagram also waits for the earlier ones of its sender.
+    InOrder {
+        max_ms: u64,
+    },
+    /// A uniformly distributed additional delay.
+    Reordering {
+        max_ms: u64,
+    },
+    /// This fraction of the datagrams skips the link's delay.
+    Early {
+        fraction: f64,
+    },
 }
 
 struct Datagram {
@@ -54,6 +74,7 @@ struct Bottleneck {
     rng: ChaCha8Rng,
     busy_until: Instant,
     sent_bytes: u64,
+    longest_queue: Duration,
     inboxes: BTreeMap<SocketAddr, mpsc::UnboundedSender<Datagram>>,
 }
 
@@ -71,7 +92,19 @@ impl Bottleneck {
 
         self.busy_until =
             self.busy_until.max(now) + Duration::from_nanos(bytes * 8000 / self.link.mbit_per_s);
-        Some(self.busy_until + Duration::from_millis(self.link.delay_ms))
+        self.longest_queue = self.longest_queue.max(self.busy_until - now);
+        Some(self.busy_until + self.draw_delay())
+    }
+
+    fn draw_delay(&mut self) -> Duration {
+        let delay = Duration::from_millis(self.link.delay_ms);
+        match self.link.jitter {
+            Jitter::Early { fraction } if self.rng.random_bool(fraction) => Duration::ZERO,
+            Jitter::None | Jitter::Early { .. } => delay,
+            Jitter::InOrder { max_ms } | Jitter::Reordering { max_ms } => {
+                delay + Duration::from_millis(max_ms).mul_f64(self.rng.random())
+            }
+        }
     }
 }
 
@@ -96,9 +129,22 @@ impl Socket {
 }
 
 async fn deliver(mut travelling: mpsc::UnboundedReceiver<Datagram>, bottleneck: Arc<Mutex<Bottleneck>>) {
-    while let Some(datagram) = travelling.recv().await {
-        sleep_until(datagram.arrival).await;
-        let _ = bottleneck.lock().unwrap().inboxes[&datagram.to].send(datagram);
+    let keeps_order = matches!(bottleneck.lock().unwrap().link.jitter, Jitter::InOrder { .. });
+    let mut waiting = VecDeque::<Datagram>::new();
+    loop {
+        let next_arrival = waiting.front().map(|datagram| datagram.arrival);
+        tokio::select! {
+            biased;
+            () = sleep_until(next_arrival.unwrap_or_else(Instant::now)), if next_arrival.is_some() => {
+                let datagram = waiting.pop_front().unwrap();
+                let _ = bottleneck.lock().unwrap().inboxes[&datagram.to].send(datagram);
+            }
+            sent = travelling.recv() => {
+                let Some(datagram) = sent else { return };
+                let place = waiting.partition_point(|other| keeps_order || other.arrival <= datagram.arrival);
+                waiting.insert(place, datagram);
+            }
+        }
     }
 }
 
@@ -156,7 +202,7 @@ pub(crate) struct FanOut {
     pub(crate) mean_heartbeat_ms: u128,
 }
 
-/// Nodes with stock socket buffers that share one link.
+/// Nodes that share one link.
 pub(crate) struct Cluster {
     nodes: Vec<Arc<QuicTransport>>,
     bottleneck: Arc<Mutex<Bottleneck>>,
@@ -170,6 +216,7 @@ impl Cluster {
             rng: ChaCha8Rng::seed_from_u64(seed),
             busy_until: Instant::now(),
             sent_bytes: 0,
+            longest_queue: Duration::ZERO,
             inboxes: BTreeMap::new(),
         }));
 
@@ -177,7 +224,7 @@ impl Cluster {
         let bind = |id| {
             let bottleneck = bottleneck.clone();
             let config = QuicConfig {
-                socket_buffer_bytes: STOCK_BUFFER_BYTES,
+                socket_buffer_bytes: link.socket_buffer_bytes,
                 quiet_keep_alive: Some(Duration::from_secs(10)),
                 // Probes for exited processes would use real sockets.
                 probe_after: Duration::from_secs(3600),
@@ -198,6 +245,11 @@ impl Cluster {
 
     pub(crate) fn sent_bytes(&self) -> u64 {
         self.bottleneck.lock().unwrap().sent_bytes
+    }
+
+    /// Returns the longest time that a datagram has spent in the queue.
+    pub(crate) fn longest_queue(&self) -> Duration {
+        self.bottleneck.lock().unwrap().longest_queue
     }
 
     pub(crate) fn set_loss(&self, loss: f64) {

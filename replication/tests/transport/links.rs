@@ -5,12 +5,25 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use replication::NodeId;
 use replication::net::transport::Lane;
+use replication::net::transport::quic::SOCKET_BUFFER_BYTES;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::bottleneck::{Cluster, Link};
+use crate::bottleneck::{Cluster, Jitter, Link, STOCK_BUFFER_BYTES};
 use crate::support::within;
 
-const SLOW: Link = Link { mbit_per_s: 8, delay_ms: 40, queue_ms: 50, loss: 0.0 };
+const SLOW: Link = Link {
+    mbit_per_s: 8,
+    delay_ms: 40,
+    queue_ms: 50,
+    loss: 0.0,
+    jitter: Jitter::None,
+    socket_buffer_bytes: STOCK_BUFFER_BYTES,
+};
+
+const MEDIUM: Link = Link { mbit_per_s: 20, delay_ms: 20, ..SLOW };
+
+/// How long 4 MB take on [`MEDIUM`].
+const MEDIUM_SECONDS: f64 = 1.9;
 
 async fn connected(nodes: u64, link: Link, seed: u64) -> Cluster {
     let cluster = Cluster::start(nodes, link, seed);
@@ -19,7 +32,8 @@ async fn connected(nodes: u64, link: Link, seed: u64) -> Cluster {
     }
 
     // On a long link both nodes of a pair dial, and one of the two connections is closed together with its
-    // requests. After a round trip it is no longer used.
+    // requests. After a few round trips it is no longer used.
+    sleep(Duration::from_secs(1)).await;
     for peer in 2..=nodes {
         cluster.send(NodeId(peer), 0).await;
     }
@@ -48,6 +62,40 @@ async fn a_lossy_link_is_filled_but_not_flooded() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn jitter_does_not_turn_random_loss_into_congestion() {
+    let link = Link { loss: 0.02, jitter: Jitter::InOrder { max_ms: 10 }, ..MEDIUM };
+    let mut seconds = Vec::new();
+    for seed in 1..=5 {
+        let cluster = connected(2, link, seed).await;
+        // An older connection has seen a round trip with hardly any jitter.
+        for _ in 0..100 {
+            cluster.send(NodeId(2), 0).await;
+        }
+        seconds.push(cluster.fan_out(4_000_000).await.seconds);
+    }
+
+    seconds.sort_by(f64::total_cmp);
+    assert!(seconds[2] < 2.0 * MEDIUM_SECONDS, "{seconds:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn overtaken_packets_are_not_taken_for_lost() {
+    for jitter in [Jitter::Early { fraction: 0.02 }, Jitter::Reordering { max_ms: 10 }] {
+        let cluster = connected(2, Link { jitter, ..MEDIUM }, 1).await;
+        let sent = cluster.fan_out(4_000_000).await;
+        assert!(sent.seconds < 2.0 * MEDIUM_SECONDS && sent.traffic < 1.12, "{jitter:?}: {sent:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_start_wastes_little_on_a_link_without_loss() {
+    let cluster = connected(2, Link { delay_ms: 20, ..SLOW }, 1).await;
+    // Headers and acknowledgements add 8%.
+    let sent = cluster.fan_out(4_000_000).await;
+    assert!(sent.traffic < 1.1, "{sent:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn drops_of_a_shallow_queue_are_not_taken_for_random_loss() {
     for nodes in [2, 5] {
         let cluster = connected(nodes, Link { queue_ms: 10, ..SLOW }, 1).await;
@@ -61,6 +109,17 @@ async fn a_transfer_does_not_fill_a_deep_queue() {
     let cluster = connected(2, Link { queue_ms: 3000, ..SLOW }, 1).await;
     let sent = cluster.fan_out(4_000_000).await;
     assert!(sent.seconds < 5.0 && sent.mean_heartbeat_ms < 300, "{sent:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn several_connections_with_large_buffers_do_not_fill_a_deep_queue() {
+    let link = Link { queue_ms: 5000, socket_buffer_bytes: SOCKET_BUFFER_BYTES, ..SLOW };
+    for (peers, bytes) in [(1, 8_000_000), (4, 2_000_000), (8, 1_000_000)] {
+        let cluster = connected(peers + 1, link, 1).await;
+        let sent = cluster.fan_out(bytes).await;
+        let queue = cluster.longest_queue();
+        assert!(sent.seconds < 10.0 && queue.as_millis() < 900, "{peers} peers: {queue:?}, {sent:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -81,7 +140,7 @@ async fn large_messages_arrive_in_turn_despite_loss_and_small_ones_overtake() {
 #[tokio::test(start_paused = true)]
 async fn handshakes_do_not_congest_a_slow_shared_link() {
     // Half of 4 Mbit/s, because a node has two planes.
-    let cluster = connected(11, Link { mbit_per_s: 2, delay_ms: 1, queue_ms: 3000, loss: 0.0 }, 1).await;
+    let cluster = connected(11, Link { mbit_per_s: 2, delay_ms: 1, queue_ms: 3000, ..SLOW }, 1).await;
     assert!(cluster.sent_bytes() < 2_000_000, "{} bytes", cluster.sent_bytes());
 
     // All connections time out during this outage.

@@ -393,7 +393,9 @@ impl Packets {
                 (pipe_bytes.saturating_add(train_bytes.saturating_mul(2)), train_bytes)
             }
             Senders::Quic { buffer_share_bytes } => {
-                let new = || Window::new(idle_round_trip_ns, buffer_share_bytes);
+                // On average, each direction adds half of the jitter.
+                let handshake_ns = idle_round_trip_ns + link.path.jitter_ns;
+                let new = || Window::new(handshake_ns, buffer_share_bytes);
                 let window_bytes = link.sender(lane).window.get_or_insert_with(new).bytes();
                 (window_bytes, train_bytes.min(whole_packets(window_bytes / TRAINS_PER_WINDOW)))
             }

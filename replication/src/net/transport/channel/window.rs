@@ -1,13 +1,13 @@
 //! When a simulated QUIC connection may send: its windows, its round-trip estimate and its pacer.
 //!
 //! The transport's own [`Path`] decides what counts as congestion. quinn's Cubic and pacer cannot run outside a
-//! real connection, so they are modelled here.
+//! real connection, so they are modelled here. Packets keep their order, so the wait for overtaken ones is left out.
 
 use std::time::{Duration, Instant};
 
 use super::overhead::LINK_PACKET_BYTES;
 use crate::net::transport::quic::BULK_WINDOW_BYTES;
-use crate::net::transport::quic::congestion::Path;
+use crate::net::transport::quic::congestion::{Path, RoundTrips};
 
 const PACKET_BYTES: f64 = LINK_PACKET_BYTES as f64;
 /// quinn starts with 12,000 bytes.
@@ -102,6 +102,10 @@ impl Window {
         }
     }
 
+    fn instant(&self, at_ns: u64) -> Instant {
+        self.origin + Duration::from_nanos(at_ns)
+    }
+
     /// Returns how many bytes may be in flight.
     pub(super) fn bytes(&self) -> u64 {
         ((self.cubic.packets * PACKET_BYTES) as u64).min(BULK_WINDOW_BYTES.into())
@@ -124,21 +128,32 @@ impl Window {
         let sample_ns = now_ns - sent_ns;
         self.min_rtt_ns = self.min_rtt_ns.min(sample_ns);
         self.smoothed_rtt_ns = (7 * self.smoothed_rtt_ns + sample_ns) / 8;
-        let rtt = Duration::from_nanos(self.smoothed_rtt_ns.min(sample_ns));
-        self.path.record_delivery(bytes, rtt, Duration::from_nanos(self.min_rtt_ns));
+        let rtt = RoundTrips {
+            sample: Duration::from_nanos(sample_ns),
+            smoothed: Duration::from_nanos(self.smoothed_rtt_ns),
+            min: Duration::from_nanos(self.min_rtt_ns),
+        };
+        self.path.record_delivery(self.instant(sent_ns), bytes, rtt);
+        if self.cubic.is_stale(sent_ns) {
+            return;
+        }
 
         let limit_bytes =
             if self.path.is_full() { self.buffer_share_bytes } else { BULK_WINDOW_BYTES.into() };
-        if self.bytes() < limit_bytes && !is_app_limited && !self.cubic.is_stale(sent_ns) {
+        if self.path.is_queue_too_long(self.bytes()) {
+            self.cubic.reduce(now_ns);
+        } else if self.bytes() < limit_bytes && !is_app_limited {
+            let is_slow_start = self.cubic.reduced_ns.is_none();
+            let bytes = if is_slow_start { self.path.slow_start_growth(bytes) } else { bytes };
             self.cubic.grow(now_ns, bytes as f64 / PACKET_BYTES, self.smoothed_rtt_ns);
         }
     }
 
     pub(super) fn on_loss(&mut self, now_ns: u64, sent_ns: u64, bytes: u64) {
-        let now = self.origin + Duration::from_nanos(now_ns);
+        let now = self.instant(now_ns);
         self.path.record_loss(bytes);
 
-        if self.path.is_congested(now, self.bytes()) && !self.cubic.is_stale(sent_ns) {
+        if self.path.is_congested(now, self.instant(sent_ns), self.bytes()) && !self.cubic.is_stale(sent_ns) {
             self.cubic.reduce(now_ns);
         }
         if self.path.is_overflowing() {

@@ -178,6 +178,8 @@ impl ConnectionConfigs {
         transport
             .mtu_discovery_config(Some(mtu_discovery))
             .congestion_controller_factory(self.congestion.clone())
+            .packet_threshold(u32::MAX)
+            .time_threshold(congestion::LOSS_ROUND_TRIPS)
             .max_concurrent_bidi_streams(VarInt::from_u32(streams))
             .max_concurrent_uni_streams(VarInt::from_u32(0))
             .stream_receive_window(VarInt::from_u32(window.min(STREAM_WINDOW_BYTES)))
