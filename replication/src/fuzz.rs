@@ -7,8 +7,7 @@
 use crate::acknowledged::Query;
 use crate::blobs::Promise;
 pub use crate::blobs::fuzz_layout as layout;
-use crate::blobs::transfer::epidemic::{Rumour, Spread};
-use crate::blobs::transfer::protocol::{Await, Holding, Piece, Pull, Pulled, Subject};
+use crate::blobs::transfer::protocol::{Await, OrderHead, Outcome, Pull, Pulled};
 use crate::checkpoint::{Manifest, Record};
 use crate::error::StoreError;
 pub use crate::net::transport::quic::greeting;
@@ -38,18 +37,13 @@ fn manifest(encoded: bytes::Bytes) {
 pub fn request(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
         wire::FORWARD_PUT | wire::HANDOVER => stable(frame, again::<Record>),
-        wire::BLOB_OFFER => {
+        wire::BLOB_ORDER => {
             manifest(frame.clone().into_body());
-            stable(frame, again::<Subject>)
+            stable(frame, again::<OrderHead>)
         }
-        wire::BLOB_MISSING => stable(frame, again::<Subject>),
-        wire::BLOB_PIECE => stable(frame, again::<Piece>),
         wire::BLOB_AWAIT => stable(frame, again::<Await>),
         wire::BLOB_PULL => stable(frame, again::<Pull>),
         wire::BLOB_ABANDONED => stable(frame, again::<Vec<Promise>>),
-        wire::BLOB_AHEAD => stable(frame, again::<crate::blobs::transfer::ahead::Batch>),
-        wire::BLOB_FORWARD => stable(frame, again::<crate::blobs::transfer::tree::Forward>),
-        wire::BLOB_RUMOUR => stable(frame, again::<Rumour>),
         wire::BLOB_UNDER_WAY => stable(frame, again::<(crate::Digest, crate::NodeId)>),
         wire::READ => stable(frame, again::<Query>),
 
@@ -70,12 +64,10 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
         wire::FORWARD_PUT => stable(frame, again::<Result<Receipt, StoreError>>),
         wire::READ => stable(frame, again::<Option<Record>>),
         wire::RECORDS => wire::decode::<Vec<Record>>(&frame.clone().into_body()).map(drop),
-        wire::BLOB_OFFER | wire::BLOB_MISSING => stable(frame, again::<Holding>),
-        wire::BLOB_PIECE | wire::BLOB_UNDER_WAY => stable(frame, again::<bool>),
-        wire::BLOB_RUMOUR => stable(frame, again::<Spread>),
+        wire::BLOB_ORDER => stable(frame, again::<Outcome>),
+        wire::BLOB_UNDER_WAY => stable(frame, again::<bool>),
         wire::BLOB_PULL => stable(frame, again::<Pulled>),
         wire::BLOB_ABANDONED => stable(frame, again::<Vec<bool>>),
-        wire::BLOB_FORWARD => stable(frame, again::<Vec<crate::NodeId>>),
         wire::MEMBERSHIP => stable(frame, again::<members::Answer>),
         wire::LINKS => stable(frame, again::<Report>).or_else(|_| stable(frame, again::<Option<u64>>)),
         wire::PROBE => stable(frame, again::<u64>),

@@ -202,7 +202,10 @@ async fn raft_subset_inline() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gossip_without_reuse() {
-    let cost = cost(gossip(), Sender::Store, ALL_NODES).await;
+    // On loopback, the fastest fan-out is often that of a star.
+    let mut config = gossip();
+    config.settings.common.fan_out = Some(2);
+    let cost = cost(config, Sender::Store, ALL_NODES).await;
     assert!(cost.all <= 1.12 * 9.0, "{} S", cost.all);
     assert!(cost.busiest <= 3.0, "a node sent {} S", cost.busiest);
     assert!(cost.idle_bytes_per_s <= 8000.0, "{} B/s per node", cost.idle_bytes_per_s);

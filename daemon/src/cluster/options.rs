@@ -130,7 +130,10 @@ impl fmt::Display for StoreOptions {
         match common.delivery {
             Delivery::Relay => {}
             Delivery::Direct => f.write_str(", direct delivery")?,
-            Delivery::Epidemic => write!(f, ", epidemic delivery, fan-out {}", common.fan_out)?,
+            Delivery::Epidemic => match common.fan_out {
+                Some(fan_out) => write!(f, ", epidemic delivery, fan-out {fan_out}")?,
+                None => f.write_str(", epidemic delivery")?,
+            },
         }
         if let Some(replicas) = common.replicas {
             write!(f, ", replicas {replicas}")?;

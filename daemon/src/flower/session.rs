@@ -721,7 +721,7 @@ impl Outbox {
         relays.sort_unstable();
         relays.dedup();
 
-        let swarm: Option<Arc<Transfer>> = arrays
+        let relaying: Option<Arc<Transfer>> = arrays
             .as_ref()
             .and_then(|arrays| session.host.courier.spread(arrays, relays.clone()))
             .map(Arc::new);
@@ -729,8 +729,8 @@ impl Outbox {
         while self.sharings.try_join_next().is_some() {}
         if let Some(plan) = plan {
             let session = session.clone();
-            let swarm = swarm.clone();
-            self.sharings.spawn(async move { session.sharing.run(plan, swarm.as_deref()).await });
+            let relaying = relaying.clone();
+            self.sharings.spawn(async move { session.sharing.run(plan, relaying.as_deref()).await });
         }
 
         for message in messages {
@@ -741,14 +741,14 @@ impl Outbox {
             let session = session.clone();
             let arrays = arrays.clone();
             let previous = self.last.insert(node, waiting);
-            let swarm = swarm.clone().filter(|_| relays.contains(&node));
+            let relaying = relaying.clone().filter(|_| relays.contains(&node));
             let previous = prefetched.remove(&node).or(previous);
 
             let delivery = self.deliveries.spawn(async move {
                 let _answered = answered;
                 let _training = message.trains.then(|| session.training.begin(node));
-                if let Some(swarm) = swarm {
-                    until_reached(&session, &swarm, node).await;
+                if let Some(relaying) = relaying {
+                    until_reached(&session, &relaying, node).await;
                 }
 
                 if let Some(previous) = previous {
@@ -784,11 +784,11 @@ impl Outbox {
 
 /// Waits until the arrays have reached `node`, but gives up if the node is no longer ready. The transfer itself
 /// would wait for a disconnected node to return, which would block the training round.
-async fn until_reached(session: &Session, swarm: &Transfer, node: NodeId) {
+async fn until_reached(session: &Session, relaying: &Transfer, node: NodeId) {
     let mut presences = session.presences.subscribe();
     let is_gone = |all: &Presences| all.get(&node) != Some(&Ok(Presence::Ready));
     tokio::select! {
-        () = swarm.reached(node) => {}
+        () = relaying.reached(node) => {}
         () = async { drop(presences.wait_for(is_gone).await) } => {}
     }
 }

@@ -104,8 +104,8 @@ impl Sharing {
         Some((plan, prefetched))
     }
 
-    /// Carries out `plan`. `swarm` is the transfer that brings the arrays to the helpers, if there is one.
-    pub(super) async fn run(&self, Plan { arrays, own, helpers }: Plan, swarm: Option<&Transfer>) {
+    /// Carries out `plan`. `relaying` is the transfer that brings the arrays to the helpers, if there is one.
+    pub(super) async fn run(&self, Plan { arrays, own, helpers }: Plan, relaying: Option<&Transfer>) {
         let server = self.host.jobs.node().id();
         let started = Instant::now();
         let mut direct = Some(Box::pin(self.prefetch(server, arrays, own, None)));
@@ -113,8 +113,8 @@ impl Sharing {
         let served: BTreeMap<_, _> = helpers.keys().map(|helper| (*helper, AtomicBool::new(false))).collect();
         let helping =
             join_all(helpers.into_iter().zip(served.values()).map(|((helper, group), served)| async move {
-                if let Some(swarm) = swarm {
-                    swarm.reached(helper).await;
+                if let Some(relaying) = relaying {
+                    relaying.reached(helper).await;
                 }
                 // The list includes each trainer's previous arrays, which are the base for delta compression.
                 let readable = |trainer: NodeId| (trainer, self.host.sent_to(trainer));

@@ -826,13 +826,9 @@ async fn receive(
     body: &mut (impl Stream<Item = Result<Bytes, axum::Error>> + Unpin),
 ) -> Result<PinnedBlob, Error> {
     if has_content_type(headers, TAR) {
-        return archive::read(
-            body,
-            jobs.replicate_ahead(jobs.store().blobs().upload_folder().of_slot(job.slot())),
-        )
-        .await;
+        return archive::read(body, jobs.store().blobs().upload_folder().of_slot(job.slot())).await;
     }
-    let mut upload = jobs.replicate_ahead(jobs.store().blobs().upload_file().of_slot(job.slot()));
+    let mut upload = jobs.store().blobs().upload_file().of_slot(job.slot());
     while let Some(bytes) = body.next().await {
         upload.write(&bytes.map_err(archive::incomplete)?).await?;
     }

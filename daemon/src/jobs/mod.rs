@@ -660,16 +660,10 @@ impl Jobs {
     /// See [`Error`].
     pub async fn put(&self, job: &JobName, round: u64, fence: Fence, bytes: Bytes) -> Result<Stored, Error> {
         let mut activity = self.begin(job, fence)?;
-        let mut upload = self.replicate_ahead(self.store().blobs().upload_file());
+        let mut upload = self.store().blobs().upload_file();
         upload.write(&bytes).await?;
         let stored = self.commit(job, Some(round), fence, &upload.finish().await?, None).await;
         stored.inspect(|_| activity.succeeded())
-    }
-
-    /// Prepares the upload of a checkpoint; see [`Node::replicate_ahead`].
-    #[must_use]
-    pub fn replicate_ahead(&self, upload: replication::Upload) -> replication::Upload {
-        self.node().replicate_ahead(upload)
     }
 
     /// Stores `blob` as the checkpoint of `round`, or of the next round if that is `None`. The blob is a file

@@ -7,7 +7,7 @@ use checkpoint_store::Error;
 use checkpoint_store::jobs::Fence;
 use checkpoint_store::jobs::{JobName, Stored};
 use replication::testkit::conformance::{parameters, simulate};
-use replication::{CheckpointStoreExt as _, NodeId, Upload};
+use replication::{CheckpointStoreExt as _, NodeId};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, STORES, job, latest, value};
@@ -65,66 +65,30 @@ fn only_changed_chunks_are_sent() {
     });
 }
 
-/// Uploads `bytes` to `node` at the speed of a link with 1 Gbit/s.
-async fn upload_to(cluster: &Cluster, node: NodeId, bytes: &[u8]) -> Upload {
-    cluster.set_link(2, Some(125 * EIGHT_MBIT_PER_S));
-    let jobs = cluster.ready(node).await;
-    let mut upload = jobs.replicate_ahead(jobs.store().blobs().upload_file());
-    for part in bytes.chunks(125_000) {
-        sleep(Duration::from_millis(1)).await;
-        upload.write(part).await.unwrap();
-    }
-    upload
-}
-
 #[test]
-fn chunks_are_replicated_while_the_upload_arrives() {
-    for to_leader in [true, false] {
+fn a_put_takes_about_one_copy_on_any_host() {
+    for (hosts, to_leader) in [(3, true), (3, false), (7, true), (7, false)] {
         simulate(1, async {
-            let mut cluster = Cluster::new("raft", 3, 1);
-            // Link probes would count as bytes of the checkpoint.
+            let mut cluster = Cluster::new("raft", hosts, 1);
             cluster.settings.common.ignore_links = true;
             cluster.start_all();
             cluster.put(1).await;
             cluster.all_have(1).await;
+            cluster.set_link(2, Some(EIGHT_MBIT_PER_S));
 
-            let bytes = parameters(1, 4 * SIZE);
+            let bytes = parameters(1, 2 * SIZE);
             let leader = cluster.leader().await;
-            let node = if to_leader { leader } else { cluster.others(leader)[0] };
-            let put = async {
-                let begun = Instant::now();
-                let upload = upload_to(&cluster, node, &bytes).await;
-                let uploading = begun.elapsed();
-                let blob = upload.finish().await?;
-                let stored =
-                    cluster.ready(node).await.commit(&job(), None, Fence::Unleased, &blob, None).await;
-                // Sending the chunks afterwards would more than double the time.
-                assert!(begun.elapsed() < uploading * 7 / 4, "{:?} for {uploading:?}", begun.elapsed());
-                stored
-            };
-            let sent = cost_of(&cluster, put, &bytes).await;
-            assert!(sent < bytes.len() + bytes.len() / 100, "{sent}");
+            let jobs = cluster.ready(if to_leader { leader } else { cluster.others(leader)[1] }).await;
+            let mut upload = jobs.store().blobs().upload_file();
+            upload.write(&bytes).await.unwrap();
+            let blob = upload.finish().await.unwrap();
+
+            let begun = Instant::now();
+            jobs.commit(&job(), None, Fence::Unleased, &blob, None).await.unwrap();
+            let copies = begun.elapsed().as_secs_f64() * EIGHT_MBIT_PER_S as f64 / bytes.len() as f64;
+            assert!(copies < 1.3, "{hosts} hosts, to the leader: {to_leader}: {copies}");
         });
     }
-}
-
-#[test]
-fn the_replicas_drop_the_chunks_of_an_abandoned_upload() {
-    simulate(1, async {
-        let cluster = Cluster::running("raft").await;
-        let leader = cluster.leader().await;
-        let stored = || {
-            let of = |node| cluster.jobs(node).unwrap().store().blobs().total_bytes();
-            cluster.others(leader).into_iter().map(of).collect::<Vec<_>>()
-        };
-        let before = stored();
-        let upload = upload_to(&cluster, leader, &parameters(1, SIZE)).await;
-        sleep(Duration::from_secs(1)).await;
-        let receivers = stored().into_iter().filter(|bytes| *bytes > SIZE as u64 / 2).count();
-        assert_eq!(receivers, 1, "a quorum needs one follower: {:?}", stored());
-        drop(upload);
-        cluster.until("the chunks to be dropped", async || (stored() == before).then_some(())).await;
-    });
 }
 
 /// Returns model weights in which every weight differs from the previous round only in its lowest byte.

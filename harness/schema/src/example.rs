@@ -43,7 +43,7 @@ pub fn plan(nodes: u64) -> Plan {
         common: CommonOptions {
             payload: Payload::Inline,
             delivery: Default::default(),
-            fan_out: 2,
+            fan_out: None,
             replicas: None,
             exchange: Exchange::default(),
             compression: Default::default(),

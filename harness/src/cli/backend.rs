@@ -185,6 +185,10 @@ impl BackendArgs {
         if link.shared_air && !given.contains("delivery") && settings.delivery() == Some(Delivery::Relay) {
             settings.common.delivery = Delivery::Direct;
         }
+        // A chain makes as many stations as possible compete for the channel.
+        if link.shared_air && settings.delivery() == Some(Delivery::Epidemic) {
+            settings.common.fan_out.get_or_insert(3);
+        }
         if let Some(system) = self.backend.system()? {
             settings.options = External { system, host: None }.into();
         }

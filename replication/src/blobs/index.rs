@@ -12,7 +12,7 @@
 //! | the newest complete checkpoint of a slot | when a newer one is complete |
 //! | staging, which only saves traffic | also after [`GRACE`], or under memory pressure |
 //!
-//! A chunk is kept while a blob or an upload refers to it, or for a while after it was [sent ahead](super::ahead).
+//! A chunk is kept while a blob or an upload refers to it.
 
 use std::collections::btree_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,7 +24,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::ahead::Ahead;
 use super::promises::{Promise, Promises};
 use super::space::{Space, extent};
 use crate::blobs::storage::{Batch, Storage};
@@ -238,8 +237,7 @@ pub(super) struct Index {
     unreadable: BTreeMap<Digest, (Chunk, u64)>,
     /// Chunks of the last abandoned transfer, and until when they are kept for reuse.
     leftovers: Option<(Vec<Chunk>, Instant)>,
-    ahead: Ahead,
-    /// The last blob whose chunks this node has sent ahead, until its write has been offered or applied. Its
+    /// The last blob that was uploaded to this node, until its write has been offered or applied. Its
     /// upload has just verified all its chunks.
     pub(super) uploaded: Option<Digest>,
     /// The number of calls of [`due_for_check`](Self::due_for_check). It serves as a logical clock that tells
@@ -735,8 +733,6 @@ impl Index {
         self.unstage_where(now, |staged| partial.contains(&staged.digest));
         let (chunks, _) = self.leftovers.take().unzip();
         self.release_chunks(&chunks.unwrap_or_default());
-        let ahead = self.ahead.remove_where(|_| true);
-        self.release_chunks(&ahead);
     }
 
     /// Returns `None` unless the blob `digest` is being received onto the disk.
@@ -810,23 +806,6 @@ impl Index {
         self.space.taken_bytes().saturating_sub(garbage_bytes)
     }
 
-    pub(super) fn ahead_bytes(&self) -> u64 {
-        self.ahead.bytes()
-    }
-
-    /// Keeps `chunk` until a manifest lists it or it expires. Returns false if too many chunks are waiting.
-    pub(super) fn keep_ahead(&mut self, chunk: Chunk, now: Instant) -> bool {
-        let has_room = self.ahead.has_room(&chunk);
-        if has_room && self.ahead.insert(chunk, now) {
-            self.retain_chunks(&[chunk]);
-        }
-        has_room
-    }
-
-    pub(super) fn keeps_checkpoints_on_disk(&self) -> bool {
-        self.on_disk && !self.retained.is_empty()
-    }
-
     /// Records that the backend has loaded its records, so that the other blobs on disk may expire.
     pub(super) fn loaded(&mut self) {
         self.is_loaded = true;
@@ -842,8 +821,6 @@ impl Index {
         if let Some((chunks, _)) = self.leftovers.take_if(|(_, until)| *until <= now) {
             self.release_chunks(&chunks);
         }
-        let abandoned = self.ahead.remove_where(|until| until <= now);
-        self.release_chunks(&abandoned);
 
         while self.staged.iter().map(|staged| staged.bytes).sum::<u64>() > MAX_STAGED_BYTES.get() {
             let has_successor = |at: &usize| {
@@ -1038,16 +1015,13 @@ impl Index {
     }
 
     /// Selects up to `bytes` of the stored chunks of `manifest` for verification, least recently checked
-    /// first. Leaves out the chunks that were just uploaded or sent ahead. The blob of `manifest` must be
-    /// pinned, because it takes over the latter.
+    /// first. Leaves out the chunks that were just uploaded.
     pub(super) fn due_for_check(&mut self, manifest: &Manifest, mut bytes: u64) -> Vec<Chunk> {
         if self.uploaded.take_if(|uploaded| *uploaded == manifest.digest()).is_some() {
             return Vec::new();
         }
         let mut due: Vec<Chunk> =
             manifest.chunks().iter().filter(|chunk| self.offset_of(chunk).is_some()).copied().collect();
-        let ahead: Vec<Chunk> = due.extract_if(.., |chunk| self.ahead.remove(chunk)).collect();
-        self.release_chunks(&ahead);
         due.sort_by_cached_key(|chunk| self.chunks[&chunk.digest].checked);
         self.checks += 1;
         due.retain(|chunk| {

@@ -8,7 +8,7 @@
 //!   promises blobs that a leader relies on (no I/O)
 //!   holds    blobs that this node keeps as one of a few holders
 //!   tags     blobs that the application keeps under a name
-//!   ahead    chunks that arrived before their manifest (no I/O)
+//!   intake   lets the orders for one blob take turns
 //!   capacity refuses blobs that would fill the disk
 //!   outbound which blobs this node is sending to whom (no I/O)
 //!   space    free ranges of the chunk file (no I/O)
@@ -26,11 +26,11 @@
 //! 2. A manifest's row follows the rows of its chunks, and precedes any row of a backend that relies on it.
 //! 3. A range of the chunk file is reused only after the removal of its row is durable.
 
-mod ahead;
 mod capacity;
 mod chunker;
 mod holds;
 mod index;
+mod intake;
 mod layout;
 mod outbound;
 mod pinned;
@@ -55,6 +55,8 @@ use self::index::{
     CHUNKS, Content, Damage, HOLDS, Index, MANIFESTS, PLAIN, PROMISES, SINGLE_CHUNKS, Saved, TAGS,
 };
 pub(crate) use self::index::{FALLBACKS, Hold};
+pub(crate) use self::intake::Intake;
+use self::intake::Intakes;
 #[cfg(feature = "fuzz")]
 pub use self::layout::fuzz_layout;
 use self::outbound::Outbound;
@@ -64,6 +66,7 @@ pub use self::pinned::{Attempt, PinnedBlob};
 pub(crate) use self::promises::Promise;
 pub use self::promises::Renewal;
 pub use self::tags::Tagged;
+use self::transfer::Links;
 pub(crate) use self::upkeep::Repairs;
 pub use self::upload::{Upload, UploadError};
 use crate::blobs::storage::{Storage, StorageError};
@@ -106,14 +109,6 @@ pub(crate) enum Root {
 }
 
 impl Root {
-    /// Returns the size of the blob in bytes.
-    pub(crate) fn size(&self) -> u64 {
-        match self {
-            Self::Plain(blob) => blob.bytes().len() as u64,
-            Self::Manifest(manifest) => manifest.size(),
-        }
-    }
-
     /// Parses `bytes` as either a small blob or a manifest. Returns `None` if the result does not match
     /// `digest`.
     pub(crate) fn verified(digest: Digest, bytes: Bytes) -> Option<Self> {
@@ -139,7 +134,8 @@ struct Shared {
     upkeep: Notify,
     repairs: watch::Sender<Repairs>,
     outbound: Mutex<Outbound>,
-    infections: Mutex<BTreeMap<Digest, u32>>,
+    intakes: Mutex<Intakes>,
+    links: Mutex<Links>,
 }
 
 /// The exclusive right to send one blob to one node, until it is dropped.
@@ -231,9 +227,9 @@ impl Blobs {
         self.0.outbound.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the blobs that this node is pulling for an epidemic, each with the number of its wave.
-    pub(crate) fn infections(&self) -> MutexGuard<'_, BTreeMap<Digest, u32>> {
-        self.0.infections.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the table of links, which a store and its couriers share.
+    pub(crate) fn links(&self) -> MutexGuard<'_, Links> {
+        self.0.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Claims the transfer of `digest` to `node`, unless one is running.
@@ -428,41 +424,11 @@ impl Blobs {
                     due.iter().for_each(|chunk| drop(blobs.read_chunk(chunk)));
                     incoming
                 };
-                Some(offload(true, begin).await)
+                let incoming = offload(true, begin).await;
+                self.0.changes.notify();
+                Some(incoming)
             }
         }
-    }
-
-    /// Verifies and stores chunks whose manifest has not arrived yet. They are dropped unless it arrives soon.
-    pub(crate) async fn store_ahead(&self, chunks: Vec<(Chunk, Bytes)>) -> Result<(), &'static str> {
-        let blobs = self.clone();
-        let store = move |(chunk, bytes): (Chunk, Bytes)| {
-            if !chunk.matches(&bytes) {
-                return Err("a chunk does not match its digest");
-            }
-
-            // The size of the upload is not known yet, so it gets at most half of the free space.
-            let spare_bytes = blobs.update(|index, _| index.ahead_bytes() + index.reserved_bytes(None));
-            let fits = blobs.is_on_disk() && blobs.require_room(u64::from(chunk.bytes) + spare_bytes).is_ok();
-            if !fits || !blobs.update(|index, now| index.keep_ahead(chunk, now)) {
-                return Err("this node has no room for chunks that are sent ahead");
-            }
-            blobs.write_chunk(chunk, &bytes).map_err(|_| {
-                blobs.drop_partial();
-                "this node cannot write to its disk"
-            })
-        };
-        self.offload_write(move || chunks.into_iter().try_for_each(store)).await
-    }
-
-    /// Reads `chunks` for a peer that will verify them. Returns `None` if one cannot be read.
-    pub(crate) async fn read_unverified(&self, chunks: Vec<Chunk>) -> Option<Vec<Bytes>> {
-        let blobs = self.clone();
-        offload(true, move || chunks.iter().map(|chunk| blobs.read_chunk_if(chunk, |_| true)).collect()).await
-    }
-
-    pub(crate) fn keeps_checkpoints_on_disk(&self) -> bool {
-        self.index().keeps_checkpoints_on_disk()
     }
 
     /// Pins the blob `digest` even if some of its chunks are missing. Returns `None` if this node has neither

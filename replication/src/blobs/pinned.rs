@@ -305,6 +305,11 @@ impl Incoming {
         self.0.digest()
     }
 
+    /// Returns a handle from which only the root and the chunks that have arrived may be read.
+    pub(crate) fn partial(&self) -> &PinnedBlob {
+        &self.0
+    }
+
     /// Returns false for a small blob that is damaged. Its transfer must start again with its [root](PinnedBlob::root).
     pub(crate) fn has_root(&self) -> bool {
         self.manifest().is_some() || self.missing().is_empty()

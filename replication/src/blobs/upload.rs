@@ -6,15 +6,13 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::TryStreamExt as _;
-use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
-use tokio::task::JoinSet;
 
 use super::chunker::Chunker;
 use super::{Blobs, PinnedBlob, offload};
 use crate::blobs::storage::StorageError;
 use crate::checkpoint::{
     Anchor, Blob, Chunk, FileEntry, FileKind, InvalidPath, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES,
-    MAX_MANIFEST_BYTES, Manifest, NodeId, Paths, Slot, max_parameter_bytes,
+    MAX_MANIFEST_BYTES, Manifest, Paths, Slot, max_parameter_bytes,
 };
 
 /// Number of bytes that an upload buffers before it cuts them into chunks, hashes them and writes them.
@@ -57,8 +55,6 @@ pub enum UploadError {
 /// If a call fails or is cancelled, the upload cannot continue and must be dropped.
 pub struct Upload {
     state: Arc<Mutex<State>>,
-    /// The task that sends the new chunks to other nodes, if there is one. It returns those that have them.
-    forwarding: JoinSet<Vec<NodeId>>,
 }
 
 impl fmt::Debug for Upload {
@@ -88,8 +84,6 @@ struct State {
     files: Option<Vec<FileEntry>>,
     paths: Paths,
     manifest_bytes: usize,
-    /// Takes each chunk that the chunk store did not have before, once it is written.
-    new_chunks: Option<UnboundedSender<Chunk>>,
 }
 
 impl Drop for State {
@@ -117,9 +111,8 @@ impl Upload {
             files: is_folder.then(Vec::new),
             paths: Paths::default(),
             manifest_bytes: ENTRY_BYTES,
-            new_chunks: None,
         };
-        Self { state: Arc::new(Mutex::new(state)), forwarding: JoinSet::new() }
+        Self { state: Arc::new(Mutex::new(state)) }
     }
 
     /// Declares this upload a checkpoint of `slot`. It then fails rather than take the space that is
@@ -131,17 +124,6 @@ impl Upload {
         state.spare_bytes = spare_bytes;
         drop(state);
         self
-    }
-
-    /// Runs `forward` on the chunks that this upload adds to the chunk store. [`finish`](Self::finish) waits for
-    /// it, and dropping the upload cancels it.
-    pub(crate) fn forward_new_chunks<F>(&mut self, forward: impl FnOnce(UnboundedReceiver<Chunk>) -> F)
-    where
-        F: Future<Output = Vec<NodeId>> + Send + 'static,
-    {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        locked(&self.state).new_chunks = Some(sender);
-        self.forwarding.spawn(forward(receiver));
     }
 
     /// Ends the current file of a folder and starts the one at `path`, which is relative and uses `/`.
@@ -233,16 +215,9 @@ impl Upload {
     ///
     /// # Errors
     /// See [`UploadError`].
-    pub async fn finish(mut self) -> Result<PinnedBlob, UploadError> {
+    pub async fn finish(self) -> Result<PinnedBlob, UploadError> {
         let blob = self.blocking(State::finish).await?;
-        locked(&self.state).new_chunks = None;
-        if let Some(receivers) = self.forwarding.join_next().await {
-            let blobs = locked(&self.state).blobs.clone();
-            blobs.index().uploaded = Some(blob.digest());
-            for receiver in receivers.unwrap_or_default() {
-                blobs.outbound().record_sent(blob.digest(), receiver);
-            }
-        }
+        locked(&self.state).blobs.index().uploaded = Some(blob.digest());
         Ok(blob)
     }
 
@@ -361,10 +336,6 @@ impl State {
             }
 
             self.blobs.write_chunk(chunk, bytes)?;
-            if let Some(new_chunks) = self.new_chunks.as_ref().filter(|_| is_new) {
-                // Fails if the forwarding has stopped, which does not affect the upload.
-                let _ = new_chunks.send(chunk);
-            }
         }
         Ok(())
     }
@@ -375,8 +346,6 @@ impl State {
             Blob::new(self.take_buffer())
         } else {
             self.cut(true)?;
-            // Let the forwarding end while this node syncs its own chunks.
-            self.new_chunks = None;
             let manifest = Arc::new(Manifest::new(self.files.take(), self.chunks.clone()));
             if self.blobs.is_on_disk() {
                 return Ok(self.blobs.begin(manifest).finish()?);

@@ -26,16 +26,11 @@ pub const ECHO: u8 = 29;
 pub const PROBE: u8 = 30;
 
 // The messages of the blob transfer protocol; see `transfer::protocol`.
-pub const BLOB_RUMOUR: u8 = 14;
 pub const BLOB_UNDER_WAY: u8 = 15;
-pub const BLOB_OFFER: u8 = 16;
+pub const BLOB_ORDER: u8 = 16;
 pub const BLOB_PULL: u8 = 17;
 pub const BLOB_AWAIT: u8 = 18;
-pub const BLOB_PIECE: u8 = 19;
-pub const BLOB_MISSING: u8 = 20;
-pub const BLOB_ABANDONED: u8 = 21;
-pub const BLOB_AHEAD: u8 = 22;
-pub const BLOB_FORWARD: u8 = 23;
+pub const BLOB_ABANDONED: u8 = 19;
 
 /// A starting node asks whether the receiver's store is empty or belongs to a cluster. It also asks for the
 /// latest state of its own store that the receiver has seen, to find out whether that store was restored from

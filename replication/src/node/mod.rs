@@ -19,9 +19,9 @@ use tokio::time::Instant;
 
 pub use self::network::{Addresses, Faults, LearningPlane, Network, Planes, QuicNetwork};
 use self::suspicion::Suspicions;
+use crate::blobs::PinnedBlob;
 use crate::blobs::storage::{SimulatedDisk, Storage, StorageError};
 use crate::blobs::transfer::Courier;
-use crate::blobs::{PinnedBlob, Upload};
 use crate::checkpoint::{Epoch, NodeId, Record, Slot};
 use crate::error::StoreError;
 use crate::event::{Observer, Silent};
@@ -284,36 +284,11 @@ impl Node {
             self.store.blobs().require_space(record.bytes)?;
             // A leader fetches what it is about to write, so a slow link shows here and not in the write.
             let _timed = self.shell.time_write_if_leading(record.bytes);
-            if let [source] = replicas {
-                self.shell.context().note_source(*source, record.digest);
+            match replicas {
+                [source] => self.shell.fetch_for_write(record, *source).await,
+                _ => self.shell.transfers().fetch(record, replicas).await,
             }
-            self.shell.transfers().fetch(record, replicas).await
         })
-    }
-
-    /// Makes `upload` send its chunks to a quorum while it is still running, so that its commit has little
-    /// left to transfer. Replicas drop the chunks after a minute if no commit follows.
-    #[must_use]
-    pub fn replicate_ahead(&self, mut upload: Upload) -> Upload {
-        let leader = self.store.aggregator().borrow().map(|epoch| epoch.node);
-        let status = self.store.status();
-        let counts = |node: &NodeId| status.voters.is_empty() || status.voters.contains(node);
-        let is_connected = |node: &NodeId| self.planes.replication.connected().borrow().contains(node);
-
-        let mut chain: Vec<NodeId> =
-            status.receivers.iter().copied().filter(counts).filter(is_connected).collect();
-        self.shell.transfers().sort_by_speed(&mut chain);
-        chain.sort_by_key(|node| Some(*node) != leader);
-        let own_copies = usize::from(counts(&self.id()));
-        let guarantees = self.store.guarantees();
-        chain.truncate((guarantees.quorum as usize).saturating_sub(own_copies).max(1));
-        if guarantees.replicas.is_some() {
-            // The leader chooses the other holders later.
-            chain.retain(|node| Some(*node) == leader);
-        }
-
-        self.shell.transfers().send_ahead(&mut upload, chain);
-        upload
     }
 
     /// Returns a [`Courier`], which transfers the application's own blobs over the learning plane. The

@@ -394,7 +394,7 @@ impl Settings {
         self.common.check_timers(self.rules())?;
         self.rules().check(&self.common, nodes)?;
         self.common.autopilot.map_or(Ok(()), |autopilot| autopilot.check(&self.common))?;
-        if self.common.fan_out == 0 {
+        if self.common.fan_out == Some(0) {
             return Err(InvalidSetting::new("fan-out", 0, "no node would pass anything on", "use 1 or more"));
         }
         if self.common.payload == Payload::Inline && self.description().payload == Payload::Digest {
@@ -480,10 +480,10 @@ impl Settings {
             let fate = if self.description().replaces_voters { "replaced" } else { "demoted" };
             format!("; dead voters {fate} after {}", exact_ms(autopilot.voter_grace_ns))
         });
-        let delivery = match self.delivery() {
-            Some(Delivery::Epidemic) => format!("; epidemic delivery, fan-out {}", self.common.fan_out),
-            Some(delivery) => format!("; {delivery} delivery"),
-            None => String::new(),
+        let delivery = match (self.delivery(), self.common.fan_out) {
+            (Some(Delivery::Epidemic), Some(fan_out)) => format!("; epidemic delivery, fan-out {fan_out}"),
+            (Some(delivery), _) => format!("; {delivery} delivery"),
+            (None, _) => String::new(),
         };
         let replicas = self.common.replicas.map_or_else(String::new, |count| format!(", replicas {count}"));
         format!(

@@ -129,7 +129,7 @@ pub struct Config {
     /// See [`Settings::with_replicas`](crate::Settings::with_replicas). A protocol need not handle it.
     pub replicas: Option<u32>,
     /// Number of peers to which a node passes news on.
-    pub fan_out: u32,
+    pub fan_out: Option<u32>,
     /// How long a node waits for the leader before it suspects a failure.
     pub election_timeout: ElectionTimeout,
     /// The heartbeat interval.
@@ -155,7 +155,7 @@ impl Config {
             payload: Payload::Digest,
             delivery: Delivery::Relay,
             replicas: None,
-            fan_out: 2,
+            fan_out: None,
             election_timeout: ElectionTimeout { from_ms: 300, to_ms: 600 },
             heartbeat_ms: 100,
             min_put_timeout_ms: 1000,

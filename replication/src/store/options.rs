@@ -85,9 +85,9 @@ pub static COMMON_OPTIONS: OptionTable<CommonOptions> = OptionTable {
         OptionSpec {
             name: "fan-out",
             syntax: Syntax::Value("N"),
-            about: "Peers to which each node passes a checkpoint on, with epidemic delivery [default: 2]",
-            set: |common, text| parse(text).map(|fan_out| common.fan_out = fan_out),
-            get: |common| one(common.fan_out),
+            about: "Peers to which each node passes a checkpoint on, with epidemic delivery [default: the fastest]",
+            set: |common, text| parse(text).map(|fan_out| common.fan_out = Some(fan_out)),
+            get: |common| optional(common.fan_out),
         },
         OptionSpec {
             name: "exchange",

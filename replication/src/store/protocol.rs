@@ -23,9 +23,9 @@ use super::suitability::Resources;
 use super::survivor::LogEnd;
 use crate::acknowledged::Query;
 use crate::blobs::storage::{Storage, StorageError};
-use crate::blobs::transfer::{Transfers, stall_timeout};
+use crate::blobs::transfer::{Others, Transfers, stall_timeout};
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Checkpoint, Digest, Epoch, MAX_CHECKPOINT_BYTES, NodeId, Record};
+use crate::checkpoint::{Checkpoint, Epoch, MAX_CHECKPOINT_BYTES, NodeId, Record};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent, publish_epoch};
 use crate::net::liveness::Liveness;
@@ -219,13 +219,6 @@ impl Context {
         ChaCha8Rng::seed_from_u64(self.seed())
     }
 
-    /// Records that the blob `digest` has come from `source`, which can therefore become a holder without a transfer.
-    pub(crate) fn note_source(&self, source: NodeId, digest: Digest) {
-        if self.config.replicas.is_some() {
-            self.blobs().outbound().record_sent(digest, source);
-        }
-    }
-
     /// Returns the heartbeat interval.
     #[must_use]
     pub fn heartbeat(&self) -> Duration {
@@ -342,7 +335,21 @@ impl Context {
         receivers: BTreeSet<NodeId>,
         copies: usize,
     ) -> BoxFuture<'a, Result<Vec<NodeId>, StoreError>> {
-        Box::pin(self.transfers.deliver(checkpoint, receivers, copies))
+        Box::pin(self.transfers.deliver(checkpoint, receivers, copies, Others::Later))
+    }
+
+    /// Like [`deliver`](Self::deliver), but relays serve all receivers at once. Use it if a node may confirm a copy
+    /// and then withhold its vote, so that any other node may be needed.
+    ///
+    /// # Errors
+    /// As `deliver`.
+    pub fn deliver_eagerly<'a>(
+        &'a self,
+        checkpoint: &'a Checkpoint<PinnedBlob>,
+        receivers: BTreeSet<NodeId>,
+        copies: usize,
+    ) -> BoxFuture<'a, Result<Vec<NodeId>, StoreError>> {
+        Box::pin(self.transfers.deliver(checkpoint, receivers, copies, Others::AtOnce))
     }
 
     /// Returns the bytes of `record`, which stay while the result exists. If this node lacks them, fetches them now

@@ -168,8 +168,9 @@ pub struct CommonOptions {
     #[serde(default)]
     pub delivery: Delivery,
     /// Number of peers to which a node passes a checkpoint on under [`Delivery::Epidemic`]. At least 1.
-    #[serde(default = "default_fan_out")]
-    pub fan_out: u32,
+    /// `None` chooses the fastest for each checkpoint.
+    #[serde(default)]
+    pub fan_out: Option<u32>,
     /// How the application's own blobs are sent to several nodes.
     pub exchange: Exchange,
     /// When large checkpoints are sent as compressed deltas.
@@ -193,10 +194,6 @@ pub struct CommonOptions {
     /// Whether the leader and the voters keep their roles however slow their links are.
     #[serde(default)]
     pub ignore_links: bool,
-}
-
-fn default_fan_out() -> u32 {
-    2
 }
 
 /// The default grace period before a demotion is at least this many nanoseconds.
@@ -259,7 +256,7 @@ impl CommonOptions {
             payload: backend.payload,
             replicas: None,
             delivery: backend.delivery,
-            fan_out: default_fan_out(),
+            fan_out: None,
             exchange: Exchange::default(),
             compression: Compression::default(),
             election_timeout_lo_ns,

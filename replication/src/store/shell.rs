@@ -131,12 +131,17 @@ impl Store {
         self.inner.protocol.log_end()
     }
 
-    pub(crate) fn context(&self) -> &Context {
-        &self.inner.context
-    }
-
     pub(crate) fn transfers(&self) -> &Arc<Transfers> {
         &self.inner.context.transfers
+    }
+
+    /// Fetches bytes from `source` that this node may write next.
+    pub(crate) async fn fetch_for_write(
+        &self,
+        record: &Record,
+        source: NodeId,
+    ) -> Result<PinnedBlob, StoreError> {
+        self.inner.fetch_for_write(record, source).await
     }
 
     pub(crate) fn time_write_if_leading(&self, bytes: u64) -> Option<TimedWrite<'_>> {
@@ -206,6 +211,36 @@ impl StoreInner {
                 self.timed_out(timeout)
             }),
         }
+    }
+
+    /// Returns the bytes of a write that `from` has forwarded in `request`.
+    async fn obtain_for_write(
+        &self,
+        from: NodeId,
+        record: &Record,
+        request: Frame,
+    ) -> Result<PinnedBlob, StoreError> {
+        self.context.blobs().outbound().record_sent(record.digest, from);
+        if request.body_len() == 0 && record.bytes > 0 && !self.context.blobs().holds(record.digest) {
+            return self.fetch_for_write(record, from).await.inspect(PinnedBlob::unstage);
+        }
+        self.context.transfers.obtain(from, record, request).await
+    }
+
+    /// Fetches the bytes of `record` from `source`. A leader passes them on while they arrive, to as many nodes as
+    /// their write will wait for.
+    async fn fetch_for_write(&self, record: &Record, source: NodeId) -> Result<PinnedBlob, StoreError> {
+        let Context { transfers, config, .. } = &self.context;
+        if self.pilot.own_epoch().is_err() || config.payload == Payload::Inline {
+            return transfers.fetch(record, &[source]).await;
+        }
+
+        transfers.blobs().outbound().record_sent(record.digest, source);
+        let (mut receivers, needed) = self.replicator.first_receivers(record);
+        receivers.sort_by_key(|node| *node != source);
+        receivers.truncate(needed);
+        receivers.retain(|node| *node != source);
+        transfers.fetch_and_pass_on(record, source, receivers).await
     }
 
     fn timed_out(&self, timeout: Duration) -> StoreError {
@@ -302,9 +337,8 @@ impl Handler for StoreInner {
         match request.tag {
             wire::FORWARD_PUT => {
                 let record: Record = wire::decode(&request.head)?;
-                let receipt = match Box::pin(self.context.transfers.obtain(from, &record, request)).await {
+                let receipt = match Box::pin(self.obtain_for_write(from, &record, request)).await {
                     Ok(blob) => {
-                        self.context.note_source(from, record.digest);
                         let checkpoint =
                             Checkpoint::of_record(record, blob).with_holders(Holders::Preferably(vec![from]));
                         Box::pin(self.write(&checkpoint, from)).await

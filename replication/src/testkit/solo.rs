@@ -17,7 +17,8 @@ use super::conformance::parameters;
 use super::flushes::BALLAST_BYTES;
 use crate::blobs::PinnedBlob;
 use crate::blobs::storage::{Batch, DiskFault, SimulatedDisk, Storage};
-use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Epoch, Metadata, NodeId};
+use crate::blobs::transfer::protocol::{OrderHead, Outcome, Subject, Take};
+use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Digest, Epoch, Metadata, NodeId};
 use crate::event::Silent;
 use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
 use crate::net::transport::{Class, Frame, Handler, Refusal, Transport, TransportError};
@@ -41,6 +42,22 @@ pub const fn epoch(counter: u64, node: u64) -> Epoch {
 /// Returns a frame with the encoded `head`.
 pub fn frame(tag: u8, head: &impl Serialize) -> Frame {
     Frame::new(tag, wire::encode(head))
+}
+
+/// Returns an order to take the blob `digest` of size `bytes` from `source`, for `write`.
+#[must_use]
+pub fn order(digest: Digest, bytes: usize, write: Option<CheckpointId>, source: NodeId) -> Frame {
+    let subject = Subject { digest, bytes: bytes as u64, write, slot: None };
+    frame(
+        wire::BLOB_ORDER,
+        &OrderHead { subject, take: Some(Take { is_streamed: true, ..Take::all_from(source) }) },
+    )
+}
+
+/// Returns whether the `response` to an [`order`] says that the blob is stored.
+#[must_use]
+pub fn is_stored(response: &Frame) -> bool {
+    matches!(wire::decode(&response.head), Ok(Outcome::Stored { .. }))
 }
 
 /// Checks that `work` does not finish while `disk` hangs. Then repairs the disk, and returns the output.

@@ -173,7 +173,6 @@ async fn a_disk_of_another_node_or_cluster_is_refused() {
 
 /// Message tags of the wire format. They are repeated here because the test builds its own frames.
 const VOTE: u8 = 2;
-const BLOB_OFFER: u8 = 16;
 
 /// What admission puts before the head of each frame: the sender's cluster, and the progress of its store.
 type Stamp = Option<(ClusterId, Option<(u32, u64)>)>;
@@ -213,8 +212,14 @@ async fn a_vote_and_pushed_bytes_are_on_disk_before_they_are_answered() {
         cluster.start_nodes([voter]).await;
         assert!(!asks_for_a_vote(&candidates[1], stamp, voter).await, "it voted already");
 
-        let head = postcard::to_stdvec(&(stamp, Digest::of(&bytes(1)), None::<()>, None::<()>)).unwrap();
-        let push = Frame::new(BLOB_OFFER, head).with_segment(bytes(1));
+        let order = replication::testkit::solo::order(
+            Digest::of(&bytes(1)),
+            bytes(1).len(),
+            None,
+            candidates[1].local(),
+        );
+        let head = [&postcard::to_stdvec(&stamp).unwrap(), &order.head[..]].concat();
+        let push = Frame::new(order.tag, head).with_segment(bytes(1));
         candidates[1].request(voter, Class::Blob, push).await.unwrap();
         cut_power(&mut cluster, voter, seed).await;
         let blobs = replication::Blobs::open(cluster.disks[&voter].open().unwrap()).unwrap();

@@ -9,14 +9,15 @@ use replication::blobs::storage::DiskFault;
 use replication::node::recover::recover_storage;
 use replication::prelude::*;
 use replication::testkit::conformance::{parameters, until};
-use replication::testkit::solo::{LOCAL, MOMENT, Solo, assert_waits_for_disk, epoch, frame};
+use replication::testkit::solo::{
+    LOCAL, MOMENT, Solo, assert_waits_for_disk, epoch, frame, is_stored, order,
+};
 use replication::{AnyOptions, Blob, Blobs, CheckpointId, CheckpointStore as _, CheckpointStoreExt as _};
 use tokio::time::sleep;
 
 /// The size of the chunks of a blob that is built in memory.
 const CHUNK_BYTES: usize = 64 * 1024;
 const LARGE_BYTES: usize = 5 * CHUNK_BYTES;
-const NO_RELAYS: &[NodeId] = &[];
 
 /// The backends without a log, with options for a single node.
 fn without_log() -> [AnyOptions; 3] {
@@ -31,24 +32,24 @@ fn write_id() -> CheckpointId {
 /// Returns an offer of `blob` under the name `digest`, for a write of node 2.
 fn offer(digest: Digest, blob: &Blob) -> Frame {
     let root = blob.manifest().map_or(blob.bytes(), |manifest| manifest.encoded());
-    let base = None::<Digest>;
-    frame(wire::BLOB_OFFER, &(digest, Some(write_id()), base)).with_segment(root.clone())
+    order(digest, blob.bytes().len(), Some(write_id()), NodeId(2)).with_segment(root.clone())
 }
 
-/// Returns a piece with all chunks of the large blob `digest`.
-fn piece(digest: Digest, bytes: Bytes) -> Frame {
+/// Makes node 2 answer pulls with `bytes` as all chunks of a large blob.
+fn serve(node: &Solo, bytes: Bytes) {
+    let piece = 1_u8;
+    let delay_us = 0_u32;
     let uncompressed = 0_u8;
     let parts: Vec<_> =
         (0..LARGE_BYTES / CHUNK_BYTES).map(|index| (index, uncompressed, CHUNK_BYTES)).collect();
     let base = None::<Digest>;
-    frame(wire::BLOB_PIECE, &(digest, base, parts, NO_RELAYS)).with_segment(bytes)
+    node.set_answer(2, wire::BLOB_PULL, frame(0, &(piece, base, parts, delay_us)).with_segment(bytes));
 }
 
 async fn push(node: &Solo, blob: &Blob) {
-    node.ask(2, offer(blob.digest(), blob)).await.unwrap();
-    if blob.manifest().is_some() {
-        node.ask(2, piece(blob.digest(), blob.bytes().clone())).await.unwrap();
-    }
+    serve(node, blob.bytes().clone());
+    assert!(is_stored(&node.ask(2, offer(blob.digest(), blob)).await.unwrap()));
+    node.set_answer(2, wire::BLOB_PULL, Frame::default());
 }
 
 async fn is_readable(blobs: &Blobs, blob: &Blob) -> bool {
@@ -89,20 +90,9 @@ async fn an_offer_or_piece_that_does_not_match_its_digest_is_refused() {
         node.assert_refuses(2, offer(blob.digest(), &Blob::new(parameters(2, bytes))), "not match").await;
     }
 
-    node.ask(2, offer(blob.digest(), &blob)).await.unwrap();
-    node.assert_refuses(2, piece(blob.digest(), parameters(2, LARGE_BYTES)), "not match").await;
+    serve(&node, parameters(2, LARGE_BYTES));
+    assert!(!is_stored(&node.ask(2, offer(blob.digest(), &blob)).await.unwrap()));
     assert!(!node.store.holds(blob.digest()));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_chunk_that_is_sent_ahead_must_match_its_digest() {
-    let node = Solo::start(Raft, 3).await;
-    let anchor = [0_u8; 4];
-    let chunks = vec![(Digest::of(&parameters(1, CHUNK_BYTES)), CHUNK_BYTES, anchor)];
-    let batch = frame(wire::BLOB_AHEAD, &(chunks, NO_RELAYS));
-
-    node.assert_refuses(2, batch.clone().with_segment(parameters(2, CHUNK_BYTES)), "not match").await;
-    node.ask(2, batch.with_segment(parameters(1, CHUNK_BYTES))).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -98,13 +98,13 @@ fn copies_of(backend: &StoreConfig, delivery: Delivery) -> (f64, f64) {
 }
 
 #[test]
-fn a_checkpoint_reaches_all_nodes_in_about_one_and_a_half_transfer_times() {
+fn relays_reach_a_quorum_in_the_time_of_one_copy_and_all_nodes_in_that_of_two() {
     for (name, backend) in backends() {
         let star = copies_of(&backend, Delivery::Direct);
-        let swarm = copies_of(&backend, Delivery::Relay);
-        println!("{name}: put and everywhere in S/B: star {star:.2?}, swarm {swarm:.2?}");
-        assert!(swarm.0 <= 1.5 && swarm.1 <= 1.7, "{name}: {swarm:?}");
-        assert!(star.1 > 3.0 * swarm.1, "{name}: the star takes {star:?}");
+        let tree = copies_of(&backend, Delivery::Relay);
+        println!("{name}: put and everywhere in S/B: star {star:.2?}, tree {tree:.2?}");
+        assert!(tree.0 <= 1.1 && tree.1 <= 2.2, "{name}: {tree:?}");
+        assert!(star.1 > 3.0 * tree.1, "{name}: the star takes {star:?}");
     }
 }
 
@@ -113,7 +113,8 @@ fn a_crash_or_partition_during_a_transfer_does_not_block_other_nodes() {
     for (name, backend) in backends() {
         simulate(2, async {
             let cluster = start(&backend, Delivery::Relay).await;
-            let others = followers(&cluster);
+            // The first and the third node of the chain.
+            let others = [0, 4].map(|place| followers(&cluster)[place]);
             let received = || copies_on(&cluster, others[1], |blobs| blobs.received_bytes);
             let bytes = parameters(8, SIZE);
             let breaking = async {
@@ -125,9 +126,12 @@ fn a_crash_or_partition_during_a_transfer_does_not_block_other_nodes() {
                 cluster.network.repair();
                 had
             };
+            let begun = Instant::now();
             let ((), had) = tokio::join!(put(&cluster, 1, bytes.clone()), breaking);
+            // A copy takes 1.3 s, and the connections stay open for longer than this.
+            assert!(begun.elapsed() < Duration::from_secs(3), "{name}: {:?}", begun.elapsed());
             others_hold(&cluster, Blob::new(bytes).digest(), &others[..1]).await;
-            // The writer sends one copy for the swarm, and at most one more for the isolated node.
+            // The writer sends one copy for the tree, and at most one more for the isolated node.
             let sent = copies_on(&cluster, writer(&cluster), |blobs| blobs.sent_bytes);
             println!("{name}: all but the crashed node have it; the writer sent {sent:.2} copies");
             assert!(sent < 2.1, "{name}: {sent}");
@@ -235,7 +239,7 @@ fn direct_delivery_serves_a_quorum_first_and_all_from_the_writer() {
 }
 
 #[test]
-fn relays_follow_a_quorum_of_one_copy_unless_writes_overlap() {
+fn the_writer_sends_one_copy_also_if_writes_overlap() {
     let settings = Settings::new(Chitchat { write_quorum: 2 });
     let config = StoreConfig::new(settings, (1..=5).map(NodeId));
     simulate_with_libraries(6, async || {
@@ -244,7 +248,7 @@ fn relays_follow_a_quorum_of_one_copy_unless_writes_overlap() {
             || copies_on(&cluster, writer(&cluster), |blobs| blobs.sent_bytes) * (SIZE / MEDIUM) as f64;
         let took = timed_put(&cluster, 1, MEDIUM, &[]).await;
         assert!(took < MEDIUM_COPY * 6 / 5, "{took:?}");
-        assert!((2.0..2.3).contains(&sent()), "one copy for the quorum, and one for the swarm: {}", sent());
+        assert!(sent() < 1.2, "{}", sent());
 
         let before = sent();
         for round in 2..=9 {
@@ -271,7 +275,7 @@ fn among_three_nodes_the_first_replica_relays_the_second_copy() {
             timed_put(&cluster, round, MEDIUM, &[]).await;
         }
         let most = copies_sent(&cluster, MEDIUM).into_iter().fold(0.0, f64::max);
-        assert!((9.0..9.3).contains(&most), "the eighth write measures the other receiver: {most}");
+        assert!(most < 8.1, "{most}");
     });
 }
 
@@ -283,6 +287,24 @@ fn the_first_write_of_a_single_chunk_serves_a_quorum_first() {
         let took = timed_put(&cluster, 1, SMALL, &[]).await;
         assert!(took < SMALL_COPY * 6, "five copies took {took:?}");
     });
+}
+
+#[test]
+fn a_first_write_on_very_slow_links_keeps_its_tree() {
+    let [(_, raft), _] = backends();
+    // Only the larger checkpoint starts with a race.
+    for (size, most_copies) in [(MEDIUM, 1.2), (MEDIUM / 4, 2.1)] {
+        simulate(6, async {
+            let cluster = start(&raft, Delivery::Relay).await;
+            cluster
+                .running()
+                .into_iter()
+                .for_each(|node| cluster.network.set_bandwidth(node, BYTES_PER_S / 100));
+            put(&cluster, 1, parameters(1, size)).await;
+            let sent = copies_on(&cluster, writer(&cluster), |blobs| blobs.sent_bytes) * (SIZE / size) as f64;
+            assert!(sent < most_copies, "{sent} copies of {size} B");
+        });
+    }
 }
 
 #[test]
@@ -333,21 +355,29 @@ fn a_write_moves_on_from_receivers_that_become_slow_or_silent() {
 fn an_epidemic_follows_its_fan_out_at_every_size_and_sends_no_byte_twice() {
     for (name, mut backend) in backends() {
         for size in [SMALL, MEDIUM] {
-            let [one, two, nine] = [1, 2, 9].map(|fan_out| {
-                backend.settings.common.fan_out = fan_out;
+            let [one, two, five] = [1, 2, 5].map(|fan_out| {
+                backend.settings.common.fan_out = Some(fan_out);
                 simulate(7, async {
                     let cluster = start(&backend, Delivery::Epidemic).await;
                     let took = timed_put(&cluster, 1, size, &[]).await;
 
                     let sent = copies_sent(&cluster, size);
-                    let most = sent.iter().copied().fold(0.0, f64::max);
-                    assert!((most - f64::from(fan_out)).abs() < 0.1, "{name}, {size} B, {fan_out}: {sent:?}");
+                    let by_writer = sent[writer(&cluster).0 as usize - 1];
+                    assert!(
+                        (by_writer - f64::from(fan_out)).abs() < 0.1,
+                        "{name}, {size} B, {fan_out}: {sent:?}"
+                    );
+                    // A node of the quorum may serve one more after the commit.
+                    assert!(
+                        sent.iter().all(|copies| *copies < f64::from(fan_out) + 1.1),
+                        "{name}, {size} B, {fan_out}: {sent:?}"
+                    );
                     assert!(sent.iter().sum::<f64>() < 9.1, "{name}, {size} B, {fan_out}: {sent:?}");
                     took
                 })
             });
 
-            assert!(two < nine, "{name}, {size} B: {two:?}, {nine:?}");
+            assert!(two < five, "{name}, {size} B: {two:?}, {five:?}");
             // Chunks are passed on at once, so a chain of five nodes takes little longer than one copy.
             assert!(size == SMALL || one < MEDIUM_COPY * 3 / 2, "{name}: {one:?}");
         }
@@ -442,23 +472,25 @@ fn the_store_sends_nothing_to_the_nodes_that_a_courier_is_serving() {
 #[test]
 fn a_courier_does_not_repeat_what_the_store_is_delivering() {
     let [(_, raft), _] = backends();
-    for size in [SMALL, MEDIUM] {
+    // The first follower is in the quorum, and the last one is not.
+    for (size, place) in [(SMALL, 0), (SMALL, 8), (MEDIUM, 0), (MEDIUM, 8)] {
         simulate(9, async {
             let cluster = start(&raft, Delivery::Relay).await;
             let couriers = couriers(&cluster);
             let model = Blob::new(parameters(1, size));
-            let worker = followers(&cluster)[8];
+            let worker = followers(&cluster)[place];
             let sending = async {
                 tokio::time::sleep(SMALL_COPY / 2).await;
                 let transfer = couriers[&writer(&cluster)].send(&model, vec![worker]).await;
                 transfer.expect("nothing to attach").reached(worker).await;
-                assert!(couriers[&worker].received(model.digest()).is_some());
+                couriers[&worker].received(model.digest()).expect("the worker has the model")
             };
             tokio::join!(timed_put(&cluster, 1, size, &[]), sending);
 
             let transports = couriers.keys().map(|node| &cluster.node(*node).planes.learning);
             let sent: u64 = transports.map(|transport| transport.traffic().bulk.sent_bytes).sum();
-            assert!(sent < 10_000, "{sent} of {size} bytes");
+            let copies = sent as f64 / size as f64 + copies_sent(&cluster, size).iter().sum::<f64>();
+            assert!(copies < 9.1, "{copies} copies of {size} bytes");
         });
     }
 }

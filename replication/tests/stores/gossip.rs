@@ -68,7 +68,7 @@ fn config(nodes: u64, replicas: u32, seed: u64) -> StoreConfig {
 }
 
 fn with_fan_out(mut config: StoreConfig, fan_out: u32) -> StoreConfig {
-    config.settings.common.fan_out = fan_out;
+    config.settings.common.fan_out = Some(fan_out);
     config
 }
 
@@ -251,12 +251,12 @@ async fn isolated_nodes_agree_again_without_deposing_each_other_in_turns() {
 
 /// Message tags of the wire format. They are repeated here because the test plays a misbehaving peer, which
 /// builds its own frames.
-const BLOB_RUMOUR: u8 = 14;
+const BLOB_ORDER: u8 = 16;
 const BLOB_UNDER_WAY: u8 = 15;
 const PULL: u8 = 17;
 const PING: u8 = 42;
 
-/// A peer that passes on every rumour of a blob without having the blob.
+/// A peer that offers every blob that it hears of to the others, without having it.
 struct FalseReplica {
     transport: OnceLock<Arc<dyn Transport>>,
     /// If true, the peer answers fetches with wrong bytes. If false, it answers that it does not have the
@@ -268,8 +268,10 @@ struct FalseReplica {
 impl Handler for FalseReplica {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         match request.tag {
-            BLOB_RUMOUR => {
+            BLOB_ORDER => {
                 let transport = self.transport.get().unwrap();
+                let ((digest, bytes, write), _) = postcard::take_from_bytes(&request.head).unwrap();
+                let request = replication::testkit::solo::order(digest, bytes, write, transport.local());
                 for peer in transport.peers().into_iter().filter(|peer| *peer != from) {
                     let _ = transport.request(peer, Class::Blob, request.clone()).await;
                 }

@@ -170,7 +170,6 @@ async fn a_healthy_leader_is_never_suspected() {
 /// builds its own frames.
 const VOTE: u8 = 2;
 const FORWARD_PUT: u8 = 6;
-const BLOB_OFFER: u8 = 16;
 
 #[tokio::test(start_paused = true)]
 async fn bytes_that_do_not_match_their_digest_are_refused_and_reported() {
@@ -178,8 +177,8 @@ async fn bytes_that_do_not_match_their_digest_are_refused_and_reported() {
     let epoch = cluster.agreed(None).await;
     let byzantine = cluster.transport(cluster.others(epoch.node)[0]);
     let promised = Digest::of(b"promised");
-    let head = postcard::to_stdvec(&(promised, None::<()>, None::<()>)).unwrap();
-    let push = Frame::new(BLOB_OFFER, head).with_segment(Bytes::from_static(b"served"));
+    let push = replication::testkit::solo::order(promised, 6, None, byzantine.local())
+        .with_segment(Bytes::from_static(b"served"));
     let refusal = byzantine.request(epoch.node, Class::Blob, push).await;
     assert!(matches!(refusal, Err(TransportError::Refused { .. })), "{refusal:?}");
 
@@ -283,9 +282,9 @@ async fn two_leadership_transfers_at_once_do_not_split_the_vote() {
 async fn the_same_bytes_are_sent_once() {
     let cluster = start(5, Payload::Digest, 7).await;
     let epoch = cluster.agreed(None).await;
-    let sent = || {
-        let traffic = cluster.transport(epoch.node).traffic();
-        traffic.frames.iter().find(|(class, _)| *class == Class::Blob).unwrap().1.sent_bytes
+    let sent = || -> u64 {
+        let frames = cluster.transports().flat_map(|transport| transport.traffic().frames);
+        frames.filter(|(class, _)| *class == Class::Blob).map(|(_, count)| count.sent_bytes).sum()
     };
     let bytes = parameters(1, CHECKPOINT_BYTES);
     cluster.put(epoch, 1, bytes.clone()).await.unwrap();

@@ -12,7 +12,7 @@ fn plan(options: impl Into<replication::AnyOptions>) -> Settings {
             adaptive: false,
             payload: Payload::Inline,
             delivery: replication::Delivery::Relay,
-            fan_out: 2,
+            fan_out: None,
             replicas: None,
             exchange: Exchange::Star,
             compression: Default::default(),

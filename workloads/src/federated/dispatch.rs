@@ -194,7 +194,7 @@ impl Leadership<'_> {
     async fn collect(&self, round: u64, workers: Vec<NodeId>) -> Collected {
         let mut deadline = self.deadline();
         let Aggregator { config, courier, .. } = self.aggregator;
-        let in_slices = courier.may_relay() && slices::is_worthwhile(config.parameter_bytes, workers.len());
+        let in_slices = slices::is_worthwhile(courier, config.parameter_bytes, &workers);
         let sending = self.send_global(&workers).await;
         let transfer = sending.as_ref();
         let mut missing: BTreeSet<NodeId> = workers.iter().copied().collect();

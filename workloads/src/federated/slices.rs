@@ -24,7 +24,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use replication::checkpoint::pool::Assembly;
 use replication::net::transport::{Class, Transport, TransportError};
-use replication::{NodeId, Timers};
+use replication::{Courier, NodeId, Timers};
 
 use super::leadership::{Leadership, RETRY_PAUSE};
 use super::model;
@@ -54,9 +54,17 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// which saves the round trips for assigning and fetching slices.
 const LEAST_BYTES: u64 = 512 * 1024;
 
-/// Returns whether this many `workers` should average parameters of this size among themselves.
-pub(super) fn is_worthwhile(parameter_bytes: u64, workers: usize) -> bool {
-    parameter_bytes >= LEAST_BYTES && workers >= 2
+/// Returns whether `workers` should average parameters of this size among themselves. That saves all copies over
+/// the aggregator's link but one, and costs a few round trips for every slice.
+pub(super) fn is_worthwhile(courier: &Courier, parameter_bytes: u64, workers: &[NodeId]) -> bool {
+    if !courier.may_relay() || parameter_bytes < LEAST_BYTES || workers.len() < 2 {
+        return false;
+    }
+    let others = workers.len() - 1;
+    let parameters = parameter_bytes as usize / size_of::<f32>();
+    let slices = parameters.div_ceil(workers.len() * LEAST_PER_SLICE).min(SLICES_PER_WORKER);
+    let round_trips = slices.div_ceil(SLICES_AT_ONCE) * (1 + others.div_ceil(FETCHES_AT_ONCE));
+    courier.round_trip(workers) * (round_trips as u32) < courier.copy_time(parameter_bytes) * others as u32
 }
 
 /// Downloads a slice of an update. The request is idempotent, so it is retried on failure.

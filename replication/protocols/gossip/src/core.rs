@@ -419,10 +419,15 @@ impl Core {
         peers.sample(&mut state.rng, most).copied().collect()
     }
 
+    /// Returns to how many peers this node passes news on. News is small, so a chain would only delay it.
+    pub(crate) fn fan_out(&self) -> usize {
+        self.config.common.fan_out.unwrap_or(2) as usize
+    }
+
     /// Sends a rumour (the announcement of a new checkpoint) to random connected peers that are not in
     /// `without`.
     pub(super) fn spread(self: &Arc<Self>, rumour: &Rumour, without: &BTreeSet<NodeId>) {
-        self.tell(rumour, self.random_peers(self.config.common.fan_out as usize, without));
+        self.tell(rumour, self.random_peers(self.fan_out(), without));
     }
 
     /// Sends a rumour to `peers`, in the background.

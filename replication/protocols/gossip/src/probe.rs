@@ -56,7 +56,7 @@ pub(super) async fn run(core: Arc<Core>) {
             let (targets, jitter) = {
                 let state = &mut *core.state();
                 let had_news = state.news_at.is_some_and(|at| now < at + core.config.interval() * 2);
-                let count = if had_news { core.config.common.fan_out as usize } else { 1 };
+                let count = if had_news { core.fan_out() } else { 1 };
                 let mut targets = state.probe_targets(core.local, count, successor_is_next);
                 targets.retain(|target| state.take_probe(*target, now, core.config.interval()));
                 (targets, state.rng.random_range(0.9..1.1))

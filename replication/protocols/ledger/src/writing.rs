@@ -30,7 +30,7 @@ impl Node {
 
         let peers = self.peers();
         let quorum = quorum_of(peers.len() + 1);
-        let replicas = self.context.deliver(checkpoint, peers.clone(), quorum).await?;
+        let replicas = self.context.deliver_eagerly(checkpoint, peers.clone(), quorum).await?;
         flushed.await?;
 
         let (outcome, decided) = oneshot::channel();

@@ -12,14 +12,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::multicast::Transfer;
+use super::executor::Transfer;
 use super::options::{Compression, Exchange};
-use super::protocol::Pull;
+use super::protocol::{Pull, Subject};
 use super::pull::PullError;
-use super::strategy::Strategy;
 use super::{Classes, HEDGE_AFTER, Transfers, processing_time};
 use crate::blobs::storage::{Storage, StorageError};
-use crate::blobs::{Blobs, PinnedBlob, Sender, offload};
+use crate::blobs::{Blobs, PinnedBlob, offload};
 use crate::checkpoint::{Blob, Digest, NodeId, Slot};
 use crate::error::StoreError;
 use crate::event::Silent;
@@ -156,27 +155,39 @@ impl Courier {
     /// # Errors
     /// The request is invalid, or the disk is full.
     pub async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        if request.tag == wire::BLOB_OFFER {
+        if request.tag == wire::BLOB_ORDER {
             self.await_checkpoint().await;
         }
         self.transfers.handle(from, request).await
     }
 
     /// Starts a transfer in which `receivers` relay `blob` to each other. Returns `None` if relaying is disabled
-    /// or would not be faster than separate fetches. Each receiver must still call [`fetch`](Self::fetch) to obtain
+    /// or there is nobody to relay to. Each receiver must still call [`fetch`](Self::fetch) to obtain
     /// the blob, after [`Transfer::reached`] has returned for that receiver.
     #[must_use]
     pub fn spread(&self, blob: &PinnedBlob, receivers: Vec<NodeId>) -> Option<Transfer> {
-        let transfers = &self.transfers;
-        let strategy = transfers.estimates(transfers.exchange, blob, &receivers).fastest();
-        (strategy != Strategy::Direct).then(|| {
-            transfers.start_transfer(
-                transfers.outgoing(blob.clone(), None),
-                receivers,
-                strategy,
-                Sender::Courier,
-            )
-        })
+        (self.may_relay() && receivers.len() > 1).then(|| self.start(blob.clone(), receivers))
+    }
+
+    fn start(&self, blob: PinnedBlob, receivers: Vec<NodeId>) -> Transfer {
+        let goal = self.transfers.goal(&blob, receivers);
+        let was_sent = |node: &NodeId| self.blobs().outbound().was_sent(blob.digest(), *node);
+        let served: Vec<NodeId> = goal.receivers.iter().copied().filter(was_sent).collect();
+        let subject = Subject::of(&blob);
+        self.transfers.start(blob, subject, goal, &served)
+    }
+
+    /// Estimates how long `bytes` occupy this node's link, from its earlier transfers.
+    #[must_use]
+    pub fn copy_time(&self, bytes: u64) -> Duration {
+        self.blobs().links().copy_time(self.transfers.transport.local(), bytes)
+    }
+
+    /// Returns the median round-trip time to `peers`, without short-lived queues.
+    #[must_use]
+    pub fn round_trip(&self, peers: &[NodeId]) -> Duration {
+        self.transfers.refresh_links();
+        self.blobs().links().median_round_trip(peers.iter().copied())
     }
 
     /// Returns whether receivers may relay blobs to each other.
@@ -197,13 +208,7 @@ impl Courier {
             return None;
         }
         let blob = self.blobs().import(blob).await.ok()?;
-        let strategy = self.transfers.estimates(self.transfers.exchange, &blob, &receivers).fastest();
-        Some(self.transfers.start_transfer(
-            self.transfers.outgoing(blob, None),
-            receivers,
-            strategy,
-            Sender::Courier,
-        ))
+        Some(self.start(blob, receivers))
     }
 
     /// Returns the blob `digest` if it has arrived. From now on, only its handles and checkpoints keep it.
@@ -263,11 +268,7 @@ impl Courier {
             incoming.stage(None);
             self.transfers.pull_chunks(peer, &incoming, pull).await
         };
-        pulled.await.inspect(PinnedBlob::unstage).map_err(|error| match error {
-            PullError::Storage(error) => error.into(),
-            PullError::Corrupt => StoreError::Corrupt { expected: digest, from: peer },
-            _ => StoreError::Missing { digest },
-        })
+        pulled.await.inspect(PinnedBlob::unstage).map_err(|error| error.into_store_error(digest, peer))
     }
 
     /// If this node is still receiving the newest checkpoint, waits for it, so that the courier does not

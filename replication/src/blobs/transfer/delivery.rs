@@ -1,37 +1,32 @@
-//! Delivers the bytes of a write to its replicas, in the way that [`Delivery`] selects, for every protocol.
+//! Delivers the bytes of a write to its replicas, in the way that [`Delivery`](crate::Delivery) selects, for every protocol.
 //!
 //! However the bytes travel, a replica counts only once it has told the writer that it stores them for this
 //! write. The delivery goes on in the background after enough have. A node that learns of the write before it has
 //! the bytes asks the writer whether they are still to come, and otherwise fetches them.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::Arc;
+use std::time::Duration;
 
-use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::direct::Rest;
-use super::options::{Delivery, Exchange};
-use super::quorum::Quorum;
-use super::strategy::Strategy;
-use super::write::Write;
+use super::executor::Transfer;
+use super::links::MIN_SAMPLE_BYTES;
+use super::plan::{Goal, Others, Plan};
+use super::protocol::{Pull, Subject, pieces};
+use super::pull::PullError;
+use super::shape::{PIECES_PER_HOP, Shape};
 use super::{
-    HEDGE_AFTER, RECHECK_INTERVAL, TRANSFER_GRACE, Transfers, direct, epidemic, locked, provision_timeout,
-    stall_timeout,
+    HEDGE_AFTER, PIECE_BYTES, RECHECK_INTERVAL, RETRY_PAUSE, TRANSFER_GRACE, Transfers, stall_timeout,
 };
 use crate::blobs::{PinnedBlob, Sender};
-use crate::checkpoint::{Checkpoint, Digest, NodeId};
+use crate::checkpoint::{Checkpoint, Digest, MAX_CHUNK_BYTES, NodeId, Record};
 use crate::error::StoreError;
 use crate::net::transport::Frame;
 use crate::net::wire;
-use crate::support::changes::Changes;
 
-/// A race of more receivers than this takes longer than a single copy saves over a swarm.
-const MAX_RACERS: usize = 4;
+/// Added to every deadline, for the jitter of schedulers and disks.
+const SLACK: Duration = Duration::from_millis(20);
 
 impl Transfers {
     /// See [`Context::deliver`](crate::Context::deliver).
@@ -40,8 +35,18 @@ impl Transfers {
         checkpoint: &Checkpoint<PinnedBlob>,
         receivers: BTreeSet<NodeId>,
         copies: usize,
+        others: Others,
     ) -> Result<Vec<NodeId>, StoreError> {
-        self.deliver_with(checkpoint, receivers, None, copies).await
+        let others = match others {
+            // The order of such small copies does not matter.
+            _ if checkpoint.blob().size() < MIN_SAMPLE_BYTES => Others::AtOnce,
+            // In a star, each further copy would delay the needed ones.
+            _ if self.shape.is_star() => Others::Later,
+            others => others,
+        };
+        let goal =
+            Goal { needed: copies.saturating_sub(1), others, ..self.goal(checkpoint.blob(), receivers) };
+        self.lead(checkpoint, goal, &[]).await
     }
 
     /// Like [`deliver`](Self::deliver), but stops at `copies`. The `spares` replace receivers that fail or are late.
@@ -52,68 +57,134 @@ impl Transfers {
         spares: &[NodeId],
         copies: usize,
     ) -> Result<Vec<NodeId>, StoreError> {
-        self.deliver_with(checkpoint, receivers.iter().copied().collect(), Some(spares.to_vec()), copies)
-            .await
+        let mut goal = self.goal(checkpoint.blob(), receivers.iter().copied());
+        goal.receivers.extend(spares);
+        // A copy for a spare is extra traffic, so a little jitter must not cause one.
+        let slack = self.timers.reply_timeout(HEDGE_AFTER);
+        let goal = Goal { needed: copies.saturating_sub(1), others: Others::Spares, slack, ..goal };
+        self.lead(checkpoint, goal, spares).await
     }
 
-    async fn deliver_with(
+    /// Fetches the bytes of `record` from `source`, and streams them on to `receivers`. The write that follows then
+    /// finds them there. That only saves time: no guarantee depends on it.
+    pub(crate) async fn fetch_and_pass_on(
+        self: &Arc<Self>,
+        record: &Record,
+        source: NodeId,
+        receivers: Vec<NodeId>,
+    ) -> Result<PinnedBlob, StoreError> {
+        let Record { id, digest, bytes, .. } = *record;
+        if receivers.is_empty() || bytes <= MAX_CHUNK_BYTES as u64 {
+            return self.fetch(record, &[source]).await;
+        }
+
+        let streaming = async {
+            let _one_at_a_time = self.exclusive(digest).await;
+            let begun = Instant::now();
+            let base = self.blobs.base(id.slot, digest);
+            let pull = Pull { base: base.as_ref().map(PinnedBlob::digest), ..Pull::root(digest, bytes) };
+            let incoming = self.pull_root(source, &pull, None).await?;
+            let manifest = incoming.manifest().ok_or(PullError::Corrupt)?;
+            incoming.stage(Some(id));
+
+            let blob = incoming.partial();
+            let shape = if self.shape.is_star() { self.shape } else { Shape::Tree };
+            let goal =
+                Goal { is_arriving: true, others: Others::Spares, shape, ..self.goal(blob, receivers) };
+            let transfer =
+                self.start(blob.clone(), Subject { slot: Some(id.slot), ..Subject::of(blob) }, goal, &[]);
+
+            let pieces =
+                pieces(manifest, incoming.missing(), (bytes / PIECES_PER_HOP).min(PIECE_BYTES.get()));
+            self.pull_pieces(source, &incoming, pieces, pull).await?;
+            let blob = incoming.complete().await?.ok_or(PullError::NotHere)?;
+
+            // The write can replace a straggler.
+            let _ = timeout(begun.elapsed() / 4, transfer.run.until(Plan::is_reached)).await;
+            Ok(blob)
+        };
+        streaming.await.map_err(|error: PullError| error.into_store_error(digest, source))
+    }
+
+    /// Returns the goal of bringing `blob` to all `receivers`.
+    pub(super) fn goal(&self, blob: &PinnedBlob, receivers: impl IntoIterator<Item = NodeId>) -> Goal {
+        let receivers = self.rank(receivers, blob.size());
+        Goal {
+            origin: self.transport.local(),
+            is_arriving: false,
+            bytes: blob.size(),
+            chunks: blob.manifest().map_or(1, |manifest| manifest.chunks().len().max(1)),
+            shape: self.shape,
+            needed: receivers.len(),
+            receivers,
+            others: Others::Later,
+            slack: SLACK,
+        }
+    }
+
+    /// Returns the peers among `nodes`, starting with those that should get a copy of `bytes` soonest.
+    pub(crate) fn rank(&self, nodes: impl IntoIterator<Item = NodeId>, bytes: u64) -> Vec<NodeId> {
+        let mut nodes: BTreeSet<NodeId> = nodes.into_iter().collect();
+        nodes.remove(&self.transport.local());
+        let mut nodes = Vec::from_iter(nodes);
+        self.refresh_links();
+        self.blobs.links().rank(&mut nodes, bytes);
+
+        let slow = self.slow_nodes();
+        let connected = self.transport.connected().borrow().clone();
+        nodes.sort_by_key(|node| (connected.binary_search(node).is_err(), slow.contains(node)));
+        nodes
+    }
+
+    pub(super) fn refresh_links(&self) {
+        let mut round_trips = self.transport.round_trips();
+        match self.shape {
+            Shape::Epidemic { .. } => round_trips.sort_by_cached_key(|(node, _)| self.random_rank(*node)),
+            // Near nodes first, so that a tree tends to enter each region once.
+            _ => round_trips.sort_by_key(|(node, round_trip)| (round_trip.as_millis(), *node)),
+        }
+        self.blobs.links().refresh(&round_trips, Instant::now());
+    }
+
+    /// Pursues `goal` for a write of this node's epoch. Returns the replicas as soon as they are enough.
+    async fn lead(
         self: &Arc<Self>,
         checkpoint: &Checkpoint<PinnedBlob>,
-        mut receivers: BTreeSet<NodeId>,
-        spares: Option<Vec<NodeId>>,
-        copies: usize,
+        goal: Goal,
+        spares: &[NodeId],
     ) -> Result<Vec<NodeId>, StoreError> {
         let id = checkpoint.id();
         let blob = checkpoint.blob();
-        let local = self.transport.local();
-        receivers.remove(&local);
-        *locked(&self.led_epoch) = Some(id.epoch);
-        if blob.manifest().is_some() {
-            let overlaps = self.writes().iter().any(|earlier| earlier.outgoing.blob.manifest().is_some());
-            locked(&self.history).record_large_write(overlaps);
-        }
+        self.state().led_epoch = Some(id.epoch);
 
+        let asked = goal.receivers.len() + 1;
+        let receivers: BTreeSet<NodeId> =
+            goal.receivers.iter().copied().filter(|node| !spares.contains(node)).collect();
         let is_repeated = self.blobs.is_retained_for_other(id, blob.digest());
         let is_served = |peer: &NodeId| is_repeated || self.blobs.outbound().is_served(blob.digest(), *peer);
-        let (served, others): (BTreeSet<NodeId>, _) = receivers.iter().copied().partition(is_served);
-        let needed = copies.saturating_sub(1);
-        let write = Arc::new(Write {
-            transfers: self.clone(),
-            id,
-            outgoing: self.outgoing(blob.clone(), Some(id)),
-            is_repeated,
-            spares,
-            history: locked(&self.history).clone(),
-            quorum: Mutex::new(Quorum::new(
-                receivers.clone(),
-                served.clone(),
-                needed,
-                blob.size(),
-                Instant::now(),
-            )),
-            is_queued: AtomicBool::new(!others.is_empty()),
-            changes: Changes::default(),
-        });
-        if !write.is_tiny() {
-            self.blobs.outbound().written = Some((blob.digest(), receivers.clone()));
+        let served: Vec<NodeId> = receivers.iter().copied().filter(is_served).collect();
+        if blob.size() >= MIN_SAMPLE_BYTES {
+            self.blobs.outbound().written = Some((blob.digest(), receivers));
         }
-        locked(&self.writes).retain(|earlier| earlier.strong_count() > 0);
-        locked(&self.writes).push(Arc::downgrade(&write));
 
-        let (report, confirmed) = oneshot::channel();
-        self.relay.spawn(async move { run(&write, served, others, report).await });
-        let mut replicas = confirmed.await.unwrap_or_default();
-        replicas.insert(local);
-        if replicas.len() < copies {
-            return Err(self.shortfall(&receivers, &replicas).await);
+        let subject =
+            Subject { write: Some(id), slot: blob.manifest().map(|_| id.slot), ..Subject::of(blob) };
+        let mut transfer = self.start(blob.clone(), subject, goal, &served);
+        transfer.run.until(Plan::is_reached).await;
+        if !transfer.run.plan().is_reached() {
+            return Err(Self::shortfall(&transfer, asked).await);
         }
-        Ok(replicas.into_iter().collect())
+
+        transfer.task = None;
+        let mut replicas = transfer.run.plan().stored().to_vec();
+        replicas.push(self.transport.local());
+        replicas.sort_unstable();
+        Ok(replicas)
     }
 
-    /// Returns the error of a write whose bytes have reached only `replicas`, although all transfers to
-    /// `receivers` have ended.
-    async fn shortfall(&self, receivers: &BTreeSet<NodeId>, replicas: &BTreeSet<NodeId>) -> StoreError {
-        if let Some(full) = receivers.difference(replicas).find(|peer| self.is_full(**peer)) {
+    /// Returns the error of a `transfer` that has ended with too few copies on `asked` nodes.
+    async fn shortfall(transfer: &Transfer, asked: usize) -> StoreError {
+        if let Some(full) = transfer.run.full.get() {
             let reason = format!("node {full} has no room, and too few other nodes stored the bytes");
             return StoreError::DiskFull { reason };
         }
@@ -121,23 +192,50 @@ impl Transfers {
         // specific error. Limit the wait, because that timeout restarts on any traffic and so may never
         // expire.
         sleep(2 * stall_timeout(0)).await;
-        let stored = replicas.len();
-        let asked = receivers.union(replicas).count();
+        let stored = transfer.run.plan().stored().len() + 1;
         StoreError::Unavailable { reason: format!("only {stored} of {asked} nodes stored the bytes") }
     }
 
     pub(crate) fn slow_nodes(&self) -> BTreeSet<NodeId> {
-        locked(&self.history).slow.clone()
+        self.state().slow.clone()
     }
 
     /// Sets the nodes that a write uses for its quorum only if the others are too few.
     pub(crate) fn set_slow_nodes(&self, nodes: BTreeSet<NodeId>) {
-        locked(&self.history).slow = nodes;
+        self.state().slow = nodes;
     }
 
-    /// Returns the writes that this node is delivering.
-    pub(super) fn writes(&self) -> Vec<Arc<Write>> {
-        locked(&self.writes).iter().filter_map(Weak::upgrade).collect()
+    /// Waits until copies of `subject` that nobody waits for may start.
+    ///
+    /// The first ones wait until the protocol has committed the write, so that its messages do not queue behind
+    /// them. That wait is short, because the commit may need those copies. In a star, the others share this
+    /// node's link, so newer writes and the application go first.
+    pub(super) async fn turn(&self, subject: Subject, is_first: bool) {
+        let Some(write) = subject.write else { return };
+        if is_first {
+            let decided = self.blobs.until(|| self.blobs.is_decided(write).then_some(()));
+            let _ = self.timers.reply(HEDGE_AFTER, decided).await;
+        }
+        if is_first || !self.shape.is_star() {
+            return;
+        }
+
+        let any_newer = |condition: fn(&Plan) -> bool| {
+            let is_newer =
+                |other: Subject| other.write.is_some_and(|other| other.slot == write.slot && other > write);
+            self.state().runs.iter().any(|run| is_newer(run.subject) && condition(&run.plan()))
+        };
+        let has_courier = || self.blobs.outbound().sending.values().any(|sender| *sender == Sender::Courier);
+        let is_busy = || has_courier() || any_newer(Plan::has_waiting);
+        let idle = async {
+            while is_busy() {
+                wait_while(is_busy).await;
+                // The application often writes a blob one round trip after it has sent it.
+                sleep(self.timers.reply_timeout(RETRY_PAUSE)).await;
+            }
+        };
+        let _ = timeout(stall_timeout(subject.bytes), idle).await;
+        wait_while(|| any_newer(|plan| !plan.is_reached())).await;
     }
 
     /// Waits while `writer` is delivering `digest` to this node and it is `needed`. Returns the node to fetch it
@@ -152,7 +250,7 @@ impl Transfers {
         loop {
             sleep(pause).await;
             if !needed() || !self.ask_if_under_way(writer, digest, self.transport.local()).await? {
-                return (self.delivery != Delivery::Epidemic).then_some(writer);
+                return (!matches!(self.shape, Shape::Epidemic { .. })).then_some(writer);
             }
             pause = TRANSFER_GRACE.min(2 * pause);
         }
@@ -173,141 +271,22 @@ impl Transfers {
 
     pub(super) fn on_under_way(&self, (digest, receiver): (Digest, NodeId)) -> Frame {
         let is_under_way = if receiver == self.transport.local() {
-            self.blobs.infections().contains_key(&digest)
+            self.blobs.is_receiving(digest)
         } else {
-            self.blobs.outbound().sending.contains_key(&(digest, receiver))
+            let is_claimed = self.blobs.outbound().sending.contains_key(&(digest, receiver));
+            is_claimed
                 || self
-                    .writes()
+                    .state()
+                    .runs
                     .iter()
-                    .any(|write| write.digest() == digest && write.quorum().pending.contains(&receiver))
+                    .any(|run| run.subject.digest == digest && run.plan().is_pending(receiver))
         };
         wire::response(&is_under_way)
     }
 }
 
-/// Delivers `write` to the nodes that are `served` by another route, and to the `others`. Reports those that have
-/// confirmed it, as soon as they are enough or no more will. Stops if nobody waits for that report.
-async fn run(
-    write: &Write,
-    served: BTreeSet<NodeId>,
-    others: BTreeSet<NodeId>,
-    mut report: oneshot::Sender<BTreeSet<NodeId>>,
-) {
-    let transfers = &write.transfers;
-    let nodes = served.len() + others.len() + 1;
-    let following = join_all(served.into_iter().map(|peer| follow(write, peer, nodes).boxed()));
-    let sending = async {
-        tokio::select! {
-            biased;
-            _ = futures_util::future::join3(following, send(write, others.into_iter().collect()), send_to_spares(write)) => {}
-            () = transfers.obsolete(&write.outgoing) => {}
-        }
-    };
-    let mut sending = std::pin::pin!(sending);
-
-    let has_ended = tokio::select! {
-        biased;
-        () = write.hedge_until_quorum(transfers.delivery != Delivery::Epidemic) => false,
-        () = report.closed() => return,
-        () = &mut sending => true,
-    };
-    if write.quorum().is_reached() && !write.is_tiny() {
-        locked(&transfers.history).record(&write.quorum(), Instant::now());
+async fn wait_while(condition: impl Fn() -> bool) {
+    while condition() {
+        sleep(RETRY_PAUSE / 4).await;
     }
-
-    let _ = report.send(write.quorum().confirmed.clone());
-    if !has_ended && write.spares.is_none() {
-        sending.await;
-    }
-}
-
-/// Adds spare receivers while the write needs them.
-async fn send_to_spares(write: &Write) {
-    let mut sending = FuturesUnordered::new();
-    for &spare in write.spares.iter().flatten() {
-        while !write.quorum().wants_receiver() {
-            tokio::select! {
-                biased;
-                () = write.until(Quorum::wants_receiver) => {}
-                Some(()) = sending.next() => {}
-            }
-        }
-        write.quorum().pending.insert(spare);
-        sending.push(write.send(spare, None).map(move |is_stored| write.finish(spare, is_stored)));
-    }
-    sending.collect().await
-}
-
-async fn send(write: &Write, peers: Vec<NodeId>) {
-    if peers.is_empty() {
-        return;
-    }
-    // The nodes that are served already may be enough.
-    tokio::select! {
-        biased;
-        () = write.until(|quorum| quorum.width() > 0 || write.is_tiny()) => {}
-        () = write.committed() => {}
-    }
-
-    let strategy = match write.transfers.delivery {
-        Delivery::Direct => Strategy::Direct,
-        Delivery::Relay => write.transfers.estimates(Exchange::Swarm, &write.outgoing.blob, &peers).fastest(),
-        Delivery::Epidemic => return epidemic::deliver(write, peers).boxed().await,
-    };
-    // No swarm beats a single copy, unless many receivers first have to race for it.
-    let needs_long_race = write.history.fastest.is_empty() && peers.len() > MAX_RACERS;
-    let needs_one_copy = write.quorum().width() == 1 && !needs_long_race;
-    let can_relay_later = needs_one_copy && !write.history.is_crowded();
-    // The second of two large copies is as fast from the first replica, and leaves the writer's link to the application.
-    let has_last_copy = write.transfers.delivery == Delivery::Relay
-        && peers.len() == 2
-        && write.outgoing.blob.manifest().is_some();
-    if can_relay_later && (strategy == Strategy::Swarm || has_last_copy) {
-        return direct::deliver(write, peers, Rest::Relayed).boxed().await;
-    }
-
-    match strategy {
-        Strategy::Direct => direct::deliver(write, peers, Rest::Direct).boxed().await,
-        Strategy::Tree | Strategy::Swarm => relay(write, peers, strategy).boxed().await,
-    }
-}
-
-/// Collects the confirmation of `peer`, one of `nodes` nodes, and sends it the bytes only if their other route fails.
-async fn follow(write: &Write, peer: NodeId, nodes: usize) {
-    let transfers = &write.transfers;
-    let idle = provision_timeout(write.bytes(), nodes);
-    // After the quorum, the traffic with other nodes may belong to later writes.
-    let forgotten = async {
-        write.until(Quorum::is_reached).await;
-        transfers.stalled(Some(peer), idle.max(TRANSFER_GRACE)).await;
-    };
-
-    let is_carried = transfers.blobs.outbound().is_carried(write.digest(), peer);
-    let has_arrived = is_carried
-        && tokio::select! {
-            biased;
-            is_stored = write.confirmation(peer) => is_stored,
-            () = transfers.stalled(None, idle) => false,
-            () = forgotten => false,
-        };
-    write.finish(peer, has_arrived || write.send(peer, None).await);
-}
-
-/// Sends the bytes down a tree or in a swarm, and directly to the `peers` for which that fails.
-async fn relay(write: &Write, peers: Vec<NodeId>, strategy: Strategy) {
-    let transfers = &write.transfers;
-    let idle = provision_timeout(write.bytes(), peers.len() + 1).max(TRANSFER_GRACE);
-    write.is_queued.store(false, Ordering::Relaxed);
-    let transfer = transfers.start_transfer(write.outgoing.clone(), peers.clone(), strategy, Sender::Store);
-
-    let serve = async |peer: NodeId| {
-        let has_arrived = tokio::select! {
-            biased;
-            true = write.confirmation(peer) => true,
-            () = transfer.reached(peer).then(|()| sleep(transfers.timers.reply_timeout(HEDGE_AFTER))) => false,
-            () = transfers.stalled(None, idle) => false,
-        };
-        write.finish(peer, has_arrived || write.send_if_missing(peer).await);
-    };
-    join_all(peers.into_iter().map(serve)).await;
 }

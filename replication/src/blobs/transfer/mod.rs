@@ -1,77 +1,63 @@
 //! The protocol that moves blobs between nodes, and the ways to use it.
 //!
 //! ```text
-//!   delivery      brings the bytes of a write to its replicas: by `direct`, `multicast` or `epidemic`
-//!   direct        the writer sends every copy, those of a quorum first
-//!   epidemic      every node passes the blob on to random peers
-//!   write         the steps that these share
-//!   quorum        decides when a write needs spare receivers (no I/O)
-//!   protocol      the messages and their handlers
-//!   push          sends a blob to one peer
-//!   multicast     sends a blob to many peers: directly, down a tree or in a swarm
-//!   tree          peers that have the whole blob pass it on
-//!   swarm         peers relay different chunks to each other
-//!   pull          fetches a blob from any node that has it
-//!   ahead         sends the chunks of an upload to the replicas before its write
-//!   courier       transfers an application's own blobs, on the learning plane
-//!   codec         encodes chunks for the wire: raw, or as a compressed delta (no I/O)
-//!   rate          estimates the speed of the link to each peer (no I/O)
-//!   uplink        estimates how fast this node can send (no I/O)
-//!   strategy      chooses between direct sends, a tree and a swarm (no I/O)
-//!   turns         assigns the chunks of a swarm to receivers (no I/O)
+//!   links      how fast each node receives and sends (no I/O)
+//!   shape      star, tree or epidemic, and the best degree (no I/O)
+//!   plan       turns events into orders: "B takes the blob from A" (no I/O)
+//!   executor   sends the orders, and turns their answers into events
+//!   receive    carries out an order at its receiver
+//!   pull       fetches the chunks that a node lacks
+//!   protocol   the messages, and the source's side of a pull
+//!   codec      encodes chunks for the wire: raw, or as a compressed delta (no I/O)
+//!   delivery   starts a plan for the bytes of a write
+//!   courier    starts a plan for an application's own blob, on the learning plane
 //! ```
 //!
-//! Every transfer starts by sending the blob's *root*. The root of a small blob is the blob itself, so its
-//! transfer takes one round trip. The root of a larger blob is its manifest, which lists its chunks. Only the
-//! chunks that the receiver lacks follow, in batches of up to 1 MiB called *pieces*. Received chunks are
-//! kept, so an interrupted transfer can resume from any source, by push, pull or swarm.
+//! Every transfer starts with the blob's *root*. The root of a small blob is the blob itself, and the root of a
+//! larger one is its manifest, which lists its chunks. Chunks move in only one way: their receiver pulls those that
+//! it lacks, in batches called *pieces*. It can do so from a node that is still receiving them. Received chunks are
+//! kept, so an interrupted transfer can resume from any source.
 //!
 //! This module is independent of the backends and does not track which checkpoints are acknowledged.
 
-pub(crate) mod ahead;
 mod codec;
 mod courier;
 mod delivery;
-mod direct;
-pub(crate) mod epidemic;
-mod multicast;
+mod executor;
+mod links;
 mod options;
+mod plan;
 pub(crate) mod protocol;
 mod pull;
-mod push;
-mod quorum;
-mod rate;
-mod strategy;
-mod swarm;
-pub(crate) mod tree;
-mod turns;
-mod uplink;
-mod write;
+mod receive;
+mod shape;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::SeedableRng;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 pub use self::courier::{Announcement, BlobRef, Courier};
-pub use self::multicast::Transfer;
+use self::executor::Run;
+pub use self::executor::Transfer;
+pub(crate) use self::links::Links;
 pub use self::options::{Compression, Delivery, Exchange};
+pub(crate) use self::plan::Others;
+use self::protocol::Subject;
 pub(crate) use self::pull::PullError;
-use self::quorum::History;
-use self::rate::{MIN_SAMPLE_BYTES, Rates};
-use self::swarm::Relay;
-use self::uplink::Uplink;
-use self::write::Write;
+use self::shape::Shape;
 use crate::blobs::{Blobs, PinnedBlob, Root};
 use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, NodeId, Record};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
 use crate::net::timers::Timers;
-use crate::net::transport::{Class, Frame, Transport, TransportError};
+use crate::net::transport::{Class, Frame, Transport};
 use crate::support::changes::Changes;
 use crate::support::limit::Limit;
 
@@ -100,8 +86,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// relayed by other peers), before it sends the blob itself.
 const MAX_PROVISION_TIMEOUT: Limit<Duration> = Limit::new("provision timeout", 60_000, 1000);
 
-/// Number of chunk bytes that a push or pull puts into one request (a piece). `PIECES_IN_FLIGHT` pieces are
-/// sent concurrently, which is enough to fill QUIC's send window.
+/// Number of chunk bytes that a pull asks for in one request (a piece). `PIECES_IN_FLIGHT` pieces are
+/// requested concurrently, which is enough to fill QUIC's send window.
 const PIECE_BYTES: Limit<u64> = Limit::new("piece bytes", 512 * 1024, 64 * 1024);
 const PIECES_IN_FLIGHT: Limit<usize> = Limit::new("pieces in flight", 8, 1);
 
@@ -174,33 +160,31 @@ pub struct Transfers {
     /// Whether a leader relies on this node to keep the blobs that it has acknowledged. That is so under
     /// backends with a log, which commit a record only after its bytes were acknowledged.
     makes_promises: bool,
-    delivery: Delivery,
-    fan_out: usize,
-    rng: Mutex<ChaCha8Rng>,
-    /// A random priority of each peer as a neighbour in epidemics.
-    neighbours: Mutex<BTreeMap<NodeId, u64>>,
-    /// The last blob that each peer has spread a rumour of, and then failed to serve.
-    false_rumours: Mutex<BTreeMap<NodeId, Digest>>,
-    history: Mutex<History>,
-    /// The epoch in which this process last delivered a write.
-    led_epoch: Mutex<Option<Epoch>>,
-    rates: Mutex<Rates>,
-    uplink: Mutex<Uplink>,
-    /// The peers whose last response reported a full disk.
-    full: Mutex<BTreeSet<NodeId>>,
-    /// The receiver and digest of each running push, fetch or infection, so that a blob is not sent to one node
-    /// twice at the same time.
-    running: Mutex<BTreeSet<(NodeId, Digest)>>,
-    /// Transfers of large checkpoints that are waiting or running, by receiver.
-    queued: Mutex<Vec<(NodeId, CheckpointId)>>,
-    /// Notified when a running or a queued transfer ends.
+    shape: Shape,
+    seed: u64,
+    state: Mutex<State>,
+    /// Notified when a fetch or a queued transfer ends.
     changes: Changes,
+    /// `None` once the transfers are closed.
+    tasks: Mutex<Option<JoinSet<()>>>,
+}
+
+struct State {
+    rng: ChaCha8Rng,
+    /// The epoch in which this process last delivered a write.
+    led_epoch: Option<Epoch>,
+    /// The nodes whose links the store has measured to be slow.
+    slow: BTreeSet<NodeId>,
+    /// The last blob that each neighbour has offered in an epidemic, and then failed to serve.
+    false_offers: BTreeMap<NodeId, Digest>,
+    /// The plans that this node is executing.
+    runs: Vec<Arc<Run>>,
+    /// The blobs that this node is fetching without an order.
+    fetches: BTreeSet<Digest>,
+    /// Transfers of large checkpoints that are waiting or running, by receiver.
+    queued: Vec<(NodeId, CheckpointId)>,
     /// The blob that each peer is pulling, and until when it is kept for that peer.
-    leases: Mutex<BTreeMap<NodeId, (PinnedBlob, Instant)>>,
-    relay: Relay,
-    ahead_backoff: Mutex<ahead::Backoff>,
-    /// The writes that this node is delivering.
-    writes: Mutex<Vec<Weak<Write>>>,
+    leases: BTreeMap<NodeId, (PinnedBlob, Instant)>,
 }
 
 impl std::fmt::Debug for Transfers {
@@ -225,10 +209,17 @@ impl Transfers {
     }
 
     /// Sets how writes are delivered. `seed` is the cluster's.
-    pub(crate) fn delivering(self, delivery: Delivery, fan_out: u32, seed: u64) -> Self {
+    pub(crate) fn delivering(self, delivery: Delivery, fan_out: Option<u32>, seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         rng.set_stream(self.transport.local().0);
-        Self { delivery, fan_out: fan_out as usize, rng: Mutex::new(rng), ..self }
+        let seed = rng.random();
+        self.state().rng = rng;
+        let shape = match delivery {
+            Delivery::Direct => Shape::STAR,
+            Delivery::Relay => Shape::Tree,
+            Delivery::Epidemic => Shape::Epidemic { fan_out: fan_out.map(|fan_out| fan_out as usize) },
+        };
+        Self { shape, seed, ..self }
     }
 
     fn new(
@@ -246,24 +237,43 @@ impl Transfers {
             exchange,
             compression: Compression::Off,
             makes_promises: false,
-            delivery: Delivery::Direct,
-            fan_out: 1,
-            rng: Mutex::new(ChaCha8Rng::seed_from_u64(0)),
-            neighbours: Mutex::default(),
-            false_rumours: Mutex::default(),
-            history: Mutex::default(),
-            led_epoch: Mutex::default(),
-            rates: Mutex::default(),
-            uplink: Mutex::default(),
-            full: Mutex::default(),
-            running: Mutex::default(),
-            queued: Mutex::default(),
+            shape: match exchange {
+                Exchange::Swarm => Shape::Tree,
+                Exchange::Star => Shape::STAR,
+                Exchange::Turns => Shape::Star { max_degree: 2 },
+            },
+            seed: 0,
+            state: Mutex::new(State {
+                rng: ChaCha8Rng::seed_from_u64(0),
+                led_epoch: None,
+                slow: BTreeSet::new(),
+                false_offers: BTreeMap::new(),
+                runs: Vec::new(),
+                fetches: BTreeSet::new(),
+                queued: Vec::new(),
+                leases: BTreeMap::new(),
+            }),
             changes: Changes::default(),
-            leases: Mutex::default(),
-            relay: Relay::default(),
-            ahead_backoff: Mutex::default(),
-            writes: Mutex::default(),
+            tasks: Mutex::new(Some(JoinSet::new())),
         }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        locked(&self.state)
+    }
+
+    /// Runs `task` in the background. Returns `None` and drops the task if the transfers are closed.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Option<AbortHandle> {
+        let mut tasks = locked(&self.tasks);
+        let running = tasks.as_mut()?;
+        while running.try_join_next().is_some() {}
+        Some(running.spawn(task))
+    }
+
+    /// Returns the place of `peer` in this node's random order of neighbours. The order is lasting, because a
+    /// connection that was used before has a large congestion window.
+    fn random_rank(&self, peer: NodeId) -> u64 {
+        Xoshiro256PlusPlus::seed_from_u64(self.seed ^ peer.0).random()
     }
 
     pub fn blobs(&self) -> &Blobs {
@@ -300,14 +310,14 @@ impl Transfers {
     async fn expire_leases(&self) {
         loop {
             tokio::time::sleep(REPAIR_INTERVAL.get()).await;
-            locked(&self.leases).retain(|_, (_, until)| Instant::now() < *until);
+            self.state().leases.retain(|_, (_, until)| Instant::now() < *until);
         }
     }
 
     /// Stops all background transfers.
     pub(crate) fn close(&self) {
-        self.relay.close();
-        locked(&self.leases).clear();
+        drop(locked(&self.tasks).take());
+        self.state().leases.clear();
     }
 
     /// Attaches `blob` to a backend's message if it is small and in memory, which saves a round trip. In either
@@ -359,90 +369,22 @@ impl Transfers {
         self.observer.observe(StoreEvent::CorruptBlob { from, digest });
     }
 
-    fn is_full(&self, peer: NodeId) -> bool {
-        locked(&self.full).contains(&peer)
+    /// Returns whether later checkpoints have replaced the write of `subject`. No node would keep its blob then.
+    fn is_obsolete(&self, subject: Subject) -> bool {
+        subject.write.is_some_and(|write| self.blobs.is_obsolete(write, subject.digest))
     }
 
-    /// Whether chunks to or from `peer` are worth compressing.
+    async fn obsolete(&self, subject: Subject) {
+        self.blobs.until(|| self.is_obsolete(subject).then_some(())).await;
+    }
+
+    /// Whether chunks from `peer` are worth compressing.
     fn compresses(&self, peer: NodeId) -> bool {
         match self.compression {
             Compression::Off => false,
-            Compression::Auto => locked(&self.rates).is_slow(peer),
+            Compression::Auto => self.blobs.links().needs_compression(peer),
             Compression::On => true,
         }
-    }
-
-    /// Awaits the `response` to a request that carries `bytes` to `peer`, and uses its duration to estimate how fast
-    /// this node can send.
-    async fn timed(
-        &self,
-        peer: NodeId,
-        bytes: usize,
-        response: impl Future<Output = Result<Frame, TransportError>>,
-    ) -> Result<Frame, TransportError> {
-        if (bytes as u64) < MIN_SAMPLE_BYTES {
-            return response.await;
-        }
-        // Read the round trip now, before the request's own bytes fill the queues.
-        let round_trip = self.timers.round_trip(peer);
-        locked(&self.uplink).begin(peer, Instant::now());
-        let _in_flight = InFlight(&self.uplink);
-        response.await.inspect(|_| locked(&self.uplink).delivered(bytes as u64, round_trip, Instant::now()))
-    }
-
-    /// Sends a request to `peer`, and uses its duration to estimate the speed of the link. The timeout
-    /// depends on `bytes`, the approximate amount of data involved, and on `hops`, which is 2 if the peer
-    /// relays the data before it answers and 1 otherwise.
-    fn request(
-        &self,
-        peer: NodeId,
-        request: Frame,
-        bytes: u64,
-        hops: u32,
-    ) -> impl Future<Output = Result<Frame, TransportError>> {
-        self.request_within(peer, request, bytes, hops, None)
-    }
-
-    /// Like [`request`](Self::request), with a limit on the response.
-    async fn request_within(
-        &self,
-        peer: NodeId,
-        request: Frame,
-        bytes: u64,
-        hops: u32,
-        max_response_bytes: Option<u64>,
-    ) -> Result<Frame, TransportError> {
-        let flight = (self.compression == Compression::Auto).then(|| {
-            let round_trip = self.transport.round_trips().into_iter().find(|(node, _)| *node == peer);
-            locked(&self.rates).begin(peer, round_trip.map(|(_, time)| time), hops, Instant::now())
-        });
-
-        let sent = request.body_len();
-        // The response to a relayed piece waits for other nodes, so it says little about this node's link.
-        let timed_bytes = if hops == 1 { sent } else { 0 };
-        let response = match max_response_bytes {
-            Some(limit) => self.transport.request_within(peer, self.classes.bulk, request, limit),
-            None => self.transport.request(peer, self.classes.bulk, request),
-        };
-        let response = self.timed(peer, timed_bytes, response);
-        // Allow for a slow disk: the receiver answers the last piece only after a sync, which may also have
-        // to write earlier pieces.
-        let response = self.timers.transfer(Some(peer), stall_timeout(bytes) * hops, response).await;
-        let response =
-            response.map_err(|_| TransportError::Refused { peer, reason: "the transfer stalled".into() })?;
-
-        match &response {
-            Err(TransportError::Refused { reason, .. }) if reason == protocol::DISK_FULL => {
-                locked(&self.full).insert(peer)
-            }
-            _ => locked(&self.full).remove(&peer),
-        };
-
-        let response = response?;
-        if let Some(flight) = flight {
-            locked(&self.rates).end(flight, (sent + response.body_len()) as u64, Instant::now());
-        }
-        Ok(response)
     }
 
     /// Waits until no data has moved to or from `peer`, or any peer if that is `None`, for at least `idle`.
@@ -458,42 +400,27 @@ impl Transfers {
         self.timers.stalled(peer, idle).await;
     }
 
-    /// Waits until this node runs no other transfer of `digest` to `receiver`, and returns a guard that makes
-    /// later such transfers wait. For a fetch, `receiver` is this node.
-    async fn exclusive(&self, receiver: NodeId, digest: Digest) -> Exclusive<'_> {
-        self.changes.until(|| self.try_exclusive(receiver, digest)).await
-    }
-
-    /// Like [`exclusive`](Self::exclusive), but returns `None` instead of waiting.
-    fn try_exclusive(&self, receiver: NodeId, digest: Digest) -> Option<Exclusive<'_>> {
-        let is_free = locked(&self.running).insert((receiver, digest));
-        is_free.then(|| Exclusive(self, (receiver, digest)))
+    /// Waits until this node runs no other fetch of `digest`, and returns a guard that makes later ones wait.
+    async fn exclusive(&self, digest: Digest) -> Exclusive<'_> {
+        self.changes.until(|| self.state().fetches.insert(digest).then_some(())).await;
+        Exclusive(self, digest)
     }
 
     /// Adds the transfer of checkpoint `id` to the queue of `receiver`, which may be this node. A checkpoint
     /// whose size `bytes` fits into one chunk bypasses the queue.
     pub(crate) fn enqueue(self: &Arc<Self>, receiver: NodeId, id: CheckpointId, bytes: u64) -> Queued {
         let key = (bytes > MAX_CHUNK_BYTES as u64).then_some((receiver, id));
-        locked(&self.queued).extend(key);
+        self.state().queued.extend(key);
         Queued { transfers: self.clone(), key }
     }
 }
 
-/// Ends a timed request when it is dropped.
-struct InFlight<'a>(&'a Mutex<Uplink>);
-
-impl Drop for InFlight<'_> {
-    fn drop(&mut self) {
-        locked(self.0).end();
-    }
-}
-
-/// Marks a transfer as running until it is dropped.
-struct Exclusive<'a>(&'a Transfers, (NodeId, Digest));
+/// Marks a fetch as running until it is dropped.
+struct Exclusive<'a>(&'a Transfers, Digest);
 
 impl Drop for Exclusive<'_> {
     fn drop(&mut self) {
-        locked(&self.0.running).remove(&self.1);
+        self.0.state().fetches.remove(&self.1);
         self.0.changes.notify();
     }
 }
@@ -515,14 +442,14 @@ impl Queued {
             |(to, other): &(NodeId, CheckpointId)| *to == receiver && other.slot == id.slot && *other > id;
         self.transfers
             .changes
-            .until(|| (!locked(&self.transfers.queued).iter().any(is_newer)).then_some(()))
+            .until(|| (!self.transfers.state().queued.iter().any(is_newer)).then_some(()))
             .await;
     }
 }
 
 impl Drop for Queued {
     fn drop(&mut self) {
-        let mut queued = locked(&self.transfers.queued);
+        let queued = &mut self.transfers.state().queued;
         if let Some(at) = queued.iter().position(|key| Some(*key) == self.key) {
             queued.swap_remove(at);
             self.transfers.changes.notify();

@@ -36,7 +36,7 @@ impl fmt::Display for Compression {
 pub enum Delivery {
     /// The writer sends every copy itself, those of a quorum first.
     Direct,
-    /// The replicas relay the bytes as the writer tells them, unless direct delivery should be about as fast.
+    /// The replicas stream the bytes down a tree that the writer plans, the fastest first.
     #[default]
     Relay,
     /// Every node passes the bytes on to a few random peers.
@@ -65,23 +65,10 @@ pub enum Exchange {
     /// The sender transfers the whole blob to each receiver.
     #[default]
     Star,
-    /// The receivers relay the blob or parts of it to each other, whenever that is expected to be faster.
+    /// The receivers relay the blob to each other, whenever that is expected to be faster.
     /// This reduces the load on the sender's link.
     Swarm,
-    /// Like [`Swarm`](Self::Swarm), but the sender serves only two receivers at a time. Meant for a shared
+    /// Like [`Star`](Self::Star), but the sender serves only two receivers at a time. Meant for a shared
     /// medium such as Wi-Fi, where more concurrent transfers only cause packet loss.
     Turns,
-}
-
-impl Exchange {
-    /// Returns the maximum number of receivers to which the sender transfers its blob at the same time.
-    /// Returns `None` for [`Star`](Self::Star), which does not split the blob among the receivers.
-    #[must_use]
-    pub fn max_concurrent_receivers(self) -> Option<usize> {
-        match self {
-            Self::Star => None,
-            Self::Swarm => Some(usize::MAX),
-            Self::Turns => Some(2),
-        }
-    }
 }

@@ -2,22 +2,16 @@
 //!
 //! | tag | request | body | response |
 //! |---|---|---|---|
-//! | `BLOB_OFFER` | `Subject` | the root | `Holding` |
-//! | `BLOB_PIECE` | [`Piece`] | its chunks | whether the blob is stored now |
-//! | `BLOB_MISSING` | `Subject` | | `Holding`, once no more chunks arrive |
+//! | `BLOB_ORDER` | `OrderHead` | the root, or nothing | `Outcome` |
 //! | `BLOB_AWAIT` | `Await` | | empty, once the blob is stored |
 //! | `BLOB_PULL` | [`Pull`] | | [`Pulled`], with the root or chunks as body |
 //! | `BLOB_ABANDONED` | a list of `Promise` | | for each, whether the leader has abandoned its write |
-//! | `BLOB_AHEAD` | `Batch` | its chunks | empty, once the rest of the chain has them |
-//! | `BLOB_FORWARD` | `Forward` | | the receivers that the node and its subtree could not reach |
-//! | `BLOB_RUMOUR` | `Rumour` | | `Spread`, once the infected nodes have the blob |
 //! | `BLOB_UNDER_WAY` | a digest and a node | | whether the blob is being delivered to that node |
 //!
 //! The root is a small blob's bytes or a large blob's manifest, and a piece is a batch of chunks. On a node
 //! with a disk, "stored" means that the blob has been flushed to that disk. Under a backend with a log, it also
 //! means that the node has promised to keep the blob until its write is decided.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,22 +20,15 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::codec::{self, Encoding};
-use super::{
-    MAX_PROVISION_TIMEOUT, PIECE_BYTES, PIECES_IN_FLIGHT, TRANSFER_GRACE, Transfers, locked, stall_timeout,
-};
-use crate::blobs::storage::StorageError;
-use crate::blobs::{Incoming, PinnedBlob, Promise, Root, offload};
-use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, Manifest, NodeId};
+use super::{MAX_PROVISION_TIMEOUT, PIECE_BYTES, PIECES_IN_FLIGHT, TRANSFER_GRACE, Transfers};
+use crate::blobs::{Incoming, PinnedBlob, Promise, offload};
+use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, Manifest, NodeId, Slot};
 use crate::net::transport::{Frame, Refusal};
-use crate::net::wire;
+use crate::net::wire::{self, response};
 use crate::support::limit::Limit;
 
 /// Limit on the total size of the chunks in one message (a piece) before compression, in bytes.
 pub(super) const MAX_PIECE_BYTES: u64 = 1024 * 1024;
-
-/// Maximum number of ranges of missing chunks in one [`Holding`] response. If more are missing, the sender
-/// learns of them with its next query.
-const MAX_RANGES: Limit<usize> = Limit::new("missing ranges", 8192, 1);
 
 /// Maximum number of promises that a node asks its leader about in one request.
 const MAX_ASKED_PROMISES: Limit<usize> = Limit::new("asked promises", 1024, 4);
@@ -53,40 +40,85 @@ const LEASE: Limit<Duration> = Limit::new("pull lease", 60_000, 1000);
 /// The blob that a sender wants a receiver to store.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Subject {
-    pub(super) digest: Digest,
+    pub(crate) digest: Digest,
+    pub(crate) bytes: u64,
     /// The write that the blob belongs to. The receiver keeps the blob until this write is acknowledged or
     /// superseded.
-    pub(super) write: Option<CheckpointId>,
-    /// An earlier blob against which the sender can encode chunks as deltas, if the receiver has that blob
-    /// too.
-    pub(super) base: Option<Digest>,
+    pub(crate) write: Option<CheckpointId>,
+    /// For a checkpoint with chunks, the slot whose previous checkpoint resembles it.
+    pub(crate) slot: Option<Slot>,
 }
 
-/// How much of a blob a receiver has.
+impl Subject {
+    pub(crate) fn of(blob: &PinnedBlob) -> Self {
+        Self { digest: blob.digest(), bytes: blob.size(), write: None, slot: None }
+    }
+}
+
+/// How a node takes the chunks that it lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Holding {
-    Stored,
-    Missing {
-        /// The indices of the missing chunks, as ranges in ascending order.
-        chunks: Vec<Range<u32>>,
-        has_base: bool,
+pub(crate) struct Take {
+    pub(crate) from: NodeId,
+    /// Whether `from` may still be receiving the blob itself.
+    pub(crate) is_streamed: bool,
+    pub(crate) piece_bytes: u64,
+    /// Whether the node stops after one piece.
+    pub(crate) is_race: bool,
+    /// The nodes to which it passes the blob on in an epidemic, through `fan_out` of them.
+    pub(crate) pass_on: Vec<NodeId>,
+    pub(crate) fan_out: usize,
+}
+
+impl Take {
+    /// Takes everything from a node that has the whole blob.
+    pub(crate) fn all_from(from: NodeId) -> Self {
+        Self {
+            from,
+            is_streamed: false,
+            piece_bytes: PIECE_BYTES.get(),
+            is_race: false,
+            pass_on: Vec::new(),
+            fan_out: 0,
+        }
+    }
+}
+
+/// The head of an order.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct OrderHead {
+    pub(crate) subject: Subject,
+    /// `None` stands for [all](Take::all_from) from the sender, which keeps the orders of small writes short.
+    pub(crate) take: Option<Take>,
+}
+
+/// How an order has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Outcome {
+    /// The receiver has stored the blob, of which it lacked `bytes`.
+    Stored {
+        bytes: u64,
     },
-    /// The receiver does not know the blob. As a response to an offer, this means that the receiver does not
-    /// need the blob.
-    Nothing,
+    /// The receiver has pulled the one piece of a race.
+    Raced {
+        bytes: u64,
+    },
+    /// The source has not delivered intact bytes.
+    SourceFailed,
+    DiskFull,
+    /// Later checkpoints have replaced the write.
+    NotNeeded,
 }
 
 /// The header of a message that carries a batch of a blob's chunks. The chunks' bytes are concatenated in the
 /// body of the frame.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Piece {
-    pub(super) digest: Digest,
     /// The blob to which [`Encoding::Delta`] refers.
     base: Option<Digest>,
     /// Index, encoding and encoded size of each chunk.
     parts: Vec<(u32, Encoding, u32)>,
-    /// The nodes to which the receiver relays the piece.
-    pub(super) relay_to: Vec<NodeId>,
+    /// How long the source needed to get and encode the chunks, which says nothing about the link.
+    pub(super) delay_us: u32,
 }
 
 /// A request that the receiver answers once it has stored the blob `digest`, no matter which node sent the
@@ -112,7 +144,7 @@ pub(crate) struct Pull {
     pub(super) left_bytes: u64,
     /// Whether no further request follows.
     pub(super) is_last: bool,
-    /// Whether the source may still be receiving the blob. It then answers once it has the requested chunks.
+    /// Whether the source may still be receiving the blob. It then answers once it has what is requested.
     pub(super) waits: bool,
 }
 
@@ -149,28 +181,6 @@ impl Pull {
     }
 }
 
-impl Holding {
-    pub(super) fn missing(indices: &[u32], has_base: bool) -> Self {
-        let runs = indices.chunk_by(|index, next| index + 1 == *next).take(MAX_RANGES.get());
-        Self::Missing { chunks: runs.map(|run| run[0]..run[0] + run.len() as u32).collect(), has_base }
-    }
-
-    /// Decodes a peer's response about a blob of `count` chunks.
-    pub(super) fn decode(response: &Frame, count: usize) -> Result<Self, Refusal> {
-        let holding = wire::decode(&response.head)?;
-        if let Self::Missing { chunks, .. } = &holding {
-            let ascending =
-                |end, range: &Range<u32>| (end <= range.start && !range.is_empty()).then_some(range.end);
-            if chunks.is_empty()
-                || chunks.iter().try_fold(0, ascending).is_none_or(|end| end as usize > count)
-            {
-                return Err(Refusal("its list of missing chunks is invalid".into()));
-            }
-        }
-        Ok(holding)
-    }
-}
-
 /// Groups the chunks `indices` into pieces of at most `bytes`. A larger chunk forms a piece by itself.
 pub(super) fn pieces(
     manifest: &Manifest,
@@ -193,30 +203,36 @@ pub(super) fn pieces(
     pieces
 }
 
+/// How the chunks of a piece may be encoded.
+enum Packing {
+    Raw,
+    Compressed,
+    /// As differences from this earlier blob.
+    Delta(PinnedBlob),
+}
+
 impl Piece {
     /// Encodes `chunks` of `blob`, each given with its index, as one piece. May block the thread.
-    ///
-    /// If `compress` is `None`, the chunks are sent raw. If it is `Some(None)`, they are compressed. If it is
-    /// `Some(Some(base))`, they may also be encoded as deltas against `base`.
-    pub(super) fn pack(
+    fn pack(
         blob: &PinnedBlob,
         chunks: impl IntoIterator<Item = (u32, Bytes)>,
-        compress: Option<Option<&PinnedBlob>>,
+        packing: &Packing,
     ) -> (Self, Vec<Bytes>) {
         let earlier_version = |base: &PinnedBlob, index: u32| {
             let at = base.manifest()?.earlier_version(blob.manifest()?, index)?;
             Some((at, base.chunk(at)?))
         };
         let encode = |(index, chunk): (u32, Bytes)| {
-            let (encoding, encoded) = match compress {
-                Some(base) => codec::encode(chunk, base.and_then(|base| earlier_version(base, index))),
-                None => (Encoding::Raw, chunk),
+            let (encoding, encoded) = match packing {
+                Packing::Raw => (Encoding::Raw, chunk),
+                Packing::Compressed => codec::encode(chunk, None),
+                Packing::Delta(base) => codec::encode(chunk, earlier_version(base, index)),
             };
             ((index, encoding, encoded.len() as u32), encoded)
         };
         let (parts, body) = chunks.into_iter().map(encode).unzip();
-        let base = compress.flatten().map(PinnedBlob::digest);
-        (Self { digest: blob.digest(), base, parts, relay_to: Vec::new() }, body)
+        let base = if let Packing::Delta(base) = packing { Some(base.digest()) } else { None };
+        (Self { base, parts, delay_us: 0 }, body)
     }
 
     /// Decodes the chunks in `body` and verifies them against `manifest`. May block the thread.
@@ -253,77 +269,32 @@ pub(super) fn refusal(error: impl ToString) -> Refusal {
     Refusal(error.to_string())
 }
 
-/// The reason with which a receiver refuses bytes that do not fit on its disk. Senders compare a refusal with
-/// this exact text.
-pub(super) const DISK_FULL: &str = "its disk is full";
-
-fn not_stored(error: StorageError) -> Refusal {
-    if matches!(error, StorageError::Full { .. }) { refusal(DISK_FULL) } else { refusal(error) }
-}
-
-fn response(head: &impl Serialize) -> Frame {
-    Frame::new(0, wire::encode(head))
-}
-
 impl Transfers {
     /// Whether a request with this tag is for [`handle`](Self::handle).
     pub(crate) fn takes(tag: u8) -> bool {
-        (wire::BLOB_RUMOUR..=wire::BLOB_FORWARD).contains(&tag)
+        (wire::BLOB_UNDER_WAY..=wire::BLOB_ABANDONED).contains(&tag)
     }
 
     pub(crate) async fn handle(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        let tag = request.tag;
-        let answer = match tag {
-            wire::BLOB_OFFER => self.on_offer(from, request).await,
-            wire::BLOB_PIECE => self.on_piece(from, request).await,
-            wire::BLOB_MISSING => self.on_missing(from, wire::decode(&request.head)?).await,
+        match request.tag {
+            wire::BLOB_ORDER => {
+                Box::pin(self.on_order(from, request)).await.map(|outcome| response(&outcome))
+            }
             wire::BLOB_AWAIT => self.on_await(from, wire::decode(&request.head)?).await,
             wire::BLOB_PULL => self.on_pull(from, wire::decode(&request.head)?).await,
             wire::BLOB_ABANDONED => Ok(self.on_abandoned(wire::decode(&request.head)?)),
-            wire::BLOB_AHEAD => self.on_ahead(request).await,
-            wire::BLOB_FORWARD => self.on_forward(wire::decode(&request.head)?).await,
-            wire::BLOB_RUMOUR => Box::pin(self.on_rumour(from, wire::decode(&request.head)?)).await,
             wire::BLOB_UNDER_WAY => Ok(self.on_under_way(wire::decode(&request.head)?)),
             unknown => Err(Refusal(format!("unknown message {unknown}"))),
-        };
-        if matches!(tag, wire::BLOB_OFFER | wire::BLOB_PIECE) {
-            self.relay.answered(from);
         }
-        answer
-    }
-
-    async fn on_offer(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        let subject: Subject = wire::decode(&request.head)?;
-        let Subject { digest, write, .. } = subject;
-        let root = self.verify_root(from, digest, request.into_body());
-        let root = root.ok_or_else(|| Refusal(format!("bytes do not match digest {digest}")))?;
-        if write.is_some_and(|write| self.blobs.is_obsolete(write, digest)) {
-            return Ok(response(&Holding::Nothing));
-        }
-        if let Some(write) = self.promised_write(from, write) {
-            self.make_room(Promise { write, digest }, root.size()).await?;
-        }
-        if let Root::Plain(blob) = &root
-            && !self.blobs.holds(digest)
-        {
-            self.blobs.require_space(blob.bytes().len() as u64).map_err(|_| refusal(DISK_FULL))?;
-        }
-        self.blobs.room().await;
-        let incoming = self.blobs.receive(root).await;
-        let incoming = incoming.ok_or_else(|| refusal("the blob is too large for a store without a disk"))?;
-        // The sender will push all missing chunks, so stop pulling them.
-        self.blobs.infections().remove(&digest);
-        self.keep_for(from, write, &incoming);
-        self.holding(&incoming, subject).await
     }
 
     /// Returns `write` if this node must promise to keep its blob: the backend has a log, and the sender
     /// `from` is the leader that will commit the write.
-    fn promised_write(&self, from: NodeId, write: Option<CheckpointId>) -> Option<CheckpointId> {
+    pub(super) fn promised_write(&self, from: NodeId, write: Option<CheckpointId>) -> Option<CheckpointId> {
         write.filter(|write| self.makes_promises && write.epoch.node == from)
     }
 
-    fn keep_for(&self, from: NodeId, write: Option<CheckpointId>, incoming: &Incoming) {
+    pub(super) fn keep_for(&self, from: NodeId, write: Option<CheckpointId>, incoming: &Incoming) {
         match self.promised_write(from, write) {
             Some(write) => incoming.promise(write),
             None => incoming.stage(write),
@@ -332,7 +303,7 @@ impl Transfers {
 
     /// Waits until this node can accept the blob of `promise`, which has the size `bytes`. A node never drops
     /// a promised blob to make room, so it refuses the new one if the earlier writes stay undecided.
-    async fn make_room(&self, promise: Promise, bytes: u64) -> Result<(), Refusal> {
+    pub(super) async fn make_room(&self, promise: Promise, bytes: u64) -> Result<(), Refusal> {
         if !self.blobs.is_under_pressure(promise, bytes) {
             return Ok(());
         }
@@ -365,65 +336,10 @@ impl Transfers {
 
     fn on_abandoned(&self, promises: Vec<Promise>) -> Frame {
         // After a restart with a rebuilt store, this node no longer knows what it proposed in its old epoch.
-        let epoch = *locked(&self.led_epoch);
+        let epoch = self.state().led_epoch;
         let is_abandoned =
             |promise: Promise| Some(promise.write.epoch) == epoch && self.blobs.has_abandoned(promise);
         response(&promises.into_iter().take(MAX_ASKED_PROMISES.get()).map(is_abandoned).collect::<Vec<_>>())
-    }
-
-    async fn on_missing(&self, from: NodeId, subject: Subject) -> Result<Frame, Refusal> {
-        let Some(incoming) = self.blobs.incoming(subject.digest).filter(Incoming::has_root) else {
-            return Ok(response(&Holding::Nothing));
-        };
-        self.keep_for(from, subject.write, &incoming);
-        if !incoming.missing().is_empty() {
-            self.relay.wait_until_idle(self, subject.digest).await;
-        }
-        self.holding(&incoming, subject).await
-    }
-
-    async fn holding(&self, incoming: &Incoming, subject: Subject) -> Result<Frame, Refusal> {
-        loop {
-            if self.finish(incoming).await? {
-                return Ok(response(&Holding::Stored));
-            }
-            let missing = incoming.missing();
-            // If no chunk is missing, the last one arrived just after `finish` checked, so try `finish`
-            // again.
-            if !missing.is_empty() {
-                self.blobs.admit(subject.digest).map_err(not_stored)?;
-                let has_base = subject.base.is_some_and(|base| self.blobs.holds(base));
-                return Ok(response(&Holding::missing(&missing, has_base)));
-            }
-        }
-    }
-
-    /// Marks the received blob as complete and flushes it to disk. Returns false if chunks are still missing.
-    async fn finish(&self, incoming: &Incoming) -> Result<bool, Refusal> {
-        let Some(_blob) = incoming.complete().await.map_err(not_stored)? else { return Ok(false) };
-        self.blobs.flush().await.map(|()| true).map_err(not_stored)
-    }
-
-    async fn on_piece(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        let piece: Piece = wire::decode(&request.head)?;
-        let digest = piece.digest;
-        let body = request.into_body();
-        let ack_deadline = self.relay.ack_deadline(from);
-        let relay_time = if piece.relay_to.is_empty() { Duration::ZERO } else { ack_deadline };
-        let incoming = self.blobs.incoming(digest).ok_or_else(|| refusal("the blob was not offered"))?;
-        let chunks = self.unpack(from, &incoming, piece.clone(), body.clone()).await.map_err(refusal)?;
-        // The sender's request times out after twice the stall timeout. Wait at most half of that for the
-        // piece to be relayed, so that the response still arrives in time.
-        let ack_deadline =
-            ack_deadline.min(stall_timeout(incoming.manifest().map_or(0, |manifest| manifest.size())));
-        let relayed = self.relay.pass_on(self, piece, body);
-        self.relay.arrived(digest, relay_time);
-        incoming.store(chunks).await.map_err(not_stored)?;
-        let is_stored = self.finish(&incoming).await?;
-        // Respond only after the piece has been relayed, so that the sender does not send faster than this
-        // node can relay. The timeout limits the wait if all other receivers are far slower.
-        let _ = tokio::time::timeout(ack_deadline, relayed).await;
-        Ok(response(&is_stored))
     }
 
     /// Decodes and verifies a piece of `incoming` that `from` has sent.
@@ -456,9 +372,8 @@ impl Transfers {
         let arrival =
             self.blobs.until(|| match self.blobs.incoming(digest).filter(|_| self.blobs.is_intact(digest)) {
                 Some(blob) => Some(Ok(blob)),
-                None => {
-                    (self.blobs.is_full() || self.blobs.is_too_large(digest)).then(|| Err(refusal(DISK_FULL)))
-                }
+                None => (self.blobs.is_full() || self.blobs.is_too_large(digest))
+                    .then(|| Err(refusal("its disk is full"))),
             });
         let arrived = tokio::time::timeout(timeout, arrival).await;
         let blob = arrived.map_err(|_| Refusal(format!("this node does not hold {digest}")))??;
@@ -468,12 +383,20 @@ impl Transfers {
     }
 
     async fn on_pull(&self, from: NodeId, pull: Pull) -> Result<Frame, Refusal> {
+        let begun = Instant::now();
+        if pull.waits {
+            // The order for this node may arrive after that for its receiver.
+            self.blobs.until(|| self.blobs.incoming(pull.digest)).await;
+        }
         let blob = match self.blobs.incoming(pull.digest).filter(|_| pull.waits) {
             Some(incoming) => Some(incoming.with_chunks(&pull.chunks).await),
             None => self.blobs.get(pull.digest),
         };
         let Some(blob) = blob else { return Ok(response(&Pulled::NotHere)) };
-        self.lease(from, &blob, &pull);
+        // An order ends when its write is obsolete, so it needs no lease.
+        if !pull.waits {
+            self.lease(from, &blob, &pull);
+        }
         if pull.chunks.is_empty() {
             let Some(root) = blob.root().await else { return Ok(response(&Pulled::NotHere)) };
             return Ok(response(&Pulled::Root).with_segment(root));
@@ -487,21 +410,26 @@ impl Transfers {
             return Err(Refusal(format!("invalid or oversized chunk list for {}", pull.digest)));
         }
 
-        let base = pull.base.and_then(|base| self.blobs.get(base));
+        let packing = match pull.base.and_then(|base| self.blobs.get(base)) {
+            _ if !pull.compress => Packing::Raw,
+            Some(base) => Packing::Delta(base),
+            None => Packing::Compressed,
+        };
         // Leave out damaged chunks instead of waiting for their repair. Waiting could deadlock if the
         // requesting peer is itself repairing the same blob.
         let pack = move || {
             let intact = pull.chunks.into_iter().filter_map(|index| Some((index, blob.chunk(index)?)));
-            Piece::pack(&blob, intact, pull.compress.then_some(base.as_ref()))
+            Piece::pack(&blob, intact, &packing)
         };
         let (piece, body) = offload(pull.compress || self.blobs.is_on_disk(), pack).await;
+        let piece = Piece { delay_us: begun.elapsed().as_micros().try_into().unwrap_or(u32::MAX), ..piece };
         Ok(Frame { body, ..response(&Pulled::Piece(piece)) })
     }
 
     /// Protects a large blob from deletion while `peer` pulls it (a lease). Otherwise, if a job writes faster
     /// than the peer reads, every checkpoint would be deleted before the peer has all of it.
     fn lease(&self, peer: NodeId, blob: &PinnedBlob, pull: &Pull) {
-        let mut leases = locked(&self.leases);
+        let leases = &mut self.state().leases;
         let is_leased = leases.get(&peer).is_some_and(|(leased, _)| leased == blob);
         // Do not start a lease when the pull is nearly done. Requests may arrive out of order, so the final
         // request, which ends the lease, may already have been served.

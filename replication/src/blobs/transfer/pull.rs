@@ -1,23 +1,20 @@
 //! Fetches a blob from the nodes that have it. The receiver asks only for the chunks that it lacks.
 
+use std::time::Duration;
+
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use rand::seq::SliceRandom;
+use tokio::time::Instant;
 
 use super::protocol::{BadPiece, Pull, Pulled, pieces};
-use super::{HEDGE_AFTER, PIECE_BYTES, PIECES_IN_FLIGHT, Transfers, locked, processing_time};
+use super::{HEDGE_AFTER, PIECE_BYTES, PIECES_IN_FLIGHT, Transfers, processing_time, stall_timeout};
 use crate::blobs::storage::StorageError;
-use crate::blobs::{Incoming, PinnedBlob};
+use crate::blobs::{Incoming, PinnedBlob, Root};
 use crate::checkpoint::{CheckpointId, Digest, NodeId, Record};
 use crate::error::StoreError;
 use crate::net::transport::Frame;
 use crate::net::wire;
-
-/// A blob that is passed on while it arrives is pulled in about this many pieces.
-const STREAMED_PIECES: u64 = 128;
-const STREAMED_PIECES_IN_FLIGHT: usize = 16;
-/// The pieces in flight suffice for at least this rate: 200 Mbit/s.
-const STREAMED_BYTES_PER_S: f64 = 25e6;
 
 /// Upper bounds on what a response needs besides the bytes of its chunks: in all, and for each chunk.
 const PIECE_OVERHEAD_BYTES: u64 = 4096;
@@ -33,14 +30,39 @@ pub(crate) enum PullError {
     Corrupt,
     /// The peer did not answer.
     Unanswered,
+    /// This node has no disk, and the blob does not fit into its memory.
+    TooLarge,
     /// This node cannot store the blob.
     Storage(StorageError),
+}
+
+impl PullError {
+    /// Returns the error of a failed pull of `digest` from `peer`.
+    pub(super) fn into_store_error(self, digest: Digest, peer: NodeId) -> StoreError {
+        match self {
+            Self::Storage(error) => error.into(),
+            Self::Corrupt => StoreError::Corrupt { expected: digest, from: peer },
+            _ => StoreError::Missing { digest },
+        }
+    }
 }
 
 impl From<StorageError> for PullError {
     fn from(error: StorageError) -> Self {
         Self::Storage(error)
     }
+}
+
+/// Returns how many small pieces a pull requests at a time. That leaves half of a connection's streams to others.
+pub(super) fn max_pieces_in_flight() -> usize {
+    2 * PIECES_IN_FLIGHT.get()
+}
+
+/// When the `bytes` of one response were on the link.
+struct Download {
+    bytes: u64,
+    begun: Instant,
+    ended: Instant,
 }
 
 impl Transfers {
@@ -60,7 +82,7 @@ impl Transfers {
         let connected = self.transport.connected().borrow().clone();
         replicas.retain(|replica| connected.contains(replica));
         // Spread the load. The writer is the most likely node to be busy or to have crashed.
-        replicas.shuffle(&mut *locked(&self.rng));
+        replicas.shuffle(&mut self.state().rng);
         replicas.sort_by_key(|replica| (Some(*replica) != first, *replica == record.id.epoch.node));
         let mut lacking = 0;
         let fetched = self.fetch_counting(record, &replicas, &mut lacking).await;
@@ -89,7 +111,7 @@ impl Transfers {
     ) -> Result<PinnedBlob, StoreError> {
         let Record { id, digest, bytes, .. } = *record;
         let pulling = async {
-            let _one_at_a_time = self.exclusive(self.transport.local(), digest).await;
+            let _one_at_a_time = self.exclusive(digest).await;
             let mut asked = FuturesUnordered::new();
             for &replica in replicas {
                 asked.push(async move { (replica, self.pull(replica, (id, digest, bytes)).await) });
@@ -152,8 +174,12 @@ impl Transfers {
             return Err(PullError::Corrupt);
         };
         let root = self.verify_root(peer, pull.digest, response.into_body()).ok_or(PullError::Corrupt)?;
+        self.receive_root(root).await
+    }
+
+    pub(super) async fn receive_root(&self, root: Root) -> Result<Incoming, PullError> {
         self.blobs.room().await;
-        self.blobs.receive(root).await.ok_or(PullError::NotHere)
+        self.blobs.receive(root).await.ok_or(PullError::TooLarge)
     }
 
     /// Pulls the missing chunks of a damaged blob from any peer.
@@ -180,65 +206,77 @@ impl Transfers {
         pull: Pull,
     ) -> Result<PinnedBlob, PullError> {
         if let Some(manifest) = incoming.manifest() {
-            self.blobs.admit(manifest.digest())?;
-            let missing = incoming.missing();
-            let mut left_bytes = manifest.size_of(&missing).unwrap_or(0);
-            let (order, window) = if pull.waits {
-                (
-                    pieces(manifest, missing, self.streamed_piece_bytes(peer, left_bytes)),
-                    STREAMED_PIECES_IN_FLIGHT,
-                )
-            } else {
-                // Request the last chunks first. If a peer is pushing the same blob to this node, it starts with
-                // the first chunks, so the two transfers meet halfway instead of carrying the same chunks.
-                (
-                    pieces(manifest, missing, PIECE_BYTES.get()).into_iter().rev().collect(),
-                    PIECES_IN_FLIGHT.get(),
-                )
-            };
-            let mut requests = order.into_iter().map(|chunks| {
-                let before = left_bytes;
-                left_bytes -= manifest.size_of(&chunks).unwrap_or(0);
-                let compress = self.compresses(peer);
-                let base = pull.base.filter(|_| compress);
-                Pull { chunks, compress, base, left_bytes: before, is_last: left_bytes == 0, ..pull.clone() }
-            });
-
-            let mut in_flight = FuturesUnordered::new();
-            let mut outcome = Ok(());
-            loop {
-                // After an error, send no new requests. Still wait for those in flight, because their chunks
-                // need not be fetched again.
-                let room = if outcome.is_ok() { window - in_flight.len() } else { 0 };
-                in_flight
-                    .extend(requests.by_ref().take(room).map(|pull| self.pull_piece(peer, incoming, pull)));
-                let Some(pulled) = in_flight.next().await else { break };
-                outcome = outcome.and(pulled);
-            }
-            outcome?;
+            // Request the last chunks first. An order for the same blob starts with the first chunks, so the two
+            // transfers meet halfway instead of carrying the same chunks.
+            let mut pieces = pieces(manifest, incoming.missing(), PIECE_BYTES.get());
+            pieces.reverse();
+            self.pull_pieces(peer, incoming, pieces, pull).await?;
         }
 
         incoming.complete().await?.ok_or(PullError::NotHere)
     }
 
-    /// Returns the size of the pieces in which this node pulls `bytes` that it passes on. Each hop delays them by
-    /// one piece, so pieces are small, unless those in flight would then not fill a long link.
-    fn streamed_piece_bytes(&self, peer: NodeId, bytes: u64) -> u64 {
-        let window_bytes = (self.timers.round_trip(peer).as_secs_f64() * STREAMED_BYTES_PER_S) as u64;
-        (bytes / STREAMED_PIECES).max(window_bytes / STREAMED_PIECES_IN_FLIGHT as u64).min(PIECE_BYTES.get())
+    /// Requests `pieces` of `incoming` from `peer`, in this order.
+    pub(super) async fn pull_pieces(
+        &self,
+        peer: NodeId,
+        incoming: &Incoming,
+        pieces: Vec<Vec<u32>>,
+        pull: Pull,
+    ) -> Result<(), PullError> {
+        let Some(manifest) = incoming.manifest() else { return Ok(()) };
+        self.blobs.admit(manifest.digest())?;
+        let mut left_bytes = manifest.size_of(&pieces.concat()).unwrap_or(0);
+        let are_small = 2 * left_bytes <= pieces.len() as u64 * PIECE_BYTES.get();
+        let window = if are_small { max_pieces_in_flight() } else { PIECES_IN_FLIGHT.get() };
+
+        let mut requests = pieces.into_iter().map(|chunks| {
+            let before = left_bytes;
+            left_bytes -= manifest.size_of(&chunks).unwrap_or(0);
+            let compress = self.compresses(peer);
+            let base = pull.base.filter(|_| compress);
+            Pull { chunks, compress, base, left_bytes: before, is_last: left_bytes == 0, ..pull.clone() }
+        });
+
+        let mut in_flight = FuturesUnordered::new();
+        let mut outcome = Ok(());
+        let mut busy_until = Instant::now();
+        loop {
+            // After an error, send no new requests. Still wait for those in flight, because their chunks
+            // need not be fetched again.
+            let room = if outcome.is_ok() { window - in_flight.len() } else { 0 };
+            in_flight.extend(requests.by_ref().take(room).map(|pull| self.pull_piece(peer, incoming, pull)));
+            match in_flight.next().await {
+                Some(Ok(Download { bytes, begun, ended })) => {
+                    self.blobs.links().record_download(peer, bytes, ended - begun.max(busy_until));
+                    busy_until = busy_until.max(ended);
+                }
+                Some(Err(error)) => outcome = outcome.and(Err(error)),
+                None => return outcome,
+            }
+        }
     }
 
-    async fn pull_piece(&self, peer: NodeId, incoming: &Incoming, mut pull: Pull) -> Result<(), PullError> {
+    async fn pull_piece(
+        &self,
+        peer: NodeId,
+        incoming: &Incoming,
+        mut pull: Pull,
+    ) -> Result<Download, PullError> {
         let overhead_bytes = PIECE_OVERHEAD_BYTES + CHUNK_OVERHEAD_BYTES * pull.chunks.len() as u64;
         let chunk_bytes = incoming.manifest().and_then(|manifest| manifest.size_of(&pull.chunks));
         let max_bytes = chunk_bytes.map(|bytes| bytes + overhead_bytes);
 
         loop {
+            let asked_at = Instant::now();
             let (Pulled::Piece(piece), response) = self.ask(peer, &pull, max_bytes).await? else {
                 return Err(PullError::Corrupt);
             };
+            let begun = asked_at + Duration::from_micros(piece.delay_us.into());
+            let download = Download { bytes: response.body_len() as u64, begun, ended: Instant::now() };
+
             match self.unpack(peer, incoming, piece, response.into_body()).await {
-                Ok(chunks) => return Ok(incoming.store(chunks).await?),
+                Ok(chunks) => return Ok(incoming.store(chunks).await.map(|()| download)?),
                 // This node cannot decode the delta, because its copy of the base blob is damaged. Request
                 // the piece again without a base.
                 Err(BadPiece::NoBase) if pull.base.take().is_some() => {}
@@ -254,8 +292,17 @@ impl Transfers {
         max_response_bytes: Option<u64>,
     ) -> Result<(Pulled, Frame), PullError> {
         let request = Frame::new(wire::BLOB_PULL, wire::encode(pull));
-        let bytes = pull.left_bytes.min(PIECE_BYTES.get());
-        let response = self.request_within(peer, request, bytes, 1, max_response_bytes).await;
+        let response = match max_response_bytes {
+            Some(limit) => self.transport.request_within(peer, self.classes.bulk, request, limit),
+            None => self.transport.request(peer, self.classes.bulk, request),
+        };
+        let response = if pull.waits {
+            // The order that this request belongs to has a timeout of its own.
+            response.await
+        } else {
+            let idle = stall_timeout(pull.left_bytes.min(PIECE_BYTES.get()));
+            self.timers.transfer(Some(peer), idle, response).await.map_err(|_| PullError::Unanswered)?
+        };
         let response = response.map_err(|_| PullError::Unanswered)?;
         match wire::decode(&response.head).map_err(|_| PullError::Unanswered)? {
             Pulled::NotHere => Err(PullError::NotHere),

@@ -204,6 +204,19 @@ impl Replicator {
         Ok(holders)
     }
 
+    /// Returns the peers that could get a copy of `record`, best first, and how many of them its write waits for.
+    pub(super) fn first_receivers(&self, record: &Record) -> (Vec<NodeId>, usize) {
+        if let Some(replicas) = self.context.config.replicas {
+            return (self.candidates(Hold::of(record), &[], None), replicas as usize - 1);
+        }
+
+        let status = self.protocol.status();
+        let counts = |node: &NodeId| status.voters.is_empty() || status.voters.contains(node);
+        let peers =
+            self.context.transfers.rank(status.receivers.iter().copied().filter(counts), record.bytes);
+        (peers, (self.protocol.guarantees().quorum as usize).saturating_sub(1))
+    }
+
     /// Returns the peers that could hold a new checkpoint, best first.
     fn candidates(&self, hold: Hold, suggested: &[NodeId], previous: Option<&Pointer>) -> Vec<NodeId> {
         let context = &self.context;

@@ -32,7 +32,7 @@ const CONGESTED_DELAY_FRACTION: f64 = 0.2;
 
 /// Jitter explains a delay of up to this many times its lowest average. The longest delay is twice the true
 /// average, which is somewhat higher.
-const JITTER_FACTOR: u32 = 3;
+const JITTER_FACTOR: f64 = 2.5;
 
 /// Jitter explains at most this fraction of the shortest round trip. A queue that never drains looks the same.
 const MAX_JITTER_FRACTION: f64 = 0.5;
@@ -52,6 +52,10 @@ const LOSS_AVERAGE_BYTES: f64 = 180_000.0;
 
 /// How long an overflow is remembered. The path may have gained capacity since.
 const OVERFLOW_MEMORY: Duration = Duration::from_secs(30);
+
+/// After an overflow, every loss counts as congestion from this fraction of its window on. Losses are detected
+/// late, so that window was already too large for a neighbour to get its share.
+const NEAR_OVERFLOW_FRACTION: f64 = 0.7;
 
 /// The path is full when a round trip takes this many times as long as the shortest one.
 const FULL_PATH_RTT_FACTOR: f64 = 1.5;
@@ -115,7 +119,7 @@ pub(crate) struct Path {
 #[derive(Debug, Clone, Copy)]
 struct Overflow {
     at: Instant,
-    /// The window after it was reduced. From this size on, every loss counts as congestion.
+    /// The window after it was reduced.
     window_bytes: u64,
 }
 
@@ -157,7 +161,7 @@ impl Path {
 
     /// Returns whether the round trip is longer than bursts and jitter explain.
     fn has_queue(&self) -> bool {
-        let jitter = self.min_smoothed_rtt.saturating_sub(self.min_rtt) * JITTER_FACTOR;
+        let jitter = self.min_smoothed_rtt.saturating_sub(self.min_rtt).mul_f64(JITTER_FACTOR);
         let least = self.min_rtt.mul_f64(CONGESTED_DELAY_FRACTION);
         let most = self.min_rtt.mul_f64(MAX_JITTER_FRACTION);
         let tolerated_delay = jitter.clamp(least, most).min(CONGESTED_DELAY);
@@ -180,7 +184,9 @@ impl Path {
         let had_queue = self.last_queued >= Some(sent);
 
         let recent_overflow = self.overflow.filter(|overflow| now < overflow.at + OVERFLOW_MEMORY);
-        let is_near_overflow = recent_overflow.is_some_and(|overflow| window_bytes >= overflow.window_bytes);
+        let is_near_overflow = recent_overflow.is_some_and(|overflow| {
+            window_bytes as f64 >= NEAR_OVERFLOW_FRACTION * overflow.window_bytes as f64
+        });
 
         had_queue || self.has_queue() || is_near_overflow || self.is_overflowing()
     }
@@ -279,7 +285,7 @@ mod tests {
     #[test]
     fn jitter_is_no_queue_even_if_the_first_round_trip_was_short() {
         let mut path = Path::default();
-        for rtt_ms in [40, 42, 44, 46, 48, 50, 56] {
+        for rtt_ms in [40, 42, 44, 46, 48, 50, 54] {
             deliver(&mut path, Instant::now(), 40, rtt_ms);
         }
         assert!(!path.has_queue());
@@ -310,7 +316,7 @@ mod tests {
 
         path.record_overflow(now, 70_000);
         assert!(path.is_congested(now, now, 70_000));
-        assert!(!path.is_congested(now, now, 50_000));
+        assert!(!path.is_congested(now, now, 45_000));
         assert!(!path.is_congested(now + OVERFLOW_MEMORY, now, 70_000));
     }
 

@@ -1,0 +1,63 @@
+//! Lets the orders for one blob take turns at their receiver, so that it does not pull the same bytes twice.
+
+use std::collections::VecDeque;
+use std::sync::{MutexGuard, PoisonError};
+
+use super::Blobs;
+use crate::checkpoint::Digest;
+
+/// The running orders of both planes, each with a serial number. The first one of a blob has the turn.
+#[derive(Debug, Default)]
+pub(super) struct Intakes {
+    queue: VecDeque<(Digest, u64)>,
+    last_serial: u64,
+}
+
+/// An order's place in the queue, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Intake {
+    blobs: Blobs,
+    digest: Digest,
+    serial: u64,
+}
+
+impl Intake {
+    pub(crate) fn has_turn(&self) -> bool {
+        self.blobs.first_intake(self.digest) == Some(self.serial)
+    }
+}
+
+impl Drop for Intake {
+    fn drop(&mut self) {
+        self.blobs.intakes().queue.retain(|(_, serial)| *serial != self.serial);
+        self.blobs.0.changes.notify();
+    }
+}
+
+impl Blobs {
+    fn intakes(&self) -> MutexGuard<'_, Intakes> {
+        self.0.intakes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn first_intake(&self, digest: Digest) -> Option<u64> {
+        self.intakes().queue.iter().find(|(other, _)| *other == digest).map(|(_, serial)| *serial)
+    }
+
+    /// Queues an order for the blob `digest`. One that `preempts` gets the turn at once.
+    pub(crate) fn intake(&self, digest: Digest, preempts: bool) -> Intake {
+        let mut intakes = self.intakes();
+        intakes.last_serial += 1;
+        let serial = intakes.last_serial;
+        let place = if preempts { 0 } else { intakes.queue.len() };
+        intakes.queue.insert(place, (digest, serial));
+        drop(intakes);
+
+        self.0.changes.notify();
+        Intake { blobs: self.clone(), digest, serial }
+    }
+
+    /// Returns whether this node is carrying out an order for the blob `digest`.
+    pub(crate) fn is_receiving(&self, digest: Digest) -> bool {
+        self.first_intake(digest).is_some()
+    }
+}
