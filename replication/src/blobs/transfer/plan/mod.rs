@@ -4,34 +4,21 @@
 //! executor says that it is their turn. A node that misses its deadline keeps receiving, but no longer counts or
 //! relays. Another one starts beside it, like a hedged request (Dean and Barroso 2013).
 
+mod assign;
+mod timing;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::PIECE_BYTES;
-use super::links::{CAUTIOUS_BYTES_PER_S, Links, MIN_SAMPLE_BYTES, Sample};
+use super::links::Links;
 use super::protocol::Take;
-use super::shape::{Costs, Shape, shares};
+use super::shape::Shape;
 use crate::checkpoint::NodeId;
 
 /// A copy is late once it has taken this many times as long as expected.
 const MAX_SLOWDOWN: f64 = 2.0;
-
-/// A busy processor or disk can pause a node for this long. A shorter copy is never late, and shows no limit.
-const MAX_PAUSE: Duration = Duration::from_millis(100);
-
-/// A node has kept up with its source if it finishes at most this fraction of its copy's duration later.
-const MAX_LAG: f64 = 0.2;
-
-/// QUIC's initial congestion window. It doubles with every round trip.
-const INITIAL_WINDOW_BYTES: u64 = 12_000;
-
-/// A node that has measured nothing lets this many receivers race for the first piece, if the blob has at least
-/// [`MIN_RACE_CHUNKS`]. The piece is at most one in [`RACE_SHARE`] bytes, or one chunk.
-const RACERS: usize = 3;
-const MIN_RACE_CHUNKS: usize = 16;
-const RACE_SHARE: u64 = 64;
 
 /// When the receivers that nobody waits for get their copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -203,7 +190,7 @@ impl Plan {
             Node::new(if goal.is_arriving { State::Arriving } else { State::Stored }, now),
         );
 
-        let may_race = goal.chunks >= MIN_RACE_CHUNKS && goal.others != Others::Spares;
+        let may_race = goal.chunks >= assign::MIN_RACE_CHUNKS && goal.others != Others::Spares;
         let mut plan = Self {
             goal,
             nodes,
@@ -336,242 +323,6 @@ impl Plan {
         self.set(id, state);
         self.orders.insert(id, task);
     }
-}
-
-/// Who takes the blob from whom.
-impl Plan {
-    /// Returns how many copies should start without waiting for their turn.
-    fn missing_copies(&self) -> usize {
-        if self.goal.others == Others::AtOnce {
-            return usize::MAX;
-        }
-        let missing = self.goal.needed.saturating_sub(self.stored.len());
-        let unplanned = missing.saturating_sub(self.count(Node::is_on_time));
-        if self.goal.others == Others::Later {
-            return unplanned;
-        }
-        // If the origin's own link is the cause, each spare makes it worse.
-        let running = self.count(|node| node.is_running() && node.state != State::Reconnecting);
-        unplanned.min((missing + self.goal.needed).saturating_sub(running))
-    }
-
-    /// Starts up to `count` copies.
-    fn assign(&mut self, count: usize, links: &Links) {
-        if count == 0 || !self.has_waiting() || self.count(|node| node.state == State::Racing) > 0 {
-            return;
-        }
-        let mut waiting = self.receivers(|node| node.state == State::Waiting);
-        let order_matters = waiting.len() > if self.goal.shape == Shape::STAR { count } else { 1 };
-        if std::mem::take(&mut self.may_race) && order_matters && links.uplink(self.goal.origin).is_none() {
-            return self.start_race(&waiting);
-        }
-        waiting.sort_by_key(|id| self.nodes[id].is_late);
-        waiting.truncate(count);
-
-        let Goal { origin, bytes, chunks, shape, .. } = self.goal;
-        let round_trip = links.median_round_trip(waiting.iter().copied());
-        let costs = Costs { bytes, chunks, bytes_per_s: links.uplink_or_assumed(origin), round_trip };
-        let mut sources = self.sources();
-        let holders = sources.iter().filter(|id| self.nodes[*id].state == State::Stored).count().max(1);
-        let taking = self.count(|node| node.is_on_time() && node.state != State::Served);
-        let per_holder = match taking {
-            // A single chunk spreads in steps, which keep the degree of the first one.
-            1.. if chunks == 1 => self.stored.len() + taking + waiting.len(),
-            _ => (taking + waiting.len()).div_ceil(holders),
-        };
-        let degree = match shape {
-            Shape::Star { .. } if self.is_reached() && bytes >= MIN_SAMPLE_BYTES => {
-                costs.degree_that_fills_the_link()
-            }
-            _ => costs.best_degree(shape, per_holder),
-        };
-        let piece_bytes =
-            if shape.is_star() { PIECE_BYTES.get() } else { costs.piece_bytes(per_holder, degree) };
-
-        for share in self.deal(waiting, holders.saturating_mul(degree)) {
-            let to = share[0];
-            let Some(from) = self.choose_source(&sources, to, degree, links) else { return };
-            let is_streamed = self.nodes[&from].state != State::Stored;
-            let pass_on = share[1..].to_vec();
-            for id in &pass_on {
-                let expected = costs.duration(shape, pass_on.len(), degree);
-                self.node(*id).was_susceptible = true;
-                self.order(*id, State::Susceptible { head: to, expected }, Task::Await);
-            }
-
-            if pass_on.is_empty() && self.can_stream() && !self.nodes[&to].is_late {
-                sources.push(to);
-            }
-            self.node(to).depth = if is_streamed { self.nodes[&from].depth + 1 } else { 1 };
-            self.node(to).is_retired |= !pass_on.is_empty();
-            let fan_out = degree.min(pass_on.len());
-            let take = Take { is_streamed, piece_bytes, pass_on, fan_out, ..Take::all_from(from) };
-            self.order(to, State::Taking { from }, Task::Take(take));
-        }
-    }
-
-    /// Splits `nodes` into shares. The first node of each gets an order, and passes the blob on to the others.
-    fn deal(&self, nodes: Vec<NodeId>, parts: usize) -> Vec<Vec<NodeId>> {
-        // Only with an order of its own can a node be told from the one that has held it up.
-        let is_epidemic = matches!(self.goal.shape, Shape::Epidemic { .. });
-        let (dealt, single): (Vec<_>, Vec<_>) = nodes
-            .into_iter()
-            .partition(|id| is_epidemic && !self.nodes[id].was_susceptible && !self.nodes[id].is_late);
-        single.into_iter().map(|id| vec![id]).chain(shares(&dealt, parts)).collect()
-    }
-
-    fn can_stream(&self) -> bool {
-        self.goal.chunks > 1 && !self.goal.shape.is_star()
-    }
-
-    /// Returns the nodes that can send, best first.
-    fn sources(&self) -> Vec<NodeId> {
-        if self.goal.shape.is_star() {
-            return vec![self.goal.origin];
-        }
-        let is_good = |node: &Node| !node.is_late && !node.is_retired;
-        let mut sources = self.receivers(|node| is_good(node) && node.state == State::Stored);
-
-        // The copies that nobody waits for leave the origin's link to the application.
-        if !self.is_reached() || sources.is_empty() {
-            sources.insert(0, self.goal.origin);
-        }
-        if self.can_stream() {
-            sources
-                .extend(self.receivers(|node| is_good(node) && matches!(node.state, State::Taking { .. })));
-        }
-        sources
-    }
-
-    /// Returns the source from which `to` gets the blob soonest, or `None` if it should wait for one.
-    fn choose_source(&self, sources: &[NodeId], to: NodeId, degree: usize, links: &Links) -> Option<NodeId> {
-        let uplink = links.uplink_or_assumed(self.goal.origin);
-        let wanted_bytes_per_s = links.receive_limit(to).unwrap_or(uplink).min(uplink / degree as f64);
-        let load =
-            |id: &NodeId| self.nodes[id].children.iter().filter(|child| !self.nodes[*child].is_late).count();
-        let offered = |id: &NodeId| links.limit(*id).unwrap_or(uplink) / (load(id) + 1) as f64;
-        let depth =
-            |id: &NodeId| if self.nodes[id].state == State::Stored { 0 } else { self.nodes[id].depth };
-
-        let fits = |id: &&NodeId| load(id) < degree && offered(id) * MAX_SLOWDOWN >= wanted_bytes_per_s;
-        if let Some(source) =
-            sources.iter().filter(fits).min_by_key(|id| (depth(id), self.nodes[*id].children.len()))
-        {
-            return Some(*source);
-        }
-        if !self.can_stream() && sources.iter().any(|id| load(id) > 0) {
-            return None;
-        }
-        sources.iter().chain([&self.goal.origin]).copied().max_by(|a, b| offered(a).total_cmp(&offered(b)))
-    }
-
-    fn start_race(&mut self, waiting: &[NodeId]) {
-        let take = Take { piece_bytes: self.race_bytes(), is_race: true, ..Take::all_from(self.goal.origin) };
-        for id in waiting.iter().take(RACERS) {
-            self.order(*id, State::Racing, Task::Take(take.clone()));
-        }
-    }
-
-    fn race_bytes(&self) -> u64 {
-        (self.goal.bytes / RACE_SHARE).max(self.goal.bytes / self.goal.chunks as u64).min(PIECE_BYTES.get())
-    }
-
-    /// Moves the nodes that are still racing behind all others.
-    fn end_race(&mut self, links: &mut Links) {
-        if self.count(|node| node.state == State::Racing) == 0 {
-            return;
-        }
-        let losers = self.receivers(|node| node.state == State::Racing);
-        self.goal.receivers.sort_by_key(|id| losers.contains(id));
-        for id in losers {
-            links.demote(id);
-            self.order(id, State::Waiting, Task::Stop);
-        }
-    }
-}
-
-/// How long copies take, and what happens if they take too long.
-impl Plan {
-    /// Returns when the next [`Event::Tick`] is due.
-    pub(super) fn deadline(&self, links: &Links) -> Option<Instant> {
-        self.nodes.iter().filter_map(|(id, node)| self.deadline_of(*id, node, links)).min()
-    }
-
-    /// A node has a deadline only once its source has the whole blob, so that it is not blamed for that source.
-    fn deadline_of(&self, id: NodeId, node: &Node, links: &Links) -> Option<Instant> {
-        let origin = self.goal.origin;
-        let (from, expected) = match node.state {
-            State::Served if node.is_late => return None,
-            // A late node that has started from a whole copy notices by itself if that source stops.
-            State::Taking { from } if node.is_late && self.nodes[&from].since <= node.since => return None,
-            State::Served if self.is_reached() => return None,
-            State::Served => (origin, self.expected(origin, id, self.goal.bytes, self.served.max(1), links)),
-            State::Susceptible { head, expected } => (
-                head,
-                self.expected(head, id, 0, 1, links) + expected.max(self.nodes[&head].since - node.since),
-            ),
-            State::Taking { from } => {
-                let source = Some(&self.nodes[&from]).filter(|source| source.state == State::Stored)?;
-                let concurrent = source.children.len() + source.finished_after(node.since);
-                // Late copies suggest that the source is slower than expected, and then each spare makes it worse.
-                let late = source.late_children;
-                if late > 0 && links.uplink(origin).is_none() {
-                    return None;
-                }
-                (from, self.expected(from, id, self.goal.bytes, concurrent + late * late, links))
-            }
-            _ => return None,
-        };
-
-        let source = Some(&self.nodes[&from]).filter(|source| source.state == State::Stored)?;
-        let after_source = if self.goal.chunks > 1 {
-            expected.div_f64(MAX_SLOWDOWN)
-        } else {
-            expected.mul_f64(MAX_SLOWDOWN)
-        };
-        let deadline = (node.since + expected.mul_f64(MAX_SLOWDOWN)).max(source.since + after_source);
-        Some((deadline + self.goal.slack).max(node.since.max(source.since) + MAX_PAUSE))
-    }
-
-    /// Returns how long one of `concurrent` copies of `bytes` should take, even on a new connection.
-    fn expected(&self, from: NodeId, to: NodeId, bytes: u64, concurrent: usize, links: &Links) -> Duration {
-        let uplink = links.uplink(from).or(links.uplink(self.goal.origin)).unwrap_or(CAUTIOUS_BYTES_PER_S);
-        let bytes_per_s = links.speed(to).unwrap_or(uplink).min(uplink / concurrent as f64);
-        let round_trips = 2 + slow_start_round_trips(self.goal.bytes) / 2;
-        Duration::from_secs_f64(bytes as f64 / bytes_per_s) * (1 + self.rivals as u32)
-            + round_trips * round_trip(from, to, links)
-    }
-
-    fn on_tick(&mut self, links: &mut Links) {
-        let is_due =
-            |id: &NodeId| self.deadline_of(*id, &self.nodes[id], links).is_some_and(|at| at <= self.now);
-        let late: Vec<NodeId> = self.goal.receivers.iter().copied().filter(is_due).collect();
-
-        for id in late {
-            match self.nodes[&id].state {
-                State::Susceptible { .. } => self.order(id, State::Waiting, Task::Stop),
-                State::Served => self.set_aside(id),
-                State::Taking { from } => {
-                    links.record_late(id, self.now);
-                    self.node(from).late_children += 1;
-                    self.set_aside(id);
-                    // The relay may be the slow one. A single chunk would have to start over.
-                    if from != self.goal.origin && self.goal.chunks > 1 {
-                        self.change_source(id, from);
-                    }
-                }
-                _ => {}
-            }
-        }
-    }
-
-    fn change_source(&mut self, id: NodeId, old: NodeId) {
-        let holders = self.sources().into_iter().filter(|other| self.nodes[other].state == State::Stored);
-        let idlest =
-            holders.filter(|other| *other != old).min_by_key(|other| self.nodes[other].children.len());
-        let from = idlest.unwrap_or(self.goal.origin);
-        self.order(id, State::Taking { from }, Task::Take(Take::all_from(from)));
-    }
 
     /// Stops relying on `id`, for its own copy and as a source.
     fn set_aside(&mut self, id: NodeId) {
@@ -599,60 +350,6 @@ impl Plan {
             }
         }
     }
-
-    /// Records in `links` that `to` has just got `bytes` from its source.
-    fn measure(&mut self, to: NodeId, bytes: u64, links: &mut Links) {
-        let Some(from) = self.source_of(to).filter(|_| bytes >= MIN_SAMPLE_BYTES) else { return };
-        let now = self.now;
-        let node = &self.nodes[&to];
-        let source = &self.nodes[&from];
-        let elapsed = now - node.since;
-        let round_trip = round_trip(from, to, links);
-
-        // The order itself carries a single chunk of the origin. The round trip is only an estimate.
-        let round_trips = if from == self.goal.origin && self.goal.chunks == 1 { 1 } else { 2 };
-        let took =
-            elapsed.saturating_sub(round_trips * round_trip).max(elapsed / 8).max(Duration::from_micros(100));
-        let slow_start = slow_start_round_trips(bytes) * round_trip;
-        let max_lag = elapsed.mul_f64(MAX_LAG) + slow_start / 2;
-        let has_kept_up =
-            source.state != State::Stored || (source.since > node.since && now - source.since <= max_lag);
-        let source_bytes_per_s = source.bytes_per_s.filter(|_| has_kept_up).unwrap_or(0.0);
-        let bytes_per_s = source_bytes_per_s.max(bytes as f64 / took.as_secs_f64());
-
-        let finished = source.finished_after(node.since);
-        let concurrent = source.children.len() + finished;
-        let has_filled_link = took > slow_start;
-        let is_lower_bound = has_kept_up
-            || self.rivals > 0
-            || !has_filled_link
-            || took < MAX_PAUSE
-            || node.state == State::Racing;
-        links.record(
-            Sample {
-                from,
-                to,
-                bytes_per_s,
-                concurrent,
-                finished: finished + 1,
-                is_lower_bound,
-                has_filled_link,
-            },
-            now,
-        );
-        self.node(to).bytes_per_s = Some(bytes_per_s);
-        self.node(from).finished_at.push(now);
-    }
-}
-
-/// Returns how many round trips a new connection needs for `bytes`, however fast its link is.
-fn slow_start_round_trips(bytes: u64) -> u32 {
-    (bytes / INITIAL_WINDOW_BYTES + 1).ilog2() + 1
-}
-
-/// Guesses the round-trip time between two nodes from this node's own round trips to them.
-fn round_trip(a: NodeId, b: NodeId, links: &Links) -> Duration {
-    links.round_trip(a).max(links.round_trip(b))
 }
 
 #[cfg(test)]
