@@ -126,7 +126,7 @@ impl Downloads {
         let sizes = readable.iter().filter_map(|digest| Some(courier.blobs().get(*digest)?.size()));
         sleep_for(self.begin(trainer, sizes.max().unwrap_or(0))).await;
 
-        let response = courier.handle(trainer, pull).await?;
+        let response = courier.handle_shared(trainer, pull).await?;
         self.charge(trainer, (response.body_len() as u64).saturating_sub(MIN_CHARGE_BYTES));
         Ok(response)
     }
@@ -249,7 +249,7 @@ pub(super) async fn fetch_arrays(
     base: Option<&PinnedBlob>,
 ) -> Result<PinnedBlob, Error> {
     let max_manifest_bytes = MIN_MANIFEST_BYTES + arrays.bytes / ARRAY_BYTES_PER_MANIFEST_BYTE;
-    let blob = Box::pin(courier.fetch_within(trainer, arrays, base, Some(max_manifest_bytes))).await?;
+    let blob = Box::pin(courier.fetch_patiently(trainer, arrays, base, Some(max_manifest_bytes))).await?;
 
     // The digest may be that of a larger blob, which this host had already.
     let is_as_announced = blob.size() == arrays.bytes && blob.files().is_some_and(|files| files.len() == 1);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use async_trait::async_trait;
-use futures_util::future::{FutureExt as _, Shared};
+use futures_util::future::{FutureExt as _, OptionFuture, Shared};
 use replication::net::transport::{Frame, Handler, Refusal};
 use replication::{BlobRef, Courier, NodeId, PinnedBlob};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -229,7 +229,11 @@ impl Worker {
         let replied = match &received.message {
             Some((latest, replied)) if *latest == letter => replied.clone(),
             _ => {
-                let arrays = fetch(&self.courier, from, letter.arrays, received.arrays.as_ref()).await?;
+                let base = received.arrays.as_ref();
+                let fetching = checked(letter.arrays)?
+                    .map(|arrays| Box::pin(self.courier.fetch_patiently(from, arrays, base, None)));
+                let arrays = OptionFuture::from(fetching).await.transpose()?;
+
                 received.arrays = arrays.clone().or(received.arrays.take());
                 let (reply, replied) = oneshot::channel();
                 let task = Task { token, header: letter.header.clone(), arrays, trains };
@@ -394,11 +398,13 @@ pub(super) async fn fetch(
     arrays: Option<BlobRef>,
     base: Option<&PinnedBlob>,
 ) -> Result<Option<PinnedBlob>, Error> {
-    match arrays {
-        Some(arrays) if arrays.bytes > MAX_ARRAY_BYTES => {
-            Err(Error::Invalid(format!("the arrays of a message exceed {MAX_ARRAY_BYTES} bytes")))
-        }
-        Some(arrays) => Ok(Some(Box::pin(courier.fetch(from, arrays, base)).await?)),
-        None => Ok(None),
+    let Some(arrays) = checked(arrays)? else { return Ok(None) };
+    Ok(Some(Box::pin(courier.fetch(from, arrays, base)).await?))
+}
+
+fn checked(arrays: Option<BlobRef>) -> Result<Option<BlobRef>, Error> {
+    if arrays.is_some_and(|arrays| arrays.bytes > MAX_ARRAY_BYTES) {
+        return Err(Error::Invalid(format!("the arrays of a message exceed {MAX_ARRAY_BYTES} bytes")));
     }
+    Ok(arrays)
 }

@@ -158,10 +158,14 @@ impl fmt::Debug for Blobs {
     }
 }
 
-/// Runs `work` on a blocking thread if `blocks` is true. On a single-threaded runtime it runs inline, so that
-/// simulations stay deterministic.
+/// Returns whether the runtime has a single thread, as in a simulation.
+fn is_simulated() -> bool {
+    Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread
+}
+
+/// Runs `work` on a blocking thread if `blocks` is true. A simulation runs it inline, to stay deterministic.
 pub(crate) async fn offload<T: Send + 'static>(blocks: bool, work: impl FnOnce() -> T + Send + 'static) -> T {
-    if !blocks || Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+    if !blocks || is_simulated() {
         return work();
     }
     static POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {

@@ -100,7 +100,7 @@ pub static COMMON_OPTIONS: OptionTable<CommonOptions> = OptionTable {
         OptionSpec {
             name: "compression",
             syntax: Syntax::OneOf(&["off", "auto", "on"]),
-            about: "Send checkpoints above 256 KiB as compressed differences; auto does so below 200 Mbit/s",
+            about: "Send checkpoints above 256 KiB as compressed differences; auto does so on slow links",
             set: |common, text| parse_word(text).map(|compression| common.compression = compression),
             get: |common| one(common.compression),
         },

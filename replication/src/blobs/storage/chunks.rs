@@ -222,6 +222,14 @@ impl ChunkFile {
         // Round the capacity up to a power of two: with few distinct sizes, the allocator can reuse the
         // buffers.
         let mut buffer = Vec::with_capacity(bytes.next_power_of_two());
+        if let Backing::File(file) = &self.backing
+            && buffer.capacity() == bytes
+            && rustix::io::pread(file, rustix::buffer::spare_capacity(&mut buffer), offset) == Ok(bytes)
+        {
+            // Most chunks fill their buffer, which then needs no zeroing.
+            return Ok(buffer);
+        }
+
         buffer.resize(bytes, 0);
         match &self.backing {
             Backing::File(file) => file.read_exact_at(&mut buffer, offset)?,

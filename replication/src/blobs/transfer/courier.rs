@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::cache::Cache;
 use super::executor::Transfer;
 use super::options::{Compression, Exchange};
 use super::protocol::{Pull, Subject};
@@ -38,6 +39,12 @@ pub struct BlobRef {
     pub digest: Digest,
     /// Its size in bytes. A larger blob is rejected before its chunks are requested.
     pub bytes: u64,
+}
+
+impl BlobRef {
+    fn pull(self, base: Option<&PinnedBlob>) -> Pull {
+        Pull { base: base.map(PinnedBlob::digest), ..Pull::root(self.digest, self.bytes) }
+    }
 }
 
 impl From<&PinnedBlob> for BlobRef {
@@ -72,6 +79,7 @@ pub struct Courier {
     /// application's blobs. Together they let a fetch wait for a checkpoint that is still arriving, and reuse
     /// its chunks. Set by [`Node::courier`](crate::Node::courier).
     store: Option<(Arc<Transfers>, Slot)>,
+    cache: Cache,
 }
 
 impl fmt::Debug for Courier {
@@ -95,7 +103,7 @@ impl Courier {
     #[must_use]
     pub fn new(transport: Arc<dyn Transport>, blobs: Blobs, exchange: Exchange) -> Self {
         let transfers = Transfers { blobs, ..Transfers::new(transport, CLASSES, Arc::new(Silent), exchange) };
-        Self { transfers: Arc::new(transfers), store: None }
+        Self { transfers: Arc::new(transfers), store: None, cache: Cache::default() }
     }
 
     pub(crate) fn beside(store: Arc<Transfers>, slot: Slot, transport: Arc<dyn Transport>) -> Self {
@@ -104,7 +112,7 @@ impl Courier {
             compression: store.compression,
             ..Transfers::new(transport, CLASSES, Arc::new(Silent), store.exchange)
         };
-        Self { transfers: Arc::new(transfers), store: Some((store, slot)) }
+        Self { transfers: Arc::new(transfers), store: Some((store, slot)), cache: Cache::default() }
     }
 
     /// Creates a courier for a host that is not a replica, with its own chunk store in `file`; see
@@ -123,7 +131,7 @@ impl Courier {
             compression: Compression::Auto,
             ..Transfers::new(transport, CLASSES, Arc::new(Silent), Exchange::Star)
         };
-        Ok(Self { transfers: Arc::new(transfers), store: None })
+        Ok(Self { transfers: Arc::new(transfers), store: None, cache: Cache::default() })
     }
 
     /// Returns the chunk store from which this node serves blobs to peers, and in which it keeps fetched
@@ -159,6 +167,15 @@ impl Courier {
             self.await_checkpoint().await;
         }
         self.transfers.handle(from, request).await
+    }
+
+    /// Like [`handle`](Self::handle), for a [restricted](Self::restrict) request that many peers make. They share
+    /// the work and the memory.
+    ///
+    /// # Errors
+    /// The request is invalid.
+    pub async fn handle_shared(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        self.transfers.on_pull(from, wire::decode(&request.head)?, Some(self.cache.clone())).await
     }
 
     /// Starts a transfer in which `receivers` relay `blob` to each other. Returns `None` if relaying is disabled
@@ -239,27 +256,38 @@ impl Courier {
         blob: BlobRef,
         base: Option<&PinnedBlob>,
     ) -> Result<PinnedBlob, StoreError> {
-        self.fetch_within(peer, blob, base, None).await
+        self.pull(peer, blob.pull(base), None).await
     }
 
-    /// Like [`fetch`](Self::fetch), but `max_root_bytes` limits the peer's first response, which has the list of
-    /// chunks or all of a small blob.
+    /// Like [`fetch`](Self::fetch), but waits for as long as `peer` is connected. Use it if no other node has the
+    /// blob: when either end is overloaded, a repeated request only adds work.
+    ///
+    /// `max_root_bytes` limits the peer's first response, which has the list of chunks or all of a small blob.
     ///
     /// # Errors
     /// As [`fetch`](Self::fetch).
-    pub async fn fetch_within(
+    pub async fn fetch_patiently(
         &self,
         peer: NodeId,
-        BlobRef { digest, bytes }: BlobRef,
+        blob: BlobRef,
         base: Option<&PinnedBlob>,
         max_root_bytes: Option<u64>,
     ) -> Result<PinnedBlob, StoreError> {
+        self.pull(peer, Pull { is_patient: true, ..blob.pull(base) }, max_root_bytes).await
+    }
+
+    async fn pull(
+        &self,
+        peer: NodeId,
+        pull: Pull,
+        max_root_bytes: Option<u64>,
+    ) -> Result<PinnedBlob, StoreError> {
+        let Pull { digest, left_bytes: bytes, .. } = pull;
         let pulled = async {
             if let Some(blob) = self.received(digest) {
                 return Ok(blob);
             }
             self.await_checkpoint().await;
-            let pull = Pull { base: base.map(PinnedBlob::digest), ..Pull::root(digest, bytes) };
             let incoming = self.transfers.pull_root(peer, &pull, max_root_bytes).await?;
             if incoming.manifest().is_some_and(|manifest| manifest.size() > bytes) {
                 return Err(PullError::Corrupt);
@@ -296,12 +324,14 @@ impl Courier {
     /// Deletes unused blobs, including those that were kept for peers that have stopped fetching them. Runs
     /// until the future is dropped.
     pub async fn maintain(&self) -> std::convert::Infallible {
-        match self.store {
-            // The backend already collects garbage in the shared chunk store, so only release the blobs that
-            // were kept for peers.
-            Some(_) => self.transfers.expire_leases().await,
-            None => self.transfers.clone().maintain().await,
-        }
-        std::future::pending().await
+        let collect = async {
+            match self.store {
+                // The backend already collects garbage in the shared chunk store, so only release the blobs that
+                // were kept for peers.
+                Some(_) => self.transfers.expire_leases().await,
+                None => self.transfers.clone().maintain().await,
+            }
+        };
+        tokio::join!(collect, self.cache.expire()).1
     }
 }

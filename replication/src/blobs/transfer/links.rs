@@ -27,10 +27,6 @@ pub(super) const CAUTIOUS_BYTES_PER_S: f64 = 1.25e6;
 /// chance after this time.
 const SEND_LIMIT_LIFETIME: Duration = Duration::from_secs(600);
 
-/// Links slower than this (200 Mbit/s) get compressed data. Compression pays off there, because even one core
-/// of a single-board computer compresses at about 400 Mbit/s.
-const COMPRESSED_BYTES_PER_S: f64 = 25e6;
-
 /// A download is judged after this many bytes or this much time, because a rate limiter lets a burst through.
 const DOWNLOAD_SAMPLE_BYTES: u64 = 2 * 1024 * 1024;
 const DOWNLOAD_SAMPLE_TIME: Duration = Duration::from_secs(1);
@@ -86,7 +82,8 @@ struct Link {
 struct Downloads {
     bytes: u64,
     took: Duration,
-    were_fast: bool,
+    /// The rate of the last sample, or zero before the first.
+    bytes_per_s: u64,
 }
 
 /// What one finished copy has shown.
@@ -178,18 +175,19 @@ impl Links {
         downloads.bytes += bytes;
         downloads.took += took;
         if downloads.bytes >= DOWNLOAD_SAMPLE_BYTES || downloads.took >= DOWNLOAD_SAMPLE_TIME {
-            let were_fast = downloads.bytes as f64 > COMPRESSED_BYTES_PER_S * downloads.took.as_secs_f64();
-            *downloads = Downloads { were_fast, ..Downloads::default() };
-            // This node's own link may be the cause, and needless compression costs little.
-            if !were_fast {
-                self.rows.values_mut().for_each(|link| link.downloads.were_fast = false);
+            let bytes_per_s = (downloads.bytes as f64 / downloads.took.as_secs_f64()) as u64;
+            *downloads = Downloads { bytes_per_s, ..Downloads::default() };
+
+            // This node's own link may have become slower, and needless compression costs little.
+            for Link { downloads, .. } in self.rows.values_mut() {
+                downloads.bytes_per_s = downloads.bytes_per_s.min(bytes_per_s);
             }
         }
     }
 
-    /// Returns whether downloads from `peer` gain from compression. An unknown link is assumed to.
-    pub(super) fn needs_compression(&self, peer: NodeId) -> bool {
-        self.rows.get(&peer).is_none_or(|link| !link.downloads.were_fast)
+    /// Returns the rate of the recent downloads from `peer`, or zero if it is unknown.
+    pub(super) fn download_bytes_per_s(&self, peer: NodeId) -> u64 {
+        self.rows.get(&peer).map_or(0, |link| link.downloads.bytes_per_s)
     }
 
     /// Returns the round-trip time from this node to `node`, or zero if it is unknown.
@@ -304,12 +302,13 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn compression_follows_the_link_but_not_a_burst() {
+    fn the_download_rate_follows_the_link_but_not_a_burst() {
         let mut links = Links::default();
-        for (bytes, took_ms, expected) in [(500_000, 0, true), (4_000_000, 40, false), (500_000, 2000, true)]
+        for (bytes, took_ms, expected) in
+            [(500_000, 0, 0), (4_000_000, 125, 36_000_000), (500_000, 2000, 250_000)]
         {
             links.record_download(NodeId(2), bytes, Duration::from_millis(took_ms));
-            assert_eq!(links.needs_compression(NodeId(2)), expected, "{bytes} B in {took_ms} ms");
+            assert_eq!(links.download_bytes_per_s(NodeId(2)), expected, "{bytes} B in {took_ms} ms");
         }
     }
 }

@@ -9,6 +9,7 @@
 //!   pull       fetches the chunks that a node lacks
 //!   protocol   the messages, and the source's side of a pull
 //!   codec      encodes chunks for the wire: raw, or as a compressed delta (no I/O)
+//!   cache      keeps the encoded chunks that many peers pull
 //!   delivery   starts a plan for the bytes of a write
 //!   courier    starts a plan for an application's own blob, on the learning plane
 //! ```
@@ -20,6 +21,7 @@
 //!
 //! This module is independent of the backends and does not track which checkpoints are acknowledged.
 
+mod cache;
 mod codec;
 mod courier;
 mod delivery;
@@ -49,10 +51,10 @@ pub use self::executor::Transfer;
 pub(crate) use self::links::Links;
 pub use self::options::{Compression, Delivery, Exchange};
 pub(crate) use self::plan::Others;
-use self::protocol::Subject;
+use self::protocol::{Compress, Subject};
 pub(crate) use self::pull::PullError;
 use self::shape::Shape;
-use crate::blobs::{Blobs, PinnedBlob, Root};
+use crate::blobs::{Blobs, PinnedBlob, Root, is_simulated};
 use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, NodeId, Record};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
@@ -90,6 +92,12 @@ const MAX_PROVISION_TIMEOUT: Limit<Duration> = Limit::new("provision timeout", 6
 /// requested concurrently, which is enough to fill QUIC's send window.
 const PIECE_BYTES: Limit<u64> = Limit::new("piece bytes", 512 * 1024, 64 * 1024);
 const PIECES_IN_FLIGHT: Limit<usize> = Limit::new("pieces in flight", 8, 1);
+
+/// Compression is worth its processor time if it is this many times as fast as the link.
+const MIN_CODEC_LEAD: u64 = 4;
+
+/// The speed of the codec in a simulation, whose results must not depend on the machine.
+const SIMULATED_CODEC_BYTES_PER_S: u64 = 100_000_000;
 
 /// Pause before an unreachable node is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -378,12 +386,27 @@ impl Transfers {
         self.blobs.until(|| self.is_obsolete(subject).then_some(())).await;
     }
 
-    /// Whether chunks from `peer` are worth compressing.
-    fn compresses(&self, peer: NodeId) -> bool {
-        match self.compression {
-            Compression::Off => false,
-            Compression::Auto => self.blobs.links().needs_compression(peer),
-            Compression::On => true,
+    /// Returns what this node asks of `peer` when it pulls chunks.
+    fn wanted_compression(&self, peer: NodeId) -> Compress {
+        let wanted = match self.compression {
+            Compression::Off => Compress::No,
+            Compression::Auto => {
+                Compress::IfFaster { link_bytes_per_s: self.blobs.links().download_bytes_per_s(peer) }
+            }
+            Compression::On => Compress::Yes,
+        };
+        if self.agrees_to(wanted) { wanted } else { Compress::No }
+    }
+
+    fn agrees_to(&self, wanted: Compress) -> bool {
+        match (self.compression, wanted) {
+            (Compression::Off, _) | (_, Compress::No) => false,
+            (Compression::On, _) | (_, Compress::Yes) => true,
+            (Compression::Auto, Compress::IfFaster { link_bytes_per_s }) => {
+                let codec_bytes_per_s =
+                    if is_simulated() { SIMULATED_CODEC_BYTES_PER_S } else { *codec::BYTES_PER_S };
+                link_bytes_per_s <= codec_bytes_per_s / MIN_CODEC_LEAD
+            }
         }
     }
 

@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Compression {
-    /// Never compress.
+    /// Never compress, even for a peer that asks for it.
     #[default]
     Off,
-    /// Compress on links whose measured throughput is below 200 Mbit/s.
+    /// Compress if both ends can keep up with their link on a quarter of one core. Each host measures its own
+    /// speed. A simulated one compresses below 200 Mbit/s.
     Auto,
     /// Compress on all links.
     On,

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::cache::{Cache, Encoded, Key};
 use super::codec::{self, Encoding};
 use super::{MAX_PROVISION_TIMEOUT, PIECE_BYTES, PIECES_IN_FLIGHT, TRANSFER_GRACE, Transfers};
 use crate::blobs::{Incoming, PinnedBlob, Promise, offload};
@@ -138,7 +139,7 @@ pub(crate) struct Pull {
     pub(super) chunks: Vec<u32>,
     /// Whether the source should compress the chunks. If it has the blob `base`, it encodes them as
     /// differences from that blob.
-    pub(super) compress: bool,
+    pub(super) compress: Compress,
     pub(super) base: Option<Digest>,
     /// Bytes that the requester still needs, including this request.
     pub(super) left_bytes: u64,
@@ -146,6 +147,20 @@ pub(crate) struct Pull {
     pub(super) is_last: bool,
     /// Whether the source may still be receiving the blob. It then answers once it has what is requested.
     pub(super) waits: bool,
+    /// Whether the requester waits for as long as the source is connected, instead of giving up when it stalls.
+    #[serde(skip)]
+    pub(super) is_patient: bool,
+}
+
+/// Whether the requester wants compressed chunks. The source may send them raw anyway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Compress {
+    No,
+    Yes,
+    /// If the source compresses much faster than the link carries bytes.
+    IfFaster {
+        link_bytes_per_s: u64,
+    },
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -172,11 +187,12 @@ impl Pull {
         Self {
             digest,
             chunks: Vec::new(),
-            compress: false,
+            compress: Compress::No,
             base: None,
             left_bytes: bytes,
             is_last,
             waits: false,
+            is_patient: false,
         }
     }
 }
@@ -211,27 +227,50 @@ enum Packing {
     Delta(PinnedBlob),
 }
 
-impl Piece {
-    /// Encodes `chunks` of `blob`, each given with its index, as one piece. May block the thread.
-    fn pack(
-        blob: &PinnedBlob,
-        chunks: impl IntoIterator<Item = (u32, Bytes)>,
-        packing: &Packing,
-    ) -> (Self, Vec<Bytes>) {
-        let earlier_version = |base: &PinnedBlob, index: u32| {
+impl Packing {
+    fn base(&self) -> Option<Digest> {
+        if let Self::Delta(base) = self { Some(base.digest()) } else { None }
+    }
+
+    /// Reads and encodes the chunk `index` of `blob`. May block the thread.
+    fn encode(&self, blob: &PinnedBlob, index: u32) -> Encoded {
+        let earlier_version = |base: &PinnedBlob| {
             let at = base.manifest()?.earlier_version(blob.manifest()?, index)?;
             Some((at, base.chunk(at)?))
         };
-        let encode = |(index, chunk): (u32, Bytes)| {
-            let (encoding, encoded) = match packing {
-                Packing::Raw => (Encoding::Raw, chunk),
-                Packing::Compressed => codec::encode(chunk, None),
-                Packing::Delta(base) => codec::encode(chunk, earlier_version(base, index)),
+
+        let chunk = blob.chunk(index)?;
+        Some(match self {
+            Self::Raw => (Encoding::Raw, chunk),
+            Self::Compressed => codec::encode(chunk, None),
+            Self::Delta(base) => codec::encode(chunk, earlier_version(base)),
+        })
+    }
+}
+
+impl Piece {
+    /// Encodes the chunks `indices` of `blob` as one piece. May block the thread.
+    ///
+    /// Damaged chunks are left out. Waiting for their repair could deadlock if the requesting peer is itself
+    /// repairing the same blob.
+    fn pack(
+        blob: &PinnedBlob,
+        indices: &[u32],
+        packing: &Packing,
+        cache: Option<&Cache>,
+    ) -> (Self, Vec<Bytes>) {
+        let base = packing.base();
+        let is_compressed = !matches!(packing, Packing::Raw);
+        let encode = |&index: &u32| {
+            let key = Key { blob: blob.digest(), index, is_compressed, base };
+            let (encoding, encoded) = match cache {
+                Some(cache) => cache.get_or_encode(key, || packing.encode(blob, index))?,
+                None => packing.encode(blob, index)?,
             };
-            ((index, encoding, encoded.len() as u32), encoded)
+            Some(((index, encoding, encoded.len() as u32), encoded))
         };
-        let (parts, body) = chunks.into_iter().map(encode).unzip();
-        let base = if let Packing::Delta(base) = packing { Some(base.digest()) } else { None };
+
+        let (parts, body) = indices.iter().filter_map(encode).unzip();
         (Self { base, parts, delay_us: 0 }, body)
     }
 
@@ -281,7 +320,7 @@ impl Transfers {
                 Box::pin(self.on_order(from, request)).await.map(|outcome| response(&outcome))
             }
             wire::BLOB_AWAIT => self.on_await(from, wire::decode(&request.head)?).await,
-            wire::BLOB_PULL => self.on_pull(from, wire::decode(&request.head)?).await,
+            wire::BLOB_PULL => self.on_pull(from, wire::decode(&request.head)?, None).await,
             wire::BLOB_ABANDONED => Ok(self.on_abandoned(wire::decode(&request.head)?)),
             wire::BLOB_UNDER_WAY => Ok(self.on_under_way(wire::decode(&request.head)?)),
             unknown => Err(Refusal(format!("unknown message {unknown}"))),
@@ -382,7 +421,12 @@ impl Transfers {
         self.blobs.flush().await.map(|()| Frame::default()).map_err(refusal)
     }
 
-    async fn on_pull(&self, from: NodeId, pull: Pull) -> Result<Frame, Refusal> {
+    pub(super) async fn on_pull(
+        &self,
+        from: NodeId,
+        pull: Pull,
+        cache: Option<Cache>,
+    ) -> Result<Frame, Refusal> {
         let begun = Instant::now();
         if pull.waits {
             // The order for this node may arrive after that for its receiver.
@@ -410,18 +454,14 @@ impl Transfers {
             return Err(Refusal(format!("invalid or oversized chunk list for {}", pull.digest)));
         }
 
+        let compresses = self.agrees_to(pull.compress);
         let packing = match pull.base.and_then(|base| self.blobs.get(base)) {
-            _ if !pull.compress => Packing::Raw,
+            _ if !compresses => Packing::Raw,
             Some(base) => Packing::Delta(base),
             None => Packing::Compressed,
         };
-        // Leave out damaged chunks instead of waiting for their repair. Waiting could deadlock if the
-        // requesting peer is itself repairing the same blob.
-        let pack = move || {
-            let intact = pull.chunks.into_iter().filter_map(|index| Some((index, blob.chunk(index)?)));
-            Piece::pack(&blob, intact, &packing)
-        };
-        let (piece, body) = offload(pull.compress || self.blobs.is_on_disk(), pack).await;
+        let pack = move || Piece::pack(&blob, &pull.chunks, &packing, cache.as_ref());
+        let (piece, body) = offload(compresses || self.blobs.is_on_disk(), pack).await;
         let piece = Piece { delay_us: begun.elapsed().as_micros().try_into().unwrap_or(u32::MAX), ..piece };
         Ok(Frame { body, ..response(&Pulled::Piece(piece)) })
     }

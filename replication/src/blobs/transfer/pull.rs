@@ -7,7 +7,7 @@ use futures_util::stream::FuturesUnordered;
 use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
-use super::protocol::{BadPiece, Pull, Pulled, pieces};
+use super::protocol::{BadPiece, Compress, Pull, Pulled, pieces};
 use super::{HEDGE_AFTER, PIECE_BYTES, PIECES_IN_FLIGHT, Transfers, processing_time, stall_timeout};
 use crate::blobs::storage::StorageError;
 use crate::blobs::{Incoming, PinnedBlob, Root};
@@ -233,8 +233,8 @@ impl Transfers {
         let mut requests = pieces.into_iter().map(|chunks| {
             let before = left_bytes;
             left_bytes -= manifest.size_of(&chunks).unwrap_or(0);
-            let compress = self.compresses(peer);
-            let base = pull.base.filter(|_| compress);
+            let compress = self.wanted_compression(peer);
+            let base = pull.base.filter(|_| compress != Compress::No);
             Pull { chunks, compress, base, left_bytes: before, is_last: left_bytes == 0, ..pull.clone() }
         });
 
@@ -296,8 +296,8 @@ impl Transfers {
             Some(limit) => self.transport.request_within(peer, self.classes.bulk, request, limit),
             None => self.transport.request(peer, self.classes.bulk, request),
         };
-        let response = if pull.waits {
-            // The order that this request belongs to has a timeout of its own.
+        // A request that waits belongs to an order, which has a timeout of its own.
+        let response = if pull.waits || pull.is_patient {
             response.await
         } else {
             let idle = stall_timeout(pull.left_bytes.min(PIECE_BYTES.get()));

@@ -176,6 +176,8 @@ impl Identity {
             .with_client_cert_verifier(Arc::new(verifier))
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(self.tls_key()?)));
         config.alpn_protocols = protocols;
+        // A peer with AES instructions loses far less with ChaCha20 than this host would with AES.
+        config.ignore_client_order = !has_aes_instructions();
         // Send no session tickets: connections are long-lived, so resuming a TLS session would save little.
         config.send_tls13_tickets = 0;
         Ok(config)
@@ -223,7 +225,22 @@ fn liveness_protocol() -> Vec<u8> {
 /// Returns the cryptography provider for all connections. It is passed to rustls explicitly, because a
 /// library should leave the process-wide default to the application.
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    let mut provider = rustls::crypto::ring::default_provider();
+    if !has_aes_instructions() {
+        provider
+            .cipher_suites
+            .sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_CHACHA20_POLY1305_SHA256);
+    }
+    Arc::new(provider)
+}
+
+/// Without them, as on a Raspberry Pi 3 or 4, ChaCha20 is several times as fast as AES.
+fn has_aes_instructions() -> bool {
+    cfg_select! {
+        any(target_arch = "x86", target_arch = "x86_64") => { std::arch::is_x86_feature_detected!("aes") }
+        target_arch = "aarch64" => { std::arch::is_aarch64_feature_detected!("aes") }
+        _ => { false }
+    }
 }
 
 /// Generates a private key.

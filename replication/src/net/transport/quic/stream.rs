@@ -26,8 +26,8 @@ const CANCELLED: VarInt = VarInt::from_u32(1);
 /// Error code with which a receiver stops a stream that carries an invalid request.
 const REFUSED: VarInt = VarInt::from_u32(2);
 
-/// Maximum size of one read from a stream.
-const CHUNK_BYTES: usize = 64 * 1024;
+/// A read from a stream locks its connection, so it takes the data of up to this many packets.
+const PACKETS_PER_READ: usize = 32;
 
 /// Bulk messages up to this size, such as receipts and requests for chunks, overtake larger ones.
 pub(crate) const SMALL_MESSAGE_BYTES: u64 = 4096;
@@ -94,8 +94,11 @@ async fn receive_header(recv: &mut RecvStream, decoder: &mut Decoder) -> Result<
 
 /// Reads what `decoder` still lacks of its frame.
 async fn receive(recv: &mut RecvStream, mut decoder: Decoder) -> Result<(Header, Frame), ReceiveError> {
-    while let Some(chunk) = recv.read_chunk(CHUNK_BYTES, true).await.map_err(ReceiveError::Stream)? {
-        decoder.push(&chunk.bytes).map_err(ReceiveError::Frame)?;
+    let mut packets = vec![Bytes::new(); PACKETS_PER_READ];
+    while let Some(count) = recv.read_chunks(&mut packets).await.map_err(ReceiveError::Stream)? {
+        for packet in &mut packets[..count] {
+            decoder.push(&std::mem::take(packet)).map_err(ReceiveError::Frame)?;
+        }
     }
     decoder.finish().map_err(ReceiveError::Frame)
 }
