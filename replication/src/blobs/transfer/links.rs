@@ -31,6 +31,14 @@ const SEND_LIMIT_LIFETIME: Duration = Duration::from_secs(600);
 const DOWNLOAD_SAMPLE_BYTES: u64 = 2 * 1024 * 1024;
 const DOWNLOAD_SAMPLE_TIME: Duration = Duration::from_secs(1);
 
+/// QUIC's initial congestion window. It doubles with every round trip.
+const INITIAL_WINDOW_BYTES: u64 = 12_000;
+
+/// Returns how many round trips a new connection needs for `bytes`, however fast its link is.
+pub(super) fn slow_start_round_trips(bytes: u64) -> u32 {
+    (bytes / INITIAL_WINDOW_BYTES + 1).ilog2() + 1
+}
+
 /// The speed of a node in one direction.
 #[derive(Debug, Clone, Copy, Default)]
 struct Rate {
@@ -243,19 +251,33 @@ impl Links {
     pub(super) fn rank(&mut self, nodes: &mut [NodeId], bytes: u64) {
         let speeds = nodes.iter().filter_map(|node| self.speed(*node));
         let best_bytes_per_s = speeds.reduce(f64::max).unwrap_or(ASSUMED_BYTES_PER_S);
-        let duration = |node: NodeId| {
-            let copy_s = bytes as f64 / self.speed(node).unwrap_or(best_bytes_per_s);
-            2 * self.round_trip(node) + Duration::from_secs_f64(copy_s)
-        };
+        let copy_time =
+            |node| Duration::from_secs_f64(bytes as f64 / self.speed(node).unwrap_or(best_bytes_per_s));
+        let duration = |node| 2 * self.round_trip(node) + copy_time(node);
 
         let fast = nodes.iter().copied().map(duration).min().unwrap_or_default().mul_f64(TOLERANCE);
         let place = |node: &NodeId| self.rows.get(node).map_or(u64::MAX, |link| link.place);
-        nodes.sort_by_cached_key(|node| (duration(*node).max(fast), place(node)));
+        nodes.sort_by_cached_key(|node| (duration(*node) > fast, place(node)));
 
-        let slow = nodes.partition_point(|node| duration(*node) <= fast);
-        if bytes >= MIN_SAMPLE_BYTES {
-            nodes[slow..].iter().for_each(|node| self.demote(*node));
+        let first_slow = nodes.partition_point(|node| duration(*node) <= fast);
+        let slow = &mut nodes[first_slow..];
+        if bytes < MIN_SAMPLE_BYTES {
+            return slow.sort_by_cached_key(|node| duration(*node));
         }
+        // A distant node that moves up needs a new connection, however fast a relay has served it.
+        let slow_start = |node| (2 + slow_start_round_trips(bytes)) * self.round_trip(node);
+        sort_with_tolerance(slow, |node| duration(node).max(slow_start(node)));
+        slow.iter().for_each(|node| self.demote(*node));
+    }
+}
+
+/// Sorts `nodes` by `duration`, except that a node keeps its place unless a later one is clearly faster.
+fn sort_with_tolerance(nodes: &mut [NodeId], duration: impl Fn(NodeId) -> Duration) {
+    let mut left: Vec<_> = nodes.iter().map(|node| (*node, duration(*node))).collect();
+    for node in nodes {
+        let limit = left.iter().map(|(_, duration)| *duration).min().unwrap_or_default().mul_f64(TOLERANCE);
+        let at = left.iter().position(|(_, duration)| *duration <= limit).unwrap_or(0);
+        (*node, _) = left.remove(at);
     }
 }
 
@@ -299,6 +321,23 @@ pub(super) mod tests {
         let mut nodes = [5, 4, 3, 2].map(NodeId);
         links.rank(&mut nodes, 1_000_000);
         assert_eq!(nodes, [3, 4, 5, 2].map(NodeId));
+    }
+
+    #[test]
+    fn a_distant_node_does_not_lose_its_place_for_the_slow_start_of_its_connection() {
+        let mut links = Links::default();
+        let round_trips = [(2, 10), (3, 150), (4, 160), (5, 170)];
+        links.refresh(
+            &round_trips.map(|(node, ms)| (NodeId(node), Duration::from_millis(ms))),
+            Instant::now(),
+        );
+        for (node, bytes_per_s) in [(2, 5e6), (3, 0.26e6), (4, 0.05e6), (5, 2e6)] {
+            copy(&mut links, 1, node, bytes_per_s);
+        }
+
+        let mut nodes = [2, 3, 4, 5].map(NodeId);
+        links.rank(&mut nodes, 248_000);
+        assert_eq!(nodes, [2, 3, 5, 4].map(NodeId));
     }
 
     #[test]

@@ -5,7 +5,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{MAX_SLOWDOWN, Node, Plan, State, Task};
-use crate::blobs::transfer::links::{CAUTIOUS_BYTES_PER_S, Links, MIN_SAMPLE_BYTES, Sample};
+use crate::blobs::transfer::links::{
+    CAUTIOUS_BYTES_PER_S, Links, MIN_SAMPLE_BYTES, Sample, slow_start_round_trips,
+};
 use crate::blobs::transfer::protocol::Take;
 use crate::checkpoint::NodeId;
 
@@ -14,9 +16,6 @@ const MAX_PAUSE: Duration = Duration::from_millis(100);
 
 /// A node has kept up with its source if it finishes at most this fraction of its copy's duration later.
 const MAX_LAG: f64 = 0.2;
-
-/// QUIC's initial congestion window. It doubles with every round trip.
-const INITIAL_WINDOW_BYTES: u64 = 12_000;
 
 impl Plan {
     /// Returns when the next [`Event::Tick`] is due.
@@ -143,11 +142,6 @@ impl Plan {
         self.node(to).bytes_per_s = Some(bytes_per_s);
         self.node(from).finished_at.push(now);
     }
-}
-
-/// Returns how many round trips a new connection needs for `bytes`, however fast its link is.
-fn slow_start_round_trips(bytes: u64) -> u32 {
-    (bytes / INITIAL_WINDOW_BYTES + 1).ilog2() + 1
 }
 
 /// Guesses the round-trip time between two nodes from this node's own round trips to them.
