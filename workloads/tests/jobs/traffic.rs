@@ -2,7 +2,7 @@
 
 use replication::Payload;
 use replication::net::transport::Class;
-use workloads::federated::{Config, Profile, model};
+use workloads::federated::{Config, Event, Profile, model};
 
 use super::job::{Job, Node, assert_final_parameters, config, trains_for};
 
@@ -30,8 +30,19 @@ async fn parameters_are_sent_to_a_worker_once() {
     assert!((2.0..2.01).contains(&once), "{once} copies per worker and round");
 }
 
-/// Runs a job, and returns how many copies of the model cross the replication plane per follower and round.
-async fn replicated_per_round(profile: Profile, reuse: bool) -> f64 {
+/// What crosses the replication plane for each follower. Heartbeats are left out, because their number depends on
+/// the duration of the job and not on its writes.
+#[derive(Debug)]
+struct Replicated {
+    /// Copies of the model in the whole job.
+    copies: f64,
+    /// All other messages: log entries, orders and their answers.
+    bytes_per_write: u64,
+}
+
+const MAX_BYTES_PER_WRITE: u64 = 300;
+
+async fn replicated(profile: Profile, reuse: bool) -> Replicated {
     let workers = 4;
     let rounds = 5;
     let config = Config { reuse, ..config(workers + 1, rounds, profile) };
@@ -42,22 +53,31 @@ async fn replicated_per_round(profile: Profile, reuse: bool) -> f64 {
     if profile != Profile::Prototype {
         assert_final_parameters(&job, rounds).await;
     }
-    let sent = |node: &Node| {
-        let traffic = node.replication.traffic();
-        // Leave out heartbeats, because their number depends on the duration of the job and not on its
-        // writes.
-        let writes = traffic.frames.iter().filter(|(class, _)| *class != Class::Heartbeat);
-        writes.map(|(_, count)| count.sent_bytes).sum::<u64>()
-    };
-    let bytes: u64 = job.nodes.values().map(sent).sum();
-    bytes as f64 / (workers * rounds * model::ENCODED_BYTES as u64) as f64
+
+    let mut blob_bytes = 0;
+    let mut other_bytes = 0;
+    for node in job.nodes.values() {
+        for (class, count) in node.replication.traffic().frames.iter() {
+            match class {
+                Class::Heartbeat => {}
+                Class::Blob => blob_bytes += count.sent_bytes,
+                _ => other_bytes += count.sent_bytes,
+            }
+        }
+    }
+
+    let writes = job.count(|event| matches!(event, Event::CheckpointPut { .. })) as u64;
+    Replicated {
+        copies: blob_bytes as f64 / (workers * model::ENCODED_BYTES as u64) as f64,
+        bytes_per_write: other_bytes / (workers * writes),
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_store_does_not_send_what_the_learning_plane_carries() {
     for profile in [Profile::Once, Profile::Paper] {
-        let reused = replicated_per_round(profile, true).await;
-        assert!(reused < 0.05, "{profile:?}: {reused} copies per worker and round");
+        let sent = replicated(profile, true).await;
+        assert!(sent.copies < 0.01 && sent.bytes_per_write < MAX_BYTES_PER_WRITE, "{profile:?}: {sent:?}");
     }
 }
 
@@ -67,7 +87,8 @@ async fn without_reuse_the_same_bytes_cross_the_replication_plane_once() {
     // `prototype` send a sixth, because they also write the initial model.
     let profiles = [(Profile::Once, 5.0), (Profile::Paper, 6.0), (Profile::Prototype, 6.0)];
     for (profile, checkpoints) in profiles {
-        let sent = replicated_per_round(profile, false).await * 5.0;
-        assert!((checkpoints..checkpoints * 1.05).contains(&sent), "{profile:?}: {sent} copies per worker");
+        let sent = replicated(profile, false).await;
+        assert!((checkpoints..checkpoints * 1.01).contains(&sent.copies), "{profile:?}: {sent:?}");
+        assert!(sent.bytes_per_write < MAX_BYTES_PER_WRITE, "{profile:?}: {sent:?}");
     }
 }
