@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import errno
 import gc
 import json
 import os
@@ -11,8 +10,8 @@ import pickle
 import tempfile
 import tracemalloc
 import unittest
+import weakref
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -23,17 +22,18 @@ from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordD
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
-from checkpoint_store.flower import spool, tensors
+from checkpoint_store.flower import tensors
 from checkpoint_store.flower.loopback import Loopback
 from checkpoint_store.flower.packing import MODEL, Packer, Unpacker
 from checkpoint_store.flower.server import Undeliverable
+from checkpoint_store.flower.streams import Borrowed, File, parts_of
 from flower_hosts import agree, client, config, server, uninterrupted
 from test_flower import STRATEGIES, FlowerTest, Mortal, Plain, answer, echo, model, outcome, start
 
 # `FlowerTest` replaces it.
 COLLECT = gc.collect
 LAYERS = 16
-MODEL_BYTES = spool.MIN_SPOOLED_BYTES
+MODEL_BYTES = 16 << 20
 
 
 def large_model() -> ArrayRecord:
@@ -48,18 +48,26 @@ def add_one(message: Message, _: Context) -> Message:
     return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
 
 
-class SpoolTest(FlowerTest):
+class BorrowingTest(FlowerTest):
+    """The loopback lends every file, from a disk."""
+
     def setUp(self) -> None:
         super().setUp()
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory(dir="/var/tmp")))
+        self.loans: weakref.WeakSet[Borrowed] = weakref.WeakSet()
+        self.enterContext(patch.object(Loopback, "keep", self.lend))
 
-    def open_files(self) -> list[os.stat_result]:
-        found = []
-        for link in Path("/proc/self/fd").iterdir():
-            with suppress(OSError):
-                if link.readlink().parent == self.folder:
-                    found.append(link.stat())
-        return found
+    def lend(self, file: File) -> Borrowed:
+        descriptor, path = tempfile.mkstemp(dir=self.folder)
+        with open(descriptor, "wb") as writer:
+            writer.writelines(parts_of(file))
+
+        def read_into(offset: int, target: memoryview) -> None:
+            with open(path, "rb") as reader:
+                os.preadv(reader.fileno(), [target], offset)
+
+        self.loans.add(borrowed := Borrowed(len(file), read_into))
+        return borrowed
 
     def trace(self) -> None:
         # Only explicit collections run, so that the result does not depend on when Python would collect.
@@ -69,7 +77,7 @@ class SpoolTest(FlowerTest):
         self.addCleanup(tracemalloc.stop)
 
 
-class CopiesTest(SpoolTest):
+class CopiesTest(BorrowingTest):
     def setUp(self) -> None:
         super().setUp()
         self.enterContext(patch("gc.collect", COLLECT))
@@ -84,9 +92,9 @@ class CopiesTest(SpoolTest):
 
         models: list[list[float]] = []
         hosts = Loopback(add_one, 2, {}, self.folder)
-        original = hosts.clients[1].answer
+        original = hosts.deliver
         self.trace()
-        with patch.object(hosts.clients[1], "answer", measured):
+        with patch.object(hosts, "deliver", measured):
             hosts.run(lambda grid, _: FedAvg(fraction_evaluate=0).start(grid, large_model(), 3))
         kept, peak = np.max(models, axis=0)
         self.assertLess(kept, 0.1)
@@ -105,7 +113,7 @@ class CopiesTest(SpoolTest):
             # Flower's loop holds the initial and the current model, and its aggregation the sum and the result.
             self.assertLess((tracemalloc.get_traced_memory()[1] - before) / MODEL_BYTES, 4.5, rounds)
 
-    def test_spooled_files_are_private_nameless_and_bounded(self) -> None:
+    def test_loans_end(self) -> None:
         def app(grid: Grid, _: Context) -> None:
             for _round in range(6):
                 # Reading `array_records` puts a reply into a reference cycle.
@@ -115,33 +123,12 @@ class CopiesTest(SpoolTest):
                     ].content.array_records
                 )
             # The two cached replies, and the last message.
-            self.assertEqual([(file.st_nlink, file.st_mode & 0o077) for file in self.open_files()], [(0, 0)] * 3)
+            self.assertEqual(len(self.loans), 3)
 
         Loopback(echo, 1, {}, self.folder).run(app)
 
-    def test_a_small_model_does_not_touch_the_disk(self) -> None:
-        with patch.object(spool, "_allocate", side_effect=AssertionError):
-            Loopback(answer, 2, {}, self.folder).run(lambda grid, _: start(FedAvg(), grid))
 
-    def test_a_tmpfs_is_avoided_and_a_full_disk_only_costs_memory(self) -> None:
-        data = bytes(MODEL_BYTES)
-        spooled = spool.keep(data, Path("/dev/shm"))
-        assert isinstance(spooled, spool.Spooled)
-        self.assertEqual(os.fstat(spooled.descriptor).st_dev, self.folder.stat().st_dev)
-        with (
-            patch("os.posix_fallocate", side_effect=OSError(errno.ENOSPC, "No space")),
-            self.assertLogs("flwr.checkpoint_store") as logs,
-        ):
-            self.assertIs(spool.keep(data, self.folder), data)
-        self.assertIn(f"{self.folder} cannot hold them: No space", logs.output[0])
-        self.assertEqual(self.open_files(), [])
-
-
-class SpooledArrayTest(SpoolTest):
-    def setUp(self) -> None:
-        super().setUp()
-        self.enterContext(patch.object(spool, "MIN_SPOOLED_BYTES", 1))
-
+class BorrowedArrayTest(BorrowingTest):
     def test_every_strategy_and_kind_of_app_gives_the_same_bits(self) -> None:
         for name, make in STRATEGIES.items():
             arrays = {key: array for key, array in model().items() if name != "QFedAvg" or key != "batches"}
@@ -162,7 +149,7 @@ class SpooledArrayTest(SpoolTest):
         packer = Packer()
         packed = packer.pack(plain, "")
         file = bytes(packer.take_file())
-        lazy = Unpacker(spool.keep(file, self.folder), is_lazy=True).unpack(packed)
+        lazy = Unpacker(self.lend(file), is_lazy=True).unpack(packed)
         self.assertEqual((packer := Packer()).pack(lazy, ""), packed)
         self.assertEqual(bytes(packer.take_file()), file)
         for name, array in lazy.items():
@@ -190,7 +177,7 @@ def entry(shape: Any = (1,), offsets: Any = (0, 4), dtype: Any = "F32") -> Any:
     return {"dtype": dtype, "shape": shape, "data_offsets": offsets}
 
 
-class FormatTest(SpoolTest):
+class FormatTest(BorrowingTest):
     def test_files_equal_those_of_the_safetensors_library(self) -> None:
         arrays = {
             f"{dtype}/{shape}": np.ones(shape, dtype)
@@ -220,7 +207,7 @@ class FormatTest(SpoolTest):
             header = json.dumps({"content": {"RecordDict": {"arrays": {"ArrayRecord": arrays}}}, "version": None})
             replies: list[Message] = []
             hosts = Loopback(echo, 1, {})
-            with patch.object(hosts.clients[1], "answer", lambda *_: (header, {MODEL: spool.keep(file, self.folder)})):
+            with patch.object(hosts.clients[1], "answer", lambda *_: (header, {MODEL: file})):
                 hosts.run(lambda grid, _: replies.extend(grid.send_and_receive([Message(RecordDict(), 1001, "query")])))
             return replies[0]
 
@@ -250,8 +237,8 @@ class FormatTest(SpoolTest):
         ]
         megabyte = file_of({"a": entry([1 << 18], [0, 1 << 20])}, bytes(1 << 20))
         self.trace()
-        for threshold in (1, huge):
-            with patch.object(spool, "MIN_SPOOLED_BYTES", threshold):
+        for keep in (self.lend, bytes):
+            with patch.object(Loopback, "keep", keep):
                 self.assertTrue(received(file_of({"a": entry()})).has_content())
                 for lie in lies:
                     self.assertRaisesRegex(Undeliverable, "it is malformed", received, lie)

@@ -34,7 +34,7 @@ from compatibility import try_kind
 from daemon import DaemonTest, wait_until
 from flower_hosts import SITES_APP, Hosts, client, config, files_in, selective, server, uninterrupted
 from test_flower import FlowerTest, Killed, Mortal, Plain, answer, model
-from test_flower_memory import COLLECT, MODEL_BYTES, SpoolTest, add_one, large_model
+from test_flower_memory import COLLECT, MODEL_BYTES, BorrowingTest, add_one, large_model
 
 App = Callable[[Grid, Context], Any]
 # With the default strategy, a round takes three requests: training, the checkpoint and the evaluation.
@@ -543,7 +543,7 @@ class BudgetTest(ReplayTest):
         )
 
 
-class MemoryTest(SpoolTest):
+class MemoryTest(BorrowingTest):
     def test_a_replay_takes_no_more_memory_than_a_round(self) -> None:
         def app(grid: Grid, _: Context) -> None:
             def evaluate(server_round: int, arrays: ArrayRecord) -> None:

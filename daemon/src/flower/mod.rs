@@ -17,7 +17,7 @@
 //!   runs      runs submitted apps in turn                             package   packs and installs them
 //!   host      what the sessions on one host share                     gate      what a trainer may do to a host
 //!   trust     which hosts a trainer obeys                             git       which files git ignores
-//!   omit      what is no part of an app
+//!   omit      what is no part of an app                               lender    lets Python read from the store
 //! ```
 //!
 //! This module only transports messages and checkpoints. The Python package `checkpoint_store.flower`
@@ -32,6 +32,7 @@ mod gate;
 mod git;
 mod host;
 mod inputs;
+mod lender;
 mod machines;
 mod omit;
 mod output;

@@ -1,7 +1,9 @@
 //! Starts the Python process of a ServerApp or ClientApp, and exchanges messages with it over a socket.
 //!
 //! Each frame on the socket is a line of JSON, `[message, [[path, size], ...]]`, followed by the bytes of the
-//! listed files. The socket is passed as the process's standard input, so no other program can connect to it.
+//! listed files. A large file for Python is [lent](super::lender) instead, as `[path, size, loan]`.
+//!
+//! The socket is passed as the process's standard input, so no other program can connect to it.
 //! The Python process exits when the socket is closed.
 
 use std::ffi::OsString;
@@ -14,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use futures_util::TryStreamExt as _;
-use replication::{Blobs, PinnedBlob};
+use replication::{Blobs, FileEntry, PinnedBlob};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
@@ -24,6 +26,7 @@ use tokio::time::timeout;
 
 use super::app::{App, Environment};
 use super::config::RunConfig;
+use super::lender::Lender;
 use super::output::Output;
 use super::protocol::{Bundle, FromPython, ToPython, VERSION};
 use crate::BadInput;
@@ -80,6 +83,17 @@ pub(super) enum Role {
     Client,
     /// Imports only the runtime.
     Check,
+}
+
+impl Role {
+    /// Returns the size from which a file is lent. A ServerApp holds the replies of all machines, and a ClientApp
+    /// only one message.
+    pub(super) fn min_lent_bytes(self) -> u64 {
+        match self {
+            Self::Server => 256 * 1024,
+            Self::Client | Self::Check => 16 << 20,
+        }
+    }
 }
 
 /// The process group of a Python process and its descendants. Dropping this value kills them all.
@@ -139,9 +153,11 @@ impl Process {
         let refuse = |problem: &dyn Display| unusable(&environment.python, problem);
 
         let (mut group, socket, output) = spawn(environment, role, app).map_err(|error| refuse(&error))?;
+        let lender = Lender::bind()
+            .map_err(|error| BadInput(format!("cannot open a Unix socket for Python: {error}")))?;
         let (reader, mut writer) = socket.into_split();
         // If Python has exited, the read below finds out why.
-        let _ = writer.write_all(config_frame(environment, overrides).as_bytes()).await;
+        let _ = writer.write_all(config_frame(environment, overrides, &lender).as_bytes()).await;
 
         let mut reader = Reader(BufReader::with_capacity(READ_BUFFER_BYTES, reader));
         let first = reader.read(&Blobs::default()).await;
@@ -149,7 +165,7 @@ impl Process {
 
         match first {
             Ok((FromPython::Ready { protocol: VERSION, warning }, _)) => {
-                Ok(Self { group, reader, writer: Writer(writer), output, warning })
+                Ok(Self { group, reader, writer: Writer { socket: writer, lender, role }, output, warning })
             }
             Ok((FromPython::Failed { reason, details, .. }, _)) => {
                 Err(BadInput(format!("{reason}\n{details}").trim_end().into()))
@@ -173,9 +189,12 @@ impl Environment {
 }
 
 /// Returns the first frame. The configs may hold secrets, and every user can read a process's arguments.
-fn config_frame(environment: &Environment, overrides: &RunConfig) -> String {
-    let configs =
-        serde_json::json!({ "overrides": overrides.to_json(), "node_config": environment.node_config });
+fn config_frame(environment: &Environment, overrides: &RunConfig, lender: &Lender) -> String {
+    let configs = serde_json::json!({
+        "overrides": overrides.to_json(),
+        "node_config": environment.node_config,
+        "lender": lender.address,
+    });
     format!("[{configs},[]]\n")
 }
 
@@ -256,24 +275,46 @@ impl Reader {
 
 /// Writes frames to a Python process. After an error or a cancelled write, the caller must drop the process.
 #[derive(Debug)]
-pub(super) struct Writer(OwnedWriteHalf);
+pub(super) struct Writer {
+    socket: OwnedWriteHalf,
+    lender: Lender,
+    role: Role,
+}
 
 impl Writer {
-    /// Sends `message`, with the files of `folder`.
+    /// Sends `message`, with the files of `folder`, which is in `blobs`.
     pub(super) async fn write(
         &mut self,
         message: &ToPython,
         folder: Option<&PinnedBlob>,
+        blobs: &Blobs,
     ) -> anyhow::Result<()> {
-        let files = folder.and_then(PinnedBlob::files).unwrap_or_default();
-        let listed: Vec<_> = files.iter().map(|file| (&file.path, file.bytes)).collect();
+        let mut listed = Vec::new();
+        let mut attached = Vec::new();
+        if let Some(folder) = folder {
+            let mut range = 0..0;
+            for FileEntry { path, bytes, .. } in folder.files().unwrap_or_default() {
+                range = range.end..range.end + bytes;
+                if *bytes >= self.role.min_lent_bytes()
+                    && let Some(loan) =
+                        self.lender.lend(folder, range.clone(), |bytes| blobs.has_room_for(bytes))
+                {
+                    listed.push(serde_json::json!([path, bytes, loan]));
+                } else {
+                    listed.push(serde_json::json!([path, bytes]));
+                    attached.push(folder.read(range.clone()));
+                }
+            }
+        }
+
         let mut line = serde_json::to_vec(&(message, listed))?;
         line.push(b'\n');
-        self.0.write_all(&line).await?;
-        if let Some(folder) = folder.filter(|_| !files.is_empty()) {
-            let mut chunks = pin!(folder.read(0..u64::MAX));
+        self.socket.write_all(&line).await?;
+
+        for file in attached {
+            let mut chunks = pin!(file);
             while let Some(bytes) = chunks.try_next().await? {
-                self.0.write_all(&bytes).await?;
+                self.socket.write_all(&bytes).await?;
             }
         }
         Ok(())

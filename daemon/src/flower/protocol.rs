@@ -15,7 +15,7 @@ use crate::jobs::{Attendance, JobName, Run, Source};
 pub const REQUEST_TAG: u8 = 0x72;
 
 /// The version of the protocol between the daemon and Python. It must equal `PROTOCOL` in `channel.py`.
-pub(super) const VERSION: u32 = 4;
+pub(super) const VERSION: u32 = 5;
 
 /// Maximum total size of the arrays in one message. The limit exists because Python holds them all in memory.
 pub(super) const MAX_ARRAY_BYTES: u64 = 16 << 30;
@@ -215,4 +215,6 @@ pub(super) enum ToPython {
     Rounds { rounds: Vec<u64> },
     /// Runs the ClientApp on this message.
     Execute { header: String },
+    /// Lends the ClientApp's process the arrays of its last reply, so that it can drop its own copy.
+    Kept,
 }

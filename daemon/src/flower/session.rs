@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use replication::Transfer;
-use replication::{BlobRef, NodeId, PinnedBlob, Timers};
+use replication::{BlobRef, Blobs, NodeId, PinnedBlob, Timers};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -194,7 +194,7 @@ pub(super) async fn run(
         never = session.watch_nodes() => match never {},
         never = jobs.store_history(job, token, &session.output.journal) => match never {},
         ended = session.serve(reader, start_up, failures) => ended,
-        Err(error) = write_all(writer, queue) => Err(error),
+        Err(error) = write_all(writer, queue, session.host.courier.blobs()) => Err(error),
     };
 
     let ending = match ended {
@@ -234,9 +234,10 @@ async fn log_ending(session: &Session, ending: &Ending) {
 async fn write_all(
     mut writer: Writer,
     mut queue: mpsc::Receiver<(ToPython, Option<PinnedBlob>)>,
+    blobs: &Blobs,
 ) -> anyhow::Result<()> {
     while let Some((message, files)) = queue.recv().await {
-        writer.write(&message, files.as_ref()).await?;
+        writer.write(&message, files.as_ref(), blobs).await?;
     }
     Ok(())
 }

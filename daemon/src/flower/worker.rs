@@ -344,15 +344,18 @@ impl Worker {
         let mut running =
             process.take().ok_or_else(|| Error::Unavailable("its ClientApp is not running".into()))?;
 
+        let blobs = self.courier.blobs();
         let exchange = async {
-            running
-                .writer
-                .write(&ToPython::Execute { header: task.header.clone() }, task.arrays.as_ref())
-                .await?;
-            match running.reader.read(self.courier.blobs()).await? {
-                (FromPython::Reply { header, traceback }, arrays) => Ok(((header, arrays), traceback)),
-                _ => bail!("the ClientApp's process sent no reply"),
+            let message = ToPython::Execute { header: task.header.clone() };
+            running.writer.write(&message, task.arrays.as_ref(), blobs).await?;
+            let (FromPython::Reply { header, traceback }, arrays) = running.reader.read(blobs).await? else {
+                bail!("the ClientApp's process sent no reply");
+            };
+
+            if arrays.as_ref().is_some_and(|arrays| arrays.size() >= Role::Client.min_lent_bytes()) {
+                running.writer.write(&ToPython::Kept, arrays.as_ref(), blobs).await?;
             }
+            Ok(((header, arrays), traceback))
         };
 
         match exchange.await {

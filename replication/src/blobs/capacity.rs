@@ -27,6 +27,12 @@ impl Blobs {
         self.index().fit(digest) == Some(Fit::TooLarge)
     }
 
+    /// Returns whether the disk has room for `bytes` more. A store without a disk always has.
+    #[must_use]
+    pub fn has_room_for(&self, bytes: u64) -> bool {
+        self.require_room(bytes).is_ok()
+    }
+
     /// Decides whether this node takes the missing chunks of `digest`. Call it before they are sent.
     pub(crate) fn admit(&self, digest: Digest) -> Result<(), StorageError> {
         if self.index().fit(digest).is_none() {

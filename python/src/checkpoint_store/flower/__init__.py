@@ -8,7 +8,7 @@ on Flower's own server (the SuperLink), wrap its strategy in `Replicated`.
     server     the Grid, and one run of a ServerApp                    client    the ClientApp and its Context.state
     packing    values as JSON and safetensors                          compat    all uses of flwr's private API
     main       the processes that the daemon starts                    channel   their socket to the daemon
-    tensors    the safetensors format, one tensor at a time            spool     keeps large files out of memory
+    tensors    the safetensors format, one tensor at a time            streams   keeps large files out of memory
     loopback   runs an app in one process, to check an untested flwr version
     bundle     what `flwr build` packs of an app                       requirements  checks its dependencies
 

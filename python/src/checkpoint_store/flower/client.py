@@ -16,7 +16,7 @@ from flwr.app import Context, Message, RecordDict
 from . import compat
 from .forms import escape
 from .packing import MODEL, Files, Json, Packer, Unpacker, about_of, why_too_large
-from .spool import Collector, keep, parts_of
+from .streams import Collector, parts_of
 from .versions import VersionStore
 
 # Number of replies to cache. After a failover, the new server repeats up to two messages: the evaluation of
@@ -38,8 +38,7 @@ class _Reply:
 class Client:
     """Runs the ClientApp `app` on the server's messages, and keeps the app's `Context.state`.
 
-    If `path` is given, the state is stored in that folder and survives a restart, and large replies are spooled next
-    to it.
+    If `path` is given, the state is stored in that folder and survives a restart.
     """
 
     def __init__(
@@ -47,9 +46,9 @@ class Client:
     ) -> None:
         self._app = app
         self._node_config = node_config
-        self._path = path
         self._versions = VersionStore(path)
         self._replies: deque[_Reply] = deque(maxlen=_CACHED_REPLIES)
+        self._last: _Reply | None = None
         # The traceback, if the app has raised an exception while it processed the last message.
         self.traceback: str | None = None
         self._collector = Collector()
@@ -63,7 +62,7 @@ class Client:
         self.traceback = None
         try:
             state = self._versions.load(header)
-            reply = self._reply(header, files, state.data)
+            reply = self._last = self._reply(header, files, state.data)
             version = self._versions.save(header, state, reply.state)
             substitute = {"substitute": state.version} if state.is_substitute else {}
             text = json.dumps({**reply.header, "version": version, **substitute}, separators=(",", ":"))
@@ -76,6 +75,13 @@ class Client:
         if problem := why_too_large(text):
             return json.dumps({"unusable": problem}), {}
         return text, reply.files
+
+    def replace_last_reply(self, files: Files) -> None:
+        """Cache the daemon's `files` of the last reply, and free the app's arrays."""
+        if self._last is not None:
+            self._last.files = files
+        self._collector.count(*files.values())
+        self._collector.collect()
 
     def _reply(self, header: Json, files: Files, state: bytes) -> _Reply:
         key = hashlib.blake2b(json.dumps([header[part] for part in _CACHE_KEY]).encode())
@@ -116,11 +122,7 @@ class Client:
             return {"error": [reply.error.code, reply.error.reason]}, {}, state
         packer = Packer(is_reply=True)
         packed = packer.pack(reply.content, "")
-        return (
-            {"content": packed},
-            {MODEL: keep(packer.take_file(), self._path and self._path.parent)} if packer.sources else {},
-            state,
-        )
+        return {"content": packed}, {MODEL: packer.take_file()} if packer.sources else {}, state
 
 
 def format_traceback(error: BaseException) -> str:

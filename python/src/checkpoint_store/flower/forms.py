@@ -15,11 +15,11 @@ from flwr.app import Array, RecordDict
 
 from .nodes import names_of
 from .packing import Layout, Numbers, join, numbers_of
-from .spool import PART_BYTES, read_parts
+from .streams import PART_BYTES, read_parts
 from .tensors import Tensor
 
-# A description of each value, by its path.
-Form: TypeAlias = dict[str, str | Layout]
+# A description of each value, by its path. A borrowed tensor stands for itself, and is read only to explain a failure.
+Form: TypeAlias = dict[str, str | Layout | Tensor]
 
 _MAX_TEXT_CHARS = 1000
 _WEIGHTS = ("num-examples", "num_examples")
@@ -37,15 +37,16 @@ def escape(text: str) -> str:
 
 
 def form_of(content: RecordDict) -> Form:
-    """Return the form of a message's records. This reads all of its arrays."""
+    """Return the form of a message's records."""
     return dict(_describe(content, ""))
 
 
 def differences(forms: Mapping[int, Form]) -> Iterator[str]:
     """Yield a line for each value in which `forms` differ. They are keyed by the node id of their sender."""
-    for path in dict.fromkeys(path for form in forms.values() for path in form):
+    described = {node_id: dict(_read(form)) for node_id, form in forms.items()}
+    for path in dict.fromkeys(path for form in described.values() for path in form):
         senders: dict[str | Layout, list[int]] = {}
-        for node_id, form in sorted(forms.items()):
+        for node_id, form in sorted(described.items()):
             senders.setdefault(form.get(path, "absent"), []).append(node_id)
 
         if len(senders) > 1:
@@ -54,12 +55,27 @@ def differences(forms: Mapping[int, Form]) -> Iterator[str]:
             yield escape(f"{path} is {', but '.join(variants)}")
 
 
-def _describe(value: Any, path: str) -> Iterator[tuple[str, str | Layout]]:
+def _read(form: Form) -> Iterator[tuple[str, str | Layout]]:
+    for path, description in form.items():
+        if isinstance(description, Tensor):
+            yield from _describe_numbers(description, path)
+        else:
+            yield path, description
+
+
+def _describe_numbers(numbers: Numbers, path: str) -> Iterator[tuple[str, str | Layout]]:
+    yield path, Layout(numbers.dtype, numbers.shape)
+    for kind in _not_finite_kinds(numbers):
+        yield f"{kind} in {path}", "present"
+
+
+def _describe(value: Any, path: str) -> Iterator[tuple[str, str | Layout | Tensor]]:
     if isinstance(value, (Array, bytes)):
         numbers = numbers_of(value)
-        yield path, "bytes" if numbers is None else Layout(numbers.dtype, numbers.shape)
-        for kind in () if numbers is None else _not_finite_kinds(numbers):
-            yield f"{kind} in {path}", "present"
+        if isinstance(numbers, np.ndarray):
+            yield from _describe_numbers(numbers, path)
+        else:
+            yield path, numbers or "bytes"
     elif isinstance(value, Mapping):
         yield path, type(value).__name__
         for key, item in value.items():

@@ -19,13 +19,13 @@ from .checkpoints import KEPT
 from .client import Client
 from .packing import Files, Json
 from .server import Server
-from .spool import keep
+from .streams import File
 
 
 class Loopback:
     """Simulates the daemons of `nodes` hosts. `checkpoints` holds every stored checkpoint, by round.
 
-    If `folder` is given, it has the clients' states and the spooled files.
+    If `folder` is given, it has the clients' states.
     """
 
     def __init__(
@@ -40,7 +40,6 @@ class Loopback:
             node: Client(client_app, {}, folder and folder / f"{node}.states") for node in range(1, nodes + 1)
         }
         self._run_config = run_config
-        self._folder = folder
         self.settings = {"replay": "faithful", "replay_budget_bytes": 1 << 30}
         self.room_bytes = 1 << 40
         self._tokens = itertools.count(1)
@@ -62,7 +61,7 @@ class Loopback:
 
     def send(self, message: Json, files: Files) -> None:
         """Act as the daemon: store the server's checkpoint, or deliver its messages to the clients."""
-        files = {name: keep(file, self._folder) for name, file in files.items()}
+        files = self._store(files)
         with self._lock:
             if message["type"] == "save":
                 previous = self._newest()
@@ -83,9 +82,24 @@ class Loopback:
                 arrays = self._arrays if message["same_arrays"] else files
                 self._arrays = arrays or self._arrays
                 for outgoing in message["messages"]:
-                    header, reply = self.clients[outgoing["node"]].answer(outgoing["header"], arrays)
+                    header, reply = self.deliver(self.clients[outgoing["node"]], outgoing["header"], arrays)
                     self.server.receive({"type": "reply", "id": outgoing["id"], "header": header}, reply)
                 compat.set_identity(self.server.run.run_id, compat.SERVER_NODE_ID)
+
+    def deliver(self, client: Client, header: str, arrays: Files) -> tuple[str, Files]:
+        """Return the reply of `client`, as the daemon has stored it."""
+        header, reply = client.answer(header, arrays)
+        if reply := self._store(reply):
+            client.replace_last_reply(reply)
+        return header, reply
+
+    @staticmethod
+    def keep(file: File) -> File:
+        """Return what the daemon would hand out for `file`."""
+        return bytes(file)
+
+    def _store(self, files: Files) -> Files:
+        return {name: self.keep(file) for name, file in files.items()}
 
     def _newest(self) -> Files:
         return self.checkpoints.get(max(self.checkpoints, default=0), {})

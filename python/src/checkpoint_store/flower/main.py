@@ -51,8 +51,8 @@ def main() -> None:
     given = parser.parse_args()
     # Hide these arguments from the app, which may parse the command line itself.
     del sys.argv[1:]
-    channel = Channel(given.state_dir)
-    configs, _ = channel.receive()
+    channel = Channel()
+    configs = channel.configs
     job_files = JobFiles(given.state_dir / f"{given.job}.files")
     compat.color_only_terminals()
     warning = None
@@ -229,6 +229,9 @@ def _serve_client(channel: Channel, client: Client, job_files: JobFiles) -> None
     job_files.client_started()
     while True:
         message, files = channel.receive()
+        if message["type"] == "kept":
+            client.replace_last_reply(files)
+            continue
         with job_files.client_at_work(json.loads(message["header"])["run_id"]):
             header, files = client.answer(message["header"], files)
         channel.send({"type": "reply", "header": header, "traceback": client.traceback}, files)

@@ -18,8 +18,8 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from numpy.lib import format as npy
 from numpy.typing import NDArray
 
-from .spool import File, Spooled, Stream, read
-from .spool import Files as Files
+from .streams import Borrowed, File, Stream, read
+from .streams import Files as Files
 from .tensors import DTYPES as DTYPES
 from .tensors import MAX_HEADER_BYTES, METADATA, Tensor, index, save
 
@@ -89,8 +89,8 @@ class _Data:
         return read(tensor.file, tensor.offset, tensor.nbytes, file.getvalue())
 
 
-class _SpooledArray(Array):
-    """An `Array` that reads its `data` from a spooled file on each use, until the app assigns other data.
+class _BorrowedArray(Array):
+    """An `Array` that reads its `data` from a borrowed file on each use, until the app assigns other data.
 
     Flower's loop holds the replies of two rounds at once, but aggregates them one array at a time.
     """
@@ -99,9 +99,9 @@ class _SpooledArray(Array):
 
     @classmethod
     def of(cls, array: Array, stored: _Data) -> Array:
-        spooled = cls.__new__(cls)
-        vars(spooled).update(dtype=array.dtype, shape=array.shape, stype=array.stype, _stored=stored)
-        return spooled
+        borrowed = cls.__new__(cls)
+        vars(borrowed).update(dtype=array.dtype, shape=array.shape, stype=array.stype, _stored=stored)
+        return borrowed
 
     def __getattr__(self, name: str) -> bytes:
         if name != "data":
@@ -131,7 +131,7 @@ class _SpooledArray(Array):
 
 
 # Flower puts the name of the class into an object's serialized form, and thus into its `object_id`.
-_SpooledArray.__name__ = _SpooledArray.__qualname__ = "Array"
+_BorrowedArray.__name__ = _BorrowedArray.__qualname__ = "Array"
 
 
 class Packer:
@@ -181,7 +181,7 @@ class Packer:
                 "bytes": self.pack_bytes(value, name) if len(value) >= _MIN_TENSOR_BYTES else b64encode(value).decode()
             }
         if isinstance(value, Array):
-            data = value._stored if isinstance(value, _SpooledArray) and "data" not in vars(value) else value.data
+            data = value._stored if isinstance(value, _BorrowedArray) and "data" not in vars(value) else value.data
             return {"Array": [value.dtype, list(value.shape), value.stype, self.pack_bytes(data, name)]}
         if isinstance(value, RecordDict):
             model = next((key for key, item in value.items() if isinstance(item, ArrayRecord)), None)
@@ -227,7 +227,7 @@ class Packer:
 class Unpacker:
     """The inverse of `Packer`. Malformed input raises an `Exception`. Tensors are read only when they are unpacked.
 
-    If `is_lazy`, an `Array` in a spooled file is not even read then, but whenever the app uses it.
+    If `is_lazy`, an `Array` in a borrowed file is not even read then, but whenever the app uses it.
 
     `reply_bytes` marks the input as an untrusted reply, whose JSON has that size. It may refer to each tensor only
     once, so that it cannot unpack to many times its size. Its names must be fit for a log.
@@ -253,9 +253,9 @@ class Unpacker:
         if kind == "Array":
             dtype, shape, stype, reference = content
             data = self._find(*reference)
-            is_lazy = self._is_lazy and isinstance(data.tensor.file, Spooled)
+            is_lazy = self._is_lazy and isinstance(data.tensor.file, Borrowed)
             array = Array(dtype=dtype, shape=tuple(shape), stype=stype, data=b"" if is_lazy else data.read())
-            return _SpooledArray.of(array, data) if is_lazy else array
+            return _BorrowedArray.of(array, data) if is_lazy else array
         # Add the items one by one, because the constructor of `ArrayRecord` would read each array's data.
         record = _RECORDS[kind]()
         for key, item in content.items():
@@ -305,7 +305,7 @@ def numbers_of(value: Array | bytes) -> Numbers | None:
         return _view_npy(value)
     if value.stype != "numpy.ndarray":
         return None
-    if isinstance(value, _SpooledArray) and "data" not in vars(value):
+    if isinstance(value, _BorrowedArray) and "data" not in vars(value):
         return value._stored.tensor if value._stored.kind == "npy" else None
     return _view_npy(value.data)
 
@@ -327,7 +327,7 @@ def _view_npy(data: bytes) -> NDArray[Any] | None:
 def _parse_npy(header: bytes) -> tuple[Layout, bool] | None:
     """Return the layout of an .npy file, and whether it is in Fortran order."""
     # NumPy's own parser uses `ast`. In some releases of Python 3.11 that fails if two threads use it while garbage,
-    # such as a spooled file, is finalized (CPython issue 106905). Flower's legacy API packs messages on many threads.
+    # such as a borrowed file, is finalized (CPython issue 106905). Flower's legacy API packs messages on many threads.
     if (fields := _NPY_HEADER.fullmatch(header)) is None:
         return None
     try:

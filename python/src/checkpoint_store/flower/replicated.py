@@ -21,7 +21,7 @@ from .checkpoints import KEPT, Storage
 from .packing import Files
 from .recorder import METHODS, OtherJob, Recorder, log
 from .replay import Options
-from .spool import parts_of
+from .streams import parts_of
 
 DISK_FULL_PAUSE_S = 10.0
 # Far less than the runtime's default, because each checkpoint passes all kept rounds to the local daemon again.

@@ -27,8 +27,8 @@ from .nodes import daemon_id, flower_id, name_of
 from .packing import MODEL, Files, Json, Packer, Unpacker, why_too_large
 from .recorder import METHODS, Recorder, log
 from .replay import Options
-from .spool import Collector
 from .state import STRATEGIES, is_app_code
+from .streams import Collector
 from .versions import Version, VersionIndex
 
 _GUARANTEES = """\

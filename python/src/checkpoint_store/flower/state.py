@@ -34,7 +34,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
 from .packing import DTYPES, Json, Packer, Unpacker, join
-from .spool import File
+from .streams import File
 
 STRATEGIES = (Strategy, LegacyStrategy)
 

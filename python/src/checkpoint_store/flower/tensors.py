@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .spool import File, Part, Spooled, Stream, read, read_into, read_parts
+from .streams import Borrowed, File, Part, Stream, read, read_into, read_parts
 
 # The format's name for each dtype that it stores unchanged. A file has its tensors in this order, which aligns them.
 DTYPES = {
@@ -43,7 +43,7 @@ _LENGTH_BYTES = 8
 class Tensor:
     """The place of a tensor in a file."""
 
-    file: bytes | Spooled
+    file: bytes | Borrowed
     offset: int
     nbytes: int
     dtype: np.dtype[Any]

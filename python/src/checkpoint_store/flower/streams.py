@@ -1,31 +1,17 @@
 """The files of messages and checkpoints, and how the large ones are kept out of memory.
 
-A large file is *spooled*: written to a temporary file that has no name. Other users cannot open it, and the kernel
-frees it when the last reference is dropped or the process dies.
-
-Spooled files are read, not mapped, because mapped pages count as the process's memory for as long as they are mapped.
+A large file is *borrowed*: it stays in the daemon's store, from which each part is read when it is needed.
 """
 
 from __future__ import annotations
 
 import ctypes
-import functools
 import gc
 import io
-import logging
-import os
-import resource
-import tempfile
-import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import TypeAlias
 
-from ..files import TEMPORARY_ON_DISK, is_in_memory
-
-# Smaller files stay in memory, so that a small model causes no writes to an SD card.
-MIN_SPOOLED_BYTES = 16 << 20
 PART_BYTES = 1 << 20
 # A collection takes tens of milliseconds, which is little beside the transfer of this many bytes.
 _COLLECT_AFTER_BYTES = 16 << 20
@@ -49,13 +35,12 @@ class Stream:
         return joined.getvalue()
 
 
-class Spooled:
-    """A file on disk. It owns `descriptor`."""
+class Borrowed:
+    """A file that is kept elsewhere. `read_into` fills a buffer with its bytes from an offset."""
 
-    def __init__(self, size: int, descriptor: int) -> None:
+    def __init__(self, size: int, read_into: Callable[[int, memoryview], object]) -> None:
         self._size = size
-        self.descriptor = descriptor
-        weakref.finalize(self, os.close, descriptor)
+        self.read_into = read_into
 
     def __len__(self) -> int:
         return self._size
@@ -68,7 +53,7 @@ class Spooled:
         return read_parts(self, 0, self._size)
 
 
-File: TypeAlias = bytes | Stream | Spooled
+File: TypeAlias = bytes | Stream | Borrowed
 Files: TypeAlias = dict[str, File]
 
 
@@ -77,19 +62,15 @@ def parts_of(file: File) -> Iterable[Part]:
     return [file] if isinstance(file, bytes) else file.parts()
 
 
-def read_into(file: bytes | Spooled, offset: int, target: memoryview) -> None:
+def read_into(file: bytes | Borrowed, offset: int, target: memoryview) -> None:
     """Fill `target` with the bytes of `file` from `offset`."""
     if isinstance(file, bytes):
         target[:] = memoryview(file)[offset : offset + len(target)]
-        return
-    done = 0
-    while done < len(target):
-        if not (count := os.preadv(file.descriptor, [target[done:]], offset + done)):
-            raise EOFError("a temporary file is shorter than it was written")
-        done += count
+    elif len(target):
+        file.read_into(offset, target)
 
 
-def read(file: bytes | Spooled, offset: int, size: int, prefix: bytes = b"") -> bytes:
+def read(file: bytes | Borrowed, offset: int, size: int, prefix: bytes = b"") -> bytes:
     """Return `prefix` followed by `size` bytes of `file`, which must have them."""
     # `BytesIO` is the only way to fill a `bytes` object in place. It copies nothing while it has the only reference.
     result = io.BytesIO(bytes(len(prefix) + size))
@@ -99,29 +80,10 @@ def read(file: bytes | Spooled, offset: int, size: int, prefix: bytes = b"") -> 
     return result.getvalue()
 
 
-def read_parts(file: bytes | Spooled, offset: int, size: int) -> Iterator[Part]:
+def read_parts(file: bytes | Borrowed, offset: int, size: int) -> Iterator[Part]:
     """Yield `size` bytes of `file`, which must have them."""
     for done in range(0, size, PART_BYTES):
         yield read(file, offset + done, min(PART_BYTES, size - done))
-
-
-def keep(file: File, folder: Path | None) -> bytes | Spooled:
-    """Return an independent copy of `file`: on the disk of `folder` if it is large, and otherwise in memory.
-
-    Reads a `Stream` exactly once. If the disk has no room, logs a warning and uses memory.
-    """
-    if isinstance(file, Spooled):
-        return file
-    if folder is None or len(file) < MIN_SPOOLED_BYTES:
-        return bytes(file)
-    try:
-        spooled = _allocate(len(file), folder)
-    except OSError as error:
-        _warn(f"Large messages are kept in memory, because {folder} cannot hold them: {error.strerror}")
-        return bytes(file)
-    with open(spooled.descriptor, "wb", closefd=False) as writer:
-        writer.writelines(parts_of(file))
-    return spooled
 
 
 class Collector:
@@ -139,27 +101,10 @@ class Collector:
         self._handled_bytes += sum(map(len, files))
 
     def collect(self) -> None:
-        """Free unused memory and spooled files, if that is due."""
+        """Free unused memory and borrowed files, if that is due."""
         if self._handled_bytes >= _COLLECT_AFTER_BYTES:
             self._handled_bytes = 0
             gc.collect()
             # Only glibc has this function.
             with suppress(AttributeError):
                 ctypes.CDLL(None).malloc_trim(0)
-
-
-@functools.cache
-def _warn(text: str) -> None:
-    logging.getLogger("flwr.checkpoint_store").warning("%s", text)
-
-
-def _allocate(size: int, folder: Path) -> Spooled:
-    disk = next((place for place in (folder, TEMPORARY_ON_DISK) if not is_in_memory(place)), None)
-    if disk is None:
-        raise OSError(0, "it is a tmpfs; choose a --store on a disk")
-    with tempfile.TemporaryFile(dir=disk) as file:
-        # Descriptors are numbered from the lowest free one. Leave half of them to the app.
-        if file.fileno() > resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2:
-            raise OSError(0, "too many files are open; raise `ulimit -n`")
-        os.posix_fallocate(file.fileno(), 0, size)
-        return Spooled(size, os.dup(file.fileno()))
