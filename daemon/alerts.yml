@@ -32,6 +32,12 @@ groups:
         for: 30m
         annotations:
           summary: Job {{ $labels.name }} is running, but has stored no checkpoint for at least half an hour.
+      - alert: JobReplicasLag
+        # Use the amount of training that you can afford to repeat.
+        expr: max by (name) (checkpoint_store_job_replication_lag_seconds) > 900
+        for: 1m
+        annotations:
+          summary: The last 15 minutes of saves of job {{ $labels.name }} are only on its trainer's host.
       - alert: JobKeepsRestarting
         expr: max by (name) (delta(checkpoint_store_job_restarts[30m])) > 5
         annotations:

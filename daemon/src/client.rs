@@ -22,12 +22,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::BadInput;
-use crate::folder::{self, Checksums, Exclude, PIECE_BYTES, Source};
+use crate::folder::{self, Checksums, PIECE_BYTES, Source};
 use crate::http::{CheckpointInfo, Code, Endpoint, JSON, Problem, TAR, archive};
-use crate::jobs::{Identity, JobName, JobStatus, LeaseState, Terms};
+use crate::jobs::{Identity, JobName, JobStatus, LeaseState, PutOptions, Saved, Terms};
 
 /// Pause before a request is repeated.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -60,15 +60,6 @@ pub(crate) fn is_trusted(uid: u32) -> bool {
 pub(crate) struct Client {
     pub(crate) endpoint: Endpoint,
     retry_timeout: Duration,
-}
-
-/// The options for storing a checkpoint.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Put {
-    /// The round of the new checkpoint. Defaults to the round after the job's newest checkpoint.
-    pub(crate) round: Option<u64>,
-    pub(crate) lease: Option<u64>,
-    pub(crate) metric: Option<f64>,
 }
 
 impl Client {
@@ -216,37 +207,43 @@ impl Client {
         Ok(Claim { body: response.into_body(), buffer: Vec::new() })
     }
 
-    /// Stores the file or folder at `path`. The folder is scanned only once, so that every attempt sends the
-    /// same checkpoint even if a log grows. Under a lease, returns `None` if the daemon keeps the checkpoint
-    /// until it has a quorum.
+    /// Stores `source` without a lease, and returns once it is replicated.
     pub(crate) async fn put(
         &self,
         job: &JobName,
-        path: &Path,
-        exclude: &Exclude,
-        put: Put,
+        source: Arc<Source>,
+        options: PutOptions,
         bar: &ProgressBar,
-    ) -> anyhow::Result<Option<CheckpointInfo>> {
-        self.upload(job, Arc::new(Source::scan(path, exclude)?), put, bar).await
+    ) -> anyhow::Result<CheckpointInfo> {
+        self.send_source(Method::PUT, &put_path(job, options), source, bar).await
     }
 
-    pub(crate) async fn upload(
+    /// Saves `source` under the lease `token`, and returns once the daemon has it on disk.
+    pub(crate) async fn save(
         &self,
         job: &JobName,
+        token: u64,
         source: Arc<Source>,
-        put: Put,
+        options: PutOptions,
         bar: &ProgressBar,
-    ) -> anyhow::Result<Option<CheckpointInfo>> {
-        let round = put.round.map_or("next".into(), |round| round.to_string());
-        let query = [
-            put.lease.map(|token| format!("lease={token}&defer=true")),
-            put.metric.map(|metric| format!("metric={metric:e}")),
-        ];
-        let url = format!(
-            "/v1/jobs/{job}/checkpoints/{round}?{}",
-            query.into_iter().flatten().collect::<Vec<_>>().join("&")
-        );
-        self.send_source(Method::PUT, &url, source, bar).await
+    ) -> anyhow::Result<Saved> {
+        let path = format!("{}&lease={token}&defer=true", put_path(job, options));
+        self.send_source(Method::PUT, &path, source, bar).await
+    }
+
+    /// Returns once the daemon has moved no checkpoint bytes for `limit`.
+    pub(crate) async fn stalled(&self, limit: Duration) {
+        let mut deadline = Instant::now() + limit;
+        let mut previous = None;
+        while Instant::now() < deadline {
+            let asked = timeout_at(deadline, self.get::<serde_json::Value>("/v1/progress"));
+            if let Ok(Ok(progress)) = asked.await
+                && previous.replace(progress.clone()) != Some(progress)
+            {
+                deadline = Instant::now() + limit;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
     }
 
     /// Sends a request whose body is the file of `source`, or a tar archive of its folder.
@@ -323,6 +320,13 @@ impl Client {
                 .boxed(),
         })
     }
+}
+
+fn put_path(job: &JobName, PutOptions { round, metric, pin, unpin }: PutOptions) -> String {
+    let round = round.map_or("next".into(), |round| round.to_string());
+    let metric = metric.map(|metric| format!("&metric={metric:e}")).unwrap_or_default();
+    let unpin = unpin.map(|round| format!("&unpin={round}")).unwrap_or_default();
+    format!("/v1/jobs/{job}/checkpoints/{round}?pin={pin}{metric}{unpin}")
 }
 
 /// An open HTTP request for a job's lease, on which the daemon streams the state of the lease.

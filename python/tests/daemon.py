@@ -227,9 +227,6 @@ class Proxy:
         self.cuts: list[tuple[int, float | None]] = []
         # Decides whether a progress poll is forwarded.
         self.passes_poll: Callable[[], bool] = lambda: True
-        # While this is cleared, uploads are held back.
-        self.uploads = threading.Event()
-        self.uploads.set()
         parts = urlsplit(url)
         self._target = (parts.hostname, parts.port)
         self._closed = threading.Event()
@@ -242,7 +239,6 @@ class Proxy:
 
     def close(self) -> None:
         self._closed.set()
-        self.uploads.set()
         self._listener.shutdown(socket.SHUT_RDWR)
 
     def _accept(self) -> None:
@@ -260,8 +256,6 @@ class Proxy:
                 if not self.passes_poll():
                     return
             else:
-                if line.startswith("PUT"):
-                    self.uploads.wait()
                 if self._closed.wait(self.delays_s.pop(0) if self.delays_s else 0):
                     return
                 if self.refusals:

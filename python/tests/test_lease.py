@@ -1,4 +1,4 @@
-"""Leases and background saves."""
+"""Leases, and the saves under them."""
 
 from __future__ import annotations
 
@@ -89,9 +89,9 @@ class LeaseTest(DaemonTest):
 
     def test_the_daemon_fences_a_holder_that_has_not_heard_of_its_loss(self) -> None:
         with self.store.acquire() as lease, patch.object(lease, "check"):
-            self.store.put(1, b"one")
+            self.store.put(1, b"one", wait=True)
             self.cluster.store(self.job, 2).rollback(1)
-            for call in (lambda: self.store.put(2, b"late"), self.store.latest, self.store.finish):
+            for call in (lambda: self.store.put(2, b"late", wait=True), self.store.latest, self.store.finish):
                 with self.assertRaises(LeaseLost):
                     call()
             wait_until(lambda: not lease.held, "the stream to report the loss")
@@ -152,7 +152,7 @@ class LeaseTest(DaemonTest):
     def test_a_finished_job_is_not_started_again_until_it_is_resumed(self) -> None:
         with self.store.acquire():
             claim = self.standby(self.cluster.store(self.job, 2))
-            self.store.put_in_background(1, b"one")
+            self.store.put(1, b"one")
             self.store.finish()
             self.store.finish()
         self.assertIsInstance(claim.exception(TIMEOUT_S), JobFinished)
@@ -199,6 +199,14 @@ class LeaseTest(DaemonTest):
         )
         self.assertEqual(run.returncode, 0, run.stderr)
         self.assertEqual((self.cluster.rounds(self.job), self.cluster.status(self.job)["state"]), ([1], "finished"))
+
+    def test_the_folder_of_run_stands_for_a_download_only_while_it_is_the_newest_round(self) -> None:
+        self.under_run("(ckpt / 'model').write_text('one'); store.put(1, ckpt)")
+        for change in ("(ckpt / 'model').write_text('two')", "store.put(2, ckpt)"):
+            self.cluster.control(self.job, "resume")
+            show = "print(store._restored_by_run() is not None)"
+            run = self.under_run(f"{show}; {change}; {show}")
+            self.assertEqual(run.stdout.split(), ["True", "False"], run.stderr)
 
     def test_puts_that_run_could_not_restore_are_refused(self) -> None:
         run = self.under_run(
@@ -259,11 +267,10 @@ class LeaseTest(DaemonTest):
             cluster.kill(2)
             cluster.kill(3)
             for round in (1, 2):
-                store.put_in_background(round, bytes([round]), defer=True)
-            store.wait()
+                store.put(round, bytes([round]))
             store.timeout_s = 0.1
-            with self.assertRaises(Unavailable):
-                store.finish()
+            for call in (store.wait, partial(store.put, 2, b"\2", wait=True), store.finish):
+                self.assertRaises(Unavailable, call)
             store.timeout_s = TIMEOUT_S
             cluster.start(2)
             store.finish()
@@ -288,56 +295,24 @@ class LeaseTest(DaemonTest):
                 self.store.acquire()
             self.assertIn("train on one host", self.under_run("store.put(1, ckpt)", "--max-failures=1").stderr)
 
-    def test_one_background_save_is_in_flight_and_the_lease_outlasts_it(self) -> None:
-        self.store.set_retention(last=3)
+    def test_a_save_is_numbered_and_checked_at_once_and_stored_before_the_lease_ends(self) -> None:
+        self.store.set_retention(last=3, every_round=True)
         with self.store.acquire():
-            self.proxy.uploads.clear()
-            # A concurrent second save would overtake the first.
-            self.proxy.delays_s = [0.3, 0.0, 0.3]
-            self.store.put_in_background(1, b"one")
-            self.store.progress()
-            self.assertEqual(self.cluster.rounds(self.job), [])
-            self.proxy.uploads.set()
-            self.store.put_in_background(2, b"two")
-            self.store.put_in_background(3, b"three")
-        self.assertEqual(self.cluster.rounds(self.job), [3, 2, 1])
+            saves = [self.store.put("next", bytes([round]), pin=round == 1) for round in range(1, 6)]
+            self.assertEqual([(save.round, save.epoch) for save in saves], [(round, None) for round in range(1, 6)])
+            with self.assertRaises(OldRound):
+                self.store.put(4, b"four")
+        self.assertEqual(self.cluster.rounds(self.job), [5, 4, 3, 1])
 
-    def test_a_background_save_keeps_the_bytes_it_was_given(self) -> None:
-        self.proxy.uploads.clear()
-        self.proxy.refusals = [(503, "unavailable")]
-        buffer = bytearray(b"one")
-        self.store.put_in_background(1, buffer)
-        buffer[:] = b"two"
-        self.proxy.uploads.set()
-        self.assertEqual(self.latest(), (1, b"one"))
-
-    def test_a_failed_background_save_is_raised_once_by_the_next_call(self) -> None:
-        lease = self.store.acquire()
-        self.store.put(5, b"five")
-        calls = [
-            self.store.wait,
-            lambda: self.store.put_in_background(6, b"six"),
-            lambda: wait_until(self.store.progress, "progress() to raise"),
-            self.store.latest,
-            self.store.finish,
-            lease.release,
-        ]
-        for call in calls:
-            with self.assertLogs("checkpoint_store", "ERROR"), self.assertRaises(OldRound):
-                self.store.put_in_background(4, b"four")
-                call()
-            self.store.wait()
+    def test_a_put_that_waits_is_replicated(self) -> None:
         with self.store.acquire():
-            self.assertEqual(self.latest(), (5, b"five"))
+            self.assertIsNotNone(self.store.put(1, b"one", wait=True).epoch)
+            self.assertEqual(self.cluster.rounds(self.job), [1])
 
-    def test_a_program_that_never_waits_completes_its_save_or_prints_the_failure(self) -> None:
-        self.proxy.delays_s = [0.2]
-        self.assertEqual(
-            self.python("store.acquire(); store.put_in_background(2, b'two')").communicate(timeout=TIMEOUT_S), ("", "")
-        )
-        self.assertEqual(self.latest(), (2, b"two"))
-        _, errors = self.python("store.acquire(); store.put_in_background(1, b'one')").communicate(timeout=TIMEOUT_S)
-        self.assertIn(f"round 1 of job {self.job} may not have been saved", errors)
+    def test_a_program_that_dies_right_after_a_save_loses_nothing(self) -> None:
+        self.python("store.acquire(); store.put(2, b'two'); os.kill(os.getpid(), 9)").wait(TIMEOUT_S)
+        with (other := self.cluster.store(self.job, 2)).acquire():
+            self.assertEqual(self.latest(other), (2, b"two"))
 
 
 if __name__ == "__main__":

@@ -93,7 +93,6 @@ class StoreTest(DaemonTest):
         calls: list[tuple[Callable[[], object], str]] = [
             (lambda: store.put(0, b""), "add 1"),
             (lambda: store.put(1.0, b""), "use an integer"),
-            (lambda: store.put_in_background(1, "model.pt"), "pathlib.Path"),
             (lambda: store.set_retention(last=0), "last >= 1"),
             (lambda: store.set_retention(mode="best"), '"min" or "max"'),
             (lambda: store.acquire(progress_timeout_s=0), "positive number"),

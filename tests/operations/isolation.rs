@@ -47,8 +47,8 @@ fn a_host_goes_without_a_checkpoint_that_would_leave_its_own_job_no_room() {
         hosts.ok(1, "checkpoint-store status --wait 60");
         hosts.lead(leader);
 
-        let script = "save() { head -c 2500000 /dev/urandom > ckpt/model; checkpoint-store put ckpt; }
-            save; until [ -e go ]; do sleep 0.05; done; save; save";
+        let script = "save() { head -c 2500000 /dev/urandom > ckpt/model; checkpoint-store put $1 ckpt; }
+            save --wait; until [ -e go ]; do sleep 0.05; done; save; save";
         let run = format!("checkpoint-store run --job own --dir ckpt -- sh -c '{script}'");
         let mut run = hosts.spawn(1, &run, "run.log");
         wait_for("a checkpoint", || hosts.read(1, "run.log").contains("stored round 1").then_some(()));
@@ -88,7 +88,7 @@ fn a_new_disk_is_refilled_without_the_checkpoint_that_does_not_fit() {
 fn a_large_put_leaves_room_for_the_job_that_trains_on_its_host() {
     let hosts = Hosts::new();
     let _small = hosts.start_on_small_disk(1, &format!("--advertise {}1", hosts.network));
-    let script = "head -c 2500000 /dev/urandom > ckpt/model; checkpoint-store put ckpt
+    let script = "head -c 2500000 /dev/urandom > ckpt/model; checkpoint-store put --wait ckpt
         until [ -e go ]; do sleep 0.05; done";
     let mut run =
         hosts.spawn(1, &format!("checkpoint-store run --job own --dir ckpt -- sh -c '{script}'"), "run.log");

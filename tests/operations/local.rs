@@ -86,7 +86,7 @@ fn the_cluster_outlives_a_host_and_keeps_its_checkpoints_across_a_restart() {
 fn no_host_outlives_a_killed_local() {
     let hosts = Hosts::new();
     fs::write(hosts.dir(1).join("train"), TRAINER).unwrap();
-    let local = start(&hosts, "-- sh train", "stored round 2");
+    let local = start(&hosts, "-- sh train", "saved round 2");
 
     local.signal(Signal::KILL);
 

@@ -15,6 +15,7 @@ mod local;
 mod remedies;
 mod run;
 mod runbook;
+mod saves;
 mod stops;
 mod supervisor;
 mod syncs;

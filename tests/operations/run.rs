@@ -56,11 +56,16 @@ pub(crate) fn single() -> Hosts {
 #[test]
 fn a_standby_finishes_the_job_of_a_dead_host_and_it_is_not_started_again() {
     let mut hosts = Hosts::running("");
+    hosts.ok(1, "checkpoint-store retain --job plates --every-round");
     let [first, mut standby] = with_standby(&hosts, "");
+    wait_for("round 3 to be stored", || {
+        hosts.succeeds(2, "checkpoint-store get --job plates --round 3 got").then_some(())
+    });
     hosts.daemons.remove(&1);
     assert!(standby.wait().success());
     assert!(train(&hosts, 3, "").wait().success());
     assert_eq!(hosts.read(1, "../starts"), "host 1 from 0\nhost 2 from 3\n");
+    assert!(hosts.read(2, "run.log").contains("stored round 6"));
     is_stopped(&hosts);
     drop(first);
 

@@ -17,7 +17,7 @@ while :; do
     round=$((round + 1))
     echo "$round $CHECKPOINT_STORE_LEASE" >> state/lineage
     head -c 300000 /dev/urandom > state/weights
-    checkpoint-store put --round $round state | grep -q "stored round" || exit 1
+    checkpoint-store put --wait --round $round state | grep -q "stored round" || exit 1
     echo "$round $CHECKPOINT_STORE_LEASE" >> ../acknowledged
     sleep 0.2
 done

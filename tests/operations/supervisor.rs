@@ -309,7 +309,7 @@ fn a_trainer_continues_without_a_quorum_and_its_checkpoint_is_stored_later() {
     hosts.daemons.retain(|host, _| *host == 1);
     hosts.ok(1, "touch go");
     take_pid(&hosts, 1, "pid");
-    logs(&hosts, 1, "replicates it when it can");
+    logs(&hosts, 1, "the cluster is unavailable");
     hosts.start(2, "");
     assert!(run.wait().success());
     shows(&hosts, &json!({ "state": "finished", "round": 3, "restarts": 0 }));

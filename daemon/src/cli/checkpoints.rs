@@ -15,7 +15,7 @@ use crate::client::{Client, RETRY_TIMEOUT};
 use crate::cluster::{Role, Status};
 use crate::durable;
 use crate::http::CheckpointInfo;
-use crate::jobs::{JobName, MAX_RETAINED, Mode, Retention};
+use crate::jobs::{JobName, MAX_RETAINED, Mode, Retention, Saved};
 use crate::view::{Table, size};
 
 /// The environment variables through which `run` passes the job name, the lease token and its folder to its
@@ -23,9 +23,12 @@ use crate::view::{Table, size};
 pub(super) const JOB_VARIABLE: &str = "CHECKPOINT_STORE_JOB";
 pub(super) const LEASE_VARIABLE: &str = "CHECKPOINT_STORE_LEASE";
 pub(super) const DIR_VARIABLE: &str = "CHECKPOINT_STORE_DIR";
+/// Is 1 under `run --every`.
+pub(super) const EVERY_VARIABLE: &str = "CHECKPOINT_STORE_EVERY";
 
-pub(super) const DEFERRED: &str =
-    "warning: the cluster is unavailable, so this host keeps the checkpoint, and replicates it when it can";
+pub(super) fn is_under_every() -> bool {
+    std::env::var_os(EVERY_VARIABLE).is_some_and(|value| value == "1")
+}
 
 #[derive(Debug, Args)]
 pub(super) struct JobArgs {
@@ -64,6 +67,20 @@ pub(super) async fn report_failed_put(client: &Client, job: &JobName, token: u64
     let body = json!({ "error": format!("{error:#}") });
     // If this fails too, the lease has ended.
     let _ = client.call::<()>(Method::POST, &path, &body).await;
+}
+
+/// Warns if the replication of an earlier save has failed. Returns a line about `saved`, which must not pass for a
+/// stored checkpoint.
+pub(super) fn report_save(saved: &Saved) -> String {
+    if let Some(failure) = &saved.failure {
+        let _ = writeln!(std::io::stderr(), "checkpoint-store: warning: {failure}");
+    }
+    let replicated = saved.stored_round.map_or("none yet".into(), |round| format!("round {round}"));
+    format!(
+        "saved round {} on this host ({}); the replicas have {replicated}",
+        saved.round,
+        size(saved.bytes)
+    )
 }
 
 async fn warn_if_stale(client: &Client) {
@@ -209,23 +226,29 @@ pub(super) struct RetainArgs {
     /// Whether --best prefers a lower or a higher metric.
     #[arg(long, value_enum)]
     mode: Option<Mode>,
+    /// Replicate every save of a trainer, even if it has to wait. By default, a newer save replaces one that still
+    /// waits for the network.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    every_round: Option<bool>,
 }
 
 impl RetainArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let old: Retention = self.job.call(Method::GET, "/retention", &()).await?;
-        let new @ Retention { last, best, mode } = Retention {
+        let new @ Retention { last, best, mode, every_round } = Retention {
             last: self.last.map_or(old.last, usize::from),
             best: self.best.map_or(old.best, usize::from),
             mode: self.mode.unwrap_or(old.mode),
+            every_round: self.every_round.unwrap_or(old.every_round),
         };
         if new != old {
             self.job.call::<Retention>(Method::PUT, "/retention", &new).await?;
         }
         let order = if mode == Mode::Min { "lowest" } else { "highest" };
         let best = if best > 0 { format!(", the {best} with the {order} metric,") } else { String::new() };
+        let every = if every_round { "; no round is skipped" } else { "" };
         print_line(format_args!(
-            "job {} keeps its last {last}{best} and its pinned checkpoints",
+            "job {} keeps its last {last}{best} and its pinned checkpoints{every}",
             self.job.job
         ));
         Ok(())

@@ -150,7 +150,7 @@ pub(super) async fn finish(args: JobArgs) -> anyhow::Result<()> {
             "only a command under `checkpoint-store run` can finish its job; use `stop` otherwise".into()
         ));
     };
-    super::run::wait_for_markers(token).await;
+    super::run::wait_for_markers(token).await?;
     let client = args.connection.client();
     let path = format!("/v1/jobs/{}/finish?lease={token}", args.job);
     client.retrying(Duration::MAX).call(Method::POST, &path, &json!({})).await

@@ -2,18 +2,22 @@
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
+use axum::http::Method;
 use clap::Args;
+use serde_json::json;
 
-use super::checkpoints::{DEFERRED, DIR_VARIABLE, JobArgs, report_failed_put};
+use super::checkpoints::{DIR_VARIABLE, JobArgs, is_under_every, report_failed_put, report_save};
 use super::run::restore_lineage;
 use super::{ignore_trainer_signals, print_line, progress_bar, stop_signal};
 use crate::BadInput;
-use crate::client::{NoAnswer, Put, RETRY_TIMEOUT, code_of};
-use crate::folder::Exclude;
+use crate::client::{NoAnswer, RETRY_TIMEOUT, code_of};
+use crate::folder::{Exclude, Source};
 use crate::http::{CheckpointInfo, Code};
-use crate::jobs::MAX_ROUND;
+use crate::jobs::{MAX_ROUND, PutOptions};
 use crate::view::size;
 
 #[derive(Debug, Args)]
@@ -33,6 +37,14 @@ pub(super) struct PutArgs {
     /// If it is nan or infinite, the checkpoint is stored without a score.
     #[arg(long, value_name = "X", allow_hyphen_values = true)]
     metric: Option<String>,
+    /// Pin the checkpoint, so that it is neither skipped nor deleted.
+    #[arg(long)]
+    pin: bool,
+    /// Under `run`, wait until the checkpoint is replicated, and fail if it is not.
+    ///
+    /// By default, a put under `run` returns once this host has the checkpoint on disk. Any other put always waits.
+    #[arg(long)]
+    wait: bool,
     #[command(flatten)]
     exclude: Exclude,
 }
@@ -57,46 +69,69 @@ impl PutArgs {
     }
 
     pub(super) async fn run(self) -> anyhow::Result<()> {
+        let options = PutOptions { round: self.round, metric: self.metric()?, pin: self.pin, unpin: None };
+        let exclude = self.exclude.clone().with_environment()?;
+        if let Some(token) = self.job.lease() {
+            return self.save(token, options, &exclude).await;
+        }
+
+        let client = self.job.connection.client();
+        restore_lineage(&client, &self.job.job, &self.path).await?;
+        let source = Arc::new(Source::scan(&self.path, &exclude)?);
+        let bar = progress_bar();
+        let stored = client.retrying(RETRY_TIMEOUT).put(&self.job.job, source, options, &bar).await;
+        bar.finish_and_clear();
+        stored.map(print_stored)
+    }
+
+    async fn save(&self, token: u64, options: PutOptions, exclude: &Exclude) -> anyhow::Result<()> {
+        ignore_trainer_signals();
+        check_resumable(&self.path)?;
+        if self.round.is_some() && is_under_every() {
+            bail!(BadInput(
+                "--round: `run --every` numbers the rounds itself; leave out one of the two options".into()
+            ));
+        }
+        // A signal that stops the command must not cut off its last checkpoint. `run` kills this process when the
+        // grace period ends, or the lease is lost.
+        let _ignored = stop_signal()?;
+
         let client = self.job.connection.client();
         let job = &self.job.job;
         let bar = progress_bar();
-        let put = Put { round: self.round, lease: self.job.lease(), metric: self.metric()? };
-        let exclude = self.exclude.with_environment()?;
-        if put.lease.is_some() {
-            ignore_trainer_signals();
-            check_resumable(&self.path)?;
-        } else {
-            restore_lineage(&client, job, &self.path).await?;
-        }
-
-        // Under `run`, a signal that stops the command must not cut off its last checkpoint. `run` kills this
-        // process when the grace period ends.
-        let _ignored = put.lease.map(|_| stop_signal()).transpose()?;
-        // With a lease, retry without a time limit: `run` stops this process if the lease is lost.
-        let retry_timeout = if put.lease.is_some() { std::time::Duration::MAX } else { RETRY_TIMEOUT };
-        let stored = client.retrying(retry_timeout).put(job, &self.path, &exclude, put, &bar).await;
+        let saving = async {
+            let source = Arc::new(Source::scan(&self.path, exclude)?);
+            client.retrying(Duration::MAX).save(job, token, source, options, &bar).await
+        };
+        let saved = saving.await;
         bar.finish_and_clear();
 
-        let is_fatal = |error: &anyhow::Error| {
-            error.is::<NoAnswer>() || matches!(code_of(error), Some(Code::BadRequest | Code::LeaseLost))
-        };
-        let CheckpointInfo { round, bytes, replicas, .. } = match (stored, put.lease) {
-            (Ok(Some(stored)), _) => stored,
-            (Ok(None), _) => {
-                let _ = writeln!(std::io::stderr(), "checkpoint-store: {DEFERRED}");
-                return Ok(());
+        match saved {
+            Ok(saved) if self.wait => {
+                let stored = self.job.call(Method::POST, &format!("/flush?lease={token}"), &json!({})).await;
+                print_stored(
+                    stored.with_context(|| format!("round {} may be only on this host", saved.round))?,
+                );
             }
-            (Err(error), Some(token)) if !is_fatal(&error) => {
+            Ok(saved) => print_line(report_save(&saved)),
+            Err(error) if is_fatal(&error) => return Err(error),
+            Err(error) => {
                 report_failed_put(&client, job, token, &error).await;
-                return Ok(());
+                anyhow::ensure!(!self.wait, "nothing was replicated");
             }
-            (Err(error), _) => return Err(error),
-        };
-
-        let hosts = if replicas.len() == 1 { "1 host".into() } else { format!("{} hosts", replicas.len()) };
-        print_line(format_args!("stored round {round} of job {job}: {} on {hosts}", size(bytes)));
+        }
         Ok(())
     }
+}
+
+/// Returns whether a trainer's next put would fail like the one that has returned `error`.
+fn is_fatal(error: &anyhow::Error) -> bool {
+    error.is::<NoAnswer>() || matches!(code_of(error), Some(Code::BadRequest | Code::LeaseLost))
+}
+
+fn print_stored(CheckpointInfo { job, round, bytes, replicas, .. }: CheckpointInfo) {
+    let hosts = if replicas.len() == 1 { "1 host".into() } else { format!("{} hosts", replicas.len()) };
+    print_line(format_args!("stored round {round} of job {job}: {} on {hosts}", size(bytes)));
 }
 
 /// Refuses a checkpoint at `path` from which `run` could not resume the job.

@@ -4,11 +4,12 @@
 //!   exclude   which paths are left out     source   reads a file or folder that may be in use
 //!   tar       the archive format           unpack   writes a file or folder
 //!   checksums compares folders by content  parts    writes a stream as files that fit any disk
-//!   spool     collects files to upload
+//!   spool     collects files to upload     listing  tells whether a folder has changed
 //! ```
 
 mod checksums;
 mod exclude;
+mod listing;
 mod parts;
 mod source;
 mod spool;
@@ -22,8 +23,9 @@ use replication::support::private;
 
 pub(crate) use self::checksums::Checksums;
 pub(crate) use self::exclude::{Exclude, OWN_FILES};
+pub(crate) use self::listing::Listing;
 pub(crate) use self::parts::{Part, part_path, write_parts};
-pub(crate) use self::source::{Source, modified_ns};
+pub(crate) use self::source::{Changed, Source, modified_ns};
 pub(crate) use self::spool::Spool;
 pub(crate) use self::unpack::{unpack, write_file};
 

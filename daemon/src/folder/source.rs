@@ -5,20 +5,14 @@ use std::io::{self, BufReader, Read, Seek as _, Write};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 
 use anyhow::{Context as _, ensure};
 use indicatif::ProgressBar;
 use replication::{FileEntry, FileKind, Paths};
 
-use super::exclude::Pattern;
+use super::listing::{Listing, is_log};
 use super::{Exclude, Hashing, NANOS_PER_SECOND, PIECE_BYTES, Part, part_path, tar};
 use crate::BadInput;
-
-/// The files that may grow while they are stored. They are recognised by name, because a half-written
-/// checkpoint also only grows, and may be text (JSON), while some logs are binary (TensorBoard).
-const LOGS: &str =
-    "*.log *.log.[0-9]* *log*.txt *.out *.err *.csv *.tsv *.jsonl *.tfevents.* *.wandb log stdout stderr";
 
 const EXCLUDE_IT: &str = "leave it out with --exclude";
 
@@ -28,7 +22,7 @@ const EXCLUDE_IT: &str = "leave it out with --exclude";
     "{} changed while it was read; store a checkpoint only when it is complete, or if the file is not part of it, \
      {EXCLUDE_IT}", .0.display()
 )]
-pub(crate) struct Changed(PathBuf);
+pub(crate) struct Changed(pub(crate) PathBuf);
 
 /// A file or a folder as it was at one time. Every upload of it sends the same bytes, so a retry is safe.
 #[derive(Debug)]
@@ -40,6 +34,15 @@ pub(crate) struct Source {
     items: Vec<Item>,
     /// Keeps an item open that has no name.
     _unnamed: Option<File>,
+    /// Set if the folder's program does not pause for the upload.
+    live: Option<Live>,
+}
+
+#[derive(Debug)]
+struct Live {
+    root: PathBuf,
+    exclude: Exclude,
+    listing: Listing,
 }
 
 #[derive(Debug)]
@@ -58,12 +61,6 @@ enum Check {
     Log,
     /// They have this BLAKE3 hash.
     Checksum(String),
-}
-
-fn is_log(relative: &Path) -> bool {
-    static PATTERNS: LazyLock<Vec<Pattern>> =
-        LazyLock::new(|| LOGS.split(' ').flat_map(str::parse).collect());
-    PATTERNS.iter().any(|log| log.matches(relative))
 }
 
 pub(crate) fn modified_ns(metadata: &Metadata) -> u64 {
@@ -89,7 +86,13 @@ impl Source {
         if !metadata.is_dir() {
             ensure!(metadata.is_file(), BadInput(format!("{} is not a file or a folder", root.display())));
             let item = Item::new(root.into(), String::new(), FileKind::File, &metadata);
-            return Ok(Self { is_folder: false, needs_headers: false, items: vec![item], _unnamed: None });
+            return Ok(Self {
+                is_folder: false,
+                needs_headers: false,
+                items: vec![item],
+                _unnamed: None,
+                live: None,
+            });
         }
 
         let mut items = Vec::new();
@@ -132,7 +135,19 @@ impl Source {
         }
 
         items.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(Self { is_folder: true, needs_headers: true, items, _unnamed: None })
+        Ok(Self { is_folder: true, needs_headers: true, items, _unnamed: None, live: None })
+    }
+
+    /// Like [`scan`](Self::scan), for a folder that a program may change at any time. An upload succeeds only with a
+    /// state that the whole folder had at one instant, and whose files other than logs are as in `listing`.
+    pub(crate) fn scan_live(root: &Path, exclude: &Exclude, listing: Listing) -> anyhow::Result<Self> {
+        let source = Self::scan(root, exclude)?;
+        // The lengths of two logs that have both grown during the scan may not belong together.
+        let has_grown = |item: &&Item| item.path.metadata().is_ok_and(|now| now.len() != item.entry.bytes);
+        if let Some(item) = source.files().filter(has_grown).nth(1) {
+            return Err(Changed(item.path.clone()).into());
+        }
+        Ok(Self { live: Some(Live { root: root.into(), exclude: exclude.clone(), listing }), ..source })
     }
 
     /// Describes a file, or the tar archive of a folder, that was written as `parts` from the path `first` on.
@@ -147,6 +162,7 @@ impl Source {
             needs_headers: false,
             items: parts.into_iter().enumerate().map(item).collect(),
             _unnamed: None,
+            live: None,
         }
     }
 
@@ -155,7 +171,13 @@ impl Source {
         // Each upload opens the file anew, and so has its own position in it.
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         let item = Item::new(path.into(), String::new(), FileKind::File, &file.metadata()?);
-        Ok(Self { is_folder: true, needs_headers: false, items: vec![item], _unnamed: Some(file) })
+        Ok(Self {
+            is_folder: true,
+            needs_headers: false,
+            items: vec![item],
+            _unnamed: Some(file),
+            live: None,
+        })
     }
 
     /// Reads all files, and fails if one is not intact.
@@ -178,13 +200,18 @@ impl Source {
     /// # Errors
     /// [`Changed`], or an I/O error.
     pub(crate) fn write(&self, mut to: impl Write, bar: &ProgressBar) -> anyhow::Result<()> {
+        let mut hashes = Vec::new();
         for item in &self.items {
             if self.needs_headers {
                 to.write_all(&tar::header(&item.entry))?;
             }
             if item.entry.kind.has_content() {
                 let shown = item.path.display();
-                let is_intact = item.copy(&mut to, bar).with_context(|| format!("cannot read {shown}"))?;
+                let mut sent = blake3::Hasher::new();
+                let is_intact = item
+                    .copy(&mut to, &mut sent, self.live.is_some(), bar)
+                    .with_context(|| format!("cannot read {shown}"))?;
+                hashes.push(sent.finalize());
                 match item.check {
                     Check::Checksum(_) => {
                         ensure!(is_intact, "{shown} is missing or does not match its checksum")
@@ -197,6 +224,9 @@ impl Source {
             }
         }
 
+        if let Some(live) = &self.live {
+            self.require_still(live, &hashes)?;
+        }
         // The writer of a file may only have paused while that file was read.
         if let Some(item) = self.files().find(|item| item.has_changed()) {
             return Err(Changed(item.path.clone()).into());
@@ -206,6 +236,21 @@ impl Source {
             to.write_all(tar::END)?;
         }
         Ok(to.flush()?)
+    }
+
+    /// Fails unless the folder still has the same entries, and its files still have the `hashes`. The time of a file
+    /// would miss a write through a memory map, or one long write that began before the scan.
+    fn require_still(&self, live: &Live, hashes: &[blake3::Hash]) -> Result<(), Changed> {
+        for (item, sent) in self.files().zip(hashes) {
+            let hash =
+                |file: File| Ok(blake3::Hasher::new().update_reader(file.take(item.entry.bytes))?.finalize());
+            if !File::open(&item.path).and_then(hash).is_ok_and(|now| now == *sent) {
+                return Err(Changed(item.path.clone()));
+            }
+        }
+
+        let now = Listing::of(&live.root, &live.exclude).map_err(|_| Changed(live.root.clone()))?;
+        now.difference(&live.listing).map_or(Ok(()), |path| Err(Changed(live.root.join(path))))
     }
 }
 
@@ -232,17 +277,29 @@ impl Item {
         !self.path.metadata().is_ok_and(|now| (now.ino(), now.len(), modified_ns(&now)) == scanned)
     }
 
-    /// Copies as many bytes as the entry has. Returns whether they pass the item's check.
-    fn copy(&self, to: &mut impl Write, bar: &ProgressBar) -> io::Result<bool> {
+    /// Copies as many bytes as the entry has. Returns whether they pass the item's check. They are added to `sent` if
+    /// that check needs it, or the folder `is_live`.
+    fn copy(
+        &self,
+        to: &mut impl Write,
+        sent: &mut blake3::Hasher,
+        is_live: bool,
+        bar: &ProgressBar,
+    ) -> io::Result<bool> {
         let mut file = match File::open(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             opened => opened?,
         };
-        let mut sent = blake3::Hasher::new();
+        if is_live && matches!(self.check, Check::Unchanged(_)) {
+            // Only after a sync does the next write through a memory map change the file's time.
+            let _ = file.sync_data();
+        }
         let content = bar.wrap_read((&file).take(self.entry.bytes));
         let length = match self.check {
-            Check::Unchanged(_) => io::copy(&mut BufReader::with_capacity(PIECE_BYTES, content), to)?,
-            _ => io::copy(&mut BufReader::with_capacity(PIECE_BYTES, Hashing(content, &mut sent)), to)?,
+            Check::Unchanged(_) if !is_live => {
+                io::copy(&mut BufReader::with_capacity(PIECE_BYTES, content), to)?
+            }
+            _ => io::copy(&mut BufReader::with_capacity(PIECE_BYTES, Hashing(content, sent)), to)?,
         };
         Ok(match &self.check {
             _ if length < self.entry.bytes => false,
@@ -260,6 +317,22 @@ impl Item {
 mod tests {
     use super::*;
     use crate::folder::write_parts;
+
+    #[test]
+    fn a_live_folder_may_change_only_by_growing_logs() {
+        for (name, is_stored) in [("train.log", true), ("model", false), ("new", false)] {
+            let folder = tempfile::tempdir().unwrap();
+            let root = folder.path();
+            let append =
+                |name| File::options().create(true).append(true).open(root.join(name))?.write_all(b"x");
+            ["train.log", "model"].into_iter().try_for_each(append).unwrap();
+
+            let exclude = Exclude::default();
+            let source = Source::scan_live(root, &exclude, Listing::of(root, &exclude).unwrap()).unwrap();
+            append(name).unwrap();
+            assert_eq!(source.verify().is_ok(), is_stored, "{name}");
+        }
+    }
 
     #[test]
     fn parts_respect_their_limit_and_are_read_as_one_stream() {

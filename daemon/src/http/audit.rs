@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
+use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
 use common::user::User;
@@ -59,8 +60,13 @@ pub(super) async fn log_changes(
         request = request.map(|body| copy_start(body, change.body.clone()));
     }
 
+    let is_leased = request.uri().query().is_some_and(|query| query.starts_with("lease="));
     let response = next.run(request).await;
-    change.outcome = outcome(&response);
+    // A trainer that has completed repeats its request for as long as an outage lasts.
+    let is_repeated = change.request.ends_with("/finish")
+        && is_leased
+        && response.status() == StatusCode::SERVICE_UNAVAILABLE;
+    change.outcome = outcome(&response).filter(|_| !is_repeated);
     response
 }
 
@@ -68,9 +74,8 @@ pub(super) async fn log_changes(
 fn is_administrative(request: &Request) -> bool {
     let segments: Vec<&str> = request.uri().path().split('/').collect();
     match segments[..] {
-        ["", "v1", "jobs", _, "checkpoints", _] | ["", "v1", "jobs", _, "lease" | "progress" | "release"] => {
-            false
-        }
+        ["", "v1", "jobs", _, "checkpoints", _]
+        | ["", "v1", "jobs", _, "lease" | "progress" | "flush" | "release"] => false,
         _ => !request.method().is_safe(),
     }
 }

@@ -25,7 +25,7 @@ use super::{Readiness, TAR, archive};
 use crate::Error;
 use crate::jobs::{
     Activity, Catalog, Change, Control, Fence, Identity, JobName, JobStatus, Jobs, LeaseClaim, LeaseState,
-    LogPart, Metrics, Release, Retention, Stored, Terms,
+    LogPart, Metrics, PutOptions, Release, Retention, Saved, Stored, Terms,
 };
 
 /// How often a streaming response repeats its last line, so that the client can distinguish an idle daemon
@@ -47,6 +47,7 @@ pub(super) fn routes() -> OpenApiRouter<Readiness> {
         .routes(routes!(delete))
         .routes(routes!(lease))
         .routes(routes!(progress))
+        .routes(routes!(flush))
         .routes(routes!(finish))
         .routes(routes!(release))
         .routes(routes!(statuses))
@@ -328,6 +329,19 @@ async fn progress(
     Ok(StatusCode::NO_CONTENT)
 }
 
+/// Wait until the lease holder's last deferred checkpoint is replicated.
+#[utoipa::path(post, path = "/v1/jobs/{job}/flush", params(OfJob, LeaseQuery), request_body = Empty,
+    responses((status = 200, description = "The newest checkpoint that the holder has stored.", body = Option<CheckpointInfo>)))]
+async fn flush(
+    Ready(jobs): Ready,
+    Path(OfJob { job }): Path<OfJob>,
+    Query(LeaseQuery { lease }): Query<LeaseQuery>,
+    _: Json<Empty>,
+) -> Answer<Option<CheckpointInfo>> {
+    let stored = jobs.flush(&job, lease).await?;
+    Ok(Json(stored.map(|stored| CheckpointInfo::new(&job, &stored))))
+}
+
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -581,6 +595,9 @@ async fn unpin(
 pub(crate) struct FileInfo {
     pub(crate) path: String,
     pub(crate) bytes: u64,
+    /// Nanoseconds since 1970. Absent if the time is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) modified_ns: Option<u64>,
 }
 
 /// List the regular files of a checkpoint that is a folder.
@@ -599,7 +616,11 @@ async fn files(
             FileKind::HardLink(target) => *sizes.get(target)?,
             kind => kind.has_content().then_some(file.bytes)?,
         };
-        Some(FileInfo { path: file.path.clone(), bytes })
+        Some(FileInfo {
+            path: file.path.clone(),
+            bytes,
+            modified_ns: Some(file.modified_ns).filter(|time| *time > 0),
+        })
     };
     Ok(Json(files.iter().filter_map(info).collect()))
 }
@@ -735,8 +756,13 @@ struct Writer {
     /// A score, such as the loss, by which the job's retention policy selects the best checkpoints. If it is not
     /// finite, the checkpoint is stored without one.
     metric: Option<f64>,
-    /// With `lease`: if the cluster is unavailable, keep the checkpoint on this host, answer 202, and store it
-    /// when the quorum returns. It is dropped if a newer one replaces it, a standby takes over, or the daemon exits.
+    /// Pin the checkpoint.
+    #[serde(default)]
+    pin: bool,
+    /// Remove the pin of this earlier round in the same write.
+    unpin: Option<u64>,
+    /// With `lease`: answer 202 once the checkpoint is on this host's disk, and replicate it in the background. It is
+    /// dropped if a newer one replaces it, or if this host loses the lease.
     #[serde(default)]
     defer: bool,
 }
@@ -761,13 +787,13 @@ impl Writer {
 
 /// Upload a checkpoint: a file, or a folder as an uncompressed tar archive.
 ///
-/// The response is sent once the checkpoint is replicated.
+/// The response is sent once the checkpoint is replicated, unless it is deferred.
 ///
 /// The round must be higher than the job's newest round. As an exception, the newest checkpoint may be
 /// uploaded again, which changes nothing, so a retry is safe.
 #[utoipa::path(put, path = "/v1/jobs/{job}/checkpoints/{round}", params(OfRound, Writer),
     request_body(content(("application/octet-stream"), ("application/x-tar"))),
-    responses((status = 200, body = CheckpointInfo), (status = 202, description = "Deferred: not replicated yet.")))]
+    responses((status = 200, body = CheckpointInfo), (status = 202, description = "Deferred: not replicated yet.", body = Saved)))]
 async fn upload(
     ready: Result<Ready, Problem>,
     selected: Result<Path<OfRound>, Problem>,
@@ -784,29 +810,29 @@ async fn upload(
         let round = selected.round("next")?;
         let fence = writer.fence()?;
         let metric = writer.metric.filter(|metric| metric.is_finite());
-        let stored = async {
+        let options = PutOptions { round, metric, pin: writer.pin, unpin: writer.unpin };
+
+        let response = async {
             let mut activity = jobs.begin(job, fence)?;
             if let Fence::Lease(token) = fence {
-                jobs.begin_upload(job, token)?;
+                jobs.begin_upload(job, token).await?;
             }
 
             let blob = receive(&jobs, job, &headers, &mut activity.receiving(&mut body)).await?;
-            let stored = match fence {
-                Fence::Lease(token) if writer.defer => {
-                    jobs.commit_or_defer(job, round, token, blob, metric).await
+            if let (Fence::Lease(token), true) = (fence, writer.defer) {
+                let saved = jobs.save(job, token, blob, options).await?;
+                // Saves that never reach a replica are no progress.
+                if saved.failure.is_none() {
+                    activity.stored(saved.round);
                 }
-                _ => jobs.commit(job, round, fence, &blob, metric).await.map(Some),
-            };
-            stored.inspect(|stored| match stored {
-                Some(stored) => activity.stored(stored.round),
-                None => activity.succeeded(),
-            })
-        };
+                return Ok((StatusCode::ACCEPTED, Json(saved)).into_response());
+            }
 
-        Ok(match stored.await.map_err(|error| Problem::of(&jobs, error))? {
-            Some(stored) => Json(CheckpointInfo::new(job, &stored)).into_response(),
-            None => StatusCode::ACCEPTED.into_response(),
-        })
+            let stored = jobs.commit_with(job, fence, blob, options).await?;
+            activity.stored(stored.round);
+            Ok(Json(CheckpointInfo::new(job, &stored)).into_response())
+        };
+        response.await.map_err(|error| Problem::of(&jobs, error))
     };
 
     let answer: Result<Response, Problem> = answer.await;

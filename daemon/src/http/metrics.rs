@@ -163,6 +163,12 @@ fn register_jobs(registry: &mut Registry, jobs: &[JobStatus]) {
         "Time since the job's last checkpoint",
         per_job(|job| job.checkpoint_age_s),
     );
+    register_family(
+        registry,
+        "job_replication_lag_seconds",
+        "Time since the first save that only the trainer's host has",
+        per_job(|job| Some(job.lag.map_or(0, |lag| lag.age_s))),
+    );
 
     let current = Family::<_, Gauge>::default();
     for JobStatus { job, state: actual, .. } in jobs {

@@ -63,11 +63,14 @@ pub struct Retention {
     pub best: usize,
     /// Whether a lower or a higher metric is better.
     pub mode: Mode,
+    /// Whether every save of a trainer is replicated. Otherwise a newer save replaces one that still waits.
+    #[serde(skip_serializing_if = "is_default")]
+    pub every_round: bool,
 }
 
 impl Default for Retention {
     fn default() -> Self {
-        Self { last: 2, best: 0, mode: Mode::Min }
+        Self { last: 2, best: 0, mode: Mode::Min, every_round: false }
     }
 }
 
@@ -115,18 +118,33 @@ pub struct Stored {
     pub replicas: Vec<NodeId>,
 }
 
+/// What a writer says about a new checkpoint.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PutOptions {
+    /// The checkpoint's round, or `None` for the round after the job's newest checkpoint.
+    pub round: Option<u64>,
+    /// A score, such as the loss, by which the retention policy ranks the checkpoint.
+    pub metric: Option<f64>,
+    /// Whether to pin the checkpoint.
+    #[serde(skip_serializing_if = "is_default")]
+    pub pin: bool,
+    /// An earlier round that loses its pin in the same write, if the job still has it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub unpin: Option<u64>,
+}
+
 /// A request that changes a job's catalog. All changes are idempotent.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub enum Change {
     /// Adds a checkpoint.
     Put {
-        /// The checkpoint's round, or `None` for the round after the job's newest checkpoint.
-        round: Option<u64>,
+        /// The checkpoint's round, metric and pins.
+        #[serde(flatten)]
+        options: PutOptions,
         /// The checkpoint's data. The requesting node must keep it pinned in its chunk store, so that the
         /// leader can fetch it.
         content: Content,
-        /// A score, such as the loss, by which the retention policy ranks the checkpoint.
-        metric: Option<f64>,
         /// The time of the put, in seconds since 1970.
         #[serde(default)]
         unix_s: u64,
@@ -267,6 +285,10 @@ impl Catalog {
         self.checkpoints.first()
     }
 
+    pub(super) fn newest_round(&self) -> Option<u64> {
+        self.newest().map(|newest| newest.round)
+    }
+
     /// Returns the checkpoint of `round`, or the newest one if `round` is `None`.
     pub(super) fn find(&self, round: Option<u64>) -> Option<&Stored> {
         self.checkpoints.iter().find(|stored| round.is_none_or(|round| stored.round == round))
@@ -309,7 +331,8 @@ impl Catalog {
     pub(super) fn apply(&self, change: Change, epoch: Epoch) -> Result<Self, Error> {
         let mut next = Self { version: self.version + 1, ..self.clone() };
         match change {
-            Change::Put { round, content, metric, unix_s, is_base, nonce } => {
+            Change::Put { options, content, unix_s, is_base, nonce } => {
+                let PutOptions { round, metric, pin, unpin } = options;
                 let newest = self.newest().map_or(0, |newest| newest.round);
                 let has_same_bytes = self.newest().is_some_and(|newest| newest.content == content);
                 let is_repeat = has_same_bytes && (metric.is_none() || metric == self.checkpoints[0].metric);
@@ -333,10 +356,13 @@ impl Catalog {
                     // The version tells apart the jobs that one daemon starts under the same name.
                     next.lineage.get_or_insert(Lineage(nonce.wrapping_add(self.version)));
                 }
-                next.version = self.version + (round - newest);
+
+                let has_unpinned = unpin.is_some_and(|earlier| next.set_pinned(earlier, false) == Ok(true));
+                let has_pinned = pin && next.set_pinned(round, true)?;
+                next.version = self.version + (round - newest).max((has_pinned || has_unpinned).into());
             }
             Change::Restore(lineage) => next.set_lineage(lineage)?,
-            Change::Pin { round, pinned } => next.set_pinned(round, pinned)?,
+            Change::Pin { round, pinned } => _ = next.set_pinned(round, pinned)?,
             Change::Retain(retention) => next.set_retention(retention)?,
             Change::Rollback { round } => next.roll_back(round)?,
             Change::Delete => {
@@ -369,13 +395,14 @@ impl Catalog {
         Ok(())
     }
 
-    fn set_pinned(&mut self, round: u64, pinned: bool) -> Result<(), Error> {
+    /// Returns whether that is a change.
+    fn set_pinned(&mut self, round: u64, pinned: bool) -> Result<bool, Error> {
         let position = self.position(round)?;
-        self.checkpoints[position].pinned = pinned;
+        let was_pinned = std::mem::replace(&mut self.checkpoints[position].pinned, pinned);
         if self.checkpoints.iter().filter(|stored| stored.pinned).count() > MAX_RETAINED {
             return Err(Error::Invalid(format!("a job has at most {MAX_RETAINED} pins; remove one first")));
         }
-        Ok(())
+        Ok(was_pinned != pinned)
     }
 
     fn set_retention(&mut self, retention: Retention) -> Result<(), Error> {
@@ -398,7 +425,7 @@ impl Catalog {
     }
 
     fn discard_unretained(&mut self) {
-        let Retention { last, best, mode } = self.retention;
+        let Retention { last, best, mode, .. } = self.retention;
         let sign = if mode == Mode::Min { 1.0 } else { -1.0 };
         let ranked = self.checkpoints.iter().filter_map(|stored| Some((sign * stored.metric?, stored.round)));
         let mut ranked: Vec<(f64, u64)> = ranked.collect();
@@ -435,9 +462,8 @@ mod tests {
     fn put(round: u64, metric: f64) -> Change {
         let content = Content { digest: Digest::of(&round.to_le_bytes()), bytes: u64::MAX, is_folder: true };
         Change::Put {
-            round: Some(round),
+            options: PutOptions { round: Some(round), metric: Some(metric), ..PutOptions::default() },
             content,
-            metric: Some(metric),
             unix_s: u64::MAX,
             is_base: true,
             nonce: 0,
@@ -448,8 +474,8 @@ mod tests {
     fn a_base_is_retained_while_a_retained_checkpoint_relies_on_it() {
         let up_to = |last: u64| {
             (1..=last).map(|round| match put(round, 0.0) {
-                Change::Put { round: at, content, metric, unix_s, .. } => {
-                    Change::Put { round: at, content, metric, unix_s, is_base: round % 5 == 1, nonce: 0 }
+                Change::Put { options, content, unix_s, .. } => {
+                    Change::Put { options, content, unix_s, is_base: round % 5 == 1, nonce: 0 }
                 }
                 other => other,
             })
@@ -476,7 +502,7 @@ mod tests {
     fn the_newest_the_best_and_the_pinned_are_retained() {
         let run = |mode| {
             let pin = Change::Pin { round: 1, pinned: true };
-            let retain = Change::Retain(Retention { last: 1, best: 1, mode });
+            let retain = Change::Retain(Retention { last: 1, best: 1, mode, every_round: false });
             rounds([retain, put(1, 0.5), pin, put(2, 0.1), put(3, 0.9), put(4, 0.4), put(5, 0.4)])
         };
         assert_eq!((run(Mode::Min), run(Mode::Max)), (vec![5, 2, 1], vec![5, 3, 1]));
@@ -513,8 +539,12 @@ mod tests {
     #[test]
     fn the_largest_catalog_fits_into_a_record() {
         let most = MAX_RETAINED as u64;
-        let mut changes =
-            vec![Change::Retain(Retention { last: MAX_RETAINED, best: MAX_RETAINED, mode: Mode::Min })];
+        let mut changes = vec![Change::Retain(Retention {
+            last: MAX_RETAINED,
+            best: MAX_RETAINED,
+            mode: Mode::Min,
+            every_round: true,
+        })];
         for (index, round) in (0..3 * most).zip(MAX_ROUND - 3 * most..) {
             changes.push(put(round, if index / most == 1 { -f64::MAX } else { f64::MAX }));
             changes.extend((index < most).then_some(Change::Pin { round, pinned: true }));

@@ -6,12 +6,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
-use replication::{PinnedBlob, Slot};
+use replication::Slot;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::JobName;
+use super::backlog::{Backlog, Upload};
+use super::catalog::Catalog;
 use super::lease::{Claim, Claims, LeaseState, RELEASED, Release};
 use super::machines::Lister;
 use crate::error::error_line;
@@ -40,15 +42,7 @@ pub struct Terms {
     pub folders_only: bool,
 }
 
-/// A checkpoint in this host's chunk store that the leader has yet to commit.
-#[derive(Debug)]
-pub(super) struct Upload {
-    pub(super) round: Option<u64>,
-    pub(super) blob: PinnedBlob,
-    pub(super) metric: Option<f64>,
-}
-
-/// A deferred checkpoint, with all that another run of the daemon needs to store it.
+/// The deferred checkpoints of a lease, with all that another run of the daemon needs to store them.
 #[derive(Debug)]
 pub(super) struct Deferred {
     /// The id of the claim that holds the lease.
@@ -56,7 +50,8 @@ pub(super) struct Deferred {
     pub(super) token: u64,
     /// How to end the lease afterwards.
     pub(super) release: Option<Release>,
-    pub(super) upload: Arc<Upload>,
+    /// Oldest first.
+    pub(super) uploads: Vec<Upload>,
 }
 
 /// What decides whether a host that was told to stop may exit.
@@ -76,8 +71,7 @@ pub(super) struct Held {
     pub(super) terms: Terms,
     /// Locked during every commit under the lease, so that an older checkpoint never overtakes a newer one.
     pub(super) committing: Arc<tokio::sync::Mutex<()>>,
-    /// The newest checkpoint that this host has accepted, until it is committed.
-    pub(super) deferred: Option<Arc<Upload>>,
+    pub(super) backlog: Backlog,
     /// How the holder has asked to end the lease.
     pub(super) release: Option<Release>,
     /// Whether the holder has gone. The lease then lasts until the two fields above have been carried out.
@@ -91,7 +85,7 @@ pub(super) struct Held {
 
 impl Held {
     fn has_pending_work(&self) -> bool {
-        self.deferred.is_some() || self.release.is_some()
+        !self.backlog.is_empty() || self.release.is_some()
     }
 }
 
@@ -159,7 +153,9 @@ impl Entry {
     fn claim(&self, id: u64) -> Claim {
         let timeout_ms =
             self.held.terms.lease_timeout.map(|limit| limit.as_millis().try_into().unwrap_or(u64::MAX));
-        Claim { id, job: self.job.clone(), token: self.token(), timeout_ms, error: self.held.error.clone() }
+        let error = self.held.error.clone().or_else(|| self.held.backlog.failure());
+        let lag = self.held.backlog.lag(Instant::now());
+        Claim { id, job: self.job.clone(), token: self.token(), timeout_ms, error, lag }
     }
 
     /// Ends the lease, and adds it to `ended`, so that the leader learns the reason.
@@ -251,16 +247,17 @@ impl LocalClaims {
     }
 
     /// Adds the abandoned lease of an earlier run of the daemon.
-    pub(super) fn adopt(&self, job: JobName, Deferred { claim, token, release, upload }: Deferred) {
+    pub(super) fn adopt(&self, job: JobName, Deferred { claim, token, release, uploads }: Deferred) {
+        let backlog = Backlog::recovered(uploads, Instant::now());
         let state = watch::Sender::new(LeaseState::Held { token, stop: false });
-        let mut entry = Entry::new(job, state, Held { deferred: Some(upload), release, ..Held::default() });
+        let mut entry = Entry::new(job, state, Held { backlog, release, ..Held::default() });
         entry.abandon();
 
         lock(&self.state).entries.insert(claim, entry);
         self.deferred.notify_one();
     }
 
-    /// Returns the deferred checkpoint of this host's newest lease of `job`.
+    /// Returns the deferred checkpoints of this host's newest lease of `job`.
     pub(super) fn deferred_of(&self, job: &JobName) -> Option<Deferred> {
         let State { entries, .. } = &*lock(&self.state);
         let of_job = entries.iter().filter(|(_, entry)| entry.job == *job);
@@ -269,7 +266,20 @@ impl LocalClaims {
         let held = &entry.held;
         let may_finish = held.error.is_none() && !held.is_unsaved;
         let release = held.release.clone().filter(|release| may_finish || *release != Release::Finished);
-        Some(Deferred { claim: *claim, token: entry.token()?, release, upload: held.deferred.clone()? })
+        let uploads = held.backlog.uploads().cloned().collect();
+        let deferred = Deferred { claim: *claim, token: entry.token()?, release, uploads };
+        Some(deferred).filter(|deferred| !deferred.uploads.is_empty())
+    }
+
+    /// Shows a `catalog` that the leader has returned to the lease of its job, if this host holds it.
+    pub(super) fn learn(&self, catalog: &Catalog, token: Option<u64>) {
+        let State { entries, .. } = &mut *lock(&self.state);
+        for entry in entries.values_mut().filter(|entry| entry.job == catalog.job) {
+            // Without the token, the request may have preceded the last put of an earlier holder.
+            if entry.held.backlog.knows_catalog() || (token.is_some() && entry.token() == token) {
+                entry.held.backlog.learn(catalog);
+            }
+        }
     }
 
     pub(super) fn stand_by(self: &Arc<Self>, job: JobName) -> Standby {
@@ -310,11 +320,12 @@ impl LocalClaims {
         Ok(access(&mut entry.held))
     }
 
-    /// Returns the job and token of each lease that has a deferred checkpoint or is abandoned.
+    /// Returns the job and token of each lease that has a save to send or is abandoned.
     pub(super) fn pending(&self) -> Vec<(JobName, u64)> {
         let State { entries, .. } = &*lock(&self.state);
-        let pending =
-            entries.values().filter(|entry| entry.held.deferred.is_some() || entry.held.is_abandoned);
+        let pending = entries
+            .values()
+            .filter(|entry| entry.held.backlog.has_work(Instant::now()) || entry.held.is_abandoned);
         pending.filter_map(|entry| Some((entry.job.clone(), entry.token()?))).collect()
     }
 
@@ -400,7 +411,7 @@ impl LocalClaims {
             };
 
             if let LeaseState::Lost { reason } = &state
-                && entry.held.deferred.is_some()
+                && !entry.held.backlog.is_empty()
             {
                 tracing::warn!(job = %entry.job, "dropped a deferred checkpoint, whose lease is lost: {reason}");
             }
@@ -425,7 +436,7 @@ impl LocalClaims {
 }
 
 /// A request for a job's lease, either waiting or granted. Dropping it withdraws the request or releases the
-/// lease, once its deferred checkpoint is stored.
+/// lease, once its deferred checkpoints are stored.
 #[derive(Debug)]
 pub struct LeaseClaim {
     claims: Arc<LocalClaims>,
@@ -517,6 +528,11 @@ impl Activity {
             // The periodic check may always find the next put moving bytes.
             entry.end(*id, reason, ended);
         }
+    }
+
+    /// Records that the request has neither failed nor made progress.
+    pub(super) fn ended(&mut self) {
+        self.update(|entry, _| _ = entry.requests.remove(&self.request));
     }
 
     /// Records that the request has succeeded. Each further call restarts the progress timeout, for a

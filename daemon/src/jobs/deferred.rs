@@ -1,127 +1,142 @@
 //! Keeps deferred checkpoints on this host's disk, so that they survive a restart of the daemon.
 //!
-//! Each is a tag in the chunk store, named after its job. After a restart, the host claims the same lease again on
-//! behalf of its former holder. The lease's token then decides, as for any write, whether the checkpoint is stored.
+//! Each is a tag in the chunk store, named after its job and round. After a restart, the host claims the same lease
+//! again on behalf of its former holder. The lease's token then decides, as for any write, whether they are stored.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use replication::blobs::Tagged;
-use replication::{Epoch, StoreError, Survivor};
+use replication::{StoreError, Survivor};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::claims::{Deferred, Upload};
+use super::backlog::Upload;
+use super::claims::Deferred;
 use super::lease::Lease;
-use super::{Catalog, Content, JobName, Jobs, Release, Stored};
-use crate::Error;
+use super::{Catalog, JobName, Jobs, PutOptions, Release};
+use crate::{Error, lock};
 
-/// How often the checkpoints that still wait for the leader are made durable. Most are committed sooner, and so
-/// cost no additional sync.
+/// How often the tags are brought up to date.
 const PERSIST_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The metadata of a tag: a [`Deferred`] without its blob.
+/// Separates the job from the round in the name of a tag.
+const SEPARATOR: char = '@';
+
+/// The metadata of a tag.
 #[derive(Debug, Serialize, Deserialize)]
 struct Metadata {
     claim: u64,
     token: u64,
     release: Option<Release>,
-    round: Option<u64>,
-    metric: Option<f64>,
+    options: PutOptions,
 }
 
-fn encode(deferred: &Deferred) -> String {
-    let metadata = Metadata {
-        claim: deferred.claim,
-        token: deferred.token,
-        release: deferred.release.clone(),
-        round: deferred.upload.round,
-        metric: deferred.upload.metric,
+fn encode(job: &JobName, Deferred { claim, token, release, uploads }: Deferred) -> Vec<Tagged> {
+    let tag = |Upload { blob, options }| {
+        let metadata = Metadata { claim, token, release: release.clone(), options };
+        let Ok(metadata) = serde_json::to_string(&metadata) else { unreachable!("plain data encodes") };
+        Tagged { name: format!("{job}{SEPARATOR}{}", options.round.unwrap_or(0)), blob, metadata }
     };
-    let Ok(json) = serde_json::to_string(&metadata) else { unreachable!("plain data encodes") };
-    json
+    uploads.into_iter().map(tag).collect()
 }
 
-fn decode(Tagged { name, blob, metadata }: Tagged) -> Option<(JobName, Deferred)> {
-    let Metadata { claim, token, release, round, metric } = serde_json::from_str(&metadata).ok()?;
-    let upload = Arc::new(Upload { round, blob, metric });
-    Some((name.parse().ok()?, Deferred { claim, token, release, upload }))
+fn job_of(tagged: &Tagged) -> Option<JobName> {
+    tagged.name.split(SEPARATOR).next()?.parse().ok()
 }
 
-/// Returns the checkpoints of each job in the store of a stopped host. A deferred checkpoint is the newest of its job,
-/// unless its lease has ended.
+/// Returns the deferred checkpoints of the newest lease of each job.
+fn decode(tags: &[Tagged]) -> BTreeMap<JobName, Deferred> {
+    let parse = |tagged: &Tagged| {
+        let metadata: Metadata = serde_json::from_str(&tagged.metadata).ok()?;
+        Some((job_of(tagged)?, metadata, tagged.blob.clone()))
+    };
+    let mut tags: Vec<_> = tags.iter().filter_map(parse).collect();
+    tags.sort_by_key(|(_, metadata, _)| (metadata.token, metadata.options.round));
+
+    let mut jobs = BTreeMap::<JobName, Deferred>::new();
+    for (job, Metadata { claim, token, release, options }, blob) in tags {
+        let earlier = jobs.remove(&job).filter(|earlier| earlier.token == token);
+        let mut uploads = earlier.map(|earlier| earlier.uploads).unwrap_or_default();
+        uploads.push(Upload { blob, options });
+        jobs.insert(job, Deferred { claim, token, release, uploads });
+    }
+    jobs
+}
+
+/// Returns the checkpoints of each job in the store of a stopped host. The deferred ones are the newest of their job,
+/// unless their lease has ended.
 pub(crate) fn surviving_catalogs(survivor: &Survivor) -> BTreeMap<JobName, Catalog> {
     let committed = Catalog::all(survivor.records());
     let mut catalogs: BTreeMap<_, _> =
         committed.into_iter().map(|catalog| (catalog.job.clone(), catalog)).collect();
 
-    for (job, deferred) in survivor.tags().iter().cloned().filter_map(decode) {
+    for (job, deferred) in decode(survivor.tags()) {
         if Lease::recorded(&job, &survivor.records()).token <= deferred.token {
             let catalog = catalogs.entry(job.clone()).or_insert_with(|| Catalog::empty(job));
-            add_newest(catalog, &deferred.upload);
+            deferred.uploads.iter().for_each(|upload| add_newest(catalog, upload));
         }
     }
     catalogs
 }
 
-/// Adds `upload` to `catalog`, unless it was committed after all.
+/// Adds `upload` to `catalog`, unless it was committed after all. A rescue keeps all older checkpoints too.
 fn add_newest(catalog: &mut Catalog, upload: &Upload) {
-    let content = Content::of(&upload.blob);
-    let newest_round = catalog.newest().map_or(0, |newest| newest.round);
-    let round = upload.round.unwrap_or(newest_round + 1);
-
-    if round > newest_round && catalog.newest().is_none_or(|newest| newest.content != content) {
-        let stored = Stored {
-            round,
-            epoch: Epoch::default(),
-            content,
-            metric: upload.metric,
-            pinned: false,
-            replicas: Vec::new(),
-        };
-        catalog.checkpoints.insert(0, stored);
+    if upload.options.round > catalog.newest_round()
+        && let Ok(mut next) = upload.added_to(catalog)
+    {
+        catalog.checkpoints.insert(0, next.checkpoints.remove(0));
     }
 }
 
 impl Jobs {
     /// Takes over the checkpoints that an earlier daemon has deferred. This must precede the first report to the
     /// leader, which would otherwise end their leases.
-    pub(super) fn load_deferred(&mut self) {
+    pub(super) fn load_deferred(&self) {
         let tags = self.store().blobs().tags();
-        for (job, deferred) in tags.into_iter().filter_map(decode) {
+        lock(&self.tagged).extend(tags.iter().filter_map(job_of));
+        for (job, deferred) in decode(&tags) {
             tracing::info!(%job, "found a deferred checkpoint; storing it once there is a quorum");
-            self.tagged.get_mut().insert(job.clone());
             self.claims.adopt(job, deferred);
         }
     }
 
-    /// Makes the deferred checkpoint of `job` durable, or the fact that it has none. Every put under a lease calls
-    /// this before it answers, so that no restart brings back a checkpoint that an acknowledged one has replaced.
+    /// Makes the deferred checkpoints of `job` durable.
     pub(super) async fn persist_deferred(&self, job: &JobName) -> Result<(), Error> {
-        let blobs = self.store().blobs();
-        let name = job.to_string();
-        let mut tagged = self.tagged.lock().await;
-
-        if let Some(deferred) = self.claims.deferred_of(job) {
-            tagged.insert(job.clone());
-            blobs.tag(&name, &deferred.upload.blob, encode(&deferred)).map_err(StoreError::from)?;
-            blobs.flush().await.map_err(StoreError::from)?;
-        } else if tagged.contains(job) {
-            blobs.untag(&name);
-            blobs.flush().await.map_err(StoreError::from)?;
-            tagged.remove(job);
+        if self.update_tags(job)? {
+            self.store().blobs().flush().await.map_err(StoreError::from)?;
         }
         Ok(())
+    }
+
+    /// Tags exactly the deferred checkpoints of `job`, and returns whether there are any. The removal of a tag needs
+    /// no flush: if a restart brings it back, the leader refuses its old round or its old token.
+    pub(super) fn update_tags(&self, job: &JobName) -> Result<bool, StoreError> {
+        let blobs = self.store().blobs();
+        let mut jobs = lock(&self.tagged);
+        let wanted = self.claims.deferred_of(job).map(|deferred| encode(job, deferred)).unwrap_or_default();
+
+        jobs.insert(job.clone());
+        for Tagged { name, blob, metadata } in &wanted {
+            blobs.tag(name, blob, metadata.clone())?;
+        }
+        for old in blobs.tags().iter().filter(|old| job_of(old).as_ref() == Some(job)) {
+            if wanted.iter().all(|new| new.name != old.name) {
+                blobs.untag(&old.name);
+            }
+        }
+
+        if wanted.is_empty() {
+            jobs.remove(job);
+        }
+        Ok(!wanted.is_empty())
     }
 
     /// Calls [`persist_deferred`](Self::persist_deferred) for every job. Returns the jobs that now have a deferred
     /// checkpoint on disk.
     pub(crate) async fn persist_all_deferred(&self) -> Vec<JobName> {
-        let mut jobs = self.tagged.lock().await.clone();
-        jobs.extend(self.claims.pending().into_iter().map(|(job, _)| job));
-
+        let jobs = lock(&self.tagged).clone();
         let mut persisted = Vec::new();
         for job in jobs {
             // The monitor reports the problems of the disk.
@@ -132,7 +147,7 @@ impl Jobs {
         persisted
     }
 
-    /// Runs forever. Covers the puts that get no answer before the host is killed, and the leases that are lost.
+    /// Runs forever. Covers the releases that get no answer before the host is killed, and the leases that are lost.
     pub(super) async fn keep_persisting_deferred(&self) -> Infallible {
         loop {
             sleep(PERSIST_INTERVAL).await;

@@ -1,17 +1,27 @@
-//! The requests of a lease holder on this host: its writes, which may wait for a quorum, and the release of
-//! its lease.
+//! The requests of a lease holder on this host: its saves, their replication, and the release of its lease.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use replication::PinnedBlob;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::claims::{Held, Upload};
-use super::{CLAIM_INTERVAL, Fence, JobName, Jobs, Release, Request, Stored};
+use super::backlog::{RETRY_INTERVAL, Saved, Upload};
+use super::claims::{Deferred, Held};
+use super::register::Versioned as _;
+use super::{CLAIM_INTERVAL, Catalog, Fence, JobName, Jobs, PutOptions, Release, Request, Stored};
 use crate::error::error_line;
 use crate::{Error, lock};
+
+/// Returns whether a request that has failed with `error` is worth repeating as it is.
+fn is_temporary(error: &Error) -> bool {
+    matches!(error, Error::Unavailable(_) | Error::NotReady(_) | Error::NotLeader { .. })
+}
 
 impl Held {
     /// Checks `upload` against the terms of the lease.
@@ -29,13 +39,6 @@ impl Held {
         }
     }
 
-    /// Replaces the deferred checkpoint with `by` if it is still `upload`.
-    fn settle(&mut self, upload: &Arc<Upload>, by: Option<Arc<Upload>>) {
-        if self.deferred.as_ref().is_some_and(|deferred| Arc::ptr_eq(deferred, upload)) {
-            self.deferred = by;
-        }
-    }
-
     fn saved(&mut self) {
         self.is_unsaved = false;
         self.error = None;
@@ -45,77 +48,83 @@ impl Held {
 impl Jobs {
     /// Records that the holder has begun to upload a checkpoint. If a command under `run` exits before the upload
     /// is complete, its job must not finish without that checkpoint.
-    pub(crate) fn begin_upload(&self, job: &JobName, token: u64) -> Result<(), Error> {
-        self.claims.with(job, token, |held| held.is_unsaved = held.terms.folders_only)
+    ///
+    /// On a disk that is almost full, first waits for the earlier saves, whose commit frees older checkpoints.
+    pub(crate) async fn begin_upload(&self, job: &JobName, token: u64) -> Result<(), Error> {
+        let last_bytes = self.claims.with(job, token, |held| {
+            held.is_unsaved = held.terms.folders_only;
+            held.backlog.uploads().last().map_or(0, |last| last.blob.size())
+        })?;
+
+        if !self.store().blobs().has_room_for(2 * last_bytes) {
+            // The upload may fit even so.
+            let _ = self.settle(job, token).await;
+        }
+        Ok(())
     }
 
     pub(super) async fn commit_leased(
         &self,
         job: &JobName,
         token: u64,
-        upload: Upload,
-    ) -> Result<Stored, Error> {
+        upload: &Upload,
+    ) -> Result<Catalog, Error> {
         let committing =
-            self.claims.with(job, token, |held| held.admit(&upload).map(|()| held.committing.clone()))??;
+            self.claims.with(job, token, |held| held.admit(upload).map(|()| held.committing.clone()))??;
+        self.settle(job, token).await?;
+
         let _turn = committing.lock().await;
-        let older = self.claims.with(job, token, |held| held.deferred.clone())?;
-        let stored = self.send(job, Fence::Lease(token), &upload).await?;
+        let catalog = self.send(job, Fence::Lease(token), upload).await?;
         // The checkpoint is stored even if the lease has ended since.
         let _ = self.claims.with(job, token, |held| {
-            older.inspect(|older| held.settle(older, None));
+            held.backlog.on_put(&catalog);
             held.saved();
         });
-        self.persist_deferred(job).await?;
-        Ok(stored)
+        Ok(catalog)
     }
 
-    /// Like [`commit`](Self::commit) under a lease. But if the cluster is unavailable, returns `None` and keeps
-    /// the checkpoint on this host's disk, so that the trainer can continue or exit. The checkpoint is stored when
-    /// the quorum returns, even after a restart, unless a newer one has replaced it or a standby has taken over.
+    /// Like [`commit`](Self::commit) under the lease `token`, but returns once `blob` is on this host's disk. The host
+    /// replicates this *deferred* checkpoint in the background, also after an outage or a restart, and keeps the lease
+    /// until then.
+    ///
+    /// A newer save replaces one that still waits, unless that is pinned, is among the best, or the job wants
+    /// [every round](super::Retention::every_round). A save waits only while eight earlier ones do.
     ///
     /// # Errors
     /// See [`Error`].
-    pub async fn commit_or_defer(
+    pub async fn save(
         &self,
         job: &JobName,
-        round: Option<u64>,
         token: u64,
         blob: PinnedBlob,
-        metric: Option<f64>,
-    ) -> Result<Option<Stored>, Error> {
-        let upload = Arc::new(Upload { round, blob, metric });
-        // Defer it first, so that it is stored even if the trainer is killed while it waits.
-        let (committing, older) = self.claims.with(job, token, |held| {
-            held.admit(&upload).map(|()| (held.committing.clone(), held.deferred.replace(upload.clone())))
+        options: PutOptions,
+    ) -> Result<Saved, Error> {
+        let upload = Upload { blob, options };
+        let knows_catalog = self
+            .claims
+            .with(job, token, |held| held.admit(&upload).map(|()| held.backlog.knows_catalog()))??;
+        if !knows_catalog {
+            // Without a quorum, this host's replica has to do.
+            let _ = self.unless_outage(self.catalog(job, Some(token))).await;
+        }
+
+        while let Some(round) = self.claims.with(job, token, |held| held.backlog.blocking_round())? {
+            match self.store_up_to(job, token, round).await {
+                Err(error) if is_temporary(&error) => sleep(CLAIM_INTERVAL).await,
+                stored => stored?,
+            }
+        }
+
+        let record = self.store().known().into_iter().rfind(|record| record.id.slot == job.slot());
+        let replica = record.as_ref().and_then(Catalog::of).unwrap_or_else(|| Catalog::empty(job.clone()));
+        let saved = self.claims.with(job, token, |held| {
+            let is_sending = held.committing.try_lock().is_err();
+            held.backlog.push(upload, replica, is_sending, Instant::now()).inspect(|_| held.saved())
         })??;
+
         self.claims.deferred.notify_one();
-
-        let commit = async {
-            let _turn = committing.lock().await;
-            self.send(job, Fence::Lease(token), &upload).await
-        };
-        // A follower keeps naming its last leader while none can be elected, so each of its puts would time out.
-        let is_still_unavailable = older.is_some() && !lock(&self.fitness).cluster_has_quorum();
-        let outcome = if is_still_unavailable {
-            Ok(None)
-        } else {
-            match self.unless_outage(commit).await {
-                Err(Error::Unavailable(_)) => Ok(None),
-                outcome => outcome.map(Some),
-            }
-        };
-
-        let _ = self.claims.with(job, token, |held| match outcome {
-            Ok(None) => held.saved(),
-            Ok(Some(_)) => {
-                held.settle(&upload, None);
-                held.saved();
-            }
-            Err(_) => held.settle(&upload, older),
-        });
-        let stored = outcome?;
         self.persist_deferred(job).await?;
-        Ok(stored)
+        Ok(saved)
     }
 
     /// Runs `request`, but gives up as soon as the cluster is known to have no quorum.
@@ -132,51 +141,121 @@ impl Jobs {
         }
     }
 
-    /// Stores the lease's deferred checkpoint, if it has one. Fails if that is worth repeating. Any other
-    /// failure drops the checkpoint, and counts as a failed save.
-    async fn flush(&self, job: &JobName, token: u64) -> Result<(), Error> {
-        let Ok(committing) = self.claims.with(job, token, |held| held.committing.clone()) else {
-            return Ok(());
-        };
-        let _turn = committing.lock().await;
-        let Ok(Some(upload)) = self.claims.with(job, token, |held| held.deferred.clone()) else {
-            return Ok(());
-        };
-        let mut activity = self.begin(job, Fence::Lease(token))?;
-        match self.unless_outage(self.send(job, Fence::Lease(token), &upload)).await {
-            Err(error @ Error::Unavailable(_)) => return Err(error),
-            Err(error) => drop(self.report_error(job, token, &error.to_string())),
-            Ok(_) => activity.succeeded(),
+    /// Waits until the last [save](Self::save) under the lease `token` is replicated, and tries again if that has
+    /// failed. Returns the newest checkpoint that the holder has stored.
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit).
+    pub async fn flush(&self, job: &JobName, token: u64) -> Result<Option<Stored>, Error> {
+        if let Some(round) = self.claims.with(job, token, |held| held.backlog.saved_round())? {
+            self.store_up_to(job, token, round).await?;
         }
-        let _ = self.claims.with(job, token, |held| held.settle(&upload, None));
+        self.claims.with(job, token, |held| held.backlog.last_put.clone())
+    }
+
+    /// Waits until the saves so far are stored or have failed, so that the holder's next request follows them.
+    pub(super) async fn settle(&self, job: &JobName, token: u64) -> Result<(), Error> {
+        self.flush(job, token).await.err().filter(is_temporary).map_or(Ok(()), Err)
+    }
+
+    /// Waits until `round` is stored, if it is a deferred checkpoint of this host.
+    pub(super) async fn await_round(&self, job: &JobName, round: u64) -> Result<(), Error> {
+        let Some(Deferred { token, .. }) = self.claims.deferred_of(job) else { return Ok(()) };
+        if self.claims.with(job, token, |held| held.backlog.keep(round)) == Ok(true) {
+            self.store_up_to(job, token, round).await?;
+        }
         Ok(())
     }
 
-    /// Runs forever. Stores deferred checkpoints, and ends abandoned leases as their holders had asked.
-    pub(super) async fn store_deferred(&self) -> Infallible {
+    /// Waits for the saves so far of all jobs, as long as bytes move at least once in `patience`.
+    pub async fn flush_all(&self, patience: Duration) {
+        let flush = |(job, token): (JobName, u64)| async move { self.flush(&job, token).await };
+        let mut flushing = pin!(join_all(self.claims.pending().into_iter().map(flush)));
         loop {
-            self.claims.deferred.notified().await;
-            sleep(CLAIM_INTERVAL).await;
-            for (job, token) in self.claims.pending() {
-                let state = |held: &mut Held| {
-                    (held.committing.try_lock().is_err(), held.is_abandoned, held.release.clone())
-                };
-                let Ok((is_busy, is_abandoned, release)) = self.claims.with(&job, token, state) else {
-                    continue;
-                };
+            let before = self.node.progress();
+            if timeout(patience, &mut flushing).await.is_ok() || self.node.progress() == before {
+                return;
+            }
+        }
+    }
 
-                let outcome = match release.filter(|_| is_abandoned) {
-                    _ if is_busy || self.leader().is_none() => None,
-                    Some(release) => Some(self.release(&job, token, release).await),
-                    None => Some(self.flush(&job, token).await),
-                };
-                match outcome {
-                    None | Some(Err(Error::Unavailable(_))) => self.claims.deferred.notify_one(),
-                    Some(_) if is_abandoned => self.claims.remove(&job, token),
-                    Some(_) => {}
+    async fn store_up_to(&self, job: &JobName, token: u64, round: u64) -> Result<(), Error> {
+        let committing = self.claims.with(job, token, |held| held.committing.clone())?;
+        let storing = async {
+            while self.claims.with(job, token, |held| held.backlog.awaits(round))? {
+                let _turn = committing.lock().await;
+                if let Some(upload) = self.claims.with(job, token, |held| held.backlog.next_up_to(round))? {
+                    self.store_oldest(job, token, upload).await?;
+                }
+            }
+            Ok(())
+        };
+        self.unless_outage(storing).await
+    }
+
+    /// Sends the oldest save of the backlog. Its failure counts only if no newer one replaces it.
+    async fn store_oldest(&self, job: &JobName, token: u64, upload: Upload) -> Result<(), Error> {
+        let mut activity = self.begin(job, Fence::Lease(token))?;
+        match self.send(job, Fence::Lease(token), &upload).await {
+            Ok(catalog) => {
+                if self.claims.with(job, token, |held| held.backlog.stored_round())? < upload.options.round {
+                    activity.succeeded();
+                } else {
+                    activity.ended();
+                }
+                self.claims.with(job, token, |held| held.backlog.on_stored(&catalog))?;
+            }
+            Err(error) if is_temporary(&error) => return Err(error),
+            Err(error) => {
+                tracing::warn!(%job, round = upload.options.round, "a save was not replicated: {error}");
+                if !self.claims.with(job, token, |held| held.backlog.on_refused(&error, Instant::now()))? {
+                    return Err(error);
                 }
             }
         }
+        // The monitor reports the problems of the disk.
+        let _ = self.update_tags(job);
+        Ok(())
+    }
+
+    /// Runs forever. Works on all leases at once, so that a large checkpoint does not hold up other jobs.
+    pub(super) async fn store_deferred(&self) -> Infallible {
+        let mut busy = BTreeSet::new();
+        let mut working = FuturesUnordered::new();
+        loop {
+            for (job, token) in self.claims.pending().into_iter().filter(|lease| busy.insert(lease.clone())) {
+                working.push(async move {
+                    if self.leader().is_none() || self.work_on(&job, token).await.is_err() {
+                        sleep(CLAIM_INTERVAL).await;
+                    }
+                    (job, token)
+                });
+            }
+
+            tokio::select! {
+                biased;
+                Some(lease) = working.next() => {
+                    busy.remove(&lease);
+                }
+                () = self.claims.deferred.notified() => {}
+                () = sleep(RETRY_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Stores the deferred checkpoints of a lease. If its holder has gone, then ends it as the holder had asked.
+    async fn work_on(&self, job: &JobName, token: u64) -> Result<(), Error> {
+        let (is_abandoned, release) =
+            self.claims.with(job, token, |held| (held.is_abandoned, held.release.clone()))?;
+        let outcome = match release.filter(|_| is_abandoned) {
+            Some(release) => self.release(job, token, release).await,
+            None => self.settle(job, token).await,
+        };
+
+        if is_abandoned && !outcome.as_ref().is_err_and(is_temporary) {
+            self.claims.remove(job, token);
+        }
+        outcome
     }
 
     /// Records that a save under the lease has failed. Operators see `error`, and the job cannot be finished
@@ -196,19 +275,30 @@ impl Jobs {
         self.claims.with(job, token, |held| held.terms.progress_timeout = Some(limit))
     }
 
-    /// Stores the deferred checkpoint, and ends the lease. If the holder exits before the cluster is available,
+    /// Stores the deferred checkpoints, and ends the lease. If the holder exits before the cluster is available,
     /// this host does both later. Releasing a lease that has already ended does nothing, but it cannot finish the
     /// job.
     ///
     /// # Errors
     /// [`Error::Unavailable`]. For [`Release::Finished`], also [`Error::LeaseLost`], and [`Error::Refused`] if
-    /// the last save has failed.
+    /// the last save has failed. Any other release ends the lease even then, and returns [`Error::Refused`] if that has
+    /// dropped a deferred checkpoint.
     pub async fn release(&self, job: &JobName, token: u64, release: Release) -> Result<(), Error> {
         let _ = self.claims.with(job, token, |held| held.release = Some(release.clone()));
-        self.flush(job, token).await?;
+        let dropped = match self.flush(job, token).await {
+            Err(error) if is_temporary(&error) => return Err(error),
+            Ok(_) | Err(Error::LeaseLost) => None,
+            Err(_) => self.claims.with(job, token, |held| held.backlog.failure())?,
+        };
+
         let refusal = |held: &mut Held| {
             let interrupted = held.is_unsaved.then(|| "the put did not complete".into());
-            let error = held.error.clone().or(interrupted).filter(|_| release == Release::Finished);
+            let error = held
+                .error
+                .clone()
+                .or(interrupted)
+                .or(dropped.clone())
+                .filter(|_| release == Release::Finished);
             error.inspect(|_| held.release = None)
         };
         if let Ok(Some(error)) = self.claims.with(job, token, refusal) {
@@ -216,6 +306,12 @@ impl Jobs {
                 "the job is not finished, because its last checkpoint was not stored ({error}); store it first"
             )));
         }
-        self.call(Request::Release { job: job.clone(), token, release }).await
+
+        let release = match (release, &dropped) {
+            (Release::Stopped, Some(failure)) => Release::Failed(failure.clone()),
+            (release, _) => release,
+        };
+        self.call::<()>(Request::Release { job: job.clone(), token, release }).await?;
+        dropped.map_or(Ok(()), |failure| Err(Error::Refused(failure)))
     }
 }

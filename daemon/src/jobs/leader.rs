@@ -17,7 +17,7 @@ use super::lease::{Claim, Claims, Control, Holder, JobState, JobStatus, Lease, L
 use super::outage::Outage;
 use super::queue::{self, Attachment, Kind, Submission};
 use super::register::{Register, Versioned as _};
-use super::{CLAIM_INTERVAL, Clock, JobName, Observer, Use, fetch, read, replay};
+use super::{CLAIM_INTERVAL, Clock, JobName, Lag, Observer, Use, fetch, read, replay};
 use crate::{Error, lock};
 
 /// Maximum number of retries of a catalog change. The leader retries when it discovers a write of an earlier
@@ -143,14 +143,16 @@ impl Leader {
             let lease = job.lease.known().unwrap_or(stored);
             let catalog = catalogs.iter().find(|catalog| catalog.job == name);
             let put_unix_s = catalog.map(|catalog| catalog.put_unix_s).filter(|time| *time > 0);
+            let round = catalog.and_then(Catalog::newest_round);
             let claimants = self.claimants(&name);
             let standing_by = self.standing_by(&name);
             let history = newest.get(&name.history_slot()).copied().and_then(Index::of);
             JobStatus {
                 attendance: history.as_ref().and_then(|index| index.attendance),
                 output: history.and_then(|index| index.output),
-                round: catalog.and_then(Catalog::newest).map(|stored| stored.round),
+                round,
                 checkpoint_age_s: put_unix_s.map(|time| unix_s.saturating_sub(time)),
+                lag: self.lag(&lease).filter(|lag| Some(lag.saved_round) > round),
                 ..lease.describe(name, self.is_held(&lease), &claimants, &standing_by, job.error_of(&lease))
             }
         };
@@ -163,6 +165,15 @@ impl Leader {
 
         self.node.store.confirm(self.epoch, Confirmation::Index).await?;
         Ok(statuses)
+    }
+
+    /// Returns the lag that the host of the holder of `lease` has last reported.
+    fn lag(&self, lease: &Lease) -> Option<Lag> {
+        let holder = lease.holder()?;
+        let hosts = lock(&self.hosts);
+        let Report { claims: report, arrived } = hosts.get(&holder.node)?;
+        let lag = report.claims.iter().find(|claim| claim.id == holder.claim)?.lag?;
+        Some(Lag { age_s: lag.age_s.saturating_add(arrived.elapsed().as_secs()), ..lag })
     }
 
     /// Returns the live trainers that wait for the lease of `job`.

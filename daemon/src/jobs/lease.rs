@@ -18,7 +18,7 @@ use utoipa::ToSchema;
 
 use super::history::AttendanceSummary;
 use super::register::Versioned;
-use super::{JobName, Machine, OutputLocation};
+use super::{JobName, Lag, Machine, OutputLocation};
 use crate::error::error_line;
 
 /// The reason given when a lease ends because its holder has released it.
@@ -122,6 +122,8 @@ pub struct JobStatus {
     pub round: Option<u64>,
     /// The time since the job last stored a checkpoint. It is only as accurate as the hosts' clocks.
     pub checkpoint_age_s: Option<u64>,
+    /// Set while the trainer's host has saves that are not replicated yet.
+    pub lag: Option<Lag>,
     /// How many trainers have started after the first.
     pub restarts: u64,
     /// The most recent failure of a trainer or of a save.
@@ -187,6 +189,8 @@ pub(super) struct Claim {
     /// Why the holder's last save failed, or why its host ended the lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) error: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) lag: Option<Lag>,
 }
 
 impl Claim {
@@ -435,6 +439,7 @@ impl Lease {
             output: None,
             attendance: None,
             checkpoint_age_s: None,
+            lag: None,
             restarts: self.starts.saturating_sub(1),
             last_error: self.last_error(is_alive, reported),
         }

@@ -13,8 +13,8 @@
 //!   register  one value in one slot of the store        readiness  whether the store is open yet
 //!   fitness   whether this host can store checkpoints   monitor    checks that, and acts on it
 //!   copies    which hosts have a checkpoint's data      outage     when the cluster last had no quorum
-//!   holder    a lease holder's writes, which may wait for a quorum
-//!   deferred  keeps those writes on disk                drain      when a stopping daemon may exit
+//!   holder    a lease holder's saves and puts           backlog    its saves that are not replicated yet
+//!   deferred  keeps those saves on disk                 drain      when a stopping daemon may exit
 //!   expiry    when the lease of a silent host passes on
 //!   identity  what makes a job the same job after a restore
 //!   history   a job's log, metrics and failovers        machines   who trains for a Flower app
@@ -22,6 +22,7 @@
 //!   replay    frees the kept rounds of a finished Flower job
 //! ```
 
+mod backlog;
 mod catalog;
 mod claims;
 mod copies;
@@ -64,12 +65,15 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use self::backlog::Upload;
+pub use self::backlog::{Lag, Saved};
 pub use self::catalog::{
-    BASE_FILE, Catalog, Change, Content, MAX_RETAINED, MAX_ROUND, Mode, REPLAY_FOLDER, Retention, Stored,
+    BASE_FILE, Catalog, Change, Content, MAX_RETAINED, MAX_ROUND, Mode, PutOptions, REPLAY_FOLDER, Retention,
+    Stored,
 };
+use self::claims::LocalClaims;
 pub(crate) use self::claims::NO_PROGRESS;
 pub use self::claims::{Activity, LeaseClaim, Standby, Terms};
-use self::claims::{LocalClaims, Upload};
 use self::copies::Census;
 pub use self::copies::Copies;
 pub(crate) use self::deferred::surviving_catalogs;
@@ -301,7 +305,7 @@ pub struct Jobs {
     outage: Arc<Mutex<Outage>>,
     claims: Arc<LocalClaims>,
     /// The jobs that may have a deferred checkpoint on this host's disk.
-    tagged: tokio::sync::Mutex<BTreeSet<JobName>>,
+    tagged: Mutex<BTreeSet<JobName>>,
     leader: Mutex<Option<Arc<Leader>>>,
     /// The most recent epoch of another leader.
     followed: Mutex<Option<Epoch>>,
@@ -311,7 +315,7 @@ pub struct Jobs {
     problem: watch::Sender<Option<String>>,
     /// Notified when this host, as the leader, has recorded the release of a lease.
     released: Notify,
-    /// For each put from this host, the seconds from the end of its upload to its acknowledgement.
+    /// For each put from this host, the seconds that its replication took.
     pub(crate) put_seconds: Histogram,
 }
 
@@ -327,7 +331,7 @@ impl Jobs {
     /// start.
     #[must_use]
     pub fn new(node: Node, lease_timeout: Duration, nonce: u64, clock: Clock, observer: Observer) -> Self {
-        let mut jobs = Self {
+        let jobs = Self {
             standing: Mutex::new(Standing { node: node.id(), accepts_runs: false, failure: None }),
             node,
             lease_timeout,
@@ -336,7 +340,7 @@ impl Jobs {
             observer,
             outage: Arc::default(),
             claims: Arc::new(LocalClaims::new(nonce)),
-            tagged: tokio::sync::Mutex::default(),
+            tagged: Mutex::default(),
             leader: Mutex::default(),
             followed: Mutex::default(),
             fitness: Mutex::default(),
@@ -680,33 +684,47 @@ impl Jobs {
         blob: &PinnedBlob,
         metric: Option<f64>,
     ) -> Result<Stored, Error> {
-        let upload = Upload { round, blob: blob.clone(), metric };
-        match fence {
-            Fence::Lease(token) => Box::pin(self.commit_leased(job, token, upload)).await,
-            _ => self.send(job, fence, &upload).await,
-        }
+        self.commit_with(job, fence, blob.clone(), PutOptions { round, metric, ..PutOptions::default() })
+            .await
+    }
+
+    pub(crate) async fn commit_with(
+        &self,
+        job: &JobName,
+        fence: Fence,
+        blob: PinnedBlob,
+        options: PutOptions,
+    ) -> Result<Stored, Error> {
+        let upload = Upload { blob, options };
+        let catalog = match fence {
+            Fence::Lease(token) => Box::pin(self.commit_leased(job, token, &upload)).await?,
+            _ => self.send(job, fence, &upload).await?,
+        };
+        catalog.newest().cloned().ok_or_else(|| catalog.lacks(options.round))
     }
 
     /// Has the leader commit `upload`.
-    async fn send(&self, job: &JobName, fence: Fence, upload: &Upload) -> Result<Stored, Error> {
-        let Upload { round, ref blob, metric } = *upload;
-        let content = Content::of(blob);
-        let is_base = blob.range_of(BASE_FILE).is_some();
-        let change =
-            Change::Put { round, content, metric, unix_s: self.unix_s(), is_base, nonce: self.nonce };
-
+    async fn send(&self, job: &JobName, fence: Fence, upload: &Upload) -> Result<Catalog, Error> {
+        let change = upload.change(self.unix_s(), self.nonce);
         let begun = Instant::now();
         let catalog = match fence {
             Fence::Epoch(epoch) => {
                 Box::pin(self.as_leader_of(epoch)?.change(epoch.node, job, None, change)).await?
             }
-            Fence::Lease(token) => {
-                self.call(Request::Change { job: job.clone(), token: Some(token), change }).await?
-            }
-            Fence::Unleased => self.change(job, change).await?,
+            Fence::Lease(token) => self.request_change(job, Some(token), change).await?,
+            Fence::Unleased => self.request_change(job, None, change).await?,
         };
         self.put_seconds.observe(begun.elapsed().as_secs_f64());
-        catalog.newest().cloned().ok_or_else(|| catalog.lacks(round))
+        Ok(catalog)
+    }
+
+    async fn request_change(
+        &self,
+        job: &JobName,
+        token: Option<u64>,
+        change: Change,
+    ) -> Result<Catalog, Error> {
+        self.call(Request::Change { job: job.clone(), token, change }).await
     }
 
     /// Applies `change` without a lease, and returns the new catalog.
@@ -714,7 +732,10 @@ impl Jobs {
     /// # Errors
     /// See [`Error`].
     pub async fn change(&self, job: &JobName, change: Change) -> Result<Catalog, Error> {
-        self.call(Request::Change { job: job.clone(), token: None, change }).await
+        if let Change::Pin { round, .. } | Change::Rollback { round } = change {
+            Box::pin(self.await_round(job, round)).await?;
+        }
+        self.request_change(job, None, change).await.inspect(|catalog| self.claims.learn(catalog, None))
     }
 
     /// Returns the retained checkpoints of `job`. With a lease `token`, the result is always current. Without
@@ -725,8 +746,9 @@ impl Jobs {
     /// answer and the local replica has no checkpoint of the job.
     pub async fn catalog(&self, job: &JobName, token: Option<u64>) -> Result<Catalog, Error> {
         let request = Request::Catalog { job: job.clone(), token };
-        if token.is_some() {
-            return self.call(request).await;
+        if let Some(lease) = token {
+            Box::pin(self.settle(job, lease)).await?;
+            return self.call(request).await.inspect(|catalog| self.claims.learn(catalog, token));
         }
         match self.try_call(request).await {
             Some(catalog) => catalog,
@@ -813,8 +835,8 @@ impl Jobs {
             tracing::warn!(
                 "job {job} resumes from round {round}, because no host has a copy of the later ones"
             );
-            let change = Change::Rollback { round };
-            return self.call(Request::Change { job: job.clone(), token: Some(token), change }).await;
+            let rolled_back = self.request_change(job, Some(token), Change::Rollback { round }).await;
+            return rolled_back.inspect(|catalog| self.claims.learn(catalog, Some(token)));
         }
         Err(lost)
     }

@@ -13,7 +13,7 @@ use replication::NodeId;
 pub(crate) use self::attendance::{JobsAttendance, absence_warning, attendance, attended_jobs};
 pub(crate) use self::log::StatusLog;
 use crate::cluster::{HostStatus, Status, TrainerStatus, Trainers};
-use crate::jobs::{JobStatus, Machine, OutputLocation};
+use crate::jobs::{JobStatus, Lag, Machine, OutputLocation};
 
 /// Formats a size in decimal units, such as kB or MB.
 pub(crate) fn size(bytes: u64) -> String {
@@ -133,6 +133,12 @@ fn output_note(status: &JobStatus) -> Option<String> {
     Some(format!("files of {}: on node {node}, in {}", status.job, folders.join(" or ")))
 }
 
+/// Says what the loss of the trainer's host would cost now.
+fn lag_note(status: &JobStatus) -> Option<String> {
+    let Lag { saved_round, age_s } = status.lag?;
+    Some(format!("lag of {}: {age_s} s; round {saved_round} is saved, but not replicated yet", status.job))
+}
+
 /// The state of each job.
 pub(crate) fn jobs(jobs: &[JobStatus]) -> Table {
     let row = |status: &JobStatus| {
@@ -149,7 +155,7 @@ pub(crate) fn jobs(jobs: &[JobStatus]) -> Table {
     let note =
         |status: &JobStatus| Some(format!("last error of {}: {}", status.job, status.last_error.as_ref()?));
     let header = ["Job", "State", "Node", "Standbys", "Round", "Stored", "Restarts"];
-    let notes = jobs.iter().filter_map(output_note).chain(jobs.iter().filter_map(note)).collect();
+    let notes = [lag_note, output_note, note].iter().flat_map(|note| jobs.iter().filter_map(note)).collect();
     Table { notes, ..Table::new(header, jobs.iter().map(row)) }
 }
 

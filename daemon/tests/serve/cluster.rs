@@ -9,7 +9,7 @@ use bytes::Bytes;
 use checkpoint_store::Error;
 use checkpoint_store::daemon::LEARNING_PLANE;
 use checkpoint_store::jobs::Fence;
-use checkpoint_store::jobs::{JobName, Jobs, Stored};
+use checkpoint_store::jobs::{JobName, Jobs, PutOptions, Saved, Stored};
 use replication::blobs::storage::SimulatedDisk;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::intercept::Intercepted;
@@ -448,4 +448,17 @@ impl Cluster {
             self.has(*node, round).await;
         }
     }
+}
+
+/// Saves `bytes` under the lease `token`, without waiting for the replicas.
+pub(crate) async fn save(
+    jobs: &Jobs,
+    job: &JobName,
+    token: u64,
+    bytes: &[u8],
+    options: PutOptions,
+) -> Result<Saved, Error> {
+    let mut upload = jobs.store().blobs().upload_file();
+    upload.write(bytes).await?;
+    jobs.save(job, token, upload.finish().await?, options).await
 }

@@ -73,7 +73,12 @@ fn pinned_and_best_checkpoints_outlive_later_rounds_a_restart_and_the_leaders_di
         let leader = cluster.leader().await;
         let jobs = cluster.ready(leader).await;
         jobs.change(&job(), Change::Pin { round: 1, pinned: true }).await.unwrap();
-        jobs.change(&job(), Change::Retain(Retention { last: 3, best: 1, mode: Mode::Min })).await.unwrap();
+        jobs.change(
+            &job(),
+            Change::Retain(Retention { last: 3, best: 1, mode: Mode::Min, every_round: false }),
+        )
+        .await
+        .unwrap();
         let mut digests = Vec::new();
         for round in 2..=12 {
             let mut upload = jobs.store().blobs().upload_file();

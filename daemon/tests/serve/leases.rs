@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use checkpoint_store::Error;
 use checkpoint_store::jobs::{
-    Change, Control, Fence, Identity, JobName, JobState, JobStatus, Jobs, LeaseClaim, LeaseState, Release,
-    Terms,
+    Change, Control, Fence, Identity, JobName, JobState, JobStatus, Jobs, LeaseClaim, LeaseState, PutOptions,
+    Release, Saved, Terms,
 };
 use replication::NodeId;
 use replication::testkit::conformance::simulate;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::{BOUND, Cluster, STORES, job, read, value};
+use crate::cluster::{BOUND, Cluster, STORES, job, read, save, value};
 
 const FAILOVER: Duration = Duration::from_secs(3);
 
@@ -46,6 +46,11 @@ impl Trainer {
             LeaseState::Held { token, .. } => token,
             state => panic!("{state:?}"),
         }
+    }
+
+    /// Saves `bytes` as the next round.
+    pub(crate) async fn save(&self, token: u64, bytes: &[u8]) -> Saved {
+        save(&self.jobs, &self.job, token, bytes, PutOptions::default()).await.unwrap()
     }
 
     /// Writes `round`, and retries after failures as a real client would.
@@ -278,13 +283,7 @@ fn a_trainer_keeps_its_lease_through_an_outage_and_its_newest_checkpoint_is_stor
             cluster.network(|plane| cluster.nodes.iter().for_each(|node| plane.isolate(*node)));
             let end = Instant::now() + Duration::from_secs(outage_s);
             for round in (2..=3).filter(|_| outage_s > 30) {
-                let mut upload = holder.jobs.store().blobs().upload_file();
-                upload.write(&value(round)).await.unwrap();
-                let blob = upload.finish().await.unwrap();
-                assert_eq!(
-                    holder.jobs.commit_or_defer(&job(), Some(round), token, blob, None).await,
-                    Ok(None)
-                );
+                assert_eq!(holder.save(token, &value(round)).await.round, round);
             }
             tokio::time::sleep_until(end).await;
             // The trainer's host is the last to reconnect.

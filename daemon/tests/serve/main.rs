@@ -18,6 +18,7 @@ mod jobs;
 mod lagging;
 mod leases;
 mod links;
+mod saves;
 mod schedules;
 mod situations;
 mod stops;

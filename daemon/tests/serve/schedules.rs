@@ -26,7 +26,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use checkpoint_store::Error;
-use checkpoint_store::jobs::{Copies, Fence, JobName, Jobs, LeaseState, Retention, Terms};
+use checkpoint_store::jobs::{
+    Copies, Fence, JobName, Jobs, LeaseState, PutOptions, Retention, Stored, Terms,
+};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -36,7 +38,7 @@ use replication::{Bootstrap, CheckpointStoreExt as _, Digest, NodeId};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::{Cluster, RETRY_PAUSE, read};
+use crate::cluster::{Cluster, RETRY_PAUSE, read, save};
 
 const GATE_SEEDS: u64 = 100;
 const SOAK_SEEDS: u64 = 2000;
@@ -220,7 +222,10 @@ impl Trainer {
             let digest = Cluster::digest_of(&bytes).await;
             self.job.lineage().0[index].digest = Some(digest);
             let stored = loop {
-                let outcome = jobs.put(&self.job.name, round, fence, bytes.clone()).await;
+                let outcome = match token.filter(|_| index % 2 == 1) {
+                    Some(token) => self.save_and_flush(jobs, token, round, &bytes).await,
+                    None => jobs.put(&self.job.name, round, fence, bytes.clone()).await,
+                };
                 if !self.cluster.jobs(self.node).is_some_and(|running| Arc::ptr_eq(&running, jobs)) {
                     return Ok(());
                 }
@@ -236,6 +241,20 @@ impl Trainer {
             self.job.lineage().0[index].replicas = stored.replicas;
             parent = Some(index);
         }
+    }
+
+    async fn save_and_flush(
+        &self,
+        jobs: &Jobs,
+        token: u64,
+        round: u64,
+        bytes: &[u8],
+    ) -> Result<Stored, Error> {
+        let options = PutOptions { round: Some(round), ..PutOptions::default() };
+        save(jobs, &self.job.name, token, bytes, options).await?;
+        let stored = jobs.flush(&self.job.name, token).await?.unwrap();
+        assert_eq!(stored.round, round);
+        Ok(stored)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::leases::Trainer;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Runs `test` once for each of `count` hosts, with round 1 stored and a trainer on that host.
-fn with_trainer_on_each_host(count: u64, test: impl AsyncFn(&Cluster, NodeId, Trainer, u64)) {
+pub(crate) fn with_trainer_on_each_host(count: u64, test: impl AsyncFn(&Cluster, NodeId, Trainer, u64)) {
     for host in (1..=count).map(NodeId) {
         println!("with the trainer on node {host} of {count}");
         simulate(1, async {
@@ -26,6 +26,7 @@ fn with_trainer_on_each_host(count: u64, test: impl AsyncFn(&Cluster, NodeId, Tr
 
             let mut trainer = Trainer::on(&cluster, host).await;
             let token = trainer.token().await;
+            trainer.jobs.catalog(&job(), Some(token)).await.unwrap();
             timeout(20 * BOUND, test(&cluster, host, trainer, token)).await.unwrap();
         });
     }
@@ -48,13 +49,11 @@ fn kill_others(cluster: &Cluster, host: NodeId) {
 
 /// Saves `bytes` as the next round. Returns whether they are replicated, and not only deferred.
 async fn save(trainer: &Trainer, token: u64, bytes: &[u8]) -> bool {
-    let mut upload = trainer.jobs.store().blobs().upload_file();
-    upload.write(bytes).await.unwrap();
-    let blob = upload.finish().await.unwrap();
-    trainer.jobs.commit_or_defer(&job(), None, token, blob, None).await.unwrap().is_some()
+    trainer.save(token, bytes).await;
+    trainer.jobs.flush(&job(), token).await.is_ok()
 }
 
-async fn resumed_by(mut trainer: Trainer) -> Bytes {
+pub(crate) async fn resumed_by(mut trainer: Trainer) -> Bytes {
     let token = trainer.token().await;
     let (_, bytes) = read(&trainer.jobs, &job(), None, Some(token)).await.unwrap().unwrap();
     bytes
@@ -97,15 +96,14 @@ fn a_host_stays_while_a_trainer_needs_it_as_a_holder() {
 }
 
 #[test]
-fn only_the_first_save_of_an_outage_waits() {
+fn no_save_waits_during_an_outage() {
     for (count, survivors) in [(3, 0), (5, 1)] {
         with_trainer_on_each_host(count, async |cluster, host, trainer, token| {
             cluster.others(host).into_iter().skip(survivors).for_each(|node| cluster.kill(node));
-            assert!(!save(&trainer, token, b"first").await);
-
-            let begun = tokio::time::Instant::now();
-            assert!(!save(&trainer, token, b"second").await);
-            assert!(begun.elapsed() < SECOND, "node {host} of {count} waited {:?}", begun.elapsed());
+            for round in 2..20 {
+                timeout(SECOND / 10, trainer.save(token, &value(round))).await.unwrap();
+                sleep(2 * SECOND).await;
+            }
         });
     }
 }
@@ -116,7 +114,7 @@ fn a_deferred_checkpoint_survives_power_cuts_and_precedes_a_standby_that_boots_s
         with_trainer_on_each_host(3, async |cluster, host, trainer, token| {
             kill_others(cluster, host);
             assert!(!save(&trainer, token, &value(2)).await);
-            assert!(!save(&trainer, token, &bytes).await);
+            trainer.save(token, &bytes).await;
             cluster.kill(host);
 
             // Longer than an unused blob is kept.

@@ -39,7 +39,8 @@ fn a_small_put_writes_little_whatever_the_retention() {
                 // Let every host write this put in commits of its own.
                 sleep(Duration::from_millis(50)).await;
             };
-            let retention = Retention { last: MAX_RETAINED, best: MAX_RETAINED, mode: Mode::Min };
+            let retention =
+                Retention { last: MAX_RETAINED, best: MAX_RETAINED, mode: Mode::Min, every_round: false };
             jobs.change(&job(), Change::Retain(retention)).await.unwrap();
             for round in 2..=3 * MOST {
                 put(round).await;

@@ -9,6 +9,7 @@ import errno
 import hashlib
 import io
 import os
+import shutil
 import stat
 import tarfile
 import tempfile
@@ -116,6 +117,30 @@ def write(path: Path, pieces: Iterable[bytes], folder: bool) -> int:
         size = _unpack(staged, pieces) if folder else _write_file(staged, pieces)
         staged.replace(path)
     return size
+
+
+def link(folder: Path, names: list[str], path: Path) -> bool:
+    """Make `path` a new folder with symbolic links to the files `names` of `folder`. Returns whether that worked."""
+    return _gather(folder, names, path, os.symlink)
+
+
+def move(folder: Path, names: list[str], path: Path) -> bool:
+    """Move the files `names` of `folder` to the new folder `path`. Returns false if that would need a copy."""
+    if is_linked := _gather(folder, names, path, os.link):
+        for name in names:
+            (folder / name).unlink()
+    return is_linked
+
+
+def _gather(folder: Path, names: list[str], path: Path, add: Callable[[Path, Path], None]) -> bool:
+    try:
+        for name in names:
+            (path / name).parent.mkdir(0o700, parents=True, exist_ok=True)
+            add(folder / name, path / name)
+    except OSError:
+        shutil.rmtree(path, ignore_errors=True)
+        return False
+    return True
 
 
 def _parse_pattern(text: str) -> list[str]:

@@ -16,7 +16,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -24,8 +23,8 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import TrainOutput, has_length
 
-from .errors import CheckpointLost, DiskFull, Refused, StoreError, Unavailable
-from .lease import REPORT_TIMEOUT_S
+from . import files
+from .errors import CheckpointLost, DiskFull, Refused, Unavailable
 from .state import require_loadable
 from .store import Store
 from .training import Turn
@@ -53,7 +52,7 @@ def train(
 ) -> TrainOutput:
     """Wait for the job's lease, then run `trainer.train(**kwargs)`, resuming from the job's newest checkpoint.
 
-    Each `checkpoint-N` folder that the Trainer saves is uploaded in the background, as round N. The Trainer's best
+    Each `checkpoint-N` folder that the Trainer saves becomes round N. The Trainer's best
     checkpoint is pinned, so that the store keeps it. The argument `resume_from_checkpoint` is used only if the job has
     no checkpoint yet.
 
@@ -158,9 +157,6 @@ class _Uploader(TrainerCallback):
         self._trainer = trainer
         self._jit = jit
         self._output_dir = Path(str(trainer.args.output_dir))
-        # Pinning needs a quorum, and must not hold up training while there is none.
-        self._pins = Store(turn.store.job, turn.store.url, min(turn.store.timeout_s, REPORT_TIMEOUT_S))
-        self._pinned: int | None = None
         self._best_round: int | None = None
         # The epoch and the number of its batches that the restored checkpoint has trained, if the data has no length.
         self._position: list[int] | None = None
@@ -186,7 +182,7 @@ class _Uploader(TrainerCallback):
         with tempfile.TemporaryDirectory(dir=self._output_dir, prefix=".restore-") as temporary:
             newest = Path(temporary, "newest")
             best = Path(temporary, "best")
-            round = self._turn.download(newest)
+            round = self._turn.download(newest, files.move)
             if round is None:
                 if self._turn.training and not keep_local:
                     self._set_aside(self._local_after(0))
@@ -206,6 +202,7 @@ class _Uploader(TrainerCallback):
             # `load_best_model_at_end` needs the earlier checkpoint that the Trainer has recorded as the best.
             if best_step is not None:
                 self._best_round = int(own.get("best_round") or best_step)
+                self._turn.pinned = self._best_round
                 if best_step != step:
                     with suppress(CheckpointLost):
                         if (
@@ -214,7 +211,6 @@ class _Uploader(TrainerCallback):
                         ):
                             _require_self_contained(best)
                             staged[self._folder(best_step)] = best
-                            self._pinned = self._best_round
                 # Rewrite the path of the best checkpoint, because it refers to the host that saved it.
                 path = str(self._folder(best_step)) if self._folder(best_step) in staged else None
                 if path is None:
@@ -332,7 +328,7 @@ class _Uploader(TrainerCallback):
         # At the last step of an epoch, stop after the epoch's evaluation, which a resumed job would skip.
         if not float(state.epoch or 0).is_integer():
             self._stop_reason = reason
-        self._before_save(control)
+        self._save_if_stopping(control)
 
     def on_prediction_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -345,7 +341,7 @@ class _Uploader(TrainerCallback):
         self._between_epochs = not control.should_training_stop
         self._stop_reason = self._turn.stop_reason()
         self._save_end(state, control)
-        self._before_save(control)
+        self._save_if_stopping(control)
 
     def on_evaluate(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self._save_end(state, control)
@@ -373,8 +369,7 @@ class _Uploader(TrainerCallback):
             early_stop = turn.early_stop(state.max_steps)
             # Every process writes a part of the folder.
             turn.ranks.gather(None)
-            previous_best = self._best_round
-            if _step_of(state.best_model_checkpoint) == step:
+            if is_best := _step_of(state.best_model_checkpoint) == step:
                 self._best_round = turn.next_round(step)
             try:
                 turn.ranks.first(
@@ -383,10 +378,14 @@ class _Uploader(TrainerCallback):
             except (Refused, OSError) as error:
                 turn.skip(step, error)
             else:
-                # Pin a new best round at once. After an outage, two newer rounds can arrive before a later attempt
-                # succeeds.
-                new_best = self._best_round if self._best_round != previous_best else None
-                turn.upload(step, self._folder(step), partial(self._pin, previous_best), partial(self._pin, new_best))
+                if is_best and turn.pinned is None and turn.ranks.rank == 0:
+                    # A round has only one pin, so an operator's cannot be told from this one.
+                    _log.warning(
+                        "the best round, now %s, is unpinned when a better one follows, even if you pin it too: "
+                        "keep it with `checkpoint-store get`",
+                        self._best_round,
+                    )
+                turn.upload(step, self._folder(step), pin=is_best)
         if control.should_training_stop:
             # The Trainer may delete this folder when it ends. If the upload fails again, `finish()` reports that.
             with suppress(DiskFull, Unavailable, OSError):
@@ -412,34 +411,9 @@ class _Uploader(TrainerCallback):
             own["position"] = [epoch + 1, 0] if self._between_epochs else [epoch, batches]
         (folder / OWN_FILE).write_text(json.dumps(own))
 
-    def _before_save(self, control: TrainerControl) -> None:
-        """Save if the job has to stop, and wait for the upload if the Trainer is about to save, stop or evaluate.
-
-        The Trainer may then rewrite or delete the folder that is being uploaded.
-        """
+    def _save_if_stopping(self, control: TrainerControl) -> None:
         if self._stop_reason and not control.should_training_stop:
             control.should_save = True
-        if control.should_save or control.should_evaluate or control.should_training_stop:
-            self._turn.ranks.first(self._turn.store.wait)
-
-    def _pin(self, best: int | None) -> None:
-        """Pin the checkpoint of round `best`, so that the store keeps it when newer ones are added."""
-        if best is None or best == self._pinned:
-            return
-        # An operator may have removed the checkpoint, or the cluster may have no quorum. The next save tries again.
-        with suppress(StoreError):
-            self._pins.pin(best)
-            previous = self._pinned
-            self._pinned = best
-            if previous is None:
-                # A round has only one pin, so an operator's cannot be told from this one.
-                _log.warning(
-                    "the best round, now %s, is unpinned when a better one follows, even if you pin it too: "
-                    "keep it with `checkpoint-store get`",
-                    best,
-                )
-            else:
-                self._pins.unpin(previous)
 
     def _folder(self, step: int) -> Path:
         return self._output_dir / f"checkpoint-{step}"

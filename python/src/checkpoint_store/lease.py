@@ -13,7 +13,7 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import suppress
 from typing import Any
 
@@ -25,6 +25,8 @@ from .transport import RETRY_PAUSE_S, SILENCE_S, Deadline, Transport
 PROGRESS_INTERVAL_S = 1.0
 # How long a report is retried that only informs the operator, and is not worth holding up the program.
 REPORT_TIMEOUT_S = 2.0
+# A release waits for the last save until that has not moved for this long. The daemon then goes on alone.
+RELEASE_TIMEOUT_S = 10.0
 MAX_ERROR_CHARACTERS = 500
 
 _log = logging.getLogger("checkpoint_store")
@@ -55,7 +57,6 @@ class Lease:
         self,
         job: str,
         transport: Transport,
-        flush: Callable[[], None],
         token: int,
         sock: socket.socket | None,
         interval_s: float,
@@ -64,12 +65,11 @@ class Lease:
         self.inherited = sock is None
         self.released = False
         self.stop_requested = False
-        # Whether the daemon still has to replicate the last checkpoint.
+        # Whether the daemon may still have to replicate the last checkpoint.
         self._deferred = False
         self._pid = os.getpid()
         self._job = job
         self._transport = transport
-        self._flush = flush
         self._socket = sock
         self._interval_s = interval_s
         self._reported_at = time.monotonic()
@@ -77,7 +77,7 @@ class Lease:
         self._finished = False
 
     @classmethod
-    def from_environment(cls, job: str, transport: Transport, flush: Callable[[], None]) -> Lease | None:
+    def from_environment(cls, job: str, transport: Transport) -> Lease | None:
         """Return the lease that `checkpoint-store run` holds for this process, if it is for this job."""
         token = os.environ.get("CHECKPOINT_STORE_LEASE")
         if not token or os.environ.get("CHECKPOINT_STORE_JOB") != job:
@@ -87,18 +87,17 @@ class Lease:
                 f"CHECKPOINT_STORE_LEASE={token!r} is not a token: unset it; "
                 "`checkpoint-store run` sets it for its command"
             )
-        return cls(job, transport, flush, int(token), None, PROGRESS_INTERVAL_S)
+        return cls(job, transport, int(token), None, PROGRESS_INTERVAL_S)
 
     @classmethod
     def acquire(
         cls,
         job: str,
         transport: Transport,
-        flush: Callable[[], None],
         progress_timeout_s: float | None,
         lease_timeout_s: float | None,
     ) -> Lease:
-        """Wait for the lease. `flush` completes pending writes, and is called before the lease is released."""
+        """Wait for the lease."""
         options = {"progress_timeout_s": progress_timeout_s, "lease_timeout_s": lease_timeout_s}
         body = {name: value for name, value in options.items() if value is not None}
         interval_s = math.inf if progress_timeout_s is None else _interval_s(progress_timeout_s)
@@ -115,7 +114,7 @@ class Lease:
                         if state["state"] == "held":
                             # A silent daemon may only be suspended, which is no reason to stop training.
                             sock.settimeout(None)
-                            lease = cls(job, transport, flush, state["token"], sock, interval_s)
+                            lease = cls(job, transport, state["token"], sock, interval_s)
                             lease.stop_requested = state.get("stop", False)
                             threading.Thread(
                                 target=lease._watch, args=(states,), name="checkpoint-store lease", daemon=True
@@ -182,45 +181,47 @@ class Lease:
         with suppress(StoreError):
             self._post("progress", {"error": error[:MAX_ERROR_CHARACTERS]}, REPORT_TIMEOUT_S)
 
+    def _flush(self) -> Any:
+        """Wait until the last save is replicated, and return the daemon's description of it."""
+        stored = json.loads(self._post("flush", {}))
+        self._deferred = False
+        return stored
+
     def finish(self) -> None:
         """Mark the job as finished and release the lease. See `Store.finish()`."""
         if not self._finished:
             self._post("finish", {})
             self._finished = True
+            self._deferred = False
             self._close()
 
     def release(self, error: str | None = None) -> None:
-        """Wait for the background save, then let another process have the lease. Releasing twice does nothing.
+        """Wait for the last save, then let another process have the lease. Releasing twice does nothing.
 
         The job is not finished. `checkpoint-store jobs` shows it as stopped, or as failed if `error` says what went
-        wrong.
+        wrong. Raises `Refused` if the cluster has refused that save. Without a quorum, this logs a warning.
         """
         # A forked child shares this object, but the lease is its parent's.
-        if os.getpid() != self._pid:
+        if os.getpid() != self._pid or self.released:
             return
+        body = {} if error is None else {"error": error[:MAX_ERROR_CHARACTERS]}
+        timeout_s = min(RELEASE_TIMEOUT_S, self._transport.timeout_s) if self._deferred else REPORT_TIMEOUT_S
         try:
-            self._flush()
-        except Exception as failure:
-            error = error or describe(failure)
-            raise
-        finally:
-            self._end(error)
-
-    def _end(self, error: str | None) -> None:
-        try:
-            if self.held:
-                body = {} if error is None else {"error": error[:MAX_ERROR_CHARACTERS]}
-                self._post("release", body, REPORT_TIMEOUT_S)
+            self.check()
+            self._post("release", body, timeout_s)
+            self._deferred = False
         except StoreError as failure:
             # Closing the connection ends the lease too, and the daemon needs no client to store a deferred checkpoint.
-            if self._deferred and type(failure) is Unavailable:
+            if self._deferred and isinstance(failure, Unavailable):
                 _log.warning(
                     "only this host has the last checkpoint of job %s: "
                     "its daemon replicates it when the quorum is back",
                     self._job,
                 )
             elif self._deferred:
-                _log.error("the last checkpoint of job %s may not have been saved: %s", self._job, failure)
+                _log.error("the last checkpoint of job %s may not have been stored: %s", self._job, failure)
+                if isinstance(failure, Refused):
+                    raise
         finally:
             self._close()
 
@@ -235,13 +236,13 @@ class Lease:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        # If an exception is already propagating, do not replace it with the error of a failed background
-        # save. That error has been logged.
+        # If an exception is already propagating, do not replace it with the error of a failed save.
+        # That error has been logged.
         with suppress(*((StoreError, OSError) if error else ())):
             self.release(describe(error) if error and is_failure(error) else None)
 
-    def _post(self, action: str, body: dict[str, Any], timeout_s: float | None = None) -> None:
-        self._transport.request("POST", f"/v1/jobs/{self._job}/{action}?lease={self.token}", body, timeout_s)
+    def _post(self, action: str, body: dict[str, Any], timeout_s: float | None = None) -> bytes:
+        return self._transport.request("POST", f"/v1/jobs/{self._job}/{action}?lease={self.token}", body, timeout_s)
 
     def _watch(self, states: Generator[dict[str, Any], None, None]) -> None:
         reason = "the daemon closed the connection"

@@ -60,7 +60,7 @@ def fit(
 ) -> None:
     """Wait for the job's lease, then run `trainer.fit(model, ...)`, resuming from the job's newest checkpoint.
 
-    A checkpoint is saved in the background after every epoch, with `trainer.global_step` as its round. With
+    A checkpoint is saved after every epoch, with `trainer.global_step` as its round. With
     `every_n_steps`, one is also saved at that interval of optimizer steps, which needs a data loader with
     `state_dict()` or without a length. The argument `ckpt_path` is used only if the job has no checkpoint yet.
 

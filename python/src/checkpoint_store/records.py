@@ -25,13 +25,13 @@ class Checkpoint:
 
 @dataclass(frozen=True)
 class CheckpointInfo:
-    """Describes a stored checkpoint.
+    """Describes a checkpoint. `epoch` is None if it is only saved on this host, and not replicated yet.
 
-    `download()` does not fill in `metric` and `pinned`, so `==` ignores these two fields.
+    `download()` does not fill in `metric` and `pinned`, so `==` ignores these fields, and the epoch.
     """
 
     round: int
-    epoch: str
+    epoch: str | None = field(compare=False)
     digest: str
     bytes: int
     folder: bool

@@ -9,11 +9,9 @@ import operator
 import os
 import re
 import tarfile
-import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from http.client import HTTPResponse
 from pathlib import Path
 from typing import Any, Literal
@@ -68,9 +66,7 @@ class Store:
         self.url = url or os.environ.get("CHECKPOINT_STORE_URL") or DEFAULT_URL
         self._transport = Transport(self.url, timeout_s, _error_of)
         self._path = f"/v1/jobs/{job}"
-        self._lease = Lease.from_environment(job, self._transport, self.wait)
-        self._saving: threading.Thread | None = None
-        self._save_error: BaseException | None = None
+        self._lease = Lease.from_environment(job, self._transport)
         self._epoch: str | None = None
         # Set by an adapter, to store the final state when the program calls `finish()` itself.
         self._finish_instead: Callable[[], None] | None = None
@@ -110,36 +106,45 @@ class Store:
                 f"this Store already holds the lease of job {self.job!r}: "
                 "call acquire() once, outside the training loop"
             )
-        self.wait()
-        self._lease = Lease.acquire(self.job, self._transport, self.wait, progress_timeout_s, lease_timeout_s)
+        self._lease = Lease.acquire(self.job, self._transport, progress_timeout_s, lease_timeout_s)
         self._epoch = None
         return self._lease
 
     def progress(self) -> None:
         """Report that training is advancing, which restarts the lease's progress timeout.
 
-        This is cheap enough to call at every step: it sends few requests, and does not wait for a background save.
-        Raises `LeaseLost` if the lease has ended, and raises the error of a background save that has failed.
+        This is cheap enough to call at every step, because it sends few requests. Raises `LeaseLost` if the lease has
+        ended.
         """
-        if self._saving is not None and not self._saving.is_alive():
-            self.wait()
         self._require_lease("progress").progress()
 
     def finish(self) -> None:
-        """Wait for the background save, mark the job as finished, and end the lease.
+        """Wait until the last save is replicated, mark the job as finished, and end the lease.
 
         Other processes that are waiting in `acquire()` then get `JobFinished`.
         """
         if self._finish_instead is not None:
             self._finish_instead()
             return
-        self.wait()
+        if self._is_under_every():
+            self.put("next", Path(os.environ["CHECKPOINT_STORE_DIR"]))
         self._require_lease("finish").finish()
 
     def put(
-        self, round: int | Literal["next"], data: Data, *, metric: float | None = None, exclude: Sequence[str] = ()
+        self,
+        round: int | Literal["next"],
+        data: Data,
+        *,
+        metric: float | None = None,
+        exclude: Sequence[str] = (),
+        pin: bool = False,
+        wait: bool = False,
     ) -> CheckpointInfo:
-        """Store `data` as the checkpoint of `round`, and return once it is replicated.
+        """Save `data` as the checkpoint of `round`.
+
+        Under a lease, this returns once the daemon of this host has the checkpoint on disk, and the daemon replicates
+        it in the background. A newer save replaces one that still waits, unless that has `pin` or is among the best.
+        With `wait`, or without a lease, this returns only once the checkpoint is replicated.
 
         `round` is a number, or "next" for the round after the newest. `metric` ranks the checkpoint for
         `set_retention(best=...)`.
@@ -152,57 +157,16 @@ class Store:
         that was cut off cannot overwrite the rounds of its successor.
         """
         self._check_data(data)
-        return _info(json.loads(self._prepare_put(round, data, metric, exclude)()))
-
-    def put_in_background(
-        self,
-        round: int | Literal["next"],
-        data: Data,
-        *,
-        metric: float | None = None,
-        exclude: Sequence[str] = (),
-        defer: bool = False,
-    ) -> None:
-        """Start a `put()` in a thread, after waiting for the previous one.
-
-        A path must not change until `wait()` returns.
-
-        A failure is logged at once, and raised by the next call that reads or writes checkpoints, `progress()` or
-        `wait()`.
-
-        With `defer`, which needs the lease, a cluster without a quorum is no failure: this host's daemon keeps the
-        newest such checkpoint and replicates it when the quorum is back. `wait()` then does not wait for that, but
-        `finish()` does.
-        """
-        self._check_data(data)
-        copy = bytes(data) if isinstance(data, (bytearray, memoryview)) else data
-        self._in_background(round, self._prepare_put(round, copy, metric, exclude, defer))
-
-    def _in_background(self, round: int | str, put: Callable[[], object]) -> None:
-        def save() -> None:
-            try:
-                put()
-            except BaseException as error:
-                self._save_error = error
-                # Also log the error now, because the program may never make the call that would raise it.
-                _log.error("round %s of job %s may not have been saved: %s", round, self.job, error)
-
-        # Use a non-daemon thread, so that the interpreter completes the save before it exits.
-        self._saving = threading.Thread(target=save, name="checkpoint-store save", daemon=False)
-        self._saving.start()
+        if round != "next" and self._is_under_every():
+            raise Refused('`checkpoint-store run --every` numbers the rounds itself: use "next", or leave out --every')
+        body = files.read(Path(data), exclude) if isinstance(data, os.PathLike) else data
+        saved = self._put(round, body, metric, pin)
+        return _info(self._require_lease("put")._flush()) if wait and saved.epoch is None else saved
 
     def wait(self) -> None:
-        """Wait until the background save, if any, is replicated.
-
-        If the save failed, this raises its error. The error is raised only once.
-        """
-        if self._saving is not None:
-            self._saving.join()
-            self._saving = None
-        error = self._save_error
-        self._save_error = None
-        if error is not None:
-            raise error
+        """Wait until the last save is replicated. If that has failed, try again, and raise if it fails once more."""
+        if self._lease is not None and self._lease._deferred:
+            self._lease._flush()
 
     def latest(self) -> Checkpoint | None:
         """Read the newest checkpoint into memory, or return None if the job has none.
@@ -261,17 +225,20 @@ class Store:
         except NoCheckpoint:
             return []
 
-    def set_retention(self, last: int = 2, best: int = 0, mode: Literal["min", "max"] = "min") -> None:
+    def set_retention(
+        self, last: int = 2, best: int = 0, mode: Literal["min", "max"] = "min", every_round: bool = False
+    ) -> None:
         """Set which checkpoints the job keeps.
 
         It keeps the `last` newest checkpoints, the `best` checkpoints with the best metric, and all pinned checkpoints.
-        `mode` says whether a lower ("min") or a higher ("max") metric is better.
+        `mode` says whether a lower ("min") or a higher ("max") metric is better. With `every_round`, no save is
+        replaced before it is replicated.
         """
         if last < 1 or best < 0 or mode not in ("min", "max"):
             raise Refused(
                 f'retention last={last!r}, best={best!r}, mode={mode!r}: use last >= 1, best >= 0, and "min" or "max"'
             )
-        self._change("PUT", "/retention", {"last": last, "best": best, "mode": mode})
+        self._change("PUT", "/retention", {"last": last, "best": best, "mode": mode, "every_round": every_round})
 
     def pin(self, round: int) -> None:
         """Keep the checkpoint of `round` until `unpin()` is called. Raises `NoCheckpoint` if it was already deleted."""
@@ -359,7 +326,6 @@ class Store:
             self._lease._close()
 
     def _change(self, method: str, path: str, body: dict[str, Any] | None = None) -> None:
-        self.wait()
         self._transport.request(method, self._path + path, body)
 
     def _check_data(self, data: Data) -> None:
@@ -380,52 +346,65 @@ class Store:
                 f"save into that folder, and put Path({folder!r})"
             )
 
-    def _prepare_put(
+    def _put(
         self,
         round: int | Literal["next"],
-        data: Data | files.Body,
-        metric: float | None,
-        exclude: Sequence[str] = (),
-        defer: bool = False,
-    ) -> Callable[[], bytes]:
-        """Validate the arguments and the lease locally, and return a function that sends the write.
-
-        A background save thus raises these errors in the calling thread, before it starts.
-        """
+        body: bytes | bytearray | memoryview | files.Body,
+        metric: float | None = None,
+        pin: bool = False,
+        unpin: int | None = None,
+    ) -> CheckpointInfo:
+        """Send a checkpoint. The round `unpin` loses its pin in the same write."""
         name = round if round == "next" else _round(round)
-        query: dict[str, object] = {}
-        if defer:
-            self._require_lease("put_in_background")
-            query["defer"] = "true"
-        if metric is not None and math.isfinite(metric):
-            query["metric"] = float(metric)
-        elif metric is not None:
+        if metric is not None and not math.isfinite(metric):
             _log.warning("round %s of job %s is stored without its metric, which is %s", round, self.job, metric)
-        self.wait()
+            metric = None
+        metric = None if metric is None else float(metric)
+
+        options: dict[str, object] = {"metric": metric, "pin": "true" if pin else None, "unpin": unpin}
         if self._epoch is not None:
-            query["epoch"] = self._epoch
+            options["epoch"] = self._epoch
         elif self._lease is not None:
             self._lease.check()
-            query["lease"] = self._lease.token
-        return partial(
-            self._put, f"{self._path}/checkpoints/{name}?{urlencode(query, safe='@')}".rstrip("?"), data, exclude
-        )
+            self._lease._deferred = True
+            options |= {"lease": self._lease.token, "defer": "true"}
+        query = urlencode({key: value for key, value in options.items() if value is not None}, safe="@")
 
-    def _put(self, path: str, data: Data | files.Body, exclude: Sequence[str]) -> bytes:
-        answer = self._transport.request(
-            "PUT", path, files.read(Path(data), exclude) if isinstance(data, os.PathLike) else data
+        answer = json.loads(
+            self._transport.request("PUT", f"{self._path}/checkpoints/{name}?{query}".rstrip("?"), body)
         )
-        if self._lease is not None:
-            # The answer to a deferred write is empty.
-            self._lease._deferred = not answer
-        return answer
+        if failure := answer.get("failure"):
+            _log.warning("job %s: %s", self.job, failure)
+        return _info({"epoch": None, "metric": metric, "pinned": pin} | answer)
+
+    def _is_under_every(self) -> bool:
+        return self._lease is not None and self._lease.inherited and os.environ.get("CHECKPOINT_STORE_EVERY") == "1"
+
+    def _restored_by_run(self) -> tuple[int, Path, list[str]] | None:
+        """If the folder of `run` still holds the newest round, return that, the folder and its files."""
+        folder = os.environ.get("CHECKPOINT_STORE_DIR")
+        if self._lease is None or not self._lease.inherited or not folder or not (rounds := self.history()):
+            return None
+        round = rounds[0].round
+        if os.environ.get("CHECKPOINT_STORE_ROUND") != str(round):
+            return None
+
+        def is_unchanged(file: dict[str, Any]) -> bool:
+            status = Path(folder, file["path"]).stat()
+            return (status.st_size, status.st_mtime_ns) == (file["bytes"], file.get("modified_ns"))
+
+        with suppress(OSError, CheckpointLost):
+            path = self._with_lease(f"{self._path}/checkpoints/{round}/files")
+            listed = json.loads(self._transport.request("GET", path))
+            if all(map(is_unchanged, listed)):
+                return round, Path(folder), [file["path"] for file in listed]
+        return None
 
     def _read_path(self, round: int | None) -> str:
         return self._with_lease(f"{self._path}/checkpoints/{'latest' if round is None else _round(round)}")
 
     def _with_lease(self, path: str) -> str:
         """Add the lease's token to the URL path of a read, so that the daemon never returns stale data."""
-        self.wait()
         if self._lease is None or self._lease.released:
             return path
         self._lease.check()

@@ -40,8 +40,8 @@ def resumable(
 ) -> Iterator[_T]:
     """Wait for the job's lease, restore `objects` and the random generators, and yield the steps that are left.
 
-    `objects` are saved in the background every `every` steps, with the number of completed steps as the checkpoint's
-    round. Objects with `state_dict()`, random generators, collections, arrays and simple objects are restored in place.
+    `objects` are saved every `every` steps, with the number of completed steps as the checkpoint's round.
+    Objects with `state_dict()`, random generators, collections, arrays and simple objects are restored in place.
     Pass a number, or other plain data that the loop replaces, under the name of its variable, as in `lr=lr`: that
     variable is then saved, and assigned when the job resumes. A warning names variables that change but are not saved.
 

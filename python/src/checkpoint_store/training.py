@@ -23,7 +23,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
-from . import state, transport, workers
+from . import files, state, transport, workers
 from .errors import CheckpointLost, JobFinished, LeaseLost, OldRound, Refused, Stopped, StoreError, Unavailable
 from .files import Body, staging_folder
 from .lease import Lease, describe, is_failure
@@ -49,12 +49,16 @@ class Turn:
     """
 
     def __init__(self, store: Store, progress_timeout_s: float | None, lease_timeout_s: float | None) -> None:
+        if store._is_under_every():
+            raise Refused("an adapter saves by itself, and not into the folder of `run`: leave out --every")
         self.store = store
         self.ranks = Ranks()
         self.training = False
         self.step = 0
         # The newest round. It is the step, unless a lost round has taken that number.
         self.round = 0
+        # The round that the adapter has pinned.
+        self.pinned: int | None = None
         self._acquire = partial(store.acquire, progress_timeout_s, lease_timeout_s)
         self._lease: Lease | None = None
         self._pid = os.getpid()
@@ -106,8 +110,15 @@ class Turn:
 
     # Restoring
 
-    def download(self, path: Path) -> int | None:
-        """Download the newest checkpoint that is not lost, and return its round. Only the first process calls this."""
+    def download(self, path: Path, take: Callable[[Path, list[str], Path], bool] = files.link) -> int | None:
+        """Download the newest checkpoint that is not lost, and return its round. Only the first process calls this.
+
+        If `checkpoint-store run` has restored it already, `take` is asked to get those files to `path` instead.
+        """
+        if restored := self.store._restored_by_run():
+            self.round, folder, names = restored
+            if take(folder, names, path):
+                return self.round
         try:
             saved = self.store.download(path)
             self.round = saved.round if saved else 0
@@ -216,12 +227,12 @@ class Turn:
             assert self._lease is not None
             try:
                 self.flush()
-            except (StoreError, OSError) as error:
-                _log.error("job %s stops, and its last checkpoint is not stored: %s", self.store.job, error)
-                self._lease.release(describe(error))
-            else:
                 _log.warning("job %s stops unfinished, with a checkpoint of step %s", self.store.job, self.step)
                 self._lease.release()
+            except (StoreError, OSError) as error:
+                _log.error("job %s stops, and its last checkpoint is not stored: %s", self.store.job, error)
+                with suppress(Refused):
+                    self._lease.release(describe(error))
 
         # The other processes wait, because a launcher kills all of them when one exits.
         self.ranks.first(release)
@@ -276,9 +287,7 @@ class Turn:
     # Saving
 
     def save(self, step: int, content: object, check: bool = True) -> None:
-        """Serialize `content` now, because training changes its tensors in place, and upload it in the background."""
-        # Wait for the previous upload first, so that only one serialized copy exists at a time.
-        self.ranks.first(self.store.wait)
+        """Serialize `content`, and hand it to the daemon."""
         self._unsaved = None
         with ExitStack() as own:
             try:
@@ -295,30 +304,26 @@ class Turn:
         """Return the round that `upload()` gives the checkpoint of `step`."""
         return max(step, self.round + 1)
 
-    def upload(
-        self,
-        step: int,
-        data: Path | Body,
-        before: Callable[[], None] = lambda: None,
-        after: Callable[[], None] = lambda: None,
-    ) -> None:
-        """Store `data` as the checkpoint of `step` in the background, between calls of `before` and `after` there."""
+    def upload(self, step: int, data: Path | Body, pin: bool = False) -> None:
+        """Hand `data` to the daemon, as the checkpoint of `step`. With `pin`, the adapter's pin moves to it."""
         self.step = step
-        self.round = self.next_round(step)
-        if self._lease is not None:
-            put = self.store._prepare_put(self.round, data, None, defer=True)
+        self.round = round = self.next_round(step)
 
-            def save() -> None:
-                try:
-                    before()
-                    put()
-                    self._unsaved = None
-                    after()
-                except (StoreError, OSError) as error:
-                    self._failed(step, error, put, is_first)
+        def put() -> None:
+            body = files.read(data) if isinstance(data, Path) else data
+            self.store._put(round, body, pin=pin, unpin=self.pinned if pin else None)
+            self._unsaved = None
+            if pin:
+                self.pinned = round
 
-            is_first = not self._has_saved
-            self.store._in_background(self.round, save)
+        def try_put() -> None:
+            try:
+                put()
+            except (StoreError, OSError) as error:
+                self._failed(step, error, put, not self._has_saved)
+
+        if self.training:
+            self.ranks.first(try_put)
         self._has_saved = True
 
     def skip(self, step: int, error: Exception) -> None:
@@ -342,14 +347,9 @@ class Turn:
             self._lease._report(f"step {step} is not saved: {error}")
 
     def flush(self) -> None:
-        """Wait for the upload, and repeat it once if it has failed.
-
-        Raises unless the daemon has the newest checkpoint.
-        """
-        self.store.wait()
+        """Repeat the last upload if it has failed. Raises unless the daemon has the newest checkpoint."""
         if self._unsaved is not None:
             error, retry = self._unsaved
             if retry is None:
                 raise error
             retry()
-            self._unsaved = None

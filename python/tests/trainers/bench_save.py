@@ -1,6 +1,4 @@
-"""Measures how long a background save blocks training, against `torch.save` to a local file.
-
-The target is at most 1.2 times.
+"""Measures how long a save blocks training, against `torch.save` to a local file.
 
 Both are measured in turns on an idle store, as when checkpoints are further apart than an upload takes.
 """

@@ -14,9 +14,9 @@ use super::rounds;
 use crate::BadInput;
 use crate::cli::paths::own_path;
 use crate::cli::{Connection, print_line, progress_bar};
-use crate::client::{Client, Put, RETRY_TIMEOUT};
+use crate::client::{Client, RETRY_TIMEOUT};
 use crate::http::CheckpointInfo;
-use crate::jobs::{Identity, JobName, JobState};
+use crate::jobs::{Identity, JobName, JobState, PutOptions};
 use crate::view::list;
 
 #[derive(Debug, Args)]
@@ -231,8 +231,8 @@ async fn restore(
         if Some(round) > newest {
             let source = Arc::new(directory.source(name, checkpoint)?);
             let bar = progress_bar();
-            let put = Put { round: Some(round), metric, ..Put::default() };
-            client.retrying(RETRY_TIMEOUT).upload(name, source.clone(), put, &bar).await?;
+            let options = PutOptions { round: Some(round), metric, ..PutOptions::default() };
+            client.retrying(RETRY_TIMEOUT).put(name, source.clone(), options, &bar).await?;
         }
         if pinned {
             call(Method::PUT, &format!("checkpoints/{round}/pin"), Value::Null).await?;

@@ -5,6 +5,7 @@
 //!   owner     whose folder it is            failures   when to give up
 //!   process   the command's processes       stopping   signals, the grace period, and what an exit means
 //!   relay     spares it a second signal     outage     why the cluster is unavailable
+//!   watch     saves the folder unasked
 //! ```
 
 mod check;
@@ -14,6 +15,7 @@ mod owner;
 mod process;
 mod relay;
 mod stopping;
+mod watch;
 mod workdir;
 
 use std::cell::Cell;
@@ -21,6 +23,7 @@ use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -37,17 +40,20 @@ pub(super) use self::process::{KEEPER_COMMAND, keep};
 use self::process::{Process, Report, Signals, kill_leftovers};
 use self::relay::Relay;
 use self::stopping::{Outcome, Stopping};
+use self::watch::Watch;
 pub(super) use self::workdir::belongs_to_dir;
 use self::workdir::{Lock, Workdir};
-use super::checkpoints::{DEFERRED, DIR_VARIABLE, JOB_VARIABLE, JobArgs, LEASE_VARIABLE, report_failed_put};
+use super::checkpoints::{
+    DIR_VARIABLE, EVERY_VARIABLE, JOB_VARIABLE, JobArgs, LEASE_VARIABLE, is_under_every, report_failed_put,
+    report_save,
+};
 use super::progress_bar;
 use crate::BadInput;
 use crate::cli::paths::own_path;
-use crate::client::{Claim, Client, Download, NoAnswer, Put, RETRY_INTERVAL, Staged, code_of};
-use crate::folder::Exclude;
+use crate::client::{Claim, Client, Download, NoAnswer, RETRY_INTERVAL, Staged, code_of};
+use crate::folder::{Exclude, Source};
 use crate::http::{CheckpointInfo, ClusterInfo, Code};
-use crate::jobs::{JobName, JobState, JobStatus, LeaseState, Terms};
-use crate::view::size;
+use crate::jobs::{JobName, JobState, JobStatus, LeaseState, PutOptions, Terms};
 
 /// The user's command creates this file to signal that its folder holds a complete checkpoint. `run` stores the
 /// folder and then removes the file. The name may end with `-` and the fencing token.
@@ -56,8 +62,8 @@ const MARKER_INTERVAL: Duration = Duration::from_millis(50);
 /// How long `run` waits after a failure before it requests the lease again, so that a standby host can get
 /// the lease first.
 const STANDBY_HEAD_START: Duration = Duration::from_secs(1);
-/// How long `run` waits for the release of the lease after a signal. The daemon then goes on alone.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// After a signal, `run` waits for the last save until it has not moved for this long. The daemon then goes on alone.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The least progress timeout during a restore, whose work on the local disk the daemon does not see.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long `run` waits for the job's lineage before it exits.
@@ -69,6 +75,7 @@ Start this on every host of the cluster. The one that gets the job's lease
 restores the newest checkpoint into DIR and starts COMMAND. To store DIR as the
 next checkpoint, the command either runs `checkpoint-store put DIR`, or creates
 the file $CHECKPOINT_STORE_MARKER and leaves DIR unchanged until it is gone.
+For a command that does neither, use --every.
 
 If the command exits with 0 and was not told to stop, the job is finished.
 SIGTERM, SIGINT and SIGHUP stop the command, which may save until --grace has
@@ -88,6 +95,12 @@ pub(super) struct RunArgs {
     dir: PathBuf,
     #[command(flatten)]
     exclude: Exclude,
+    /// Store DIR at this interval if it has changed, and when the command has completed.
+    ///
+    /// `run` waits until the folder is at rest, and stores only a state that `kill -9` could have left. So a command
+    /// that survives a kill and a restart also survives the loss of its host.
+    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    every: Option<Duration>,
     /// How long the command may take to save and exit once it is told to stop.
     #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = seconds)]
     grace: Duration,
@@ -136,12 +149,19 @@ fn markers(token: u64) -> [String; 2] {
     [MARKER.to_owned(), format!("{MARKER}-{token}")]
 }
 
-/// Waits until `run` has answered the markers of the command that has started this process.
-pub(super) async fn wait_for_markers(token: u64) {
-    let Some(dir) = std::env::var_os(DIR_VARIABLE).map(PathBuf::from) else { return };
+/// Waits until `run` has answered the markers of the command that has started this process. With `--every`, that
+/// includes one for the last state of the folder.
+pub(super) async fn wait_for_markers(token: u64) -> anyhow::Result<()> {
+    let Some(dir) = std::env::var_os(DIR_VARIABLE).map(PathBuf::from) else { return Ok(()) };
+    if is_under_every() {
+        let marker = dir.join(format!("{MARKER}-{token}"));
+        std::fs::write(&marker, "").with_context(|| format!("cannot create {}", marker.display()))?;
+    }
+
     while markers(token).iter().any(|marker| dir.join(marker).exists()) {
         sleep(MARKER_INTERVAL).await;
     }
+    Ok(())
 }
 
 /// Waits until `deadline`, or for ever if there is none.
@@ -404,8 +424,9 @@ impl Runner {
                 self.call::<()>(Method::POST, &path, body).await?;
             }
 
+            let watch = Watch::new(self, token, round);
             let process = Process::spawn(&self.args.command, &self.environment(token, round), &lock.tag)?;
-            match self.supervise(process, &mut claim, token, lock, signals).await? {
+            match self.supervise(process, &watch, &mut claim, token, lock, signals).await? {
                 Outcome::Completed => match unless_stopped(signals, self.finish(token)).await {
                     Ok(finished) => finished.map(|()| Outcome::Completed),
                     Err(signal) => Ok(Outcome::Signalled(signal)),
@@ -436,19 +457,31 @@ impl Runner {
     ) -> anyhow::Result<Outcome> {
         let (error, limit) = match &outcome {
             Ok(Outcome::Completed | Outcome::FailedAfterFinish(_) | Outcome::Lost(_)) => return outcome,
-            Ok(Outcome::Signalled(_)) => (None, RELEASE_TIMEOUT),
-            Ok(Outcome::Stopped | Outcome::Incomplete(_)) => (None, Duration::MAX),
-            Ok(Outcome::Failed(reason)) => (Some(reason.clone()), Duration::MAX),
-            Err(error) => (Some(error.to_string()), RELEASE_TIMEOUT),
+            Ok(Outcome::Signalled(_)) => (None, Some(RELEASE_TIMEOUT)),
+            Ok(Outcome::Stopped | Outcome::Incomplete(_)) => (None, None),
+            Ok(Outcome::Failed(reason)) => (Some(reason.clone()), None),
+            Err(error) => (Some(error.to_string()), Some(RELEASE_TIMEOUT)),
         };
 
-        let path = format!("release?lease={token}");
-        let release = timeout(limit, self.call::<()>(Method::POST, &path, json!({ "error": error })));
+        let path = format!("/v1/jobs/{}/release?lease={token}", self.job());
+        let body = json!({ "error": error });
+        let client = self.client.retrying(limit.unwrap_or(Duration::MAX));
+        let release = async {
+            tokio::select! {
+                released = client.call::<()>(Method::POST, &path, &body) => Some(released),
+                () = self.client.stalled(RELEASE_TIMEOUT), if limit.is_some() => None,
+            }
+        };
+
         let released = unless_stopped(signals, release).await;
-        if !matches!(released, Ok(Ok(Ok(())))) {
+        if let Ok(Some(Err(error))) = &released
+            && code_of(error) == Some(Code::Refused)
+        {
+            log(format_args!("warning: {error}. It is only in {}", self.args.dir.display()));
+        } else if !matches!(released, Ok(Some(Ok(())))) {
             log(format_args!(
                 "warning: the cluster does not answer, so the last checkpoint may be only on this host. Its daemon \
-                 replicates it when it can, even after a restart. Until then, keep {}",
+                 replicates it when it can, unless a standby takes over first. Until then, keep {}",
                 self.args.dir.display()
             ));
         }
@@ -538,7 +571,7 @@ impl Runner {
         }
     }
 
-    fn environment(&self, token: u64, round: Option<u64>) -> [(&'static str, OsString); 8] {
+    fn environment(&self, token: u64, round: Option<u64>) -> [(&'static str, OsString); 9] {
         [
             ("CHECKPOINT_STORE_URL", self.client.endpoint.to_string().into()),
             (JOB_VARIABLE, self.job().to_string().into()),
@@ -547,6 +580,7 @@ impl Runner {
             (Exclude::VARIABLE, self.dir.exclude.to_string().into()),
             ("CHECKPOINT_STORE_MARKER", self.dir.path.join(format!("{MARKER}-{token}")).into()),
             ("CHECKPOINT_STORE_ROUND", round.unwrap_or(0).to_string().into()),
+            (EVERY_VARIABLE, u8::from(self.args.every.is_some()).to_string().into()),
             ("CHECKPOINT_STORE_EXPLICIT_FINISH", u8::from(self.args.explicit_finish).to_string().into()),
         ]
     }
@@ -555,6 +589,7 @@ impl Runner {
     async fn supervise(
         &self,
         mut process: Process,
+        watch: &Watch<'_>,
         claim: &mut Claim,
         token: u64,
         lock: &Lock,
@@ -564,6 +599,7 @@ impl Runner {
         let mut relay = Relay::new(self.args.grace);
         let has_exited = Cell::new(false);
         let mut storing = pin!(self.store_on_request(token, &has_exited));
+        let mut watching = Box::pin(watch.run());
 
         loop {
             tokio::select! {
@@ -594,9 +630,11 @@ impl Runner {
                     break;
                 }
                 () = &mut storing => unreachable!("it runs until the command has exited"),
+                never = &mut watching, if stopping.has_lease() => match never {},
             }
         }
 
+        drop(watching);
         process.kill(&lock.tag).await?;
         has_exited.set(true);
 
@@ -606,6 +644,9 @@ impl Runner {
             if stopping.has_lease() && self.status().await.is_some_and(|job| job.state == JobState::Finished)
             {
                 stopping.on_lease(LeaseState::Finished, Instant::now());
+            }
+            if stopping.has_lease() && stopping.has_exited_in_order() {
+                watch.conclude().await;
             }
             stopping.outcome()
         };
@@ -644,19 +685,14 @@ impl Runner {
     }
 
     async fn store(&self, token: u64) -> anyhow::Result<()> {
-        let put = Put { lease: Some(token), ..Put::default() };
+        self.save(token, Source::scan(&self.dir.path, &self.dir.exclude)?).await
+    }
+
+    async fn save(&self, token: u64, source: Source) -> anyhow::Result<()> {
+        let client = self.client.retrying(Duration::MAX);
         let bar = indicatif::ProgressBar::hidden();
-        match self
-            .client
-            .retrying(Duration::MAX)
-            .put(self.job(), &self.dir.path, &self.dir.exclude, put, &bar)
-            .await?
-        {
-            Some(CheckpointInfo { round, bytes, .. }) => {
-                log(format_args!("stored round {round} ({})", size(bytes)))
-            }
-            None => log(DEFERRED),
-        }
+        let saved = client.save(self.job(), token, Arc::new(source), PutOptions::default(), &bar).await?;
+        log(report_save(&saved));
         Ok(())
     }
 
@@ -673,17 +709,21 @@ impl Runner {
                 };
                 // Running the command again would move that checkpoint aside.
                 self.store(token).await.map_err(|error| Unsaved(unsaved(error)))?;
-                self.call::<()>(Method::POST, &path, json!({})).await?;
+                match self.call::<()>(Method::POST, &path, json!({})).await {
+                    Err(error) if code_of(&error) == Some(Code::Refused) => bail!(Unsaved(unsaved(error))),
+                    finished => finished?,
+                }
             }
             finished => finished?,
         }
 
-        let rounds =
-            self.client.get::<Vec<CheckpointInfo>>(&format!("/v1/jobs/{}/checkpoints", self.job())).await;
-        if rounds.is_ok_and(|rounds| rounds.is_empty()) {
+        let rounds = self.args.job.call::<Vec<CheckpointInfo>>(Method::GET, "/checkpoints", &()).await;
+        if let Ok([newest, ..]) = rounds.as_deref() {
+            log(format_args!("stored round {}", newest.round));
+        } else if rounds.is_ok() {
             log(format_args!(
                 "warning: the command never stored a checkpoint, so its results are only on this host. Make it run \
-                 `checkpoint-store put {}` after it has saved",
+                 `checkpoint-store put {}` after it has saved, or use --every",
                 self.args.dir.display()
             ));
         }

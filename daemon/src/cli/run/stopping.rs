@@ -113,6 +113,13 @@ impl Stopping {
         self.signal.map_or(Signal::TERM, for_command)
     }
 
+    /// Returns whether the command has completed, or has ended in time after it was told to stop. Otherwise its last
+    /// save may be what has made it fail.
+    pub(super) fn has_exited_in_order(&self) -> bool {
+        let was_told = self.signal.is_some() || self.is_stopped;
+        self.status.is_some_and(|status| status.success() || was_told)
+    }
+
     pub(super) fn outcome(self) -> Outcome {
         let failure = match self.status {
             Some(status) if status.success() => None,

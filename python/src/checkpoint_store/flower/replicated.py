@@ -151,7 +151,7 @@ class _Mirror:
         is_logged = False
         while True:
             try:
-                self._store.put(server_round, self._folder)
+                self._store.put(server_round, self._folder, wait=True)
                 return shutil.disk_usage(self._folder).free // 2
             except DiskFull as error:
                 # Keep retrying until space is freed. Raising would lose the round, and the disk would still

@@ -1,0 +1,131 @@
+//! Tests a trainer that saves faster than its network can replicate, in simulated time.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use checkpoint_store::Error;
+use checkpoint_store::jobs::{Change, Lag, MAX_RETAINED, PutOptions, Release, Retention};
+use replication::NodeId;
+use replication::testkit::conformance::parameters;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::{Cluster, job, save};
+use crate::leases::Trainer;
+use crate::stops::{resumed_by, with_trainer_on_each_host};
+
+const STEP: Duration = Duration::from_millis(100);
+const BYTES_PER_S: u64 = 100_000;
+
+/// A copy takes three seconds.
+fn model(round: u64) -> Bytes {
+    parameters(round, 3 * BYTES_PER_S as usize)
+}
+
+/// Runs `test` with round 1 stored, and a job that retains every round that reaches the replicas.
+fn on_slow_links(retention: Retention, test: impl AsyncFn(&Cluster, NodeId, Trainer, u64)) {
+    with_trainer_on_each_host(3, async |cluster, host, trainer, token| {
+        let operator = cluster.ready(cluster.others(host)[0]).await;
+        operator.change(&job(), Change::Retain(Retention { last: MAX_RETAINED, ..retention })).await.unwrap();
+        cluster.set_link(10, Some(BYTES_PER_S));
+        sleep(10 * STEP).await;
+        test(cluster, host, trainer, token).await;
+    });
+}
+
+/// Saves the rounds 2 to 7, none of which may wait. Round 3 is pinned, and round 5 has the lowest metric.
+async fn train(trainer: &Trainer, token: u64) {
+    for round in 2..=7_u64 {
+        let options =
+            PutOptions { pin: round == 3, metric: Some(round.abs_diff(5) as f64), ..PutOptions::default() };
+        let saved =
+            timeout(STEP, save(&trainer.jobs, &job(), token, &model(round), options)).await.unwrap().unwrap();
+        assert_eq!((saved.round, saved.stored_round), (round, Some(1)));
+        sleep(STEP).await;
+    }
+}
+
+async fn stored_rounds(cluster: &Cluster, host: NodeId) -> Vec<u64> {
+    let catalog = cluster.ready(host).await.catalog(&job(), None).await.unwrap();
+    catalog.checkpoints.iter().map(|stored| stored.round).collect()
+}
+
+#[test]
+fn the_lag_is_shown_and_finishing_waits_for_the_last_the_best_and_the_pinned_save() {
+    on_slow_links(Retention { best: 1, ..Retention::default() }, async |cluster, host, trainer, token| {
+        train(&trainer, token).await;
+        sleep(10 * STEP).await;
+        let status = cluster.ready(cluster.leader().await).await.statuses().await.unwrap().remove(0);
+        assert_eq!((status.round, status.lag), (Some(1), Some(Lag { saved_round: 7, age_s: 1 })));
+
+        trainer.jobs.release(&job(), token, Release::Finished).await.unwrap();
+        assert_eq!(stored_rounds(cluster, host).await, [7, 5, 3, 2, 1]);
+        assert_eq!(trainer.jobs.statuses().await.unwrap()[0].lag, None);
+        assert!(trainer.jobs.store().blobs().tags().is_empty());
+    });
+}
+
+#[test]
+fn a_standby_gets_the_last_save_of_a_trainer_that_has_died() {
+    on_slow_links(Retention::default(), async |cluster, host, trainer, token| {
+        let standby = Trainer::on(cluster, cluster.others(host)[0]).await;
+        train(&trainer, token).await;
+        drop(trainer);
+        assert!(resumed_by(standby).await == model(7));
+    });
+}
+
+#[test]
+fn a_stopping_host_waits_for_its_saves_only_while_they_move() {
+    on_slow_links(Retention::default(), async |cluster, host, trainer, token| {
+        train(&trainer, token).await;
+        trainer.jobs.flush_all(20 * STEP).await;
+        assert_eq!(stored_rounds(cluster, host).await, [7, 3, 2, 1]);
+
+        cluster.network(|plane| plane.isolate(host));
+        trainer.save(token, &model(8)).await;
+        timeout(50 * STEP, trainer.jobs.flush_all(20 * STEP)).await.unwrap();
+    });
+}
+
+#[test]
+fn all_waiting_saves_survive_a_power_cut() {
+    on_slow_links(Retention::default(), async |cluster, host, trainer, token| {
+        train(&trainer, token).await;
+        cluster.kill(host);
+        cluster.start(host);
+        assert!(resumed_by(Trainer::on(cluster, host).await).await == model(7));
+        assert_eq!(stored_rounds(cluster, host).await, [7, 3, 2, 1]);
+    });
+}
+
+#[test]
+fn a_job_that_wants_every_round_waits_only_for_room() {
+    on_slow_links(
+        Retention { every_round: true, ..Retention::default() },
+        async |cluster, host, trainer, token| {
+            for round in 2..=11 {
+                let begun = Instant::now();
+                trainer.save(token, &model(round)).await;
+                assert_eq!(begun.elapsed() > STEP, round > 9, "round {round}");
+            }
+            trainer.jobs.flush(&job(), token).await.unwrap();
+            assert_eq!(stored_rounds(cluster, host).await, Vec::from_iter((1..=11).rev()));
+        },
+    );
+}
+
+#[test]
+fn the_trainers_own_requests_follow_its_saves() {
+    on_slow_links(Retention::default(), async |_, _, trainer, token| {
+        train(&trainer, token).await;
+        let old = PutOptions { round: Some(6), ..PutOptions::default() };
+        assert_eq!(save(&trainer.jobs, &job(), token, b"old", old).await, Err(Error::OldRound { newest: 7 }));
+        assert_eq!(trainer.save(token, &model(7)).await.round, 7);
+
+        let name = job();
+        let next = model(8);
+        let pin = trainer.jobs.change(&name, Change::Pin { round: 7, pinned: true });
+        tokio::join!(biased; pin, trainer.save(token, &next)).0.unwrap();
+        assert!(resumed_by(trainer).await == model(8));
+    });
+}
