@@ -289,7 +289,8 @@ impl Session {
     }
 
     async fn watch_node(&self, node: NodeId) -> Infallible {
-        let mut connected = self.host.jobs.node().planes.learning.connected();
+        let transport = &self.host.jobs.node().planes.learning;
+        let mut connected = transport.connected();
         let mut known = None;
         let mut pace = Pace::default();
         loop {
@@ -321,6 +322,8 @@ impl Session {
 
             // A node that is awaited stays ready, so that the strategy still samples it.
             match self.contacts.unanswered(node, now) {
+                // A removed node loses its connection at once, but stays a participant until the roster is on disk.
+                Absence::Begun(_) if !transport.peers().contains(&node) => {}
                 Absence::Begun(limit) => self.log(format!(
                     "{name} is unreachable; waiting up to {} s for it to reconnect (--reconnect-timeout)",
                     limit.as_secs()
