@@ -19,10 +19,16 @@ use std::time::Instant;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use zstd::bulk::{Compressor, Decompressor};
-use zstd::zstd_safe::CParameter;
+use zstd::zstd_safe::{CParameter, ParamSwitch};
 
 const PLANES: usize = 4;
 const LEVEL: i32 = 1;
+
+/// At this level, zstd finds only long runs, and leaves the rest to its Huffman coder.
+const HUFFMAN_LEVEL: i32 = -32;
+
+/// A Huffman code takes at least one bit per byte, so a plane with fewer bits than this needs short runs too.
+const SPARSE_BITS: f32 = 0.8;
 
 /// At this level, zstd only copies noise.
 const NOISE_LEVEL: i32 = -1000;
@@ -169,7 +175,12 @@ fn compress_planes(bytes: &[u8], entropy: Entropy) -> io::Result<Vec<u8>> {
     PLANE_PARAMETERS.into_iter().try_for_each(|parameter| zstd.set_parameter(parameter))?;
 
     let compress = |at| {
-        let level = if entropy.is_noise(at) { NOISE_LEVEL } else { LEVEL };
+        let (level, huffman) = match entropy.0[at] {
+            _ if entropy.is_noise(at) => (NOISE_LEVEL, ParamSwitch::Disable),
+            ..SPARSE_BITS => (LEVEL, ParamSwitch::Enable),
+            _ => (HUFFMAN_LEVEL, ParamSwitch::Enable),
+        };
+        zstd.set_parameter(CParameter::LiteralCompressionMode(huffman))?;
         zstd.set_parameter(CParameter::CompressionLevel(level))?;
         zstd.compress(&plane(bytes, at))
     };
