@@ -30,6 +30,15 @@ fn without_a_quorum_a_put_is_only_saved_and_one_that_waits_fails() {
 }
 
 #[test]
+fn the_restored_round_does_not_stand_in_for_a_last_save_that_has_failed() {
+    let hosts = Hosts::single();
+    hosts.ok(1, "mkdir old && echo 1 > old/step && checkpoint-store put --job j old");
+    let failing = "ln -s /outside ckpt/link; checkpoint-store put ckpt; rm ckpt/link";
+    assert_eq!(start(&hosts, 1, "", failing).wait().code(), Some(1));
+    logs(&hosts, 1, "the command has completed, but the job is not finished");
+}
+
+#[test]
 fn every_stores_a_changed_folder_and_the_last_state() {
     let hosts = Hosts::single();
     let mut run =

@@ -1,6 +1,7 @@
 //! Tells whether a folder has changed, without reading its files. All functions block.
 
 use std::collections::BTreeMap;
+use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -18,6 +19,27 @@ pub(super) fn is_log(relative: &Path) -> bool {
     static PATTERNS: LazyLock<Vec<Pattern>> =
         LazyLock::new(|| LOGS.split(' ').flat_map(str::parse).collect());
     PATTERNS.iter().any(|log| log.matches(relative))
+}
+
+/// Lists everything below `root` by its path from there. Follows no links, and skips the paths that `includes`
+/// rejects, with all below them.
+pub(crate) fn walk(root: &Path, includes: &dyn Fn(&Path) -> bool) -> io::Result<Vec<(PathBuf, Metadata)>> {
+    let mut found = Vec::new();
+    let mut pending = vec![PathBuf::new()];
+    while let Some(folder) = pending.pop() {
+        for entry in root.join(&folder).read_dir()? {
+            let entry = entry?;
+            let path = folder.join(entry.file_name());
+            if !includes(&path) {
+                continue;
+            }
+
+            let metadata = entry.metadata()?;
+            pending.extend(metadata.is_dir().then(|| path.clone()));
+            found.push((path, metadata));
+        }
+    }
+    Ok(found)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,29 +61,18 @@ pub(crate) struct Listing {
 impl Listing {
     pub(crate) fn of(root: &Path, exclude: &Exclude) -> io::Result<Self> {
         let mut listing = Self::default();
-        let mut pending = vec![PathBuf::new()];
-        while let Some(folder) = pending.pop() {
-            for entry in root.join(&folder).read_dir()? {
-                let entry = entry?;
-                let path = folder.join(entry.file_name());
-                if exclude.matches(&path) {
-                    continue;
-                }
-
-                let metadata = entry.metadata()?;
-                let stamp = Stamp {
-                    inode: metadata.ino(),
-                    bytes: metadata.len(),
-                    changed: (metadata.ctime(), metadata.ctime_nsec()),
-                };
-                if metadata.is_dir() {
-                    pending.push(path.clone());
-                    listing.state.insert(path, None);
-                } else if is_log(&path) {
-                    listing.logs.insert(path, stamp);
-                } else if metadata.is_file() || metadata.is_symlink() {
-                    listing.state.insert(path, Some(stamp));
-                }
+        for (path, metadata) in walk(root, &|path| !exclude.matches(path))? {
+            let stamp = Stamp {
+                inode: metadata.ino(),
+                bytes: metadata.len(),
+                changed: (metadata.ctime(), metadata.ctime_nsec()),
+            };
+            if metadata.is_dir() {
+                listing.state.insert(path, None);
+            } else if is_log(&path) {
+                listing.logs.insert(path, stamp);
+            } else if metadata.is_file() || metadata.is_symlink() {
+                listing.state.insert(path, Some(stamp));
             }
         }
         Ok(listing)

@@ -23,7 +23,7 @@ use replication::support::private;
 
 pub(crate) use self::checksums::Checksums;
 pub(crate) use self::exclude::{Exclude, OWN_FILES};
-pub(crate) use self::listing::Listing;
+pub(crate) use self::listing::{Listing, walk};
 pub(crate) use self::parts::{Part, part_path, write_parts};
 pub(crate) use self::source::{Changed, Source, modified_ns};
 pub(crate) use self::spool::Spool;

@@ -335,6 +335,20 @@ mod tests {
     }
 
     #[test]
+    fn a_live_file_is_compared_with_what_was_sent_although_its_time_is_the_same() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path();
+        std::fs::write(root.join("model"), "new").unwrap();
+        let exclude = Exclude::default();
+        let source = Source::scan_live(root, &exclude, Listing::of(root, &exclude).unwrap()).unwrap();
+
+        let is_still =
+            |sent| source.require_still(source.live.as_ref().unwrap(), &[blake3::hash(sent)]).is_ok();
+        assert!(is_still(b"new"));
+        assert!(!is_still(b"old"));
+    }
+
+    #[test]
     fn parts_respect_their_limit_and_are_read_as_one_stream() {
         for (bytes, count) in [(0, 1), (4, 1), (5, 2), (12, 3)] {
             let folder = tempfile::tempdir().unwrap();

@@ -427,7 +427,7 @@ impl Runner {
             let watch = Watch::new(self, token, round);
             let process = Process::spawn(&self.args.command, &self.environment(token, round), &lock.tag)?;
             match self.supervise(process, &watch, &mut claim, token, lock, signals).await? {
-                Outcome::Completed => match unless_stopped(signals, self.finish(token)).await {
+                Outcome::Completed => match unless_stopped(signals, self.finish(token, &watch)).await {
                     Ok(finished) => finished.map(|()| Outcome::Completed),
                     Err(signal) => Ok(Outcome::Signalled(signal)),
                 },
@@ -696,9 +696,13 @@ impl Runner {
         Ok(())
     }
 
-    async fn finish(&self, token: u64) -> anyhow::Result<()> {
+    async fn finish(&self, token: u64, watch: &Watch<'_>) -> anyhow::Result<()> {
         let path = format!("finish?lease={token}");
         match self.call::<()>(Method::POST, &path, json!({})).await {
+            // Storing this folder would make the restored round the job's result.
+            Err(error) if code_of(&error) == Some(Code::Refused) && watch.is_unused() => {
+                bail!(Unsaved(format!("the command has completed, but {error}")));
+            }
             // The command's last put has failed or was cut off. Its files no longer change, so this one may succeed.
             Err(error) if code_of(&error) == Some(Code::Refused) => {
                 let unsaved = |error| {

@@ -60,6 +60,11 @@ impl<'a> Watch<'a> {
         }
     }
 
+    /// Returns whether the command has left the restored files as they were, as one with a Python adapter does.
+    pub(super) fn is_unused(&self) -> bool {
+        self.runner.args.every.is_none() && self.list().difference(&self.saved.borrow()).is_none()
+    }
+
     async fn report(&self, saved: anyhow::Result<()>) {
         if let Err(error) = saved {
             report_failed_put(&self.runner.client, self.runner.job(), self.token, &error).await;
@@ -125,7 +130,7 @@ impl<'a> Watch<'a> {
 
     /// Returns when the command has saved, or has been warned that it does not.
     async fn warn_unless_saved(&self) {
-        let mut earlier = self.saved.take();
+        let mut earlier = self.saved.borrow().clone();
         let mut changes = 0;
         while changes < SUSPICIOUS_CHANGES {
             let now = self.list_and_wait(CHECK_INTERVAL).await;

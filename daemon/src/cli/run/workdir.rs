@@ -12,7 +12,7 @@ use replication::support::private;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::paths::{create_own_dir, is_mount_root};
-use crate::folder::{Exclude, PIECE_BYTES};
+use crate::folder::{Exclude, PIECE_BYTES, walk};
 use crate::jobs::{JobName, Lineage};
 
 /// The name, or suffix, of the file that names the folder's job and cluster. It is also the folder's lock.
@@ -134,8 +134,7 @@ impl Workdir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             entries => entries?,
         };
-        let files =
-            entries.into_iter().filter(|(path, metadata)| metadata.is_file() && !self.exclude.matches(path));
+        let files = entries.into_iter().filter(|(_, metadata)| metadata.is_file());
         Ok(files.map(|(path, metadata)| (path, metadata.len())).collect())
     }
 
@@ -290,23 +289,6 @@ fn is_mount_point(path: &Path) -> bool {
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
     // Only `statx` recognises a bind mount from the same file system, and only since Linux 5.8.
     is_mount_root(path) || device(path).is_some_and(|own| path.parent().and_then(device) != Some(own))
-}
-
-/// Lists everything below `root` by its path from there. Follows no links, and enters only folders that `enters`
-/// accepts.
-fn walk(root: &Path, enters: &dyn Fn(&Path) -> bool) -> io::Result<Vec<(PathBuf, Metadata)>> {
-    let mut found = Vec::new();
-    let mut pending = vec![PathBuf::new()];
-    while let Some(folder) = pending.pop() {
-        for entry in root.join(&folder).read_dir()? {
-            let entry = entry?;
-            let path = folder.join(entry.file_name());
-            let metadata = entry.metadata()?;
-            pending.extend((metadata.is_dir() && enters(&path)).then(|| path.clone()));
-            found.push((path, metadata));
-        }
-    }
-    Ok(found)
 }
 
 /// Returns whether the two paths are links with the same target, or regular files with the same bytes.
