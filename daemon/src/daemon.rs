@@ -39,8 +39,6 @@ const BULK_UNUSED_AFTER: Duration = Duration::from_secs(3600);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a host that was removed keeps answering, so that the request that removed it gets its response.
 const REMOVAL_LINGER: Duration = Duration::from_millis(500);
-/// After its grace period, a daemon exits once its last saves have not moved for this long.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(5);
 /// How long it stays for trainers, which may need its word to follow the remaining hosts.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of log lines that are queued while standard output is blocked. Further lines are dropped.
@@ -259,14 +257,8 @@ impl Daemon {
     /// Gives the trainers that need this host the grace period to save and stop.
     async fn wait_for_trainers(&self, jobs: &Jobs, log: &Log) {
         let on_wait = |dependent| log(format!("waiting up to {:?} for {dependent}", self.grace));
-        let stopping = async {
-            if timeout(self.grace, jobs.drain(&on_wait)).await.is_err() {
-                // A standby would otherwise resume without the saves that are still on their way.
-                jobs.flush_all(FLUSH_PATIENCE).await;
-            }
-        };
         tokio::select! {
-            () = stopping => {}
+            () = jobs.drain_within(self.grace, &on_wait) => {}
             _ = tokio::signal::ctrl_c() => {}
         }
 

@@ -69,7 +69,7 @@ impl JobsArgs {
 pub(super) struct StopArgs {
     #[command(flatten)]
     job: JobArgs,
-    /// End the trainer's lease at once, so that it cannot save.
+    /// End the trainer's lease at once, so that it cannot save, and drop the saves that are not replicated yet.
     #[arg(long)]
     force: bool,
     /// How long to wait for the trainer to save and stop. With 0, only ask it to.
@@ -81,12 +81,18 @@ impl StopArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let client = self.job.connection.client();
         let job = &self.job.job;
-        client.job(job).await?;
+        let saved_round = client.job(job).await?.lag.map(|lag| lag.saved_round);
         self.job.call::<()>(Method::POST, "/stop", &json!({ "force": self.force })).await?;
 
         let deadline = Instant::now() + Duration::from_secs(self.wait.into());
         loop {
             let JobStatus { state, host, round, .. } = client.job(job).await?;
+            if let Some(saved) = saved_round.filter(|_| host.is_none() && round < saved_round) {
+                print_line(format_args!(
+                    "warning: round {saved} was saved, but is dropped before its replication"
+                ));
+            }
+
             let at = round.map_or("without a checkpoint".into(), |round| format!("at round {round}"));
             match host {
                 None if state == JobState::Finished => {

@@ -27,6 +27,8 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 pub(super) struct Upload {
     pub(super) blob: PinnedBlob,
     pub(super) options: PutOptions,
+    /// The start of its lag on the wall clock, from which a restarted daemon counts on.
+    pub(super) since_unix_s: u64,
 }
 
 impl Upload {
@@ -93,9 +95,11 @@ pub(super) struct Backlog {
 
 impl Backlog {
     /// Takes over the numbered `uploads` of an earlier run of the daemon, oldest first.
-    pub(super) fn recovered(uploads: Vec<Upload>, now: Instant) -> Self {
+    pub(super) fn recovered(uploads: Vec<Upload>, now: Instant, unix_s: u64) -> Self {
         let save = |upload: Upload| {
-            Some(Save { round: upload.options.round?, upload, since: now, was_sent: true, is_wanted: false })
+            let age = Duration::from_secs(unix_s.saturating_sub(upload.since_unix_s));
+            let since = now.checked_sub(age).unwrap_or(now);
+            Some(Save { round: upload.options.round?, upload, since, was_sent: true, is_wanted: false })
         };
         Self { saves: uploads.into_iter().filter_map(save).collect(), ..Self::default() }
     }
@@ -194,10 +198,16 @@ impl Backlog {
         for at in (first..self.saves.len().saturating_sub(1)).rev() {
             let Save { round, is_wanted, .. } = self.saves[at];
             if !is_wanted && needed.find(Some(round)).is_none() && self.pass_on_unpin(at) {
-                self.saves[at + 1].since = self.saves[at].since;
-                self.saves.remove(at);
+                self.replace_by_next(at);
             }
         }
+    }
+
+    /// Drops the save at position `at`. The next one inherits its lag.
+    fn replace_by_next(&mut self, at: usize) {
+        self.saves[at + 1].since = self.saves[at].since;
+        self.saves[at + 1].upload.since_unix_s = self.saves[at].upload.since_unix_s;
+        self.saves.remove(at);
     }
 
     /// If the save at position `at` removes a pin, leaves that to the save that removes its own pin. Returns false
@@ -249,13 +259,12 @@ impl Backlog {
 
     /// Records that the cluster has refused the oldest save. Returns whether a newer one has taken its place.
     pub(super) fn on_refused(&mut self, error: &Error, now: Instant) -> bool {
-        let Some(&Save { round, since, .. }) = self.saves.front() else { return false };
+        let Some(&Save { round, .. }) = self.saves.front() else { return false };
         self.failure = Some(error_line(&format!("the replication of round {round} failed: {error}")));
 
         // Only a lack of space can pass.
         if self.saves.len() > 1 && !matches!(error, Error::DiskFull(_)) {
-            self.saves.pop_front();
-            self.saves[0].since = since;
+            self.replace_by_next(0);
         }
         self.drop_replaced(0);
 
@@ -279,7 +288,10 @@ mod tests {
             let blob = Blobs::default().insert(&Blob::new(round.to_string().into())).unwrap();
             let now = start + Duration::from_secs(round);
             assert_eq!(
-                backlog.push(Upload { blob, options }, catalog.clone(), true, now).unwrap().round,
+                backlog
+                    .push(Upload { blob, options, since_unix_s: round }, catalog.clone(), true, now)
+                    .unwrap()
+                    .round,
                 round
             );
         }
@@ -334,5 +346,8 @@ mod tests {
         let catalog = backlog.saves[0].upload.added_to(backlog.catalog.as_ref().unwrap()).unwrap();
         backlog.on_stored(&catalog);
         assert_eq!(backlog.lag(start + Duration::from_secs(10)), Some(Lag { saved_round: 5, age_s: 8 }));
+
+        let restarted = Backlog::recovered(backlog.uploads().cloned().collect(), start, 60);
+        assert_eq!(restarted.lag(start), Some(Lag { saved_round: 5, age_s: 58 }));
     }
 }

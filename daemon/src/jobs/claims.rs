@@ -63,6 +63,9 @@ pub(super) struct DrainState {
     pub(super) holds_lease: bool,
     /// Whether such a trainer may still send a checkpoint.
     pub(super) may_save: bool,
+    /// Whether the daemon is about to exit, but first replicates saves. It limits that wait itself.
+    #[serde(default)]
+    pub(super) awaits_saves: bool,
 }
 
 /// This host's state of a lease that one of its processes holds.
@@ -209,6 +212,8 @@ struct State {
     standing_by: Vec<JobName>,
     /// Whether the daemon is about to exit.
     is_draining: bool,
+    /// Whether the daemon is draining, and has not given up on its saves.
+    awaits_saves: bool,
 }
 
 impl State {
@@ -247,8 +252,13 @@ impl LocalClaims {
     }
 
     /// Adds the abandoned lease of an earlier run of the daemon.
-    pub(super) fn adopt(&self, job: JobName, Deferred { claim, token, release, uploads }: Deferred) {
-        let backlog = Backlog::recovered(uploads, Instant::now());
+    pub(super) fn adopt(
+        &self,
+        job: JobName,
+        Deferred { claim, token, release, uploads }: Deferred,
+        unix_s: u64,
+    ) {
+        let backlog = Backlog::recovered(uploads, Instant::now(), unix_s);
         let state = watch::Sender::new(LeaseState::Held { token, stop: false });
         let mut entry = Entry::new(job, state, Held { backlog, release, ..Held::default() });
         entry.abandon();
@@ -341,6 +351,7 @@ impl LocalClaims {
 
     /// Takes no more leases, and asks the holders to stop.
     pub(super) fn drain(&self) {
+        lock(&self.state).awaits_saves = true;
         let State { entries, is_draining, .. } = &mut *lock(&self.state);
         *is_draining = true;
         for entry in entries.values() {
@@ -350,14 +361,19 @@ impl LocalClaims {
         }
     }
 
+    pub(super) fn stop_awaiting_saves(&self) {
+        lock(&self.state).awaits_saves = false;
+    }
+
     pub(super) fn drain_state(&self) -> DrainState {
-        let State { entries, standing_by, is_draining, .. } = &*lock(&self.state);
+        let State { entries, standing_by, is_draining, awaits_saves, .. } = &*lock(&self.state);
         // The daemon's own application, which is what stands by, saves nothing when it is stopped.
         let mut leases =
             entries.values().filter(|entry| entry.token().is_some() && !standing_by.contains(&entry.job));
         DrainState {
             is_draining: *is_draining,
             holds_lease: leases.clone().next().is_some(),
+            awaits_saves: *awaits_saves && leases.clone().any(|entry| !entry.held.backlog.is_empty()),
             may_save: leases.any(|entry| !entry.held.is_abandoned && entry.held.release.is_none()),
         }
     }
@@ -386,7 +402,7 @@ impl LocalClaims {
     /// Returns the claims as a report for the leader. Unless the host `takes_new` leases, the report omits
     /// the claims that are waiting, so that they keep waiting.
     pub(super) fn report(&self, takes_new: bool) -> Claims {
-        let State { counter, entries, ended, standing_by, is_draining } = &mut *lock(&self.state);
+        let State { counter, entries, ended, standing_by, is_draining, .. } = &mut *lock(&self.state);
         entries.retain(|_, entry| !entry.state.borrow().is_final());
         *counter += 1;
         let claims = entries.iter().map(|(id, entry)| entry.claim(*id));

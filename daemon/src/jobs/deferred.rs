@@ -31,11 +31,14 @@ struct Metadata {
     token: u64,
     release: Option<Release>,
     options: PutOptions,
+    /// Older daemons did not record it.
+    since_unix_s: Option<u64>,
 }
 
 fn encode(job: &JobName, Deferred { claim, token, release, uploads }: Deferred) -> Vec<Tagged> {
-    let tag = |Upload { blob, options }| {
-        let metadata = Metadata { claim, token, release: release.clone(), options };
+    let tag = |Upload { blob, options, since_unix_s }| {
+        let metadata =
+            Metadata { claim, token, release: release.clone(), options, since_unix_s: Some(since_unix_s) };
         let Ok(metadata) = serde_json::to_string(&metadata) else { unreachable!("plain data encodes") };
         Tagged { name: format!("{job}{SEPARATOR}{}", options.round.unwrap_or(0)), blob, metadata }
     };
@@ -56,10 +59,10 @@ fn decode(tags: &[Tagged]) -> BTreeMap<JobName, Deferred> {
     tags.sort_by_key(|(_, metadata, _)| (metadata.token, metadata.options.round));
 
     let mut jobs = BTreeMap::<JobName, Deferred>::new();
-    for (job, Metadata { claim, token, release, options }, blob) in tags {
+    for (job, Metadata { claim, token, release, options, since_unix_s }, blob) in tags {
         let earlier = jobs.remove(&job).filter(|earlier| earlier.token == token);
         let mut uploads = earlier.map(|earlier| earlier.uploads).unwrap_or_default();
-        uploads.push(Upload { blob, options });
+        uploads.push(Upload { blob, options, since_unix_s: since_unix_s.unwrap_or(u64::MAX) });
         jobs.insert(job, Deferred { claim, token, release, uploads });
     }
     jobs
@@ -98,7 +101,7 @@ impl Jobs {
         lock(&self.tagged).extend(tags.iter().filter_map(job_of));
         for (job, deferred) in decode(&tags) {
             tracing::info!(%job, "found a deferred checkpoint; storing it once there is a quorum");
-            self.claims.adopt(job, deferred);
+            self.claims.adopt(job, deferred, self.unix_s());
         }
     }
 

@@ -9,17 +9,20 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use replication::{LogEnd, NodeId};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::claims::DrainState;
-use super::{Jobs, REQUEST_TAG, Request};
+use super::{JobName, Jobs, REQUEST_TAG, Request};
 use crate::rpc;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// After its grace period, a daemon gives up on saves that have not moved for this long.
+const FLUSH_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The trainers that a draining host waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,6 +84,48 @@ impl Jobs {
                 on_wait(dependent);
             }
             sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Like [`drain`](Self::drain), for at most `grace`. Stays longer while the saves of stopping hosts are on their way,
+    /// because a standby would resume without them.
+    pub async fn drain_within(&self, grace: Duration, on_wait: &(dyn Fn(Dependent) + Sync)) {
+        let limit = async {
+            sleep(grace).await;
+            let mut had_saves = self.claims.drain_state().awaits_saves;
+            self.flush_all().await;
+            self.claims.stop_awaiting_saves();
+
+            let mut peers = BTreeMap::new();
+            self.update_drain_states(&mut peers).await;
+            while peers.values().any(|peer| peer.awaits_saves) {
+                had_saves = true;
+                sleep(POLL_INTERVAL).await;
+                self.update_drain_states(&mut peers).await;
+            }
+
+            if had_saves {
+                // Their trainers could not release their leases until now.
+                sleep(FLUSH_PATIENCE).await;
+            }
+        };
+
+        tokio::select! {
+            biased;
+            () = self.drain(on_wait) => {}
+            () = limit => {}
+        }
+    }
+
+    /// Waits for the saves so far of all jobs, as long as bytes move.
+    async fn flush_all(&self) {
+        let flush = |(job, token): (JobName, u64)| async move { self.flush(&job, token).await };
+        let mut flushing = pin!(join_all(self.claims.pending().into_iter().map(flush)));
+        loop {
+            let before = self.node.progress();
+            if timeout(FLUSH_PATIENCE, &mut flushing).await.is_ok() || self.node.progress() == before {
+                return;
+            }
         }
     }
 

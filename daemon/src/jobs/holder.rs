@@ -2,14 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use replication::PinnedBlob;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::backlog::{RETRY_INTERVAL, Saved, Upload};
 use super::claims::{Deferred, Held};
@@ -99,7 +97,7 @@ impl Jobs {
         blob: PinnedBlob,
         options: PutOptions,
     ) -> Result<Saved, Error> {
-        let upload = Upload { blob, options };
+        let upload = Upload { blob, options, since_unix_s: self.unix_s() };
         let knows_catalog = self
             .claims
             .with(job, token, |held| held.admit(&upload).map(|()| held.backlog.knows_catalog()))??;
@@ -165,18 +163,6 @@ impl Jobs {
             self.store_up_to(job, token, round).await?;
         }
         Ok(())
-    }
-
-    /// Waits for the saves so far of all jobs, as long as bytes move at least once in `patience`.
-    pub async fn flush_all(&self, patience: Duration) {
-        let flush = |(job, token): (JobName, u64)| async move { self.flush(&job, token).await };
-        let mut flushing = pin!(join_all(self.claims.pending().into_iter().map(flush)));
-        loop {
-            let before = self.node.progress();
-            if timeout(patience, &mut flushing).await.is_ok() || self.node.progress() == before {
-                return;
-            }
-        }
     }
 
     async fn store_up_to(&self, job: &JobName, token: u64, round: u64) -> Result<(), Error> {

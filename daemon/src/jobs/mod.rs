@@ -695,7 +695,7 @@ impl Jobs {
         blob: PinnedBlob,
         options: PutOptions,
     ) -> Result<Stored, Error> {
-        let upload = Upload { blob, options };
+        let upload = Upload { blob, options, since_unix_s: self.unix_s() };
         let catalog = match fence {
             Fence::Lease(token) => Box::pin(self.commit_leased(job, token, &upload)).await?,
             _ => self.send(job, fence, &upload).await?,

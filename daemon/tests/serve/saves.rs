@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use checkpoint_store::Error;
 use checkpoint_store::jobs::{Change, Lag, MAX_RETAINED, PutOptions, Release, Retention};
+use futures_util::future::join_all;
 use replication::NodeId;
 use replication::testkit::conformance::parameters;
 use tokio::time::{Instant, sleep, timeout};
@@ -78,12 +79,28 @@ fn a_standby_gets_the_last_save_of_a_trainer_that_has_died() {
 fn a_stopping_host_waits_for_its_saves_only_while_they_move() {
     on_slow_links(Retention::default(), async |cluster, host, trainer, token| {
         train(&trainer, token).await;
-        trainer.jobs.flush_all(20 * STEP).await;
+        trainer.jobs.drain_within(STEP, &|_| ()).await;
         assert_eq!(stored_rounds(cluster, host).await, [7, 3, 2, 1]);
 
         cluster.network(|plane| plane.isolate(host));
         trainer.save(token, &model(8)).await;
-        timeout(50 * STEP, trainer.jobs.flush_all(20 * STEP)).await.unwrap();
+        timeout(200 * STEP, trainer.jobs.drain_within(STEP, &|_| ())).await.unwrap();
+    });
+}
+
+#[test]
+fn hosts_that_stop_together_stay_beyond_their_grace_period_for_the_saves_and_the_release() {
+    on_slow_links(Retention::default(), async |cluster, host, trainer, token| {
+        train(&trainer, token).await;
+        let stop = async |node| {
+            cluster.jobs(node).unwrap().drain_within(STEP, &|_| ()).await;
+            cluster.kill(node);
+        };
+
+        let job = job();
+        let stopping = join_all(cluster.others(host).into_iter().chain([host]).map(stop));
+        let (released, _) = tokio::join!(trainer.jobs.release(&job, token, Release::Stopped), stopping);
+        assert_eq!(released, Ok(()));
     });
 }
 

@@ -480,7 +480,7 @@ impl Runner {
             log(format_args!("warning: {error}. It is only in {}", self.args.dir.display()));
         } else if !matches!(released, Ok(Some(Ok(())))) {
             log(format_args!(
-                "warning: the cluster does not answer, so the last checkpoint may be only on this host. Its daemon \
+                "warning: too few hosts answer, so the last checkpoint may be only on this host. Its daemon \
                  replicates it when it can, unless a standby takes over first. Until then, keep {}",
                 self.args.dir.display()
             ));

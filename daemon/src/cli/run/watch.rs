@@ -108,7 +108,7 @@ impl<'a> Watch<'a> {
             if let Some(path) = changed {
                 anyhow::ensure!(
                     begun.elapsed() < MAX_UNREST,
-                    "{} does not rest long enough to be read; write it less often, or leave it out with --exclude",
+                    "{} does not rest long enough to be read; write it less often, or if it is not needed to resume, leave it out with --exclude",
                     path.display()
                 );
                 changed_at = Instant::now();
