@@ -73,6 +73,8 @@ class Turn:
         self._has_saved = False
         # If the newest checkpoint is not stored: the reason, and a function that tries again.
         self._unsaved: tuple[Exception, Callable[[], object] | None] | None = None
+        # Repeats the failed upload of a round that is to be pinned, which no later round replaces.
+        self._retry_pinned: Callable[[], object] | None = None
 
     def __enter__(self) -> Turn:
         self.training = self.ranks.first(self._wait_for_lease)
@@ -310,9 +312,17 @@ class Turn:
         self.round = round = self.next_round(step)
 
         def put() -> None:
+            if pin:
+                self._retry_pinned = put
+            elif self._retry_pinned is not None:
+                with suppress(StoreError, OSError):
+                    self._retry_pinned()
+
             body = files.read(data) if isinstance(data, Path) else data
             self.store._put(round, body, pin=pin, unpin=self.pinned if pin else None)
-            self._unsaved = None
+            self._retry_pinned = None
+            if round == self.round:
+                self._unsaved = None
             if pin:
                 self.pinned = round
 

@@ -29,7 +29,7 @@ from functools import partial
 from io import StringIO
 from pathlib import Path
 from typing import Any, ClassVar
-from unittest.mock import patch
+from unittest.mock import DEFAULT, patch
 
 import torch
 import transformers
@@ -931,6 +931,17 @@ class HuggingFaceTest(Adapter):
             self.train(self.store, kill_at(5), **self.BEST)
         self.assertIn("even if you pin it too", logs.output[0])
         self.assertEqual([entry.round for entry in self.store.history() if entry.pinned], [4])
+
+    def test_the_failed_upload_of_the_best_round_is_repeated_before_the_next_one(self) -> None:
+        # Every second step is saved, and the fourth is the best.
+        failure = [DEFAULT, DiskFull("no room"), DEFAULT, DEFAULT]
+        with (
+            patch.object(self.store, "_put", wraps=self.store._put, side_effect=failure),
+            self.assertLogs("checkpoint_store", "WARNING"),
+            self.assertRaises(Killed),
+        ):
+            self.train(self.store, kill_at(7), **self.BEST)
+        self.assertEqual([(entry.round, entry.pinned) for entry in self.store.history()], [(6, False), (4, True)])
 
     def test_numpy_rates_are_restored(self) -> None:
         self.check_resumes({11: 11}, cosine=True)
