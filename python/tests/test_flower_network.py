@@ -188,5 +188,25 @@ class SharingTest(unittest.TestCase):
             self.assertEqual(hosts.outcome(), uninterrupted(kind="own-loop", size=size, nodes=6))
 
 
+class CompressionTest(unittest.TestCase):
+    def test_a_trainer_obeys_the_setting_of_its_hosts_in_both_directions(self) -> None:
+        size = 270_000
+        model_bytes = 4 * size
+        allowance = 10**9
+        for setting in ("on", "off"):
+            config = f"hold='hold' kind='own-loop' size={size} nodes=1"
+            with Hosts(1, trainers=1, run_config=config, start=False) as hosts, Nat(hosts, 1) as nat:
+                file = hosts.folder / "cluster-1.toml"
+                file.write_text(file.read_text().replace("\n[store]\n", f'\n[store]\ncompression = "{setting}"\n'))
+                nat.up = allowance
+                hosts.start(1, options=hosts.options)
+                hosts.start_trainer(1)
+
+                # The trainer has sent two models. It has received only the first, because the others are its own.
+                hosts.wait_for("call 3")
+                self.assertEqual(allowance - nat.up < 2 * model_bytes, setting == "on")
+                self.assertEqual(nat.received[1] < model_bytes, setting == "on")
+
+
 if __name__ == "__main__":
     unittest.main()
