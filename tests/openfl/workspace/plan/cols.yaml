@@ -1,0 +1,1 @@
+collaborators: [one, two]
