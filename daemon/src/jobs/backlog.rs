@@ -73,7 +73,7 @@ pub struct Lag {
 struct Save {
     round: u64,
     upload: Upload,
-    /// The time of this save, or of the oldest one that it has replaced.
+    /// The time of this save, or of the oldest one that it has replaced. Unlike the wall clock, it does not jump.
     since: Instant,
     /// Whether the leader may have committed it.
     was_sent: bool,

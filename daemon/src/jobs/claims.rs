@@ -351,8 +351,8 @@ impl LocalClaims {
 
     /// Takes no more leases, and asks the holders to stop.
     pub(super) fn drain(&self) {
-        lock(&self.state).awaits_saves = true;
-        let State { entries, is_draining, .. } = &mut *lock(&self.state);
+        let State { entries, is_draining, awaits_saves, .. } = &mut *lock(&self.state);
+        *awaits_saves = true;
         *is_draining = true;
         for entry in entries.values() {
             if let Some(token) = entry.token() {

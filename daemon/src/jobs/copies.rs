@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
-use replication::{Digest, Node, NodeId};
+use replication::store::settings::majority_of;
+use replication::{Digest, Epoch, Node, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::leader::Leader;
@@ -43,9 +44,34 @@ pub(super) fn intact(node: &Node, digests: &[Digest]) -> Vec<bool> {
     digests.iter().map(|digest| node.store.blobs().is_intact(*digest)).collect()
 }
 
+pub(super) fn newest_epoch(node: &Node) -> Option<Epoch> {
+    node.store.known().iter().map(|record| record.id.epoch).max()
+}
+
+/// Fails unless most hosts answer, and none has a record of a successor of `leader`.
+async fn check_not_deposed(node: &Node, leader: &Leader) -> Result<(), Error> {
+    let request = rpc::encode(REQUEST_TAG, &Request::NewestEpoch);
+    let ask = |peer| rpc::ask(&node.planes.learning, peer, request.clone(), rpc::REPLY_TIMEOUT);
+    let answers = join_all(node.planes.replication.peers().into_iter().map(ask)).await;
+
+    let majority = majority_of(answers.len() + 1);
+    let epochs: Vec<Option<Epoch>> = answers.into_iter().flat_map(rpc::typed).collect();
+    if epochs.len() + 1 < majority {
+        return Err(Error::Unavailable("too few hosts confirm the leader".into()));
+    }
+
+    let newest = epochs.into_iter().flatten().max();
+    if newest > Some(leader.epoch) { Err(Error::NotLeader { current: newest }) } else { Ok(()) }
+}
+
 /// Answers [`Jobs::copies`](super::Jobs::copies) on the leader. `quorum` is the number of copies that a put
 /// makes at least.
 pub(super) async fn count(node: &Node, leader: &Leader, quorum: usize) -> Result<Vec<Copies>, Error> {
+    // A store with a log confirms its leader with every list.
+    if node.store.guarantees().may_diverge() {
+        check_not_deposed(node, leader).await?;
+    }
+
     let before = leader.list().await?;
     let census = Census::take(node, &before).await;
     let checkpoints =

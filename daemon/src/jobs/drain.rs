@@ -22,7 +22,7 @@ use crate::rpc;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// After its grace period, a daemon gives up on saves that have not moved for this long.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(5);
+pub const FLUSH_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The trainers that a draining host waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

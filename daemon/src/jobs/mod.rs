@@ -77,7 +77,7 @@ pub use self::claims::{Activity, LeaseClaim, Standby, Terms};
 use self::copies::Census;
 pub use self::copies::Copies;
 pub(crate) use self::deferred::surviving_catalogs;
-pub use self::drain::Dependent;
+pub use self::drain::{Dependent, FLUSH_PATIENCE};
 use self::expiry::{Expiry, Predecessor};
 use self::fitness::Fitness;
 pub(crate) use self::fitness::is_slow_disk;
@@ -155,7 +155,8 @@ pub enum Fence {
     Unleased,
 }
 
-/// A request to the leader, except for `Condition`, `DrainState`, `FreeBytes`, `Holds`, `Machines` and `Standing`.
+/// A request to the leader, except for `Condition`, `DrainState`, `FreeBytes`, `Holds`, `Machines`,
+/// `NewestEpoch` and `Standing`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Request {
     /// Transfer leadership to the sender.
@@ -187,6 +188,8 @@ enum Request {
     Claims(Claims),
     /// Asks any host whether it has an intact copy of each of these blobs.
     Holds(Vec<Digest>),
+    /// Asks any host for the newest epoch of which it has a record.
+    NewestEpoch,
     Release {
         job: JobName,
         token: u64,
@@ -451,6 +454,7 @@ impl Jobs {
                 leader()?;
                 reply(self.step_down(Some(from)).await?)
             }
+            Request::NewestEpoch => reply(copies::newest_epoch(&self.node)),
             Request::Holds(digests) => reply(copies::intact(&self.node, &digests)),
             Request::Copies => {
                 let guarantees = self.store().guarantees();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use checkpoint_store::Error;
-use checkpoint_store::jobs::{Change, Lag, MAX_RETAINED, PutOptions, Release, Retention};
+use checkpoint_store::jobs::{Change, FLUSH_PATIENCE, Lag, MAX_RETAINED, PutOptions, Release, Retention};
 use futures_util::future::join_all;
 use replication::NodeId;
 use replication::testkit::conformance::parameters;
@@ -84,7 +84,8 @@ fn a_stopping_host_waits_for_its_saves_only_while_they_move() {
 
         cluster.network(|plane| plane.isolate(host));
         trainer.save(token, &model(8)).await;
-        timeout(200 * STEP, trainer.jobs.drain_within(STEP, &|_| ())).await.unwrap();
+        // The host gives up on its save, on the answers of its peers, and on the release of the lease.
+        timeout(STEP + 3 * FLUSH_PATIENCE, trainer.jobs.drain_within(STEP, &|_| ())).await.unwrap();
     });
 }
 

@@ -878,6 +878,14 @@ fn gossip() {
     check("gossip");
 }
 
+/// In these schedules, a paused leader returns just after its successor has stored a round and died.
+#[test]
+fn a_deposed_gossip_leader_counts_no_copies() {
+    for seed in [795, 1677] {
+        on_seeded_thread(seed, || with_random_limits(seed, || simulate(seed, run("gossip", seed, None))));
+    }
+}
+
 #[test]
 fn chitchat_2() {
     check("chitchat_2");

@@ -230,7 +230,7 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     /// Verifies that this node is still the aggregator of `epoch`, for example before it answers a read
     /// locally.
     ///
-    /// If the store is [`linear`](Guarantees::linear) and elects by majority, success means that no write of
+    /// If the store [has a log](Guarantees::may_diverge) and elects by majority, success means that no write of
     /// a later epoch was acknowledged before the call. Other stores check only this node's local view, which
     /// may be stale.
     ///

@@ -61,6 +61,7 @@ impl<'a> Watch<'a> {
     }
 
     /// Returns whether the command has left the restored files as they were, as one with a Python adapter does.
+    /// Logs do not count, because such a command writes them too.
     pub(super) fn is_unused(&self) -> bool {
         self.runner.args.every.is_none() && self.list().difference(&self.saved.borrow()).is_none()
     }
@@ -108,7 +109,8 @@ impl<'a> Watch<'a> {
             if let Some(path) = changed {
                 anyhow::ensure!(
                     begun.elapsed() < MAX_UNREST,
-                    "{} does not rest long enough to be read; write it less often, or if it is not needed to resume, leave it out with --exclude",
+                    "{} does not rest long enough to be read; write it less often, or if it is not needed to \
+                     resume, leave it out with --exclude",
                     path.display()
                 );
                 changed_at = Instant::now();
