@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{Context as _, anyhow};
 use common::server::Access;
 use common::user::User;
 use futures_util::future::{BoxFuture, LocalBoxFuture, OptionFuture};
 use replication::net::transport::identity::{self, PrivateKey};
 use replication::net::transport::quic::BindError;
-use replication::node::{Disk, LearningPlane, Network, QuicNetwork, Starting};
+use replication::node::recover::{StoreFile, recover};
+use replication::node::{Addresses, Disk, LearningPlane, Network, QuicNetwork, Starting};
 use replication::{
     AdmissionState, Bootstrap, CheckpointStoreExt as _, Delivery, Node, NodeConfig, NodeError, NodeId,
     Observer, Settings, StoreConfig, StoreEvent,
@@ -21,7 +22,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::network::bind_addresses;
-use crate::cluster::{Address, Cluster, ClusterFile, Local, Log, Status, wifi};
+use crate::cluster::{
+    Address, AddressList, Cluster, ClusterFile, Local, Log, Recovery, Roster, RosterFiles, Status, wifi,
+};
 use crate::flower::Gate;
 use crate::http::{self, Endpoint};
 use crate::jobs::{self, Jobs, Readiness};
@@ -37,9 +40,9 @@ pub const LEARNING_PLANE: LearningPlane =
 const BULK_UNUSED_AFTER: Duration = Duration::from_secs(3600);
 /// How long a leader tries to transfer leadership when it shuts down.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a host that was removed keeps answering, so that the request that removed it gets its response.
-const REMOVAL_LINGER: Duration = Duration::from_millis(500);
-/// How long it stays for trainers, which may need its word to follow the remaining hosts.
+/// How long a host keeps answering after a request has ended it, so that the request gets its response.
+const LINGER: Duration = Duration::from_millis(500);
+/// How long a removed host stays for trainers, which may need its word to follow the remaining hosts.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of log lines that are queued while standard output is blocked. Further lines are dropped.
 const QUEUED_LINES: usize = 1024;
@@ -47,10 +50,15 @@ const QUEUED_LINES: usize = 1024;
 /// The configuration of one host.
 #[derive(Debug, Clone)]
 pub(crate) struct Daemon {
-    /// The content of the cluster file.
+    /// The content of the cluster file, with the newest roster that this host has.
     pub(crate) file: ClusterFile,
-    /// The path of the cluster file, which the daemon rewrites when `file` changes.
-    pub(crate) file_path: PathBuf,
+    /// The roster of the cluster file.
+    pub(crate) seed: Roster,
+    pub(crate) files: RosterFiles,
+    /// For how long the cluster could have existed when this process started.
+    pub(crate) age: Duration,
+    /// The addresses that the roster is to list for this host.
+    pub(crate) advertised: Option<AddressList>,
     /// This host's node id.
     pub(crate) node: NodeId,
     /// This host's key.
@@ -70,6 +78,15 @@ pub(crate) struct Daemon {
     pub(crate) monitor: Option<SocketAddr>,
     /// How long a daemon that is stopped waits for the trainers that need it.
     pub(crate) grace: Duration,
+}
+
+/// Why a daemon has closed its node, other than for an error.
+#[derive(Debug)]
+pub(crate) enum Exit {
+    Stopped,
+    /// The node was started with other members or ports than this roster has.
+    Outdated(Roster),
+    Recovering(Roster, Recovery),
 }
 
 /// Handles to a running daemon, for an application that runs alongside it.
@@ -100,7 +117,51 @@ pub fn jobs_on(node: &Node, settings: &Settings, observer: jobs::Observer) -> an
 }
 
 impl Daemon {
-    /// Runs the daemon until `stop` completes or this host is removed from the cluster.
+    /// Prepares the next [`run`](Self::run) after `exit`. Returns whether there is one.
+    pub(crate) async fn follow(&mut self, exit: Exit) -> anyhow::Result<bool> {
+        let (roster, recovery) = match exit {
+            Exit::Stopped => return Ok(false),
+            Exit::Outdated(roster) => (roster, None),
+            Exit::Recovering(roster, recovery) => (roster, Some(recovery)),
+        };
+        // Once the store has been open, the roster has the advertised addresses or later ones.
+        if recovery.is_none() && self.store_file().path.exists() {
+            self.advertised = None;
+        }
+        self.file.roster = roster;
+        self.bootstrap =
+            if recovery == Some(Recovery::Refill) { Bootstrap::Recover } else { Bootstrap::Unanimous };
+
+        if recovery == Some(Recovery::Alone) {
+            let context = || format!("cannot write {}", self.files.adopted.display());
+            // Check that the roster can be written before changing the store.
+            self.file.write(&self.files.adopted, true).with_context(context)?;
+            recover(&self.store_file()).await?;
+            self.file.roster = self.file.roster.recovered(self.node);
+            self.files.save(&self.file).with_context(context)?;
+        }
+        Ok(true)
+    }
+
+    pub(crate) fn store_file(&self) -> StoreFile {
+        StoreFile {
+            path: store_file(&self.store_dir, self.node),
+            node: self.node,
+            cluster: self.file.id.clone(),
+        }
+    }
+
+    /// Returns the addresses that this host binds.
+    pub(crate) fn own_addresses(&self) -> anyhow::Result<Addresses> {
+        let roster = match &self.advertised {
+            Some(address) => &self.file.roster.with_address(self.node, address)?,
+            None => &self.file.roster,
+        };
+        let own = roster.host(self.node).ok_or(NodeError::NoAddress(self.node))?;
+        Ok(bind_addresses(roster, own, self.bind.as_ref()))
+    }
+
+    /// Runs the daemon until `stop` completes, this host is removed, or its node has to start again.
     ///
     /// `application` is started once the store is open, and the daemon stops if it returns. `print` receives
     /// the log lines for the operator.
@@ -113,11 +174,17 @@ impl Daemon {
         stop: BoxFuture<'_, ()>,
         print: fn(String),
         application: Application<'_>,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Exit> {
         // Pass log lines through a queue, so that a blocked standard output does not block the store's tasks.
         let (lines, mut queued) = mpsc::channel(QUEUED_LINES);
         let log: Log = Arc::new(move |line| drop(lines.try_send(line)));
-        let mut serving = Box::pin(self.serve(stop, log, application));
+        let mut serving = Box::pin(async {
+            let mut tasks = JoinSet::new();
+            let exit = self.serve(stop, log, application, &mut tasks).await;
+            // The next run binds the same ports.
+            tasks.shutdown().await;
+            exit
+        });
         loop {
             tokio::select! {
                 biased;
@@ -135,12 +202,12 @@ impl Daemon {
         stop: BoxFuture<'_, ()>,
         log: Log,
         application: Application<'_>,
-    ) -> anyhow::Result<()> {
+        tasks: &mut JoinSet<()>,
+    ) -> anyhow::Result<Exit> {
         let listener = self.listen.as_ref().map(|listen| listen.bind(Access::private(&self.guests)));
         let listener = OptionFuture::from(listener).await.transpose()?;
         let (starting, cluster, readiness) = self.bind(log.clone()).await?;
 
-        let mut tasks = JoinSet::new();
         if let Some(address) = self.monitor {
             let monitor = Endpoint::Tcp(address).bind(Access::Public).await?;
             tasks.spawn(monitor.serve(http::monitoring(cluster.clone())));
@@ -153,11 +220,7 @@ impl Daemon {
         let surveyor = cluster.clone();
         let mut monitor = JoinSet::new();
         tasks.spawn(async move {
-            let (never, ..) = tokio::join!(
-                background.resolve_names(),
-                background.announce_changes(),
-                background.warn_of_stranger()
-            );
+            let (never, ..) = tokio::join!(background.accept_tunnels(), background.announce_changes());
             match never {}
         });
         let mut status_log = StatusLog::default();
@@ -169,11 +232,24 @@ impl Daemon {
         self.log_start(&log);
 
         let mut ending = Box::pin(self.until_ending(stop, &cluster, &mut monitor, &log));
-        let mut ended_early = Ok(());
+        let exit = tokio::select! {
+            ended = &mut ending => Some(ended),
+            outdated = self.look_for_cluster(&cluster) => outdated.map(Ok),
+        };
+        if let Some(exit) = exit {
+            starting.planes.close().await;
+            return exit;
+        }
+        let watcher = cluster.clone();
+        tasks.spawn(async move { watcher.warn_of_stranger().await });
+
+        let mut ended_early = Ok(Exit::Stopped);
         let Some(node) = starting.open_unless(Box::pin(async { ended_early = (&mut ending).await })).await?
         else {
             return ended_early;
         };
+        cluster.load_replicated_roster(&node).await;
+        cluster.save_roster().await;
         let jobs = jobs_on(&node, &self.file.store.settings(), Arc::new(drop))?;
         readiness.open(jobs.clone());
 
@@ -195,8 +271,16 @@ impl Daemon {
             biased;
             ended = ending => ended,
             reason = node.failure() => Err(anyhow!(reason)),
-            ended = application(running) => ended,
+            ended = application(running) => ended.map(|()| Exit::Stopped),
+            exit = self.until_restart(&cluster, &log) => exit,
         };
+
+        if matches!(ended, Ok(Exit::Recovering(..))) {
+            // Waiting for the trainers would give other hosts the time to return, and to store what is then lost.
+            jobs.persist_all_deferred().await;
+            node.close().await;
+            return ended;
+        }
 
         // A machine that is preempted or shut down signals the daemon together with the trainer.
         if ended.is_ok() && cluster.roster().host(self.node).is_some() {
@@ -213,6 +297,46 @@ impl Daemon {
         }
         node.close().await;
         ended
+    }
+
+    /// Holds back a host without a store, until it knows whether its cluster exists and who its members are.
+    async fn look_for_cluster(&self, cluster: &Cluster) -> Option<Exit> {
+        if self.bootstrap != Bootstrap::Unanimous || self.store_file().path.exists() {
+            return None;
+        }
+        cluster.look_for_cluster(self.age).await;
+
+        let roster = cluster.roster();
+        let is_outdated = roster.host(self.node).is_some() && roster.hosts != self.file.roster.hosts;
+        is_outdated.then_some(Exit::Outdated(roster))
+    }
+
+    /// Waits until an operator asks for a recovery, or gives this host an address that it has not bound. Publishes this
+    /// host's address until then, but no longer, because its peers still see it at the old one.
+    async fn until_restart(&self, cluster: &Cluster, log: &Log) -> anyhow::Result<Exit> {
+        let bound = self.own_addresses()?;
+        let mut listed = self.file.roster.host(self.node).map(|own| own.address.clone());
+        let needs_other_sockets = |ClusterFile { roster, .. }: &ClusterFile| {
+            let Some(own) = roster.host(self.node) else { return false };
+            let has_changed = listed.replace(own.address.clone()).as_ref() != Some(&own.address);
+            has_changed && bind_addresses(roster, own, self.bind.as_ref()) != bound
+        };
+
+        let mut file = cluster.watch();
+        let recovery = tokio::select! {
+            biased;
+            recovery = cluster.accepted_recovery() => recovery,
+            _ = file.wait_for(needs_other_sockets) => None,
+            never = cluster.publish_address(self.advertised.clone()) => match never {},
+        };
+        log(recovery
+            .map_or("restarting to bind the new address", |_| "restarting to recover the cluster")
+            .into());
+        tokio::time::sleep(LINGER).await;
+        Ok(match recovery {
+            Some(recovery) => Exit::Recovering(cluster.roster(), recovery),
+            None => Exit::Outdated(cluster.roster()),
+        })
     }
 
     fn log_start(&self, log: &Log) {
@@ -234,9 +358,9 @@ impl Daemon {
         cluster: &Cluster,
         monitor: &mut JoinSet<String>,
         log: &Log,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Exit> {
         let is_fenced = tokio::select! {
-            () = stop => return Ok(()),
+            () = stop => return Ok(Exit::Stopped),
             // Compare with the roster from the start: a peer may have sent a newer one by now.
             roster = cluster.removed() => roster.recoveries > self.file.roster.recoveries,
             Some(reason) = monitor.join_next() => return Err(anyhow!(reason?)),
@@ -249,9 +373,9 @@ impl Daemon {
         }
 
         log("this host was removed from the cluster; its store is no longer needed".into());
-        tokio::time::sleep(REMOVAL_LINGER).await;
+        tokio::time::sleep(LINGER).await;
         let _ = timeout(HANDOVER_TIMEOUT, cluster.until_trainers_left()).await;
-        Ok(())
+        Ok(Exit::Stopped)
     }
 
     /// Gives the trainers that need this host the grace period to save and stop.
@@ -272,11 +396,11 @@ impl Daemon {
         let node = self.node;
         let roster = &self.file.roster;
         let own = roster.host(node).ok_or(NodeError::NoAddress(node))?;
-        let bind = bind_addresses(roster, own, self.bind.as_ref());
+        let bind = self.own_addresses()?;
         let mut network = QuicNetwork::new(roster.identity(node, self.key.clone()), [].into(), 0, 0);
-        // Only this host's own address matters here, so use it for every host. `Cluster::connect` sets the
-        // peers' real addresses later.
-        network.hosts = roster.hosts.iter().map(|host| (host.node, bind)).collect();
+        // `Cluster::connect` sets the peers later.
+        network.hosts = roster.hosts.iter().map(|host| (host.node, Addresses::UNKNOWN)).collect();
+        network.hosts.insert(node, bind);
         network.learning = LEARNING_PLANE;
         network.bulk_unused_after = Some(BULK_UNUSED_AFTER);
 
@@ -309,7 +433,8 @@ impl Daemon {
         let local = Local {
             node,
             key: self.key.clone(),
-            file_path: self.file_path.clone(),
+            files: self.files.clone(),
+            seed: self.seed.clone(),
             bind,
             jobs: readiness.clone(),
             log,
@@ -324,10 +449,9 @@ impl Daemon {
 /// Adds the remedy for a port that is taken, as it is if another user of this machine runs a daemon.
 fn explain_bind_error(error: NodeError) -> anyhow::Error {
     match error {
-        NodeError::Bind(BindError::AddressInUse { .. }) => anyhow!(
-            "{error}; stop it, or choose another port: with --advertise HOST:PORT for a single host, or else with \
-             addresses like HOST:PORT in the cluster file"
-        ),
+        NodeError::Bind(BindError::AddressInUse { .. }) => {
+            anyhow!("{error}; stop it, or choose another port with --advertise HOST:PORT")
+        }
         _ => error.into(),
     }
 }
@@ -365,7 +489,7 @@ fn with_remedy(state: &AdmissionState) -> String {
             };
             format!(
                 "Nothing was deleted. {first} continue from the remaining stores, which may lack the newest checkpoints, \
-                 keep the empty hosts running, stop {host} and run `checkpoint-store recover` there"
+                 keep the empty hosts running, and run `checkpoint-store recover` on {host}"
             )
         }
         AdmissionState::Damaged => {

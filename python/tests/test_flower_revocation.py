@@ -26,7 +26,7 @@ def submit_marker(machines: Machines, node: int, job: str) -> Path:
 
 
 def lists(machines: Machines, trainer: int, node: int) -> bool:
-    return f"node = {node}\n" in (machines.folder / f"trainer-{trainer}.toml").read_text()
+    return f"node = {node}\n" in (machines.folder / f"trainer-{trainer}.state/hosts.toml").read_text()
 
 
 class RevocationTest(unittest.TestCase):

@@ -66,8 +66,10 @@ task() {
 }
 
 serve() {
+    local address
+    address=$(grep '^address = ' "$state/$node/cluster.toml" | sed -n "${node}p" | cut -d '"' -f 2)
     checkpoint-store serve --cluster "$state/$node/cluster.toml" --node "$node" --listen "$CHECKPOINT_STORE_URL" \
-        --grace "$grace_s" >>"$state/$node/serve.log" 2>&1
+        --advertise "$address" --grace "$grace_s" >>"$state/$node/serve.log" 2>&1
     (($? == 0)) || echo "the daemon of node $node has failed; see $state/$node/serve.log" >&2
     rm -f "$socket.$node"
 }

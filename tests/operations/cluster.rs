@@ -229,7 +229,7 @@ fn a_wrong_key_is_reported_once_and_no_host_is_ready() {
     let mut hosts = Hosts::three("");
     hosts.ok(2, &format!("rm * && checkpoint-store cluster {0}1 {0}2 {0}3", hosts.network));
     (1..=3).for_each(|host| hosts.start(host, &format!("--node {host}")));
-    let reason = "it has a different key";
+    let reason = "2:8080: wrong key";
     hosts.logs(1, reason);
     hosts.exits(1, "checkpoint-store status --wait 3", 3, reason);
     let log = hosts.read(1, "serve.log");
@@ -267,7 +267,7 @@ fn two_wiped_hosts_name_the_recovery_command_and_wait_for_it() {
         hosts.ok(host, "rm -r store");
         hosts.start(host, &format!("--node {host}"));
     }
-    reads(&hosts, 1, "503", "stop node 3 and run `checkpoint-store recover` there");
+    reads(&hosts, 1, "503", "run `checkpoint-store recover` on node 3");
     // A host that waits can be stopped cleanly.
     hosts.stop(1);
     hosts.start(1, "--node 1");
@@ -282,6 +282,37 @@ fn two_wiped_hosts_name_the_recovery_command_and_wait_for_it() {
     hosts.daemons.remove(&3);
     put(&hosts, 1, 12);
     hosts.exits(3, "checkpoint-store recover --accept-loss", 2, "leads a running cluster");
+}
+
+#[test]
+fn a_running_daemon_recovers_on_request_and_stays_live_meanwhile() {
+    let mut hosts = Hosts::running("");
+    let answers =
+        |hosts: &Hosts, path, status| hosts.http(1, "GET", path).starts_with(&format!("HTTP/1.1 {status}"));
+    hosts.lead(1);
+    hosts.ok(1, "echo weights > ../model && checkpoint-store put --job a ../model");
+    for host in [1, 2] {
+        hosts.exits(host, "checkpoint-store recover --accept-loss", 2, "other hosts are running");
+    }
+    hosts.exits(1, "checkpoint-store recover --cluster ../host2/cluster.toml", 2, "correct --url");
+    assert!(answers(&hosts, "/readyz", 200));
+
+    hosts.daemons.retain(|host, _| *host == 1);
+    wait_for("an unready host", || answers(&hosts, "/readyz", 503).then_some(()));
+    assert!(answers(&hosts, "/livez", 200));
+    for host in [2, 3] {
+        hosts.ok(host, "rm -r store");
+        hosts.start(host, "");
+        hosts.logs(host, "run `checkpoint-store recover` on node 1");
+    }
+    hosts.exits(1, "cd / && checkpoint-store recover | tr -s ' '", 0, "\na 1 ");
+    hosts.exits(1, "checkpoint-store status", 3, "");
+    hosts.exits(1, "timeout 60 checkpoint-store recover --accept-loss", 0, "The cluster is recovered");
+    hosts.ok(2, "checkpoint-store status --wait 60");
+
+    hosts.daemons.retain(|host, _| *host == 2);
+    hosts.exits(2, "timeout 60 checkpoint-store recover --accept-loss", 0, "a cluster of its own");
+    hosts.ok(2, "checkpoint-store get --job a got && cmp got ../model");
 }
 
 #[test]
@@ -302,11 +333,17 @@ fn a_host_reinstalled_with_its_first_cluster_file_is_told_to_get_the_current_one
     }
     hosts.ok(1, "checkpoint-store status --wait 60 && checkpoint-store put --job a first");
     hosts.stop(1);
-    hosts.ok(1, "rm -r store serve.log && cp first cluster.toml");
+    hosts.ok(1, "rm -r store serve.log && sed '/^created_unix_s/d' first > cluster.toml");
     hosts.start(1, "");
+    hosts.logs(1, "If it is not, restart with --bootstrap");
+    hosts.exits(1, "checkpoint-store status", 3, "has not joined");
+
+    hosts.stop(1);
+    hosts.ok(1, "rm serve.log");
+    hosts.start(1, "--bootstrap");
     hosts.logs(1, "ready for jobs");
     hosts.logs(1, "takes this host for a member of its cluster");
-    hosts.logs(2, "it does not know this host's key");
+    hosts.logs(2, "it does not know this machine's key");
 
     hosts.stop(1);
     hosts.ok(1, "cp ../host2/cluster.toml .");

@@ -12,6 +12,7 @@ mod hosts;
 mod isolation;
 mod keys;
 mod local;
+mod moves;
 mod remedies;
 mod run;
 mod runbook;

@@ -22,20 +22,24 @@ fn check(hosts: &Hosts, host: u8) -> String {
 }
 
 #[test]
-fn a_host_moves_to_a_new_address_and_rejoins_after_its_removal() {
+fn a_host_replaces_itself_and_rejoins_after_its_removal() {
     let mut hosts = Hosts::running("");
     put(&hosts);
     hosts.stop(3);
     let advertise = format!("--advertise {}9", hosts.network);
-    let refusal = hosts.exits(3, &format!("{SERVE} {advertise}"), 2, "move the folder store away");
-    hosts.exits(1, quoted(&refusal, '`', 0), 0, "move its store folder away");
+    hosts.exits(
+        1,
+        &format!("checkpoint-store member replace 3 {}9", hosts.network),
+        0,
+        "move its store folder away",
+    );
     hosts.provision(1, 3, 4);
     // With its old store, the host would run as node 3 again, and node 4 would never join.
     hosts.exits(
         3,
         &format!("timeout 30 {SERVE} {advertise}"),
         2,
-        "store belongs to node 3; move that folder away",
+        "this is node 3; move its store and its key away",
     );
     hosts.ok(3, "mv store store.3");
     hosts.start(3, &advertise);
@@ -54,25 +58,6 @@ fn a_host_moves_to_a_new_address_and_rejoins_after_its_removal() {
     hosts.provision(1, 3, 5);
     hosts.start(3, &advertise);
     assert!(check(&hosts, 3).contains("\n5 "));
-}
-
-#[test]
-fn a_host_that_cannot_be_replaced_moves_by_editing_the_cluster_files() {
-    let mut hosts = Hosts::new();
-    hosts.ok(1, &format!("checkpoint-store cluster {0}1 {0}2", hosts.network));
-    hosts.provision(1, 2, 2);
-    (1..=2).for_each(|host| hosts.start(host, &format!("--node {host}")));
-    hosts.ok(1, "checkpoint-store status --wait 60");
-    put(&hosts);
-    (1..=2).for_each(|host| hosts.stop(host));
-    let refusal = hosts.exits(2, &format!("{SERVE} --advertise {}9", hosts.network), 2, "stop all hosts");
-    let old = quoted(&refusal, '"', 0);
-    let new = quoted(&refusal, '"', 1);
-    for host in 1..=2 {
-        hosts.ok(host, &format!("sed -i 's/\"{old}\"/\"{new}\"/' cluster.toml"));
-        hosts.start(host, "");
-    }
-    assert!(check(&hosts, 2).contains(new));
 }
 
 #[test]

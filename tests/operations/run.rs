@@ -187,8 +187,8 @@ fn bad_input_gets_one_line_with_a_remedy_and_changes_nothing() {
         ("get --job a --round 4 new", 1, "it retains 5"),
         ("member remove 1", 1, "add another one first"),
         ("member remove 7", 2, "member list"),
-        ("member add 192.0.2.1", 1, "--advertise"),
-        ("recover", 2, "stop it first"),
+        ("member add 192.0.2.1", 1, "member address 1"),
+        ("recover", 2, "needs no recovery"),
         ("serve --listen 0.0.0.0:9465", 2, "use a loopback address"),
         ("serve --cluster missing.toml", 2, "copy it from another host"),
         ("status --url unix:nothing", 3, "start `checkpoint-store serve`"),
@@ -220,6 +220,6 @@ fn two_hosts_get_a_warning_and_run_explains_why_it_waits_for_them() {
     hosts.ok(1, "rm run.log");
     let _second = train(&hosts, 1, "");
     logs(&hosts, 1, "a write needs 2 working hosts, and there are 1");
-    logs(&hosts, 1, &format!("node 2 ({}2): no answer", hosts.network));
+    logs(&hosts, 1, &format!("node 2 ({0}2): UDP {0}2:8080: ", hosts.network));
     logs(&hosts, 1, "`checkpoint-store recover`");
 }

@@ -63,7 +63,7 @@ pub(super) struct FlowerArgs {
     ///
     /// Such a machine stores no checkpoints and needs no cluster file.
     #[arg(long, value_name = "FILE", requires = "apps", conflicts_with_all =
-        ["node", "listen", "monitor", "bind", "advertise", "bootstrap", "no_train", "run_config", "Settings"])]
+        ["node", "key", "listen", "monitor", "bind", "advertise", "bootstrap", "no_train", "run_config", "Settings"])]
     pub(super) trainer: Option<PathBuf>,
     #[command(flatten)]
     settings: Settings,

@@ -27,7 +27,7 @@ use super::{CLUSTER_FILE, EXIT_FAILED, print_line, run, stop_signal};
 use crate::BadInput;
 use crate::cli::paths::{create_own_dir, own_path};
 use crate::client::Client;
-use crate::cluster::{Address, ClusterFile, KeyFile, Roster, Status};
+use crate::cluster::{AddressList, ClusterFile, KeyFile, Roster, Status};
 use crate::http::{DEFAULT_PORT, Endpoint};
 use crate::jobs::JobName;
 
@@ -153,7 +153,7 @@ impl LocalArgs {
         let mut keys = Vec::new();
         for fourth in 1..=HOSTS {
             let ip = Ipv4Addr::new(127, second.max(1), third, fourth);
-            let address: Address = ip.to_string().parse().map_err(BadInput)?;
+            let address: AddressList = ip.to_string().parse().map_err(BadInput)?;
             let key = generate_key()?;
             members.push((address, key.public_key()));
             keys.push(key);
@@ -179,7 +179,7 @@ impl LocalArgs {
         printers: &mut JoinSet<()>,
     ) -> anyhow::Result<u8> {
         for member in &roster.hosts {
-            let ip = member.address.ip().context("the cluster has a host that is not local")?;
+            let ip = member.address.first().ip().context("the cluster has a host that is not local")?;
             let url = Endpoint::Tcp(SocketAddr::new(ip, DEFAULT_PORT));
             hosts.push(Host::start(member.node, self.host_dir(member.node), url)?);
         }

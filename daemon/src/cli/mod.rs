@@ -4,6 +4,7 @@ mod arguments;
 mod backup;
 mod checkpoints;
 mod flower;
+mod host;
 mod jobs;
 mod local;
 mod logs;
@@ -118,7 +119,7 @@ enum Command {
     ///
     /// All checksums are verified first. If the command is interrupted, repeat it.
     Restore(backup::RestoreArgs),
-    /// List, add, remove or replace hosts.
+    /// List, add, remove or replace hosts, or change their addresses.
     #[command(subcommand)]
     Member(operate::MemberCommand),
     /// List, add or remove machines that only train a Flower app.
@@ -126,7 +127,7 @@ enum Command {
     Trainer(flower::TrainerCommand),
     /// Rebuild the cluster from this host, after permanently losing most hosts or their disks.
     ///
-    /// Stop this host's daemon first. If most hosts are running with empty stores, they are refilled. Otherwise
+    /// Its daemon may be running. If most hosts are running with empty stores, they are refilled. Otherwise
     /// the result is a cluster of one host, which `member add` can grow again. Nothing is changed without
     /// --accept-loss.
     Recover(recover::RecoverArgs),

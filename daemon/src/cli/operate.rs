@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{CLUSTER_FILE, Connection, EXIT_FAILED, EXIT_UNAVAILABLE, print_json, print_line};
 use crate::BadInput;
 use crate::client::{Client, RETRY_INTERVAL, RETRY_TIMEOUT};
-use crate::cluster::{Address, Health, Host, KeyFile, Role, Status};
+use crate::cluster::{AddressList, Health, Host, KeyFile, Role, Status};
 use crate::http::NewMember;
 use crate::view::{self, Table};
 
@@ -66,8 +66,22 @@ pub(super) enum MemberCommand {
     List(Connection),
     /// Add a host, and write its key to the current folder. It becomes a voter once it is running and has caught up.
     Add {
-        /// The host's name or IP address, optionally with a port.
-        address: Address,
+        /// The host's name or IP address, optionally with a port. For several, see `member address`.
+        address: AddressList,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Replace the addresses at which hosts and trainers dial a host.
+    ///
+    /// A host that only gets a new IP address reports that itself.
+    Address {
+        /// The host's node id, as shown by `member list`.
+        node: u64,
+        /// Its addresses, separated by commas, such as 10.0.0.1,example.org:7000,tcp://example.org:443.
+        ///
+        /// The host binds the ports of the first. Trainers whose UDP gets no answer dial those with tcp://, and the host
+        /// listens on their ports.
+        address: AddressList,
         #[command(flatten)]
         connection: Connection,
     },
@@ -84,7 +98,7 @@ pub(super) enum MemberCommand {
         node: u64,
         /// The new host's name or IP address, optionally with a port. You can reuse the old host's address if
         /// the old host is down.
-        address: Address,
+        address: AddressList,
         #[command(flatten)]
         connection: Connection,
     },
@@ -98,9 +112,20 @@ impl MemberCommand {
             Self::Replace { node, address, connection } => {
                 add(connection.client(), address, Some(node)).await
             }
+            Self::Address { node, address, connection } => {
+                set_address(connection.client(), node, address).await
+            }
             Self::Remove { node, connection } => remove(connection.client(), node).await,
         }
     }
+}
+
+async fn set_address(client: Client, node: u64, address: AddressList) -> anyhow::Result<()> {
+    let path = format!("/v1/members/{node}/address");
+    let body = serde_json::json!({ "address": address });
+    client.retrying(RETRY_TIMEOUT).call::<Vec<Host>>(Method::PUT, &path, &body).await?;
+    print_line(format_args!("node {node} is now listed at {address}"));
+    Ok(())
 }
 
 async fn remove(client: Client, node: u64) -> anyhow::Result<()> {
@@ -134,7 +159,7 @@ async fn list(client: Client) -> anyhow::Result<()> {
     let hosts: Vec<Host> = client.get("/v1/members").await?;
     let status: Status = client.get("/v1/status").await?;
 
-    let row = |Host { node, address, replaces, .. }| {
+    let row = |Host { node, address, seen_at, replaces, .. }| {
         let state = match status.hosts.iter().find(|host| host.node == node).map(|host| host.role) {
             Some(Role::Leader | Role::Follower) => "voter",
             Some(Role::Joining) => "joining",
@@ -142,13 +167,14 @@ async fn list(client: Client) -> anyhow::Result<()> {
             None => "removed",
         };
         let replaces = replaces.map(|old| format!(", replaces node {old}")).unwrap_or_default();
-        [node.to_string(), address.to_string(), format!("{state}{replaces}")]
+        let seen_at = seen_at.map(|ip| format!(", seen at {ip}")).unwrap_or_default();
+        [node.to_string(), address.to_string(), format!("{state}{replaces}{seen_at}")]
     };
     print_line(Table::new(["NODE", "ADDRESS", "STATE"], hosts.into_iter().map(row)));
     Ok(())
 }
 
-async fn add(client: Client, address: Address, replaces: Option<u64>) -> anyhow::Result<()> {
+async fn add(client: Client, address: AddressList, replaces: Option<u64>) -> anyhow::Result<()> {
     // The key file is named after the new id, so it can only be written afterwards.
     tempfile::tempfile_in(".").map_err(|error| {
         BadInput(format!("cannot write the new host's key here ({error}); change to a writable folder"))

@@ -1,22 +1,28 @@
 //! `recover`: rebuilds the cluster from the store of a surviving host.
 
 use std::cell::Cell;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use axum::http::Method;
 use clap::Args;
 use futures_util::FutureExt as _;
-use replication::node::recover::{StoreFile, preview, recover};
-use replication::{Bootstrap, StorageError, Survivor};
+use replication::node::recover::preview;
+use replication::{NodeId, StorageError, Survivor};
+use serde_json::json;
 use tokio::time::sleep;
 
-use super::serve::HostArgs;
-use super::{print_line, stop_signal};
+use super::host::HostArgs;
+use super::{Connection, print_line, stop_signal};
 use crate::BadInput;
-use crate::client::RETRY_INTERVAL;
-use crate::cluster::{ClusterFile, Discovery, Health, Recovery};
-use crate::daemon::{Daemon, Running, store_file};
-use crate::jobs::{Catalog, Stored, surviving_catalogs};
-use crate::view::{Table, list, size};
+use crate::client::{Client, NoAnswer, RETRY_INTERVAL, RETRY_TIMEOUT};
+use crate::cluster::{Discovery, Health, Recovery, RecoveryPlan, Salvage, Status};
+use crate::daemon::{Daemon, Exit, Running};
+use crate::http::ClusterInfo;
+use crate::view::{Table, size};
+
+/// How long a recovering daemon may stay silent. It reads its whole store in that time.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Args)]
 pub(super) struct RecoverArgs {
@@ -28,116 +34,135 @@ pub(super) struct RecoverArgs {
     /// surviving hosts.
     #[arg(long)]
     accept_loss: bool,
+    #[command(flatten)]
+    connection: Connection,
 }
 
 impl RecoverArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let file = ClusterFile::read(&self.host.file_path())?;
-        let own = self.host.own_host(&file.roster)?.clone();
-        let node = own.node;
-        let key = self.host.read_key(&own)?;
-        let daemon = self.host.daemon(file, node, key)?;
-        let file = &daemon.file;
-        let path = store_file(&daemon.store_dir, node);
-        if !path.exists() {
+        if self.host.stored_nodes().is_empty() {
+            if self.host == HostArgs::default() {
+                return self.ask_daemon(None).await;
+            }
+            let dir = self.host.store_dir();
             bail!(BadInput(format!(
-                "{} does not exist; run this on a host whose store is intact",
-                path.display()
+                "{} has no store; run this on a host whose store is intact",
+                dir.display()
             )));
         }
 
-        let store = StoreFile { path, node, cluster: file.id.clone() };
-        let survivor = match preview(&store).await {
-            Err(StorageError::InUse { .. }) => {
-                bail!(BadInput("this host's daemon is running; stop it first".into()))
-            }
+        let daemon = self.host.load(None).await?;
+        let store = daemon.store_file();
+        match preview(&store).await {
+            Err(StorageError::InUse { .. }) => self.ask_daemon(Some(&daemon)).await,
             found => {
-                found?.with_context(|| format!("{} is empty; use another host", store.path.display()))?
+                let survivor =
+                    found?.with_context(|| format!("{} is empty; use another host", store.path.display()))?;
+                self.recover_stopped(daemon, survivor).await
             }
-        };
+        }
+    }
 
-        let log = survivor.log().unwrap_or_default();
-        show(&store, survivor);
-
-        let discovery =
-            Discovery::start(&file.roster, &own, daemon.key.clone(), daemon.bind.as_ref()).await?;
-        if self.accept_loss && discovery.is_alone() {
-            let seconds = Discovery::LISTEN_TIME.as_secs();
-            print_line(format_args!(
-                "No host answers. Listening for {seconds} s for hosts that have joined since."
-            ));
-            discovery.listen().await;
+    /// Has the running daemon recover. It must be the `expected` one, if a store was named.
+    async fn ask_daemon(&self, expected: Option<&Daemon>) -> anyhow::Result<()> {
+        let client = self.connection.client().retrying(RETRY_TIMEOUT);
+        let status: Status = client.get("/v1/status").await?;
+        let ClusterInfo { id, .. } = client.get("/v1/cluster").await?;
+        if let Some(expected) = expected.filter(|daemon| daemon.node != status.node || daemon.file.id != id) {
+            bail!(BadInput(format!(
+                "the daemon at {} is not the one that uses {}; correct --url",
+                client.endpoint,
+                expected.store_dir.display()
+            )));
         }
 
-        let peers = discovery.finish().await.map_err(|refused| BadInput(refused.to_string()))?;
-        let recovery = Recovery::decide(node, &log, &peers, file.roster.hosts.len()).map_err(|refused| {
-            BadInput(format!("other hosts are running (nodes: {}): {refused}", list(peers.keys())))
-        })?;
+        let request = json!({ "accept_loss": self.accept_loss });
+        let RecoveryPlan { recovery, salvage } = client.call(Method::POST, "/v1/recover", &request).await?;
+        show(status.node, &salvage);
+        if self.accept_loss {
+            until_available(&self.connection.client()).await?;
+        }
+        self.conclude(recovery, status.node, !status.trainers.is_empty());
+        Ok(())
+    }
 
-        match (self.accept_loss, recovery) {
-            (false, Recovery::Alone) => print_line(
-                "Nothing was changed. If the other hosts are permanently lost, repeat this with\n\
-                                   --accept-loss on the survivor with the highest rounds.",
-            ),
-            (false, Recovery::Refill) => print_line(
-                "Nothing was changed. Repeat this with --accept-loss to refill the running hosts\n\
-                                  that have lost their stores.",
-            ),
-            (true, Recovery::Alone) => continue_alone(daemon, store).await?,
-            (true, Recovery::Refill) => refill_peers(daemon).await?,
+    async fn recover_stopped(&self, mut daemon: Daemon, survivor: Survivor) -> anyhow::Result<()> {
+        let log = survivor.log().unwrap_or_default();
+        show(daemon.node, &survivor.into());
+
+        print_line("Looking for running hosts.");
+        let roster = daemon.file.roster.clone();
+        let identity = roster.identity(daemon.node, daemon.key.clone());
+        let discovery = Discovery::bind(&roster, &daemon.seed, identity, daemon.own_addresses()?)?;
+        let decision = discovery.decide(&log, roster.hosts.len(), self.accept_loss).await;
+        discovery.close().await;
+        let recovery = decision.map_err(BadInput)?;
+
+        if self.accept_loss {
+            daemon.follow(Exit::Recovering(roster, recovery)).await?;
+            if recovery == Recovery::Refill {
+                refill_peers(&daemon).await?;
+            }
+        }
+        self.conclude(recovery, daemon.node, !daemon.file.roster.trainers.public_keys.is_empty());
+        if self.accept_loss {
+            print_line("Start this host with `checkpoint-store serve`.");
         }
         Ok(())
+    }
+
+    fn conclude(&self, recovery: Recovery, node: NodeId, has_trainers: bool) {
+        print_line(match (self.accept_loss, recovery) {
+            (false, Recovery::Alone) => {
+                "Nothing was changed. If the other hosts are permanently lost, repeat this with\n\
+                 --accept-loss on the survivor with the highest rounds."
+            }
+            (false, Recovery::Refill) => {
+                "Nothing was changed. Repeat this with --accept-loss to refill the running hosts\n\
+                 that have lost their stores."
+            }
+            (true, Recovery::Alone) => {
+                "This host is now a cluster of its own, and the other hosts are fenced.\n\
+                 `checkpoint-store member add` grows it again."
+            }
+            (true, Recovery::Refill) => "The cluster is recovered.",
+        });
+        if self.accept_loss && recovery == Recovery::Alone && has_trainers {
+            print_line(format_args!(
+                "Trainers do not take one host's word for this. Copy node-{node}.roster from the\n\
+                 store's folder to each, and restart it with --cluster and that copy."
+            ));
+        }
     }
 }
 
 /// Prints the checkpoints that a recovery keeps, and those that it is known to lose.
-fn show(store: &StoreFile, survivor: Survivor) {
-    let row = |catalog: Catalog| {
-        let newest = catalog.newest()?;
-        Some([catalog.job.to_string(), newest.round.to_string(), size(newest.content.bytes)])
-    };
-    let (term, index) = survivor.position();
-    print_line(format_args!("node {} has the log up to term {term}, index {index}", store.node));
-    print_line(Table::new(
-        ["JOB", "ROUND", "SIZE"],
-        surviving_catalogs(&survivor).into_values().filter_map(row),
-    ));
-
-    let mut records = survivor.records();
-    records.extend(survivor.lacking());
-    records.sort_by_key(|record| record.id);
-    for Catalog { job, mut checkpoints, .. } in Catalog::all(records) {
-        checkpoints.retain(|stored| survivor.bytes(stored.content.digest).is_none());
-        for Stored { round, .. } in checkpoints {
-            print_line(format_args!("job {job} loses round {round}: this host has no intact copy"));
-        }
+fn show(node: NodeId, Salvage { term, index, newest, lost }: &Salvage) {
+    print_line(format_args!("node {node} has the log up to term {term}, index {index}"));
+    let rows = newest.iter().map(|kept| [kept.job.to_string(), kept.round.to_string(), size(kept.bytes)]);
+    print_line(Table::new(["JOB", "ROUND", "SIZE"], rows));
+    for lost in lost {
+        print_line(format_args!("job {} loses round {}: this host has no intact copy", lost.job, lost.round));
     }
 }
 
-/// Makes this host a cluster of its own.
-async fn continue_alone(Daemon { mut file, file_path, .. }: Daemon, store: StoreFile) -> anyhow::Result<()> {
-    let context = || format!("cannot write {}", file_path.display());
-    // Check that the cluster file is writable before changing the store.
-    file.write(&file_path, true).with_context(context)?;
-    recover(&store).await?;
-    file.roster = file.roster.recovered(store.node);
-    file.write(&file_path, true).with_context(context)?;
-    print_line(
-        "This host is now a cluster of its own, and the other hosts are fenced.\n\
-         Start it with `checkpoint-store serve`, then add hosts with `member add`.",
-    );
-    if !file.roster.trainers.public_keys.is_empty() {
-        print_line(format_args!(
-            "Trainers do not take one host's word for this. Copy {} to each,\nand restart it with --cluster and that copy.",
-            file_path.display()
-        ));
+async fn until_available(client: &Client) -> anyhow::Result<()> {
+    print_line("The daemon is recovering. Its log shows the progress.");
+    let mut answered_at = Instant::now();
+    loop {
+        match client.get::<Status>("/v1/status").await {
+            Ok(status) if status.health != Health::Unavailable => return Ok(()),
+            Ok(_) => answered_at = Instant::now(),
+            Err(error) if error.is::<NoAnswer>() && answered_at.elapsed() < SILENCE_TIMEOUT => {}
+            Err(error) => return Err(error),
+        }
+        sleep(RETRY_INTERVAL).await;
     }
-    Ok(())
 }
 
 /// Forms a new cluster with the running hosts, from the newest state of their stores and this host's. Runs the
 /// daemon until they are refilled, because they may need this host's checkpoints.
-async fn refill_peers(daemon: Daemon) -> anyhow::Result<()> {
+async fn refill_peers(daemon: &Daemon) -> anyhow::Result<()> {
     let is_refilled = Cell::new(false);
     let wait = async |Running { cluster, .. }| {
         while cluster.status().await.health == Health::Unavailable {
@@ -146,12 +171,10 @@ async fn refill_peers(daemon: Daemon) -> anyhow::Result<()> {
         is_refilled.set(true);
         Ok(())
     };
-    let daemon = Daemon { bootstrap: Bootstrap::Recover, ..daemon };
     let stop = stop_signal()?.map(drop);
     daemon.run(stop.boxed(), print_line, Box::new(|running| Box::pin(wait(running)))).await?;
     if !is_refilled.get() {
         bail!("stopped before a majority of the hosts was refilled; repeat the command");
     }
-    print_line("The cluster is recovered. Start this host with `checkpoint-store serve`.");
     Ok(())
 }

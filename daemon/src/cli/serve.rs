@@ -12,20 +12,20 @@ use common::flower::MAX_TRAINERS;
 use common::peer::listener_uid;
 use common::user::{User, own_uid};
 use futures_util::FutureExt as _;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{BoxFuture, LocalBoxFuture};
 use replication::net::transport::identity::{IdentityError, PrivateKey, generate_key};
 use replication::{Bootstrap, NodeId};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 use super::flower::{FlowerArgs, announce_work_dir, run_beside};
+use super::host::HostArgs;
 use super::{CLUSTER_FILE, ignore_trainer_signals, print_line, stop_signal};
 use crate::BadInput;
 use crate::cli::paths::{check_own, create_own_dir, own_path};
 use crate::cluster::key::{exposure_warning, leftover_warning};
-use crate::cluster::network::{is_local, resolve};
-use crate::cluster::{Address, ClusterFile, Directory, Host, KeyFile, Roster, TrainerFile, Trainers};
-use crate::daemon::{Daemon, REJOIN};
+use crate::cluster::{AddressList, ClusterFile, Directory, KeyFile, Roster, TrainerFile, Trainers};
+use crate::daemon::{Daemon, Exit};
 use crate::durable;
 use crate::flower::trainer::Trainer;
 use crate::flower::{App, Apps, WORK_DIR};
@@ -42,8 +42,10 @@ const IO_THREADS: usize = 2;
 pub(super) struct ClusterArgs {
     /// The name or IP address of each host, optionally with a port. Node ids are assigned in this order, from
     /// 1.
+    ///
+    /// Separate several addresses of one host by commas; see `member address --help`.
     #[arg(value_name = "ADDRESS", required = true)]
-    hosts: Vec<Address>,
+    hosts: Vec<AddressList>,
     /// Also write credentials for N machines that only train a Flower app.
     ///
     /// The files are named trainer-1.toml to trainer-N.toml, and are written next to the cluster file.
@@ -78,7 +80,7 @@ impl ClusterArgs {
             print_line(format_args!(
                 "{}: move it to {}, next to the cluster file",
                 path.display(),
-                host.address
+                host.address.first()
             ));
         }
 
@@ -127,121 +129,6 @@ fn generate_keys(count: usize) -> Result<Vec<PrivateKey>, IdentityError> {
     std::iter::repeat_with(generate_key).take(count).collect()
 }
 
-/// Where a host keeps its files, which node it is, and which address it binds.
-#[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub(super) struct HostArgs {
-    /// The file with the cluster's machines [default: cluster.toml].
-    ///
-    /// Create it with the `cluster` command. The daemon rewrites it when the machines change. This host's key,
-    /// node-N.key, must lie next to it.
-    ///
-    /// With --trainer, the trainer takes the hosts from this file if it is newer than its own list.
-    #[arg(long, value_name = "FILE")]
-    cluster: Option<PathBuf>,
-    /// The folder for this host's checkpoints [default: "store", next to the cluster file].
-    #[arg(long, value_name = "DIR", value_parser = own_path())]
-    store: Option<PathBuf>,
-    /// This host's node id in the cluster file [default: detected].
-    ///
-    /// If the store folder already has data, the id is taken from there. Otherwise the cluster file is
-    /// searched for an address that belongs to this host, and then for the host whose key is here.
-    #[arg(long, value_name = "N")]
-    node: Option<u64>,
-    /// The local address to bind, if other hosts reach this host through NAT or a forwarded port.
-    #[arg(long, value_name = "IP[:PORT]")]
-    bind: Option<Address>,
-}
-
-impl HostArgs {
-    /// Returns the configuration of a daemon that runs as `node` and serves no HTTP requests.
-    pub(super) fn daemon(
-        &self,
-        file: ClusterFile,
-        node: NodeId,
-        key: PrivateKey,
-    ) -> Result<Daemon, BadInput> {
-        if let Some(bind) = self.bind.as_ref().filter(|bind| !bind.ip().is_some_and(is_local)) {
-            return Err(BadInput(format!(
-                "--bind {bind}: not an IP address of this host; use one, or 0.0.0.0 or ::"
-            )));
-        }
-        Ok(Daemon {
-            file,
-            file_path: self.file_path(),
-            node,
-            key,
-            store_dir: self.store_dir(),
-            bootstrap: Bootstrap::Unanimous,
-            bind: self.bind.clone(),
-            listen: None,
-            guests: Vec::new(),
-            monitor: None,
-            grace: Duration::ZERO,
-        })
-    }
-
-    pub(super) fn file_path(&self) -> PathBuf {
-        self.cluster.clone().unwrap_or_else(|| CLUSTER_FILE.into())
-    }
-
-    pub(super) fn read_key(&self, own: &Host) -> Result<PrivateKey, BadInput> {
-        Ok(KeyFile::read(&self.file_path(), own)?.private_key)
-    }
-
-    fn store_dir(&self) -> PathBuf {
-        self.store.clone().unwrap_or_else(|| self.file_path().with_file_name("store"))
-    }
-
-    /// Returns the ids of the nodes that have a database file in the store folder.
-    fn stored_nodes(&self) -> Vec<NodeId> {
-        nodes_with_files(&self.store_dir(), ".redb")
-    }
-
-    pub(super) fn own_host<'a>(&self, roster: &'a Roster) -> Result<&'a Host, BadInput> {
-        let path = self.file_path();
-        let stored = self.stored_nodes();
-        let path = path.display();
-        if let Some(node) = self.node.map(NodeId).or(stored.first().copied().filter(|_| stored.len() == 1)) {
-            return roster.host(node).filter(|host| !roster.is_displaced(host)).ok_or_else(|| {
-                let nodes: Vec<String> = roster.hosts.iter().map(|host| host.node.to_string()).collect();
-                BadInput(if roster.removed.contains_key(&node) || roster.host(node).is_some() {
-                    format!("node {node} was removed from the cluster. {REJOIN}")
-                } else {
-                    format!("{path} has no node {node}, only {}; correct --node, or copy the current file from a member", nodes.join(", "))
-                })
-            });
-        }
-
-        let hosts = roster.hosts.iter().filter(|host| !roster.is_displaced(host));
-        let is_here = |host: &&Host| resolve(host.address.host()).into_iter().any(is_local);
-        let by_address: Vec<&Host> = hosts.clone().filter(is_here).collect();
-        let by_key: Vec<&Host> = hosts.filter(|host| self.read_key(host).is_ok()).collect();
-
-        match (&by_address[..], &by_key[..]) {
-            ([own], _) | (_, [own]) => Ok(own),
-            ([], _) => Err(BadInput(format!(
-                "no address in {path} is this host's; run `checkpoint-store member add ADDRESS` on a member, or add --node N"
-            ))),
-            _ => Err(BadInput(format!("several addresses in {path} are this host's; add --node N"))),
-        }
-    }
-}
-
-/// Returns each N for which `dir` has a file named `node-N` and `suffix`.
-fn nodes_with_files(dir: &Path, suffix: &str) -> Vec<NodeId> {
-    let node = |name: &str| name.strip_prefix("node-")?.strip_suffix(suffix)?.parse().ok().map(NodeId);
-    let entries = dir.read_dir().into_iter().flatten().flatten();
-    entries.filter_map(|entry| node(entry.file_name().to_str()?)).collect()
-}
-
-/// The files that `serve` has to write before it starts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Unsaved {
-    Nothing,
-    ClusterFile,
-    ClusterFileAndKey,
-}
-
 /// Options of `serve`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct ServeArgs {
@@ -258,7 +145,7 @@ pub(super) struct ServeArgs {
     /// That user must set CHECKPOINT_STORE_OWNER to your name, and cannot submit apps or change the cluster's machines.
     #[arg(long, value_name = "USER", conflicts_with = "trainer")]
     allow_user: Vec<User>,
-    /// Also serve the status, the list of machines, /health and /metrics at this address, without authentication.
+    /// Also serve the status, the list of machines, health checks and /metrics at this address, without authentication.
     #[arg(long, value_name = "IP:PORT")]
     monitor: Option<SocketAddr>,
     /// How long trainers may take to save and stop after the daemon gets SIGTERM.
@@ -266,15 +153,15 @@ pub(super) struct ServeArgs {
     /// The daemon waits for this host's trainers, and for those on other hosts if they have no quorum without it.
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     grace: u32,
-    /// Set the address at which other hosts will reach this host. Only for a cluster of one host.
+    /// Replace the addresses at which hosts and trainers dial this host, as `member address` does.
     ///
-    /// A host that starts without a cluster file has a loopback address. Give it a reachable address with
-    /// this option before you run `member add`.
+    /// A host that starts without a cluster file and without this option has a loopback address.
     #[arg(long, value_name = "ADDRESS")]
-    advertise: Option<Address>,
+    advertise: Option<AddressList>,
     /// Start a new cluster as soon as a majority of its hosts is running, instead of waiting for all.
     ///
-    /// Pass this flag once, on one host, and only if the missing hosts have no checkpoints.
+    /// Pass this flag once, on one host, and only if the missing hosts have no checkpoints. This host then does not
+    /// listen for an existing cluster first.
     #[arg(long)]
     bootstrap: bool,
     #[command(flatten)]
@@ -307,124 +194,56 @@ impl ServeArgs {
             return block_on(Box::pin(train(apps, file.clone(), self.host.cluster.as_deref())));
         }
 
-        let (daemon, unsaved) = self.prepare()?;
-        let apps = self.flower.apps(&daemon.store_dir, &KeyFile::path(&daemon.file_path, daemon.node))?;
-        block_on(Box::pin(serve(&daemon, unsaved, apps)))
+        block_on(Box::pin(self.run_host()))
     }
 
-    /// Reads the cluster file and checks the options against it. If there is no file, configures a new
-    /// cluster with only this host. Returns the daemon's configuration, and which files must be
-    /// written.
-    fn prepare(&self) -> anyhow::Result<(Daemon, Unsaved)> {
-        let file_path = self.host.file_path();
-        // Create a new cluster only if the cluster file cannot be missing by mistake, that is, if neither the
-        // options nor a store or key refer to a cluster. Otherwise this host could form a separate cluster
-        // by accident.
-        let is_new = self.host.cluster.is_none()
-            && !file_path.exists()
-            && self.host.node.is_none_or(|node| node == 1)
-            && self.host.stored_nodes().is_empty()
-            && nodes_with_files(Path::new("."), ".key").is_empty();
-        let new_key = is_new.then(generate_key).transpose()?;
-        let mut file = match &new_key {
-            Some(key) => {
-                let address = Ipv4Addr::LOCALHOST.to_string().parse().map_err(BadInput)?;
-                ClusterFile::new(Roster::new([(address, key.public_key())]))?
-            }
-            None => ClusterFile::read(&file_path)?,
+    async fn run_host(&self) -> anyhow::Result<()> {
+        let mut stop = stop_signal()?.map(drop).boxed();
+        let mut is_new = self.host.has_no_cluster();
+        let mut daemon = tokio::select! {
+            daemon = self.prepare(is_new) => daemon?,
+            () = &mut stop => return Ok(()),
         };
 
-        let moves = self.advertise(&mut file)?;
-        let own = self.own_host(&file.roster)?;
-        let key = new_key.map_or_else(|| self.host.read_key(own), Ok)?;
-        let node = own.node;
-        let loopback = own.address.ip().filter(|ip| ip.is_ipv4() && ip.is_loopback());
+        let key_path = self.host.key_path(daemon.node);
+        loop {
+            let apps = self.flower.apps(&daemon.store_dir, &key_path)?;
+            let exit = serve(&daemon, &key_path, std::mem::take(&mut is_new), apps, &mut stop).await?;
+            if !daemon.follow(exit).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the daemon's configuration. If the cluster `is_new`, it has only this host.
+    async fn prepare(&self, is_new: bool) -> anyhow::Result<Daemon> {
+        let daemon = if is_new {
+            let key = generate_key()?;
+            let loopback = Ipv4Addr::LOCALHOST.to_string().parse().map_err(BadInput)?;
+            let roster = Roster::new([(self.advertise.clone().unwrap_or(loopback), key.public_key())]);
+            self.host.daemon(ClusterFile::new(roster)?, NodeId(1), key)?
+        } else {
+            self.host.load(self.advertise.as_ref()).await?
+        };
+
         // Nodes that share a machine each use their own loopback address.
+        let listed = daemon.file.roster.host(daemon.node).map(|own| &own.address);
+        let own_ip = daemon.advertised.as_ref().or(listed).and_then(|address| address.first().ip());
+        let loopback = own_ip.filter(|ip| ip.is_ipv4() && ip.is_loopback());
         let default = SocketAddr::new(loopback.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), DEFAULT_PORT);
         let listen = self.listen.clone().unwrap_or(Endpoint::Tcp(default));
         if let Endpoint::Tcp(address) = listen {
             check_listen(address, is_new)?;
         }
-        let daemon = Daemon {
+
+        Ok(Daemon {
             bootstrap: if self.bootstrap { Bootstrap::Majority } else { Bootstrap::Unanimous },
             listen: Some(listen),
             guests: self.allow_user.clone(),
             monitor: self.monitor,
             grace: Duration::from_secs(self.grace.into()),
-            ..self.host.daemon(file, node, key)?
-        };
-        let unsaved = match (is_new, moves) {
-            (true, _) => Unsaved::ClusterFileAndKey,
-            (false, true) => Unsaved::ClusterFile,
-            (false, false) => Unsaved::Nothing,
-        };
-        Ok((daemon, unsaved))
-    }
-
-    /// Returns the host that this daemon runs as. If `--advertise` is given, it is the one with that address.
-    fn own_host<'a>(&self, roster: &'a Roster) -> Result<&'a Host, BadInput> {
-        let is_advertised = |host: &&Host| Some(&host.address) == self.advertise.as_ref();
-        let Some(own) = roster.hosts.iter().rfind(is_advertised) else { return self.host.own_host(roster) };
-        let node = own.node;
-        let address = &own.address;
-        let stored = self.host.stored_nodes();
-        let problem = match (self.host.node, stored.first()) {
-            (Some(other), _) if other != node.0 => {
-                format!("not of --node {other}; leave out one of the options")
-            }
-            (_, Some(other)) if !stored.contains(&node) => {
-                let store = self.host.store_dir();
-                format!(
-                    "but {} belongs to node {other}; move that folder away, or correct the address",
-                    store.display()
-                )
-            }
-            _ => return Ok(own),
-        };
-        Err(BadInput(format!("--advertise {address} is the address of node {node}, {problem}")))
-    }
-
-    /// Returns the steps that give this host a new `address` in a cluster of several hosts.
-    fn how_to_move(&self, file: &ClusterFile, address: &Address) -> Result<String, BadInput> {
-        let roster = &file.roster;
-        let path = self.host.file_path();
-        let store = self.host.store_dir();
-        let Host { node, address: old, .. } = self.host.own_host(roster)?;
-        // A replacement needs a quorum without this host.
-        let voters = roster.hosts.iter().filter(|host| !host.joining).count();
-        Ok(if voters > 2 {
-            format!(
-                "run `checkpoint-store member replace {node} {address}` on another host, copy that host's cluster \
-                 file to {} and the new key next to it, move the folder {} away, and repeat this command without --node",
-                path.display(),
-                store.display()
-            )
-        } else {
-            format!(
-                "stop all hosts, replace \"{old}\" by \"{address}\" in the cluster file of each, and start them again"
-            )
+            ..daemon
         })
-    }
-
-    /// Sets this host's address in `file` to the value of `--advertise`. Returns whether the address
-    /// changed.
-    fn advertise(&self, file: &mut ClusterFile) -> Result<bool, BadInput> {
-        let Some(address) = &self.advertise else { return Ok(false) };
-        if file.roster.hosts.iter().any(|host| host.address == *address) {
-            return Ok(false);
-        }
-        if file.roster.hosts.len() > 1 {
-            let steps = self.how_to_move(file, address)?;
-            return Err(BadInput(format!(
-                "--advertise {address}: the cluster has several hosts; leave the option out. To move this host to that \
-                 address, {steps}"
-            )));
-        }
-        let roster = &mut file.roster;
-        roster.hosts.iter_mut().for_each(|only| only.address = address.clone());
-        roster.version += 1;
-        roster.check().map_err(|problem| BadInput(format!("--advertise: {problem}")))?;
-        Ok(true)
     }
 }
 
@@ -478,28 +297,31 @@ fn secure_credentials(path: &Path) -> anyhow::Result<()> {
     durable::sync(path).with_context(|| format!("cannot sync {}", path.display()))
 }
 
-async fn serve(daemon: &Daemon, unsaved: Unsaved, app: Option<Apps<App>>) -> anyhow::Result<()> {
-    let mut stop = pin!(stop_signal()?.map(drop));
+/// Runs `daemon` once. If its cluster `is_new`, first writes the cluster file and the key.
+async fn serve(
+    daemon: &Daemon,
+    key_path: &Path,
+    is_new: bool,
+    app: Option<Apps<App>>,
+    stop: &mut BoxFuture<'_, ()>,
+) -> anyhow::Result<Exit> {
     let work_dir = app.as_ref().and_then(|app| app.environment().work_dir.clone());
     check_folders(&daemon.store_dir, work_dir.as_deref())?;
     let app = match app {
         Some(app) => tokio::select! {
             loaded = app.load() => Some(loaded?),
-            () = &mut stop => return Ok(()),
+            () = &mut *stop => return Ok(Exit::Stopped),
         },
         None => None,
     };
     create_store_dir(&daemon.store_dir)?;
-    let key_path = KeyFile::path(&daemon.file_path, daemon.node);
+    let path = &daemon.files.cluster_file;
     let unwritable = |path: &Path, error| {
         BadInput(format!("{} cannot be written ({error}); start in a writable folder", path.display()))
     };
-    if unsaved == Unsaved::ClusterFileAndKey {
+    if is_new {
         let key_file = KeyFile { private_key: daemon.key.clone() };
-        key_file.write(&key_path).map_err(|error| unwritable(&key_path, error))?;
-    }
-    if unsaved != Unsaved::Nothing {
-        let path = &daemon.file_path;
+        key_file.write(key_path).map_err(|error| unwritable(key_path, error))?;
         daemon.file.write(path, true).map_err(|error| unwritable(path, error))?;
         print_line(format_args!(
             "wrote {}: a single-host cluster; add hosts with `checkpoint-store member add`",
@@ -507,19 +329,19 @@ async fn serve(daemon: &Daemon, unsaved: Unsaved, app: Option<Apps<App>>) -> any
         ));
     }
 
-    secure_credentials(&daemon.file_path)?;
-    secure_credentials(&key_path)?;
-    if let Some(warning) = leftover_warning(&daemon.file_path, &daemon.file.roster, daemon.node) {
+    secure_credentials(path)?;
+    secure_credentials(key_path)?;
+    if let Some(warning) = leftover_warning(path, &daemon.file.roster, daemon.node) {
         print_line(warning);
     }
 
     announce_work_dir(work_dir.as_deref());
     let runtime = OnceLock::new();
-    daemon
+    let exit = daemon
         .run(Box::pin(stop), print_line, Box::new(|running| Box::pin(run_beside(running, app, &runtime))))
         .await?;
     let failure = runtime.get().and_then(|runtime| runtime.failure());
-    failure.map_or(Ok(()), |reason| Err(anyhow!("the ServerApp failed permanently: {reason}")))
+    failure.map_or(Ok(exit), |reason| Err(anyhow!("the ServerApp failed permanently: {reason}")))
 }
 
 async fn train(app: Apps<App>, file: PathBuf, cluster_file: Option<&Path>) -> anyhow::Result<()> {
@@ -528,7 +350,7 @@ async fn train(app: Apps<App>, file: PathBuf, cluster_file: Option<&Path>) -> an
     let work_dir = app.environment().work_dir.clone();
     check_folders(&dir, work_dir.as_deref())?;
     let trainer = tokio::select! {
-        loaded = Trainer::load(app, file.clone(), cluster_file) => loaded?,
+        loaded = Trainer::load(app, &file, cluster_file) => loaded?,
         () = &mut stop => return Ok(()),
     };
     create_store_dir(&dir)?;

@@ -1,10 +1,14 @@
-//! The network address of a host.
+//! The network addresses of a host.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 
+use replication::net::transport::identity::Plane;
 use serde::{Deserialize, Serialize};
+
+const MAX_ADDRESSES: usize = 8;
+const TCP_PREFIX: &str = "tcp://";
 
 /// A host name or an IP address, optionally with a port: `pi-1`, `10.0.0.1:7000`, `[fd00::1]:7000`. A host
 /// needs two UDP ports, so an address with port P stands for the ports P and P + 1.
@@ -30,7 +34,21 @@ impl Default for Ports {
     }
 }
 
+impl Ports {
+    pub(crate) fn on(self, plane: Plane) -> u16 {
+        match plane {
+            Plane::Learning => self.learning,
+            Plane::Replication => self.replication,
+        }
+    }
+}
+
 impl Address {
+    /// Returns the same ports at `ip`.
+    pub(super) fn at(&self, ip: IpAddr) -> Self {
+        Self { host: ip.to_string(), port: self.port }
+    }
+
     /// Returns the host name or IP address, without the port.
     #[must_use]
     pub fn host(&self) -> &str {
@@ -120,9 +138,124 @@ impl From<Address> for String {
     }
 }
 
+/// All addresses of a host, separated by commas: `10.0.0.1,vpn.example.org:7000,tcp://example.org:443`.
+///
+/// The first one has the ports that the host binds. A trainer whose UDP gets no answer dials the entries with
+/// `tcp://`, or if there are none, the second port of each address over TCP.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct AddressList {
+    /// Never empty.
+    udp: Vec<Address>,
+    /// Each has a port.
+    tcp: Vec<Address>,
+}
+
+impl AddressList {
+    /// Returns the host's own address, as opposed to those that are forwarded to it.
+    #[must_use]
+    pub fn first(&self) -> &Address {
+        &self.udp[0]
+    }
+
+    pub(crate) fn udp(&self) -> &[Address] {
+        &self.udp
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Address> {
+        self.udp.iter().chain(&self.tcp)
+    }
+
+    /// Returns the hosts and ports that a trainer dials over TCP.
+    pub(super) fn tcp(&self, default: Ports) -> Vec<(&str, u16)> {
+        if self.tcp.is_empty() {
+            return self
+                .udp
+                .iter()
+                .map(|address| (address.host(), address.ports(default).learning))
+                .collect();
+        }
+        self.tcp.iter().filter_map(|address| Some((address.host(), address.port?))).collect()
+    }
+
+    /// Returns the ports of the entries with `tcp://`.
+    pub(super) fn tcp_ports(&self) -> impl Iterator<Item = u16> {
+        self.tcp.iter().filter_map(|address| address.port)
+    }
+
+    /// Puts `address` first. In a full list, it replaces the first.
+    pub(super) fn prefer(&mut self, address: Address) {
+        if self.all().count() == MAX_ADDRESSES {
+            self.udp.remove(0);
+        }
+        self.udp.insert(0, address);
+    }
+}
+
+impl FromStr for AddressList {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text.split(',').count() > MAX_ADDRESSES {
+            return Err(format!("a host has at most {MAX_ADDRESSES} addresses"));
+        }
+
+        let mut list = Self { udp: Vec::new(), tcp: Vec::new() };
+        for entry in text.split(',').map(str::trim) {
+            match entry.strip_prefix(TCP_PREFIX) {
+                Some(address) => list.tcp.push(address.parse()?),
+                None => list.udp.push(entry.parse()?),
+            }
+        }
+
+        if list.udp.is_empty() || list.tcp.iter().any(|address| address.port.is_none()) {
+            return Err(
+                "a TCP address needs a port, and a plain address before it: pi-1,tcp://pi-1:443".into()
+            );
+        }
+        Ok(list)
+    }
+}
+
+impl fmt::Display for AddressList {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let udp = self.udp.iter().map(Address::to_string);
+        let tcp = self.tcp.iter().map(|address| format!("{TCP_PREFIX}{address}"));
+        f.write_str(&Vec::from_iter(udp.chain(tcp)).join(","))
+    }
+}
+
+impl TryFrom<String> for AddressList {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse().map_err(|problem| format!("{text:?}: {problem}"))
+    }
+}
+
+impl From<AddressList> for String {
+    fn from(list: AddressList) -> Self {
+        list.to_string()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tcp_uses_the_learning_port_unless_the_list_names_another() {
+        let list = |text: &str| text.parse::<AddressList>();
+        assert_eq!(list("a, b:7000").unwrap().tcp(Ports::default()), [("a", 8080), ("b", 7001)]);
+        assert_eq!(list("a,tcp://b:443").unwrap().tcp(Ports::default()), [("b", 443)]);
+        for text in ["a,", "tcp://a:443", "a,tcp://a", "a,b,c,d,e,f,g,h,i"] {
+            assert!(list(text).is_err(), "{text}");
+        }
+
+        let mut full = list("a,b,c,d,e,f,g,tcp://[::1]:443").unwrap();
+        full.prefer("z".parse().unwrap());
+        assert_eq!(list(&full.to_string()), Ok(full));
+    }
 
     #[test]
     fn names_and_both_address_families_are_read_with_and_without_a_port() {

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::fmt;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use replication::{
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::{Address, Cluster, Host, REQUEST_TAG, Request, Roster};
+use super::{AddressList, Cluster, Host, REQUEST_TAG, Request, Roster};
 use crate::Error;
 use crate::rpc::{self, reply};
 
@@ -26,8 +27,15 @@ const JOIN_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Operation {
-    Add { address: Address, public_key: PublicKey, replaces: Option<NodeId> },
+    Add {
+        address: AddressList,
+        public_key: PublicKey,
+        replaces: Option<NodeId>,
+    },
     Remove(NodeId),
+    SetAddress(NodeId, AddressList),
+    /// Sets [`Host::seen_at`] of the sender.
+    SeenAt(Option<IpAddr>),
     AddTrainer(u32, PublicKey),
     RenewTrainer(u32, PublicKey),
     RemoveTrainer(u32),
@@ -39,6 +47,9 @@ impl fmt::Display for Operation {
             Self::Add { address, replaces: None, .. } => write!(f, "add {address}"),
             Self::Add { address, replaces: Some(old), .. } => write!(f, "replace node {old} by {address}"),
             Self::Remove(node) => write!(f, "remove node {node}"),
+            Self::SetAddress(node, address) => write!(f, "list node {node} at {address}"),
+            Self::SeenAt(Some(ip)) => write!(f, "be dialled at {ip}"),
+            Self::SeenAt(None) => f.write_str("be dialled at its listed address"),
             Self::AddTrainer(number, _) => write!(f, "add trainer {number}"),
             Self::RenewTrainer(number, _) => write!(f, "replace the key of trainer {number}"),
             Self::RemoveTrainer(number) => write!(f, "remove trainer {number}"),
@@ -87,7 +98,8 @@ impl Cluster {
                 {
                     return Err(Error::Refused(format!(
                         "node {} still runs at {}; stop it first, or use another address",
-                        old.node, old.address
+                        old.node,
+                        old.current_address()
                     )));
                 }
                 next
@@ -103,6 +115,8 @@ impl Cluster {
                 })?;
                 next
             }
+            Operation::SetAddress(node, address) => roster.with_address(node, &address)?,
+            Operation::SeenAt(ip) => roster.changing(from, |host| host.seen_at = ip)?,
             Operation::AddTrainer(number, key) => roster.with_trainer(number, key)?,
             Operation::RenewTrainer(number, key) => roster.with_trainer_key(number, key)?,
             Operation::RemoveTrainer(number) => roster.without_trainer(number)?,
@@ -131,6 +145,14 @@ impl Cluster {
         )
         .await?;
         Ok(stored.id().round.max(self.roster().version))
+    }
+
+    /// Adopts the roster in this host's own replica, in case its files have missed it. That needs no leader.
+    pub(crate) async fn load_replicated_roster(&self, node: &Node) -> Option<()> {
+        let records = node.store.known();
+        let record = records.iter().rfind(|record| record.id.slot == Slot::named(ROSTER_SLOT))?;
+        let blob = node.store.blobs().get(record.digest)?.load().await.ok()?;
+        self.adopt(serde_json::from_slice(blob.bytes()).ok()?).await.ok()
     }
 
     async fn commit_roster(

@@ -10,7 +10,7 @@ use replication::NodeId;
 use replication::net::transport::identity::{PublicKey, PublicKeys};
 use serde::{Deserialize, Serialize};
 
-use super::{Address, Host, Ports, Roster};
+use super::{AddressList, Host, Ports, Roster};
 
 /// How a trainer reaches and recognises one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,8 +18,8 @@ use super::{Address, Host, Ports, Roster};
 pub struct Contact {
     /// The host's node id.
     pub node: NodeId,
-    /// The address that the trainer dials.
-    pub address: Address,
+    /// The addresses that the trainer dials.
+    pub address: AddressList,
     /// The host's key.
     pub public_key: PublicKey,
 }
@@ -41,11 +41,8 @@ pub struct Directory {
 impl From<&Roster> for Directory {
     fn from(roster: &Roster) -> Self {
         let hosts = roster.hosts.iter().filter(|host| !roster.is_displaced(host));
-        let contact = |host: &Host| Contact {
-            node: host.node,
-            address: host.address.clone(),
-            public_key: host.public_key,
-        };
+        let contact =
+            |host: &Host| Contact { node: host.node, address: host.addresses(), public_key: host.public_key };
 
         Self {
             position: roster.position(),
@@ -102,8 +99,7 @@ impl Directory {
         newer.any(|answer| !answer.lists(node))
     }
 
-    /// Returns what this directory would become if `answer` were believed. Addresses that were edited by hand stay
-    /// until the roster changes.
+    /// Returns what this directory would become if `answer` were believed.
     fn updated_by(&self, answer: &Self) -> Self {
         match answer.position.cmp(&self.position) {
             Ordering::Greater => answer.clone(),

@@ -1,113 +1,210 @@
-//! Finds the running hosts of a cluster on behalf of a host whose daemon is stopped.
+//! Asks the running hosts whether this one may recover the cluster, or for a roster that lists it.
 //!
-//! That host's roster may be outdated, so it also listens at its own address: members that it has never heard of
-//! keep dialling it. It cannot authenticate them, but their presence is reason enough not to recover.
+//! A survivor's roster may be outdated, so it also listens for [strangers](super::founding). Their presence is reason
+//! enough not to recover.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::bail;
 use futures_util::future::join_all;
-use replication::NodeId;
 use replication::net::transport::Transport;
-use replication::net::transport::identity::{Plane, PrivateKey};
-use replication::net::transport::quic::{
-    ConnectFailure, HANDSHAKE_TIMEOUT, MAX_OUTAGE_BACKOFF, QuicConfig, QuicTransport,
-};
-use tokio::time::{sleep, timeout};
+use replication::net::transport::identity::{Identity, Plane};
+use replication::net::transport::quic::{ConnectFailure, Peers, QuicConfig, QuicTransport};
+use replication::node::Addresses;
+use replication::{LogEnd, NodeId};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::network::{bind_addresses, resolve};
-use super::{Address, Host, PeerState, REQUEST_TAG, RecoveryRefused, Request, Roster};
-use crate::rpc;
+use super::catch_up::Poll;
+use super::dialling::Dialler;
+use super::founding::{LISTEN_TIME, stranger};
+use super::network::{any_interface, peers_of};
+use super::survey::{CONNECT_TIME, Report};
+use super::{Cluster, PeerState, REQUEST_TAG, Recovery, RecoveryPlan, RecoveryRefused, Request, Roster};
+use crate::{BadInput, Error, rpc};
 
-/// How long the hosts of the roster may take to connect.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a connected host may take to tell the state of its store.
-const STATE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a connected host may take to tell the state of its store. The connections of a dead one end sooner.
+const STATE_TIMEOUT: Duration = Duration::from_secs(25);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+fn dial(identity: Identity, bind: SocketAddr, peers: Peers) -> anyhow::Result<Arc<QuicTransport>> {
+    let transport = QuicTransport::bind(QuicConfig::new(identity.clone(), Plane::Learning, bind))?;
+    transport.reconfigure(identity, peers)?;
+    Ok(transport)
+}
+
+/// Returns a host that has revoked the key of `transport`.
+fn revoker(transport: &QuicTransport) -> Option<NodeId> {
+    transport
+        .peers()
+        .into_iter()
+        .find(|peer| matches!(transport.failure(*peer), Some(ConnectFailure::Revoked { .. })))
+}
+
+/// Asks the hosts of `old` until they have a roster with the host `identity`, which was added later.
+pub(crate) async fn ask_for_roster(
+    old: &Roster,
+    identity: Identity,
+    print: fn(String),
+) -> anyhow::Result<Roster> {
+    let node = identity.node();
+    let quic = dial(identity, SocketAddr::new(any_interface(), 0), peers_of(old, old, Plane::Learning))?;
+    let transport: Arc<dyn Transport> = quic.clone();
+    let ask = async |peer| {
+        let request = rpc::encode(REQUEST_TAG, &Request::Survey(old.position()));
+        let report: Report =
+            rpc::typed(rpc::ask(&transport, peer, request, rpc::REPLY_TIMEOUT).await).ok()?;
+        Some((peer, report.roster?))
+    };
+
+    let mut logged = BTreeMap::new();
+    loop {
+        let _ = timeout(CONNECT_TIME, quic.ready(&quic.peers())).await;
+        let newer: BTreeMap<_, _> =
+            join_all(quic.peers().into_iter().map(ask)).await.into_iter().flatten().collect();
+        // This host has no store that a recovery could have fenced.
+        let recoveries = newer.values().map(|roster| roster.recoveries).min().unwrap_or_default();
+        let poll = Poll { newer, is_complete: true, ..Poll::default() };
+        if let Some(roster) = poll.next_roster(node, &Roster { recoveries, ..old.clone() }) {
+            quic.close().await;
+            return Ok(roster);
+        } else if let Some(peer) = revoker(&quic) {
+            bail!(BadInput(RecoveryRefused::Removed(peer).to_string()));
+        }
+
+        for peer in quic.peers() {
+            if let Some(problem) = Dialler::Host.explain(&quic.failures(peer))
+                && logged.insert(peer, problem.clone()).as_ref() != Some(&problem)
+            {
+                print(format!("node {peer}: {problem}"));
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// The transports of a host that wants to recover.
 pub(crate) struct Discovery {
-    transport: Arc<QuicTransport>,
-    /// Refuses everybody on the replication plane, which only hosts dial.
-    listener: Arc<QuicTransport>,
+    learning: Arc<QuicTransport>,
+    replication: Arc<QuicTransport>,
+    bound_at: Instant,
 }
 
 impl Discovery {
-    /// Within this time, every running member dials this host.
-    pub(crate) const LISTEN_TIME: Duration = MAX_OUTAGE_BACKOFF.saturating_add(HANDSHAKE_TIMEOUT);
-
-    /// Connects as the host `own` to those hosts of the roster that are running. `bind` is the option of `serve`.
-    pub(crate) async fn start(
+    /// Binds the ports of a host whose daemon is stopped. `seed` is the roster of its cluster file.
+    pub(crate) fn bind(
         roster: &Roster,
-        own: &Host,
-        key: PrivateKey,
-        bind: Option<&Address>,
+        seed: &Roster,
+        identity: Identity,
+        bind: Addresses,
     ) -> anyhow::Result<Self> {
-        let address = |host: &Host| {
-            let ip = *resolve(host.address.host()).first()?;
-            Some((host.node, SocketAddr::new(ip, host.address.ports(roster.ports).learning)))
-        };
-        let known: BTreeMap<_, _> =
-            roster.hosts.iter().filter(|host| host.node != own.node).filter_map(address).collect();
-
-        let identity = roster.identity(own.node, key);
-        let bind = bind_addresses(roster, own, bind);
-        let listener =
-            QuicTransport::bind(QuicConfig::new(identity.clone(), Plane::Replication, bind.replication))?;
-        let config = QuicConfig::new(identity, Plane::Learning, bind.learning);
-        let transport = QuicTransport::bind(QuicConfig { peers: known.clone(), ..config })?;
-
-        let _ = timeout(CONNECT_TIMEOUT, transport.ready(&Vec::from_iter(known.into_keys()))).await;
-        Ok(Self { transport, listener })
+        Ok(Self {
+            learning: dial(identity.clone(), bind.learning, peers_of(roster, seed, Plane::Learning))?,
+            replication: QuicTransport::bind(QuicConfig::new(
+                identity,
+                Plane::Replication,
+                bind.replication,
+            ))?,
+            bound_at: Instant::now(),
+        })
     }
 
-    pub(crate) fn is_alone(&self) -> bool {
-        self.transport.connected().borrow().is_empty() && self.obstacle().is_none()
+    pub(crate) async fn close(self) {
+        tokio::join!(self.learning.close(), self.replication.close());
+    }
+
+    /// Decides for this host, whose log ends with `log`, in a roster of so many `hosts`. If the decision `is_final` and
+    /// no host answers, it first waits until every running member must have dialled.
+    pub(crate) async fn decide(
+        &self,
+        log: &LogEnd,
+        hosts: usize,
+        is_final: bool,
+    ) -> Result<Recovery, String> {
+        let _ = timeout_at(self.bound_at + CONNECT_TIME, self.learning.ready(&self.learning.peers())).await;
+        while is_final && self.is_alone() && self.bound_at.elapsed() < LISTEN_TIME {
+            sleep(RETRY_INTERVAL).await;
+        }
+
+        let ask = async |node| {
+            let state = timeout(STATE_TIMEOUT, self.known_state(node)).await;
+            Some((node, state.unwrap_or(Some(PeerState::Unknown))?))
+        };
+        let peers: BTreeMap<_, _> =
+            join_all(self.connected().into_iter().map(ask)).await.into_iter().flatten().collect();
+        if let Some(obstacle) = self.obstacle() {
+            return Err(obstacle.to_string());
+        }
+
+        Recovery::decide(self.learning.local(), log, &peers, hosts).map_err(|refused| {
+            let running = Vec::from_iter(peers.keys().map(NodeId::to_string)).join(", ");
+            format!("other hosts are running (nodes: {running}): {refused}")
+        })
+    }
+
+    fn connected(&self) -> Vec<NodeId> {
+        let mut nodes = self.learning.connected().borrow().clone();
+        nodes.retain(|node| super::Trainers::number(*node).is_none());
+        nodes.extend(self.replication.connected().borrow().iter());
+        nodes.sort_unstable();
+        nodes.dedup();
+        nodes
+    }
+
+    fn is_alone(&self) -> bool {
+        self.connected().is_empty() && self.obstacle().is_none()
     }
 
     /// Returns the sign of a cluster that has moved on without this host, if there is one.
     fn obstacle(&self) -> Option<RecoveryRefused> {
-        let has_revoked =
-            |peer: &NodeId| matches!(self.transport.failure(*peer), Some(ConnectFailure::Revoked { .. }));
-        let removal = self.transport.peers().into_iter().find(has_revoked).map(RecoveryRefused::Removed);
-        let stranger = self.listener.refusals().borrow().stranger;
-        removal.or(stranger.map(|address| RecoveryRefused::Stranger(address.ip().to_canonical())))
+        let removal = revoker(&self.learning).map(RecoveryRefused::Removed);
+        removal.or(stranger(&self.replication).map(RecoveryRefused::Stranger))
     }
 
-    /// Waits until a host connects, for at most [`LISTEN_TIME`](Self::LISTEN_TIME).
-    pub(crate) async fn listen(&self) {
-        let mut connected = self.transport.connected();
-        let mut refusals = self.listener.refusals();
-        tokio::select! {
-            _ = connected.wait_for(|peers| !peers.is_empty()) => {}
-            _ = refusals.wait_for(|refusals| refusals.stranger.is_some()) => {}
-            () = sleep(Self::LISTEN_TIME) => {}
-        }
-    }
-
-    /// Returns the state of each connected host.
-    pub(crate) async fn finish(self) -> Result<BTreeMap<NodeId, PeerState>, RecoveryRefused> {
-        let connected = self.transport.connected().borrow().clone();
-        let ask = async |node| {
-            let state = timeout(STATE_TIMEOUT, self.known_state(node)).await;
-            (node, state.unwrap_or(PeerState::Unknown))
-        };
-        let peers = join_all(connected.into_iter().map(ask)).await;
-
-        let obstacle = self.obstacle();
-        tokio::join!(self.transport.close(), self.listener.close());
-        obstacle.map_or_else(|| Ok(peers.into_iter().collect()), Err)
-    }
-
-    /// Asks `peer` until it knows the state of its store.
-    async fn known_state(&self, peer: NodeId) -> PeerState {
-        loop {
-            let reply = rpc::send(&*self.transport, peer, rpc::encode(REQUEST_TAG, &Request::State)).await;
+    /// Asks `peer` until it knows the state of its store. Returns `None` if it disconnects.
+    async fn known_state(&self, peer: NodeId) -> Option<PeerState> {
+        while self.connected().contains(&peer) {
+            let reply = rpc::send(&*self.learning, peer, rpc::encode(REQUEST_TAG, &Request::State)).await;
             match reply.and_then(rpc::typed) {
                 Ok(PeerState::Unknown) | Err(_) => sleep(RETRY_INTERVAL).await,
-                Ok(state) => return state,
+                Ok(state) => return Some(state),
             }
         }
+        None
+    }
+}
+
+impl Cluster {
+    /// Returns what a recovery on this running host does. If the operator `accepts_loss`, also has the daemon begin it.
+    pub(crate) async fn recover(&self, accepts_loss: bool) -> Result<RecoveryPlan, Error> {
+        let jobs = self.jobs()?;
+        let hosts = self.roster().hosts.len();
+        if hosts == 1 {
+            return Err(Error::Invalid("this host is the whole cluster, and needs no recovery".into()));
+        }
+
+        let discovery = Discovery {
+            learning: self.quic(Plane::Learning).clone(),
+            replication: self.quic(Plane::Replication).clone(),
+            bound_at: self.started,
+        };
+        let recovery =
+            discovery.decide(&jobs.log_end(), hosts, accepts_loss).await.map_err(Error::Invalid)?;
+        let survivor =
+            jobs.node().preview_recovery().await.map_err(|error| Error::Unavailable(error.to_string()))?;
+        let survivor =
+            survivor.ok_or_else(|| Error::Invalid("this host's store is empty; use another host".into()))?;
+
+        if accepts_loss {
+            self.recovery.send_replace(Some(recovery));
+        }
+        Ok(RecoveryPlan { recovery, salvage: survivor.into() })
+    }
+
+    /// Waits until an operator has accepted a recovery.
+    pub(crate) async fn accepted_recovery(&self) -> Option<Recovery> {
+        *self.recovery.subscribe().wait_for(Option::is_some).await.ok()?
     }
 }

@@ -1,10 +1,13 @@
-//! The cluster file: the machines, their public keys and the shared options. It holds no secret. Every daemon keeps
-//! its copy up to date.
+//! The cluster file: the machines, their public keys and the shared options. It holds no secret.
+//!
+//! It tells a host with an empty store where to ask, and may be old or read-only. The store's folder has the roster that
+//! the host has adopted last, in a file of the same format.
 
 use std::fmt::Write as _;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 use common::user::is_own_or_root;
 use replication::net::transport::identity::{self, PublicKey};
@@ -23,6 +26,8 @@ pub(super) const FORMAT: u32 = 1;
 pub struct ClusterFile {
     /// The cluster's id, which keeps a host from using the stored data of another cluster. It never changes.
     pub id: String,
+    /// When the first version of the file was written, or 0 if that is unknown.
+    pub created_unix_s: u64,
     /// The list of the cluster's hosts.
     pub roster: Roster,
     /// The options of the store.
@@ -36,6 +41,8 @@ struct Written {
     id: String,
     #[serde(default, rename = "format")]
     _format: u32,
+    #[serde(default)]
+    created_unix_s: u64,
     #[serde(default)]
     version: u64,
     #[serde(default)]
@@ -76,8 +83,14 @@ impl ClusterFile {
     /// number generator fails.
     pub fn new(roster: Roster) -> anyhow::Result<Self> {
         roster.check().map_err(BadInput)?;
+        roster.hosts.iter().try_for_each(|host| roster.check_ports(host)).map_err(BadInput)?;
         let id = Digest::of(&identity::secret()?).to_string();
-        Ok(Self { id, roster, store: StoreOptions::default() })
+        Ok(Self { id, created_unix_s: unix_s(), roster, store: StoreOptions::default() })
+    }
+
+    /// Returns for how long the cluster can have existed. A clock that is behind proves nothing.
+    pub(crate) fn age(&self) -> Duration {
+        unix_s().checked_sub(self.created_unix_s).map_or(Duration::MAX, Duration::from_secs)
     }
 
     /// Reads the file at `path`.
@@ -100,7 +113,7 @@ impl ClusterFile {
     pub fn parse(text: &str) -> Result<Self, String> {
         // A key file may have been named by mistake.
         let written: Written = parse_file(text)?;
-        let Written { id, host: hosts, version, recoveries, store, .. } = written;
+        let Written { id, created_unix_s, host: hosts, version, recoveries, store, .. } = written;
         let removed = written.removed.iter().map(|host| (host.node, host.public_key)).collect();
         let trainers = Trainers {
             public_keys: written.trainer.iter().map(|trainer| (trainer.number, trainer.public_key)).collect(),
@@ -113,19 +126,19 @@ impl ClusterFile {
         let roster = Roster { recoveries, version, ports, hosts, removed, trainers };
         roster.check()?;
         let store = StoreOptions::try_from(store)?;
-        Ok(Self { id, roster, store })
+        Ok(Self { id, created_unix_s, roster, store })
     }
 
     /// Returns the content of the cluster file as TOML, with explanatory comments.
     #[must_use]
     pub fn text(&self) -> String {
-        let Self { id, roster, store } = self;
+        let Self { id, created_unix_s, roster, store } = self;
         let Roster { recoveries, version, ports, hosts, removed, trainers } = roster;
 
         let mut text = format!(
             "# A cluster of checkpoint-store. Only the machines whose public keys are listed here can connect.\n\
-             # The daemon rewrites this file when they change, so edit it only while the daemon is stopped.\n\
-             id = {}\nformat = {FORMAT}\n\n\
+             # The daemon reads this file when it starts. If it can, it updates the machines here when they change.\n\
+             id = {}\nformat = {FORMAT}\ncreated_unix_s = {created_unix_s}\n\n\
              # Maintained by the commands `member`, `trainer` and `recover`.\n\
              version = {version}\nrecoveries = {recoveries}\nlast_trainer = {}\n\n\
              # UDP ports of hosts whose address has none. A host with port P uses P and P + 1.\n\
@@ -140,10 +153,11 @@ impl ClusterFile {
             toml::to_string(store).unwrap_or_default(),
         );
 
-        for Host { node, address, public_key, joining, replaces } in hosts {
+        for Host { node, address, seen_at, public_key, joining, replaces } in hosts {
+            let seen_at = seen_at.map(|ip| format!("seen_at = \"{ip}\"\n")).unwrap_or_default();
             let joining = if *joining { "joining = true\n" } else { "" };
             let replaces = replaces.map(|old| format!("replaces = {old}\n")).unwrap_or_default();
-            let _ = write!(text, "\n[[host]]\nnode = {node}\naddress = \"{address}\"\n");
+            let _ = write!(text, "\n[[host]]\nnode = {node}\naddress = \"{address}\"\n{seen_at}");
             let _ = write!(text, "public_key = \"{public_key}\"\n{joining}{replaces}");
         }
         for (number, key) in &trainers.public_keys {
@@ -161,6 +175,46 @@ impl ClusterFile {
     /// The folder of `path` is not writable, or the file exists and `replace` is false.
     pub fn write(&self, path: &Path, replace: bool) -> io::Result<()> {
         write_private(path, &self.text(), replace)
+    }
+}
+
+fn unix_s() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+/// The two files in which a host finds a roster. All methods block.
+#[derive(Debug, Clone)]
+pub(crate) struct RosterFiles {
+    pub(crate) cluster_file: PathBuf,
+    /// The file in the store's folder.
+    pub(crate) adopted: PathBuf,
+}
+
+impl RosterFiles {
+    pub(crate) fn new(cluster_file: PathBuf, store_dir: &Path, node: NodeId) -> Self {
+        Self { cluster_file, adopted: store_dir.join(format!("node-{node}.roster")) }
+    }
+
+    /// Returns the roster that the host has adopted last in the cluster `id`. If that file is lost or damaged, the
+    /// store and the peers still have the roster.
+    pub(crate) fn read_adopted(&self, id: &str) -> Option<Roster> {
+        ClusterFile::read(&self.adopted).ok().filter(|file| file.id == id).map(|file| file.roster)
+    }
+
+    /// Records the roster of `file` as adopted.
+    pub(crate) fn save(&self, file: &ClusterFile) -> io::Result<()> {
+        // The cluster file may be read-only. A current one is merely the better start for an empty store.
+        if let Ok(old) = ClusterFile::read(&self.cluster_file)
+            && old.id == file.id
+            && old.roster.position() < file.roster.position()
+        {
+            let _ = ClusterFile { roster: file.roster.clone(), ..old }.write(&self.cluster_file, true);
+        }
+
+        if self.read_adopted(&file.id).as_ref() == Some(&file.roster) {
+            return Ok(());
+        }
+        durable::write(&self.adopted, file.text().as_bytes(), IfExists::Replace)
     }
 }
 
@@ -237,7 +291,7 @@ mod tests {
         assert_eq!(ClusterFile::parse(&file.text()), Ok(file.clone()));
 
         for (was, is, problem) in [
-            ("pi-2", "[fd00::3]:7001", "uses a port of node 3"),
+            ("pi-2", "pi-2,224.0.0.1", "not the address of a host"),
             ("public_key = \"", "public_key = \"abab", "a key must be 32 bytes"),
             ("id = ", "private_key = 'abab'\nid = ", "line 3"),
             ("learning_port", "learning_prot", "unknown field"),

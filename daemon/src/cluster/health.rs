@@ -52,6 +52,9 @@ pub struct HostStatus {
     pub role: Role,
     /// Whether the host answered the status request.
     pub reachable: bool,
+    /// The other hosts that it is connected to on both ports.
+    #[schema(value_type = Vec<u64>)]
+    pub connected: Vec<NodeId>,
     /// If the host is not working, the reason and how to fix it.
     pub problem: Option<String>,
     /// A misconfiguration that should be fixed, but does not stop the host from working.
@@ -80,7 +83,8 @@ pub struct HostStatus {
 pub enum Health {
     /// The cluster accepts writes, every host works, and every retained checkpoint has enough copies.
     Healthy,
-    /// The cluster accepts writes, but a host does not work or has a very slow disk, or a retained checkpoint has too few copies.
+    /// The cluster accepts writes, but a host does not work, has a very slow disk or does not reach another, or a
+    /// retained checkpoint has too few copies.
     Degraded,
     /// The cluster accepts no writes from the queried host.
     Unavailable,
@@ -145,6 +149,36 @@ fn slow_disks(hosts: &[HostStatus]) -> impl Iterator<Item = NodeId> {
         .map(|(node, _)| node)
 }
 
+/// Returns the pairs of working members that are not connected, each in ascending order.
+fn broken_links(hosts: &[HostStatus]) -> Vec<[NodeId; 2]> {
+    let working = || hosts.iter().filter(|host| host.problem.is_none() && host.role != Role::Joining);
+    let mut broken = Vec::new();
+    for one in working() {
+        for other in working().filter(|other| one.node < other.node) {
+            if !one.connected.contains(&other.node) || !other.connected.contains(&one.node) {
+                broken.push([one.node, other.node]);
+            }
+        }
+    }
+    broken
+}
+
+/// Returns how many failures leave each voter with a `broken` link connected to a quorum. Any voter may be the only one
+/// whose log is new enough to win the next election.
+fn tolerance_of_links(
+    broken: &[[NodeId; 2]],
+    configurations: &[BTreeSet<NodeId>],
+    works: impl Fn(NodeId) -> bool,
+) -> usize {
+    let ends: BTreeSet<NodeId> = broken.iter().flatten().copied().collect();
+    let voters = ends.into_iter().filter(|node| configurations.iter().any(|voters| voters.contains(node)));
+    let quorums = voters.filter_map(|voter| {
+        let is_cut = |other: NodeId| broken.binary_search(&[voter.min(other), voter.max(other)]).is_ok();
+        Quorum::tightest(configurations, |other| works(other) && !is_cut(other))
+    });
+    quorums.map(|quorum| quorum.working.saturating_sub(quorum.needed)).min().unwrap_or(usize::MAX)
+}
+
 impl Status {
     /// Returns why the queried host cannot store checkpoints, or `None` if it can.
     #[must_use]
@@ -193,7 +227,8 @@ impl Status {
                 ))
             }
             Some(Quorum { needed, working: voters }) => {
-                let mut tolerates = voters - needed;
+                let broken = broken_links(&hosts);
+                let mut tolerates = (voters - needed).min(tolerance_of_links(&broken, configurations, works));
                 if let Some(replicas) = replicas {
                     tolerates = tolerates.min(replicas - 1).min(working_hosts - replicas);
                 }
@@ -211,6 +246,10 @@ impl Status {
                         tolerates.saturating_sub(matches!(host.role, Role::Leader | Role::Follower).into());
                 }
 
+                problems.extend(broken.first().map(|[one, other]| match broken.len() {
+                    1 => format!("nodes {one} and {other} are not connected"),
+                    pairs => format!("{pairs} pairs of nodes are not connected, such as {one} and {other}"),
+                }));
                 problems.extend(slow_disks(&hosts).map(|node| format!("node {node} has a slow disk")));
 
                 if copies.is_none() {
@@ -261,12 +300,18 @@ mod tests {
     }
 
     fn verdict_for(replicas: Option<usize>, hosts: &str, copies: &[&[u64]]) -> String {
+        status(replicas, hosts, copies, &[]).verdict
+    }
+
+    /// In each pair of `cuts`, the first host says that it is not connected to the second.
+    fn status(replicas: Option<usize>, hosts: &str, copies: &[&[u64]], cuts: &[(u64, u64)]) -> Status {
         let host = |(node, letter): (u64, char)| HostStatus {
             node: NodeId(node),
             address: "pi".parse().unwrap(),
             role: [Role::Leader, Role::Follower, Role::Joining]
                 ["lfj".find(letter.to_ascii_lowercase()).unwrap()],
             reachable: letter.is_uppercase(),
+            connected: (1..=9).filter(|other| !cuts.contains(&(node, *other))).map(NodeId).collect(),
             problem: letter.is_lowercase().then(String::new),
             warning: None,
             round_trip_us: None,
@@ -286,7 +331,18 @@ mod tests {
             hosts: nodes.iter().copied().map(NodeId).collect(),
         };
         let copies: Vec<Copies> = (1..).zip(copies).map(copies_of).collect();
-        Status::new(NodeId(1), hosts, &[voters], replicas, Some(&copies)).verdict
+        Status::new(NodeId(1), hosts, &[voters], replicas, Some(&copies))
+    }
+
+    #[test]
+    fn the_links_between_the_other_hosts_count() {
+        assert_eq!(
+            status(None, "LFF", &[], &[(3, 2)]).verdict,
+            "degraded: nodes 2 and 3 are not connected; tolerates no failure"
+        );
+        assert_eq!(status(None, "LFFFF", &[], &[(2, 3), (4, 5)]).tolerates, 1);
+        assert_eq!(status(None, "LFFFF", &[], &[(2, 3), (2, 4)]).tolerates, 0);
+        assert_eq!(status(None, "LFFJ", &[], &[(2, 4)]).health, Health::Healthy);
     }
 
     #[test]

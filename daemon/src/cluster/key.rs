@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use replication::NodeId;
 use replication::net::transport::identity::PrivateKey;
+use rustix::fs::{StatVfsMountFlags, statvfs};
 use serde::{Deserialize, Serialize};
 
 use super::file::{FORMAT, check_format, parse_file, write_private};
@@ -31,15 +32,19 @@ impl KeyFile {
     /// # Errors
     /// The file is unreadable or invalid, or has another key than the cluster file lists.
     pub fn read(cluster_file: &Path, host: &Host) -> Result<Self, BadInput> {
+        Self::read_at(&Self::path(cluster_file, host.node), host)
+    }
+
+    /// Like [`read`](Self::read), for the key file at `path`.
+    pub(crate) fn read_at(path: &Path, host: &Host) -> Result<Self, BadInput> {
         let Host { node, address, .. } = host;
-        let path = Self::path(cluster_file, *node);
         // Replacing the host is no remedy for this.
-        let text = std::fs::read_to_string(&path).unwrap_or_default();
+        let text = std::fs::read_to_string(path).unwrap_or_default();
         check_format(&text).map_err(|problem| BadInput(format!("{}: {problem}", path.display())))?;
 
-        let problem = match Self::read_any(&path) {
+        let problem = match Self::read_any(path) {
             Ok(file) if file.private_key.public_key() == host.public_key => return Ok(file),
-            Ok(_) => format!("is not the key that {} lists", cluster_file.display()),
+            Ok(_) => format!("is not the key that the cluster has for node {node}"),
             Err(problem) => format!("cannot be read ({problem})"),
         };
 
@@ -51,7 +56,7 @@ impl KeyFile {
     }
 
     /// Reads the key from a host's or a trainer's file.
-    fn read_any(path: &Path) -> Result<Self, String> {
+    pub(crate) fn read_any(path: &Path) -> Result<Self, String> {
         let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
         parse_file(&text)
     }
@@ -70,14 +75,19 @@ impl KeyFile {
 /// Returns a warning if other users can read or change the file at `path`.
 pub(crate) fn exposure_warning(path: &Path) -> Option<String> {
     let mode = path.metadata().ok()?.permissions().mode();
+    // A read-only mount, such as that of a Kubernetes Secret, grants access through the group.
+    let is_read_only = statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY));
+    let forbidden = if is_read_only { 0o006 } else { 0o066 };
+
     let path = path.display();
-    (mode & 0o066 != 0).then(|| format!("warning: other users have access to {path}; run `chmod 600 {path}`"))
+    (mode & forbidden != 0)
+        .then(|| format!("warning: other users have access to {path}; run `chmod 600 {path}`"))
 }
 
 /// Returns a warning if valid keys of other machines than `own` still lie next to `cluster_file`.
 pub(crate) fn leftover_warning(cluster_file: &Path, roster: &Roster, own: NodeId) -> Option<String> {
     // The whole cluster is on this machine.
-    if roster.host(own)?.address.is_loopback() {
+    if roster.host(own)?.address.first().is_loopback() {
         return None;
     }
 

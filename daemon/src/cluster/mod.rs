@@ -6,25 +6,29 @@
 //!   changes   adds and removes machines, on the leader
 //!   catch_up  decides which roster a host adopts after it has missed changes
 //!   survey    polls all hosts               health   derives the cluster's health from a poll
-//!   recovery  decides whether a stopped host may recover the cluster
-//!   discovery finds the running hosts for that decision
-//!   network   resolves names, and configures the peers of the transports
+//!   founding  keeps an empty store from forming a second cluster
+//!   recovery  decides whether a host may recover the cluster
+//!   discovery asks the running hosts for that decision, or for their roster
+//!   network   configures the transports, and follows hosts that move
+//!   dialling  the targets of hosts and trainers, and why they were not reached
 //!   trainer   the credential file of a machine that only trains
 //!   directory what trainers know about the hosts        announce  tells them of changes
 //!   wifi      detects that the hosts share a radio channel
 //! ```
 //!
 //! The roster is the list of the cluster's hosts. The leader commits each roster change to the replicated
-//! store. A host needs the roster before it can open its store, so it also keeps a copy in its cluster file.
+//! store. A host needs the roster before it can open its store, so it also keeps a copy in a file next to it.
 //! The leader sends it to every host that has an older one.
 
 mod address;
 mod announce;
 mod catch_up;
 mod changes;
+pub(crate) mod dialling;
 mod directory;
 mod discovery;
 mod file;
+mod founding;
 mod health;
 pub(crate) mod key;
 pub(crate) mod network;
@@ -36,7 +40,6 @@ mod trainer;
 pub(crate) mod wifi;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use async_trait::async_trait;
@@ -48,16 +51,18 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-pub use self::address::{Address, Ports};
+pub use self::address::{Address, AddressList, Ports};
 pub(crate) use self::changes::Operation;
 pub(crate) use self::directory::Answers;
 pub use self::directory::{Contact, Directory};
-pub(crate) use self::discovery::Discovery;
+pub(crate) use self::discovery::{Discovery, ask_for_roster};
 pub use self::file::ClusterFile;
+pub(crate) use self::file::RosterFiles;
 pub use self::health::{Health, HostStatus, Role, Status, TrainerStatus};
 pub use self::key::KeyFile;
 pub use self::options::StoreOptions;
 pub use self::recovery::{PeerState, Recovery, RecoveryRefused};
+pub(crate) use self::recovery::{RecoveryPlan, Salvage};
 pub use self::roster::{Host, MAX_HOSTS, Roster, Trainers};
 pub use self::trainer::TrainerFile;
 use crate::jobs::{self, Jobs, Readiness};
@@ -87,7 +92,9 @@ enum Request {
 pub(crate) struct Local {
     pub(crate) node: NodeId,
     pub(crate) key: PrivateKey,
-    pub(crate) file_path: PathBuf,
+    pub(crate) files: RosterFiles,
+    /// The roster that the cluster file had at the start.
+    pub(crate) seed: Roster,
     /// The local socket addresses that the daemon binds.
     pub(crate) bind: Addresses,
     pub(crate) jobs: Readiness,
@@ -107,8 +114,10 @@ pub(crate) struct Cluster {
     operating: tokio::sync::Mutex<()>,
     /// The roster that the transports use. It is ahead of `file` while that is being written.
     applied: Mutex<Roster>,
-    /// The last result of resolving each host name.
-    resolved: Mutex<BTreeMap<String, Option<std::net::IpAddr>>>,
+    /// Where the peers see this host, and the hosts that it is not connected to.
+    sightings: watch::Sender<BTreeMap<NodeId, Vec<Addresses>>>,
+    /// The recovery that an operator has accepted.
+    recovery: watch::Sender<Option<Recovery>>,
     /// The request handler of the application, such as a Flower app, that runs alongside the daemon.
     pub(crate) application: OnceLock<Arc<dyn Handler>>,
 }
@@ -124,7 +133,8 @@ impl Cluster {
             file: watch::Sender::new(file),
             saving: tokio::sync::Mutex::default(),
             operating: tokio::sync::Mutex::default(),
-            resolved: Mutex::default(),
+            sightings: watch::Sender::default(),
+            recovery: watch::Sender::default(),
             application: OnceLock::default(),
         })
     }
@@ -156,8 +166,7 @@ impl Cluster {
         self.roster()
     }
 
-    /// Replaces this host's roster by `roster` if that is newer: reconfigures the transports, and writes the
-    /// cluster file.
+    /// Replaces this host's roster by `roster` if that is newer: reconfigures the transports, and saves it.
     async fn adopt(&self, roster: Roster) -> Result<(), Error> {
         roster.check().map_err(Error::Invalid)?;
         // A key is revoked even if the disk hangs.
@@ -170,19 +179,29 @@ impl Cluster {
         }
 
         let new = ClusterFile { roster, ..old.clone() };
-        let path = self.local.file_path.clone();
-        let written = new.clone();
-        let saved = tokio::task::spawn_blocking(move || written.write(&path, true)).await;
-        // A host that restarts with an old roster gets the current one from its peers.
-        if let Err(error) = saved.unwrap_or_else(|error| Err(error.into())) {
-            let node = self.local.node;
-            let path = self.local.file_path.display();
-            (self.local.log)(format!("node {node} cannot update {path} ({error}); make its folder writable"));
-        }
-
+        self.save(new.clone()).await;
         self.log_changes(&old.roster, &new.roster);
         self.file.send_replace(new);
         Ok(())
+    }
+
+    /// Saves the roster with which the store was opened, so that the host no longer depends on its cluster file.
+    pub(crate) async fn save_roster(&self) {
+        let _saving = self.saving.lock().await;
+        let file = self.file.borrow().clone();
+        self.save(file).await;
+    }
+
+    async fn save(&self, file: ClusterFile) {
+        let files = self.local.files.clone();
+        let saved = tokio::task::spawn_blocking(move || files.save(&file)).await;
+        // A host that restarts with an old roster gets the current one from its store or its peers.
+        if let Err(error) = saved.unwrap_or_else(|error| Err(error.into())) {
+            (self.local.log)(format!(
+                "cannot write {} ({error}); check its disk",
+                self.local.files.adopted.display()
+            ));
+        }
     }
 
     fn log_changes(&self, old: &Roster, new: &Roster) {
@@ -190,6 +209,9 @@ impl Cluster {
             if old.host(*node).is_none_or(|before| before.joining != host.joining) {
                 let state = if *joining { "is joining" } else { "has joined" };
                 (self.local.log)(format!("node {node} ({address}) {state}"));
+            } else if old.host(*node).is_some_and(|before| before.current_address() != host.current_address())
+            {
+                (self.local.log)(format!("node {node} has moved to {}", host.current_address()));
             }
         }
         for Host { node, address, .. } in old.hosts.iter().filter(|host| new.host(host.node).is_none()) {

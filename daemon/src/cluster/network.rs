@@ -1,21 +1,33 @@
-//! Resolves the addresses in the roster (the list of hosts), and configures the QUIC transports with them.
+//! Tells the transports where the hosts are, and keeps this host's own address in the roster true.
+//!
+//! A host that has moved still reaches those that have not. They report where they see it, so that the others can dial
+//! it even without a leader, and so that it can have the leader record its new address.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use replication::NodeId;
+use replication::net::transport::identity::Plane;
+use replication::net::transport::quic::{Peers, QuicTransport};
 use replication::node::Addresses;
-use tokio::time::timeout;
+use tokio::net::TcpListener;
+use tokio::time::sleep;
 
-use super::{Address, Cluster, Host, Ports, Roster};
+use super::dialling::{distinct, udp_targets};
+use super::{Address, AddressList, Cluster, Host, Operation, Ports, Roster};
 use crate::{Error, lock};
 
-/// How often the name of a disconnected host is resolved again. This leaves time for one attempt to connect
-/// to the previous address, which takes up to 2 s.
-const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
+/// The pause before a change of address is requested again, or a TCP port is bound again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A NAT may show a host at another port to each peer.
+const MAX_SIGHTINGS: usize = 4;
+
+/// The hosts that one host is connected to on both planes, each with the address from which it has proved its key.
+pub(super) type Links = BTreeMap<NodeId, Addresses>;
 
 /// Resolves a host name to its IP addresses. If `host` is already an IP address, returns that address.
 /// Blocks.
@@ -42,19 +54,34 @@ fn with_ports(ip: IpAddr, ports: Ports) -> Addresses {
     Addresses::new(ip, ports.learning, ports.replication)
 }
 
-/// Returns the local addresses that `host` binds. The first choice is `bind`, the second is the host's
-/// address in the roster if that is an IP address of this machine, and the fallback is all interfaces. A host
-/// name is not resolved here, because Debian resolves a machine's own name to the loopback address 127.0.1.1.
+/// Returns the local addresses that `host` binds: `bind`, or else all interfaces, because DHCP may change its address.
+/// It binds only its own address if that is a loopback address, or another host on this machine needs the same ports.
 pub(crate) fn bind_addresses(roster: &Roster, host: &Host, bind: Option<&Address>) -> Addresses {
-    let ports = host.address.ports(roster.ports);
-    let one_family = |own: &IpAddr| {
-        roster.hosts.iter().filter_map(|host| host.address.ip()).all(|ip| ip.is_ipv4() == own.is_ipv4())
-    };
-    let advertised = host.address.ip().filter(|ip| is_local(*ip) && one_family(ip));
+    let own = host.current_address();
+    let ports = own.ports(roster.ports);
+    let others = roster.hosts.iter().map(Host::current_address).filter(|other| *other != own);
+
+    let shares_ports =
+        others.clone().any(|other| other.ip().is_some_and(is_local) && other.ports(roster.ports) == ports);
+    let reaches_all =
+        |ip: &IpAddr| others.filter_map(|other| other.ip()).all(|other| other.is_ipv4() == ip.is_ipv4());
+    let only = own.ip().filter(|ip| is_local(*ip) && (ip.is_loopback() || shares_ports)).filter(reaches_all);
     with_ports(
-        bind.and_then(Address::ip).or(advertised).unwrap_or_else(any_interface),
+        bind.and_then(Address::ip).or(only).unwrap_or_else(any_interface),
         bind.map_or(ports, |bind| bind.ports(ports)),
     )
+}
+
+/// Returns the hosts of `roster` with their targets on `plane`. Those include the addresses in the cluster file, `seed`,
+/// because only an operator knows where the hosts are if all have moved at once.
+pub(super) fn peers_of(roster: &Roster, seed: &Roster, plane: Plane) -> Peers {
+    let targets = |host: &Host| {
+        let listed = [roster, seed]
+            .into_iter()
+            .filter_map(|roster| Some((roster.host(host.node)?.addresses(), roster.ports)));
+        distinct(listed.flat_map(|(addresses, ports)| Vec::from_iter(udp_targets(&addresses, ports, plane))))
+    };
+    roster.hosts.iter().map(|host| (host.node, targets(host))).collect()
 }
 
 impl Cluster {
@@ -70,78 +97,135 @@ impl Cluster {
         self.connect()
     }
 
+    pub(super) fn quic(&self, plane: Plane) -> &Arc<QuicTransport> {
+        let Some(transport) = self.planes.quic(plane) else { unreachable!("a daemon binds its own sockets") };
+        transport
+    }
+
     /// Configures the transports with the current peers and keys.
     pub(crate) fn connect(&self) -> Result<(), Error> {
-        let resolved = lock(&self.resolved);
-        let local = self.local.node;
         let roster = lock(&self.applied);
-        if roster.host(local).is_none() {
+        if roster.host(self.local.node).is_none() {
             return Ok(());
         }
 
-        let addresses =
-            |host: &Host| match host.address.ip().or_else(|| *resolved.get(host.address.host())?) {
-                _ if host.node == local => self.local.bind,
-                Some(ip) if !roster.is_displaced(host) => with_ports(ip, host.address.ports(roster.ports)),
-                _ => Addresses::UNKNOWN,
-            };
-        let changed = self.planes.reconfigure(|network| {
-            network.identity = roster.identity(local, self.local.key.clone());
-            network.hosts = roster.hosts.iter().map(|host| (host.node, addresses(host))).collect();
-            network.peers = network.hosts.keys().copied().collect();
-            network.guests = roster.trainers.nodes().collect();
-        });
-        changed.map_err(|error| Error::Unavailable(error.to_string()))
-    }
-
-    /// Returns the reason if the address of `host` cannot be dialled from this host.
-    pub(super) fn address_problem(&self, host: &Host) -> Option<String> {
-        let own = self.local.bind.replication.ip();
-        match host.address.ip() {
-            Some(ip) if !self.can_dial(ip) => Some(format!(
-                "this host is bound to {own}, of the other IP version; restart it with --bind ::"
-            )),
-            None if lock(&self.resolved).get(host.address.host()) == Some(&None) => {
-                Some(format!("its name does not resolve to an address that {own} can reach"))
+        let sightings = self.sightings.borrow().clone();
+        let peers = |plane| {
+            let mut peers = peers_of(&roster, &self.local.seed, plane);
+            for (node, targets) in &mut peers {
+                let seen = sightings.get(node).into_iter().flatten().map(|seen| seen.on(plane).into());
+                *targets = distinct(targets.drain(..).chain(seen));
             }
-            _ => None,
+            if plane == Plane::Learning {
+                peers.extend(roster.trainers.nodes().map(|trainer| (trainer, Vec::new())));
+            }
+            peers
+        };
+        let identity = roster.identity(self.local.node, self.local.key.clone());
+        self.planes.reconfigure(&identity, peers).map_err(|error| Error::Unavailable(error.to_string()))
+    }
+
+    pub(super) fn links(&self) -> Links {
+        let link = |node| {
+            let learning = self.quic(Plane::Learning).udp_address_of(node)?;
+            let replication = self.quic(Plane::Replication).udp_address_of(node)?;
+            Some((node, Addresses { learning, replication }))
+        };
+        self.planes.replication.peers().into_iter().filter_map(link).collect()
+    }
+
+    /// Takes from the peers' `links` where they see this host, and the hosts that it is not connected to.
+    pub(super) fn learn_sightings<'a>(&self, links: impl Iterator<Item = &'a Links>) -> Result<(), Error> {
+        let own = self.links();
+        let mut sightings = BTreeMap::<NodeId, Vec<Addresses>>::new();
+        for (node, seen) in links.flatten().filter(|(node, _)| !own.contains_key(node)) {
+            let known = sightings.entry(*node).or_default();
+            if known.len() < MAX_SIGHTINGS && !known.contains(seen) {
+                known.push(*seen);
+            }
         }
+
+        if *self.sightings.borrow() == sightings {
+            return Ok(());
+        }
+        self.sightings.send_replace(sightings);
+        self.connect()
     }
 
-    fn can_dial(&self, ip: IpAddr) -> bool {
-        let own = self.local.bind.replication.ip();
-        own.is_ipv4() == ip.is_ipv4() || own == Ipv6Addr::UNSPECIFIED
-    }
+    /// Has the leader record the `advertised` addresses of this host, and from then on where its peers see it.
+    pub(crate) async fn publish_address(&self, advertised: Option<AddressList>) -> Infallible {
+        let node = self.local.node;
+        if let Some(address) = advertised {
+            let is_pending = || self.roster().host(node).is_some_and(|own| own.address != address);
+            while is_pending() && self.operate(Operation::SetAddress(node, address.clone())).await.is_err() {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
 
-    /// Resolves the names of disconnected hosts. If a name has several addresses, they are tried in turn.
-    pub(crate) async fn resolve_names(&self) -> Infallible {
+        let mut sightings = self.sightings.subscribe();
         let mut file = self.file.subscribe();
         loop {
-            let connected: Vec<NodeId> = self.planes.replication.connected().borrow().clone();
-            let is_known =
-                |host: &Host| lock(&self.resolved).get(host.address.host()).is_some_and(Option::is_some);
-            let hosts = file.borrow_and_update().roster.hosts.clone().into_iter();
-            let named = hosts.filter(|host| host.node != self.local.node && host.address.ip().is_none());
-            let wanted = named.filter(|host| !connected.contains(&host.node) || !is_known(host));
-            let names: BTreeSet<String> = wanted.map(|host| host.address.host().to_owned()).collect();
-            join_all(names.into_iter().map(|name| self.resolve_name(name))).await;
-            let _ = timeout(RESOLVE_INTERVAL, file.changed()).await;
+            if let Some(operation) = self.relocation() {
+                // If this fails, the next turn repeats it.
+                let _ = self.operate(operation).await;
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            tokio::select! {
+                _ = sightings.changed() => {}
+                _ = file.changed() => {}
+            }
         }
     }
 
-    async fn resolve_name(&self, name: String) {
-        let asked = name.clone();
-        let mut found = tokio::task::spawn_blocking(move || resolve(&asked)).await.unwrap_or_default();
-        found.retain(|ip| self.can_dial(*ip));
-        let has_changed = {
-            let mut resolved = lock(&self.resolved);
-            let current = resolved.entry(name).or_default();
-            // If the lookup found nothing, keep the previous address: the DNS server may be down.
-            let next = found.iter().find(|ip| Some(**ip) > *current).or(found.first()).copied().or(*current);
-            std::mem::replace(current, next) != next
-        };
-        if has_changed && let Err(error) = self.connect() {
-            tracing::warn!(%error, "cannot apply a resolved address");
+    /// Returns the operation that corrects where the roster says that this host was seen, if that is wrong.
+    fn relocation(&self) -> Option<Operation> {
+        let own = self.roster().host(self.local.node)?.clone();
+        let mut seen = self.sightings.borrow().get(&own.node)?.clone();
+        // Otherwise one of the connections is from before a move.
+        seen.retain(|seen| seen.learning.ip() == seen.replication.ip());
+        let mut sightings: Vec<IpAddr> = seen.iter().map(|seen| seen.replication.ip()).collect();
+        // A machine with several interfaces may send from another address than the one at which it is dialled.
+        let binds_all = self.local.bind.replication.ip().is_unspecified();
+        sightings.extend(own.address.first().ip().filter(|ip| binds_all && is_local(*ip)));
+
+        let seen_at = own.located(&sightings);
+        (seen_at != own.seen_at).then_some(Operation::SeenAt(seen_at))
+    }
+
+    /// Returns the TCP ports for trainers whose UDP gets no answer. A cluster without trainers opens none.
+    fn tcp_ports(&self, roster: &Roster) -> BTreeSet<u16> {
+        let own = roster.host(self.local.node).filter(|_| !roster.trainers.public_keys.is_empty());
+        own.into_iter()
+            .flat_map(|own| own.address.tcp_ports().chain([self.local.bind.learning.port()]))
+            .collect()
+    }
+
+    pub(crate) async fn accept_tunnels(&self) -> Infallible {
+        let mut file = self.file.subscribe();
+        loop {
+            let ports = self.tcp_ports(&self.roster());
+            let changed = async { drop(file.wait_for(|file| self.tcp_ports(&file.roster) != ports).await) };
+            tokio::select! {
+                () = changed => {}
+                _ = join_all(ports.iter().map(|port| self.listen_on_tcp(*port))), if !ports.is_empty() => {}
+            }
+        }
+    }
+
+    /// A port that cannot be bound does not stop the host, because most trainers do not need it.
+    async fn listen_on_tcp(&self, port: u16) -> Infallible {
+        let address = SocketAddr::new(self.local.bind.learning.ip(), port);
+        let mut has_warned = false;
+        loop {
+            match TcpListener::bind(address).await {
+                Ok(listener) => self.quic(Plane::Learning).listen_on_tcp(listener).await,
+                Err(error) if !std::mem::replace(&mut has_warned, true) => (self.local.log)(format!(
+                    "warning: cannot listen on TCP port {port} for trainers without UDP ({error}); if they need it, free \
+                     or forward it, or name another with `checkpoint-store member address`"
+                )),
+                Err(_) => sleep(RETRY_INTERVAL).await,
+            }
         }
     }
 }

@@ -1,12 +1,15 @@
-//! Decides whether a stopped host may recover its cluster, and how. This module does no I/O.
+//! Decides whether a host may recover its cluster, and how. This module does no I/O.
 //!
 //! A recovery fences every other intact store. The host's own log may be far behind, so the decision rests on the
 //! newest log among the hosts that answer, and never on the cluster file.
 
 use std::collections::BTreeMap;
 
-use replication::{LogEnd, NodeId};
+use replication::{LogEnd, NodeId, Survivor};
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::jobs::{Catalog, JobName, Stored, surviving_catalogs};
 
 /// What another running host says about its store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +28,8 @@ pub enum PeerState {
 }
 
 /// How a cluster is recovered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
 pub enum Recovery {
     /// This host becomes a cluster of its own.
     Alone,
@@ -33,19 +37,69 @@ pub enum Recovery {
     Refill,
 }
 
+/// What a recovery on one host does.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RecoveryPlan {
+    pub(crate) recovery: Recovery,
+    pub(crate) salvage: Salvage,
+}
+
+/// What one host's store has left.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Salvage {
+    /// The term of the last entry of its log.
+    pub(crate) term: u64,
+    /// The index of that entry.
+    pub(crate) index: u64,
+    /// The checkpoint from which each job would continue.
+    pub(crate) newest: Vec<JobRound>,
+    /// The retained checkpoints of which the host has no intact copy.
+    pub(crate) lost: Vec<JobRound>,
+}
+
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct JobRound {
+    pub(crate) job: JobName,
+    pub(crate) round: u64,
+    pub(crate) bytes: u64,
+}
+
+impl From<Survivor> for Salvage {
+    fn from(survivor: Survivor) -> Self {
+        let describe = |job: &JobName, stored: &Stored| JobRound {
+            job: job.clone(),
+            round: stored.round,
+            bytes: stored.content.bytes,
+        };
+        let catalogs = surviving_catalogs(&survivor);
+        let newest =
+            catalogs.iter().filter_map(|(job, catalog)| Some(describe(job, catalog.newest()?))).collect();
+
+        let mut records = survivor.records();
+        records.extend(survivor.lacking());
+        records.sort_by_key(|record| record.id);
+        let mut lost = Vec::new();
+        for Catalog { job, checkpoints, .. } in Catalog::all(records) {
+            let lacking = checkpoints.iter().filter(|stored| survivor.bytes(stored.content.digest).is_none());
+            lost.extend(lacking.map(|stored| describe(&job, stored)));
+        }
+
+        let (term, index) = survivor.position();
+        Self { term, index, newest, lost }
+    }
+}
+
 /// Why a host must not recover its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecoveryRefused {
     /// The cluster needs no recovery.
-    #[error("enough voters have intact stores; start this host again")]
+    #[error("enough voters have intact stores, so it is enough that their daemons run")]
     EnoughVoters,
     /// This host leads, and a recovery would fence it.
-    #[error(
-        "node {0} leads a running cluster; start this host again. If the cluster accepts no writes, stop node {0} and recover there"
-    )]
+    #[error("node {0} leads a running cluster. If it accepts no writes, recover there")]
     Leader(NodeId),
     /// This host has entries that a recovery would lose.
-    #[error("node {0} is running with a newer log; stop it, and recover there")]
+    #[error("node {0} is running with a newer log; recover there")]
     NewerLog(NodeId),
     /// This host may have an intact store.
     #[error("node {0} is starting or does not answer; try again, or stop it")]
@@ -55,13 +109,13 @@ pub enum RecoveryRefused {
     Removed(NodeId),
     /// A host with an unknown key runs at this address.
     #[error(
-        "{0} is running, and may have joined while this host was off; copy its cluster file here and try again. If it is not yours, block it"
+        "{0} is running, and may have joined while this host was off; restart with its cluster file and try again. If it is not yours, block it"
     )]
     Stranger(std::net::IpAddr),
 }
 
 impl Recovery {
-    /// Decides for the stopped host `node`, whose log ends with `own`, given the running `peers` and the number of
+    /// Decides for the host `node`, whose log ends with `own`, given the running `peers` and the number of
     /// `hosts` in the roster.
     ///
     /// # Errors
@@ -77,7 +131,7 @@ impl Recovery {
         for (peer, state) in peers {
             match state {
                 PeerState::Unknown => return Err(RecoveryRefused::Unknown(*peer)),
-                PeerState::Intact { leader: Some(leader), .. } => {
+                PeerState::Intact { leader: Some(leader), .. } if *leader != node => {
                     return Err(RecoveryRefused::Leader(*leader));
                 }
                 PeerState::Intact { log, .. } if log.position() > newest.position() => {

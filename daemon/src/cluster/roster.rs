@@ -1,6 +1,7 @@
 //! The roster (a cluster's machines and their public keys) and the rules for changing it. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 
 use common::flower::{MAX_TRAINERS, TRAINER_BASE};
 use replication::NodeId;
@@ -8,7 +9,7 @@ use replication::net::transport::identity::{Identity, PrivateKey, PublicKey, Pub
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Address, Ports};
+use super::{Address, AddressList, Ports};
 use crate::Error;
 
 /// The maximum number of hosts in a cluster.
@@ -53,9 +54,13 @@ pub struct Host {
     /// The host's node id, which is never reused for another host.
     #[schema(value_type = u64)]
     pub node: NodeId,
-    /// The address at which the other hosts reach this host.
+    /// The addresses that the operator has given this host, separated by commas.
     #[schema(value_type = String)]
-    pub address: Address,
+    pub address: AddressList,
+    /// Where the other hosts have last seen this host, if that is none of its addresses.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    pub seen_at: Option<IpAddr>,
     /// The host's Ed25519 key, in Base64. It never changes.
     #[schema(value_type = String)]
     pub public_key: PublicKey,
@@ -66,6 +71,34 @@ pub struct Host {
     #[serde(default)]
     #[schema(value_type = Option<u64>)]
     pub replaces: Option<NodeId>,
+}
+
+impl Host {
+    /// Returns all addresses at which to look for this host, the most likely one first.
+    pub(crate) fn addresses(&self) -> AddressList {
+        let mut all = self.address.clone();
+        if let Some(ip) = self.seen_at {
+            all.prefer(self.address.first().at(ip));
+        }
+        all
+    }
+
+    pub(crate) fn current_address(&self) -> Address {
+        self.addresses().first().clone()
+    }
+
+    /// Returns what [`seen_at`](Self::seen_at) should be, now that the peers see this host at `sightings`.
+    pub(super) fn located(&self, sightings: &[IpAddr]) -> Option<IpAddr> {
+        // The name service keeps a name up to date.
+        let first = self.address.first().ip()?;
+        if self.address.all().filter_map(Address::ip).any(|ip| sightings.contains(&ip)) {
+            return None;
+        }
+
+        let confirmed = self.seen_at.filter(|ip| sightings.contains(ip));
+        let new = sightings.iter().copied().find(|ip| ip.is_loopback() == first.is_loopback());
+        confirmed.or(new).or(self.seen_at)
+    }
 }
 
 /// The versioned list of a cluster's hosts. When two copies differ, the one with the greater
@@ -90,10 +123,11 @@ pub struct Roster {
 impl Roster {
     /// The roster of a new cluster, with node ids from 1.
     #[must_use]
-    pub fn new(hosts: impl IntoIterator<Item = (Address, PublicKey)>) -> Self {
+    pub fn new(hosts: impl IntoIterator<Item = (AddressList, PublicKey)>) -> Self {
         let host = |(node, (address, public_key))| Host {
             node: NodeId(node),
             address,
+            seen_at: None,
             public_key,
             joining: false,
             replaces: None,
@@ -123,9 +157,24 @@ impl Roster {
 
     /// Whether a joining host has taken over the address of `host`.
     pub(crate) fn is_displaced(&self, host: &Host) -> bool {
-        self.hosts.iter().any(|new| {
-            new.replaces == Some(host.node) && new.address.shares_a_port_with(&host.address, self.ports)
-        })
+        self.hosts.iter().any(|new| new.replaces == Some(host.node) && self.share_a_port(new, host))
+    }
+
+    fn share_a_port(&self, one: &Host, other: &Host) -> bool {
+        one.current_address().shares_a_port_with(&other.current_address(), self.ports)
+    }
+
+    /// Checks that the new `host` has ports of its own. Hosts that move need not, because they may swap addresses.
+    pub(super) fn check_ports(&self, host: &Host) -> Result<(), String> {
+        let mut earlier =
+            self.hosts.iter().filter(|other| other.node < host.node && Some(other.node) != host.replaces);
+        let Some(other) = earlier.find(|other| self.share_a_port(host, other)) else { return Ok(()) };
+        Err(format!(
+            "{} uses a port of node {} ({}); hosts on one machine need ports that are at least 2 apart",
+            host.current_address(),
+            other.node,
+            other.current_address()
+        ))
     }
 
     /// Validates the roster and returns the first error.
@@ -151,10 +200,8 @@ impl Roster {
         }
 
         let mut previous = NodeId(0);
-        for (index, Host { node, address, replaces, .. }) in self.hosts.iter().enumerate() {
-            let conflicts = |other: &&Host| {
-                Some(other.node) != *replaces && other.address.shares_a_port_with(address, self.ports)
-            };
+        let is_no_host = |ip: &IpAddr| ip.is_unspecified() || ip.is_multicast() || *ip == Ipv4Addr::BROADCAST;
+        for Host { node, address, seen_at, .. } in &self.hosts {
             if *node <= std::mem::replace(&mut previous, *node)
                 || node.0 > u32::MAX.into()
                 || self.removed.contains_key(node)
@@ -162,22 +209,14 @@ impl Roster {
                 return Err(format!(
                     "node {node} is out of order or was removed; list hosts by ascending id, from 1"
                 ));
-            } else if address.ip().is_some_and(|ip| {
-                ip.is_unspecified() || ip.is_multicast() || ip == std::net::Ipv4Addr::BROADCAST
-            }) {
-                return Err(format!("{address} is not the address of a host"));
-            } else if let Some(other) = self.hosts[..index].iter().find(conflicts) {
-                let remedy = "hosts on one machine need ports that are at least 2 apart";
-                return Err(format!(
-                    "{address} uses a port of node {} ({}); {remedy}",
-                    other.node, other.address
-                ));
+            } else if let Some(ip) = address.all().filter_map(Address::ip).chain(*seen_at).find(is_no_host) {
+                return Err(format!("{ip} is not the address of a host"));
             }
         }
         Ok(())
     }
 
-    fn next_node(&self) -> NodeId {
+    pub(crate) fn next_node(&self) -> NodeId {
         let highest = self.hosts.iter().map(|host| host.node).chain(self.removed.keys().copied()).max();
         NodeId(highest.unwrap_or_default().0.saturating_add(1))
     }
@@ -219,7 +258,7 @@ impl Roster {
     /// is already joining.
     pub(super) fn with(
         &self,
-        address: Address,
+        address: AddressList,
         public_key: PublicKey,
         replaces: Option<NodeId>,
     ) -> Result<Self, Error> {
@@ -241,23 +280,53 @@ impl Roster {
             return Err(Error::Refused(format!(
                 "node {node} is replacing that host already; to cancel that, remove node {node}"
             )));
-        } else if address.is_loopback() && !self.hosts.iter().all(|host| host.address.is_loopback()) {
-            return Err(Error::Invalid(format!(
-                "the other hosts cannot reach {address}; use an address of their network"
-            )));
         }
-        if let Some(local) =
-            self.hosts.iter().find(|host| host.address.is_loopback() && !address.is_loopback())
+        self.check_reachable(&address)?;
+        if let Some(local) = self
+            .hosts
+            .iter()
+            .find(|host| host.address.first().is_loopback() && !address.first().is_loopback())
         {
             return Err(Error::Refused(format!(
-                "another machine cannot reach node {} at {}; if that is the only host, restart it once with \
-                 `checkpoint-store serve --advertise ADDRESS`",
+                "another machine cannot reach node {0} at {1}; first run `checkpoint-store member address {0} ADDRESS`",
                 local.node, local.address
             )));
         }
 
+        let host =
+            Host { node: self.next_node(), address, seen_at: None, public_key, joining: true, replaces };
+        self.check_ports(&host).map_err(Error::Invalid)?;
         let mut next = self.clone();
-        next.hosts.push(Host { node: self.next_node(), address, public_key, joining: true, replaces });
+        next.hosts.push(host);
+        next.check().map_err(Error::Invalid)?;
+        Ok(next)
+    }
+
+    fn check_reachable(&self, address: &AddressList) -> Result<(), Error> {
+        if address.first().is_loopback() && !self.hosts.iter().all(|host| host.address.first().is_loopback())
+        {
+            return Err(Error::Invalid(format!(
+                "the other hosts cannot reach {address}; use an address of their network"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns a copy of the roster in which `node` has other addresses.
+    pub(crate) fn with_address(&self, node: NodeId, address: &AddressList) -> Result<Self, Error> {
+        if self.hosts.len() > 1 {
+            self.check_reachable(address)?;
+        }
+        self.changing(node, |host| {
+            host.address = address.clone();
+            host.seen_at = None;
+        })
+    }
+
+    pub(super) fn changing(&self, node: NodeId, change: impl FnMut(&mut Host)) -> Result<Self, Error> {
+        self.member(node)?;
+        let mut next = self.clone();
+        next.hosts.iter_mut().filter(|host| host.node == node).for_each(change);
         next.check().map_err(Error::Invalid)?;
         Ok(next)
     }
@@ -367,6 +436,19 @@ mod tests {
     }
 
     #[test]
+    fn a_host_has_moved_only_if_no_peer_sees_it_at_one_of_its_addresses() {
+        let ip = |last| IpAddr::from([10, 0, 0, last]);
+        let hosts = roster(&["10.0.0.1,10.0.0.2", "pi"]).hosts;
+        let moved = Host { seen_at: Some(ip(9)), ..hosts[0].clone() };
+
+        assert_eq!(moved.located(&[ip(8)]), Some(ip(8)));
+        assert_eq!(moved.located(&[ip(8), ip(9)]), Some(ip(9)));
+        assert_eq!(moved.located(&[Ipv4Addr::LOCALHOST.into()]), Some(ip(9)));
+        assert_eq!(moved.located(&[ip(9), ip(2)]), None);
+        assert_eq!(hosts[1].located(&[ip(8)]), None);
+    }
+
+    #[test]
     fn no_key_is_used_twice() {
         let roster = Roster::example(1, &[2]).with_trainer(1, example_key(3)).unwrap();
 
@@ -402,7 +484,7 @@ mod tests {
                 .with("10.0.0.2".parse().unwrap(), example_key(9), None)
                 .unwrap_err()
                 .to_string()
-                .contains("--advertise")
+                .contains("member address 1")
         );
     }
 }

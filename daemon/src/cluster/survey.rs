@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::catch_up::Poll;
+use super::dialling::{Dialler, udp_targets};
+use super::network::Links;
 use super::{
     Cluster, Host, HostStatus, PeerState, REQUEST_TAG, Request, Role, Roster, Status, StoreOptions,
     TrainerStatus, Trainers,
@@ -27,7 +29,7 @@ const HEALTHY_INTERVAL: Duration = Duration::from_secs(60);
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(5);
 /// Within this time after its start, a host has connected to the peers that are running.
-const CONNECT_TIME: Duration = Duration::from_secs(3);
+pub(super) const CONNECT_TIME: Duration = Duration::from_secs(3);
 
 const OTHER_CLUSTER: &str = "its store belongs to a different cluster; stop the host whose checkpoints you do not want, move its store away and start it again";
 
@@ -39,15 +41,16 @@ const CLONED: &str = "so this host's disk is a clone of that host's, or --node i
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Report {
     /// The position of its roster.
-    position: (u32, u64),
+    pub(super) position: (u32, u64),
     /// Its roster, if that is newer than the asking host's.
-    roster: Option<Roster>,
+    pub(super) roster: Option<Roster>,
     version: String,
     options: StoreOptions,
-    cluster: Option<ClusterId>,
+    pub(super) cluster: Option<ClusterId>,
     /// `None` until the host has opened its store.
     log: Option<LogEnd>,
     leads: bool,
+    links: Links,
     problem: Option<String>,
     rounds: BTreeMap<String, u64>,
     missing_bytes: u64,
@@ -100,6 +103,7 @@ impl Cluster {
             cluster: self.cluster_id(),
             log: jobs.as_ref().ok().map(|jobs| jobs.log_end()),
             leads: jobs.as_ref().is_ok_and(|jobs| jobs.leads_in(jobs.leader())),
+            links: self.links(),
             problem: jobs.as_ref().map_or_else(|error| Some(error.to_string()), |jobs| jobs.problem()),
             rounds,
             missing_bytes,
@@ -174,16 +178,19 @@ impl Cluster {
     }
 
     /// Returns the reports of `hosts`, and adopts the changes of the roster that this host has missed.
-    async fn poll(&self, hosts: &[Host]) -> Vec<Option<Report>> {
+    pub(super) async fn poll(&self, hosts: &[Host]) -> Vec<Option<Report>> {
         let has_had_time = self.started.elapsed() >= CONNECT_TIME;
         let reports = join_all(hosts.iter().map(|host| self.ask(host.node))).await;
+        if let Err(error) = self.learn_sightings(reports.iter().flatten().map(|report| &report.links)) {
+            tracing::warn!(%error, "cannot apply a new address");
+        }
 
         let own = self.roster();
         let mut poll = Poll { is_complete: true, ..Poll::default() };
         for (Host { node, .. }, report) in
             hosts.iter().zip(&reports).filter(|(host, _)| own.host(host.node).is_some())
         {
-            match (report, self.planes.failure(Plane::Learning, *node)) {
+            match (report, self.quic(Plane::Learning).failure(*node)) {
                 (Some(report), _) => {
                     poll.has_leader |= report.leads && self.leader() == Some(*node);
                     poll.newer.extend(report.roster.clone().map(|roster| (*node, roster)));
@@ -204,57 +211,40 @@ impl Cluster {
         reports
     }
 
-    /// Warns once if a machine that this host does not know dials it while none that it knows is connected. Anyone
-    /// can cause that, so it must not stop the host.
-    pub(crate) async fn warn_of_stranger(&self) {
-        let Some(address) = self.planes.stranger().await else { return };
-        sleep(CONNECT_TIME).await;
-
-        if self.planes.replication.connected().borrow().is_empty() {
-            let ip = address.ip().to_canonical();
-            let path = self.local.file_path.display();
-            (self.local.log)(format!(
-                "warning: {ip} takes this host for a member of its cluster, but {path} does not list its key. If that \
-                 is your cluster, stop this host and copy the current cluster file here"
-            ));
-        }
-    }
-
     /// Explains why `host` does not answer on `plane`.
     fn silence(&self, host: &Host, plane: Plane) -> String {
-        let ports = host.address.ports(self.roster().ports);
-        let port = if plane == Plane::Learning { ports.learning } else { ports.replication };
-        let failure = self.planes.failure(plane, host.node).unwrap_or(ConnectFailure::NoAnswer);
-        self.address_problem(host).unwrap_or_else(|| match failure {
-            ConnectFailure::NoAnswer => {
-                format!("no answer; check that it is running and that UDP port {port} is open")
-            }
-            ConnectFailure::WrongKey => {
-                "it has a different key; start it with its own key file and this cluster's file".into()
-            }
-            ConnectFailure::UnknownToPeer => {
-                "it does not know this host's key; give both hosts the current cluster file".into()
-            }
-            ConnectFailure::Revoked { .. } => "it has removed this host from the cluster".into(),
-            ConnectFailure::Protocol => {
-                "another service answers on its port; check its address in the cluster file".into()
-            }
-            ConnectFailure::Version { ours, theirs } => {
-                format!(
-                    "it has wire format {theirs}, and this host {ours}; install the same version on all hosts"
-                )
-            }
-            ConnectFailure::Refused(reason) => {
-                format!("the connection was refused ({reason}); give both hosts the current cluster file")
-            }
-            ConnectFailure::AlreadyRunning(reason) => reason,
-        })
+        let mut failures = self.quic(plane).failures(host.node);
+        if failures.is_empty() {
+            // No attempt has ended yet, or the connection has not timed out.
+            let first = udp_targets(&host.addresses(), self.roster().ports, plane).next();
+            failures.extend(first.map(|target| (target, ConnectFailure::NoAnswer)));
+        }
+        Dialler::Host.explain(&failures).unwrap_or_default()
+    }
+
+    /// Returns why this host is not ready for jobs, without asking any other host or the disk.
+    pub(crate) fn unreadiness(&self) -> Option<String> {
+        let jobs = match self.jobs() {
+            Ok(jobs) => jobs,
+            Err(error) => return Some(error.to_string()),
+        };
+
+        let links = self.links();
+        let is_connected = |node| node == self.local.node || links.contains_key(&node);
+        let reason = if self.roster().host(self.local.node).is_none_or(|own| own.joining) {
+            Some("this host has not joined its cluster yet")
+        } else if !jobs.log_end().has_quorum(is_connected) {
+            Some("this host is not connected to a quorum")
+        } else {
+            self.leader().is_none().then_some("there is no leader")
+        };
+        jobs.problem().or(reason.map(String::from))
     }
 
     /// Returns a peer's report that this host's node id is in use on another host.
     fn original(&self) -> Option<String> {
         self.roster().hosts.iter().find_map(|host| {
-            match self.planes.failure(Plane::Replication, host.node)? {
+            match self.quic(Plane::Replication).failure(host.node)? {
                 ConnectFailure::AlreadyRunning(reason) => Some(reason),
                 _ => None,
             }
@@ -300,6 +290,7 @@ impl Cluster {
                 Role::Follower
             },
             reachable: report.is_some(),
+            connected: report.iter().flat_map(|report| report.links.keys().copied()).collect(),
             problem: self.problem(&host, report.as_ref()),
             warning: report.as_ref().filter(|report| report.options.settings() != settings).map(|report| {
                 format!(
@@ -318,7 +309,7 @@ impl Cluster {
             no_room_for: report.iter().flat_map(|report| report.no_room_for.clone()).collect(),
             version: report.as_ref().map(|report| report.version.clone()),
             rounds: report.map(|report| report.rounds).unwrap_or_default(),
-            address: host.address,
+            address: host.current_address(),
         };
 
         let online: BTreeSet<&u32> = reports.iter().flatten().flat_map(|report| &report.trainers).collect();

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use replication::net::transport::identity::{Identity, PrivateKey};
+use replication::net::transport::identity::{Identity, PrivateKey, PublicKey};
 use serde::{Deserialize, Serialize};
 
 use super::file::{FORMAT, parse_file, write_private};
@@ -18,7 +18,7 @@ pub struct TrainerFile {
     pub number: u32,
     /// The trainer's key, which is valid until the trainer is removed or renewed.
     pub private_key: PrivateKey,
-    /// The hosts. The trainer updates them in its file when the cluster's membership changes.
+    /// The hosts at the time that the file was written. The trainer keeps later ones in its own folder.
     pub directory: Directory,
 }
 
@@ -33,7 +33,36 @@ struct Written {
     directory: Directory,
 }
 
+/// The directory that a trainer has learned from the hosts.
+#[derive(Serialize, Deserialize)]
+struct Learned {
+    /// The trainer's key. A new file from the operator overrules what was learned with the old one.
+    public_key: PublicKey,
+    directory: Directory,
+}
+
 impl TrainerFile {
+    /// The name of the file with the learned directory, in the trainer's folder.
+    pub(crate) const LEARNED: &str = "hosts.toml";
+
+    /// Takes the directory that [`remember`](Self::remember) has left in `state_dir`, unless this file's is newer.
+    pub(crate) fn recall(&mut self, state_dir: &Path) {
+        let text = std::fs::read_to_string(state_dir.join(Self::LEARNED)).unwrap_or_default();
+        if let Ok(Learned { public_key, directory }) = parse_file(&text)
+            && public_key == self.private_key.public_key()
+            && directory.position >= self.directory.position
+        {
+            self.directory = directory;
+        }
+    }
+
+    pub(crate) fn remember(&self, state_dir: &Path) -> io::Result<()> {
+        let learned =
+            Learned { public_key: self.private_key.public_key(), directory: self.directory.clone() };
+        let text = toml::to_string(&learned).map_err(io::Error::other)?;
+        write_private(&state_dir.join(Self::LEARNED), &text, true)
+    }
+
     /// Returns the default name of the file of trainer `number`.
     pub(crate) fn name(number: u32) -> String {
         format!("trainer-{number}.toml")

@@ -50,7 +50,7 @@ pub(crate) async fn is_shared_with_peers(roster: &Roster, local: NodeId) -> bool
     }
 
     let lookups = roster.hosts.iter().filter(|host| host.node != local).map(|host| {
-        let name = host.address.host().to_owned();
+        let name = host.current_address().host().to_owned();
         timeout(RESOLVE_TIMEOUT, spawn_blocking(move || resolve(&name).into_iter().find_map(Route::to)))
     });
     let routes: Vec<Route> =

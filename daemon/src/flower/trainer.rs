@@ -1,9 +1,9 @@
 //! Runs a trainer: a machine that runs only the ClientApp and stores no checkpoints. The trainer opens the
 //! connections to the hosts, so it needs no open port.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,24 +11,26 @@ use std::time::Duration;
 use anyhow::Context as _;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
+use hyper_util::client::proxy::matcher::Matcher;
 use replication::net::transport::identity::Plane;
-use replication::net::transport::quic::{ConnectFailure, QuicConfig, QuicTransport};
+use replication::net::transport::quic::{Peers, QuicConfig, QuicTransport};
 use replication::net::transport::{Frame, Handler, Refusal, Transport as _};
 use replication::{Courier, NodeId};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::sleep;
 
 use super::process::{Process, Role};
 use super::protocol::Request;
 use super::trust::{Trust, UNCONFIRMED};
 use super::worker::Worker;
 use super::{App, Apps, Dispatcher, name_of};
-use crate::cluster::network::{any_interface, resolve};
+use crate::cluster::dialling::{Dialler, distinct, tcp_targets, udp_targets};
+use crate::cluster::network::any_interface;
 use crate::cluster::{Contact, Directory, Log, TrainerFile};
 use crate::{BadInput, rpc};
 
-/// How often the names of disconnected hosts are resolved again.
-const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
+/// How often the trainer looks for problems to log.
+const LOG_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum size of a message, not counting its arrays. The hosts have the same limit.
 const MAX_BODY_BYTES: u64 = 32 * 1024 * 1024;
 
@@ -37,8 +39,7 @@ pub(crate) struct Trainer {
     apps: Apps<(App, Process)>,
     state_dir: PathBuf,
     file: TrainerFile,
-    path: PathBuf,
-    /// The hosts to start with: those of `file`, or newer ones from the operator.
+    /// The hosts to start with: those of `file`, or newer ones from an earlier run or the operator.
     directory: Directory,
 }
 
@@ -77,28 +78,30 @@ impl Trainer {
     /// Reads the trainer's file at `path`, and imports the app. Nothing is written.
     pub(crate) async fn load(
         apps: Apps<App>,
-        path: PathBuf,
+        path: &Path,
         cluster_file: Option<&Path>,
     ) -> Result<Self, BadInput> {
-        let file = TrainerFile::read(&path)?;
+        let file = TrainerFile::read(path)?;
+        let state_dir = apps.environment().state_dir.clone();
+        let mut known = file.clone();
+        known.recall(&state_dir);
         let directory = match cluster_file {
-            Some(cluster_file) => file.newer_directory(cluster_file)?,
-            None => file.directory.clone(),
+            Some(cluster_file) => known.newer_directory(cluster_file)?,
+            None => known.directory,
         };
 
-        let state_dir = apps.environment().state_dir.clone();
         let apps = match apps {
             Apps::Own(app) => {
                 Process::start(&app, Role::Client).await.map(|process| Apps::Own((app, process)))?
             }
             Apps::Submitted(environment) => Apps::Submitted(environment.checked().await?),
         };
-        Ok(Self { apps, state_dir, file, path, directory })
+        Ok(Self { apps, state_dir, file, directory })
     }
 
     /// Trains until `stop` completes.
     pub(crate) async fn run(self, stop: impl Future<Output = ()>, log: Log) -> anyhow::Result<()> {
-        let Self { apps, state_dir, file, path, directory } = self;
+        let Self { apps, state_dir, file, directory } = self;
         let identity = file.identity();
         let node = identity.node();
         let bind = SocketAddr::new(any_interface(), 0);
@@ -131,7 +134,7 @@ impl Trainer {
         };
 
         let trust = Arc::new(Trust::new(transport.clone(), directory));
-        let dialling = dial(&transport, file, path, &trust, log);
+        let dialling = dial(&transport, file, &state_dir, &trust, &log);
         transport.serve(Arc::new(Endpoint {
             courier: courier.clone(),
             worker,
@@ -144,6 +147,7 @@ impl Trainer {
             Err(error) = dialling => Err(error),
             never = courier.maintain() => match never {},
             never = trust.maintain() => match never {},
+            never = log_problems(&transport, &trust, &log) => match never {},
             never = working => match never {},
         };
         transport.close().await;
@@ -151,88 +155,81 @@ impl Trainer {
     }
 }
 
-/// Keeps the hosts' addresses and keys up to date, both in the transport and in the trainer's file. Logs the reason if
-/// no host is reachable.
+/// Keeps the hosts' addresses and keys up to date, both in the transport and in `state_dir`. The addresses in the trainer's
+/// `file` are always dialled too, because its owner may know better.
 async fn dial(
     transport: &QuicTransport,
-    mut file: TrainerFile,
-    path: PathBuf,
+    file: TrainerFile,
+    state_dir: &Path,
     trust: &Trust,
-    log: Log,
+    log: &Log,
 ) -> anyhow::Result<Infallible> {
-    let is_dual_stack = transport.local_addr().ip() == Ipv6Addr::UNSPECIFIED;
-    let mut peers = BTreeMap::<NodeId, SocketAddr>::new();
+    let proxies = Matcher::from_env();
     let mut directory = trust.directory();
-    let mut logged = None;
+    let mut rumour = trust.rumour();
+    let mut remembered = None;
 
     loop {
-        let current = directory.borrow_and_update().clone();
-        if std::mem::replace(&mut file.directory, current.clone()) != current {
-            peers.retain(|node, _| current.lists(*node));
-            transport.reconfigure(file.identity(), peers.clone())?;
+        let known = TrainerFile { directory: directory.borrow_and_update().clone(), ..file.clone() };
+        let heard = rumour.borrow_and_update().clone();
+        let sources = Vec::from_iter([&file.directory, &known.directory].into_iter().chain(&heard));
+        transport.reconfigure(known.identity(), peers_of(&known.directory, &sources, &proxies))?;
 
-            let file = file.clone();
-            let written = path.clone();
-            if let Err(error) = spawn_blocking(move || file.write(&written, true)).await? {
-                log(format!(
-                    "cannot record the new hosts in {} ({error}); make its folder writable",
-                    path.display()
-                ));
+        if remembered.replace(known.directory.clone()).as_ref() != Some(&known.directory) {
+            let dir = state_dir.to_owned();
+            if let Err(error) = spawn_blocking(move || known.remember(&dir)).await? {
+                log(format!("cannot record the hosts in {} ({error}); check its disk", state_dir.display()));
             }
         }
 
-        let connected = transport.connected().borrow().clone();
-        let before = peers.clone();
-        for Contact { node, address, .. } in
-            current.hosts.into_iter().filter(|host| !connected.contains(&host.node))
-        {
-            let port = address.ports(current.ports).learning;
-            let mut found = spawn_blocking(move || resolve(address.host())).await?;
-            found.retain(|ip| is_dual_stack || ip.is_ipv4());
-            // If a name resolves to several addresses, try the next one on each attempt.
-            let tried = peers.get(&node).map(SocketAddr::ip);
-            let next = found.iter().find(|ip| Some(**ip) > tried).or(found.first());
-            peers.extend(next.map(|ip| (node, SocketAddr::new(*ip, port))));
+        tokio::select! {
+            changed = directory.changed() => changed?,
+            changed = rumour.changed() => changed?,
         }
-        if peers != before {
-            transport.set_peers(peers.clone())?;
-        }
-
-        if timeout(RESOLVE_INTERVAL, directory.changed()).await.is_ok() {
-            continue;
-        }
-        let problem = (!trust.trusts_any_host()).then(|| connection_problem(transport, &peers));
-        if let Some(problem) = problem.as_ref().filter(|_| problem != logged) {
-            log(format!("cannot connect to the hosts: {problem}"));
-        }
-        logged = problem;
     }
 }
 
-/// Returns why this trainer works for none of `peers`, and the remedy.
-fn connection_problem(transport: &QuicTransport, peers: &BTreeMap<NodeId, SocketAddr>) -> String {
-    if !transport.connected().borrow().is_empty() {
-        return UNCONFIRMED.into();
-    }
-
-    let mut failures = peers.keys().filter_map(|node| transport.failure(*node));
-    let problem = match failures.find(|failure| *failure != ConnectFailure::NoAnswer) {
-        Some(ConnectFailure::WrongKey) => {
-            "they have other keys than this trainer knows; restart it with --cluster and a copy of the current cluster.toml"
+/// Returns the hosts of `directory`, each with the addresses that any of the `sources` has for its key.
+fn peers_of(directory: &Directory, sources: &[&Directory], proxies: &Matcher) -> Peers {
+    let targets = |host: &Contact| {
+        let mut targets = Vec::new();
+        for Directory { hosts, ports, .. } in sources {
+            let Some(listed) = hosts.iter().find(|listed| listed.public_key == host.public_key) else {
+                continue;
+            };
+            targets.extend(udp_targets(&listed.address, *ports, Plane::Learning));
+            targets.extend(tcp_targets(&listed.address, *ports, proxies));
         }
-        Some(ConnectFailure::AlreadyRunning(_)) => {
-            "another machine uses this credential file; get one for each with `checkpoint-store trainer add`"
-        }
-        Some(ConnectFailure::Protocol) => "another service answers on their port; check their addresses",
-        Some(ConnectFailure::Version { ours, theirs }) => {
-            return format!(
-                "they have wire format {theirs}, and this trainer {ours}; install their version here"
-            );
-        }
-        Some(_) => {
-            "the hosts do not know this trainer's key, so it was removed or renewed; ask for a new file"
-        }
-        None => "no host answers; check that they are running, and that their UDP ports are open",
+        distinct(targets)
     };
-    problem.into()
+    directory.hosts.iter().map(|host| (host.node, targets(host))).collect()
+}
+
+/// Logs why a host is not reached, and why the trainer obeys none. Any host may run the next round.
+async fn log_problems(transport: &QuicTransport, trust: &Trust, log: &Log) -> Infallible {
+    let mut logged = BTreeSet::new();
+    let mut was_connected = Vec::new();
+    loop {
+        sleep(LOG_INTERVAL).await;
+        let connected = transport.connected().borrow().clone();
+        // Causes may alternate during an outage, and each is logged once.
+        if std::mem::replace(&mut was_connected, connected.clone()) != connected {
+            logged.clear();
+        }
+
+        let mut lines = BTreeSet::new();
+        for node in transport.peers() {
+            if let Some(problem) = Dialler::Trainer.explain(&transport.failures(node)) {
+                lines.insert(format!("cannot connect to node {node}: {problem}"));
+            } else if connected.contains(&node) && transport.udp_address_of(node).is_none() {
+                lines.insert(format!("connected to node {node} over TCP, because UDP gets no answer"));
+            }
+        }
+        if !connected.is_empty() && !trust.trusts_any_host() {
+            lines.insert(format!("cannot work for the hosts: {UNCONFIRMED}"));
+        }
+
+        lines.difference(&logged).cloned().for_each(&**log);
+        logged.extend(lines);
+    }
 }

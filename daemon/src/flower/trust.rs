@@ -35,6 +35,8 @@ struct Confirmation {
 pub(super) struct Trust {
     transport: Arc<dyn Transport>,
     directory: watch::Sender<Directory>,
+    /// The newest directory of any one host. Only its addresses are used, to find hosts that have moved.
+    rumour: watch::Sender<Option<Directory>>,
     /// A confirmation lasts until the host disconnects, or another host reports its removal.
     confirmed: watch::Sender<BTreeMap<NodeId, Confirmation>>,
     poll_wanted: Notify,
@@ -46,12 +48,17 @@ impl Trust {
             transport,
             directory: watch::Sender::new(directory),
             confirmed: watch::Sender::default(),
+            rumour: watch::Sender::default(),
             poll_wanted: Notify::new(),
         }
     }
 
     pub(super) fn directory(&self) -> watch::Receiver<Directory> {
         self.directory.subscribe()
+    }
+
+    pub(super) fn rumour(&self) -> watch::Receiver<Option<Directory>> {
+        self.rumour.subscribe()
     }
 
     pub(super) fn trusts_any_host(&self) -> bool {
@@ -130,6 +137,12 @@ impl Trust {
             known = next;
             answers.retain(|host, _| known.lists(*host));
             self.directory.send_replace(known.clone());
+        }
+
+        let newer = answers.values().filter(|answer| answer.position > known.position);
+        let newest = newer.max_by_key(|answer| answer.position);
+        if self.rumour.borrow().as_ref() != newest {
+            self.rumour.send_replace(newest.cloned());
         }
 
         let members = known.confirmed(&answers);

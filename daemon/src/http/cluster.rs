@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 
 use super::extract::{Json, Path, Problem, Query};
 use super::page::{self, Overview};
-use crate::cluster::{Address, Cluster, Directory, Host, Operation, Status, Trainers};
+use crate::cluster::{AddressList, Cluster, Directory, Host, Operation, RecoveryPlan, Status, Trainers};
 use crate::jobs::{Catalog, JobName, JobStatus, Metrics};
 use crate::view::{self, JobsAttendance};
 
@@ -41,6 +41,8 @@ pub(super) fn read_only_routes() -> OpenApiRouter<Arc<Cluster>> {
         .routes(routes!(trainers))
         .routes(routes!(directory))
         .routes(routes!(health))
+        .routes(routes!(liveness))
+        .routes(routes!(readiness))
         .routes(routes!(metrics))
         .routes(routes!(status_page))
 }
@@ -49,6 +51,8 @@ pub(super) fn changing_routes() -> OpenApiRouter<Arc<Cluster>> {
     OpenApiRouter::default()
         .routes(routes!(add_member))
         .routes(routes!(remove_member))
+        .routes(routes!(set_address))
+        .routes(routes!(recover))
         .routes(routes!(add_trainer, remove_trainer))
 }
 
@@ -67,6 +71,40 @@ async fn health(State(cluster): Shared) -> (StatusCode, String) {
         Some(obstacle) => (StatusCode::SERVICE_UNAVAILABLE, format!("{obstacle}\n")),
         None => (StatusCode::OK, status.verdict + "\n"),
     }
+}
+
+/// Check that the daemon answers. It exits by itself whenever a restart could help.
+#[utoipa::path(get, path = "/livez", responses((status = 200, body = String)))]
+async fn liveness() -> &'static str {
+    "ok\n"
+}
+
+/// Check at once, from local state, whether this host has joined and is connected to a quorum with a leader.
+#[utoipa::path(get, path = "/readyz", responses((status = 200, body = String), (status = 503, body = String)))]
+async fn readiness(State(cluster): Shared) -> (StatusCode, String) {
+    match cluster.unreadiness() {
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason + "\n"),
+        None => (StatusCode::OK, "ok\n".into()),
+    }
+}
+
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct RecoveryRequest {
+    /// Whether to recover, and lose the checkpoints that this host lacks. Otherwise nothing changes.
+    #[serde(default)]
+    accept_loss: bool,
+}
+
+/// Rebuild the cluster from this host, after most hosts or their disks are lost.
+///
+/// After its response, the daemon closes all connections and opens its store again.
+#[utoipa::path(post, path = "/v1/recover", request_body = RecoveryRequest, responses((status = 200, body = RecoveryPlan)))]
+async fn recover(
+    State(cluster): Shared,
+    Json(request): Json<RecoveryRequest>,
+) -> Result<Json<RecoveryPlan>, Problem> {
+    Ok(Json(cluster.recover(request.accept_loss).await?))
 }
 
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -92,8 +130,9 @@ async fn members(State(cluster): Shared) -> Json<Vec<Host>> {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NewMember {
+    /// Its addresses, separated by commas.
     #[schema(value_type = String)]
-    pub(crate) address: Address,
+    pub(crate) address: AddressList,
     /// The new host's Ed25519 key, in Base64.
     #[schema(value_type = String)]
     pub(crate) public_key: PublicKey,
@@ -110,6 +149,24 @@ async fn add_member(
     Ok(Json(
         cluster.operate(Operation::Add { address, public_key, replaces: replaces.map(NodeId) }).await?.hosts,
     ))
+}
+
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewAddress {
+    /// The addresses, separated by commas.
+    #[schema(value_type = String)]
+    address: AddressList,
+}
+
+/// Replace the addresses of a host.
+#[utoipa::path(put, path = "/v1/members/{node}/address", params(("node" = u64, Path)), request_body = NewAddress, responses((status = 200, body = [Host])))]
+async fn set_address(
+    State(cluster): Shared,
+    Path(node): Path<NodeId>,
+    Json(NewAddress { address }): Json<NewAddress>,
+) -> Result<Json<Vec<Host>>, Problem> {
+    Ok(Json(cluster.operate(Operation::SetAddress(node, address)).await?.hosts))
 }
 
 /// Remove a host, unless the remaining hosts would have no quorum.

@@ -153,7 +153,12 @@ fn is_known_name(name: &str, cluster: &Cluster) -> bool {
 
     name.parse::<IpAddr>().is_ok()
         || ["localhost", &hostname, &format!("{hostname}.local")].into_iter().any(is_name)
-        || cluster.roster().hosts.iter().any(|host| is_name(host.address.host()))
+        || cluster
+            .roster()
+            .hosts
+            .iter()
+            .flat_map(|host| host.address.all())
+            .any(|address| is_name(address.host()))
 }
 
 fn local_only(router: Router) -> Router {

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 
 use super::NodeError;
 use crate::checkpoint::{MAX_PARAMETER_BYTES, NodeId};
@@ -11,7 +13,7 @@ use crate::net::liveness::{Liveness, LivenessCount, TcpLiveness};
 use crate::net::transport::identity::{Identity, Plane};
 use crate::net::transport::quic::corrupt::Corruption;
 use crate::net::transport::quic::impair::{self, Impairment, InjectedFaults};
-use crate::net::transport::quic::{BindError, ConnectFailure, HANDSHAKE_TIMEOUT, QuicConfig, QuicTransport};
+use crate::net::transport::quic::{BindError, HANDSHAKE_TIMEOUT, Peers, QuicConfig, QuicTransport};
 use crate::net::transport::{IdleTimeouts, Transport};
 use crate::store::backend::{Settings, StoreConfig};
 
@@ -64,7 +66,7 @@ pub struct QuicNetwork {
 }
 
 /// The UDP addresses of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Addresses {
     /// The address on the learning plane.
     pub learning: SocketAddr,
@@ -85,7 +87,9 @@ impl Addresses {
         }
     }
 
-    fn on(self, plane: Plane) -> SocketAddr {
+    /// Returns the address on `plane`.
+    #[must_use]
+    pub fn on(self, plane: Plane) -> SocketAddr {
         match plane {
             Plane::Learning => self.learning,
             Plane::Replication => self.replication,
@@ -157,11 +161,13 @@ impl QuicNetwork {
         let learning = QuicTransport::bind(self.config(Plane::Learning, own.learning, store))?;
         let mut liveness = None;
         if store.settings.common.fast_failover {
-            liveness =
-                Some(TcpLiveness::bind(self.identity.clone(), own.replication, self.liveness_peers()).await?);
+            let tcp =
+                TcpLiveness::bind(self.identity.clone(), own.replication, self.liveness_peers()).await?;
+            tcp.follow(replication.clone());
+            liveness = Some(tcp);
         }
         let planes = Planes::new(learning.clone(), replication.clone(), liveness.clone().map(|tcp| tcp as _));
-        let sockets = Sockets { network: Mutex::new(self.clone()), learning, replication, liveness };
+        let sockets = Sockets { network: self.clone(), learning, replication, liveness };
         Ok(Planes { sockets: Some(Arc::new(sockets)), ..planes })
     }
 
@@ -232,7 +238,7 @@ pub struct Planes {
 
 #[derive(Debug)]
 struct Sockets {
-    network: Mutex<QuicNetwork>,
+    network: QuicNetwork,
     learning: Arc<QuicTransport>,
     replication: Arc<QuicTransport>,
     liveness: Option<Arc<TcpLiveness>>,
@@ -255,42 +261,38 @@ impl Planes {
     /// # Errors
     /// See [`QuicTransport::set_peers`].
     pub fn set_peers(&self, nodes: &[NodeId]) -> Result<(), BindError> {
-        self.reconfigure(|network| network.peers = nodes.iter().copied().collect())
+        let Some(sockets) = &self.sockets else { return Ok(()) };
+        let network = QuicNetwork { peers: nodes.iter().copied().collect(), ..sockets.network.clone() };
+        sockets.learning.set_peers(network.peers_on(Plane::Learning))?;
+        sockets.replication.set_peers(network.peers_on(Plane::Replication))
     }
 
-    /// Lets `change` edit the identity, hosts, peers or guests of the running network, and applies the
-    /// result. Connections to nodes that are still peers stay open. Has no effect with [`Network::Provided`].
+    /// Replaces the known keys, and the `peers` of each plane. Connections to nodes that are still peers stay open.
+    /// Has no effect with [`Network::Provided`].
     ///
     /// # Errors
     /// See [`QuicTransport::reconfigure`].
-    pub fn reconfigure(&self, change: impl FnOnce(&mut QuicNetwork)) -> Result<(), BindError> {
-        let Some(Sockets { network, learning, replication, liveness }) = self.sockets.as_deref() else {
-            return Ok(());
-        };
-        let mut network = network.lock().unwrap_or_else(PoisonError::into_inner);
-        change(&mut network);
-        if let Some(liveness) = liveness {
-            liveness.reconfigure(network.identity.clone(), network.liveness_peers())?;
+    pub fn reconfigure(&self, identity: &Identity, peers: impl Fn(Plane) -> Peers) -> Result<(), BindError> {
+        let Some(sockets) = &self.sockets else { return Ok(()) };
+        if let Some(liveness) = &sockets.liveness {
+            let nodes = peers(Plane::Replication).into_keys();
+            liveness.reconfigure(
+                identity.clone(),
+                nodes.map(|node| (node, Addresses::UNKNOWN.replication)).collect(),
+            )?;
         }
-        learning.reconfigure(network.identity.clone(), network.peers_on(Plane::Learning))?;
-        replication.reconfigure(network.identity.clone(), network.peers_on(Plane::Replication))
+        sockets.learning.reconfigure(identity.clone(), peers(Plane::Learning))?;
+        sockets.replication.reconfigure(identity.clone(), peers(Plane::Replication))
     }
 
-    /// Returns the reason why `peer` is not connected on `plane`; see [`QuicTransport::failure`].
+    /// Returns the transport of `plane`, or `None` with [`Network::Provided`].
     #[must_use]
-    pub fn failure(&self, plane: Plane, peer: NodeId) -> Option<ConnectFailure> {
+    pub fn quic(&self, plane: Plane) -> Option<&Arc<QuicTransport>> {
         let sockets = self.sockets.as_deref()?;
-        match plane {
-            Plane::Learning => sockets.learning.failure(peer),
-            Plane::Replication => sockets.replication.failure(peer),
-        }
-    }
-
-    /// Waits until a [stranger](crate::net::transport::quic::Refusals::stranger) has dialled the replication plane,
-    /// and returns its address. Returns `None` with [`Network::Provided`].
-    pub async fn stranger(&self) -> Option<SocketAddr> {
-        let mut refusals = self.sockets.as_deref()?.replication.refusals();
-        refusals.wait_for(|refusals| refusals.stranger.is_some()).await.ok()?.stranger
+        Some(match plane {
+            Plane::Learning => &sockets.learning,
+            Plane::Replication => &sockets.replication,
+        })
     }
 
     /// Returns the traffic of the liveness connections so far.

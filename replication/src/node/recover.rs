@@ -7,7 +7,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::admission;
+use super::{Node, admission};
 use crate::blobs::Blobs;
 use crate::blobs::storage::{Storage, StorageError};
 use crate::checkpoint::{NodeId, Record};
@@ -67,6 +67,18 @@ pub async fn recover_storage(storage: &Storage, node: NodeId) -> Result<(), Stor
     }
     storage.write(admission::next_generation(storage, rows)?);
     storage.flush().await
+}
+
+impl Node {
+    /// Like [`preview`], for a running node. Chunks count as intact unless a read or a scrub has found otherwise.
+    ///
+    /// # Errors
+    /// [`StorageError`]: the disk has failed, or the log was compacted while it was read.
+    pub async fn preview_recovery(&self) -> Result<Option<Survivor>, StorageError> {
+        let Some(storage) = &self.storage else { return Ok(None) };
+        storage.flush().await?;
+        Survivor::of(storage, self.store.blobs().clone()).await
+    }
 }
 
 impl Survivor {

@@ -5,6 +5,7 @@
 
 mod bottleneck;
 mod channel;
+mod dialling;
 mod links;
 mod quic;
 mod suite;

@@ -152,7 +152,9 @@ async fn the_reason_for_a_failed_connection_is_known_until_it_succeeds() {
         }
     };
     within("both reasons", failures).await;
-    stranger.reconfigure(ours.identity(NodeId(2)).unwrap(), [(NodeId(1), own.local_addr())].into()).unwrap();
+    stranger
+        .reconfigure(ours.identity(NodeId(2)).unwrap(), [(NodeId(1), vec![own.local_addr().into()])].into())
+        .unwrap();
     within("a connection", own.ready(&[NodeId(2)])).await;
     assert_eq!(own.failure(NodeId(2)), None);
 }
@@ -225,7 +227,7 @@ async fn replacing_a_key_closes_its_connections_including_unfinished_ones() {
 
     let mut identity = network.keys.identity(NodeId(2)).unwrap();
     identity.public_keys.insert(NodeId(1), generate_key().unwrap().public_key());
-    transport.reconfigure(identity, [(NodeId(1), localhost())].into()).unwrap();
+    transport.reconfigure(identity, [(NodeId(1), Vec::new())].into()).unwrap();
     if let Ok((mut send, _)) = unfinished.open_bi().await {
         let _ = send.write_all(&greeting()).await;
     }

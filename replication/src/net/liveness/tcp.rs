@@ -11,7 +11,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use super::{Liveness, LivenessCount};
 use crate::checkpoint::NodeId;
 use crate::net::handshake_slots::HandshakeSlots;
 use crate::net::transport::identity::{Identity, IdentityError, PublicKey, server_name};
+use crate::net::transport::quic::QuicTransport;
 
 /// Timeout of a connection attempt, and of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,6 +50,7 @@ pub struct TcpLiveness {
     routes: SharedRoutes,
     counters: Arc<Counters>,
     listening: JoinHandle<()>,
+    transport: OnceLock<Arc<QuicTransport>>,
     held: OpenConnections,
 }
 
@@ -102,7 +104,12 @@ impl TcpLiveness {
             counters: counters.clone(),
             held: held.clone(),
         }));
-        Ok(Arc::new(Self { local, routes, counters, listening, held }))
+        Ok(Arc::new(Self { local, routes, counters, listening, held, transport: OnceLock::new() }))
+    }
+
+    /// Dials a peer with port 0 at the address at which `transport` is connected to it.
+    pub(crate) fn follow(&self, transport: Arc<QuicTransport>) {
+        self.transport.get_or_init(|| transport);
     }
 
     /// Replaces the identity and the peers, and closes the connections from former peers.
@@ -129,7 +136,10 @@ impl TcpLiveness {
     /// Makes one attempt to connect to `node`, and waits until the connection closes.
     async fn once(&self, node: NodeId) -> io::Result<()> {
         let routes = lock(&self.routes).clone();
-        let address = routes.peers.get(&node).copied().ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let listed = routes.peers.get(&node).copied().filter(|address| address.port() != 0);
+        let address = listed
+            .or_else(|| self.transport.get()?.udp_address_of(node))
+            .ok_or(io::ErrorKind::AddrNotAvailable)?;
         let name = ServerName::try_from(server_name(node)).map_err(io::Error::other)?;
 
         let connecting = async {

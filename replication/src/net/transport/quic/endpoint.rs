@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::release::Releasable;
+use super::tunnel::Tunnels;
 use super::{BindError, CLOSE_TIMEOUT, QuicConfig, closing, link, socket};
 use crate::checkpoint::NodeId;
 
@@ -21,6 +22,7 @@ use crate::checkpoint::NodeId;
 pub(super) struct Bound {
     pub(super) endpoint: Endpoint,
     pub(super) socket: Arc<Releasable>,
+    pub(super) tunnels: Arc<Tunnels>,
     /// The operating system's socket, without wrappers.
     bare_socket: Weak<dyn AsyncUdpSocket>,
     pub(super) addr: SocketAddr,
@@ -42,6 +44,7 @@ impl Bound {
             socket = wrap(socket);
         }
         let addr = socket.local_addr().map_err(failed)?;
+        let (tunnels, socket) = Tunnels::beside(socket, addr.is_ipv6());
         let socket = Releasable::new(socket).map_err(failed)?;
         let parameters = socket::endpoint_config(config)?;
         let endpoint =
@@ -49,6 +52,7 @@ impl Bound {
         Ok(Self {
             endpoint: endpoint.map_err(failed)?,
             socket,
+            tunnels,
             bare_socket,
             addr,
             granted_buffer,
@@ -99,6 +103,7 @@ impl Running {
 
         let Some(bound) = Arc::into_inner(self.bound) else { return };
         bound.socket.release();
+        bound.tunnels.close();
         // Poll until the socket is dropped. A socket with injected delay first sends its delayed datagrams,
         // and does not signal when it is done.
         let released = async {

@@ -19,7 +19,6 @@
 //! send ([`Shared::connection`]), and closed when unused ([`super::demand`]).
 
 use std::fmt;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,16 +32,20 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::Shared;
 use super::closing::{answers_pings, code};
 use super::demand::Usage;
+use super::dial::Attempt;
+use super::failure::{ALREADY_RUNNING, Failure, UNKNOWN_CA};
 use super::pool::{Counting, Duplicate, Link, Origin, PoolEntry, lock};
 use super::silence::until_silent;
 use super::socket::{BULK_WINDOW_BYTES, MAX_CONTROL_STREAMS};
 use super::stream::answer;
-use super::{ConnectFailure, Shared};
+use super::target::Target;
+use super::tunnel::is_alias;
 use crate::checkpoint::NodeId;
 use crate::net::handshake_slots::HandshakeSlots;
-use crate::net::transport::identity::{CLIENT, PublicKey, server_name};
+use crate::net::transport::identity::{CLIENT, PublicKey};
 use crate::net::transport::{Lane, frame};
 
 /// Default of [`QuicConfig::handshake_timeout`](super::QuicConfig::handshake_timeout).
@@ -78,15 +81,6 @@ pub const MAX_OUTAGE_BACKOFF: Duration = Duration::from_secs(20);
 /// How long requests may continue on an old connection after a new connection between the same two processes
 /// has replaced it.
 pub const RETIREMENT: Duration = Duration::from_secs(1);
-
-/// Prefix of the reason with which a second process of a node is refused.
-const ALREADY_RUNNING: &str = "another process already runs as node";
-
-/// The TLS alert for peers without a common protocol (RFC 7301, section 3.2).
-const NO_APPLICATION_PROTOCOL: u8 = 120;
-
-/// The TLS alert for a key that is not accepted (RFC 8446, section 6.2).
-const UNKNOWN_CA: u8 = 48;
 
 /// The first message on a new connection. The dialling node sends it, and the accepting node responds with a
 /// greeting whose `attempt` is 0. Later versions must keep its length and its first three bytes.
@@ -138,98 +132,6 @@ pub fn greeting(bytes: &[u8]) -> Result<(), crate::net::transport::Refusal> {
     Ok(())
 }
 
-/// Why a connection was not established.
-#[derive(Debug)]
-enum Failure {
-    /// This node refused it.
-    Refused(String),
-    RefusedByPeer(String),
-    /// The accepting node has revoked the dialling node's key.
-    Revoked {
-        generation: u32,
-    },
-    /// The peer has this other version of the wire format.
-    Version {
-        theirs: u8,
-    },
-    /// The TLS handshake failed with this alert.
-    Tls {
-        alert: u8,
-        by_peer: bool,
-        reason: String,
-    },
-    /// The two nodes already have another connection, which is kept instead.
-    Duplicate,
-    /// The peer did not respond, or stopped responding.
-    Lost(String),
-}
-
-impl Failure {
-    fn refused(reason: impl ToString) -> Self {
-        Self::Refused(reason.to_string())
-    }
-
-    /// Classifies an `error` on the stream that carries the greeting. If `connection` has closed, its close
-    /// reason is the cause. Otherwise the greeting is refused as invalid.
-    fn of(connection: &Connection, error: &dyn fmt::Display) -> Self {
-        connection.close_reason().map_or_else(|| Self::Refused(format!("bad greeting: {error}")), Self::from)
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Refused(reason)
-            | Self::RefusedByPeer(reason)
-            | Self::Tls { reason, .. }
-            | Self::Lost(reason) => f.write_str(reason),
-            Self::Revoked { .. } => f.write_str("the key is revoked"),
-            Self::Version { theirs } => {
-                frame::FrameError::Version { ours: frame::VERSION, theirs: *theirs }.fmt(f)
-            }
-            Self::Duplicate => f.write_str("duplicate connection"),
-        }
-    }
-}
-
-impl From<ConnectionError> for Failure {
-    fn from(error: ConnectionError) -> Self {
-        // QUIC carries TLS alerts as error codes from 0x100 on (RFC 9001, section 4.8).
-        let tls = |code: u64, by_peer| {
-            let alert = u8::try_from(code.checked_sub(0x100)?).ok()?;
-            let reason = if alert == UNKNOWN_CA { "unknown key".into() } else { error.to_string() };
-            Some(Self::Tls { alert, by_peer, reason })
-        };
-
-        match &error {
-            ConnectionError::TransportError(own) if let Some(failure) = tls(own.code.into(), false) => {
-                failure
-            }
-            ConnectionError::TransportError(_) | ConnectionError::VersionMismatch => {
-                Self::Refused(error.to_string())
-            }
-            ConnectionError::ApplicationClosed(close) if close.error_code == code::DUPLICATE => {
-                Self::Duplicate
-            }
-            ConnectionError::ApplicationClosed(close) if close.error_code == code::REFUSED => {
-                Self::RefusedByPeer(String::from_utf8_lossy(&close.reason).into_owned())
-            }
-            ConnectionError::ApplicationClosed(close) if close.error_code == code::REVOKED => {
-                Self::Revoked { generation: String::from_utf8_lossy(&close.reason).parse().unwrap_or(0) }
-            }
-            ConnectionError::ApplicationClosed(close) if close.error_code == code::OTHER_VERSION => {
-                Self::Version { theirs: String::from_utf8_lossy(&close.reason).parse().unwrap_or(0) }
-            }
-            ConnectionError::ConnectionClosed(close)
-                if let Some(failure) = tls(close.error_code.into(), true) =>
-            {
-                failure
-            }
-            _ => Self::Lost(error.to_string()),
-        }
-    }
-}
-
 /// Maintains one live connection to `peer` on `lane` whenever it is needed, until the task is stopped.
 pub(super) async fn maintain(
     shared: Arc<Shared>,
@@ -241,6 +143,8 @@ pub(super) async fn maintain(
     let mut serving = JoinSet::new();
     let mut failures = 0;
     let mut failing_since = Instant::now();
+    let mut reconfigured = shared.reconfigured.subscribe();
+    let mut targets = shared.targets_of(peer);
     let waits = shared.local > peer && !shared.is_client();
 
     loop {
@@ -263,7 +167,15 @@ pub(super) async fn maintain(
             continue;
         }
         let pause = delay + backoff(&mut rng, failures, failing_since.elapsed());
-        if timeout(pause, until_liveness(&shared, peer, lane, true)).await.is_ok() {
+        let has_new_target = |(): &()| shared.targets_of(peer).iter().any(|new| !targets.contains(new));
+        let has_news = tokio::select! {
+            biased;
+            () = until_liveness(&shared, peer, lane, true) => true,
+            () = async { drop(reconfigured.wait_for(has_new_target).await) } => true,
+            () = sleep(pause) => false,
+        };
+        targets = shared.targets_of(peer);
+        if has_news {
             failures = 0;
             continue;
         }
@@ -274,21 +186,22 @@ pub(super) async fn maintain(
         if shared.pool.live(peer, lane).is_some() {
             continue;
         }
-        let result = shared.handshakes.completion(dial(&shared, &endpoint, peer, lane)).await;
+        let attempt = Attempt::new(&shared, &endpoint, peer, lane);
+        let result = shared.handshakes.completion(dial(&shared, &attempt)).await;
         drop(turn);
 
-        match result.unwrap_or_else(|| Err(Failure::Lost("no answer".into()))) {
-            Ok((link, counting)) => {
+        match result.flatten() {
+            Some((link, counting)) => {
                 failures = 0;
                 match shared.pool.admit(link, counting) {
                     Ok((entry, replaced)) => serving.spawn(serve(shared.clone(), entry, replaced)),
                     Err(Duplicate(entry)) => serving.spawn(serve_briefly(shared.clone(), entry)),
                 };
             }
-            Err(failure) => {
+            None => {
                 // Do not count the failure if the peer has connected to this node in the meantime.
                 failures = if shared.pool.live(peer, lane).is_some() { 0 } else { failures + 1 };
-                shared.failed(peer, lane, &failure);
+                attempt.conclude().iter().for_each(|failure| shared.log_failure(peer, lane, failure));
             }
         }
     }
@@ -316,34 +229,28 @@ async fn until_liveness(shared: &Shared, peer: NodeId, lane: Lane, live: bool) {
     let _ = changes.wait_for(|_| shared.pool.live(peer, lane).is_some() == live).await;
 }
 
-/// Dials `peer` and exchanges greetings. The result is not in the pool yet.
-async fn dial(
-    shared: &Arc<Shared>,
-    endpoint: &Endpoint,
-    peer: NodeId,
-    lane: Lane,
-) -> Result<(Link, Counting), Failure> {
-    let addr = shared.address_of(peer).ok_or_else(|| Failure::Lost("no address".into()))?;
-    let config = lock(&shared.routes).configs.dialling(lane, shared.handshakes.initial_rtt());
-    let name = server_name(peer);
-    let mut connecting =
-        endpoint.connect_with(config, addr, &name).map_err(|error| Failure::Lost(error.to_string()))?;
-
-    let connecting = async {
-        let first_reply = shared.handshakes.first_reply(connecting.handshake_data()).await;
-        first_reply.ok_or_else(|| Failure::Lost("no answer".into()))??;
-        Ok::<_, Failure>(connecting.await?)
-    };
-    let connection = tokio::select! {
+/// Dials a peer and exchanges greetings. The result is not in the pool yet.
+async fn dial(shared: &Arc<Shared>, attempt: &Attempt<'_>) -> Option<(Link, Counting)> {
+    let Attempt { peer, lane, .. } = *attempt;
+    let (target, connection) = tokio::select! {
         biased;
         // Abandon this attempt if the peer has connected to this node in the meantime, for example because
         // the peer was not up yet when the first packet was sent. That is safe only before the greeting is
         // sent: afterwards the peer may have accepted this connection, and the attempt must be completed.
-        () = until_liveness(shared, peer, lane, true) => return Err(Failure::Duplicate),
-        connection = connecting => connection?,
+        () = until_liveness(shared, peer, lane, true) => return None,
+        connected = attempt.connect() => connected?,
     };
     shared.handshakes.record(connection.rtt());
 
+    greet(shared, connection, peer, lane).await.map_err(|failure| attempt.record(target, failure)).ok()
+}
+
+async fn greet(
+    shared: &Shared,
+    connection: Connection,
+    peer: NodeId,
+    lane: Lane,
+) -> Result<(Link, Counting), Failure> {
     let counting = shared.pool.count(lane, connection.clone());
     if shared.pool.live(peer, lane).is_some() {
         connection.close(code::DUPLICATE, b"");
@@ -383,8 +290,14 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
     let mut handshakes = HandshakeSlots::default();
     while let Some(incoming) = endpoint.accept().await {
         while serving.try_join_next().is_some() {}
-        let addr = incoming.remote_address();
-        let is_validated = incoming.remote_address_validated();
+        let addr = shared.tunnels.origin_of(incoming.remote_address());
+        if is_alias(addr) {
+            // Its tunnel has closed already.
+            incoming.ignore();
+            continue;
+        }
+        // TCP has its own handshake.
+        let is_validated = incoming.remote_address_validated() || is_alias(incoming.remote_address());
         if !is_validated && handshakes.is_busy() {
             // The dialler must repeat its attempt with a token that is sent to its address (RFC 9000, section
             // 8.1.2). This fails only for an address that is already validated.
@@ -414,7 +327,7 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
                     }
                 }
                 Err(Failure::Tls { alert: UNKNOWN_CA, by_peer: false, reason }) => {
-                    shared.refusals.send_modify(|refusals| refusals.stranger = Some(addr));
+                    shared.refusals.send_modify(|refusals| refusals.stranger = Some((addr, Instant::now())));
                     shared.refused_connection(addr, &reason);
                 }
                 Err(Failure::Refused(reason) | Failure::Tls { by_peer: false, reason, .. }) => {
@@ -495,13 +408,12 @@ fn connection_slot(shared: &Shared, peer: NodeId) -> Result<Option<OwnedSemaphor
 /// Refuses `link` if another process with the same node id is connected and still answers, for example
 /// because the host's disk was cloned. The two would replace each other's connections, and vote twice.
 ///
-/// The process at the node's configured address is never refused, so an ordinary restart does not wait.
+/// The process at the node's preferred target is never refused, so an ordinary restart does not wait.
 async fn refuse_second_process(shared: &Shared, link: &Link) -> Result<(), Failure> {
-    let canonical = |addr: SocketAddr| SocketAddr::new(addr.ip().to_canonical(), addr.port());
     let Some(first) = shared.pool.of_other_process(link) else { return Ok(()) };
-    let [here, there] = [&link.connection, &first].map(|connection| canonical(connection.remote_address()));
-    let configured = shared.address_of(link.peer).map(canonical);
-    if here == there || Some(here) == configured {
+    let [here, there] =
+        [&link.connection, &first].map(|connection| shared.tunnels.origin_of(connection.remote_address()));
+    if here == there || shared.targets_of(link.peer).first() == Some(&Target::from(here)) {
         return Ok(());
     }
     if answers_pings(&first).await {
@@ -570,7 +482,11 @@ async fn serve(shared: Arc<Shared>, entry: PoolEntry, replaced: Option<Link>) {
         return;
     }
 
-    lock(&shared.failures).remove(&link.peer);
+    let address = link.connection.remote_address();
+    if let Some(tunnel) = shared.tunnels.find(address) {
+        tunnel.attach(link.connection.clone());
+    }
+    lock(&shared.contacts).entry(link.peer).or_default().connected(address);
     tracing::debug!(peer = %link.peer, lane = ?link.lane, dialled_by = %link.origin.dialled_by, "connected");
 
     let mut handlers = JoinSet::new();
@@ -663,26 +579,7 @@ impl Shared {
         live(lane)
     }
 
-    fn failed(&self, peer: NodeId, lane: Lane, failure: &Failure) {
-        let cause = match failure {
-            Failure::Tls { alert: NO_APPLICATION_PROTOCOL, .. } => Some(ConnectFailure::Protocol),
-            Failure::Tls { by_peer: true, .. } => Some(ConnectFailure::UnknownToPeer),
-            Failure::Tls { by_peer: false, .. } => Some(ConnectFailure::WrongKey),
-            Failure::Revoked { generation } => Some(ConnectFailure::Revoked { generation: *generation }),
-            Failure::RefusedByPeer(reason) if reason.starts_with(ALREADY_RUNNING) => {
-                Some(ConnectFailure::AlreadyRunning(reason.clone()))
-            }
-            Failure::Refused(reason) | Failure::RefusedByPeer(reason) => {
-                Some(ConnectFailure::Refused(reason.clone()))
-            }
-            Failure::Version { theirs } => {
-                Some(ConnectFailure::Version { ours: frame::VERSION, theirs: *theirs })
-            }
-            Failure::Lost(_) => Some(ConnectFailure::NoAnswer),
-            Failure::Duplicate => None,
-        };
-        lock(&self.failures).extend(cause.filter(|_| lane == Lane::Control).map(|cause| (peer, cause)));
-
+    fn log_failure(&self, peer: NodeId, lane: Lane, failure: &Failure) {
         match failure {
             Failure::Refused(reason) | Failure::Tls { by_peer: false, reason, .. } => {
                 self.refused_connection(peer, reason)

@@ -7,6 +7,8 @@
 //!   endpoint    the bound socket and its tasks
 //!   release     frees the socket early on close, and counts sent datagrams
 //!   link        dials, accepts, maintains the mesh
+//!   target      where a peer may be; `dial` finds out where it is, and `failure` why it is not
+//!   tunnel      datagrams in a TCP connection, which `tcp` opens
 //!   admission   slots for connections and requests
 //!   handshakes  timers that follow the measured round trip
 //!   stream      one request and its response on one stream
@@ -36,7 +38,9 @@ mod closing;
 pub(super) mod congestion;
 pub mod corrupt;
 mod demand;
+mod dial;
 mod endpoint;
+mod failure;
 mod handshakes;
 pub mod impair;
 mod link;
@@ -46,6 +50,9 @@ mod release;
 mod silence;
 mod socket;
 mod stream;
+mod target;
+mod tcp;
+mod tunnel;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -74,6 +81,8 @@ pub use socket::{
 };
 use stream::Priorities;
 pub(super) use stream::SMALL_MESSAGE_BYTES;
+pub use target::{ConnectFailure, Peers, Proxy, Target, Via};
+use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -227,30 +236,9 @@ pub struct Refusals {
     pub frames: u64,
     /// The peer and reason of the last refusal.
     pub last: Option<String>,
-    /// The last address from which an unknown key was presented. Whoever is there has accepted this node's key, and
-    /// may have a newer list of keys. Nothing about it is authenticated.
-    pub stranger: Option<SocketAddr>,
-}
-
-/// Why the last attempt to connect to a peer failed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ConnectFailure {
-    /// The peer is down, or packets do not get through.
-    NoAnswer,
-    /// Whoever answers at the peer's address does not have the peer's key.
-    WrongKey,
-    /// The peer does not know this node's key.
-    UnknownToPeer,
-    /// The peer has [revoked](identity::Revoked) this node's key.
-    Revoked { generation: u32 },
-    /// Another program, or the other plane, answers at the peer's address.
-    Protocol,
-    /// The peer has another version of the wire format.
-    Version { ours: u8, theirs: u8 },
-    /// The keys are valid, but one node refused the other for the given reason.
-    Refused(String),
-    /// The peer is connected to another process with this node's id. The text says where that process runs.
-    AlreadyRunning(String),
+    /// The last address from which an unknown key was presented, and when. Whoever is there has accepted this node's
+    /// key, and may have a newer list of keys. Nothing about it is authenticated.
+    pub stranger: Option<(SocketAddr, Instant)>,
 }
 
 /// Maximum number of refusals that are remembered, so that a repeated refusal is logged only once.
@@ -282,7 +270,8 @@ struct Shared {
     handler: watch::Sender<Option<Arc<dyn Handler>>>,
     refusals: watch::Sender<Refusals>,
     logged_refusals: Mutex<BTreeMap<String, Instant>>,
-    failures: Mutex<BTreeMap<NodeId, ConnectFailure>>,
+    contacts: Mutex<BTreeMap<NodeId, dial::Contact>>,
+    tunnels: Arc<tunnel::Tunnels>,
     closed: AtomicBool,
 }
 
@@ -290,7 +279,7 @@ struct Shared {
 struct Routes {
     /// The node's current credentials. They start as `QuicConfig::identity`, and `reconfigure` replaces them.
     identity: Identity,
-    peers: BTreeMap<NodeId, SocketAddr>,
+    peers: Peers,
     configs: ConnectionConfigs,
 }
 
@@ -299,8 +288,8 @@ impl Shared {
         lock(&self.routes).peers.keys().copied().collect()
     }
 
-    fn address_of(&self, peer: NodeId) -> Option<SocketAddr> {
-        lock(&self.routes).peers.get(&peer).copied()
+    fn targets_of(&self, peer: NodeId) -> Vec<Target> {
+        lock(&self.routes).peers.get(&peer).cloned().unwrap_or_default()
     }
 
     /// Returns whether `peer` is a peer now, and `key` is its key.
@@ -441,7 +430,8 @@ impl QuicTransport {
             handler: watch::Sender::new(None),
             refusals: watch::Sender::new(Refusals::default()),
             logged_refusals: Mutex::default(),
-            failures: Mutex::default(),
+            contacts: Mutex::default(),
+            tunnels: bound.tunnels.clone(),
             closed: AtomicBool::new(false),
             signer: Arc::new(config.identity.keyring()),
             config,
@@ -479,19 +469,20 @@ impl QuicTransport {
     /// [`BindError::Identity`] or [`BindError::Crypto`], as when opening.
     pub fn set_peers(&self, peers: BTreeMap<NodeId, SocketAddr>) -> Result<(), BindError> {
         let identity = lock(&self.shared.routes).identity.clone();
-        self.reconfigure(identity, peers)
+        let targets = |address: SocketAddr| Vec::from_iter((address.port() != 0).then(|| address.into()));
+        self.reconfigure(
+            identity,
+            peers.into_iter().map(|(peer, address)| (peer, targets(address))).collect(),
+        )
     }
 
-    /// Like [`set_peers`](Self::set_peers), but also replaces the known keys by those of `identity`, which must
-    /// belong to the same node. Connections that were authenticated with a key that is gone are closed.
+    /// Like [`set_peers`](Self::set_peers), but with any number of targets for each peer. Also replaces the known
+    /// keys by those of `identity`, which must belong to the same node. Connections that
+    /// were authenticated with a key that is gone are closed.
     ///
     /// # Errors
     /// As [`set_peers`](Self::set_peers).
-    pub fn reconfigure(
-        &self,
-        identity: Identity,
-        mut peers: BTreeMap<NodeId, SocketAddr>,
-    ) -> Result<(), BindError> {
+    pub fn reconfigure(&self, identity: Identity, mut peers: Peers) -> Result<(), BindError> {
         let shared = &self.shared;
         peers.remove(&shared.local);
         let config = QuicConfig { identity, ..shared.config.clone() };
@@ -508,11 +499,12 @@ impl QuicTransport {
         shared.reconfigured.send_replace(());
 
         running.keeping.retain(|id, _| peers.contains_key(id));
+        lock(&shared.contacts).retain(|id, _| peers.contains_key(id));
         for link in shared.pool.remove_unless(|id| peers.contains_key(&id)) {
             link.connection.close(closing::code::REFUSED, b"no longer a peer");
         }
 
-        for id in peers.into_iter().filter(|(_, addr)| addr.port() != 0).map(|(id, _)| id) {
+        for id in peers.into_iter().filter(|(_, targets)| !targets.is_empty()).map(|(id, _)| id) {
             running.keeping.entry(id).or_insert_with(|| {
                 let keep = |lane| {
                     let bound = &running.bound;
@@ -538,12 +530,31 @@ impl QuicTransport {
         self.shared.refusals.subscribe()
     }
 
-    /// Returns why `peer` is not connected. `None` if it is connected, or if no attempt has failed since it
-    /// last was.
+    /// Returns why `peer` was not reached at each of its targets. Empty if it is connected, or if no attempt has
+    /// failed since it last was.
+    #[must_use]
+    pub fn failures(&self, peer: NodeId) -> Vec<(Target, ConnectFailure)> {
+        let failures = lock(&self.shared.contacts).get(&peer).map(dial::Contact::failures);
+        failures.filter(|_| !self.is_live(peer, Lane::Control)).unwrap_or_default()
+    }
+
+    /// Returns the most telling of the [`failures`](Self::failures).
     #[must_use]
     pub fn failure(&self, peer: NodeId) -> Option<ConnectFailure> {
-        let failure = lock(&self.shared.failures).get(&peer).cloned();
-        failure.filter(|_| !self.is_live(peer, Lane::Control))
+        self.failures(peer).into_iter().map(|(_, failure)| failure).max()
+    }
+
+    /// Returns the address of `peer` if it is connected over UDP.
+    #[must_use]
+    pub fn udp_address_of(&self, peer: NodeId) -> Option<SocketAddr> {
+        let address = self.shared.pool.live(peer, Lane::Control)?.remote_address();
+        (!tunnel::is_alias(address)).then(|| target::canonical(address))
+    }
+
+    /// Accepts peers that dial `listener` [over TCP](Via::Tcp), until the future is dropped. Those that are connected
+    /// by then stay connected.
+    pub fn listen_on_tcp(&self, listener: TcpListener) -> impl Future<Output = ()> + Send + use<> {
+        self.shared.tunnels.clone().accept(listener)
     }
 
     /// Returns whether there is a live connection to `peer` on `lane`.

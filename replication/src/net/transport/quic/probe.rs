@@ -2,23 +2,25 @@
 //!
 //! The probe is an empty UDP datagram to the peer's port. If the process has exited, its host responds with
 //! ICMP "port unreachable" (RFC 1122, 4.1.3.1), which Linux reports to a connected socket. The exit is thus
-//! detected within one round trip, long before the idle timeout.
+//! detected within about half a second, long before the idle timeout.
 //!
 //! A live process ignores the probe. A host that is down, partitioned or behind a firewall does not respond
 //! either; in that case the idle timeout detects the failure.
 //!
-//! A peer without a configured address, such as a trainer, may be behind a NAT or a firewall that passes only
-//! the packets of its connection and rejects the probe. Such a peer counts as dead only if an earlier probe
-//! was not rejected, and if it has also stopped answering pings. If it does answer, it is not probed again.
+//! A NAT or a firewall may pass only the packets of the connection, and reject the probe. So a peer counts as dead
+//! only if it has also stopped answering pings. If it does answer, it is not probed again. A peer that is never
+//! dialled, such as a trainer, is likely to be behind a NAT, and must also have let an earlier probe through.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quinn::Connection;
 use tokio::net::UdpSocket;
 use tokio::time::{sleep, timeout};
 
+use super::tunnel::is_alias;
 use super::{Shared, closing};
 use crate::checkpoint::NodeId;
 use crate::net::transport::{Lane, TransportError};
@@ -66,6 +68,9 @@ async fn process_ended(shared: &Shared, peer: NodeId) {
         let connections: Vec<Connection> =
             lanes.into_iter().filter_map(|lane| shared.pool.live(peer, lane)).collect();
         let Some(connection) = connections.first() else { continue };
+        if is_alias(connection.remote_address()) {
+            continue;
+        }
         let Some(process) = shared.pool.process(peer).filter(|process| process.port != Port::Shielded) else {
             continue;
         };
@@ -75,15 +80,15 @@ async fn process_ended(shared: &Shared, peer: NodeId) {
         match closed.await {
             Ok(false) => shared.pool.probed(peer, process, Some(Port::Open)),
             Ok(true) => {
-                if shared.address_of(peer).is_some_and(|addr| addr.port() == 0) {
-                    // The last packets of a dead process must not count as its answer.
-                    sleep(connection.rtt() + GRACE).await;
-                    if closing::answers_pings(connection).await {
-                        shared.pool.probed(peer, process, Some(Port::Shielded));
-                    }
-                    if shared.pool.process(peer).is_some_and(|process| process.port != Port::Open) {
-                        continue;
-                    }
+                // The last packets of a dead process must not count as its answer.
+                sleep(connection.rtt() + GRACE).await;
+                if join_all(connections.iter().map(closing::answers_pings)).await.contains(&true) {
+                    shared.pool.probed(peer, process, Some(Port::Shielded));
+                }
+                match shared.pool.process(peer).map(|process| process.port) {
+                    Some(Port::Shielded) => continue,
+                    Some(Port::Unknown) if shared.targets_of(peer).is_empty() => continue,
+                    _ => {}
                 }
 
                 shared.pool.probed(peer, process, None);
@@ -97,7 +102,7 @@ async fn process_ended(shared: &Shared, peer: NodeId) {
 }
 
 /// Whether the host at `address` reports within `limit` that the port is closed.
-async fn port_is_closed(from: IpAddr, address: SocketAddr, limit: Duration) -> io::Result<bool> {
+pub(super) async fn port_is_closed(from: IpAddr, address: SocketAddr, limit: Duration) -> io::Result<bool> {
     let socket = UdpSocket::bind((from, 0)).await?;
     socket.connect(address).await?;
     socket.send(&[]).await?;
