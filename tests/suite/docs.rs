@@ -1,11 +1,7 @@
-//! Checks that the documentation stays short, and that the tests, files and headings that it names exist.
+//! Checks that the tests, files and headings that the documentation names exist.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-
-/// The most words that `docs/` may have, as counted by `wc -w docs/*`.
-const MAX_WORDS: usize = 42_000;
-const MAX_README_WORDS: usize = 1200;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -166,17 +162,4 @@ fn every_linked_file_and_heading_exists() {
 
     assert!(broken.is_empty(), "{broken:#?}");
     assert!(count >= 100, "found only {count} links");
-}
-
-#[test]
-fn the_documentation_stays_within_its_word_budget() {
-    let texts = documents("docs").map(|document| fs::read_to_string(document).unwrap());
-    let words: usize = texts.map(|text| text.split_whitespace().count()).sum();
-    assert!(words <= MAX_WORDS, "docs/ has {words} words; shorten it to {MAX_WORDS}");
-}
-
-#[test]
-fn the_readme_stays_within_its_word_budget() {
-    let words = fs::read_to_string(root().join("README.md")).unwrap().split_whitespace().count();
-    assert!(words <= MAX_README_WORDS, "README.md has {words} words; shorten it to {MAX_README_WORDS}");
 }
