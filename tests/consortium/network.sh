@@ -5,6 +5,8 @@
 #                                                     ~~ router2 (forwards nothing, runs the proxy) -- hospital
 set -euo pipefail
 mount -t tmpfs none /run
+# The default of a stock kernel, whatever this machine has.
+congestion=${TCP_CONGESTION:-cubic}
 
 for machine in cloud host{1,2,3} router{1,2} clinic hospital; do
     ip netns add "$machine"
@@ -23,7 +25,7 @@ for n in 1 2 3; do
     ip -n "host$n" link add eth0 type veth peer "host$n" netns cloud
     ip -n cloud link set "host$n" master private up
     configure "host$n" eth0 "10.0.0.$n/24"
-    ip -n "host$n" route add default via 10.0.0.254
+    ip -n "host$n" route add default via 10.0.0.254 congctl "$congestion"
     ip netns exec cloud nft -f - <<END
 table ip nat {
     chain public {
@@ -41,12 +43,12 @@ for n in 1 2; do
     ip link set "wan$n" netns "router$n"
     configure cloud "site$n" "198.18.$n.1/24"
     configure "router$n" "wan$n" "198.18.$n.2/24"
-    ip -n "router$n" route add 203.0.113.0/24 via "198.18.$n.1"
+    ip -n "router$n" route add 203.0.113.0/24 via "198.18.$n.1" congctl "$congestion"
 
     ip -n "${sites[n]}" link add eth0 type veth peer lan netns "router$n"
     configure "router$n" lan "192.168.$n.1/24"
     configure "${sites[n]}" eth0 "192.168.$n.2/24"
-    ip -n "${sites[n]}" route add default via "192.168.$n.1"
+    ip -n "${sites[n]}" route add default via "192.168.$n.1" congctl "$congestion"
     tc -n cloud qdisc add dev "site$n" root tbf rate 20mbit burst 32kb latency 50ms
 done
 
