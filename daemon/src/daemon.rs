@@ -1,6 +1,5 @@
 //! Starts, runs and stops the daemon on one host of a cluster.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,8 +73,8 @@ pub(crate) struct Daemon {
     pub(crate) listen: Option<Endpoint>,
     /// The other users of this machine who may use `listen`.
     pub(crate) guests: Vec<User>,
-    /// An optional second address that serves the read-only status routes without authentication.
-    pub(crate) monitor: Option<SocketAddr>,
+    /// The read-only status routes, which need no authentication.
+    pub(crate) monitor: http::Monitor,
     /// How long a daemon that is stopped waits for the trainers that need it.
     pub(crate) grace: Duration,
 }
@@ -181,6 +180,7 @@ impl Daemon {
         let mut serving = Box::pin(async {
             let mut tasks = JoinSet::new();
             let exit = self.serve(stop, log, application, &mut tasks).await;
+            self.monitor.show(None);
             // The next run binds the same ports.
             tasks.shutdown().await;
             exit
@@ -208,10 +208,7 @@ impl Daemon {
         let listener = OptionFuture::from(listener).await.transpose()?;
         let (starting, cluster, readiness) = self.bind(log.clone()).await?;
 
-        if let Some(address) = self.monitor {
-            let monitor = Endpoint::Tcp(address).bind(Access::Public).await?;
-            tasks.spawn(monitor.serve(http::monitoring(cluster.clone())));
-        }
+        self.monitor.show(Some(cluster.clone()));
         if let Some(listener) = listener {
             tasks.spawn(listener.serve(http::daemon(readiness.clone(), cluster.clone(), log.clone())));
         }
@@ -314,19 +311,11 @@ impl Daemon {
     /// Waits until an operator asks for a recovery, or gives this host an address that it has not bound. Publishes this
     /// host's address until then, but no longer, because its peers still see it at the old one.
     async fn until_restart(&self, cluster: &Cluster, log: &Log) -> anyhow::Result<Exit> {
-        let bound = self.own_addresses()?;
-        let mut listed = self.file.roster.host(self.node).map(|own| own.address.clone());
-        let needs_other_sockets = |ClusterFile { roster, .. }: &ClusterFile| {
-            let Some(own) = roster.host(self.node) else { return false };
-            let has_changed = listed.replace(own.address.clone()).as_ref() != Some(&own.address);
-            has_changed && bind_addresses(roster, own, self.bind.as_ref()) != bound
-        };
-
-        let mut file = cluster.watch();
+        let own = self.file.roster.host(self.node).ok_or(NodeError::NoAddress(self.node))?;
         let recovery = tokio::select! {
             biased;
             recovery = cluster.accepted_recovery() => recovery,
-            _ = file.wait_for(needs_other_sockets) => None,
+            () = cluster.until_other_sockets(own.address.clone(), self.bind.as_ref()) => None,
             never = cluster.publish_address(self.advertised.clone()) => match never {},
         };
         log(recovery

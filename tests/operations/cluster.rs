@@ -295,7 +295,7 @@ fn a_running_daemon_recovers_on_request_and_stays_live_meanwhile() {
         hosts.exits(host, "checkpoint-store recover --accept-loss", 2, "other hosts are running");
     }
     hosts.exits(1, "checkpoint-store recover --cluster ../host2/cluster.toml", 2, "correct --url");
-    assert!(answers(&hosts, "/readyz", 200));
+    wait_for("a ready host", || answers(&hosts, "/readyz", 200).then_some(()));
 
     hosts.daemons.retain(|host, _| *host == 1);
     wait_for("an unready host", || answers(&hosts, "/readyz", 503).then_some(()));
@@ -305,6 +305,7 @@ fn a_running_daemon_recovers_on_request_and_stays_live_meanwhile() {
         hosts.start(host, "");
         hosts.logs(host, "run `checkpoint-store recover` on node 1");
     }
+    assert!(answers(&hosts, "/readyz", 503), "empty hosts are no quorum");
     hosts.exits(1, "cd / && checkpoint-store recover | tr -s ' '", 0, "\na 1 ");
     hosts.exits(1, "checkpoint-store status", 3, "");
     hosts.exits(1, "timeout 60 checkpoint-store recover --accept-loss", 0, "The cluster is recovered");
@@ -313,6 +314,20 @@ fn a_running_daemon_recovers_on_request_and_stays_live_meanwhile() {
     hosts.daemons.retain(|host, _| *host == 2);
     hosts.exits(2, "timeout 60 checkpoint-store recover --accept-loss", 0, "a cluster of its own");
     hosts.ok(2, "checkpoint-store get --job a got && cmp got ../model");
+}
+
+#[test]
+fn only_one_of_two_survivors_recovers_if_both_are_told_at_once() {
+    let mut hosts = five_hosts_with_two_replicas();
+    hosts.daemons.retain(|host, _| *host > 3);
+    for host in [4, 5] {
+        hosts.logs(host, "unavailable");
+    }
+
+    let requests = [4, 5].map(|host| hosts.spawn(host, "checkpoint-store recover --accept-loss", "run.log"));
+    let [first, second] = requests.map(|mut request| request.wait().success());
+    assert_ne!(first, second);
+    hosts.logs(if first { 5 } else { 4 }, "this host is fenced");
 }
 
 #[test]
@@ -343,6 +358,7 @@ fn a_host_reinstalled_with_its_first_cluster_file_is_told_to_get_the_current_one
     hosts.start(1, "--bootstrap");
     hosts.logs(1, "ready for jobs");
     hosts.logs(1, "takes this host for a member of its cluster");
+    hosts.exits(1, "checkpoint-store status", 1, "takes this host for a member");
     hosts.logs(2, "it does not know this machine's key");
 
     hosts.stop(1);

@@ -4,6 +4,7 @@
 //! fixes the operations, but not their timing. `SIM_SEEDS=FIRST-LAST` runs other seeds.
 
 use std::collections::BTreeMap;
+use std::net::UdpSocket;
 
 use checkpoint_store::cluster::ClusterFile;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
@@ -50,20 +51,40 @@ fn a_cluster_file_that_never_changes_is_enough_for_a_replacement() {
         hosts.start(host, "");
     }
     hosts.ok(4, PUT);
+    hosts.ok(1, "cmp cluster.toml ../host3/cluster.toml");
 
     hosts.exits(3, "timeout 60 checkpoint-store serve", 0, "this host was removed");
 }
 
 #[test]
-fn a_running_host_binds_the_address_that_it_is_given() {
+fn a_host_that_still_asks_for_its_roster_is_live_but_not_ready() {
+    let mut hosts = Hosts::three("");
+    hosts.ok(1, "mv node-1.key node-4.key");
+    let monitor = format!("{}1:9466", hosts.network);
+    hosts.start(1, &format!("--monitor {monitor}"));
+    hosts.logs(1, "asking its hosts");
+
+    let get = |path| ureq::get(format!("http://{monitor}/{path}")).config().proxy(None).build().call();
+    assert!(get("livez").is_ok());
+    assert!(matches!(get("readyz"), Err(ureq::Error::StatusCode(503))));
+    hosts.stop(1);
+}
+
+#[test]
+fn a_running_host_binds_the_address_that_it_is_given_unless_that_is_taken() {
     let hosts = Hosts::running("");
+    let taken = UdpSocket::bind(format!("{}9:7001", hosts.network)).unwrap();
+    hosts.ok(1, &format!("checkpoint-store member address 2 {}9:7000", hosts.network));
+    hosts.logs(2, &format!("node 2 has moved to {}2", hosts.network));
+
+    drop(taken);
     hosts.ok(1, &format!("checkpoint-store member address 2 {}9:7000", hosts.network));
     wait_for("a restart", || {
         (hosts.read(2, "serve.log").matches("ready for jobs").count() == 2).then_some(())
     });
 
     hosts.exits(3, SETTLE, 0, "9:7000");
-    std::net::UdpSocket::bind(format!("{}2:5000", hosts.network)).unwrap();
+    UdpSocket::bind(format!("{}2:5000", hosts.network)).unwrap();
 }
 
 #[test]

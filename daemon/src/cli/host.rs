@@ -16,6 +16,7 @@ use crate::BadInput;
 use crate::cluster::network::{is_local, resolve};
 use crate::cluster::{Address, AddressList, ClusterFile, Host, KeyFile, Roster, RosterFiles, ask_for_roster};
 use crate::daemon::{Daemon, REJOIN};
+use crate::http::Monitor;
 use crate::view::list;
 
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -106,7 +107,7 @@ impl HostArgs {
             bind: self.bind.clone(),
             listen: None,
             guests: Vec::new(),
-            monitor: None,
+            monitor: Monitor::default(),
             grace: Duration::ZERO,
         })
     }

@@ -10,6 +10,7 @@ use anyhow::{Context as _, anyhow};
 use clap::Args;
 use common::flower::MAX_TRAINERS;
 use common::peer::listener_uid;
+use common::server::Access;
 use common::user::{User, own_uid};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
@@ -29,7 +30,7 @@ use crate::daemon::{Daemon, Exit};
 use crate::durable;
 use crate::flower::trainer::Trainer;
 use crate::flower::{App, Apps, WORK_DIR};
-use crate::http::{DEFAULT_PORT, Endpoint};
+use crate::http::{DEFAULT_PORT, Endpoint, Monitor};
 
 /// The log filter that applies if `RUST_LOG` is not set. It hides the transport's warnings about refused
 /// connections, because the daemon logs each such problem once, with a remedy.
@@ -199,9 +200,15 @@ impl ServeArgs {
 
     async fn run_host(&self) -> anyhow::Result<()> {
         let mut stop = stop_signal()?.map(drop).boxed();
+        let monitor = Monitor::default();
+        if let Some(address) = self.monitor {
+            let listener = Endpoint::Tcp(address).bind(Access::Public).await?;
+            tokio::spawn(listener.serve(monitor.router()));
+        }
+
         let mut is_new = self.host.has_no_cluster();
         let mut daemon = tokio::select! {
-            daemon = self.prepare(is_new) => daemon?,
+            daemon = self.prepare(is_new) => Daemon { monitor, ..daemon? },
             () = &mut stop => return Ok(()),
         };
 
@@ -240,7 +247,6 @@ impl ServeArgs {
             bootstrap: if self.bootstrap { Bootstrap::Majority } else { Bootstrap::Unanimous },
             listen: Some(listen),
             guests: self.allow_user.clone(),
-            monitor: self.monitor,
             grace: Duration::from_secs(self.grace.into()),
             ..daemon
         })

@@ -44,11 +44,6 @@ impl Ports {
 }
 
 impl Address {
-    /// Returns the same ports at `ip`.
-    pub(super) fn at(&self, ip: IpAddr) -> Self {
-        Self { host: ip.to_string(), port: self.port }
-    }
-
     /// Returns the host name or IP address, without the port.
     #[must_use]
     pub fn host(&self) -> &str {
@@ -183,12 +178,17 @@ impl AddressList {
         self.tcp.iter().filter_map(|address| address.port)
     }
 
-    /// Puts `address` first. In a full list, it replaces the first.
-    pub(super) fn prefer(&mut self, address: Address) {
+    /// Follows the first address to `ip`, also in the entries with `tcp://`. The old one stays second if there is room.
+    pub(super) fn move_to(&mut self, ip: IpAddr) {
+        let old = self.first().clone();
+        for address in self.tcp.iter_mut().filter(|address| address.host == old.host) {
+            address.host = ip.to_string();
+        }
+
         if self.all().count() == MAX_ADDRESSES {
             self.udp.remove(0);
         }
-        self.udp.insert(0, address);
+        self.udp.insert(0, Address { host: ip.to_string(), ..old });
     }
 }
 
@@ -252,9 +252,9 @@ mod tests {
             assert!(list(text).is_err(), "{text}");
         }
 
-        let mut full = list("a,b,c,d,e,f,g,tcp://[::1]:443").unwrap();
-        full.prefer("z".parse().unwrap());
-        assert_eq!(list(&full.to_string()), Ok(full));
+        let mut full = list("a,b,c,d,e,f,g,tcp://a:443").unwrap();
+        full.move_to("::1".parse().unwrap());
+        assert_eq!(full.to_string(), "::1,b,c,d,e,f,g,tcp://[::1]:443");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Turns addresses into the targets that hosts and trainers dial, and explains why none of them was reached.
 
 use axum::http::Uri;
-use hyper_util::client::proxy::matcher::Matcher;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use replication::net::transport::identity::Plane;
 use replication::net::transport::quic::{ConnectFailure, Proxy, Target, Via};
 
@@ -36,15 +36,23 @@ pub(crate) fn tcp_targets(
 /// Returns the HTTP proxy that a browser would use for `https://host`.
 fn proxy_for(host: &str, proxies: &Matcher) -> Option<Proxy> {
     let url = if host.contains(':') { format!("https://[{host}]") } else { format!("https://{host}") };
-    let proxy = proxies.intercept(&url.parse::<Uri>().ok()?)?;
+    let proxy = proxies.intercept(&url.parse::<Uri>().ok()?).filter(is_supported)?;
     let uri = proxy.uri();
-    // Credentials that are meant for TLS must not be sent in the clear.
-    let credentials = proxy.basic_auth().filter(|_| uri.scheme_str() == Some("http"));
     Some(Proxy {
         host: uri.host()?.trim_matches(['[', ']']).into(),
         port: uri.port_u16().unwrap_or(80),
-        authorization: credentials.and_then(|value| Some(value.to_str().ok()?.into())),
+        authorization: proxy.basic_auth().and_then(|value| Some(value.to_str().ok()?.into())),
     })
+}
+
+fn is_supported(proxy: &Intercept) -> bool {
+    proxy.uri().scheme_str() == Some("http")
+}
+
+pub(crate) fn proxy_warning(proxies: &Matcher) -> Option<&'static str> {
+    let proxy = proxies.intercept(&Uri::from_static("https://host.invalid"))?;
+    (!is_supported(&proxy))
+        .then_some("warning: this kind of proxy is not used; set https_proxy to http://HOST:PORT")
 }
 
 /// Returns `targets` in their order, without repetitions.

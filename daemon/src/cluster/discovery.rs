@@ -3,9 +3,9 @@
 //! A survivor's roster may be outdated, so it also listens for [strangers](super::founding). Their presence is reason
 //! enough not to recover.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::bail;
@@ -22,7 +22,9 @@ use super::dialling::Dialler;
 use super::founding::{LISTEN_TIME, stranger};
 use super::network::{any_interface, peers_of};
 use super::survey::{CONNECT_TIME, Report};
-use super::{Cluster, PeerState, REQUEST_TAG, Recovery, RecoveryPlan, RecoveryRefused, Request, Roster};
+use super::{
+    Cluster, PeerState, REQUEST_TAG, Recovery, RecoveryPlan, RecoveryRefused, Request, Roster, Trainers,
+};
 use crate::{BadInput, Error, rpc};
 
 /// How long a connected host may take to tell the state of its store. The connections of a dead one end sooner.
@@ -90,6 +92,8 @@ pub(crate) struct Discovery {
     learning: Arc<QuicTransport>,
     replication: Arc<QuicTransport>,
     bound_at: Instant,
+    /// This host's own vote.
+    recoverer: Arc<OnceLock<NodeId>>,
 }
 
 impl Discovery {
@@ -108,6 +112,7 @@ impl Discovery {
                 bind.replication,
             ))?,
             bound_at: Instant::now(),
+            recoverer: Arc::default(),
         })
     }
 
@@ -138,19 +143,39 @@ impl Discovery {
             return Err(obstacle.to_string());
         }
 
-        Recovery::decide(self.learning.local(), log, &peers, hosts).map_err(|refused| {
+        let recovery = Recovery::decide(self.learning.local(), log, &peers, hosts).map_err(|refused| {
             let running = Vec::from_iter(peers.keys().map(NodeId::to_string)).join(", ");
             format!("other hosts are running (nodes: {running}): {refused}")
-        })
+        })?;
+        if is_final {
+            self.collect_votes(&peers).await.map_err(|refused| refused.to_string())?;
+        }
+        Ok(recovery)
     }
 
-    fn connected(&self) -> Vec<NodeId> {
-        let mut nodes = self.learning.connected().borrow().clone();
-        nodes.retain(|node| super::Trainers::number(*node).is_none());
-        nodes.extend(self.replication.connected().borrow().iter());
-        nodes.sort_unstable();
-        nodes.dedup();
-        nodes
+    /// Gets the votes of all survivors. Everybody asks in the same order, so one of several concurrent requests wins.
+    async fn collect_votes(&self, peers: &BTreeMap<NodeId, PeerState>) -> Result<(), RecoveryRefused> {
+        let local = self.learning.local();
+        let others = peers.iter().filter(|(_, state)| **state != PeerState::Lost).map(|(peer, _)| *peer);
+        for survivor in BTreeSet::from_iter(others.chain([local])) {
+            let chosen = if survivor == local {
+                *self.recoverer.get_or_init(|| local)
+            } else {
+                let request = rpc::encode(REQUEST_TAG, &Request::VoteForRecovery);
+                let reply = rpc::send(&*self.learning, survivor, request).await;
+                reply.and_then(rpc::typed).map_err(|_| RecoveryRefused::Unknown(survivor))?
+            };
+            if chosen != local {
+                return Err(RecoveryRefused::Begun(chosen));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the hosts that are connected on either plane.
+    fn connected(&self) -> BTreeSet<NodeId> {
+        let planes = [&self.learning, &self.replication].map(|plane| plane.connected().borrow().clone());
+        planes.into_iter().flatten().filter(|node| Trainers::number(*node).is_none()).collect()
     }
 
     fn is_alone(&self) -> bool {
@@ -189,6 +214,7 @@ impl Cluster {
             learning: self.quic(Plane::Learning).clone(),
             replication: self.quic(Plane::Replication).clone(),
             bound_at: self.started,
+            recoverer: self.recoverer.clone(),
         };
         let recovery =
             discovery.decide(&jobs.log_end(), hosts, accepts_loss).await.map_err(Error::Invalid)?;

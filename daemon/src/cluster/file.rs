@@ -203,6 +203,10 @@ impl RosterFiles {
 
     /// Records the roster of `file` as adopted.
     pub(crate) fn save(&self, file: &ClusterFile) -> io::Result<()> {
+        if self.read_adopted(&file.id).as_ref() == Some(&file.roster) {
+            return Ok(());
+        }
+
         // The cluster file may be read-only. A current one is merely the better start for an empty store.
         if let Ok(old) = ClusterFile::read(&self.cluster_file)
             && old.id == file.id
@@ -211,9 +215,6 @@ impl RosterFiles {
             let _ = ClusterFile { roster: file.roster.clone(), ..old }.write(&self.cluster_file, true);
         }
 
-        if self.read_adopted(&file.id).as_ref() == Some(&file.roster) {
-            return Ok(());
-        }
         durable::write(&self.adopted, file.text().as_bytes(), IfExists::Replace)
     }
 }

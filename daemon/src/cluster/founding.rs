@@ -36,7 +36,7 @@ impl Cluster {
             let reason = match stranger {
                 Some(ip) => format!(
                     "the store is empty, and {}. If it is not, restart with --bootstrap",
-                    self.describe_stranger(ip)
+                    Self::describe_stranger(ip)
                 ),
                 None if self.started.elapsed() >= listen_time => return,
                 None => format!(
@@ -61,24 +61,27 @@ impl Cluster {
         }
     }
 
-    /// Warns once if a stranger dials this host while no host that it knows is connected. Anyone can cause that, so it
-    /// must not stop a host that has a store.
+    /// Returns a stranger that dials this host while no host that it knows is connected. Anyone can cause that, so it must
+    /// not stop a host that has a store.
+    pub(super) fn rival(&self) -> Option<IpAddr> {
+        stranger(self.quic(Plane::Replication)).filter(|_| self.links().is_empty())
+    }
+
+    /// Warns once of a [rival](Self::rival).
     pub(crate) async fn warn_of_stranger(&self) {
-        let replication = self.quic(Plane::Replication);
-        let mut refusals = replication.refusals();
+        let mut refusals = self.quic(Plane::Replication).refusals();
         while refusals.changed().await.is_ok() {
             sleep(CONNECT_TIME).await;
-            if let Some(ip) = stranger(replication).filter(|_| self.links().is_empty()) {
-                return (self.local.log)(format!("warning: {}", self.describe_stranger(ip)));
+            if let Some(ip) = self.rival() {
+                return (self.local.log)(format!("warning: {}", Self::describe_stranger(ip)));
             }
         }
     }
 
-    fn describe_stranger(&self, ip: IpAddr) -> String {
+    pub(super) fn describe_stranger(ip: IpAddr) -> String {
         format!(
-            "{ip} takes this host for a member of its cluster, but {} does not list its key. If that is your cluster, \
-             restart this host with its current cluster file",
-            self.local.files.cluster_file.display()
+            "{ip} takes this host for a member of its cluster, but the cluster file does not list its key. If that is \
+             your cluster, restart this host with its current cluster file"
         )
     }
 }

@@ -82,6 +82,8 @@ enum Request {
     Survey((u32, u64)),
     /// Sent by `recover`: asks for the receiver's [`PeerState`].
     State,
+    /// Sent by `recover --accept-loss`: asks for the receiver's vote, and is answered with the host that has it.
+    VoteForRecovery,
     /// Sent by the leader to a host whose roster is older.
     Adopt(Roster),
     /// Asks the leader to change the roster.
@@ -116,6 +118,8 @@ pub(crate) struct Cluster {
     applied: Mutex<Roster>,
     /// Where the peers see this host, and the hosts that it is not connected to.
     sightings: watch::Sender<BTreeMap<NodeId, Vec<Addresses>>>,
+    /// The one host that may recover the cluster, as far as this host is concerned.
+    recoverer: Arc<OnceLock<NodeId>>,
     /// The recovery that an operator has accepted.
     recovery: watch::Sender<Option<Recovery>>,
     /// The request handler of the application, such as a Flower app, that runs alongside the daemon.
@@ -134,6 +138,7 @@ impl Cluster {
             saving: tokio::sync::Mutex::default(),
             operating: tokio::sync::Mutex::default(),
             sightings: watch::Sender::default(),
+            recoverer: Arc::default(),
             recovery: watch::Sender::default(),
             application: OnceLock::default(),
         })
@@ -241,6 +246,7 @@ impl Cluster {
         match request {
             Request::Survey(known) => reply(self.report(known)),
             Request::State => reply(Box::pin(self.state()).await),
+            Request::VoteForRecovery => reply(self.recoverer.get_or_init(|| from)),
             Request::Adopt(roster) => reply(self.adopt_from_leader(from, roster).await?),
             Request::Operate(operation) => {
                 // A handler ends with its connection, which closes halfway if the sender removes itself.

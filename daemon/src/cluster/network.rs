@@ -178,6 +178,44 @@ impl Cluster {
         }
     }
 
+    /// Waits until an operator gives this host an address for which it needs other sockets. `listed` is its address so
+    /// far, and `bind` the option of `serve`. A change to a port that is taken is undone, because the host could not start.
+    pub(crate) async fn until_other_sockets(&self, mut listed: AddressList, bind: Option<&Address>) {
+        let node = self.local.node;
+        let mut file = self.file.subscribe();
+        loop {
+            let roster = file.borrow_and_update().roster.clone();
+            let Some(own) = roster.host(node).filter(|own| own.address != listed) else {
+                // Waiting cannot fail, because `self` owns the sender.
+                let _ = file.changed().await;
+                continue;
+            };
+
+            let wanted = bind_addresses(&roster, own, bind);
+            if wanted == self.local.bind {
+                listed = own.address.clone();
+                continue;
+            }
+            let Some(error) = self.bind_error(wanted) else { return };
+
+            (self.local.log)(format!(
+                "cannot bind the ports of {} ({error}); going back to {listed}",
+                own.address
+            ));
+            while self.operate(Operation::SetAddress(node, listed.clone())).await.is_err() {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Tries those of the `wanted` ports that this host does not hold itself.
+    fn bind_error(&self, wanted: Addresses) -> Option<std::io::Error> {
+        let held = [self.local.bind.learning.port(), self.local.bind.replication.port()];
+        let mut new =
+            [wanted.learning, wanted.replication].into_iter().filter(|new| !held.contains(&new.port()));
+        new.find_map(|address| UdpSocket::bind(address).err())
+    }
+
     /// Returns the operation that corrects where the roster says that this host was seen, if that is wrong.
     fn relocation(&self) -> Option<Operation> {
         let own = self.roster().host(self.local.node)?.clone();

@@ -104,6 +104,11 @@ pub enum RecoveryRefused {
     /// This host may have an intact store.
     #[error("node {0} is starting or does not answer; try again, or stop it")]
     Unknown(NodeId),
+    /// This host has begun a recovery. A second one would result in two clusters.
+    #[error(
+        "node {0} has begun to recover the cluster; if that has failed, repeat it there, or restart the survivors"
+    )]
+    Begun(NodeId),
     /// This host has revoked the key of the one that wants to recover.
     #[error("node {0} is running, and has removed this host from the cluster; use the remaining hosts")]
     Removed(NodeId),

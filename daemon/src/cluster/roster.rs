@@ -78,7 +78,7 @@ impl Host {
     pub(crate) fn addresses(&self) -> AddressList {
         let mut all = self.address.clone();
         if let Some(ip) = self.seen_at {
-            all.prefer(self.address.first().at(ip));
+            all.move_to(ip);
         }
         all
     }

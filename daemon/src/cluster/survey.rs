@@ -229,14 +229,10 @@ impl Cluster {
             Err(error) => return Some(error.to_string()),
         };
 
-        let links = self.links();
-        let is_connected = |node| node == self.local.node || links.contains_key(&node);
         let reason = if self.roster().host(self.local.node).is_none_or(|own| own.joining) {
             Some("this host has not joined its cluster yet")
-        } else if !jobs.log_end().has_quorum(is_connected) {
-            Some("this host is not connected to a quorum")
         } else {
-            self.leader().is_none().then_some("there is no leader")
+            (!jobs.has_quorum()).then_some("this host reaches no leader with a quorum")
         };
         jobs.problem().or(reason.map(String::from))
     }
@@ -320,13 +316,16 @@ impl Cluster {
         let hosts = hosts.into_iter().zip(reports).map(describe).collect();
         let replicas = jobs.as_ref().and_then(|jobs| jobs.store().guarantees().replicas);
         let configurations = jobs.and(log).map(|log| log.configurations).unwrap_or_default();
-        let status = Status::new(
+        let mut status = Status::new(
             local,
             hosts,
             &configurations,
             replicas.map(|count| count as usize),
             copies.flatten().as_deref(),
         );
+        if let Some(ip) = self.rival() {
+            status.degrade(&Self::describe_stranger(ip));
+        }
         Status { trainers, ..status }
     }
 

@@ -24,7 +24,7 @@ use super::protocol::Request;
 use super::trust::{Trust, UNCONFIRMED};
 use super::worker::Worker;
 use super::{App, Apps, Dispatcher, name_of};
-use crate::cluster::dialling::{Dialler, distinct, tcp_targets, udp_targets};
+use crate::cluster::dialling::{Dialler, distinct, proxy_warning, tcp_targets, udp_targets};
 use crate::cluster::network::any_interface;
 use crate::cluster::{Contact, Directory, Log, TrainerFile};
 use crate::{BadInput, rpc};
@@ -165,6 +165,10 @@ async fn dial(
     log: &Log,
 ) -> anyhow::Result<Infallible> {
     let proxies = Matcher::from_env();
+    if let Some(warning) = proxy_warning(&proxies) {
+        log(warning.into());
+    }
+
     let mut directory = trust.directory();
     let mut rumour = trust.rumour();
     let mut remembered = None;
@@ -213,7 +217,8 @@ async fn log_problems(transport: &QuicTransport, trust: &Trust, log: &Log) -> In
         sleep(LOG_INTERVAL).await;
         let connected = transport.connected().borrow().clone();
         // Causes may alternate during an outage, and each is logged once.
-        if std::mem::replace(&mut was_connected, connected.clone()) != connected {
+        let has_changed = std::mem::replace(&mut was_connected, connected.clone()) != connected;
+        if has_changed {
             logged.clear();
         }
 
@@ -225,7 +230,7 @@ async fn log_problems(transport: &QuicTransport, trust: &Trust, log: &Log) -> In
                 lines.insert(format!("connected to node {node} over TCP, because UDP gets no answer"));
             }
         }
-        if !connected.is_empty() && !trust.trusts_any_host() {
+        if !has_changed && !connected.is_empty() && !trust.trusts_any_host() {
             lines.insert(format!("cannot work for the hosts: {UNCONFIRMED}"));
         }
 

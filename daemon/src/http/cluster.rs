@@ -75,7 +75,7 @@ async fn health(State(cluster): Shared) -> (StatusCode, String) {
 
 /// Check that the daemon answers. It exits by itself whenever a restart could help.
 #[utoipa::path(get, path = "/livez", responses((status = 200, body = String)))]
-async fn liveness() -> &'static str {
+pub(super) async fn liveness() -> &'static str {
     "ok\n"
 }
 

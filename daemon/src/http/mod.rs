@@ -23,7 +23,7 @@ mod plot;
 mod runs;
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
@@ -36,6 +36,7 @@ use axum::{Extension, Router};
 pub use common::server::Endpoint;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::timeout;
+use tower::ServiceExt as _;
 use utoipa::openapi::{ComponentsBuilder, Info, OpenApi, Paths};
 use utoipa::{PartialSchema as _, ToSchema as _};
 
@@ -45,6 +46,7 @@ pub(crate) use self::extract::{Code, Problem};
 pub(crate) use self::jobs::{CheckpointInfo, FileInfo};
 use crate::cluster::{Cluster, Log};
 use crate::jobs::Readiness;
+use crate::lock;
 
 /// The default TCP port of the HTTP interface.
 pub const DEFAULT_PORT: u16 = 9465;
@@ -120,9 +122,30 @@ pub(crate) fn daemon(readiness: Readiness, cluster: Arc<Cluster>, log: Log) -> R
     all.route_layer(from_fn_with_state(log, audit::log_changes))
 }
 
+/// What `--monitor` shows. It answers during the whole life of the process, also while the node starts or restarts.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Monitor(Arc<Mutex<Option<Router>>>);
+
+impl Monitor {
+    pub(crate) fn show(&self, cluster: Option<Arc<Cluster>>) {
+        *lock(&self.0) = cluster.map(monitoring);
+    }
+
+    pub(crate) fn router(&self) -> Router {
+        Router::new().route("/livez", get(cluster::liveness)).fallback(Self::forward).with_state(self.clone())
+    }
+
+    async fn forward(State(monitor): State<Self>, request: Request) -> Result<Response, Problem> {
+        let routes =
+            lock(&monitor.0).clone().ok_or_else(|| Problem::new(Code::NotReady, "the node is starting"))?;
+        let Ok(response) = routes.oneshot(request).await;
+        Ok(response)
+    }
+}
+
 /// Returns a router with the read-only status routes. They expose no checkpoint data, so clients on any host
 /// may use them.
-pub(crate) fn monitoring(cluster: Arc<Cluster>) -> Router {
+fn monitoring(cluster: Arc<Cluster>) -> Router {
     let routes = Router::from(cluster::read_only_routes().with_state(cluster.clone()));
     routes
         .layer(Extension(cluster::Public))

@@ -32,6 +32,11 @@ impl Jobs {
         self.node.disk_trouble().or_else(|| self.problem.borrow().clone())
     }
 
+    /// Returns whether the last survey has found a leader that reaches a quorum of working hosts.
+    pub(crate) fn has_quorum(&self) -> bool {
+        lock(&self.fitness).cluster_has_quorum()
+    }
+
     /// Subscribes to changes of the [problem](Self::problem).
     pub(crate) fn problems(&self) -> watch::Receiver<Option<String>> {
         self.problem.subscribe()

@@ -1,6 +1,6 @@
 //! Turns changes of the cluster's status into log lines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use replication::NodeId;
@@ -16,8 +16,8 @@ const LOG_AFTER: Duration = Duration::from_secs(2);
 /// A host's current problem.
 struct Problem {
     since: Instant,
-    /// The last line that was logged about it.
-    logged: Option<String>,
+    /// The lines that were logged about it. Causes may alternate.
+    logged: BTreeSet<String>,
 }
 
 /// Tracks what has been logged, so that only changes are reported.
@@ -44,10 +44,9 @@ impl StatusLog {
         let notes: BTreeMap<_, _> = peers.filter_map(|host| Some((host.node, host_note(host)?))).collect();
         self.problems.retain(|node, _| notes.contains_key(node));
         for (node, note) in notes {
-            let problem = self.problems.entry(node).or_insert(Problem { since: now, logged: None });
-            if now - problem.since >= LOG_AFTER
-                && problem.logged.replace(note.clone()).as_ref() != Some(&note)
-            {
+            let problem =
+                self.problems.entry(node).or_insert(Problem { since: now, logged: BTreeSet::new() });
+            if now - problem.since >= LOG_AFTER && problem.logged.insert(note.clone()) {
                 lines.push(note);
             }
         }

@@ -76,7 +76,7 @@ impl Node {
     /// [`StorageError`]: the disk has failed, or the log was compacted while it was read.
     pub async fn preview_recovery(&self) -> Result<Option<Survivor>, StorageError> {
         let Some(storage) = &self.storage else { return Ok(None) };
-        storage.flush().await?;
+        self.check_disk().await?;
         Survivor::of(storage, self.store.blobs().clone()).await
     }
 }

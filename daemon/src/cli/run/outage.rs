@@ -13,8 +13,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Longer than an ordinary election, which needs no explanation.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 
-const REMEDY: &str = "Bring those hosts back. If most hosts are lost for good, stop this host's daemon and run \
-                      `checkpoint-store recover`";
+const REMEDY: &str =
+    "Bring those hosts back. If most hosts are lost for good, run `checkpoint-store recover`";
 
 /// Runs forever, and logs an outage whenever its causes change.
 pub(super) async fn explain_outages(client: &Client) -> Infallible {

@@ -17,9 +17,8 @@ use super::Shared;
 use super::failure::Failure;
 use super::pool::lock;
 use super::probe::port_is_closed;
-use super::target::{ConnectFailure, Target, Via, canonical};
+use super::target::{ConnectFailure, Target, Via, canonical, is_alias};
 use super::tcp::{self, STAGGER};
-use super::tunnel::is_alias;
 use crate::checkpoint::NodeId;
 use crate::net::transport::Lane;
 use crate::net::transport::identity::server_name;
@@ -103,7 +102,7 @@ impl<'a> Attempt<'a> {
                 let mut targets = shared.targets_of(peer);
                 targets.retain(|target| lane == Lane::Control || target.via == Via::Udp);
                 let last = lock(&shared.contacts).get(&peer).and_then(|contact| contact.last_address);
-                targets.extend(last.map(Target::from));
+                targets.extend(last.map(Target::from).filter(|last| !targets.contains(last)));
                 targets
             }
         };
@@ -137,12 +136,17 @@ impl<'a> Attempt<'a> {
             .filter(|target| self.targets[*target].via != Via::Udp)
             .map(|target| self.over_tcp(target))
             .collect();
-        tokio::select! {
+        let connected = tokio::select! {
             biased;
-            Some(connected) = self.over_udp() => Some(connected),
-            Some(connected) = race(over_tcp) => Some(connected),
-            else => None,
-        }
+            Some(connected) = self.over_udp() => connected,
+            Some(connected) = race(over_tcp) => connected,
+            else => return None,
+        };
+
+        // If the greeting fails, the other targets are not the reason.
+        lock(&self.failures).fill(None);
+        self.unreachable(connected.0, ConnectFailure::NoAnswer);
+        Some(connected)
     }
 
     async fn over_udp(&self) -> Option<Connected> {

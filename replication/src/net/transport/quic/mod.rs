@@ -548,7 +548,7 @@ impl QuicTransport {
     #[must_use]
     pub fn udp_address_of(&self, peer: NodeId) -> Option<SocketAddr> {
         let address = self.shared.pool.live(peer, Lane::Control)?.remote_address();
-        (!tunnel::is_alias(address)).then(|| target::canonical(address))
+        (!target::is_alias(address)).then(|| target::canonical(address))
     }
 
     /// Accepts peers that dial `listener` [over TCP](Via::Tcp), until the future is dropped. Those that are connected

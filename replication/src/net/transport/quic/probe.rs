@@ -20,7 +20,7 @@ use quinn::Connection;
 use tokio::net::UdpSocket;
 use tokio::time::{sleep, timeout};
 
-use super::tunnel::is_alias;
+use super::target::is_alias;
 use super::{Shared, closing};
 use crate::checkpoint::NodeId;
 use crate::net::transport::{Lane, TransportError};

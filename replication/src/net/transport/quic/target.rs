@@ -55,6 +55,11 @@ pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     }
 }
 
+/// Returns whether `address` stands for a tunnel. Those have multicast addresses, which no real peer can have.
+pub(super) fn is_alias(address: SocketAddr) -> bool {
+    address.ip().to_canonical().is_multicast()
+}
+
 impl From<SocketAddr> for Target {
     fn from(address: SocketAddr) -> Self {
         Self { host: address.ip().to_canonical().to_string(), port: address.port(), via: Via::Udp }

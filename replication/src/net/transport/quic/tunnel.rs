@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 
 use super::closing::code;
 use super::pool::lock;
-use super::target::canonical;
+use super::target::{canonical, is_alias};
 use crate::net::handshake_slots::{HandshakeSlot, HandshakeSlots};
 
 /// The largest datagram that quinn accepts. The first two letters of a text protocol are a larger length.
@@ -44,11 +44,6 @@ const READ_BUFFER_BYTES: usize = 32 * 1024;
 const LINGER: Duration = Duration::from_millis(500);
 /// The pause after a listener has failed, for example for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-
-/// Aliases are multicast addresses, which no real peer can have.
-pub(super) fn is_alias(address: SocketAddr) -> bool {
-    address.ip().to_canonical().is_multicast()
-}
 
 /// A datagram, and the alias of its tunnel.
 type Received = (SocketAddr, Vec<u8>);
