@@ -67,7 +67,7 @@ class FailoverTest(unittest.TestCase):
             hosts.kill(first)
             hosts.wait_for("resumes after round 2")
             hosts.command(other, "trainer", "remove", "2")
-            hosts.wait_for("the hosts do not know this trainer", "trainer-2")
+            hosts.wait_for("this trainer was removed or renewed", "trainer-2")
             hosts.command(other, "trainer", "add")
             hosts.start_trainer(3)
             hosts.hold.unlink()
