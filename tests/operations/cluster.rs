@@ -306,7 +306,12 @@ fn a_running_daemon_recovers_on_request_and_stays_live_meanwhile() {
         hosts.logs(host, "run `checkpoint-store recover` on node 1");
     }
     assert!(answers(&hosts, "/readyz", 503), "empty hosts are no quorum");
-    hosts.exits(1, "cd / && checkpoint-store recover | tr -s ' '", 0, "\na 1 ");
+    hosts.exits(
+        1,
+        "mkdir pod && cd pod && ln -s ../store . && checkpoint-store recover | tr -s ' '",
+        0,
+        "\na 1 ",
+    );
     hosts.exits(1, "checkpoint-store status", 3, "");
     hosts.exits(1, "timeout 60 checkpoint-store recover --accept-loss", 0, "The cluster is recovered");
     hosts.ok(2, "checkpoint-store status --wait 60");

@@ -40,10 +40,11 @@ pub(super) struct RecoverArgs {
 
 impl RecoverArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        if self.host.stored_nodes().is_empty() {
-            if self.host == HostArgs::default() {
-                return self.ask_daemon(None).await;
-            }
+        let has_store = !self.host.stored_nodes().is_empty();
+        let is_hosts_folder = has_store && self.host.file_path().exists();
+        if self.host == HostArgs::default() && !is_hosts_folder {
+            return self.ask_daemon(None).await;
+        } else if !has_store {
             let dir = self.host.store_dir();
             bail!(BadInput(format!(
                 "{} has no store; run this on a host whose store is intact",
