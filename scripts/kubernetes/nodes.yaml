@@ -34,7 +34,8 @@ spec:
             capabilities:
               add: [NET_ADMIN, NET_RAW]
           resources:
-            requests: {cpu: 500m, memory: 256Mi}
+            # Small enough for ten pods on two cores. Request a core for each if you measure times.
+            requests: {cpu: 100m, memory: 256Mi}
             limits: {memory: 1Gi}
 ---
 apiVersion: v1
