@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [soak, mutants, trainers, flower, openfl, entrants, wheel, criterion]
+        step: [soak, mutants, trainers, flower, openfl, consortium, entrants, wheel, criterion]
     container:
       image: debian:12
       # As in the gate: tests create namespaces and use the IPv6 loopback address.

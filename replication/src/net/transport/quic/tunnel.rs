@@ -138,8 +138,8 @@ impl Tunnel {
         let mut connections = self.connections.subscribe();
         let proof = timeout(PROOF_TIMEOUT, async { drop(connections.wait_for(|all| !all.is_empty()).await) });
         match slot {
-            Some(slot) => drop(slot.run(proof).await),
-            None => drop(proof.await),
+            Some(slot) => _ = slot.run(proof).await,
+            None => _ = proof.await,
         }
 
         while let Some(connection) = self.open_connection() {
