@@ -30,10 +30,10 @@ if checkpoint.exists():
 print(f"starting at step {len(state['losses'])}", flush=True)
 
 
-def save():
+def save(*options):
     if is_first_rank and "CHECKPOINT_STORE_DIR" in os.environ:
         checkpoint.write_bytes(pickle.dumps(state))
-        subprocess.run(["checkpoint-store", "put", folder], check=True)
+        subprocess.run(["checkpoint-store", "put", *options, folder], check=True)
 
 
 for step in range(len(state["losses"]) + 1, STEPS + 1):
@@ -54,7 +54,8 @@ for step in range(len(state["losses"]) + 1, STEPS + 1):
         save()
         sys.exit(0)
     if step % SAVE_EVERY == 0:
-        save()
+        # The steps take no time, so the loss of the host would otherwise cost any number of saves.
+        save("--wait")
 
 if is_first_rank:
     Path(sys.argv[1]).write_text(f"{state['losses']}\n{state['weight']}\n")
