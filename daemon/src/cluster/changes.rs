@@ -58,8 +58,7 @@ impl fmt::Display for Operation {
 }
 
 impl Cluster {
-    /// Asks the leader to perform `operation`. Returns the new roster after saving it to this host's cluster
-    /// file.
+    /// Asks the leader to perform `operation`. Returns the new roster after this host has saved it.
     pub(crate) async fn operate(&self, operation: Operation) -> Result<Roster, Error> {
         let request = rpc::encode(REQUEST_TAG, &Request::Operate(operation.clone()));
         let node = self.node()?;

@@ -110,7 +110,7 @@ pub(crate) struct Cluster {
     planes: Planes,
     started: Instant,
     file: watch::Sender<ClusterFile>,
-    /// Locked while the cluster file is being rewritten.
+    /// Locked while the roster is being saved.
     saving: tokio::sync::Mutex<()>,
     /// Locked by the leader during a membership change, so that only one runs at a time.
     operating: tokio::sync::Mutex<()>,
@@ -190,7 +190,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Saves the roster with which the store was opened, so that the host no longer depends on its cluster file.
+    /// Saves the roster with which the store was opened, so that an older cluster file does no harm.
     pub(crate) async fn save_roster(&self) {
         let _saving = self.saving.lock().await;
         let file = self.file.borrow().clone();
@@ -224,7 +224,7 @@ impl Cluster {
         }
     }
 
-    /// Like [`adopt`](Self::adopt), for status polls, which must not queue behind a write of the cluster file
+    /// Like [`adopt`](Self::adopt), for status polls, which must not queue behind a write of the roster
     /// to a frozen disk. A later poll brings the roster again.
     async fn adopt_from_poll(&self, roster: Roster) -> Result<(), Error> {
         let is_stuck =
