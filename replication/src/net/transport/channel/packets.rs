@@ -450,6 +450,12 @@ impl Packets {
     fn forward(&mut self, mut train: Train) {
         let hops = self.links[train.link.0].backlogs.len() as u32;
         while train.hop < hops {
+            let link = &self.links[train.link.0];
+            let at = &link.path.bottlenecks[train.hop as usize];
+            if let Some(turn_ns) = link.aggregate.next_turn_ns(at, self.now_ns, train.link_bytes()) {
+                return self.schedule(turn_ns, Step::Forward(train));
+            }
+
             let passage = self.enqueue(&mut train);
             train.hop += 1;
             train.last_byte_ns = train.last_byte_ns.max(passage.last_byte_ns);

@@ -22,6 +22,18 @@ pub(super) struct Aggregate {
     bytes: f64,
 }
 
+impl Aggregate {
+    /// Returns until when `bytes` of a slow station must wait outside the queue, because its next aggregate is full.
+    ///
+    /// Stations take turns, with one aggregate each. In a single queue, a slow station would instead get as many bytes
+    /// through as the others, and take most of their airtime. Equal stations get equal shares either way.
+    pub(super) fn next_turn_ns(&self, at: &Bottleneck, now_ns: u64, bytes: u64) -> Option<u64> {
+        let is_slow = !at.access_time.is_zero() && at.transmissions > 1.0;
+        let is_full = self.bytes + bytes as f64 * at.transmissions > MAX_AGGREGATE_BYTES;
+        (is_slow && is_full && now_ns < self.starts_ns).then_some(self.starts_ns)
+    }
+}
+
 /// The packets that wait at one bottleneck, in the order of their arrival.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
