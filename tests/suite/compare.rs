@@ -103,6 +103,7 @@ fn an_option_of_the_data_makes_the_stores_train() {
     let compared = Compared::run(dir.path(), &format!("raft gossip {SMALL} --rounds 3 {data}"));
 
     compared.assert_says("accuracy");
+    compared.assert_says("synthetic images");
     assert!(compared.value("raft", "time to target") >= 2e9);
     assert!(compared.results.join("report/figures/compare-learning.svg").exists());
 }
@@ -110,7 +111,18 @@ fn an_option_of_the_data_makes_the_stores_train() {
 #[test]
 fn a_store_that_finishes_nothing_has_no_rank() {
     let dir = tempfile::tempdir().unwrap();
-    Compared::run(dir.path(), &format!("raft none {SMALL}")).assert_says("none - 0/3");
+    let compared = Compared::run(dir.path(), &format!("raft gossip none {SMALL}"));
+    compared.assert_says("none - 0/3");
+    compared.assert_says("none finished no job.");
+}
+
+#[test]
+fn a_job_without_checkpoints_does_not_win_by_its_traffic() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = format!("{SMALL} --fraction-train 0.4 --fault kill@worker,round:2");
+    let compared = Compared::run(dir.path(), &format!("raft 'raft --stateless' {job}"));
+    compared.assert_says("Not equal: no checkpoints (raft --stateless).");
+    compared.assert_says("raft 1 3/3");
 }
 
 #[test]

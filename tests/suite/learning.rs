@@ -1,6 +1,7 @@
 //! What the job learns: the same model with every store and through failovers, and its cost.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use schema::rows::Round;
 
@@ -19,6 +20,14 @@ fn rounds(files: &BTreeMap<String, Vec<u8>>) -> Vec<Round> {
 fn learned(options: &str) -> Vec<(String, Option<f64>)> {
     let rounds = rounds(&simulated(&format!("{JOB} --fit-time 5s {options}")));
     rounds.into_iter().filter(|row| row.counts.unwrap()).map(|row| (row.digest, row.accuracy)).collect()
+}
+
+/// Runs a job on real processes, and returns its summary.
+fn run(dir: &Path, options: &str) -> serde_json::Value {
+    let words = format!("run {options} --json");
+    let printed = harness(dir, &Vec::from_iter(words.split(' ')));
+    assert_eq!(printed.code, 0, "{}", printed.err);
+    serde_json::from_str(&printed.out).unwrap()
 }
 
 #[test]
@@ -45,14 +54,10 @@ fn a_failover_changes_the_model_in_the_papers_profile() {
 #[test]
 fn real_processes_train_the_model_of_the_simulation() {
     let dir = tempfile::tempdir().unwrap();
-    let words = format!(
-        "run {JOB} --min-fit-clients 4 --fault restart@aggregator,round:2 --json --network {}",
-        network()
+    let real = run(
+        dir.path(),
+        &format!("{JOB} --min-fit-clients 4 --fault restart@aggregator,round:2 --network {}", network()),
     );
-    let printed = harness(dir.path(), &Vec::from_iter(words.split(' ')));
-    assert_eq!(printed.code, 0, "{}", printed.err);
-
-    let real: serde_json::Value = serde_json::from_str(&printed.out).unwrap();
     assert_eq!(real["model_digest"], learned("--backend gossip")[2].0);
 }
 
@@ -67,4 +72,16 @@ fn the_cost_of_a_target_is_that_of_the_first_round_that_reaches_it() {
     assert!(rounds(&files).is_sorted_by(|a, b| a.job_bytes < b.job_bytes && a.job_ns < b.job_ns));
 
     assert!(summary(&simulated(&format!("{JOB} --target-accuracy 1")))["to_target_ns"].is_null());
+}
+
+#[test]
+fn a_resumed_run_claims_no_cost_for_its_target() {
+    let dir = tempfile::tempdir().unwrap();
+    let words =
+        format!("run {JOB} --target-accuracy 0.01 --fault kill@all,ack:2 --json --network {}", network());
+    let printed = harness(dir.path(), &Vec::from_iter(words.split(' ')));
+    let first: serde_json::Value = serde_json::from_str(&printed.out).unwrap();
+
+    let resumed = run(dir.path(), &format!("--resume {}", first["results"].as_str().unwrap()));
+    assert!(resumed["to_target_ns"].is_null() && resumed["to_target_bytes"].is_null(), "{resumed}");
 }

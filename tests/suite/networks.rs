@@ -310,6 +310,32 @@ fn errors_name_the_trace_instead_of_the_faults_generated_from_it() {
 }
 
 #[test]
+fn the_last_bytes_of_a_killed_node_count() {
+    let job =
+        "--backend gossip --nodes 5 --seed 3 --rounds 4 --fit-time 5s --min-fit-clients 5 --durability disk";
+    let all_bytes = |options: &str| figure(&finished(options), "/cost/all_bytes");
+
+    let undisturbed = all_bytes(job);
+    for fault in ["restart@aggregator,put:2", "restart@all,ack:3"] {
+        let disturbed = all_bytes(&format!("{job} --fault {fault}"));
+        assert!(disturbed >= undisturbed, "{fault}: {disturbed} and {undisturbed} bytes");
+    }
+}
+
+#[test]
+fn a_subset_avoids_slow_nodes_that_know_their_rate() {
+    let job =
+        "--backend raft-subset --ignore-links --nodes 10 --rounds 2 --fit-time 10s --no-reuse --wait-for-put";
+    let link = "rate_mbit_per_s=100,slow_nodes=7,slow_rate_mbit_per_s=1";
+    let [blind_ns, known_ns] = [false, true].map(|is_known| {
+        let runs =
+            (1..=3).map(|seed| finished(&format!("{job} --seed {seed} --link {link},known_rate={is_known}")));
+        runs.map(|summary| figure(&summary, "/job_ns")).sum::<u64>()
+    });
+    assert!(known_ns + 6 * SECOND_NS < blind_ns, "{known_ns} and {blind_ns} ns");
+}
+
+#[test]
 fn a_link_cannot_have_more_slow_nodes_than_the_run_has_nodes() {
     let error =
         refused_in_a_line(&["simulate", "--nodes", "3", "--link", "slow_nodes=4,slow_rate_mbit_per_s=1"]);

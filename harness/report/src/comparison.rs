@@ -210,12 +210,22 @@ impl Cell<'_> {
 
     /// Returns by what fraction this store's own traffic changes the total traffic of the job with `other`. The
     /// training's part is held equal, because it depends on the moment of a fault.
+    ///
+    /// A store can also shift bytes to the training, by its choice of the aggregator. So if the total traffic has
+    /// moved the other way, the interval is widened to include zero.
     pub(crate) fn traffic_change_from(&self, other: &Cell) -> Option<Interval> {
         let of_stores = self.pairs(other, Metric::BytesPerRound).into_iter();
         let totals = of_stores.zip(self.pairs(other, Metric::TotalTraffic));
-        Interval::of_change(&Vec::from_iter(
-            totals.map(|((own, other), (_, total))| (total - other + own, total)),
-        ))
+        let adjusted = totals.map(|((own, other), (_, total))| (total - other + own, total));
+
+        let of_store = Interval::of_change(&Vec::from_iter(adjusted))?;
+        let of_total = self.change_from(other, Metric::TotalTraffic)?;
+        if of_store.value * of_total.value < 0.0
+            && let Some((low, high)) = of_store.bounds()
+        {
+            return Some(Interval { low: low.min(0.0), high: high.max(0.0), ..of_store });
+        }
+        Some(of_store)
     }
 
     /// Returns `metric` of this cell and of `other`, for each seed with which both measured it.

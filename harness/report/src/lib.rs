@@ -124,11 +124,13 @@ impl Report {
     }
 
     /// Returns the chapters of `part` with their titles.
-    fn chapters(&self, part: Part) -> impl Iterator<Item = (String, &[Block])> {
+    fn chapters(&self, part: Part) -> impl Iterator<Item = (String, Vec<&Block>)> {
         let sections = self.sections.iter().map(move |it| match part {
-            Part::Main => (it.name.clone(), &it.summary[..]),
-            Part::Details => (format!("{} in detail", it.name), &it.details[..]),
+            Part::Main => {
+                (it.title.clone(), it.background.iter().chain(&it.summary).chain(&it.discussion).collect())
+            }
+            Part::Details => (format!("{} in detail", it.title), it.details.iter().collect()),
         });
-        sections.chain([("Sources".into(), &self.sources[..])])
+        sections.chain([("Sources".into(), self.sources.iter().collect())])
     }
 }

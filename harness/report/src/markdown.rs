@@ -9,14 +9,14 @@ use crate::{Part, Report, TITLE};
 pub(crate) fn report(report: &Report, part: Part) -> String {
     let mut text = format!("# {TITLE}\n\n{}", blocks(&report.preface, ""));
     for (title, content) in report.chapters(part) {
-        text += &format!("## {title}\n\n{}", blocks(content, ""));
+        text += &format!("## {}\n\n{}", escape(&title), blocks(content, ""));
     }
     format!("{}\n", text.trim_end())
 }
 
 /// Renders `blocks`, each followed by a blank line. `prefix` is the path of the report's folder, with a final
 /// slash.
-pub(crate) fn blocks(blocks: &[Block], prefix: &str) -> String {
+pub(crate) fn blocks<'a>(blocks: impl IntoIterator<Item = &'a Block>, prefix: &str) -> String {
     let render = |block: &Block| match block {
         Block::Heading(text) => format!("### {}", escape(text)),
         Block::Paragraph(text) | Block::Note(text) => escape(text),
@@ -37,7 +37,7 @@ pub(crate) fn blocks(blocks: &[Block], prefix: &str) -> String {
             format!("**{title}**\n\n![{title}]({file}.svg)\n\n{} [CSV]({file}.csv)", explanation.trim())
         }
     };
-    blocks.iter().map(|block| render(block) + "\n\n").collect()
+    blocks.into_iter().map(|block| render(block) + "\n\n").collect()
 }
 
 /// Keeps text from a results folder from becoming HTML, a link, an image or a further block.

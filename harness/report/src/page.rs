@@ -58,7 +58,7 @@ fn fonts() -> String {
     face(REGULAR, 400) + &face(SEMI_BOLD, 600)
 }
 
-fn blocks(blocks: &[Block]) -> Markup {
+fn blocks<'a>(blocks: impl IntoIterator<Item = &'a Block>) -> Markup {
     html! {
         @for block in blocks {
             @match block {

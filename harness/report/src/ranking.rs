@@ -123,13 +123,15 @@ pub(crate) struct Defeat<'a> {
     pub(crate) criterion: Criterion,
 }
 
-/// The best of several stores. It leaves out the stores of which no run finished.
+/// The best of several stores.
 #[derive(Debug, Clone)]
 pub(crate) struct Ranking<'a> {
     /// The stores that no other one beats.
     pub(crate) best: Vec<&'a Cell<'a>>,
     /// The other stores, in the order in which they were eliminated.
     pub(crate) defeats: Vec<Defeat<'a>>,
+    /// The stores of which no run finished. They are not ranked.
+    pub(crate) unfinished: Vec<&'a Cell<'a>>,
 }
 
 impl<'a> Ranking<'a> {
@@ -144,7 +146,7 @@ impl<'a> Ranking<'a> {
 
     /// Eliminates, for each [`Criterion`] in turn, the stores that a remaining store beats.
     pub(crate) fn of(cells: impl IntoIterator<Item = &'a Cell<'a>>) -> Self {
-        let mut best: Vec<&Cell> = cells.into_iter().filter(|cell| cell.finished() > 0).collect();
+        let (mut best, unfinished): (Vec<&Cell>, _) = cells.into_iter().partition(|cell| cell.finished() > 0);
         let mut defeats = Vec::new();
         for criterion in Criterion::ALL {
             let winner_among = |rivals: &[&'a Cell<'a>], store: &Cell| {
@@ -163,7 +165,7 @@ impl<'a> Ranking<'a> {
             }));
             best = unbeaten;
         }
-        Self { best, defeats }
+        Self { best, defeats, unfinished }
     }
 
     /// Returns two of the best stores of which the first costs less, but is weaker.

@@ -23,11 +23,13 @@ const MAX_DETECTION_RATIO: f64 = 1.25;
 const INTERVALS: &str =
     "Below each value is its 95 % confidence interval, or the range for a median of fewer than six samples.";
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Section {
-    pub(crate) name: String,
+    pub(crate) title: String,
+    pub(crate) background: Vec<Block>,
     /// The main results, which a README shows too.
     pub(crate) summary: Vec<Block>,
+    pub(crate) discussion: Vec<Block>,
     pub(crate) details: Vec<Block>,
     /// The results folders, and how they were measured.
     pub(crate) sources: Vec<Block>,
@@ -60,8 +62,16 @@ impl Section {
         }
         details.extend(tables::safety(experiment, &sweeps));
 
-        let sources = experiment.provenance.iter().map(source).collect();
-        Self { name: experiment.definition.name.clone(), summary, details, sources }
+        let definition = &experiment.definition;
+        let paragraphs = |texts: &[String]| texts.iter().cloned().map(Block::Paragraph).collect();
+        Self {
+            title: definition.title.as_ref().unwrap_or(&definition.name).clone(),
+            background: paragraphs(&definition.background),
+            summary,
+            discussion: paragraphs(&definition.discussion),
+            details,
+            sources: experiment.provenance.iter().map(source).collect(),
+        }
     }
 
     pub(crate) fn of_elections(folders: &[Elections]) -> Option<Self> {
@@ -71,7 +81,8 @@ impl Section {
         let mut summary = source_warnings(&sources);
         summary.extend(tables::elections(folders));
         let sources = sources.iter().map(source).collect();
-        Some(Self { name: "elections".into(), summary, details: vec![Block::Figure(figure)], sources })
+        let details = vec![Block::Figure(figure)];
+        Some(Self { title: "Elections".into(), summary, details, sources, ..Self::default() })
     }
 }
 
@@ -151,7 +162,8 @@ pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
 fn standings(comparison: &Comparison, metrics: &[Metric]) -> Vec<Block> {
     let mut blocks = Vec::from_iter(tables::ranked(&comparison.cells, metrics).into_iter().map(Block::Table));
 
-    let mut remarks = Vec::new();
+    let ranking = Ranking::of(&comparison.cells);
+    let mut remarks = verdict::hidden_reasons(&ranking);
     if comparison.cells.iter().flat_map(|cell| &cell.trials).all(|trial| !trial.has_faults()) {
         remarks.push("No fault struck, so these results say nothing about failures.".into());
     }
@@ -166,7 +178,6 @@ fn standings(comparison: &Comparison, metrics: &[Metric]) -> Vec<Block> {
     blocks.extend((!remarks.is_empty()).then_some(Block::List(remarks)));
 
     if comparison.cells.len() > 1 {
-        let ranking = Ranking::of(&comparison.cells);
         blocks.push(Block::Paragraph(verdict::conclusion(&ranking)));
         blocks.push(Block::Note([vec![verdict::rule()], verdict::reasons(&ranking)].concat().join(" ")));
     }

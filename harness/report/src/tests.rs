@@ -138,6 +138,28 @@ fn neither_negligible_traffic_nor_fewer_tolerated_failures_win() {
 }
 
 #[test]
+fn a_store_does_not_win_by_shifting_bytes_to_the_training() {
+    let brief = verdict_with(verdict::brief, |row| {
+        row.replication_bytes = Some(300);
+        row.all_bytes = Some(950);
+    });
+    assert_eq!(brief, "traffic undecided");
+}
+
+#[test]
+fn prose_surrounds_the_results_in_the_report_but_not_in_a_readme() {
+    let mut experiment = experiment(|_| ());
+    experiment.definition.title = Some("Costs".into());
+    experiment.definition.background = vec!["Why we ask.".into()];
+    experiment.definition.discussion = vec!["Why it is so.".into()];
+    let report = Report::of(&Study { experiments: vec![experiment], ..Study::default() }).unwrap();
+
+    let results = report.summary(".");
+    let text = markdown::report(&report, crate::Part::Main);
+    assert!(text.contains(&format!("## Costs\n\nWhy we ask.\n\n{results}Why it is so.\n")), "{text}");
+}
+
+#[test]
 fn unequal_detection_times_are_named() {
     let text = overview(&experiment(|row| row.detection_ns = Some(16_000_000_000)));
     assert!(text.contains("differ: 7.00 s for a against 16.00 s for b (Nodes: 5)."), "{text}");

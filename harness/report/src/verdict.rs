@@ -51,8 +51,18 @@ pub(crate) fn conclusion(ranking: &Ranking) -> String {
         ranking.best.iter().filter(|cell| !cell.is_partition_safe()).map(|cell| partition_risk(cell)),
     );
     sentences.extend(reasons(ranking));
+    if !ranking.unfinished.is_empty() && ranking.best.len() + ranking.defeats.len() > 1 {
+        sentences.push(format!("{} finished no job.", names(&ranking.unfinished)));
+    }
     sentences.truncate(MAX_SENTENCES);
     sentences.join(" ")
+}
+
+/// Returns the reasons for a low rank that neither the table nor the [`conclusion`] shows.
+pub(crate) fn hidden_reasons(ranking: &Ranking) -> Vec<String> {
+    let conclusion = conclusion(ranking);
+    let defeats = ranking.defeats.iter().filter(|defeat| defeat.criterion == Criterion::PartitionSafety);
+    defeats.map(|defeat| partition_risk(defeat.store)).filter(|risk| !conclusion.contains(risk)).collect()
 }
 
 /// Says why each of the other stores has lost, beginning with the best of them.

@@ -33,7 +33,9 @@ pub fn usage(before: WorkTime) -> Usage {
     if clock::virtual_time().is_some() {
         return Usage::default();
     }
-    let cpu_ns = clock::process_cpu_ns();
+
+    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let cpu_ns = clock::process_cpu_ns() + spent_ns(&stat).map_or(0, |[_, reaped_ns]| reaped_ns);
     let mut usage = Usage { cpu_ns, work: since(before, work::spent()), ..counters("self") };
     for descendant in descendants(std::process::id()).into_iter().filter_map(usage_of) {
         usage.cpu_ns += descendant.cpu_ns;
@@ -47,7 +49,7 @@ pub fn usage(before: WorkTime) -> Usage {
 #[must_use]
 pub fn usage_of(pid: u32) -> Option<Usage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let usage = Usage { cpu_ns: spent_ns(&stat)?, ..counters(&pid.to_string()) };
+    let usage = Usage { cpu_ns: spent_ns(&stat)?.iter().sum(), ..counters(&pid.to_string()) };
     // A process that has exited stays in `/proc` until it is reaped, so recognise it by its lack of memory.
     Some(usage).filter(|usage| usage.rss_bytes > 0)
 }
@@ -72,13 +74,14 @@ fn counters(process: &str) -> Usage {
     Usage { rss_bytes, rss_peak_bytes, written_bytes, ..Usage::default() }
 }
 
-/// Parses the CPU time of all threads and reaped children from `/proc/PID/stat`: fields 14 to 17.
-fn spent_ns(stat: &str) -> Option<u64> {
+/// Parses the CPU time of all threads, and that of the reaped children, from `/proc/PID/stat`: fields 14 to 17.
+fn spent_ns(stat: &str) -> Option<[u64; 2]> {
     // Split after the last parenthesis, because the second field is the program name in parentheses, which
     // may contain spaces.
     let (_, from_third) = stat.rsplit_once(") ")?;
     let mut ticks = from_third.split(' ').skip(11).map_while(|field| field.parse::<u64>().ok());
-    Some((ticks.next()? + ticks.next()? + ticks.next()? + ticks.next()?) * TICK_NS)
+    let mut user_and_system_ns = || Some((ticks.next()? + ticks.next()?) * TICK_NS);
+    Some([user_and_system_ns()?, user_and_system_ns()?])
 }
 
 fn since(before: WorkTime, now: WorkTime) -> WorkTime {
@@ -115,11 +118,22 @@ mod tests {
         let usage = usage_of(std::process::id()).unwrap();
         assert!(usage.rss_bytes > 100_000 && usage.rss_peak_bytes >= usage.rss_bytes, "{usage:?}");
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 900 0 3 0 250 50 9 9 20 0 8 0 100";
-        assert_eq!(spent_ns(stat), Some(3_180_000_000));
+        assert_eq!(spent_ns(stat), Some([3_000_000_000, 180_000_000]));
         assert_eq!(spent_ns("7 (a) S 1"), None);
         let mut child = std::process::Command::new("true").spawn().unwrap();
         child.wait().unwrap();
         assert_eq!(usage_of(child.id()), None);
+    }
+
+    #[test]
+    fn the_processor_time_of_a_child_still_counts_after_its_exit() {
+        // The kernel kills the shell after one second of processor time.
+        let busy = "ulimit -t 1; while :; do :; done";
+        std::process::Command::new("sh").args(["-c", busy]).status().unwrap();
+
+        let own_ns = clock::process_cpu_ns();
+        let cpu_ns = usage(WorkTime::default()).cpu_ns;
+        assert!(cpu_ns > own_ns + 500_000_000, "{cpu_ns} and {own_ns} ns");
     }
 
     #[test]

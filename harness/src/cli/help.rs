@@ -136,8 +136,9 @@ static COMPARE: Help = Help {
 };
 
 /// The help of the options of `run` whose default or meaning is different in `compare`.
-const COMPARE_HELP: [(&str, &str); 11] = [
+const COMPARE_HELP: [(&str, &str); 12] = [
     ("python", "The Python interpreter for --app"),
+    ("metric", "The metric of the app's evaluations that counts as its accuracy"),
     ("app", "Run this Flower app, which must train at least --rounds rounds. Implies --workload flower"),
     ("nodes", "Number of nodes [default: 5; 3 with Flower, 10 in a simulation]"),
     ("rounds", "Number of rounds [default: 5; 3 with Flower, 10 with --availability]"),
@@ -270,7 +271,7 @@ impl Help {
 
     fn describe(&self, argument: Arg) -> Arg {
         let Some(name) = argument.get_long() else { return argument };
-        if self.hidden.contains(&name) || (matches!(name, "app" | "python") && !HAS_FLOWER) {
+        if self.hidden.contains(&name) || (matches!(name, "app" | "python" | "metric") && !HAS_FLOWER) {
             return argument.hide(true);
         }
         let listed = self.options.iter().find(|(listed, _)| *listed == name);

@@ -92,8 +92,8 @@ pub enum Command {
     /// difference that remains is named above the table. Their runs are interleaved and have the same seeds.
     /// --survive N kills N nodes at once, and --fault or --availability replaces the kill.
     ///
-    /// Without options, it takes less than a minute and needs no root. External systems and link rates need root,
-    /// for network namespaces.
+    /// Without options, it takes less than a minute and needs no root. External systems and link rates need
+    /// network namespaces, and therefore root where the kernel forbids user namespaces.
     #[command(mut_arg("out", |argument| argument.default_value("results")))]
     Compare(Box<CompareArgs>),
     /// Run a built-in or custom experiment with many trials.

@@ -238,7 +238,8 @@ fn list() -> anyhow::Result<Exit> {
         let definition = Definition::parse(text, name)?;
         let trials = definition.trial_count();
         let first_sentence = definition.about.split_inclusive(". ").next().unwrap_or_default();
-        table.rows.push(vec![name.into(), trials.to_string(), first_sentence.trim().into()]);
+        let subject = definition.title.as_deref().unwrap_or(first_sentence.trim().trim_end_matches('.'));
+        table.rows.push(vec![name.into(), trials.to_string(), subject.into()]);
     }
 
     print(format!("{}\n", terminal::table(&table, terminal::width())).as_bytes())?;

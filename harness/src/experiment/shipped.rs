@@ -6,6 +6,7 @@ pub(crate) const SHIPPED: &[(&str, &str)] = &[
     ("paper", include_str!("../../experiments/paper.toml")),
     ("answer", include_str!("../../experiments/answer.toml")),
     ("replicas", include_str!("../../experiments/replicas.toml")),
+    ("resources", include_str!("../../experiments/resources.toml")),
     ("map", include_str!("../../experiments/map.toml")),
     ("systems", include_str!("../../experiments/systems.toml")),
     ("validation", include_str!("../../experiments/validation.toml")),

@@ -96,6 +96,7 @@ fn read(folder: &Folder) -> Result<Run, Usage> {
     trial.row = TrialRow {
         setting: SETTING.into(),
         store: row.backend.clone(),
+        target_accuracy: row.target_accuracy.filter(|_| rounds_before == 0),
         rounds: row.rounds.map(|rounds| rounds.saturating_sub(rounds_before)),
         ..row
     };

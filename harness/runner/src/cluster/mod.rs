@@ -396,6 +396,10 @@ impl Cluster {
         }
     }
 
+    pub(crate) fn status_mut(&mut self, node: NodeId) -> Option<&mut Status> {
+        self.nodes.get_mut(&node)?.status.as_mut()
+    }
+
     /// Returns whether `node` has answered the status request with id `request` or a later request. Also
     /// returns true if the node is no longer running.
     #[must_use]

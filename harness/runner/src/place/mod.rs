@@ -20,6 +20,7 @@ use anyhow::Context as _;
 use replication::NodeId;
 use runtime::board::Board;
 use runtime::control::Captured;
+use runtime::control::Status;
 pub use runtime::control::controller_end::Pipes;
 use schema::plan::DiskStore;
 use serde::{Deserialize, Serialize};
@@ -49,6 +50,9 @@ pub trait Placement: fmt::Debug {
     /// # Errors
     /// If it cannot be started.
     fn start(&mut self, node: NodeId, log: &Path) -> anyhow::Result<Pipes>;
+
+    /// Brings the traffic in the last `status` of `node` up to date, if that is possible without asking the node.
+    fn update_traffic(&self, _node: NodeId, _status: &mut Status) {}
 
     /// Kills `node` immediately. Succeeds if the node is already gone.
     ///

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use replication::NodeId;
+use runtime::control::Status;
 use runtime::node::simulated::Simulation;
 use runtime::workload::serve_over;
 use schema::plan::{DiskStore, Plan};
@@ -87,6 +88,10 @@ impl Placement for Tasks {
 
         self.handles.insert(node, NodeHandle { kill: Some(kill), ended });
         Ok(Pipes { stdin: Box::new(stdin), stdout: Box::new(stdout) })
+    }
+
+    fn update_traffic(&self, node: NodeId, status: &mut Status) {
+        self.simulation.update_traffic(node, status);
     }
 
     fn kill(&mut self, node: NodeId) -> anyhow::Result<()> {

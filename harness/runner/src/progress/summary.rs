@@ -102,7 +102,8 @@ fn summary_text(summary: &Summary) -> String {
         let reached = summary
             .to_target_ns
             .map(|ns| format!("after {} and {}", show_ns(ns), size(summary.to_target_bytes)));
-        let reached = reached.unwrap_or_else(|| "not reached".into());
+        let missing = if summary.rounds_before > 0 { "not timed in a resumed run" } else { "not reached" };
+        let reached = reached.unwrap_or_else(|| missing.into());
         text += &line("target accuracy", format!("{} {reached}", show_share(summary.target_accuracy)));
     }
 

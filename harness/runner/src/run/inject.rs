@@ -7,12 +7,16 @@ use replication::NodeId;
 use runtime::clock;
 use runtime::control::{Entry, ToNode};
 use schema::fault::{Fault, Kind};
+use schema::plan::PlacementKind;
 use tokio::time::Instant;
 
 use super::Controller;
 use super::timeline::{Action, Planned};
 use crate::cluster::list;
 use crate::record::ControllerEvent;
+
+/// A killed process takes its counters with it, so the nodes are asked for them this long before a timed fault.
+const STATUS_LEAD_NS: u64 = 20_000_000;
 
 /// The result of a command that cuts a host's power.
 #[derive(Debug)]
@@ -23,6 +27,13 @@ pub(super) struct Cut {
 }
 
 impl Controller {
+    /// Returns when to ask the nodes for their status before the fault at `due_ns`, unless they have been asked.
+    pub(super) fn status_due_ns(&self, due_ns: u64) -> Option<u64> {
+        let is_needed =
+            self.trial.plan.placement != PlacementKind::Simulated && self.asked_before_ns != Some(due_ns);
+        is_needed.then(|| due_ns.saturating_sub(STATUS_LEAD_NS))
+    }
+
     /// Executes `actions`, which are due at the same time, in order.
     pub(super) fn carry_out(&mut self, actions: Vec<Action>) -> anyhow::Result<()> {
         let mut struck = Vec::new();
@@ -99,6 +110,9 @@ impl Controller {
         match kind {
             Kind::Kill | Kind::Restart { .. } | Kind::Wipe { .. } | Kind::PowerCycle { .. } => {
                 self.affected.insert(node);
+                if let Some(status) = self.cluster.status_mut(node) {
+                    self.placement.update_traffic(node, status);
+                }
                 self.placement.kill(node)?;
                 if kind.wipes() {
                     self.to_wipe.insert(node);

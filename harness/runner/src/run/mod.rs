@@ -267,6 +267,8 @@ pub struct Controller {
     started: Instant,
     /// When nodes were last asked for their status.
     asked: Instant,
+    /// The time of the last fault before which the nodes were asked for their status.
+    asked_before_ns: Option<u64>,
     /// How long it took until all nodes were ready.
     pub(crate) start_ns: Option<u64>,
     /// Set once nodes were asked to finish, so their exits are expected.
@@ -339,6 +341,7 @@ impl Controller {
             failovers: Failovers::default(),
             started: Instant::now(),
             asked: Instant::now(),
+            asked_before_ns: None,
             start_ns: None,
             ending: false,
             _owner: owner,
@@ -414,6 +417,7 @@ impl Controller {
         self.reap()?;
         self.restart_due_nodes()?;
         let next_ns = self.timeline.next_ns().filter(|_| !self.cluster.is_over());
+        let status_ns = next_ns.and_then(|due_ns| self.status_due_ns(due_ns));
         tokio::select! {
             biased;
             Some(stop) = self.stops.recv() => return Ok(Step::Stop(stop)),
@@ -421,6 +425,10 @@ impl Controller {
             () = inject::until(next_ns) => {
                 let actions = self.timeline.advance(clock::monotonic_ns());
                 self.carry_out(actions)?;
+            }
+            () = inject::until(status_ns) => {
+                self.asked_before_ns = next_ns;
+                self.ask_all();
             }
             Some(cut) = self.power_cuts.join_next() => self.power_is_cut(cut?)?,
             Some((node, incoming)) = self.links.next() => return self.take(node, incoming),

@@ -87,14 +87,25 @@ pub(crate) struct Node {
 /// Returns this node's resources: measured values, unless the plan overrides them.
 async fn resources_of(start: &Start) -> anyhow::Result<Resources> {
     let own = start.plan.replication_address(start.node).context("the plan has no address of this node")?;
-    let measured = if start.plan.is_idle() || start.plan.placement == PlacementKind::Simulated {
+    let mut measured = if start.plan.is_idle() || start.plan.placement == PlacementKind::Simulated {
         // Skip measuring, so that the node starts quickly and the same nodes are chosen in every run.
         Resources::default()
     } else {
         tokio::task::spawn_blocking(move || resources::measure(*own.ip())).await?
     };
+    if let Some(bits_per_s) = known_rate_bits_per_s(start) {
+        measured.bandwidth_bits_per_s = bits_per_s;
+    }
+
     let given = start.plan.override_of(start.node);
     Ok(given.map_or(measured, |given| given.apply(measured)))
+}
+
+/// Returns the rate of this node's uplink, if the plan lets the node know it.
+fn known_rate_bits_per_s(Start { plan, node, .. }: &Start) -> Option<u64> {
+    let place = plan.members.iter().position(|member| member.node == *node)?;
+    let link = plan.link.at(place, plan.members.len(), plan.seed());
+    link.uplink().rate_bits_per_s().filter(|_| link.known_rate)
 }
 
 /// Builds the store configuration from the plan.

@@ -20,7 +20,7 @@ use schema::plan::Plan;
 use workloads::federated::{PooledModels, SizedLearner};
 
 use super::oracle::Oracle;
-use crate::control::{Impair, Start};
+use crate::control::{Impair, Start, Status};
 use crate::link::{Routes, link_spec};
 
 /// Combined with the run's seed, so that the replication plane's network gets other random numbers than the
@@ -37,6 +37,8 @@ pub struct Simulation {
     learning: ChannelNetwork,
     replication: ChannelNetwork,
     liveness: SimulatedLiveness,
+    /// The transports of the running nodes.
+    joined: Arc<Mutex<BTreeMap<NodeId, Planes>>>,
     stores: Arc<Mutex<BTreeMap<NodeId, AnyStore>>>,
     disks: Arc<Mutex<BTreeMap<NodeId, SimulatedDisk>>>,
     oracle: Arc<Mutex<Oracle>>,
@@ -84,6 +86,7 @@ impl Simulation {
             learning,
             replication,
             liveness: SimulatedLiveness::default(),
+            joined: Arc::default(),
             stores: Arc::default(),
             disks: Arc::default(),
             oracle: Arc::new(Mutex::new(oracle)),
@@ -108,7 +111,22 @@ impl Simulation {
     pub(crate) fn join(&self, start: &Start) -> Planes {
         let node = start.node;
         let liveness = start.plan.backend.common.fast_failover.then(|| self.liveness.of(node));
-        Planes::new(self.learning.join(node), self.replication.join(node), liveness)
+        let planes = Planes::new(self.learning.join(node), self.replication.join(node), liveness);
+        self.joined().insert(node, planes.clone());
+        planes
+    }
+
+    fn joined(&self) -> MutexGuard<'_, BTreeMap<NodeId, Planes>> {
+        self.joined.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the traffic in `status` with what `node` has counted until now, if it is running.
+    pub fn update_traffic(&self, node: NodeId, status: &mut Status) {
+        if let Some(planes) = self.joined().get(&node) {
+            status.learning = planes.learning.traffic();
+            status.replication = planes.replication.traffic();
+            status.liveness = planes.liveness_count();
+        }
     }
 
     /// Replaces the faults on the outgoing traffic of `node` with `impair`.
@@ -156,6 +174,7 @@ impl Simulation {
 
     /// Crashes `node`: its unsynced writes are lost, it sends nothing more, and its peers notice the silence.
     pub fn crash(&self, node: NodeId) {
+        self.joined().remove(&node);
         self.disk(node).cut_power();
         self.learning.crash(node);
         self.replication.crash(node);

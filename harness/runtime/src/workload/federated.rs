@@ -87,18 +87,20 @@ async fn participant(
 }
 
 /// Returns a callback that forwards the job's events to the controller. Before the node's first round, the
-/// callback also reports the node's counters as a baseline. Before the end of each round it reports the
+/// callback also reports the node's counters as a baseline. At the start and end of each round it reports the
 /// node's status, so that an aggregator's traffic is known even if the aggregator is killed right afterwards.
 fn events(node: Node, outbox: Outbox) -> federated::Events {
     let begun = Once::new();
     Arc::new(move |event| {
-        match event {
-            // Some profiles write a checkpoint before they train.
-            Event::RoundStarted { .. } | Event::FitStarted { .. } | Event::CheckpointStarted { .. } => {
-                begun.call_once(|| node.begins_job(&outbox));
-            }
-            Event::RoundFinished { .. } => outbox.status(node.status(UNASKED)),
-            _ => {}
+        // Some profiles write a checkpoint before they train.
+        if matches!(
+            event,
+            Event::RoundStarted { .. } | Event::FitStarted { .. } | Event::CheckpointStarted { .. }
+        ) {
+            begun.call_once(|| node.begins_job(&outbox));
+        }
+        if matches!(event, Event::RoundStarted { .. } | Event::RoundFinished { .. }) {
+            outbox.status(node.status(UNASKED));
         }
         outbox.federated(event);
     })

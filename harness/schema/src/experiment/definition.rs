@@ -38,7 +38,15 @@ const FAULT_OPTIONS: [&str; 4] = ["fault", "member", "availability", "availabili
 pub struct Definition {
     /// Also the name of the results folder: letters, digits, `-` and `_`.
     pub name: String,
+    /// The heading of the experiment's chapter in a report, instead of the name.
+    pub title: Option<String>,
     pub about: String,
+    /// Paragraphs that a report shows before the results.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub background: Vec<String>,
+    /// Paragraphs that a report shows after the results. They explain causes, and quote no measurements.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub discussion: Vec<String>,
     /// How the stores are not alike. Reports show these above the results.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub caveats: Vec<String>,
@@ -73,7 +81,10 @@ impl Default for Definition {
     fn default() -> Self {
         Self {
             name: String::new(),
+            title: None,
             about: String::new(),
+            background: Vec::new(),
+            discussion: Vec::new(),
             caveats: Vec::new(),
             seed: 1,
             repetitions: 1,

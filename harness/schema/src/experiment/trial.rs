@@ -126,6 +126,7 @@ impl TrialRow {
     pub fn planned(plan: &Plan) -> Self {
         let rules = plan.backend.rules();
         let nodes = plan.initial_members;
+        let is_stateless = plan.job().is_some_and(|job| job.stateless);
         Self {
             seed: plan.seed(),
             backend: plan.server(),
@@ -135,7 +136,7 @@ impl TrialRow {
             rounds: plan.job().map(|job| job.rounds),
             parameter_bytes: plan.job().map(|job| job.parameter_bytes),
             target_accuracy: plan.job().and_then(|job| job.target_accuracy),
-            tolerated_losses: Some(plan.backend.tolerated_losses(nodes)),
+            tolerated_losses: Some(if is_stateless { 0 } else { plan.backend.tolerated_losses(nodes) }),
             partition_safe: Some(rules.is_partition_safe(nodes)),
             ..Self::default()
         }

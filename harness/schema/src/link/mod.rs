@@ -9,6 +9,7 @@
 //! access_ms = 0.35           # with shared_air: airtime of each transmission, besides that of its bytes
 //! slow_nodes = 0             # number of nodes (drawn from the seed) with a slower link
 //! slow_rate_mbit_per_s = 2   # rate of the slow nodes
+//! known_rate = false         # whether each node reports its rate as the bandwidth of its hardware
 //! uplink_trace = "lte.up"    # Mahimahi traces instead of a rate; simulation only
 //! downlink_trace = "lte.down"
 //! queue_ms = 50              # how long a packet may be queued before it is dropped
@@ -94,6 +95,10 @@ pub struct Link {
     /// Number of nodes with a slower link. They are drawn from the run's seed.
     pub slow_nodes: usize,
     pub slow_rate_mbit_per_s: Option<f64>,
+    /// Whether each node reports its uplink's rate as the bandwidth of its hardware. Otherwise the limit lies
+    /// beyond its network interface, and only a measurement reveals it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub known_rate: bool,
     /// The file of a Mahimahi trace that limits what each node sends, instead of the rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uplink_trace: Option<String>,
@@ -125,6 +130,7 @@ impl Default for Link {
             access_ms: 0.0,
             slow_nodes: 0,
             slow_rate_mbit_per_s: None,
+            known_rate: false,
             uplink_trace: None,
             downlink_trace: None,
             queue_ms: 50,
@@ -171,7 +177,13 @@ impl Link {
         let slow_places = rand::seq::index::sample(&mut rng, nodes, self.slow_nodes.min(nodes));
 
         let slow = slow_places.iter().any(|slow_place| slow_place == place);
-        if slow { self.with_rate(self.slow_rate_mbit_per_s) } else { self.clone() }
+        let Some(slow_rate) = self.slow_rate_mbit_per_s.filter(|_| slow) else { return self.clone() };
+        Self {
+            rate_mbit_per_s: Some(slow_rate),
+            uplink_mbit_per_s: self.uplink_mbit_per_s.map(|rate| rate.min(slow_rate)),
+            downlink_mbit_per_s: self.downlink_mbit_per_s.map(|rate| rate.min(slow_rate)),
+            ..self.clone()
+        }
     }
 
     /// Returns the settings for what a node sends.
@@ -317,6 +329,9 @@ impl Link {
         if self.is_asymmetric() && (self.shared_air || self.has_trace()) {
             return Some("a rate for one direction cannot be combined with shared_air or a trace".into());
         }
+        if self.known_rate && self.uplink().rate_mbit_per_s.is_none() {
+            return Some("known_rate needs a rate_mbit_per_s".into());
+        }
         if self.access_ms > 0.0 && !self.shared_air {
             return Some("access_ms needs shared_air".into());
         }
@@ -455,6 +470,14 @@ mod tests {
     }
 
     #[test]
+    fn a_slow_node_keeps_a_direction_that_is_even_slower() {
+        let link =
+            load("uplink_mbit_per_s=1,downlink_mbit_per_s=50,slow_nodes=1,slow_rate_mbit_per_s=5").unwrap();
+        let slow = link.at(0, 1, 1);
+        assert_eq!((slow.uplink().rate_mbit_per_s, slow.downlink().rate_mbit_per_s), (Some(1.0), Some(5.0)));
+    }
+
+    #[test]
     fn the_round_trip_includes_queueing_time() {
         let answer_ms = |text: &str, bytes| link(text).answer_ns(bytes) / 1_000_000;
         assert_eq!(answer_ms("", 1 << 40), 0);
@@ -514,6 +537,7 @@ mod tests {
             ("slow_nodes = 1", "must be set together"),
             ("slow_nodes = 1\nslow_rate_mbit_per_s = 0", "slow_rate_mbit_per_s must be above 0.001"),
             ("access_ms = 0.3", "needs shared_air"),
+            ("known_rate = true", "needs a rate"),
             ("access_ms = -1", "access_ms must be between 0 and 10"),
             ("reorder = 0.1", "needs a delay_ms"),
             ("netem = true", "netem needs"),

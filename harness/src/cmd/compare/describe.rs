@@ -7,12 +7,22 @@ use schema::fault::{Fault, When};
 use schema::link::LinkKind;
 use schema::plan::{Durability, PlacementKind, Plan, Trial, WorkloadPlan};
 use schema::units::{NS_PER_MS, exact_ms, show_bytes, show_ns};
+use workloads::federated::EngineKind;
 
 use crate::cli::mean_detection_ns;
 
 /// Each describes a property in which stores must be equal for a fair comparison, if the trial's store has it.
-const PROPERTIES: [fn(&Trial) -> Option<String>; 8] =
-    [durability, reuse, compression, detection, adaptive, heartbeat, fast_failover, dedicated_aggregator];
+const PROPERTIES: [fn(&Trial) -> Option<String>; 9] = [
+    durability,
+    reuse,
+    compression,
+    detection,
+    adaptive,
+    heartbeat,
+    fast_failover,
+    dedicated_aggregator,
+    stateless,
+];
 
 fn durability(trial: &Trial) -> Option<String> {
     Some(if trial.durability == Durability::Memory { "in memory" } else { "on disk" }.into())
@@ -55,6 +65,10 @@ fn dedicated_aggregator(trial: &Trial) -> Option<String> {
     (!trial.plan.job()?.aggregator_trains).then(|| "an aggregator that does not train".into())
 }
 
+fn stateless(trial: &Trial) -> Option<String> {
+    trial.plan.job()?.stateless.then(|| "no checkpoints".into())
+}
+
 /// Describes the job of `trials`, of which there is one for each store.
 pub(super) fn job(trials: &[Trial], options: &Options) -> String {
     let plan = &trials[0].plan;
@@ -64,10 +78,15 @@ pub(super) fn job(trials: &[Trial], options: &Options) -> String {
     }
     if let Some(job) = plan.job() {
         let time = options.get("fit-time").map(|time| format!(" of {}", show_value(time)));
-        parts.push(format!("{} rounds{}", job.rounds, time.unwrap_or_default()));
+        let noun = if job.rounds == 1 { "round" } else { "rounds" };
+        parts.push(format!("{} {noun}{}", job.rounds, time.unwrap_or_default()));
         if !options.contains_key("app") {
             parts.push(format!("a model of {}", show_bytes(job.parameter_bytes)));
         }
+    }
+    if matches!(&plan.workload, WorkloadPlan::Federated(job) if job.engine != EngineKind::None && job.data.is_none())
+    {
+        parts.push("synthetic images".into());
     }
 
     let equal = PROPERTIES.into_iter().filter_map(|property| {

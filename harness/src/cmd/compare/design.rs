@@ -177,6 +177,10 @@ impl Design<'_> {
             return Err(Usage::option("--workload", workload, "`compare` needs a training job", remedy));
         }
         if let Some(path) = model {
+            if let Some(option) = TRAINING_OPTIONS.iter().find(|option| self.has(option)) {
+                let problem = format!("only its size is used, so --{option} has nothing to train");
+                return Err(Usage::option("--model", path.display(), problem, "leave one of them out"));
+            }
             self.default_to("parameter-bytes", model_bytes(path)?.to_string());
         }
 

@@ -225,7 +225,9 @@ impl Federated {
             summary.accuracy = last.accuracy;
             summary.model_digest = (self.job.engine != EngineKind::None).then(|| last.digest.clone());
         }
+        // A resumed run does not know what the earlier rounds have cost.
         if let Some(target) = self.job.target_accuracy
+            && summary.rounds_before == 0
             && let Some(first) =
                 counting.filter(|row| row.accuracy >= Some(target)).min_by_key(|row| row.round)
         {
