@@ -69,6 +69,7 @@ fn the_cost_of_a_target_is_that_of_the_first_round_that_reaches_it() {
     // Three workers send their updates and receive the average.
     assert_eq!(reached["to_target_bytes"].as_u64().unwrap() / 248_024, 6);
     assert!(reached["written_bytes"].as_u64().unwrap() > 4 * 3 * 248_024);
+    assert!(reached["cpu_ns"].is_null() && reached["rss_peak_bytes"].is_null(), "not simulated");
     assert!(rounds(&files).is_sorted_by(|a, b| a.job_bytes < b.job_bytes && a.job_ns < b.job_ns));
 
     assert!(summary(&simulated(&format!("{JOB} --target-accuracy 1")))["to_target_ns"].is_null());

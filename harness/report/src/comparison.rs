@@ -205,7 +205,13 @@ impl Cell<'_> {
         if metric == Metric::Accuracy {
             return Interval::of_mean(&Vec::from_iter(pairs.iter().map(|(own, other)| own - other)));
         }
-        Interval::of_change(&pairs)
+
+        let change = Interval::of_change(&pairs)?;
+        match change.bounds() {
+            // A cost cannot fall by more than all of it. Only the added time can be negative.
+            Some((low, _)) if metric != Metric::TimeAdded => Some(Interval { low: low.max(-1.0), ..change }),
+            _ => Some(change),
+        }
     }
 
     /// Returns by what fraction this store's own traffic changes the total traffic of the job with `other`. The

@@ -23,7 +23,9 @@ pub(crate) fn blocks(experiment: &Experiment, sweeps: &[Sweep]) -> Option<Vec<Bl
     let drawn = sweeps.iter().filter(|sweep| headline.figure.contains(&sweep.setting.name));
     blocks.extend(figures::stores(definition, &drawn.collect::<Vec<_>>()).map(Block::Figure));
 
-    if !headline.columns.is_empty() {
+    if headline.columns.is_empty() {
+        blocks.extend(losses(experiment, sweeps));
+    } else {
         blocks.push(Block::Table(table(experiment, headline, sweeps)));
     }
     blocks.extend(definition.caveats.iter().cloned().map(Block::Note));
@@ -68,13 +70,32 @@ fn table(experiment: &Experiment, headline: &Headline, sweeps: &[Sweep]) -> Tabl
             row.push(cell.map_or_else(|| "-".into(), |cell| cell.show(*metric)));
         }
 
-        let cells =
-            || sweeps.iter().flat_map(|sweep| &sweep.comparisons).filter_map(|point| point.cell(&store.name));
+        let cells = || cells_of(store, sweeps);
         let finished: usize = cells().map(Cell::finished).sum();
         let trials: usize = cells().map(|cell| cell.trials.len()).sum();
         row.push(format!("{finished}/{trials}"));
-        row.push(cells().map(Cell::checkpoints_lost).fold(0, u64::saturating_add).to_string());
+        row.push(checkpoints_lost(store, sweeps).to_string());
         table.rows.push(row);
     }
     table
+}
+
+/// Names the stores that have lost checkpoints, so that no choice of questions can hide that.
+fn losses(experiment: &Experiment, sweeps: &[Sweep]) -> Option<Block> {
+    let mut losses = Vec::new();
+    for store in &experiment.definition.stores {
+        let count = checkpoints_lost(store, sweeps);
+        losses.extend((count > 0).then(|| format!("{count} ({})", store.name)));
+    }
+
+    let text = format!("Acknowledged checkpoints that were lost, in all trials: {}.", losses.join("; "));
+    (!losses.is_empty()).then_some(Block::Paragraph(text))
+}
+
+fn checkpoints_lost(store: &Store, sweeps: &[Sweep]) -> u64 {
+    cells_of(store, sweeps).map(Cell::checkpoints_lost).fold(0, u64::saturating_add)
+}
+
+fn cells_of<'a>(store: &'a Store, sweeps: &'a [Sweep<'a>]) -> impl Iterator<Item = &'a Cell<'a>> {
+    sweeps.iter().flat_map(|sweep| &sweep.comparisons).filter_map(|point| point.cell(&store.name))
 }

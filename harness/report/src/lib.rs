@@ -120,7 +120,11 @@ impl Report {
     #[must_use]
     pub fn summary(&self, folder: &str) -> String {
         let prefix = format!("{folder}/");
-        self.sections.iter().map(|section| markdown::blocks(&section.summary, &prefix)).collect()
+        let chapter = |section: &Section| {
+            let heading = (self.sections.len() > 1).then(|| Block::Heading(section.title.clone()));
+            markdown::blocks(heading.iter().chain(&section.summary), &prefix)
+        };
+        self.sections.iter().map(chapter).collect()
     }
 
     /// Returns the chapters of `part` with their titles.

@@ -80,9 +80,10 @@ impl Unit {
         })
     }
 
-    /// Formats `estimate`, as in `1.10 s (1.04–1.18 s)`.
+    /// Formats `estimate`, as in `1.10 s (1.04–1.18 s)`. Leaves out bounds that round to the same value.
     pub(crate) fn show_estimate(self, estimate: Interval) -> String {
-        let bounds = self.show_bounds(estimate).map(|bounds| format!(" ({bounds})"));
+        let is_visible = self.show(estimate.low) != self.show(estimate.high);
+        let bounds = self.show_bounds(estimate).filter(|_| is_visible).map(|bounds| format!(" ({bounds})"));
         self.show(estimate.value) + &bounds.unwrap_or_default()
     }
 

@@ -147,6 +147,20 @@ fn a_store_does_not_win_by_shifting_bytes_to_the_training() {
 }
 
 #[test]
+fn no_interval_reaches_a_saving_of_more_than_everything() {
+    let experiment = experiment(|row| row.all_bytes = Some(if row.seed == 0 { 900 } else { 10 }));
+    let cells = &Sweep::all(&experiment)[0].comparisons[0].cells;
+    assert!(cells[1].change_from(&cells[0], Metric::TotalTraffic).unwrap().low >= -1.0);
+}
+
+#[test]
+fn a_headline_names_lost_checkpoints_that_no_question_asks_about() {
+    let experiment = experiment(|row| row.checkpoints_lost = Some(u64::from(row.seed == 3)));
+    let text = markdown::blocks(&headline::blocks(&experiment, &Sweep::all(&experiment)).unwrap(), "");
+    assert!(text.contains("were lost, in all trials: 1 (b)."), "{text}");
+}
+
+#[test]
 fn prose_surrounds_the_results_in_the_report_but_not_in_a_readme() {
     let mut experiment = experiment(|_| ());
     experiment.definition.title = Some("Costs".into());

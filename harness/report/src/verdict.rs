@@ -160,8 +160,9 @@ fn partition_risk(cell: &Cell) -> String {
 
 fn names(cells: &[&Cell]) -> String {
     let names: Vec<&str> = cells.iter().map(|cell| cell.store).collect();
+    let separator = if names.iter().any(|name| name.contains(',')) { "; " } else { ", " };
     match names.split_last() {
-        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(separator)),
         _ => names.concat(),
     }
 }

@@ -179,12 +179,14 @@ impl Controller {
         let failovers = self.failovers.rows(&self.clocks.uncertainties_ns());
         let totals = self.traffic_totals();
 
-        summary.rss_peak_bytes = usages.iter().map(|usage| usage.rss_peak_bytes.max(usage.rss_bytes)).max();
-        summary.cpu_ns = (!usages.is_empty()).then(|| usages.iter().map(|usage| usage.cpu_ns).sum());
-        summary.written_bytes = match Simulation::current() {
-            Some(simulation) => simulation.written_bytes(),
-            None => usages.iter().map(|usage| usage.written_bytes).sum(),
-        };
+        if let Some(simulation) = Simulation::current() {
+            summary.written_bytes = simulation.written_bytes();
+        } else {
+            summary.rss_peak_bytes =
+                usages.iter().map(|usage| usage.rss_peak_bytes.max(usage.rss_bytes)).max();
+            summary.cpu_ns = (!usages.is_empty()).then(|| usages.iter().map(|usage| usage.cpu_ns).sum());
+            summary.written_bytes = usages.iter().map(|usage| usage.written_bytes).sum();
+        }
         summary.failovers = FailoverSummary::of(&failovers);
         summary.traffic = TrafficSummary::of(&totals);
         summary.throttled_nodes = self.manifest.hosts.iter().filter(|host| host.throttled).count() as u64;
