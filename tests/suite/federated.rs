@@ -378,13 +378,18 @@ fn averages(run: &Run) -> BTreeMap<u64, (BTreeSet<u64>, String)> {
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn swarm_and_star_give_bit_identical_averages_even_if_a_worker_is_killed() {
     let job = ["--nodes", "5", "--rounds", "4", "--engine", "none", "--parameter-bytes", "1MB"];
     // The fault is injected as soon as a worker starts training, so the killed node delivers nothing in that
     // round.
     let death = ["--fit-time", "1s", "--fault", "kill@node:5,round:2"];
+    // Slices are used only where they save time. Without a rate limit, that depends on the machine's load.
+    let links = ["--placement", "netns", "--link", "rate_mbit_per_s=20", "--seed", "7"];
     let running = ["swarm", "star"].map(|exchange| {
-        start(&[&job[..], &death[..], &["--exchange", exchange, "--dedicated-aggregator"][..]].concat())
+        let options =
+            [&job[..], &death, &links, &["--exchange", exchange, "--dedicated-aggregator"]].concat();
+        start_in(tempfile::tempdir().unwrap(), &options)
     });
     let [swarm, star] = running.map(Running::wait);
     [&swarm, &star].into_iter().for_each(|run| run.assert_completed(4));
