@@ -19,9 +19,8 @@ use std::pin::Pin;
 use anyhow::Context as _;
 use replication::NodeId;
 use runtime::board::Board;
-use runtime::control::Captured;
-use runtime::control::Status;
 pub use runtime::control::controller_end::Pipes;
+use runtime::control::{Captured, Status};
 use schema::plan::DiskStore;
 use serde::{Deserialize, Serialize};
 

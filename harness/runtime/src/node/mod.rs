@@ -103,9 +103,13 @@ async fn resources_of(start: &Start) -> anyhow::Result<Resources> {
 
 /// Returns the rate of this node's uplink, if the plan lets the node know it.
 fn known_rate_bits_per_s(Start { plan, node, .. }: &Start) -> Option<u64> {
+    if !plan.link.known_rate {
+        return None;
+    }
+
     let place = plan.members.iter().position(|member| member.node == *node)?;
     let link = plan.link.at(place, plan.members.len(), plan.seed());
-    link.uplink().rate_bits_per_s().filter(|_| link.known_rate)
+    link.uplink().rate_bits_per_s()
 }
 
 /// Builds the store configuration from the plan.
