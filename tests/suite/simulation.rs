@@ -50,6 +50,14 @@ fn a_put_before_the_first_round_is_traffic_of_the_job() {
 }
 
 #[test]
+fn nodes_that_are_killed_together_all_count_as_dead() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = harness(dir.path(), &["simulate", "--nodes", "5", "--fault", "kill@all,round:2"]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("0 of 5 nodes alive"), "{error}");
+}
+
+#[test]
 fn jitter_on_a_lossy_link_at_most_doubles_a_put() {
     let put_ns = |impairment: &str| {
         let job = "--nodes 2 --rounds 3 --parameter-bytes 2MB --no-reuse --wait-for-put";

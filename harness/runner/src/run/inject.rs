@@ -34,6 +34,11 @@ impl Controller {
         is_needed.then(|| due_ns.saturating_sub(STATUS_LEAD_NS))
     }
 
+    /// Returns whether a node has been killed, but has not exited yet.
+    pub(crate) fn awaits_exits(&self) -> bool {
+        self.cluster.running().iter().any(|node| self.affected.contains(node))
+    }
+
     /// Executes `actions`, which are due at the same time, in order.
     pub(super) fn carry_out(&mut self, actions: Vec<Action>) -> anyhow::Result<()> {
         let mut struck = Vec::new();

@@ -397,7 +397,8 @@ impl Federated {
         if let Some(failure) = run.start_failure() {
             return Some(Ending::Failed(failure));
         }
-        if let Some(shortfall) = shortfall(run) {
+        // Nodes that were killed together exit one by one, and must not be counted as alive.
+        if let Some(shortfall) = shortfall(run).filter(|_| !run.awaits_exits()) {
             return Some(Ending::TooFewNodes(shortfall));
         }
         if self.aggregators > MAX_FAILOVERS_PER_ROUND {
