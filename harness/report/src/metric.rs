@@ -102,11 +102,13 @@ impl Unit {
     }
 }
 
-/// Formats a [change](crate::comparison::Cell::change_from) of `metric`, as in `+12 % (+9.5 to +14)`.
+/// Formats a [change](crate::comparison::Cell::change_from) of `metric`, as in `+12 % (+9.5 to +14)`. Leaves out
+/// bounds that round to the same value.
 pub(crate) fn show_change(metric: Metric, change: Interval) -> String {
     let signed = |share: f64| format!("{:+.*}", usize::from(share.abs() < 0.0995), 100.0 * share);
     let unit = if matches!(metric, Metric::Finished | Metric::Accuracy) { "percentage points" } else { "%" };
-    let bounds = change.bounds().map(|(low, high)| format!(" ({} to {})", signed(low), signed(high)));
+    let bounds = change.bounds().map(|(low, high)| (signed(low), signed(high)));
+    let bounds = bounds.filter(|(low, high)| low != high).map(|(low, high)| format!(" ({low} to {high})"));
     format!("{} {unit}{}", signed(change.value), bounds.unwrap_or_default())
 }
 

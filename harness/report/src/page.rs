@@ -88,7 +88,7 @@ fn table(table: &Table) -> Markup {
     html! {
         @if !table.title.is_empty() { h4 { (table.title) } }
         div class="scroll" { table {
-            thead { tr { @for name in &table.head { th scope="col" { (name) } } } }
+            thead { tr { @for name in &table.head { th scope="col" { (name.replace(" %", "\u{a0}%")) } } } }
             tbody { @for (row, cells) in table.rows.iter().enumerate() { tr {
                 @for (column, words) in cells.iter().enumerate() {
                     td class=[table.best.contains(&(row, column)).then_some("best")] { (words) }

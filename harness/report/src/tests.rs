@@ -104,6 +104,27 @@ fn only_a_shown_equivalence_is_a_tie() {
 }
 
 #[test]
+fn the_verdict_says_if_the_winner_trains_a_worse_model() {
+    let conclusion = |accuracy: fn(u64) -> f64| {
+        let mut experiment = experiment(|row| {
+            shift(row, -500);
+            row.accuracy = Some(accuracy(row.seed));
+        });
+        for trial in &mut experiment.trials {
+            trial.row.accuracy.get_or_insert(0.5);
+        }
+        verdict::conclusion(&Ranking::of(&Sweep::all(&experiment)[0].comparisons[0].cells))
+    };
+
+    let faster = conclusion(|_| 0.5);
+    let warning = "But the model is 5.0 percentage points less accurate with b than with a.";
+    assert_eq!(conclusion(|_| 0.45), format!("{faster} {warning}"));
+    assert_eq!(conclusion(|_| 0.495), faster);
+    assert_eq!(conclusion(|_| 0.6), faster);
+    assert_eq!(conclusion(|seed| if seed % 2 == 0 { 0.2 } else { 0.7 }), faster);
+}
+
+#[test]
 fn two_seeds_decide_nothing() {
     let brief = verdict_with(verdict::brief, |row| {
         shift(row, 500);
@@ -270,10 +291,11 @@ fn the_headline_follows_the_trials() {
         Report::of(&Study { experiments: vec![experiment(change)], ..Study::default() }).unwrap().summary("")
     };
     let text = headline(|row| {
-        row.all_bytes = Some(500);
+        row.all_bytes = Some(470 + 20 * row.seed);
         fail_from(row, 4);
     });
-    assert!(text.contains("?** Traffic changes by -50 % (-50 to -50), and 40 % (17–69 %) finish."), "{text}");
+    assert!(text.contains("?** Traffic changes by -50 % (-54 to -46), and 40 % (17–69 %) finish."), "{text}");
+    assert!(headline(|row| row.all_bytes = Some(500)).contains("changes by -50 %, and"));
     assert!(headline(|row| fail_from(row, 0)).contains("?** These results do not say."));
 }
 

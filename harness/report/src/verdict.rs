@@ -1,10 +1,14 @@
 //! Puts a [`Ranking`] into words.
 
+use schema::experiment::Metric;
+
 use crate::comparison::Cell;
 use crate::metric::Unit;
-use crate::ranking::{Criterion, Defeat, Outcome, Ranking, TIME_MARGIN, TRAFFIC_MARGIN};
+use crate::ranking::{Criterion, Defeat, MIN_SEEDS, Outcome, Ranking, TIME_MARGIN, TRAFFIC_MARGIN};
 
 const MAX_SENTENCES: usize = 3;
+/// The loss of accuracy that is worth a sentence: one percentage point.
+const ACCURACY_MARGIN: f64 = 0.01;
 
 /// States the rule of the ranking.
 pub(crate) fn rule() -> String {
@@ -54,8 +58,29 @@ pub(crate) fn conclusion(ranking: &Ranking) -> String {
     if !ranking.unfinished.is_empty() && ranking.best.len() + ranking.defeats.len() > 1 {
         sentences.push(format!("{} finished no job.", names(&ranking.unfinished)));
     }
-    sentences.truncate(MAX_SENTENCES);
+
+    let warning = lower_accuracy(ranking);
+    sentences.truncate(MAX_SENTENCES - usize::from(warning.is_some()));
+    sentences.extend(warning);
     sentences.join(" ")
+}
+
+/// Warns if one of the best stores trains a clearly worse model than another store. The ranking ignores the model.
+fn lower_accuracy(ranking: &Ranking) -> Option<String> {
+    let ranked = ranking.best.iter().copied().chain(ranking.defeats.iter().map(|defeat| defeat.store));
+    let mut pairs = ranked.flat_map(|other| ranking.best.iter().map(move |best| (best, other)));
+    pairs.find_map(|(best, other)| {
+        let loss = other.change_from(best, Metric::Accuracy)?;
+        let is_clear = loss.samples >= MIN_SEEDS && loss.low > ACCURACY_MARGIN;
+        is_clear.then(|| {
+            format!(
+                "But the model is {:.1} percentage points less accurate with {} than with {}.",
+                100.0 * loss.value,
+                best.store,
+                other.store
+            )
+        })
+    })
 }
 
 /// Returns the reasons for a low rank that neither the table nor the [`conclusion`] shows.
