@@ -54,13 +54,14 @@ pub fn usage_of(pid: u32) -> Option<Usage> {
     Some(usage).filter(|usage| usage.rss_bytes > 0)
 }
 
-/// Returns the living descendants of the process `ancestor`.
+/// Returns the living descendants of the process `ancestor`. Parents come first, so that a child that is reaped
+/// meanwhile is not also counted in its parent's usage.
 pub(crate) fn descendants(ancestor: u32) -> Vec<u32> {
     let threads = fs::read_dir(format!("/proc/{ancestor}/task")).into_iter().flatten().flatten();
     let listed: String =
         threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();
     let children = listed.split_whitespace().filter_map(|child| child.parse().ok());
-    children.flat_map(|child| descendants(child).into_iter().chain([child])).collect()
+    children.flat_map(|child| [child].into_iter().chain(descendants(child))).collect()
 }
 
 /// Reads the memory and the writes of `process`, which is a pid or `self`.

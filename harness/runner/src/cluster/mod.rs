@@ -378,7 +378,7 @@ impl Cluster {
         self.nodes.get(&node)?.status.as_ref()?.latest
     }
 
-    pub fn status(&mut self, node: NodeId, status: Status) {
+    pub fn status(&mut self, node: NodeId, mut status: Status) {
         let last = |request| status.request_id == UNASKED || status.request_id >= request;
         let last = self.last_request.is_some_and(last);
         let job_has_begun = self.nodes.values().any(|view| view.begin.is_some());
@@ -388,6 +388,11 @@ impl Cluster {
             if job_has_begun && view.state == ProcessState::Ready && view.begin.is_none() {
                 view.begin = Some(Counted::of(&status));
             }
+            // A node cannot read the counters of a child that it has just killed, as at the end of a run.
+            let earlier = view.usage().unwrap_or_default();
+            status.usage.cpu_ns = status.usage.cpu_ns.max(earlier.cpu_ns);
+            status.usage.written_bytes = status.usage.written_bytes.max(earlier.written_bytes);
+
             view.answered = view.answered.max(status.request_id);
             view.status = Some(status);
             if last && view.as_of == AsOf::Earlier {
@@ -661,6 +666,16 @@ mod tests {
             [(1, 1, "killed"), (1, 2, "starting"), (2, 1, "starting")].map(|(n, c, s)| (n, c, s.to_owned()));
         assert_eq!(incarnations, expected);
         assert!(cluster.incarnations()[0].1.status.is_some());
+    }
+
+    #[test]
+    fn the_usage_of_a_dying_child_process_is_not_lost() {
+        let mut cluster = Cluster::new(&[NodeId(1)]);
+        let with_child = Usage { cpu_ns: 5000, written_bytes: 900, ..Usage::default() };
+        for usage in [with_child, Usage { cpu_ns: 400, ..Usage::default() }] {
+            cluster.status(NodeId(1), Status { usage, ..Status::default() });
+        }
+        assert_eq!(cluster.incarnations()[0].1.usage(), Some(with_child));
     }
 
     #[test]
