@@ -227,6 +227,7 @@ impl System {
         let derived = [
             (!guarantees.durable, "does not flush a checkpoint before it acknowledges it"),
             (!guarantees.failover, "has no failover, so the job waits for the aggregator's host"),
+            (guarantees.failover && common.adaptive, "does not adapt its timeouts"),
             (*compression == Compresses::Never && common.compression != Compression::Off, "cannot compress"),
             (
                 *compression == Compresses::Always && common.compression != Compression::On,
@@ -341,9 +342,17 @@ mod tests {
     fn a_system_names_the_settings_that_it_cannot_match() {
         use replication::Options as _;
 
+        let defaults = CommonOptions::of(&crate::External::DESCRIPTION, &Default::default());
+        assert_eq!(
+            System::built_in("daemon").unwrap().differences(&defaults),
+            ["does not adapt its timeouts"]
+        );
+
         let differences = |name, compression| {
-            let defaults = CommonOptions::of(&crate::External::DESCRIPTION, &Default::default());
-            System::built_in(name).unwrap().differences(&CommonOptions { compression, ..defaults }).join("; ")
+            System::built_in(name)
+                .unwrap()
+                .differences(&CommonOptions { compression, adaptive: false, ..defaults })
+                .join("; ")
         };
         assert_eq!(differences("daemon", Compression::On), "");
         assert_eq!(differences("nats", Compression::Off), "has a fixed election timeout of 4 to 9 s");

@@ -59,6 +59,7 @@ fn the_built_in_flower_app_follows_the_options() {
     assert!(
         refused("--workload flower --parameter-bytes 4").starts_with("--parameter-bytes 4: the built-in")
     );
+    assert!(refused("--workload flower --app a --parameter-bytes 4MB").contains("decides the size"));
     assert!(refused("--workload flower --trainers 1001").starts_with("--trainers 1001: too many"));
 }
 

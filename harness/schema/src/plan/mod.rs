@@ -274,7 +274,11 @@ impl Plan {
     pub fn describe_server(&self) -> String {
         match self.system() {
             Some(system) => {
-                format!("backend {}: {}", system.name(), self.backend.rules().describe(&self.backend.common))
+                let common = &self.backend.common;
+                let mut parts =
+                    vec![format!("backend {}: {}", system.name(), self.backend.rules().describe(common))];
+                parts.extend(system.differences(common));
+                parts.join("; it ")
             }
             None => self.backend.describe(),
         }

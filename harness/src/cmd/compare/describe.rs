@@ -49,8 +49,8 @@ fn detection(Trial { plan, .. }: &Trial) -> Option<String> {
     Some(format!("detection after {}", show_ns((detection_ms + 5) / 10 * 10 * NS_PER_MS)))
 }
 
-fn adaptive(trial: &Trial) -> Option<String> {
-    trial.plan.backend.common.adaptive.then(|| "adaptive timeouts".into())
+fn adaptive(Trial { plan, .. }: &Trial) -> Option<String> {
+    (plan.backend.common.adaptive && plan.system().is_none()).then(|| "adaptive timeouts".into())
 }
 
 fn heartbeat(trial: &Trial) -> Option<String> {

@@ -43,6 +43,12 @@ impl Curve {
         *slot = Some(accuracy);
     }
 
+    /// Returns a reported accuracy that is not from 0 to 1. The app's metric is then left out in all rounds.
+    pub(super) fn invalid_accuracy(&self) -> Option<f64> {
+        let reported = self.evaluations.values().flat_map(|it| [it.of_clients, it.of_server]);
+        reported.flatten().find(|accuracy| !(0.0..=1.0).contains(accuracy))
+    }
+
     /// Returns whether `round` lacks an evaluation that the round before it had.
     pub(super) fn awaits_evaluation(&self, round: u64) -> bool {
         let [before, now] =
@@ -53,11 +59,13 @@ impl Curve {
 
     /// Fills in what was unknown when the `rows` of rounds.csv were written.
     pub(super) fn complete(&self, mut rows: Vec<Round>) -> Vec<Round> {
+        let is_valid = self.invalid_accuracy().is_none();
         let mut by_round = BTreeMap::<u64, Vec<&mut Round>>::new();
         for (index, row) in rows.iter_mut().enumerate() {
             row.job_ns = self.job_ns.get(index).copied().flatten();
             row.job_bytes = self.job_bytes.get(index).copied();
-            let evaluations = self.evaluations.get(&row.round).copied().unwrap_or_default();
+            let evaluations =
+                self.evaluations.get(&row.round).filter(|_| is_valid).copied().unwrap_or_default();
             row.accuracy = row.accuracy.or(evaluations.of_server).or(evaluations.of_clients);
             row.counts = Some(false);
             by_round.entry(row.round).or_default().push(row);
@@ -77,6 +85,17 @@ impl Curve {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_metric_in_percent_is_not_taken_for_a_share() {
+        let first = |curve: &Curve| curve.complete(vec![Round { round: 1, ..Round::default() }])[0].accuracy;
+        let mut curve = Curve::default();
+        curve.evaluated(1, false, 0.9);
+        assert_eq!(first(&curve), Some(0.9));
+
+        curve.evaluated(2, false, 30.0);
+        assert_eq!(first(&curve), None);
+    }
 
     #[test]
     fn the_report_counts_that_has_trained_the_model_which_the_job_went_on_with() {

@@ -234,7 +234,11 @@ impl Federated {
             summary.to_target_ns = first.job_ns;
             summary.to_target_bytes = first.job_bytes;
         }
-        if let WorkloadPlan::Flower(flower) = &run.trial.plan.workload
+        if let Some(value) = self.curve.invalid_accuracy() {
+            run.progress.warn(&format!(
+                "the app's accuracy of {value} is left out; report a share from 0 to 1, or choose another --metric"
+            ));
+        } else if let WorkloadPlan::Flower(flower) = &run.trial.plan.workload
             && let Some(metric) = flower.metric.as_ref().filter(|_| summary.accuracy.is_none())
         {
             run.progress.warn(&format!("--metric {metric}: no evaluation of the last round has reported it"));

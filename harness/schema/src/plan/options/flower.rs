@@ -34,7 +34,7 @@ pub static OPTIONS: OptionTable<Flower> = OptionTable {
         OptionSpec {
             name: "rounds",
             syntax: Syntax::Value("N"),
-            about: "Number of rounds. An --app must train at least as many",
+            about: "Number of rounds. An --app must train at least as many, and is stopped after them",
             set: |flower, text| parse(text).map(|value| flower.job.rounds = value),
             get: |flower| one(flower.job.rounds),
         },

@@ -155,6 +155,15 @@ impl WorkloadSettings for Flower {
             let remedy = "use at least that, or --app";
             return Err(Usage::option("--parameter-bytes", self.job.parameter_bytes, problem, remedy));
         }
+        if !self.app.is_built_in() && self.job.parameter_bytes != Config::default().parameter_bytes {
+            let problem = "an --app decides the size of its model";
+            return Err(Usage::option(
+                "--parameter-bytes",
+                self.job.parameter_bytes,
+                problem,
+                "leave it out",
+            ));
+        }
         if self.trainers as usize > MAX_TRAINERS {
             let remedy = format!("use at most {MAX_TRAINERS}");
             return Err(Usage::option("--trainers", self.trainers, "too many", remedy));
