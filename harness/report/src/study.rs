@@ -73,7 +73,8 @@ impl Trial {
     /// capture are usable only if the trial is valid.
     pub(crate) fn has_traffic(&self) -> bool {
         let is_captured = self.captures.iter().any(|row| row.source == Source::Capture);
-        let is_usable = !self.captures.is_empty() && (self.row.valid == Some(true) || !is_captured);
+        let is_counted = !self.captures.is_empty() && self.row.all_bytes.is_some();
+        let is_usable = if is_captured { self.row.valid == Some(true) } else { is_counted };
         self.row.is_completed() && self.row.rounds.is_some() && is_usable
     }
 

@@ -60,7 +60,15 @@ fn summary_text(summary: &Summary) -> String {
         .map_or_else(|| "-".into(), |held| show_checkpoint(held, &summary.run.backend));
     let payload = summary.run.payload.map_or_else(String::new, |payload| format!(", {payload}"));
     let backend = format!("{}{payload}", summary.run.backend);
-    let cost = &summary.cost;
+    let traffic = match summary.cost {
+        Some(cost) => format!(
+            "{}, of which replication {}",
+            show_bytes(cost.all_bytes),
+            show_bytes(cost.replication_bytes)
+        ),
+        None => "not counted by the nodes".into(),
+    };
+    let cost = summary.cost.unwrap_or_default();
 
     let mut text = String::new();
     for (name, value) in [
@@ -77,14 +85,7 @@ fn summary_text(summary: &Summary) -> String {
         ),
         ("unsafe (median)", show_known_ns(summary.unsafe_ns_median)),
         ("round (median)", show_known_ns(summary.round_ns_median)),
-        (
-            "traffic",
-            format!(
-                "{}, of which replication {}",
-                show_bytes(cost.all_bytes),
-                show_bytes(cost.replication_bytes)
-            ),
-        ),
+        ("traffic", traffic),
         ("  per idle second", cost.idle_bytes_per_s.map_or_else(|| "-".into(), show_bytes)),
         ("  per checkpoint", size(cost.bytes_per_checkpoint)),
         ("  per failure", cost.bytes_per_failure.map_or_else(|| "-".into(), show_bytes)),
@@ -231,11 +232,11 @@ mod tests {
             accuracy: Some(0.314),
             put_ns_median: Some(31_000_000),
             checkpoint_bytes: Some(248_024),
-            cost: crate::record::Cost {
+            cost: Some(crate::record::Cost {
                 bytes_per_checkpoint: Some(9250),
                 bytes_per_failure: Some(0),
                 ..Default::default()
-            },
+            }),
             leadership_transfers: 4,
             retrained_ns: 2_000_000_000,
             leadership_transfer_ns_median: Some(52_000_000),

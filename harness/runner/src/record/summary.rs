@@ -212,7 +212,8 @@ pub struct Summary {
     /// the other side of a partition.
     pub checkpoints_lost: u64,
     /// The traffic of the job, split into idle traffic, traffic per checkpoint and traffic per fault.
-    pub cost: Cost,
+    /// `None` for stock Flower, whose traffic only a capture sees.
+    pub cost: Option<Cost>,
     /// The step that took the quorum, if the job did not complete and the cluster ended without one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quorum_loss: Option<QuorumLoss>,

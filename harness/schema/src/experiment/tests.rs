@@ -130,3 +130,16 @@ fn the_memory_of_an_app_is_that_of_its_largest_process() {
         json!({ "client_app_peak_bytes": 5, "server_app_peak_bytes": 7, "superlink_peak_bytes": null });
     assert_eq!(TrialRow::default().with_summary(&json!({ "flower": peaks })).app_peak_bytes, Some(7));
 }
+
+#[test]
+fn the_traffic_of_the_whole_run_does_not_replace_an_unknown_cost() {
+    let all_bytes = |summary: &serde_json::Value| TrialRow::default().with_summary(summary).all_bytes;
+    let mut summary = json!({ "traffic": { "learning_bytes": 30, "replication_bytes": 4 } });
+    assert_eq!(all_bytes(&summary), Some(34));
+
+    summary["cost"] = json!({ "all_bytes": 20 });
+    assert_eq!(all_bytes(&summary), Some(20));
+
+    summary["cost"] = json!(null);
+    assert_eq!(all_bytes(&summary), None);
+}

@@ -74,7 +74,7 @@ pub struct TrialRow {
     pub recovery_ns: Option<u64>,
     /// Median of the same column of failovers.csv; part of `recovery_ns`.
     pub configured_wait_ns: Option<u64>,
-    /// Sent on both planes, at IP level. Federated jobs exclude startup.
+    /// Sent on both planes, at IP level. Federated jobs exclude startup. Empty for stock Flower; see capture_totals.csv.
     pub all_bytes: Option<u64>,
     /// The replication plane's part of that.
     pub replication_bytes: Option<u64>,
@@ -152,8 +152,9 @@ impl TrialRow {
         let app_peaks = summary["flower"].as_object().into_iter().flat_map(|peaks| peaks.values());
 
         // Only federated jobs have a `cost`. The other workloads count the traffic of the whole run.
-        let learning_bytes = summary["traffic"]["learning_bytes"].as_u64();
-        let replication_bytes = summary["traffic"]["replication_bytes"].as_u64();
+        let traffic = if summary.get("cost").is_none() { &summary["traffic"] } else { &Value::Null };
+        let learning_bytes = traffic["learning_bytes"].as_u64();
+        let replication_bytes = traffic["replication_bytes"].as_u64();
         let all_bytes = learning_bytes.and_then(|bytes| bytes.checked_add(replication_bytes?));
 
         Self {

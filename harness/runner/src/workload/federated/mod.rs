@@ -14,6 +14,7 @@ use runtime::flower_memory::FlowerMemory;
 use runtime::meter::Usage;
 use schema::fault::Kind;
 use schema::plan::WorkloadPlan;
+use schema::plan::workload::flower::Flower;
 use schema::stats::median;
 use schema::units::{nanoseconds, show_ns};
 use tokio::sync::mpsc;
@@ -164,14 +165,17 @@ impl Workload for Federated {
         let rounds = cluster.own_rounds().len() as u64;
         let checkpoints = cluster.puts.len() as u64;
         let duration = Duration::from_nanos(summary.run.elapsed_ns.saturating_sub(run.start_ns.unwrap_or(0)));
-        summary.cost = totals(run).cost(duration, self.undisturbed(), summary.run.faults_injected);
-        summary.cost.idle_bytes_per_s.take_if(|_| run.trial.plan.system().is_some());
         summary.learning_sent_bytes = sent.learning_bytes;
         summary.replication_sent_bytes = sent.replication_bytes;
-        summary.learning_ws_per_round =
-            per(sent.learning_bytes, rounds * (run.trial.plan.initial_members - 1) * size);
-        summary.busiest_node_bytes_per_round = totals(run).busiest_sender_bytes.checked_div(rounds);
-        summary.replication_s_per_checkpoint = per(sent.replication_bytes, checkpoints * size);
+        if nodes_count_the_traffic(run) {
+            let mut cost = totals(run).cost(duration, self.undisturbed(), summary.run.faults_injected);
+            cost.idle_bytes_per_s.take_if(|_| run.trial.plan.system().is_some());
+            summary.cost = Some(cost);
+            summary.learning_ws_per_round =
+                per(sent.learning_bytes, rounds * (run.trial.plan.initial_members - 1) * size);
+            summary.busiest_node_bytes_per_round = totals(run).busiest_sender_bytes.checked_div(rounds);
+            summary.replication_s_per_checkpoint = per(sent.replication_bytes, checkpoints * size);
+        }
         let usages =
             || incarnations.iter().filter_map(|(_, view)| view.status.as_ref()).map(|status| status.usage);
         let per_checkpoint = |of: fn(Usage) -> u64| usages().map(of).sum::<u64>().checked_div(checkpoints);
@@ -217,7 +221,10 @@ impl Federated {
     /// Completes rounds.csv, and adds to `summary` what the model has learned.
     fn write_curve(&mut self, run: &Controller, summary: &mut Summary) -> anyhow::Result<()> {
         self.curve.record_traffic(|_| true, || totals(run).all_bytes());
-        let rows = self.curve.complete(run.recorder.round_rows.clone());
+        let mut rows = self.curve.complete(run.recorder.round_rows.clone());
+        if !nodes_count_the_traffic(run) {
+            rows.iter_mut().for_each(|row| row.job_bytes = None);
+        }
         let counting = rows.iter().filter(|row| row.counts == Some(true) && row.round <= self.job.rounds);
 
         if let Some(last) = counting.clone().max_by_key(|row| row.round) {
@@ -510,6 +517,12 @@ fn has_byzantine_nodes(run: &Controller) -> bool {
 
 fn totals(run: &Controller) -> Totals {
     Totals::of(&run.cluster.incarnations(), run.cluster.puts.len() as u64)
+}
+
+/// Stock Flower sends over connections of its own, which the nodes' counters miss.
+fn nodes_count_the_traffic(run: &Controller) -> bool {
+    let plan = &run.trial.plan;
+    !(matches!(plan.workload, WorkloadPlan::Flower(_)) && Flower::is_stock(plan))
 }
 
 fn describe_ending(run: &Controller, job: &Config, ending: &Ending) -> String {
