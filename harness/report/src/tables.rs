@@ -193,8 +193,8 @@ pub(crate) fn elections(folders: &[Elections]) -> [Block; 2] {
         ]);
     }
 
-    let note = "Time since the fault: median (95 % bootstrap interval). The lower bound is the best time possible \
-        with the timers and eligible survivors of each election.";
+    let note = "Time since the fault: median (95 % bootstrap interval). The lower bound is the wait for the first \
+        timeout of an eligible survivor. Its timeouts are drawn separately, so the ratio can fall below 1 by chance.";
     [Block::Table(table), Block::Note(note.into())]
 }
 
