@@ -4,13 +4,22 @@ use std::collections::VecDeque;
 use std::sync::{MutexGuard, PoisonError};
 
 use super::Blobs;
-use crate::checkpoint::Digest;
+use crate::checkpoint::{Digest, Slot};
 
 /// The running orders of both planes, each with a serial number. The first one of a blob has the turn.
 #[derive(Debug, Default)]
 pub(super) struct Intakes {
-    queue: VecDeque<(Digest, u64)>,
+    queue: VecDeque<(Ordered, u64)>,
     last_serial: u64,
+}
+
+/// The blob that an order brings.
+#[derive(Debug)]
+pub(crate) struct Ordered {
+    pub(crate) digest: Digest,
+    pub(crate) bytes: u64,
+    /// Set if the blob is a checkpoint with chunks.
+    pub(crate) slot: Option<Slot>,
 }
 
 /// An order's place in the queue, until it is dropped.
@@ -40,16 +49,24 @@ impl Blobs {
     }
 
     fn first_intake(&self, digest: Digest) -> Option<u64> {
-        self.intakes().queue.iter().find(|(other, _)| *other == digest).map(|(_, serial)| *serial)
+        self.intakes().queue.iter().find(|(blob, _)| blob.digest == digest).map(|(_, serial)| *serial)
     }
 
-    /// Queues an order for the blob `digest`. One that `preempts` gets the turn at once.
-    pub(crate) fn intake(&self, digest: Digest, preempts: bool) -> Intake {
+    /// Returns the digest and the size in bytes of the checkpoint that the latest running order for `slot` brings.
+    pub(super) fn last_ordered(&self, slot: Slot) -> Option<(Digest, u64)> {
+        let intakes = self.intakes();
+        let orders = intakes.queue.iter().filter(|(blob, _)| blob.slot == Some(slot));
+        orders.max_by_key(|(_, serial)| *serial).map(|(blob, _)| (blob.digest, blob.bytes))
+    }
+
+    /// Queues an order for `blob`. One that `preempts` gets the turn at once.
+    pub(crate) fn intake(&self, blob: Ordered, preempts: bool) -> Intake {
+        let digest = blob.digest;
         let mut intakes = self.intakes();
         intakes.last_serial += 1;
         let serial = intakes.last_serial;
         let place = if preempts { 0 } else { intakes.queue.len() };
-        intakes.queue.insert(place, (digest, serial));
+        intakes.queue.insert(place, (blob, serial));
         drop(intakes);
 
         self.0.changes.notify();

@@ -56,8 +56,8 @@ use self::index::{
     CHUNKS, Content, Damage, HOLDS, Index, MANIFESTS, PLAIN, PROMISES, SINGLE_CHUNKS, Saved, TAGS,
 };
 pub(crate) use self::index::{FALLBACKS, Hold};
-pub(crate) use self::intake::Intake;
 use self::intake::Intakes;
+pub(crate) use self::intake::{Intake, Ordered};
 #[cfg(feature = "fuzz")]
 pub use self::layout::fuzz_layout;
 use self::outbound::Outbound;
@@ -442,11 +442,15 @@ impl Blobs {
         self.index().pin(digest).map(|entry| Incoming(PinnedBlob::new(self, digest, entry)))
     }
 
-    /// Returns the blob of the newest write to `slot`, acknowledged or not, if some of its chunks are still
-    /// missing.
-    pub(crate) fn arriving(&self, slot: Slot) -> Option<Incoming> {
-        let digest = self.index().newest_write(slot)?;
-        self.incoming(digest).filter(|_| !self.holds(digest))
+    /// Returns the digest and the size in bytes of the newest write to `slot`, acknowledged or not, if some of
+    /// its chunks are still missing.
+    pub(crate) fn arriving(&self, slot: Slot) -> Option<(Digest, u64)> {
+        let indexed = || {
+            let digest = self.index().newest_write(slot)?;
+            Some((digest, self.incoming(digest)?.manifest()?.size()))
+        };
+        // A relayed order has no manifest, so the index learns of its blob only a round trip later.
+        self.last_ordered(slot).or_else(indexed).filter(|(digest, _)| !self.holds(*digest))
     }
 
     fn begin(&self, manifest: Arc<Manifest>) -> Incoming {

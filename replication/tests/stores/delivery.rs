@@ -14,7 +14,7 @@ use replication::testkit::TestCluster;
 use replication::testkit::conformance::{parameters, simulate, simulate_with_libraries, until};
 use replication::{
     Blob, CheckpointStoreExt, Courier, DEFAULT_RETAINED, Delivery, Digest, ElectionTimeout, Epoch, Exchange,
-    NodeId, Settings, StoreConfig,
+    Node, NodeId, Settings, Slot, StoreConfig,
 };
 use tokio::time::Instant;
 
@@ -441,15 +441,25 @@ type Couriers = BTreeMap<NodeId, Arc<Courier>>;
 
 /// Gives each node a courier on the learning plane.
 fn couriers(cluster: &TestCluster) -> Couriers {
+    serve_couriers(cluster, |node| {
+        Courier::new(node.planes.learning.clone(), node.store.blobs().clone(), Exchange::Star)
+    })
+}
+
+fn serve_couriers(cluster: &TestCluster, create: impl Fn(&Node) -> Courier) -> Couriers {
     let mut couriers = BTreeMap::new();
     for node in cluster.running() {
         let transport = &cluster.node(node).planes.learning;
-        let courier =
-            Arc::new(Courier::new(transport.clone(), cluster.store(node).blobs().clone(), Exchange::Star));
+        let courier = Arc::new(create(cluster.node(node)));
         transport.serve(Arc::new(CourierHandler(courier.clone())));
         couriers.insert(node, courier);
     }
     couriers
+}
+
+fn courier_bytes(cluster: &TestCluster) -> u64 {
+    let sent = |node| cluster.node(node).planes.learning.traffic().bulk.sent_bytes;
+    cluster.running().into_iter().map(sent).sum()
 }
 
 #[test]
@@ -487,10 +497,46 @@ fn a_courier_does_not_repeat_what_the_store_is_delivering() {
             };
             tokio::join!(timed_put(&cluster, 1, size, &[]), sending);
 
-            let transports = couriers.keys().map(|node| &cluster.node(*node).planes.learning);
-            let sent: u64 = transports.map(|transport| transport.traffic().bulk.sent_bytes).sum();
+            let sent = courier_bytes(&cluster);
             let copies = sent as f64 / size as f64 + copies_sent(&cluster, size).iter().sum::<f64>();
             assert!(copies < 9.1, "{copies} copies of {size} bytes");
+        });
+    }
+}
+
+/// As in Flower, where the model is a part of the checkpoint, and is sent as soon as a quorum has that.
+#[test]
+fn a_courier_waits_for_a_checkpoint_whose_manifest_is_still_on_its_way() {
+    let [(_, raft), _] = backends();
+    for (nodes, delay_ms) in [(3, 20), (5, 20), (10, 1)] {
+        simulate(11, async {
+            let mut config = StoreConfig::new(raft.settings.clone(), (1..=nodes).map(NodeId));
+            config.settings.common.exchange = Exchange::Swarm;
+            let link = LinkSpec {
+                delay: Duration::from_millis(delay_ms),
+                bandwidth_bytes_per_s: Some(BYTES_PER_S),
+                ..LinkSpec::default()
+            };
+            let cluster = TestCluster::new(config).with_link(link).start().await;
+            let writer = cluster.agreed(None).await.node;
+            let couriers = serve_couriers(&cluster, |node| node.courier(Slot::Global));
+
+            // The first write is special: it sends the manifest to three nodes, to find the fastest.
+            for round in 1..=3 {
+                let model = parameters(round, SIZE);
+                put(&cluster, round, [&model[..], b"the strategy's state"].concat().into()).await;
+                // The ServerApp prepares its next message.
+                tokio::time::sleep(Duration::from_millis(1)).await;
+                let model = couriers[&writer].blobs().import(&Blob::new(model)).await.unwrap();
+                let transfer = couriers[&writer].spread(&model, cluster.others(writer)).unwrap();
+                for node in cluster.others(writer) {
+                    transfer.reached(node).await;
+                    assert!(couriers[&node].received(model.digest()).is_some());
+                }
+            }
+
+            let copies = courier_bytes(&cluster) as f64 / SIZE as f64;
+            assert!(copies < 0.1, "{nodes} nodes, {delay_ms} ms: the couriers sent {copies} copies");
         });
     }
 }

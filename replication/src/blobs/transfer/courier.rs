@@ -304,18 +304,17 @@ impl Courier {
     /// acknowledged before the slowest replicas have received it.
     async fn await_checkpoint(&self) {
         let Some((store, slot)) = &self.store else { return };
-        let Some(incoming) = self.blobs().arriving(*slot) else { return };
-        let Some(manifest) = incoming.manifest() else { return };
-        let digest = manifest.digest();
-        let idle = HEDGE_AFTER + processing_time(manifest.size());
+        let Some((digest, bytes)) = self.blobs().arriving(*slot) else { return };
+        let idle = HEDGE_AFTER + processing_time(bytes);
+        let count_missing = || self.blobs().incoming(digest).map(|incoming| incoming.missing().len());
         loop {
-            let missing = incoming.missing().len();
+            let missing = count_missing();
             let ended = tokio::select! {
                 biased;
                 _ = self.blobs().arrival(digest) => return,
                 ended = tokio::time::timeout(CHECKPOINT_SILENCE, store.stalled(None, idle)) => ended,
             };
-            if ended.is_ok() || incoming.missing().len() == missing {
+            if ended.is_ok() || count_missing() == missing {
                 return;
             }
         }

@@ -14,7 +14,7 @@ use super::pull::PullError;
 use super::shape::shares;
 use super::{HEDGE_AFTER, MAX_PROVISION_TIMEOUT, PIECE_BYTES, Transfers, processing_time, stall_timeout};
 use crate::blobs::storage::StorageError;
-use crate::blobs::{Incoming, Intake, PinnedBlob, Promise, Root, Sender};
+use crate::blobs::{Incoming, Intake, Ordered, PinnedBlob, Promise, Root, Sender};
 use crate::checkpoint::{Digest, NodeId};
 use crate::event::StoreEvent;
 use crate::net::transport::{Frame, Refusal, TransportError};
@@ -41,7 +41,7 @@ impl Transfers {
     pub(super) async fn on_order(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Outcome, Refusal> {
         let OrderHead { subject, take } = wire::decode(&request.head)?;
         let take = take.unwrap_or_else(|| Take::all_from(from));
-        let Subject { digest, bytes, write, .. } = subject;
+        let Subject { digest, bytes, write, slot } = subject;
         let body = request.into_body();
         let root = (!body.is_empty() || digest == Digest::of(&[]))
             .then(|| {
@@ -62,7 +62,8 @@ impl Transfers {
         }
 
         // The writer may know better than a neighbour where the bytes should come from.
-        let intake = self.blobs.intake(digest, write.is_some_and(|write| write.epoch.node == from));
+        let is_from_writer = write.is_some_and(|write| write.epoch.node == from);
+        let intake = self.blobs.intake(Ordered { digest, bytes, slot }, is_from_writer);
         match (Receiver { transfers: self, from, subject, take, intake }).receive(root).await {
             Ok(outcome) => Ok(outcome),
             Err(PullError::Storage(StorageError::Full { .. })) => Ok(Outcome::DiskFull),
