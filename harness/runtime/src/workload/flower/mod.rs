@@ -164,10 +164,8 @@ pub(crate) async fn run(
             .map(|member| member.node)
             .chain(schema::identity::trainers_of(plan))
             .collect();
-        if flower.trainers > 0 {
-            // No training message will mark the start of this node's work.
-            reporter.begin();
-        }
+        // A host relays the first model before it trains, and some hosts never train.
+        reporter.begin();
         let (_participants, watched) = watch::channel(Participants { nodes });
         let log = Arc::new(|line: String| tracing::info!("{line}"));
         let gave_up = Arc::new(Notify::new());

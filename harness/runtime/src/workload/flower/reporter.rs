@@ -90,7 +90,6 @@ impl Reporter {
     /// Records that the local ClientApp received a training message.
     pub(super) fn trains(&self) {
         let epoch = self.epoch();
-        self.begin();
         self.outbox.federated(Event::FitStarted { epoch, round: self.next_round() });
     }
 
