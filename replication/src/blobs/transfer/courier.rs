@@ -4,6 +4,9 @@
 //! A courier shares its node's chunk store with the backend, so a node receives each chunk once, whether it
 //! is part of a message or of a checkpoint. After a courier has sent a model, a `put` of that model finds the
 //! chunks on the replicas. After a `put`, a replica only needs to fetch the list of chunks (the manifest).
+//!
+//! There is one exception. If a message reaches a node before the node has heard of a concurrent `put` of the
+//! same model, both may deliver the chunks.
 
 use std::fmt;
 use std::path::PathBuf;
