@@ -86,4 +86,10 @@ fn a_daemon_syncs_its_store() {
     let trace = hosts.read(1, "trace");
     let trace: String = trace.split_inclusive('\n').filter(|line| !line.contains(".probe")).collect();
     assert_eq!(unsynced(&trace, &store), BTreeSet::new());
+
+    // The daemon syncs the folder again when it writes its roster. The library must not rely on that.
+    let before_roster: String =
+        trace.split_inclusive('\n').take_while(|line| !line.contains("store/.checkpoint-write")).collect();
+    assert!(before_roster.contains(".chunks"), "the roster was written before the store was opened");
+    assert!(!unsynced(&before_roster, &store).contains(&store), "the new store's folder was not synced");
 }
