@@ -136,7 +136,7 @@ pub(super) struct BackendArgs {
     /// How the nodes replicate checkpoints and elect the aggregator.
     #[arg(long, value_parser = BackendParser::new(), default_value = "raft", help_heading = "Replication")]
     pub(super) backend: BackendArg,
-    /// Simultaneous failures that the store must tolerate [default: 1].
+    /// Simultaneous failures that the store must tolerate.
     #[arg(long, value_name = "N", help_heading = "Replication")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_SIMULATED_NODES))]
     survive: Option<u64>,

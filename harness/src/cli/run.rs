@@ -24,7 +24,7 @@ pub struct RunArgs {
     pub(crate) cluster: ClusterArgs,
 
     /// Where nodes keep their store. Without a disk, a restarted node rejoins under a new ID [default: memory;
-    /// disk if the backend or a fault needs it].
+    /// disk with wipe, power-cycle, --availability, or a backend that needs it].
     #[arg(long, value_enum, value_name = "memory|disk", hide_possible_values = true)]
     #[arg(help_heading = "Replication")]
     pub(super) durability: Option<DurabilityArg>,
