@@ -126,6 +126,32 @@ fn a_job_without_checkpoints_does_not_win_by_its_traffic() {
 }
 
 #[test]
+fn stores_that_are_all_stateless_show_their_job_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let compared = Compared::run(dir.path(), &format!("raft gossip {SMALL} --stateless"));
+    compared.assert_says("may fail job time");
+}
+
+#[test]
+fn a_change_of_members_is_part_of_the_description() {
+    let dir = tempfile::tempdir().unwrap();
+    let compared = Compared::run(dir.path(), &format!("raft gossip {SMALL} --member leave@worker,round:2"));
+    compared.assert_says("Members: leave@worker,round:2.");
+}
+
+#[test]
+fn the_simulators_late_notice_of_a_killed_worker_is_named_if_rounds_are_short() {
+    let dir = tempfile::tempdir().unwrap();
+    for (fit_time, victim, is_named) in
+        [("1s", "worker", true), ("5s", "worker", false), ("1s", "aggregator", false)]
+    {
+        let job = format!("--simulate --nodes 5 --fit-time {fit_time} --fault kill@{victim},round:2");
+        let compared = Compared::run(dir.path(), &format!("raft gossip {job} --repetitions 1"));
+        assert_eq!(compared.text.contains("notices a killed worker"), is_named, "{}", compared.text);
+    }
+}
+
+#[test]
 fn long_rounds_make_the_choice_irrelevant() {
     let dir = tempfile::tempdir().unwrap();
     let job = "--simulate --nodes 3 --fit-time 1m --rounds 4 --parameter-bytes 4MB --repetitions 3";

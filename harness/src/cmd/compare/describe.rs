@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use schema::experiment::{Options, Store, show_value, values_of};
-use schema::fault::{Fault, When};
+use schema::fault::{Fault, When, Who};
 use schema::link::LinkKind;
 use schema::plan::{Durability, PlacementKind, Plan, Trial, WorkloadPlan};
 use schema::units::{NS_PER_MS, exact_ms, show_bytes, show_ns};
@@ -92,10 +92,12 @@ pub(super) fn job(trials: &[Trial], options: &Options) -> String {
     let equal = PROPERTIES.into_iter().filter_map(|property| {
         property(&trials[0]).filter(|first| trials.iter().all(|it| property(it).as_ref() == Some(first)))
     });
+    let changes = options.get("member").map(|it| format!(" Members: {}.", values_of(it).join(" ")));
     format!(
-        "{}. Faults: {}.\nEqual settings: {}.",
+        "{}. Faults: {}.{}\nEqual settings: {}.",
         parts.join(", "),
         faults(options),
+        changes.unwrap_or_default(),
         equal.collect::<Vec<_>>().join(", "),
     )
 }
@@ -160,6 +162,13 @@ pub(super) fn caveats(stores: &[Store], trials: &[Trial], options: &Options) -> 
         );
     }
     caveats.extend(simulator(&trials[0].plan).map(String::from));
+    if trials.iter().any(waits_for_killed_worker) {
+        caveats.push(
+            "The simulator notices a killed worker only after a timeout, which differs between stores and can \
+             outlast these short rounds. Confirm differences in time on real processes."
+                .into(),
+        );
+    }
     caveats.extend(trace(&trials[0]).filter(|_| options.contains_key("availability")));
     caveats
 }
@@ -185,6 +194,16 @@ fn simulator(plan: &Plan) -> Option<&'static str> {
         ),
         _ => None,
     }
+}
+
+/// Returns whether a simulated round may wait for a killed worker. A real host reports at once that the worker's
+/// port is closed, but a simulated one stays silent.
+fn waits_for_killed_worker(Trial { plan, faults, .. }: &Trial) -> bool {
+    let (_, longest_detection_ns) = plan.backend.detection_ns();
+    let has_short_rounds =
+        plan.job().is_some_and(|job| job.fit_time.longest_ms() * NS_PER_MS < longest_detection_ns);
+    let kills_worker = faults.iter().any(|fault| fault.kind.ends_processes() && fault.who != Who::Aggregator);
+    plan.placement == PlacementKind::Simulated && has_short_rounds && kills_worker
 }
 
 /// Says how much of an availability trace the job covers, unless that is all of it.

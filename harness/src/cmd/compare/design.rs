@@ -57,8 +57,10 @@ pub(super) fn definition(args: &CompareArgs, folder: &Path) -> Result<Definition
     caveats.extend(describe::caveats(&design.stores, &trials, &design.options));
     let about = describe::job(&trials, &design.options);
     let is_simulated = design.is("placement", "simulated");
-    let time = if is_simulated { Metric::TimeAdded } else { Metric::JobTime };
-    if is_simulated {
+    // A stateless baseline would start again after a fault, so it is no measure of the time that a store adds.
+    let has_baseline = is_simulated && !design.has("stateless");
+    let time = if has_baseline { Metric::TimeAdded } else { Metric::JobTime };
+    if has_baseline {
         design.stores.push(Store { name: "baseline".into(), baseline: true, ..Store::of_backend("ideal") });
     }
 
