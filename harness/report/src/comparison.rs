@@ -181,7 +181,8 @@ impl Cell<'_> {
         })
     }
 
-    /// Returns the lower median of a duration, in nanoseconds, or the mean of any other metric.
+    /// Returns the lower median of a duration, in nanoseconds, and of the bytes to the target. Returns the mean of any
+    /// other metric.
     pub(crate) fn estimate(&self, metric: Metric) -> Option<Interval> {
         let values: Vec<f64> = self.samples(metric).map(|(_, value)| value).collect();
         match metric {
@@ -189,6 +190,8 @@ impl Cell<'_> {
                 Interval::of_share(values.iter().filter(|value| **value > 0.0).count(), values.len())
             }
             Metric::TimeAdded => Interval::of_mean(&values),
+            // A mean would include the rare failovers that the time beside it leaves out.
+            Metric::BytesToTarget => Interval::of_median(&values),
             _ if describe(metric).unit == Unit::Nanoseconds => Interval::of_median(&values),
             _ => Interval::of_mean(&values).map(|mean| Interval { low: mean.low.max(0.0), ..mean }),
         }

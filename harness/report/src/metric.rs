@@ -150,7 +150,7 @@ pub(crate) fn describe(metric: Metric) -> Description {
         }
         Metric::ReachedTarget => ("reach target", Share, "the jobs that reached the target accuracy"),
         Metric::TimeToTarget => ("time to target", Nanoseconds, "of the jobs that reached it"),
-        Metric::BytesToTarget => ("bytes to target", Bytes, "all traffic in that time"),
+        Metric::BytesToTarget => ("bytes to target", Bytes, "all traffic in that time, also a median"),
         Metric::Requests => ("requests/s", Count, "acknowledged operations of all clients"),
         Metric::LatencyP50 => ("p50", Nanoseconds, "median latency, from when an operation was due"),
         Metric::LatencyP99 => ("p99", Nanoseconds, "99th percentile of the latency"),

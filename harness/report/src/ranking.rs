@@ -1,5 +1,7 @@
 //! Decides which stores are best at one point of an experiment. docs/METHODOLOGY.md explains the rule.
 
+use std::cmp::Reverse;
+
 use schema::experiment::Metric;
 use schema::stats::Interval;
 
@@ -15,7 +17,7 @@ pub(crate) const TRAFFIC_MARGIN: f64 = 0.05;
 pub(crate) const MIN_SEEDS: usize = 3;
 
 /// The criteria by which stores are ranked, most important first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Criterion {
     Finishes,
     KeepsCheckpoints,
@@ -100,18 +102,23 @@ impl Criterion {
         Outcome::of_excess(excess.or_else(|| self.excess(b, a).map(negated)), margin)
     }
 
-    /// Returns whether `a` beats `b`. A lower cost makes up neither for finishing fewer jobs, nor for tolerating fewer
-    /// failures.
+    /// Returns whether `a` beats `b`. A lower cost does not make up for finishing fewer jobs. Neither it nor partition
+    /// safety makes up for tolerating fewer failures.
     fn prefers(self, a: &Cell, b: &Cell) -> bool {
         let may_finish_less = a.value(Metric::Finished) < b.value(Metric::Finished)
             && Self::Finishes.judge(a, b) == Outcome::Undecided;
-        let is_weaker = may_finish_less || a.tolerated_failures() < b.tolerated_failures();
-        self.judge(a, b) == Outcome::Better && !(Self::COSTS.contains(&self) && is_weaker)
+        let tolerates_fewer = a.tolerated_failures() < b.tolerated_failures();
+        let is_weaker = match self {
+            Self::Finishes | Self::KeepsCheckpoints => false,
+            Self::PartitionSafety => tolerates_fewer,
+            Self::Time | Self::Traffic => tolerates_fewer || may_finish_less,
+        };
+        self.judge(a, b) == Outcome::Better && !is_weaker
     }
 
-    /// Returns the most important criterion by which `a` and `b` do not tie.
-    pub(crate) fn first_open(a: &Cell, b: &Cell) -> Option<Self> {
-        Self::ALL.into_iter().find(|criterion| criterion.judge(a, b) != Outcome::Tie)
+    /// Returns the most important criterion that is undecided between `a` and `b`.
+    pub(crate) fn first_undecided(a: &Cell, b: &Cell) -> Option<Self> {
+        Self::ALL.into_iter().find(|criterion| criterion.judge(a, b) == Outcome::Undecided)
     }
 }
 
@@ -168,16 +175,19 @@ impl<'a> Ranking<'a> {
         Self { best, defeats, unfinished }
     }
 
-    /// Returns two of the best stores of which the first costs less, but is weaker.
+    /// Returns two of the best stores of which the first costs less, but is weaker. Of several such stores, chooses the
+    /// one that tolerates the most failures.
     pub(crate) fn trade_off(&self) -> Option<(&'a Cell<'a>, &'a Cell<'a>)> {
-        let mut pairs = self.best.iter().flat_map(|a| self.best.iter().map(|b| (*a, *b)));
-        pairs.find(|(a, b)| Criterion::COSTS.iter().any(|cost| cost.judge(a, b) == Outcome::Better))
+        let pairs = self.best.iter().flat_map(|a| self.best.iter().map(|b| (*a, *b)));
+        let savings =
+            pairs.filter(|(a, b)| Criterion::COSTS.iter().any(|cost| cost.judge(a, b) == Outcome::Better));
+        savings.min_by_key(|(cheaper, _)| Reverse(cheaper.tolerated_failures()))
     }
 
     /// Returns two of the best stores that do not tie, and the criterion that is undecided between them.
     pub(crate) fn undecided(&self) -> Option<(&'a Cell<'a>, &'a Cell<'a>, Criterion)> {
         self.best.iter().enumerate().find_map(|(index, a)| {
-            self.best[index + 1..].iter().find_map(|b| Some((*a, *b, Criterion::first_open(a, b)?)))
+            self.best[index + 1..].iter().find_map(|b| Some((*a, *b, Criterion::first_undecided(a, b)?)))
         })
     }
 }

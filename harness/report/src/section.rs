@@ -294,7 +294,8 @@ fn trial_warnings(experiment: &Experiment) -> Vec<Block> {
     count(|trial| trial.row.outcome == TrialOutcome::Error, "could not run; see `reason` in trials.csv");
     count(
         |trial| trial.row.is_completed() && trial.row.valid == Some(false),
-        "completed but are not `valid`; only their packet counts are left out",
+        "completed but are not `valid`, for example because a node died without a fault; they still count, except \
+         for captured packets",
     );
     count(
         |trial| trial.captures.iter().any(|row| row.source == Source::Capture && !row.exact),

@@ -5,7 +5,7 @@ use schema::link::LinkKind;
 
 use crate::comparison::Sweep;
 use crate::ranking::{Criterion, Ranking};
-use crate::study::{Experiment, Study};
+use crate::study::{Experiment, Study, Trial};
 use crate::{Block, Report, headline, markdown, section, validation, verdict};
 
 const DEFINITION: &str = r#"
@@ -156,6 +156,63 @@ fn neither_negligible_traffic_nor_fewer_tolerated_failures_win() {
         assert_eq!(winner(change).is_some(), has_winner);
         assert_eq!(verdict_with(verdict::conclusion, change), conclusion);
     }
+}
+
+#[test]
+fn partition_safety_does_not_make_up_for_fewer_tolerated_failures() {
+    let tolerant_but_unsafe = |row: &mut TrialRow| {
+        row.tolerated_losses = Some(4);
+        row.partition_safe = Some(false);
+    };
+    assert_eq!(winner(tolerant_but_unsafe), None);
+    assert_eq!(
+        verdict_with(verdict::conclusion, tolerant_but_unsafe),
+        "For this job, a and b are equally fast and send about as much. a survives 2 failures instead of 4. \
+         b does not promise to keep checkpoints in a network partition."
+    );
+}
+
+#[test]
+fn the_verdict_names_the_saving_that_costs_the_least_tolerance() {
+    let mut experiment = experiment(|_| ());
+    experiment.definition.stores[0].baseline = false;
+    for Trial { row, .. } in &mut experiment.trials {
+        let (tolerated, replication_bytes) = match row.store.as_str() {
+            "none" => (0, 0),
+            "a" => (1, 250),
+            _ => (2, 1500),
+        };
+        row.job_ns = Some(1000);
+        row.tolerated_losses = Some(tolerated);
+        row.replication_bytes = Some(replication_bytes);
+        row.all_bytes = Some(1000 + replication_bytes);
+    }
+
+    let conclusion = verdict::conclusion(&Ranking::of(&Sweep::all(&experiment)[0].comparisons[0].cells));
+    assert_eq!(conclusion, "a sends 50 % less than b, and is as fast. It survives 1 failure instead of 2.");
+}
+
+#[test]
+fn the_verdict_says_if_the_winner_lost_checkpoints() {
+    let mut experiment = experiment(|row| fail_from(row, 0));
+    let of_a = experiment.trials.iter_mut().find(|trial| trial.row.store == "a").unwrap();
+    of_a.row.checkpoints_lost = Some(2);
+
+    let conclusion = verdict::conclusion(&Ranking::of(&Sweep::all(&experiment)[0].comparisons[0].cells));
+    assert_eq!(conclusion, "Only a finishes this job. a lost 2 of its acknowledged checkpoints.");
+}
+
+#[test]
+fn a_rare_failover_changes_neither_the_time_nor_the_bytes_to_the_target() {
+    let experiment = experiment(|row| {
+        let cost = if row.seed == 0 { 900 } else { 100 };
+        row.to_target_ns = Some(cost);
+        row.to_target_bytes = Some(cost);
+    });
+
+    let cell = &Sweep::all(&experiment)[0].comparisons[0].cells[1];
+    assert_eq!(cell.value(Metric::TimeToTarget), Some(100.0));
+    assert_eq!(cell.value(Metric::BytesToTarget), Some(100.0));
 }
 
 #[test]

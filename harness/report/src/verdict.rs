@@ -38,8 +38,7 @@ pub(crate) fn brief(ranking: &Ranking) -> String {
 
 /// Returns an undecided criterion that is more important than the one that decided.
 fn open_before(defeat: &Defeat) -> Option<Criterion> {
-    let is_open = |it: &Criterion| it.judge(defeat.winner, defeat.store) == Outcome::Undecided;
-    Criterion::first_open(defeat.winner, defeat.store).filter(is_open)
+    Criterion::first_undecided(defeat.winner, defeat.store).filter(|open| *open < defeat.criterion)
 }
 
 /// Returns the conclusion from `ranking`: how the best stores differ, and then why the next ones lost.
@@ -51,6 +50,7 @@ pub(crate) fn conclusion(ranking: &Ranking) -> String {
         (_, Some((cheaper, other))) => saving(cheaper, other),
         (best, None) => [likeness(ranking)].into_iter().chain(weakest(best)).collect(),
     };
+    sentences.extend(ranking.best.iter().filter(|cell| cell.checkpoints_lost() > 0).map(|cell| losses(cell)));
     sentences.extend(
         ranking.best.iter().filter(|cell| !cell.is_partition_safe()).map(|cell| partition_risk(cell)),
     );
@@ -94,13 +94,7 @@ pub(crate) fn hidden_reasons(ranking: &Ranking) -> Vec<String> {
 pub(crate) fn reasons(ranking: &Ranking) -> Vec<String> {
     let reason = |&Defeat { store, winner, criterion }: &Defeat| match criterion {
         Criterion::Finishes => vec![finishes(store, winner)],
-        Criterion::KeepsCheckpoints => {
-            vec![format!(
-                "{} lost {} of its acknowledged checkpoints.",
-                store.store,
-                store.checkpoints_lost()
-            )]
-        }
+        Criterion::KeepsCheckpoints => vec![losses(store)],
         Criterion::PartitionSafety => vec![partition_risk(store)],
         Criterion::Time | Criterion::Traffic => saving(winner, store),
     };
@@ -177,6 +171,10 @@ fn finishes(cell: &Cell, other: &Cell) -> String {
         other.store,
         other.show_finished()
     )
+}
+
+fn losses(cell: &Cell) -> String {
+    format!("{} lost {} of its acknowledged checkpoints.", cell.store, cell.checkpoints_lost())
 }
 
 fn partition_risk(cell: &Cell) -> String {
