@@ -23,7 +23,8 @@ jobs:
       image: debian:12
       # As in the gate: tests create namespaces and use the IPv6 loopback address.
       options: --privileged --sysctl net.ipv6.conf.all.disable_ipv6=0
-    timeout-minutes: 240
+    # The most that GitHub's runners allow. `soak` needs several hours of processor time.
+    timeout-minutes: 360
     steps:
       - name: Install the prerequisites of .ci/run
         run: |
