@@ -76,6 +76,23 @@ fn the_cost_of_a_target_is_that_of_the_first_round_that_reaches_it() {
 }
 
 #[test]
+fn a_failed_job_does_not_report_a_model_that_it_has_discarded() {
+    // The first aggregator finishes two rounds. Its successor starts again, and finishes one.
+    let faults = "--fault kill@aggregator,round:3 --fault kill@all,time:200s";
+    let words = format!("simulate {JOB} --stateless --fit-time 50s {faults} --json");
+    let dir = tempfile::tempdir().unwrap();
+    let printed = harness(dir.path(), &Vec::from_iter(words.split(' ')));
+    let summary: serde_json::Value = serde_json::from_str(&printed.out).unwrap();
+
+    let table = dir.path().join(summary["results"].as_str().unwrap()).join("rounds.csv");
+    let rounds: Vec<Round> =
+        csv::Reader::from_path(table).unwrap().deserialize().map(Result::unwrap).collect();
+    let counts = Vec::from_iter(rounds.iter().map(|row| (row.round, row.counts.unwrap())));
+    assert_eq!(counts, [(1, false), (2, false), (1, true)]);
+    assert_eq!(summary["model_digest"], rounds[2].digest);
+}
+
+#[test]
 fn a_resumed_run_claims_no_cost_for_its_target() {
     let dir = tempfile::tempdir().unwrap();
     let words =

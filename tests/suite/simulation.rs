@@ -58,6 +58,20 @@ fn nodes_that_are_killed_together_all_count_as_dead() {
 }
 
 #[test]
+fn a_restart_that_fails_for_lack_of_a_disk_names_the_remedy() {
+    let remedy = "--durability disk";
+    let dir = tempfile::tempdir().unwrap();
+    for (fault, helps) in [("restart@worker,round:2", true), ("kill@worker,round:2", false)] {
+        let output = harness(dir.path(), &["simulate", "--nodes", "2", "--fault", fault]);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(error.contains("no majority is left"), "{error}");
+        assert_eq!(error.contains(remedy), helps, "{error}");
+    }
+
+    simulated(&format!("--nodes 2 --fault restart@worker,round:2 {remedy}"));
+}
+
+#[test]
 fn jitter_on_a_lossy_link_at_most_doubles_a_put() {
     let put_ns = |impairment: &str| {
         let job = "--nodes 2 --rounds 3 --parameter-bytes 2MB --no-reuse --wait-for-put";

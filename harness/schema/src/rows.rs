@@ -149,8 +149,8 @@ pub struct Round {
     /// Digest of the round's parameters, 64 hexadecimal digits: their BLAKE3 hash or, above 256 KiB, the hash
     /// of their chunk list.
     pub digest: String,
-    /// True for exactly one row of each round. The others were repeated or discarded after a failover. Like the next
-    /// two columns, it is empty until the run has ended.
+    /// True for at most one row of each round, and for exactly one if the job has completed. The others were repeated
+    /// or discarded after a failover. Like the next two columns, it is empty until the run has ended.
     pub counts: Option<bool>,
     /// Time from the start of the job to the completion of the round.
     pub job_ns: Option<u64>,

@@ -82,6 +82,18 @@ impl Curve {
     }
 }
 
+/// Stops counting the rounds that a failover has undone, if the job ended before it could repeat them. The `rows`
+/// are those of an unfinished job.
+pub(super) fn discard_undone_rounds(rows: &mut [Round]) {
+    let Some(last) = rows.iter().max_by_key(|row| row.at_ns).cloned() else { return };
+    for row in rows {
+        // A late report of a deposed aggregator undoes none of its successor's rounds.
+        if row.round > last.round && row.epoch_counter <= last.epoch_counter {
+            row.counts = Some(false);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -110,5 +122,21 @@ mod tests {
         assert_eq!(counts([("a", Some(3)), ("a", None)]), [true, false]);
         assert_eq!(counts([("a", Some(3)), ("a", Some(3))]), [false, true]);
         assert_eq!(counts([("a", Some(3)), ("b", None)]), [false, true]);
+    }
+
+    #[test]
+    fn a_round_is_undone_by_a_successor_but_not_by_a_predecessor() {
+        let counts = |reports: [(u64, u64); 2]| {
+            let mut rows = Vec::new();
+            for ((epoch_counter, round), at_ns) in reports.into_iter().zip(1..) {
+                rows.push(Round { epoch_counter, round, at_ns, counts: Some(true), ..Round::default() });
+            }
+            discard_undone_rounds(&mut rows);
+            Vec::from_iter(rows.iter().map(|row| row.counts.unwrap()))
+        };
+
+        assert_eq!(counts([(1, 4), (2, 1)]), [false, true]);
+        assert_eq!(counts([(1, 4), (2, 5)]), [true, true]);
+        assert_eq!(counts([(2, 4), (1, 1)]), [true, true]);
     }
 }

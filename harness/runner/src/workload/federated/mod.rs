@@ -7,7 +7,7 @@ mod history;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use replication::store::settings::{Replicas, Shortfall};
+use replication::store::settings::{Replicas, Shortfall, StorageMedium};
 use replication::{AdmissionState, CheckpointId, Digest, NodeId, Phase, StoreEvent};
 use runtime::control::{Lifecycle, NodeEvent};
 use runtime::flower_memory::FlowerMemory;
@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use workloads::federated::{Config, EngineKind, Event};
 
-use self::curve::Curve;
+use self::curve::{Curve, discard_undone_rounds};
 use self::history::History;
 use super::nodes_of;
 use crate::cluster::{AcknowledgedPut, is_same, list};
@@ -222,6 +222,9 @@ impl Federated {
     fn write_curve(&mut self, run: &Controller, summary: &mut Summary) -> anyhow::Result<()> {
         self.curve.record_traffic(|_| true, || totals(run).all_bytes());
         let mut rows = self.curve.complete(run.recorder.round_rows.clone());
+        if self.completed.is_none() {
+            discard_undone_rounds(&mut rows);
+        }
         if !nodes_count_the_traffic(run) {
             rows.iter_mut().for_each(|row| row.job_bytes = None);
         }
@@ -549,6 +552,10 @@ fn describe_ending(run: &Controller, job: &Config, ending: &Ending) -> String {
         Ending::TooFewNodes(shortfall) => {
             let mut words = format!("{shortfall}; {}; {}", acknowledged(run), holdings(run));
             words.extend(run.quorum_loss.as_ref().map(|loss| format!("; the quorum was lost {loss}")));
+            let could_have_disks = run.trial.plan.backend.description().medium != StorageMedium::Memory;
+            if !run.replacing.is_empty() && could_have_disks {
+                words.push_str("; a node without a disk needs a quorum to rejoin, so use --durability disk");
+            }
             let failed = cluster.unexpectedly_gone().into_iter();
             let mut failed = failed.filter_map(|(node, view)| Some((node, view.failure.as_ref()?)));
             match failed.next() {
