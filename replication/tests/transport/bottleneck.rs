@@ -210,6 +210,8 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Starts `count` nodes at once. The clock must be paused.
+    ///
+    /// `seed` fixes only the link's losses and delays. quinn has its own randomness, so no two runs are equal.
     pub(crate) fn start(count: u64, link: Link, seed: u64) -> Self {
         let bottleneck = Arc::new(Mutex::new(Bottleneck {
             link,

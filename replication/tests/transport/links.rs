@@ -52,13 +52,19 @@ async fn stock_socket_buffers_do_not_limit_a_long_link() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lossy_link_is_filled_but_not_flooded() {
-    for seed in 1..=3 {
+    let mut heartbeats_ms = Vec::new();
+    for seed in 1..=10 {
         let cluster = connected(2, Link { loss: 0.03, ..SLOW }, seed).await;
         // The link needs 4.3 s, and plain Cubic 30 s.
         let sent = cluster.fan_out(4_000_000).await;
         assert!(sent.seconds < 8.0 && sent.traffic < 1.2, "seed {seed}: {sent:?}");
-        assert!(sent.mean_heartbeat_ms < 200, "seed {seed}: {sent:?}");
+        heartbeats_ms.push(sent.mean_heartbeat_ms);
     }
+
+    // One transfer has about 25 heartbeats, so a single one that is lost three times decides its mean.
+    // Over ten transfers the mean is about 115 ms, and 500 ms if the controller ignores losses.
+    let mean_ms = heartbeats_ms.iter().sum::<u128>() / heartbeats_ms.len() as u128;
+    assert!(mean_ms < 200, "{heartbeats_ms:?}");
 }
 
 #[tokio::test(start_paused = true)]
