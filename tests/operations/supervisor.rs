@@ -19,7 +19,9 @@ while :; do sleep 0.05; done
 
 pub(crate) fn start(hosts: &Hosts, host: u8, options: &str, script: &str) -> Process {
     fs::write(hosts.dir(host).join("script"), script).unwrap();
-    hosts.spawn(host, &format!("checkpoint-store run --job j --dir ckpt {options} -- sh script"), "run.log")
+    // If the tests run under `nohup`, `run` would inherit an ignored SIGHUP and keep ignoring it.
+    let run = "env --default-signal=HUP checkpoint-store run";
+    hosts.spawn(host, &format!("{run} --job j --dir ckpt {options} -- sh script"), "run.log")
 }
 
 fn finishes(hosts: &Hosts, options: &str, script: &str) {
