@@ -167,8 +167,8 @@ pub struct Cluster {
     /// The parts written so far of a global checkpoint that is written in several parts.
     parts: Vec<PartPut>,
     pub completed: bool,
-    /// The checkpoint with which the job completed. `None` until then, or if the job writes no checkpoints.
-    pub last: Option<HeldCheckpoint>,
+    /// The checkpoints with which aggregators have completed the job, in the order reported.
+    completions: Vec<HeldCheckpoint>,
     /// Whether any node uses the synthetic dataset.
     pub synthetic: bool,
     /// The voters as last reported, in ascending order. Empty if none were reported.
@@ -201,7 +201,7 @@ impl Cluster {
             puts: Vec::new(),
             parts: Vec::new(),
             completed: false,
-            last: None,
+            completions: Vec::new(),
             synthetic: false,
             voters: Vec::new(),
             incidents: Incidents::default(),
@@ -334,6 +334,19 @@ impl Cluster {
         self.puts.iter().max_by_key(|put| (put.held.id.round, put.held.id.phase, put.held.id.epoch)).copied()
     }
 
+    /// Returns the checkpoint with which the job completed. `None` until then, or if the job writes no
+    /// checkpoints.
+    ///
+    /// Both sides of a partition may complete the job, each with its own model. Their reports arrive in any
+    /// order, and a side may die with its model. So the newest that a live node holds is the final one.
+    #[must_use]
+    pub fn last(&self) -> Option<HeldCheckpoint> {
+        let reported = || self.completions.iter().rev().copied();
+        let completion_of = |held| reported().find(|last| is_same(*last, held));
+        let surviving = self.holdings().into_iter().find_map(|(held, _)| completion_of(held));
+        surviving.or_else(|| reported().next())
+    }
+
     /// Returns the live nodes that the run still has to wait for. These are the `expected` replicas that have
     /// not reported the final checkpoint, and any node that reports a different digest for it.
     #[must_use]
@@ -344,7 +357,7 @@ impl Cluster {
         }
 
         // A job without checkpoints leaves nothing to wait for.
-        let Some(completed) = self.last else { return Vec::new() };
+        let Some(completed) = self.last() else { return Vec::new() };
         let holds = |node: &NodeId| self.latest_of(*node).is_some_and(|held| is_same(held, completed));
         let differs = |node: &NodeId| {
             self.latest_of(*node)
@@ -523,7 +536,10 @@ impl Cluster {
                 }
                 self.puts.push(put);
             }
-            Event::Completed { last, .. } => (self.completed, self.last) = (true, last),
+            Event::Completed { last, .. } => {
+                self.completed = true;
+                self.completions.extend(last);
+            }
             _ => {}
         }
     }
@@ -618,6 +634,28 @@ mod tests {
         cluster.status(NodeId(2), status(held(5, 1)));
         assert!(cluster.lagging(&all).is_empty());
         assert!(cluster.describe().contains("node 3: killed"), "{}", cluster.describe());
+    }
+
+    #[test]
+    fn the_lower_of_two_rival_completions_is_not_awaited() {
+        let higher = held(5, 3);
+        let lower = HeldCheckpoint { digest: Digest::of(b"other"), ..held(5, 2) };
+        for reports in [[higher, lower], [lower, higher]] {
+            let mut cluster = Cluster::new(&[NodeId(1), NodeId(2)]);
+            let all = Replicas::Nodes(cluster.alive());
+            for (last, node) in reports.into_iter().zip([NodeId(1), NodeId(2)]) {
+                let HeldCheckpoint { id, digest } = last;
+                let completed = Event::Completed { epoch: id.epoch, rounds: 5, last: Some(last), digest };
+                cluster.observe(node, &NodeEvent::Federated(completed));
+            }
+
+            cluster.status(NodeId(1), status(lower));
+            cluster.status(NodeId(2), status(higher));
+            assert_eq!((cluster.last(), cluster.lagging(&all)), (Some(higher), vec![NodeId(1)]));
+
+            cluster.gone(NodeId(2), "killed".into(), true);
+            assert_eq!((cluster.last(), cluster.lagging(&all)), (Some(lower), vec![]));
+        }
     }
 
     #[test]

@@ -68,6 +68,10 @@ struct Fakes {
     plugs: Arc<Barrier>,
     /// If set, the power-off command does not cut the power, but fails after the last round.
     plug_fails: bool,
+    /// The epoch of a second aggregator, which also completes the job. No node keeps its model.
+    rival: Option<Epoch>,
+    /// Whether the rival reports before the aggregator whose model the nodes keep.
+    rival_is_first: bool,
 }
 
 impl Fakes {
@@ -82,6 +86,8 @@ impl Fakes {
             quirks,
             plugs,
             plug_fails: false,
+            rival: None,
+            rival_is_first: false,
         }
     }
 
@@ -226,10 +232,19 @@ impl Fakes {
                 world.rounds = round;
                 world.trained.push(round);
                 world.held = Some(HeldCheckpoint { id, digest });
-                outbox.federated(put(id, digest));
-                outbox.federated(finished(epoch, round, digest));
-                if round == rounds {
-                    outbox.federated(Event::Completed { epoch, rounds, last: world.held, digest });
+
+                let mut reports = vec![(id, digest)];
+                reports.extend(self.rival.map(|epoch| (CheckpointId { epoch, ..id }, Digest::of(b"rival"))));
+                if self.rival_is_first {
+                    reports.reverse();
+                }
+                for (id, digest) in reports {
+                    outbox.federated(put(id, digest));
+                    outbox.federated(finished(id.epoch, round, digest));
+                    if round == rounds {
+                        let last = Some(HeldCheckpoint { id, digest });
+                        outbox.federated(Event::Completed { epoch: id.epoch, rounds, last, digest });
+                    }
                 }
             }
             (false, 0) => outbox.federated(Event::FitStarted { epoch, round }),
@@ -494,6 +509,24 @@ async fn a_node_that_does_not_show_the_final_checkpoint_is_named() {
     let message = &ran.summary.run.message;
     assert_eq!(ran.summary.run.outcome, Outcome::Failed);
     assert!(message.starts_with("node 2 still lacked the final checkpoint after 700 ms"), "{message}");
+}
+
+/// The nodes keep the model of epoch 1@1. A rival with a higher epoch loses if it dies with its model.
+#[tokio::test]
+async fn if_two_aggregators_complete_the_job_the_surviving_model_is_reported() {
+    let rivals = [(0, 2), (1, 0), (2, 2)].map(|(counter, node)| Epoch { counter, node: NodeId(node) });
+    for (rival, rival_is_first) in rivals.into_iter().flat_map(|rival| [(rival, false), (rival, true)]) {
+        let fakes = Fakes { rival: Some(rival), rival_is_first, ..Fakes::new(3) };
+        let ran = ran(fakes, 2, &[], None).await;
+
+        let case = format!("rival {rival}, first: {rival_is_first}");
+        let summary = &ran.summary;
+        assert_eq!(summary.run.outcome, Outcome::Completed, "{case}: {}", summary.run.message);
+        let kept = ran.world.lock().unwrap().held.unwrap().digest.to_hex();
+        let checkpoint = summary.checkpoint.as_ref().unwrap();
+        assert_eq!((&checkpoint.digest, checkpoint.replicas.len()), (&kept, 3), "{case}");
+        assert_eq!(summary.model_digest, Some(kept), "{case}");
+    }
 }
 
 #[tokio::test]

@@ -1,8 +1,9 @@
 //! The learning curve of a job: which reports of its rounds count, and what the job had cost at each. No I/O.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, VecDeque};
 
+use replication::{Epoch, NodeId};
 use schema::rows::Round;
 
 /// The accuracies that a Flower app has reported for one round.
@@ -57,8 +58,9 @@ impl Curve {
         lacks(before.of_clients, now.of_clients) || lacks(before.of_server, now.of_server)
     }
 
-    /// Fills in what was unknown when the `rows` of rounds.csv were written.
-    pub(super) fn complete(&self, mut rows: Vec<Round>) -> Vec<Round> {
+    /// Fills in what was unknown when the `rows` of rounds.csv were written. `final_epoch` is that of the
+    /// final checkpoint, if the job has completed with one.
+    pub(super) fn complete(&self, mut rows: Vec<Round>, final_epoch: Option<Epoch>) -> Vec<Round> {
         let is_valid = self.invalid_accuracy().is_none();
         let mut by_round = BTreeMap::<u64, Vec<&mut Round>>::new();
         for (index, row) in rows.iter_mut().enumerate() {
@@ -72,14 +74,33 @@ impl Curve {
         }
 
         for mut reports in by_round.into_values() {
+            reports.sort_by_key(|row| (kinship(row, final_epoch), Reverse((row.epoch_counter, row.at_ns))));
+
             // A successor evaluates the round that it resumes from once more. The report of its training says more.
-            reports.sort_by_key(|row| Reverse((row.epoch_counter, row.at_ns)));
             let trained =
                 reports.iter().position(|row| row.digest == reports[0].digest && row.fit_workers.is_some());
             reports[trained.unwrap_or(0)].counts = Some(true);
         }
         rows
     }
+}
+
+/// How the aggregator of a round is related to the one that wrote the final checkpoint. The closest sorts first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Kinship {
+    Same,
+    Earlier,
+    /// The final model cannot stem from the training of a later epoch.
+    Later,
+}
+
+fn kinship(row: &Round, final_epoch: Option<Epoch>) -> Option<Kinship> {
+    let epoch = Epoch { counter: row.epoch_counter, node: NodeId(row.epoch_node) };
+    Some(match epoch.cmp(&final_epoch?) {
+        Ordering::Equal => Kinship::Same,
+        Ordering::Less => Kinship::Earlier,
+        Ordering::Greater => Kinship::Later,
+    })
 }
 
 /// Stops counting the rounds that a failover has undone, if the job ended before it could repeat them. The `rows`
@@ -100,7 +121,8 @@ mod tests {
 
     #[test]
     fn a_metric_in_percent_is_not_taken_for_a_share() {
-        let first = |curve: &Curve| curve.complete(vec![Round { round: 1, ..Round::default() }])[0].accuracy;
+        let first =
+            |curve: &Curve| curve.complete(vec![Round { round: 1, ..Round::default() }], None)[0].accuracy;
         let mut curve = Curve::default();
         curve.evaluated(1, false, 0.9);
         assert_eq!(first(&curve), Some(0.9));
@@ -116,7 +138,7 @@ mod tests {
             for ((digest, fit_workers), epoch_counter) in reports.into_iter().zip(1..) {
                 rows.push(Round { digest: digest.into(), fit_workers, epoch_counter, ..Round::default() });
             }
-            Vec::from_iter(Curve::default().complete(rows).iter().map(|row| row.counts.unwrap()))
+            Vec::from_iter(Curve::default().complete(rows, None).iter().map(|row| row.counts.unwrap()))
         };
 
         assert_eq!(counts([("a", Some(3)), ("a", None)]), [true, false]);

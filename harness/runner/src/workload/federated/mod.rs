@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use replication::store::settings::{Replicas, Shortfall, StorageMedium};
-use replication::{AdmissionState, CheckpointId, Digest, NodeId, Phase, StoreEvent};
+use replication::{AdmissionState, CheckpointId, Digest, Epoch, NodeId, Phase, StoreEvent};
 use runtime::control::{Lifecycle, NodeEvent};
 use runtime::flower_memory::FlowerMemory;
 use runtime::meter::Usage;
@@ -148,7 +148,7 @@ impl Workload for Federated {
             job_ns: self.ended.and_then(|ended| self.job_ns_at(ended)),
             repeated_ns: run.failovers.repeated_ns(),
             retrained_ns: run.failovers.retrained_ns(),
-            checkpoints_lost: self.history.lost(cluster.last.map(|last| last.id)),
+            checkpoints_lost: self.history.lost(cluster.last().map(|last| last.id)),
             quorum_loss: run.quorum_loss.clone().filter(|_| !cluster.completed),
             ..Summary::default()
         }
@@ -221,7 +221,11 @@ impl Federated {
     /// Completes rounds.csv, and adds to `summary` what the model has learned.
     fn write_curve(&mut self, run: &Controller, summary: &mut Summary) -> anyhow::Result<()> {
         self.curve.record_traffic(|_| true, || totals(run).all_bytes());
-        let mut rows = self.curve.complete(run.recorder.round_rows.clone());
+        // The nodes have exited by now, so only the summary knows which checkpoint they held.
+        let checkpoint = summary.checkpoint.as_ref().filter(|_| self.completed.is_some());
+        let final_epoch =
+            checkpoint.map(|it| Epoch { counter: it.epoch_counter, node: NodeId(it.epoch_node) });
+        let mut rows = self.curve.complete(run.recorder.round_rows.clone(), final_epoch);
         if self.completed.is_none() {
             discard_undone_rounds(&mut rows);
         }
@@ -385,7 +389,7 @@ impl Federated {
         let plan = &run.trial.plan;
         let resumes = !matches!(plan.level(), 0 | 2);
         let promises_to_keep = resumes && plan.backend.rules().is_partition_safe(plan.initial_members);
-        let lost = self.history.lost(run.cluster.last.map(|last| last.id));
+        let lost = self.history.lost(run.cluster.last().map(|last| last.id));
         if lost == self.history.reported_losses() || !promises_to_keep {
             return Ending::Completed;
         }
@@ -534,7 +538,7 @@ fn describe_ending(run: &Controller, job: &Config, ending: &Ending) -> String {
         Ending::Completed => {
             let rounds = job.rounds;
             let plan = &run.trial.plan.backend;
-            if cluster.last.is_none() {
+            if cluster.last().is_none() {
                 return format!("{rounds} rounds are finished; nothing is stored");
             }
             let alive = cluster.alive();
@@ -599,7 +603,7 @@ fn final_checkpoint(run: &Controller) -> Option<FinalCheckpoint> {
     let acknowledged = cluster.acknowledged().map(|put| put.held);
     let survivors = holdings.first().map(|(held, _)| *held);
     let newest = acknowledged.into_iter().chain(survivors).max_by_key(|held| (held.id.round, held.id.phase));
-    let held = cluster.last.or(newest)?;
+    let held = cluster.last().or(newest)?;
     let replicas = holdings.into_iter().find(|(other, _)| is_same(*other, held)).map(|(_, nodes)| nodes);
     Some(FinalCheckpoint {
         round: held.id.round,
@@ -618,8 +622,6 @@ fn per(bytes: u64, unit: u64) -> Option<f64> {
 
 #[cfg(test)]
 mod tests {
-    use replication::Epoch;
-
     use super::*;
 
     #[test]
