@@ -240,6 +240,22 @@ fn a_minority_continues_from_the_newest_checkpoint_that_still_exists() {
 }
 
 #[test]
+fn a_node_that_could_not_leave_still_counts_for_writes() {
+    simulate_with_libraries(1, async || {
+        let (mut cluster, epoch) = start(config(3, 2, 1)).await;
+        until("both peers", || cluster.store(NodeId(1)).candidates().len() == 2).await;
+        put(&cluster, &checkpoint(epoch, 1)).await.unwrap();
+
+        // The crash is not detected yet when the request arrives.
+        cluster.crash(NodeId(3)).await;
+        let refused = cluster.store(NodeId(2)).leave().await.unwrap_err();
+        assert_eq!(refused, StoreError::TooFewWouldBeLeft { left: 1, needed: 2 });
+
+        assert_eq!(put(&cluster, &checkpoint(epoch, 2)).await, Ok(vec![NodeId(1), NodeId(2)]));
+    });
+}
+
+#[test]
 fn failed_writes_do_not_displace_the_last_acknowledged_checkpoint() {
     simulate_with_libraries(1, async || {
         let (mut cluster, epoch) = start(config(3, 2, 1).retaining(1)).await;

@@ -63,6 +63,8 @@ pub(crate) struct State {
     /// All nodes that this node has heard of, including itself and those that have left.
     pub(crate) known: BTreeSet<NodeId>,
     pub(crate) left: BTreeSet<NodeId>,
+    /// The member whose replicas this leader is replacing, so that it can leave. New writes do not count on it.
+    pub(crate) departing: Option<NodeId>,
     /// The other members that chitchat considers alive.
     pub(crate) live: BTreeSet<NodeId>,
 }
@@ -131,6 +133,14 @@ impl Node {
     pub(crate) fn reachable(&self) -> BTreeSet<NodeId> {
         let connected = self.context.transport.connected().borrow().iter().copied().collect();
         &self.state().live & &connected
+    }
+
+    /// Returns the reachable peers that may store a new checkpoint.
+    pub(crate) fn receivers(&self) -> BTreeSet<NodeId> {
+        let mut peers = self.reachable();
+        let departing = self.state().departing;
+        peers.retain(|peer| Some(*peer) != departing);
+        peers
     }
 
     /// Returns whether this node and so many `peers` can acknowledge a write.
@@ -220,7 +230,7 @@ impl handover::Backend for Node {
             // Each attempt moves bytes, which restarts the store's timeout. So the retries need a limit of their own.
             let mut failed_at = None;
             loop {
-                let outcome = self.replicate(id.epoch, &checkpoint, self.reachable()).await;
+                let outcome = self.replicate(id.epoch, &checkpoint, self.receivers()).await;
                 if outcome.is_ok()
                     || failed_at.get_or_insert_with(Instant::now).elapsed() > self.context.put_timeout(0)
                 {

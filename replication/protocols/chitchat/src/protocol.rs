@@ -48,6 +48,7 @@ pub(crate) async fn start(options: Chitchat, context: Context) -> Result<Arc<dyn
         wanted: BTreeSet::new(),
         known: context.config.nodes.clone(),
         left: BTreeSet::new(),
+        departing: None,
         live: BTreeSet::new(),
     };
     let node = Arc::new(Node {
@@ -111,6 +112,32 @@ impl Node {
     }
 }
 
+/// Keeps new writes off a member that is about to leave. Dropping it calls the departure off.
+struct Departure<'a> {
+    leader: &'a Node,
+    member: NodeId,
+}
+
+impl<'a> Departure<'a> {
+    fn begin(leader: &'a Node, member: NodeId) -> Self {
+        leader.state().departing = Some(member);
+        Self { leader, member }
+    }
+
+    fn complete(self) {
+        let mut state = self.leader.state();
+        state.left.insert(self.member);
+        state.live.remove(&self.member);
+        self.leader.refresh.notify_one();
+    }
+}
+
+impl Drop for Departure<'_> {
+    fn drop(&mut self) {
+        self.leader.state().departing = None;
+    }
+}
+
 #[async_trait]
 impl Protocol for Node {
     fn leader(&self) -> watch::Receiver<Option<Epoch>> {
@@ -144,6 +171,10 @@ impl Protocol for Node {
         if !matches!(request, Request::Leave | Request::MayLeave) {
             return Answer::Rejected("chitchat has no voters".into());
         }
+        if self.state().left.contains(&node) {
+            return Answer::Done;
+        }
+
         let mut peers = self.reachable();
         peers.remove(&node);
         let left = peers.len() + usize::from(node != self.context.local());
@@ -155,8 +186,7 @@ impl Protocol for Node {
         }
 
         // Later writes no longer count on the node, and earlier ones get their replicas without it.
-        self.state().left.insert(node);
-        self.refresh.notify_one();
+        let departure = Departure::begin(self, node);
         for record in self.records() {
             if let Ok(Some(checkpoint)) = self.read(Query::Named(record.id)).await
                 && self.replicate(epoch, &checkpoint, peers.clone()).await.is_err()
@@ -164,6 +194,9 @@ impl Protocol for Node {
                 return Answer::UnderWay;
             }
         }
+
+        // Only now, because gossip cannot take this back, and a peer that seemed alive may have been dead.
+        departure.complete();
         Answer::Done
     }
 
