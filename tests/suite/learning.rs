@@ -51,6 +51,23 @@ fn a_failover_changes_the_model_in_the_papers_profile() {
     assert_ne!(learned(options), learned(&format!("{options} --fault restart@aggregator,round:2,after:20s")));
 }
 
+/// Nodes 1 to 3 complete the job first, but their aggregator dies with the model. Nodes 4 and 5 need minutes more.
+#[test]
+fn a_job_goes_on_with_the_slower_side_of_a_partition_if_the_faster_one_is_lost() {
+    let job = "--backend chitchat --write-quorum 2 --nodes 5 --rounds 3 --min-fit-clients 1 --parameter-bytes 1000 \
+               --fit-time per-node:10s,10s,10s,60s,60s";
+    let faults = "--fault cut:1-4+1-5+2-4+2-5+3-4+3-5,round:2 --fault kill@node:1,ack:3";
+    let files = simulated(&format!("{job} {faults}"));
+
+    let summary = summary(&files);
+    assert_eq!(summary["checkpoint"]["replicas"], serde_json::json!([2, 3, 4, 5]));
+    let last_rounds = Vec::from_iter(rounds(&files).into_iter().filter(|row| row.round == 3));
+    let [lost, kept] = &last_rounds[..] else { panic!("{last_rounds:?}") };
+    assert_eq!((lost.counts, kept.counts), (Some(false), Some(true)));
+    assert_eq!(summary["checkpoint"]["digest"], kept.digest);
+    assert!(summary["job_ns"].as_u64() >= kept.job_ns, "{summary}");
+}
+
 #[test]
 fn real_processes_train_the_model_of_the_simulation() {
     let dir = tempfile::tempdir().unwrap();

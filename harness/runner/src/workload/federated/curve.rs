@@ -3,7 +3,7 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, VecDeque};
 
-use replication::{Epoch, NodeId};
+use replication::{Digest, Epoch, NodeId};
 use schema::rows::Round;
 
 /// The accuracies that a Flower app has reported for one round.
@@ -58,9 +58,9 @@ impl Curve {
         lacks(before.of_clients, now.of_clients) || lacks(before.of_server, now.of_server)
     }
 
-    /// Fills in what was unknown when the `rows` of rounds.csv were written. `final_epoch` is that of the
-    /// final checkpoint, if the job has completed with one.
-    pub(super) fn complete(&self, mut rows: Vec<Round>, final_epoch: Option<Epoch>) -> Vec<Round> {
+    /// Fills in what was unknown when the `rows` of rounds.csv were written. `final_model` is `None`
+    /// unless the job has completed with a checkpoint.
+    pub(super) fn complete(&self, mut rows: Vec<Round>, final_model: Option<FinalModel>) -> Vec<Round> {
         let is_valid = self.invalid_accuracy().is_none();
         let mut by_round = BTreeMap::<u64, Vec<&mut Round>>::new();
         for (index, row) in rows.iter_mut().enumerate() {
@@ -74,7 +74,9 @@ impl Curve {
         }
 
         for mut reports in by_round.into_values() {
-            reports.sort_by_key(|row| (kinship(row, final_epoch), Reverse((row.epoch_counter, row.at_ns))));
+            reports.sort_by_key(|row| {
+                (final_model.map(|model| model.kinship(row)), Reverse((row.epoch_counter, row.at_ns)))
+            });
 
             // A successor evaluates the round that it resumes from once more. The report of its training says more.
             let trained =
@@ -85,22 +87,38 @@ impl Curve {
     }
 }
 
-/// How the aggregator of a round is related to the one that wrote the final checkpoint. The closest sorts first.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Kinship {
-    Same,
-    Earlier,
-    /// The final model cannot stem from the training of a later epoch.
-    Later,
+/// The model with which a job has completed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FinalModel {
+    /// The epoch in which its checkpoint was written.
+    pub(super) epoch: Epoch,
+    pub(super) digest: Digest,
 }
 
-fn kinship(row: &Round, final_epoch: Option<Epoch>) -> Option<Kinship> {
-    let epoch = Epoch { counter: row.epoch_counter, node: NodeId(row.epoch_node) };
-    Some(match epoch.cmp(&final_epoch?) {
-        Ordering::Equal => Kinship::Same,
-        Ordering::Less => Kinship::Earlier,
-        Ordering::Greater => Kinship::Later,
-    })
+/// How the report of a round is related to the final model. The closest sorts first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Kinship {
+    /// A later epoch may be the only one to report the final model, if its writer died first.
+    SameModel,
+    SameEpoch,
+    EarlierEpoch,
+    /// The final model cannot stem from the training of a later epoch.
+    LaterEpoch,
+}
+
+impl FinalModel {
+    fn kinship(self, row: &Round) -> Kinship {
+        if row.digest == self.digest.to_hex() {
+            return Kinship::SameModel;
+        }
+
+        let epoch = Epoch { counter: row.epoch_counter, node: NodeId(row.epoch_node) };
+        match epoch.cmp(&self.epoch) {
+            Ordering::Equal => Kinship::SameEpoch,
+            Ordering::Less => Kinship::EarlierEpoch,
+            Ordering::Greater => Kinship::LaterEpoch,
+        }
+    }
 }
 
 /// Stops counting the rounds that a failover has undone, if the job ended before it could repeat them. The `rows`
@@ -144,6 +162,25 @@ mod tests {
         assert_eq!(counts([("a", Some(3)), ("a", None)]), [true, false]);
         assert_eq!(counts([("a", Some(3)), ("a", Some(3))]), [false, true]);
         assert_eq!(counts([("a", Some(3)), ("b", None)]), [false, true]);
+    }
+
+    #[test]
+    fn the_rounds_of_the_final_model_count_and_not_those_of_a_rival() {
+        let final_model =
+            FinalModel { epoch: Epoch { counter: 2, node: NodeId(0) }, digest: Digest::of(b"a") };
+        let counts = |reports: [(u64, &[u8]); 2]| {
+            let rows = reports.map(|(epoch_counter, model)| Round {
+                epoch_counter,
+                digest: Digest::of(model).to_hex(),
+                ..Round::default()
+            });
+            let rows = Curve::default().complete(rows.into(), Some(final_model));
+            Vec::from_iter(rows.iter().map(|row| row.counts.unwrap()))
+        };
+
+        assert_eq!(counts([(1, b"b"), (3, b"a")]), [false, true], "the writer died before its report");
+        assert_eq!(counts([(2, b"b"), (3, b"c")]), [true, false]);
+        assert_eq!(counts([(1, b"b"), (3, b"c")]), [true, false]);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use replication::store::settings::{Replicas, Shortfall, StorageMedium};
 use replication::{AdmissionState, CheckpointId, Digest, Epoch, NodeId, Phase, StoreEvent};
-use runtime::control::{Lifecycle, NodeEvent};
+use runtime::control::{HeldCheckpoint, Lifecycle, NodeEvent};
 use runtime::flower_memory::FlowerMemory;
 use runtime::meter::Usage;
 use schema::fault::Kind;
@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use workloads::federated::{Config, EngineKind, Event};
 
-use self::curve::{Curve, discard_undone_rounds};
+use self::curve::{Curve, FinalModel, discard_undone_rounds};
 use self::history::History;
 use super::nodes_of;
 use crate::cluster::{AcknowledgedPut, is_same, list};
@@ -48,6 +48,16 @@ pub(super) async fn run(
 /// limit the job could run for ever.
 const MAX_FAILOVERS_PER_ROUND: u32 = 30;
 
+/// An aggregator's report that it has completed the job. After a failover or a partition there can be several.
+#[derive(Debug, Clone, Copy)]
+struct Completion {
+    epoch: Epoch,
+    checkpoint: Option<HeldCheckpoint>,
+    /// The digest of the model, which in some profiles is not that of the checkpoint.
+    model: Digest,
+    at: Instant,
+}
+
 /// The progress of a job. Times count from the start of the run and exclude time spent suspended.
 #[derive(Debug)]
 pub(crate) struct Federated {
@@ -64,14 +74,15 @@ pub(crate) struct Federated {
     newest_round: u64,
     /// Number of aggregators that have taken over since `newest_round` was first finished.
     aggregators: u32,
-    /// When the job completed or, if later, when a node last reported a checkpoint transfer.
+    /// When the job completed or, if later, when a checkpoint was last in transfer or a later aggregator at work.
     completed: Option<Duration>,
     /// When all nodes were ready.
     started: Option<Instant>,
     /// When the first aggregator took up the job.
     first_led: Option<Instant>,
-    /// When the last round ended.
-    ended: Option<Instant>,
+    completions: Vec<Completion>,
+    /// The model of the final checkpoint. Set with the summary, while the nodes still say what they hold.
+    final_model: Option<FinalModel>,
     /// The traffic totals after each round that finished before the first fault.
     round_ends: Vec<Totals>,
     /// The status request whose answers will give the next entry of `round_ends`, and the number of checkpoints
@@ -126,6 +137,10 @@ impl Workload for Federated {
         if let lost @ 1.. = self.history.reported_losses() {
             message += &format!("; the job lost {lost} of its checkpoints with all their holders");
         }
+
+        let completion = self.final_completion(run);
+        self.final_model =
+            completion.and_then(|it| Some(FinalModel { epoch: it.checkpoint?.id.epoch, digest: it.model }));
         Summary {
             run: run.summary(ending, message),
             level: plan.level(),
@@ -145,7 +160,7 @@ impl Workload for Federated {
             crash_failovers: crash_failovers.len() as u64,
             crash_failover_ns_median: median(&crash_failovers),
             synthetic_data: self.job.data.is_none() && self.job.engine != EngineKind::None,
-            job_ns: self.ended.and_then(|ended| self.job_ns_at(ended)),
+            job_ns: completion.and_then(|completion| self.job_ns_at(completion.at)),
             repeated_ns: run.failovers.repeated_ns(),
             retrained_ns: run.failovers.retrained_ns(),
             checkpoints_lost: self.history.lost(cluster.last().map(|last| last.id)),
@@ -203,7 +218,8 @@ impl Federated {
             completed: None,
             started: None,
             first_led: None,
-            ended: None,
+            completions: Vec::new(),
+            final_model: None,
             round_ends: Vec::new(),
             awaited_totals: None,
             before_fault: None,
@@ -218,14 +234,17 @@ impl Federated {
         Some(nanoseconds(moment.saturating_duration_since(self.started.max(self.first_led)?)))
     }
 
+    /// Returns the first report that the job has completed with its final checkpoint.
+    fn final_completion(&self, run: &Controller) -> Option<Completion> {
+        let last = run.cluster.last();
+        let is_final = |it: &Completion| it.checkpoint.zip(last).is_none_or(|(own, last)| is_same(own, last));
+        self.completions.iter().copied().find(is_final)
+    }
+
     /// Completes rounds.csv, and adds to `summary` what the model has learned.
     fn write_curve(&mut self, run: &Controller, summary: &mut Summary) -> anyhow::Result<()> {
         self.curve.record_traffic(|_| true, || totals(run).all_bytes());
-        // The nodes have exited by now, so only the summary knows which checkpoint they held.
-        let checkpoint = summary.checkpoint.as_ref().filter(|_| self.completed.is_some());
-        let final_epoch =
-            checkpoint.map(|it| Epoch { counter: it.epoch_counter, node: NodeId(it.epoch_node) });
-        let mut rows = self.curve.complete(run.recorder.round_rows.clone(), final_epoch);
+        let mut rows = self.curve.complete(run.recorder.round_rows.clone(), self.final_model);
         if self.completed.is_none() {
             discard_undone_rounds(&mut rows);
         }
@@ -330,13 +349,20 @@ impl Federated {
             NodeEvent::Federated(Event::JobFailed { reason, .. }) => {
                 return Ok(Some(Ending::Failed(reason.clone())));
             }
-            NodeEvent::Federated(Event::Completed { .. }) if self.completed.is_none() => {
-                self.completed = Some(self.now());
-                self.ended = Some(Instant::now());
-                // Restart the killed nodes now, so that the traffic of their recovery is included in the
-                // run's cost.
-                run.expedite_restarts();
-                run.ask_all();
+            &NodeEvent::Federated(Event::Completed { epoch, last, digest, .. }) => {
+                self.completions.push(Completion {
+                    epoch,
+                    checkpoint: last,
+                    model: digest,
+                    at: Instant::now(),
+                });
+                if self.completed.is_none() {
+                    self.completed = Some(self.now());
+                    // Restart the killed nodes now, so that the traffic of their recovery is included in the
+                    // run's cost.
+                    run.expedite_restarts();
+                    run.ask_all();
+                }
             }
             NodeEvent::Federated(Event::Restored { epoch, from, digest }) => {
                 self.first_led.get_or_insert_with(Instant::now);
@@ -398,9 +424,21 @@ impl Federated {
         ))
     }
 
+    /// Returns whether the job goes on although it has completed, under a later aggregator that still makes
+    /// progress. After a partition, that one may have to repeat rounds, which can outlast the settling timeout.
+    fn is_continued(&self, run: &Controller, now: Duration) -> bool {
+        let newest_epoch = self.completions.iter().map(|completion| completion.epoch).max();
+        newest_epoch.is_some_and(|epoch| run.cluster.aggregator > Some(epoch))
+            && now.saturating_sub(self.last_progress) <= run.timeouts.stall
+            && self.aggregators <= MAX_FAILOVERS_PER_ROUND
+    }
+
     /// Returns why the run has ended, or `None` if it continues.
     fn judge(&mut self, run: &Controller) -> Option<Ending> {
         let now = self.now();
+        if self.is_continued(run, now) {
+            self.completed = Some(now);
+        }
         if let Some(completed) = self.completed {
             let since = now.saturating_sub(completed);
             // A Flower app evaluates a round after it is stored.
