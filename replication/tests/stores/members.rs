@@ -240,6 +240,42 @@ async fn voters_that_leave_together_do_not_transfer_leadership_to_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn spares_take_over_if_all_live_voters_leave_together() {
+    for has_dead_voter in [false, true] {
+        let mut cluster = raft_cluster(6, SUBSET, Payload::Digest, 1).start().await;
+        await_voters(&cluster, [4, 5, 6]).await;
+        let id = put(&cluster).await;
+        let before = cluster.epoch().unwrap();
+        let mut leavers = BTreeSet::from([4, 5, 6].map(NodeId));
+        if has_dead_voter {
+            let dead = *leavers.iter().find(|node| **node != before.node).unwrap();
+            leavers.remove(&dead);
+            cluster.crash(dead).await;
+        }
+
+        let leaving = leavers.iter().map(|node| cluster.store(*node).clone());
+        let leaving: JoinSet<_> = leaving.map(|store| async move { store.leave().await }).collect();
+        let left = tokio::time::timeout(Duration::from_secs(30), leaving.join_all()).await;
+        left.expect("the voters have not left").into_iter().for_each(Result::unwrap);
+        for node in leavers {
+            cluster.crash(node).await;
+        }
+
+        await_voters(&cluster, [1, 2, 3]).await;
+        holds(&cluster, 1, id).await;
+        put(&cluster).await;
+        assert_eq!(cluster.epoch().unwrap().counter, before.counter + 1, "one change of leader");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_leader_reports_the_voters_before_it_acknowledges_a_write() {
+    let cluster = raft_cluster(5, SUBSET, Payload::Inline, 1).start().await;
+    cluster.put_next(parameters(1, 1000)).await.unwrap();
+    assert_eq!(cluster.count(|event| matches!(event, StoreEvent::VotersChanged { .. })), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_needed_for_a_live_majority_cannot_leave() {
     for (nodes, options, dead) in [(5, replication::AnyOptions::from(Raft), 2), (3, SUBSET.into(), 1)] {
         let mut cluster = raft_cluster(nodes, options, Payload::Inline, 8).start().await;

@@ -8,7 +8,8 @@
 //! A voter that the autopilot demotes becomes a learner, so the leader keeps sending it the log when it returns. It
 //! then asks for its vote like a joining node. If only the most suitable nodes vote, a spare replaces it instead.
 //!
-//! A leaving node transfers leadership if it leads, then repeats its request until it is no longer a member.
+//! A leaving node transfers leadership if it leads, then repeats its request until it is no longer a member. If all
+//! other voters are leaving too, it leads until one of them has been replaced.
 //! Each step is derived from the current membership, so a new leader resumes where its predecessor stopped.
 //!
 //! A request applies to its authenticated sender, so a node can only add or remove itself.
@@ -21,6 +22,7 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, EmptyNode};
 use replication::checkpoint::NodeId;
+use replication::error::StoreError;
 use replication::net::transport::{Class, Frame};
 use replication::net::wire;
 use replication::store::members::{Answer, Progress, Request};
@@ -190,6 +192,26 @@ impl Proposer {
         let reports = reports(&self.context.transport, connected).await;
         let living = reports.into_keys().chain([self.context.local()]).collect();
         self.members().leaving(node, &living, false)
+    }
+
+    /// Returns the voter to transfer leadership to: `wanted`, or else the best one that is not leaving.
+    ///
+    /// # Errors
+    /// [`StoreError::Unavailable`] if there is none, or if it does not respond. That is checked first, because a
+    /// transfer blocks writes even if it fails.
+    pub(super) async fn choose_successor(&self, wanted: Option<NodeId>) -> Result<NodeId, StoreError> {
+        let mut candidates = wanted.map_or_else(|| self.successors(), |node| vec![node]);
+        candidates.retain(|node| *node != self.context.local() && self.group.voters().contains(node));
+
+        for node in candidates {
+            match reports(&self.context.transport, [node]).await.get(&node) {
+                None => return Err(StoreError::unavailable(format!("node {node} is not ready to lead"))),
+                // It would pass leadership on at once, and no leader would last long enough to replace a voter.
+                Some(report) if report.leaving => {}
+                Some(_) => return Ok(node),
+            }
+        }
+        Err(StoreError::unavailable("there is no other voter to transfer leadership to"))
     }
 
     /// Returns the connected nodes that do not vote.

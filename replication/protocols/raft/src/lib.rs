@@ -370,18 +370,7 @@ impl Protocol for RaftProtocol {
 
     async fn transfer_leadership(&self, epoch: Epoch, to: Option<NodeId>) -> Result<Epoch, StoreError> {
         let current = Some(epoch);
-        let successor = to.or_else(|| self.proposer.most_caught_up());
-        let successor =
-            successor.filter(|to| *to != self.local() && self.proposer.group.voters().contains(to));
-        let to = successor.ok_or_else(|| StoreError::Unavailable {
-            reason: "there is no other voter to transfer leadership to".into(),
-        })?;
-
-        // Check first that the successor responds, because a leadership transfer blocks writes even if it
-        // fails.
-        if bootstrap::reports(&self.proposer.context.transport, [to]).await.is_empty() {
-            return Err(StoreError::Unavailable { reason: format!("node {to} is not ready to lead") });
-        }
+        let to = self.proposer.choose_successor(to).await?;
 
         // Enforce the transfer's timeout in a background task, because the caller may cancel this call.
         self.proposer.context.spawn(expire_transfer(self.proposer.clone(), self.log.clone(), current, to));

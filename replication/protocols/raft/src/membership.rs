@@ -89,7 +89,11 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
     let mut manager = VoterManager { proposer, known_voters: BTreeSet::new(), failed: BTreeSet::new() };
     let mut metrics = manager.proposer.raft.server_metrics();
     loop {
-        tokio::time::sleep(Duration::from_millis(manager.proposer.config.common.heartbeat_ms)).await;
+        // Report during the pause too. A job can begin within it, and only the first leader reports the initial voters.
+        let pause = Duration::from_millis(manager.proposer.config.common.heartbeat_ms);
+        if tokio::time::timeout(pause, manager.report_until_stopped()).await.is_ok() {
+            return;
+        }
         let committed = *metrics.borrow_watched().committed_membership_config.log_id();
         manager.tick().await;
 
@@ -151,6 +155,15 @@ impl VoterManager {
             retiring: retiring.keys().copied().collect(),
             committed: server.membership_config == server.committed_membership_config,
         })
+    }
+
+    /// Reports each change of voters at once. Returns when Raft has stopped.
+    async fn report_until_stopped(&mut self) {
+        let mut metrics = self.proposer.raft.server_metrics();
+        self.report_changes();
+        while metrics.changed().await.is_ok() {
+            self.report_changes();
+        }
     }
 
     /// Reports a committed change of voters.

@@ -262,8 +262,8 @@ impl Proposer {
         metrics.borrow_watched().last_applied.map(|applied| applied.index)
     }
 
-    /// Returns the voter with the longest log, preferring voters that answer heartbeats.
-    pub(super) fn most_caught_up(&self) -> Option<NodeId> {
+    /// Returns the other voters, best successor first: those that answer heartbeats, then by the length of their logs.
+    pub(super) fn successors(&self) -> Vec<NodeId> {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let local = self.context.local();
@@ -275,9 +275,11 @@ impl Proposer {
             acknowledged(node)
                 .is_some_and(|at| at.elapsed() < self.context.timers.reply_timeout(self.config.lease()))
         };
-        let best = peers.max_by_key(|(node, matched)| {
+
+        let mut peers = Vec::from_iter(peers);
+        peers.sort_by_cached_key(|(node, matched)| {
             (is_alive(node), matched.map(|matched| matched.index), acknowledged(node))
         });
-        best.map(|(node, _)| NodeId(*node))
+        peers.into_iter().rev().map(|(node, _)| NodeId(*node)).collect()
     }
 }
