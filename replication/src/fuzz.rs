@@ -68,7 +68,7 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
         wire::BLOB_UNDER_WAY => stable(frame, again::<bool>),
         wire::BLOB_PULL => stable(frame, again::<Pulled>),
         wire::BLOB_ABANDONED => stable(frame, again::<Vec<bool>>),
-        wire::MEMBERSHIP => stable(frame, again::<members::Answer>),
+        wire::MEMBERSHIP | wire::EVACUATE => stable(frame, again::<members::Answer>),
         wire::LINKS => stable(frame, again::<Report>).or_else(|_| stable(frame, again::<Option<u64>>)),
         wire::PROBE => stable(frame, again::<u64>),
         wire::HOLDER => stable(frame, again::<plan::Inventory>),

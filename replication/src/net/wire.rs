@@ -16,6 +16,8 @@ pub const MEMBERSHIP: u8 = 11;
 pub const RECORDS: u8 = 12;
 /// A deposed aggregator offers its successor a checkpoint that it acknowledged.
 pub const HANDOVER: u8 = 13;
+/// A leaving node asks the aggregator to move its copies to other nodes.
+pub const EVACUATE: u8 = 14;
 /// A request to a holder of checkpoint bytes; see `store::holders`.
 pub const HOLDER: u8 = 26;
 /// A request with which the leader compares links; see `store::autopilot`.

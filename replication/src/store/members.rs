@@ -237,8 +237,18 @@ pub fn step(
     }
 }
 
-/// Sends the request to the aggregator. Asks connected peers in turn, and follows their redirects.
+/// Sends the request to the aggregator.
 pub(super) async fn ask(transport: &dyn Transport, aggregator: Option<Epoch>, request: Request) -> Answer {
+    send(transport, aggregator, Frame::new(wire::MEMBERSHIP, wire::encode(&request))).await
+}
+
+/// Asks the aggregator to move this node's copies to other nodes.
+pub(super) async fn ask_to_evacuate(transport: &dyn Transport, aggregator: Option<Epoch>) -> Answer {
+    send(transport, aggregator, Frame::new(wire::EVACUATE, Vec::new())).await
+}
+
+/// Sends `frame` to the connected peers in turn, and follows their redirects to the aggregator.
+async fn send(transport: &dyn Transport, aggregator: Option<Epoch>, frame: Frame) -> Answer {
     let connected = transport.connected().borrow().clone();
     let mut next: Vec<NodeId> = connected.iter().rev().copied().collect();
     next.extend(aggregator.map(|epoch| epoch.node));
@@ -249,8 +259,7 @@ pub(super) async fn ask(transport: &dyn Transport, aggregator: Option<Epoch>, re
             continue;
         }
 
-        let frame = Frame::new(wire::MEMBERSHIP, wire::encode(&request));
-        let asking = transport.request(peer, Class::Election, frame);
+        let asking = transport.request(peer, Class::Election, frame.clone());
         let answer = match tokio::time::timeout(ANSWER_TIMEOUT, asking).await {
             Ok(Ok(answer)) => wire::decode::<Answer>(&answer.head).map_err(|Refusal(reason)| reason),
             Ok(Err(error)) => Err(error.to_string()),

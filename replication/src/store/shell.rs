@@ -272,34 +272,49 @@ impl StoreInner {
             .map(drop)
     }
 
-    /// Transfers leadership if this node leads, then repeats its request until it is no longer a member.
+    /// Transfers leadership if this node leads, has its copies moved, and then gives up its vote. Repeats each
+    /// step until it succeeds.
     async fn leave(&self) -> Result<(), StoreError> {
+        let transport = &*self.context.transport;
         let deadline = Instant::now() + LEAVE_TIMEOUT;
+        // The evacuation is not repeated once it is done, because the leader might refuse it when the vote is gone.
+        let mut must_evacuate = self.replicator.has_holders();
         loop {
-            let error = if let Ok(epoch) = self.pilot.own_epoch() {
+            let reason = if let Ok(epoch) = self.pilot.own_epoch() {
+                must_evacuate = self.replicator.has_holders();
                 self.check_may_leave(epoch).await?;
-                self.pilot.transfer_leadership(None).await.err().map(|error| error.to_string())
+                self.pilot.transfer_leadership(None).await.err().map(|error| match error {
+                    StoreError::Unavailable { reason } => reason,
+                    error => error.to_string(),
+                })
             } else {
-                match members::ask(&*self.context.transport, self.pilot.current(), Request::Leave).await {
+                let answer = if must_evacuate {
+                    members::ask_to_evacuate(transport, self.pilot.current()).await
+                } else {
+                    members::ask(transport, self.pilot.current(), Request::Leave).await
+                };
+                match answer {
+                    Answer::Done if must_evacuate => {
+                        must_evacuate = false;
+                        continue;
+                    }
                     Answer::Elsewhere(_) => Some("the leader is not connected".into()),
                     answer if answer.clone().into_result()? => return Ok(()),
+                    _ if must_evacuate => Some("other nodes have not taken over its copies".into()),
                     _ => Some("the change of membership was not committed".into()),
                 }
             };
-            match error {
+            match reason {
                 Some(reason) if Instant::now() >= deadline => return Err(StoreError::Unavailable { reason }),
                 _ => tokio::time::sleep(self.context.heartbeat()).await,
             }
         }
     }
 
-    /// Performs the next step of the departure of `node`: first its copies move, and then its vote goes.
-    async fn let_go(&self, node: NodeId) -> Answer {
+    /// Performs the next step of moving the copies of the leaving `node`, if this node leads.
+    async fn evacuate(&self, node: NodeId) -> Answer {
         let Ok(epoch) = self.pilot.own_epoch() else { return Answer::Elsewhere(self.pilot.current()) };
-        match self.replicator.evacuate(epoch, node).await {
-            Answer::Done => self.pilot.step(node, Request::Leave).await,
-            answer => answer,
-        }
+        self.replicator.evacuate(epoch, node).await
     }
 
     async fn remove(&self, node: NodeId) -> Result<(), StoreError> {
@@ -355,7 +370,6 @@ impl Handler for StoreInner {
                     Request::Demote | Request::Swap { .. } => {
                         Answer::Rejected("only the leader demotes a voter".into())
                     }
-                    Request::Leave => Box::pin(self.let_go(from)).await,
                     request => Box::pin(self.pilot.step(from, request)).await,
                 };
                 if let Answer::Rejected(reason) = &answer {
@@ -363,6 +377,7 @@ impl Handler for StoreInner {
                 }
                 Ok(wire::response(&answer))
             }
+            wire::EVACUATE => Ok(wire::response(&self.evacuate(from).await)),
             wire::LINKS => Box::pin(self.pilot.answer(from, wire::decode(&request.head)?)).await,
             wire::HOLDER => Box::pin(self.replicator.answer(from, &request)).await,
             wire::ECHO => Ok(Frame { body: request.body, ..Frame::default() }),

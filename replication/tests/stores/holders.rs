@@ -150,6 +150,7 @@ fn with_too_few_nodes_none_may_leave_and_no_put_succeeds() {
     run(seven(Raft, 7), async |cluster, epoch| {
         let follower = cluster.others(epoch.node)[0];
         let too_few = StoreError::TooFewWouldBeLeft { left: 6, needed: 7 };
+        assert_eq!(cluster.store(follower).leave().await, Err(too_few.clone()));
         assert_eq!(cluster.store(epoch.node).remove(follower).await, Err(too_few));
         put(cluster, epoch, 1, &[]).await;
 
@@ -158,6 +159,21 @@ fn with_too_few_nodes_none_may_leave_and_no_put_succeeds() {
         assert!(matches!(refusal, Err(StoreError::Unavailable { .. })), "{refusal:?}");
         cluster.start_nodes([follower]).await;
         assert_eq!(put(cluster, epoch, 2, &[]).await.replicas.len(), 7);
+    });
+}
+
+#[test]
+fn a_node_that_has_lost_its_vote_is_not_refused_its_departure() {
+    run(seven(Raft, 6), async |cluster, epoch| {
+        let others = cluster.others(epoch.node);
+        let leaver = cluster.store(others[0]).clone();
+        let leader = cluster.store(epoch.node).clone();
+        let failure = async {
+            until("the removal", || !leader.status().voters.contains(&others[0])).await;
+            cluster.crash(others[1]).await;
+        };
+        let (left, ()) = tokio::join!(leaver.leave(), failure);
+        assert_eq!(left, Ok(()));
     });
 }
 

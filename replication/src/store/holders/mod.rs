@@ -73,6 +73,11 @@ impl Replicator {
         self.holder.answer(from, wire::decode(&request.head)?).await
     }
 
+    /// See [`Repairer::is_needed`].
+    pub(super) fn has_holders(&self) -> bool {
+        self.repairer.is_needed()
+    }
+
     /// See [`Repairer::evacuate`].
     pub(super) async fn evacuate(&self, epoch: Epoch, node: NodeId) -> Answer {
         Box::pin(self.repairer.evacuate(epoch, node)).await
