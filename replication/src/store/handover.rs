@@ -6,6 +6,9 @@
 //! that checkpoint again in its own epoch. The application's next write then fails with
 //! [`StoreError::Superseded`], and the application resumes from the newer checkpoint.
 //!
+//! A successor that is not behind may not have written yet. Its checkpoint can then be of an earlier epoch than
+//! the offered one, which the nodes would take for the newest. So it writes its own checkpoint again.
+//!
 //! Only acknowledged checkpoints are handed over, so a fenced write stays fenced. The list is kept in memory:
 //! an aggregator that crashes before the partition heals hands over nothing.
 
@@ -35,6 +38,9 @@ pub trait Backend {
     /// [`StoreError::NotAggregator`] if this node is not the aggregator.
     fn basis(&self, slot: Slot) -> Result<Option<CheckpointId>, StoreError>;
 
+    /// Returns the checkpoint `id`, if this node has it.
+    fn checkpoint(&self, id: CheckpointId) -> Option<Checkpoint<PinnedBlob>>;
+
     /// Writes `checkpoint` as the aggregator.
     fn write(
         &self,
@@ -49,8 +55,18 @@ pub struct Handover {
     changes: Changes,
 }
 
-fn is_behind(backend: &impl Backend, id: CheckpointId) -> Result<bool, StoreError> {
-    Ok(backend.basis(id.slot)?.is_none_or(|basis| (basis.round, basis.phase) < (id.round, id.phase)))
+/// Returns the checkpoint that the aggregator must write again because of the `offered` one, if any.
+fn to_rewrite(backend: &impl Backend, offered: CheckpointId) -> Result<Option<CheckpointId>, StoreError> {
+    let is_as_far = |own: &CheckpointId| (own.round, own.phase) >= (offered.round, offered.phase);
+    Ok(match backend.basis(offered.slot)?.filter(is_as_far) {
+        Some(own) => (own.epoch < offered.epoch).then_some(own),
+        None => Some(offered),
+    })
+}
+
+/// Returns whether a job can resume from `checkpoint` alone, also in a later epoch.
+fn is_self_contained(checkpoint: &Checkpoint<PinnedBlob>) -> bool {
+    checkpoint.id().slot.is_state() && !checkpoint.metadata().contains_key(EPOCH_BOUND_KEY)
 }
 
 impl Handover {
@@ -64,16 +80,15 @@ impl Handover {
         let id = checkpoint.id();
         let mut newest = self.newest();
         let order = |id: CheckpointId| (id.round, id.phase, id.epoch);
-        if id.slot.is_state()
-            && !checkpoint.metadata().contains_key(EPOCH_BOUND_KEY)
+        if is_self_contained(&checkpoint)
             && newest.get(&id.slot).is_none_or(|kept| order(kept.id()) < order(id))
         {
             newest.insert(id.slot, checkpoint);
         }
     }
 
-    /// Answers the deposed aggregator `from`. If this node is behind, it fetches the checkpoint and takes over
-    /// the duty to pass it on.
+    /// Answers the deposed aggregator `from`. If the offer calls for a write, this node fetches the checkpoint
+    /// and takes over the duty to pass it on.
     pub async fn answer(
         &self,
         from: NodeId,
@@ -83,7 +98,7 @@ impl Handover {
     ) -> Result<Frame, Refusal> {
         let record: Record = wire::decode(&request.head)?;
         let refusal = |error: StoreError| Refusal(error.to_string());
-        if is_behind(backend, record.id).map_err(refusal)? {
+        if to_rewrite(backend, record.id).map_err(refusal)?.is_some() {
             let blob = transfers.obtain(from, &record, request).await.map_err(refusal)?;
             self.keep(Checkpoint::of_record(record, blob));
             self.changes.notify();
@@ -143,15 +158,21 @@ impl Handover {
     }
 }
 
-/// Writes `checkpoint` again in this node's `epoch` if this node is behind. Returns false if that must be
-/// retried.
-async fn rewrite(backend: &impl Backend, checkpoint: Checkpoint<PinnedBlob>, epoch: Epoch) -> bool {
-    let (record, blob) = checkpoint.into_parts();
-    let id = record.id;
-    match is_behind(backend, id) {
-        Ok(true) => tracing::warn!(%id, "another aggregator was ahead: continuing from its checkpoint"),
+/// Writes the `offered` checkpoint or this node's own again in its `epoch`, if necessary. Returns false if that must
+/// be retried.
+async fn rewrite(backend: &impl Backend, offered: Checkpoint<PinnedBlob>, epoch: Epoch) -> bool {
+    let id = match to_rewrite(backend, offered.id()) {
+        Ok(Some(id)) => id,
         outcome => return outcome.is_ok(),
-    }
+    };
+    let checkpoint = if id == offered.id() {
+        tracing::warn!(%id, "another aggregator was ahead: continuing from its checkpoint");
+        Some(offered)
+    } else {
+        backend.checkpoint(id).filter(is_self_contained)
+    };
+    let Some((record, blob)) = checkpoint.map(Checkpoint::into_parts) else { return true };
+
     let record = Record { id: CheckpointId { epoch, ..id }, ..record };
     let written = backend.write(Checkpoint::of_record(record, blob)).await;
     matches!(written, Ok(_) | Err(StoreError::Superseded { .. } | StoreError::TooLarge { .. }))

@@ -215,6 +215,26 @@ fn the_newest_checkpoint_prevails_over_a_higher_epoch_unless_it_is_bound_to_its_
 }
 
 #[test]
+fn all_nodes_end_with_the_checkpoint_of_the_leader_that_stays_although_it_has_not_written() {
+    for (seed, rival_round) in (1..=4).zip([1, 2].into_iter().cycle()) {
+        simulate_with_libraries(seed, async || {
+            let (cluster, first) = start(config(5, 2, seed)).await;
+            cluster.network.partition(&[&[2, 4].map(NodeId)]);
+            let rival = epoch_of(&cluster, [2, 4]).await;
+            put(&cluster, &checkpoint(rival, rival_round)).await.unwrap();
+            let inherited = checkpoint(first, 2);
+            put(&cluster, &inherited).await.unwrap();
+            let stays = cluster.store(first.node).step_down(Some(NodeId(3))).await.unwrap();
+            assert!(first < rival && rival < stays);
+
+            cluster.network.repair();
+            assert_eq!(epoch_of(&cluster, 1..=5).await, stays);
+            cluster.all_hold(inherited.digest()).await;
+        });
+    }
+}
+
+#[test]
 fn a_minority_continues_from_the_newest_checkpoint_that_still_exists() {
     simulate_with_libraries(1, async || {
         let (mut cluster, epoch) = start(config(5, 2, 1)).await;
@@ -252,6 +272,21 @@ fn a_node_that_could_not_leave_still_counts_for_writes() {
         assert_eq!(refused, StoreError::TooFewWouldBeLeft { left: 1, needed: 2 });
 
         assert_eq!(put(&cluster, &checkpoint(epoch, 2)).await, Ok(vec![NodeId(1), NodeId(2)]));
+    });
+}
+
+/// A node repeats its request if the answer was lost.
+#[test]
+fn a_node_that_has_left_is_not_refused_when_it_asks_again() {
+    simulate_with_libraries(1, async || {
+        let (mut cluster, epoch) = start(config(3, 2, 1)).await;
+        let leader = cluster.store(epoch.node).clone();
+        until("both peers", || leader.candidates().len() == 2).await;
+        cluster.store(NodeId(2)).leave().await.unwrap();
+
+        cluster.crash(NodeId(3)).await;
+        until("the crash to be detected", || leader.candidates().is_empty()).await;
+        assert_eq!(cluster.store(NodeId(2)).leave().await, Ok(()));
     });
 }
 

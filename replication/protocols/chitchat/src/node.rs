@@ -220,6 +220,10 @@ impl handover::Backend for Node {
         Ok(self.state().retained.all().newest(slot).map(|record| record.id))
     }
 
+    fn checkpoint(&self, id: CheckpointId) -> Option<Checkpoint<PinnedBlob>> {
+        self.state().retained.read(Query::Named(id)).ok().flatten()
+    }
+
     async fn write(&self, checkpoint: Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
         let id = checkpoint.id();
         let digest = checkpoint.digest();
