@@ -72,6 +72,57 @@ fn a_restart_that_fails_for_lack_of_a_disk_names_the_remedy() {
 }
 
 #[test]
+fn a_node_that_cannot_join_in_time_does_not_hide_that_too_few_are_left() {
+    let dir = tempfile::tempdir().unwrap();
+    let too_late = "--member join@time:3s --fault kill@node:1,time:3s";
+    for (options, expected) in [
+        (format!("--nodes 2 --backend raft {too_late}"), "1 of 2 voters alive"),
+        (format!("--nodes 3 --backend gossip --write-quorum 3 {too_late}"), "2 of 3 voters alive"),
+        (
+            "--nodes 5 --min-fit-clients 5 --fault kill@worker,round:2 --member join@round:4".into(),
+            "4 of 5 workers alive",
+        ),
+    ] {
+        let words = format!("simulate --rounds 5 --fit-time 2s --parameter-bytes 1000 {options}");
+        let output = harness(dir.path(), &Vec::from_iter(words.split(' ')));
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(3) && error.contains(expected), "{options}: {error}");
+    }
+}
+
+/// With this seed, one aggregator completes the job. Its successor has the parts of a later round without their index,
+/// so the store refuses its puts, and it starts over without end.
+#[test]
+fn a_completed_run_ends_although_a_later_aggregator_keeps_starting_over() {
+    let files = simulated(
+        "--nodes 6 --backend chitchat --write-quorum 1 --rounds 8 --parameter-bytes 1000 --profile prototype \
+         --durability disk --min-fit-clients 1 --round-deadline 5s --seed 60237 \
+         --fault omit-receive@all,round:3,for:6s --fault omit-send@majority,random:7,for:2s",
+    );
+    let starts = String::from_utf8_lossy(&files["events.jsonl"]).matches(r#""event":"restored""#).count();
+    assert!(starts > 30, "the scenario has changed: only {starts} starts");
+}
+
+#[test]
+fn an_early_kill_of_the_aggregator_waits_until_it_has_taken_up_the_job() {
+    for backend in ["raft", "raft-subset --link cellular"] {
+        let files =
+            simulated(&format!("--parameter-bytes 1000 --fault kill@aggregator,time:0 --backend {backend}"));
+        assert_eq!(summary(&files)["faults_injected"], 1, "{backend}");
+    }
+}
+
+#[test]
+fn a_departure_that_outlasts_the_run_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let words = "simulate --nodes 4 --backend raft-subset --voters 1 --rounds 3 --fit-time 1s --parameter-bytes 1000 \
+                 --member leave@aggregator,round:2";
+    let output = harness(dir.path(), &Vec::from_iter(words.split(' ')));
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("node 1 did not leave: the run ended first"), "{error}");
+}
+
+#[test]
 fn jitter_on_a_lossy_link_at_most_doubles_a_put() {
     let put_ns = |impairment: &str| {
         let job = "--nodes 2 --rounds 3 --parameter-bytes 2MB --no-reuse --wait-for-put";

@@ -471,7 +471,7 @@ impl Membership {
     /// Returns the word for [`voters_or_members`](Self::voters_or_members) in messages.
     #[must_use]
     pub fn voters_noun(&self) -> &'static str {
-        if self.voters_or_members().len() == self.members.len() { "nodes" } else { "voters" }
+        if self.voters_or_members() == self.members { "nodes" } else { "voters" }
     }
 
     /// Returns a slice with only the member that has the lowest id.

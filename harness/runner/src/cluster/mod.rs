@@ -150,7 +150,7 @@ pub struct Cluster {
     /// Former members, which have left or were replaced.
     departed: BTreeSet<NodeId>,
     /// The number of initial members.
-    initial_members: usize,
+    initial_members: Vec<NodeId>,
     /// The newest epoch that any node has reported. An epoch also identifies its aggregator.
     pub aggregator: Option<Epoch>,
     /// All epochs that any node has reported.
@@ -192,7 +192,7 @@ impl Cluster {
             nodes: nodes.iter().map(|node| (*node, NodeView::beginning(1))).collect(),
             past: Vec::new(),
             departed: BTreeSet::new(),
-            initial_members: nodes.len(),
+            initial_members: nodes.to_vec(),
             aggregator: None,
             epochs: BTreeSet::new(),
             round: 0,
@@ -283,8 +283,16 @@ impl Cluster {
             members,
             alive: of(self.alive()),
             voters: of(self.voters.clone()),
-            initial_members: self.initial_members,
+            initial_members: self.initial_members.len(),
         }
+    }
+
+    /// Returns the [membership](Self::membership) with only those changes of voters that the store has reported.
+    /// Until then, a newcomer has no vote, and the node that it replaces still has one.
+    #[must_use]
+    pub fn confirmed_membership(&self) -> Membership {
+        let voters = if self.voters.is_empty() { &self.initial_members } else { &self.voters };
+        Membership { voters: voters.clone(), ..self.membership() }
     }
 
     /// Returns the rounds finished in this run, without those of an earlier run that this run resumes.

@@ -39,7 +39,6 @@ pub use sudo::OwnerGuard;
 pub use summary::{AnySummary, FinalCheckpoint, RunSummary, Summary};
 use time::OffsetDateTime;
 pub use traffic::{Sent, traffic_of};
-use workloads::federated::Event;
 
 pub use self::cost::Cost;
 
@@ -345,26 +344,11 @@ pub fn make_folder(out: &Path, started: OffsetDateTime, host: &str) -> anyhow::R
     anyhow::bail!("{} has {MAX_SUFFIX} folders named {name}", out.display())
 }
 
-/// Returns whether `event` shows that the job makes progress. Retries and failures do not count, or a stalled
-/// run would never time out.
-pub(crate) fn is_progress(event: &NodeEvent) -> bool {
-    matches!(
-        event,
-        NodeEvent::Federated(
-            Event::Ready { .. }
-                | Event::Serving { .. }
-                | Event::FitFinished { .. }
-                | Event::CheckpointPut { .. }
-                | Event::RoundFinished { .. }
-                | Event::Completed { .. }
-        )
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot, StoreEvent};
     use runtime::control::Status;
+    use workloads::federated::Event;
 
     use super::*;
 

@@ -74,8 +74,11 @@ impl Controller {
         Ok(summary)
     }
 
-    /// Tells the user which faults and joins were not due before the run ended.
+    /// Tells the user which faults and changes of members did not happen before the run ended.
     fn report_remaining_faults(&self) {
+        for node in &self.leaving {
+            self.progress.warn(&format!("node {node} did not leave: the run ended first"));
+        }
         match &self.timeline.remaining()[..] {
             // With four or more faults and joins left, report only their number. A run that replays an
             // availability trace can end with very many left.

@@ -53,7 +53,9 @@ impl Controller {
             self.leaderless.transfers_leadership(at_ns, epoch);
             self.failovers.transfers_leadership(at_ns, epoch);
         }
-        if !self.links.send(node, ToNode::Leave) {
+        if self.links.send(node, ToNode::Leave) {
+            self.leaving.insert(node);
+        } else {
             self.progress.warn(&format!("cannot ask node {node} to leave: it is not reading"));
         }
     }
@@ -61,6 +63,7 @@ impl Controller {
     /// Records that a node has left and is about to exit.
     pub(super) fn left(&mut self, node: NodeId) -> anyhow::Result<()> {
         self.cluster.departed(node);
+        self.leaving.remove(&node);
         self.leavers += 1;
         self.progress.note(&format!("node {node} has left"));
         self.members_change()
@@ -68,6 +71,7 @@ impl Controller {
 
     /// Records that a node failed to leave and remains a member.
     pub(super) fn stays(&mut self, node: NodeId, reason: &str) {
+        self.leaving.remove(&node);
         self.timeline.stays(node);
         self.progress.warn(&format!("node {node} did not leave: {reason}"));
     }

@@ -260,6 +260,8 @@ pub struct Controller {
     pub(crate) quorum_loss: Option<QuorumLoss>,
     /// How many nodes have left the cluster on request.
     leavers: u64,
+    /// The nodes that were asked to leave, and have not reported the outcome.
+    leaving: BTreeSet<NodeId>,
     clocks: ClockBook,
     pub(crate) requests: u64,
     captures: CaptureBook,
@@ -335,6 +337,7 @@ impl Controller {
             faults_injected: 0,
             quorum_loss: None,
             leavers: 0,
+            leaving: BTreeSet::new(),
             clocks: ClockBook::default(),
             requests: 0,
             captures: CaptureBook::default(),

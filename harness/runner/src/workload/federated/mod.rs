@@ -3,6 +3,7 @@
 
 mod curve;
 mod history;
+mod steps;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,11 +24,12 @@ use workloads::federated::{Config, EngineKind, Event};
 
 use self::curve::{Curve, FinalModel, discard_undone_rounds};
 use self::history::History;
+use self::steps::Steps;
 use super::nodes_of;
 use crate::cluster::{AcknowledgedPut, is_same, list};
 use crate::progress::Progress;
 use crate::record::cost::Totals;
-use crate::record::{FinalCheckpoint, Sent, Summary, is_progress};
+use crate::record::{FinalCheckpoint, Sent, Summary};
 use crate::run::{self, Awake, Controller, Ending, Setup, Step, Stop, Workload};
 
 /// Runs the job of a trial to completion.
@@ -63,6 +65,7 @@ struct Completion {
 pub(crate) struct Federated {
     job: Config,
     awake: Option<Awake>,
+    steps: Steps,
     /// When the job last made progress.
     last_progress: Duration,
     /// When the job last made progress other than by a transfer.
@@ -219,6 +222,7 @@ impl Federated {
             started: None,
             first_led: None,
             completions: Vec::new(),
+            steps: Steps::default(),
             final_model: None,
             round_ends: Vec::new(),
             awaited_totals: None,
@@ -314,7 +318,7 @@ impl Federated {
 
     /// Records an event. Returns the run's outcome if the event ends the run, and `None` otherwise.
     fn observe(&mut self, run: &mut Controller, event: &NodeEvent) -> anyhow::Result<Option<Ending>> {
-        if is_progress(event) {
+        if self.steps.is_progress(event) {
             self.last_progress = self.now();
             self.last_step = self.now();
             self.attempts = 0;
@@ -337,6 +341,7 @@ impl Federated {
             // for ever. Nor does it once no real network could have needed so long.
             NodeEvent::Node(Lifecycle::Transferring)
                 if self.attempts <= 2
+                    && self.aggregators <= MAX_FAILOVERS_PER_ROUND
                     && !has_byzantine_nodes(run)
                     && self.now().saturating_sub(self.last_step) < longest_transfer(run) =>
             {
@@ -463,6 +468,9 @@ impl Federated {
             )));
         }
         if run.start_ns.is_some() && now.saturating_sub(self.last_progress) > run.timeouts.stall {
+            if let Some(shortfall) = shortfall_without_newcomers(run) {
+                return Some(Ending::TooFewNodes(shortfall));
+            }
             let stall = show_ns(nanoseconds(run.timeouts.stall));
             return Some(Ending::Failed(format!(
                 "the job made no progress for {stall}{}",
@@ -511,6 +519,16 @@ fn shortfall(run: &Controller) -> Option<Shortfall> {
             .or_else(|| plan.backend.shortfall_of_holders(&membership))
             .filter(|_| run.replacing.is_empty() && !run.timeline.awaits_newcomers())
     })
+}
+
+/// Like [`shortfall`], for a job that has stalled: the nodes that have not joined by now never will.
+fn shortfall_without_newcomers(run: &Controller) -> Option<Shortfall> {
+    let plan = &run.trial.plan;
+    let membership = run.cluster.confirmed_membership();
+    plan.backend
+        .shortfall(&membership)
+        .or_else(|| plan.shortfall_of_workers(&membership))
+        .or_else(|| plan.backend.shortfall_of_holders(&membership))
 }
 
 /// Decides whether the run can end after its last round. Returns the outcome once all required replicas have
