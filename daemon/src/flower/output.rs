@@ -51,8 +51,31 @@ impl Output {
     }
 }
 
+/// Holds back an unfinished line. Python's `print` writes the text and the newline separately, and a line of this
+/// host's own log must not get between them.
+#[derive(Debug, Default)]
+struct LineBuffer(Vec<u8>);
+
+impl LineBuffer {
+    /// Adds `bytes`, and returns the lines that are complete now. A carriage return ends a line of a progress bar.
+    fn push(&mut self, bytes: &[u8]) -> Vec<u8> {
+        self.0.extend_from_slice(bytes);
+        if self.0.len() >= PIPE_BYTES {
+            return self.take_all();
+        }
+        let unfinished = bytes.iter().rev().position(|byte| matches!(byte, b'\n' | b'\r'));
+        let Some(unfinished) = unfinished else { return Vec::new() };
+        self.0.drain(..self.0.len() - unfinished).collect()
+    }
+
+    fn take_all(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.0)
+    }
+}
+
 async fn copy(reader: pipe::Receiver, journal: Arc<Journal>, mut asked: mpsc::Receiver<oneshot::Sender<()>>) {
     let mut buffer = vec![0; PIPE_BYTES];
+    let mut lines = LineBuffer::default();
     loop {
         let (read, done) = tokio::select! {
             // Ask the kernel, because the runtime may not know yet that there is output.
@@ -61,14 +84,43 @@ async fn copy(reader: pipe::Receiver, journal: Arc<Journal>, mut asked: mpsc::Re
         };
         match read {
             Ok(length @ 1..) => {
-                let bytes = buffer[..length].to_vec();
-                journal.write(&bytes);
-                // A standard error that is closed must not stop the app.
-                let _ = spawn_blocking(move || io::stderr().write_all(&bytes)).await;
+                journal.write(&buffer[..length]);
+                print(lines.push(&buffer[..length])).await;
             }
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
-            _ => return,
+            _ => return print(lines.take_all()).await,
         }
-        drop(done);
+        if let Some(done) = done {
+            print(lines.take_all()).await;
+            drop(done);
+        }
+    }
+}
+
+async fn print(bytes: Vec<u8>) {
+    if !bytes.is_empty() {
+        // A standard error that is closed must not stop the app.
+        let _ = spawn_blocking(move || io::stderr().write_all(&bytes)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_is_passed_on_in_one_piece() {
+        let mut lines = LineBuffer::default();
+        assert_eq!(lines.push(b"sum 0.5"), b"");
+        assert_eq!(lines.push(b"\nround 2\n10 %"), b"sum 0.5\nround 2\n");
+        assert_eq!(lines.push(b"\r20 %"), b"10 %\r");
+        assert_eq!(lines.take_all(), b"20 %");
+    }
+
+    #[test]
+    fn an_endless_line_is_not_held_back() {
+        let mut lines = LineBuffer::default();
+        assert_eq!(lines.push(&vec![b'.'; PIPE_BYTES - 1]), b"");
+        assert_eq!(lines.push(b".").len(), PIPE_BYTES);
     }
 }
