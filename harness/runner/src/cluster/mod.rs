@@ -149,7 +149,7 @@ pub struct Cluster {
     past: Vec<(NodeId, NodeView)>,
     /// Former members, which have left or were replaced.
     departed: BTreeSet<NodeId>,
-    /// The number of initial members.
+    /// The members with which the run began.
     initial_members: Vec<NodeId>,
     /// The newest epoch that any node has reported. An epoch also identifies its aggregator.
     pub aggregator: Option<Epoch>,

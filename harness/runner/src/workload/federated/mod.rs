@@ -338,7 +338,8 @@ impl Federated {
             }
             // An ongoing transfer normally counts as progress. It does not if a round or the rebuilding of a
             // lost store keeps being retried, or if the run has Byzantine nodes, which can prolong a transfer
-            // for ever. Nor does it once no real network could have needed so long.
+            // for ever. Nor does it once no real network could have needed so long, or once aggregators keep
+            // starting over.
             NodeEvent::Node(Lifecycle::Transferring)
                 if self.attempts <= 2
                     && self.aggregators <= MAX_FAILOVERS_PER_ROUND
