@@ -1,15 +1,19 @@
 //! The files of each release stay readable, and files of another format are refused.
 //!
-//! `formats/VERSION.tar.gz` has what that release wrote: the folder of a host, and a backup of its two jobs.
+//! `formats/VERSION.tar.gz` has what that release wrote: the folder of a host, and a backup of its jobs.
 //! Never replace such an archive. `formats/write.sh` makes the one of a new release.
+//!
+//! `0.1.0.tar.gz` has a store of format 3 with two jobs. Revision d2c26fb1 wrote `0.1.0-store-4.tar.gz`.
 
 use std::fs;
 
-use checkpoint_store::cluster::TrainerFile;
+use checkpoint_store::cluster::{ClusterFile, TrainerFile};
+use serde_json::{Value, json};
 
-use crate::hosts::Hosts;
+use crate::hosts::{Hosts, wait_for};
 
-const RELEASES: [&[u8]; 1] = [include_bytes!("formats/0.1.0.tar.gz")];
+const STORE_4: &[u8] = include_bytes!("formats/0.1.0-store-4.tar.gz");
+const RELEASES: [&[u8]; 2] = [include_bytes!("formats/0.1.0.tar.gz"), STORE_4];
 const CHECKSUMS: &str = "find . -type f | sort | xargs sha256sum";
 
 /// Unpacks an archive of a release on host 1.
@@ -56,6 +60,85 @@ fn the_backup_of_every_release_is_restored() {
 
         assert_has_the_jobs(&hosts, 2);
     }
+}
+
+/// Returns the `fields` of each row that `command` prints as JSON.
+fn rows(hosts: &Hosts, host: u8, command: &str, fields: &[&str]) -> Value {
+    let rows: Vec<Value> =
+        serde_json::from_str(&hosts.ok(host, &format!("checkpoint-store {command} --json"))).unwrap();
+    rows.iter().map(|row| fields.iter().map(|field| row[field].clone()).collect::<Value>()).collect()
+}
+
+fn assert_has_the_metrics_and_the_policy(hosts: &Hosts, host: u8) {
+    assert_eq!(rows(hosts, host, "ls --job finished", &["round", "metric"]), json!([[4, 0.125], [2, 0.75]]));
+    hosts.ok(host, "checkpoint-store get --job finished --round 2 best && grep -x 0.75 best/metric");
+
+    let policy = hosts.exits(host, "checkpoint-store retain --job finished", 0, "no round is skipped");
+    assert!(policy.contains("its last 1, the 1 with the highest metric"), "{policy}");
+}
+
+#[test]
+fn a_store_of_format_4_keeps_its_leases_metrics_and_policies() {
+    let mut hosts = unpacked(STORE_4);
+    hosts.start(1, &format!("--advertise {}1", hosts.network));
+    hosts.logs(1, "ready for jobs");
+
+    assert_has_the_metrics_and_the_policy(&hosts, 1);
+    assert_eq!(
+        rows(&hosts, 1, "jobs", &["job", "state", "round", "restarts", "needs_resume", "last_error"]),
+        json!([
+            ["failed", "failed", 2, 1, false, "the command failed (exit status: 7)"],
+            ["file", "waiting", 2, 0, false, null],
+            ["finished", "finished", 4, 0, false, null],
+            ["folder", "waiting", 1, 0, false, null],
+            ["stopped", "stopped", 1, 0, true, null],
+        ])
+    );
+
+    // The backup and the folder of `run` still belong to these jobs.
+    hosts.exits(1, "checkpoint-store backup backup", 0, "job finished: rounds 4, 2; copied 0 ");
+    hosts.ok(1, "echo unstored > finished/notes && checkpoint-store resume --job finished");
+    hosts.exits(1, "checkpoint-store run --job finished --dir finished -- cat finished/metric", 0, "0.125\n");
+}
+
+#[test]
+fn a_store_of_format_4_keeps_its_roster_and_the_key_of_a_trainer_file() {
+    let mut hosts = unpacked(STORE_4);
+    let trainers = |hosts: &Hosts| {
+        ClusterFile::read(&hosts.dir(1).join("cluster.toml")).unwrap().roster.trainers.public_keys
+    };
+    let trainer = TrainerFile::read(&hosts.dir(1).join("trainer-1.toml")).unwrap();
+    let expected = [(trainer.number, trainer.private_key.public_key())].into();
+    assert_eq!(trainers(&hosts), expected);
+
+    // Now only the database knows the trainer.
+    hosts.ok(1, "mv first-cluster.toml cluster.toml && rm store/node-1.roster");
+    assert!(trainers(&hosts).is_empty());
+    hosts.start(1, &format!("--advertise {}1", hosts.network));
+
+    wait_for("the stored roster", || (trainers(&hosts) == expected).then_some(()));
+    hosts.logs(1, "ready for jobs");
+    hosts.exits(1, "checkpoint-store trainer add", 0, "trainer-3.toml");
+}
+
+#[test]
+fn a_backup_of_format_2_keeps_its_states_metrics_and_policies() {
+    let mut hosts = unpacked(STORE_4);
+    hosts.start_alone(2);
+
+    hosts.ok(2, "checkpoint-store restore ../host1/backup");
+
+    assert_has_the_metrics_and_the_policy(&hosts, 2);
+    assert_eq!(
+        rows(&hosts, 2, "jobs", &["job", "state", "round"]),
+        json!([
+            ["failed", "waiting", 2],
+            ["file", "waiting", 2],
+            ["finished", "finished", 4],
+            ["folder", "waiting", 1],
+            ["stopped", "stopped", 1],
+        ])
+    );
 }
 
 /// Asserts that `command` fails with `message` on host 1, and changes none of its files.
