@@ -5,6 +5,7 @@
 //!   owner     whose folder it is            failures   when to give up
 //!   process   the command's processes       stopping   signals, the grace period, and what an exit means
 //!   relay     spares it a second signal     outage     why the cluster is unavailable
+//!   restore   fetches the checkpoint        saves      markers, and the finish
 //!   watch     saves the folder unasked
 //! ```
 
@@ -14,6 +15,8 @@ mod outage;
 mod owner;
 mod process;
 mod relay;
+mod restore;
+mod saves;
 mod stopping;
 mod watch;
 mod workdir;
@@ -23,10 +26,9 @@ use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use axum::http::Method;
 use clap::Args;
 use rustix::process::Signal;
@@ -39,26 +41,20 @@ pub(super) use self::owner::restore_lineage;
 pub(super) use self::process::{KEEPER_COMMAND, keep};
 use self::process::{Process, Report, Signals, kill_leftovers};
 use self::relay::Relay;
+pub(super) use self::saves::wait_for_markers;
+use self::saves::{MARKER, Unsaved};
 use self::stopping::{Outcome, Stopping};
 use self::watch::Watch;
 pub(super) use self::workdir::belongs_to_dir;
 use self::workdir::{Lock, Workdir};
-use super::checkpoints::{
-    DIR_VARIABLE, EVERY_VARIABLE, JOB_VARIABLE, JobArgs, LEASE_VARIABLE, is_under_every, report_failed_put,
-    report_save,
-};
-use super::progress_bar;
+use super::checkpoints::{DIR_VARIABLE, EVERY_VARIABLE, JOB_VARIABLE, JobArgs, LEASE_VARIABLE};
 use crate::BadInput;
 use crate::cli::paths::own_path;
-use crate::client::{Claim, Client, Download, NoAnswer, RETRY_INTERVAL, Staged, code_of};
-use crate::folder::{Exclude, Source};
-use crate::http::{CheckpointInfo, ClusterInfo, Code};
-use crate::jobs::{JobName, JobState, JobStatus, LeaseState, PutOptions, Terms};
+use crate::client::{Claim, Client, NoAnswer, RETRY_INTERVAL, code_of};
+use crate::folder::Exclude;
+use crate::http::{ClusterInfo, Code};
+use crate::jobs::{JobName, JobState, JobStatus, LeaseState, Terms};
 
-/// The user's command creates this file to signal that its folder holds a complete checkpoint. `run` stores the
-/// folder and then removes the file. The name may end with `-` and the fencing token.
-const MARKER: &str = ".checkpoint-ready";
-const MARKER_INTERVAL: Duration = Duration::from_millis(50);
 /// How long `run` waits after a failure before it requests the lease again, so that a standby host can get
 /// the lease first.
 const STANDBY_HEAD_START: Duration = Duration::from_secs(1);
@@ -143,25 +139,6 @@ fn log(line: impl std::fmt::Display) {
 /// Returns the exit code that a shell reports for a process that has died of `signal`.
 fn exit_code(signal: Signal) -> u8 {
     128 + signal.as_raw() as u8
-}
-
-fn markers(token: u64) -> [String; 2] {
-    [MARKER.to_owned(), format!("{MARKER}-{token}")]
-}
-
-/// Waits until `run` has answered the markers of the command that has started this process. With `--every`, that
-/// includes one for the last state of the folder.
-pub(super) async fn wait_for_markers(token: u64) -> anyhow::Result<()> {
-    let Some(dir) = std::env::var_os(DIR_VARIABLE).map(PathBuf::from) else { return Ok(()) };
-    if is_under_every() {
-        let marker = dir.join(format!("{MARKER}-{token}"));
-        std::fs::write(&marker, "").with_context(|| format!("cannot create {}", marker.display()))?;
-    }
-
-    while markers(token).iter().any(|marker| dir.join(marker).exists()) {
-        sleep(MARKER_INTERVAL).await;
-    }
-    Ok(())
 }
 
 /// Waits until `deadline`, or for ever if there is none.
@@ -488,89 +465,6 @@ impl Runner {
         released.map_or_else(|signal| Ok(Outcome::Signalled(signal)), |_| outcome)
     }
 
-    /// Replaces the folder's content with the newest checkpoint that is intact, and returns its round.
-    async fn restore(&self, token: u64) -> anyhow::Result<Option<u64>> {
-        let context = || format!("cannot restore into {}, which is unchanged", self.args.dir.display());
-        let rounds: Vec<CheckpointInfo> =
-            self.call(Method::GET, &format!("checkpoints?lease={token}"), json!({})).await?;
-
-        let staging = self.dir.staging().with_context(context)?;
-        let mut restored = None;
-        for CheckpointInfo { round, folder, .. } in &rounds {
-            if !folder {
-                bail!(BadInput(format!("job {} stores files, not folders; use another --job", self.job())));
-            }
-            match self.download(*round, token, staging.path()).await {
-                Err(error) if code_of(&error) == Some(Code::CheckpointLost) => {
-                    log(format_args!("warning: round {round} is lost, because no host has an intact copy"));
-                }
-                downloaded => {
-                    restored = Some((*round, downloaded.with_context(context)?));
-                    break;
-                }
-            }
-        }
-
-        if restored.is_none() && !rounds.is_empty() {
-            bail!(BadInput(format!(
-                "all rounds of job {0} are lost. If {1} has a checkpoint, run `checkpoint-store put --job {0} {1}`; to \
-                 start again, run `checkpoint-store rm --job {0}`",
-                self.job(),
-                self.args.dir.display()
-            )));
-        }
-
-        let nothing = staging.path().join("nothing");
-        let aside = self
-            .dir
-            .replace(restored.as_ref().map_or(&nothing, |(_, staged)| &staged.path))
-            .with_context(context)?;
-        if let Some(aside) = aside {
-            log(format_args!("moved the files that the checkpoint does not have to {}", aside.display()));
-            match self.dir.prune_aside(self.args.keep_aside as usize) {
-                Ok(deleted) => deleted
-                    .iter()
-                    .for_each(|old| log(format_args!("deleted {} (see --keep-aside)", old.display()))),
-                Err(error) => log(format_args!("warning: cannot delete older files next to it: {error}")),
-            }
-        }
-
-        self.remove_markers(|_| true).with_context(context)?;
-        let round = restored.map(|(round, _)| round);
-        log(round.map_or("starting: the job has no checkpoint yet".into(), |round| {
-            format!("resuming from round {round}")
-        }));
-        Ok(round)
-    }
-
-    /// Waits until `round` can be read, and says why. The cluster may have a quorum while all copies are unreachable.
-    async fn open(&self, round: u64, token: u64) -> anyhow::Result<Download> {
-        let mut logged = String::new();
-        loop {
-            let reason = match self.client.open(self.job(), Some(round), Some(token), true).await {
-                Err(error) if matches!(code_of(&error), Some(Code::Unavailable | Code::NotReady)) => {
-                    error.to_string()
-                }
-                download => return download,
-            };
-            if reason != logged {
-                log(format_args!("waiting, because {reason}"));
-                logged = reason;
-            }
-            sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    async fn download(&self, round: u64, token: u64, parent: &Path) -> anyhow::Result<Staged> {
-        let open = || self.open(round, token);
-        match open().await?.stage_in(parent, &progress_bar()).await {
-            // The daemon aborts a download when it finds a damaged chunk. The next request then either gets the
-            // repaired round, or says that it is lost.
-            Err(_) => open().await?.stage_in(parent, &progress_bar()).await,
-            staged => staged,
-        }
-    }
-
     fn environment(&self, token: u64, round: Option<u64>) -> [(&'static str, OsString); 9] {
         [
             ("CHECKPOINT_STORE_URL", self.client.endpoint.to_string().into()),
@@ -652,90 +546,4 @@ impl Runner {
         };
         Ok(unless_stopped(signals, conclude).await.unwrap_or_else(Outcome::Signalled))
     }
-
-    /// Stores the folder whenever the command creates a marker, until the command `has_exited`.
-    async fn store_on_request(&self, token: u64, has_exited: &Cell<bool>) {
-        let markers = markers(token);
-        loop {
-            let is_last = has_exited.get();
-            if markers.iter().any(|marker| self.dir.path.join(marker).exists()) {
-                if let Err(error) = self.store(token).await {
-                    report_failed_put(&self.client, self.job(), token, &error).await;
-                }
-                if let Err(error) = self.remove_markers(|name| markers.iter().any(|marker| marker == name)) {
-                    log(format_args!("warning: cannot remove {MARKER}: {error}"));
-                    sleep(self.args.grace).await;
-                }
-            }
-            if is_last {
-                return;
-            }
-            sleep(MARKER_INTERVAL).await;
-        }
-    }
-
-    fn remove_markers(&self, is_selected: impl Fn(&str) -> bool) -> io::Result<()> {
-        for entry in self.dir.path.read_dir()? {
-            let entry = entry?;
-            if entry.file_name().to_str().is_some_and(|name| name.starts_with(MARKER) && is_selected(name)) {
-                std::fs::remove_file(entry.path())?;
-            }
-        }
-        Ok(())
-    }
-
-    async fn store(&self, token: u64) -> anyhow::Result<()> {
-        self.save(token, Source::scan(&self.dir.path, &self.dir.exclude)?).await
-    }
-
-    async fn save(&self, token: u64, source: Source) -> anyhow::Result<()> {
-        let client = self.client.retrying(Duration::MAX);
-        let bar = indicatif::ProgressBar::hidden();
-        let saved = client.save(self.job(), token, Arc::new(source), PutOptions::default(), &bar).await?;
-        log(report_save(&saved));
-        Ok(())
-    }
-
-    async fn finish(&self, token: u64, watch: &Watch<'_>) -> anyhow::Result<()> {
-        let path = format!("finish?lease={token}");
-        match self.call::<()>(Method::POST, &path, json!({})).await {
-            // Storing this folder would make the restored round the job's result.
-            Err(error) if code_of(&error) == Some(Code::Refused) && watch.is_unused() => {
-                bail!(Unsaved(format!("the command has completed, but {error}")));
-            }
-            // The command's last put has failed or was cut off. Its files no longer change, so this one may succeed.
-            Err(error) if code_of(&error) == Some(Code::Refused) => {
-                let unsaved = |error| {
-                    format!(
-                        "the command has completed, but its last checkpoint is only in {}: {error:#}",
-                        self.args.dir.display()
-                    )
-                };
-                // Running the command again would move that checkpoint aside.
-                self.store(token).await.map_err(|error| Unsaved(unsaved(error)))?;
-                match self.call::<()>(Method::POST, &path, json!({})).await {
-                    Err(error) if code_of(&error) == Some(Code::Refused) => bail!(Unsaved(unsaved(error))),
-                    finished => finished?,
-                }
-            }
-            finished => finished?,
-        }
-
-        let rounds = self.args.job.call::<Vec<CheckpointInfo>>(Method::GET, "/checkpoints", &()).await;
-        if let Ok([newest, ..]) = rounds.as_deref() {
-            log(format_args!("stored round {}", newest.round));
-        } else if rounds.is_ok() {
-            log(format_args!(
-                "warning: the command never stored a checkpoint, so its results are only on this host. Make it run \
-                 `checkpoint-store put {}` after it has saved, or use --every",
-                self.args.dir.display()
-            ));
-        }
-        Ok(())
-    }
 }
-
-/// The command has completed, but its result cannot be stored. This ends `run`.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Unsaved(String);
