@@ -12,7 +12,7 @@ groups:
         expr: min(checkpoint_store_healthy) == 0
         for: 10m
         annotations:
-          summary: A host is not working, or a checkpoint has too few copies. Run `checkpoint-store status`.
+          summary: A host is not working, or a checkpoint or a save has too few copies. Run `checkpoint-store status`.
       - alert: JobFailed
         # A Flower app is in this state after an exception of its ServerApp.
         expr: max by (name) (checkpoint_store_job_state{state="failed"}) == 1

@@ -1,5 +1,6 @@
 //! Starts, runs and stops the daemon on one host of a cluster.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,6 +78,8 @@ pub(crate) struct Daemon {
     pub(crate) guests: Vec<User>,
     /// The read-only status routes, which need no authentication.
     pub(crate) monitor: http::Monitor,
+    /// The socket address of the status page, to which the pages of other hosts link.
+    pub(crate) page: Option<SocketAddr>,
     /// How long a daemon that is stopped waits for the trainers that need it.
     pub(crate) grace: Duration,
 }
@@ -429,6 +432,7 @@ impl Daemon {
             files: self.files.clone(),
             seed: self.seed.clone(),
             bind,
+            page: self.page,
             jobs: readiness.clone(),
             log,
         };

@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use checkpoint_store::cli::Cli;
-use clap::Parser as _;
 
 common::use_allocator!();
 
@@ -14,5 +13,5 @@ fn main() -> ExitCode {
     unsafe {
         common::allocator::configure_for_node();
     }
-    Cli::parse().run()
+    Cli::from_arguments().run()
 }

@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
 use crate::hosts::{Hosts, wait_for};
+use crate::status::in_browser;
 
 #[test]
 fn status_and_the_log_follow_a_host_that_fails_and_returns() {
@@ -554,15 +555,7 @@ fn the_page_shows_hosts_jobs_and_checkpoints_in_a_browser() {
             Err(ureq::Error::StatusCode(404))
         ));
     }
-    assert!(hosts.succeeds(1, "command -v chromium"), "this test needs chromium");
-    let sandbox = if rustix::process::geteuid().is_root() { "--no-sandbox" } else { "" };
-    let quiet = "--disable-gpu --disable-background-networking --disable-component-update --no-first-run --no-proxy-server";
-    let page = hosts.ok(
-        1,
-        &format!(
-            "chromium --headless {sandbox} {quiet} --user-data-dir=profile --dump-dom http://{monitor}/ 2>&-"
-        ),
-    );
+    let page = in_browser(&hosts, "", &format!("http://{monitor}/"));
     for shown in
         ["degraded: node 3 is not working", "<td>leader</td>", "<td>plates</td>", ">41</td>", ">0.25</td>"]
     {

@@ -110,6 +110,7 @@ impl HostArgs {
             listener: OnceCell::new(),
             guests: Vec::new(),
             monitor: Monitor::default(),
+            page: None,
             grace: Duration::ZERO,
         })
     }

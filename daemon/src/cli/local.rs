@@ -23,6 +23,7 @@ use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::terminal::print_verbatim;
 use super::{CLUSTER_FILE, EXIT_FAILED, print_line, run, stop_signal};
 use crate::BadInput;
 use crate::cli::paths::{create_own_dir, own_path};
@@ -370,7 +371,7 @@ async fn print_output(node: NodeId, output: pipe::Receiver) {
     let mut output = BufReader::new(output);
     let mut line = Vec::new();
     while (&mut output).take(MAX_LINE_BYTES).read_until(b'\n', &mut line).await.is_ok_and(|bytes| bytes > 0) {
-        print_line(format_args!("host {node}: {}", String::from_utf8_lossy(&line).trim_end()));
+        print_verbatim(format_args!("host {node}: {}", String::from_utf8_lossy(&line).trim_end()));
         line.clear();
     }
 }

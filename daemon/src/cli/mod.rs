@@ -1,5 +1,9 @@
 //! The command line of `checkpoint-store`.
 
+// First, because a macro is visible only to the modules after it.
+#[macro_use]
+mod terminal;
+
 mod arguments;
 mod backup;
 mod checkpoints;
@@ -17,7 +21,6 @@ mod run;
 mod serve;
 mod submit;
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
@@ -27,9 +30,11 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
+use self::terminal::{print_json, print_line};
 use crate::BadInput;
 use crate::client::{Client, NoAnswer, code_of};
 use crate::http::{Code, Endpoint};
+use crate::view::printable;
 
 const CLUSTER_FILE: &str = "cluster.toml";
 
@@ -152,12 +157,26 @@ impl Connection {
 }
 
 impl Cli {
+    /// Parses the arguments of this process. Exits if they are invalid, or ask for help.
+    #[must_use]
+    pub fn from_arguments() -> Self {
+        Self::try_parse().unwrap_or_else(|error| {
+            // The error quotes an argument, which may be a file name from a wildcard.
+            let mut arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
+            if !error.use_stderr() || arguments.all(|argument| printable(&argument) == argument) {
+                error.exit();
+            }
+            eprintln!("{}", error.to_string().trim_end());
+            std::process::exit(EXIT_BAD_INPUT.into())
+        })
+    }
+
     /// Runs the command, and prints its error if it fails.
     #[must_use]
     pub fn run(self) -> ExitCode {
         arguments::hide_configs();
         ExitCode::from(self.command.run().unwrap_or_else(|error| {
-            let _ = writeln!(std::io::stderr(), "error: {error:#}");
+            eprintln!("error: {error:#}");
             match code_of(&error) {
                 Some(Code::BadRequest | Code::Forbidden) => EXIT_BAD_INPUT,
                 Some(Code::Unavailable | Code::NotReady) => EXIT_UNAVAILABLE,
@@ -234,16 +253,6 @@ fn ignore_signal(signal: Signal) {
 /// Ignores the signals that are meant for a trainer, but that Slurm and systemd send to all processes around it.
 fn ignore_trainer_signals() {
     [Signal::HUP, Signal::USR1, Signal::USR2].into_iter().for_each(ignore_signal);
-}
-
-/// Prints a line. Ignores a closed standard output.
-fn print_line(line: impl std::fmt::Display) {
-    let _ = writeln!(std::io::stdout(), "{line}");
-}
-
-fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
-    print_line(serde_json::to_string_pretty(value)?);
-    Ok(())
 }
 
 /// Creates a progress bar on standard error. The bar is hidden if standard error is not a terminal.

@@ -48,6 +48,8 @@ impl StatusArgs {
             print_json(&status)?;
         } else {
             let mut hosts = view::hosts(&status);
+            hosts.notes.extend(status.unreplicated.iter().map(view::unreplicated_note));
+            hosts.notes.extend(status.remedy().map(String::from));
             hosts.notes.push(status.verdict.clone());
             print_line(hosts);
         }

@@ -21,6 +21,7 @@ use tracing_subscriber::prelude::*;
 
 use super::flower::{FlowerArgs, announce_work_dir, run_beside};
 use super::host::HostArgs;
+use super::terminal::Stderr;
 use super::{CLUSTER_FILE, ignore_trainer_signals, print_line, stop_signal};
 use crate::BadInput;
 use crate::cli::paths::{check_own, create_own_dir, own_path};
@@ -246,6 +247,10 @@ impl ServeArgs {
 
         Ok(Daemon {
             bootstrap: if self.bootstrap { Bootstrap::Majority } else { Bootstrap::Unanimous },
+            page: self.monitor.or(match listen {
+                Endpoint::Tcp(address) => Some(address),
+                Endpoint::Unix(_) => None,
+            }),
             listen: Some(listen),
             guests: self.allow_user.clone(),
             grace: Duration::from_secs(self.grace.into()),
@@ -371,7 +376,7 @@ pub(super) fn block_on(serving: LocalBoxFuture<'_, anyhow::Result<()>>) -> anyho
     let filter = std::env::var("RUST_LOG").ok().and_then(|levels| levels.parse::<Targets>().ok());
     let filter = filter.unwrap_or_else(|| DEFAULT_LOG.parse().expect("the default filter is valid"));
     let format = tracing_subscriber::fmt::layer().with_ansi(false).with_target(false).without_time();
-    tracing_subscriber::registry().with(filter).with(format.with_writer(std::io::stderr)).init();
+    tracing_subscriber::registry().with(filter).with(format.with_writer(|| Stderr)).init();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(IO_THREADS).enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     let outcome = runtime.block_on(serving);

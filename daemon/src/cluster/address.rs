@@ -1,7 +1,7 @@
 //! The network addresses of a host.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use replication::net::transport::identity::Plane;
@@ -64,6 +64,14 @@ impl Address {
 
     pub(crate) fn is_loopback(&self) -> bool {
         self.host == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
+    }
+
+    /// Returns the URL of an HTTP server that listens at `socket` on this host, unless that is out of others' reach.
+    pub(super) fn url_of(&self, socket: SocketAddr) -> Option<String> {
+        if socket.ip().is_unspecified() {
+            return Some(format!("http://{}/", Self { host: self.host.clone(), port: Some(socket.port()) }));
+        }
+        (self.is_loopback() || !socket.ip().is_loopback()).then(|| format!("http://{socket}/"))
     }
 
     pub(crate) fn shares_a_port_with(&self, other: &Self, default: Ports) -> bool {
@@ -255,6 +263,19 @@ mod tests {
         let mut full = list("a,b,c,d,e,f,g,tcp://a:443").unwrap();
         full.move_to("::1".parse().unwrap());
         assert_eq!(full.to_string(), "::1,b,c,d,e,f,g,tcp://[::1]:443");
+    }
+
+    #[test]
+    fn a_url_never_leads_to_the_loopback_address_of_another_machine() {
+        for (host, socket, url) in [
+            ("pi-1:7000", "0.0.0.0:9466", Some("http://pi-1:9466/")),
+            ("fd00::1", "[::]:9466", Some("http://[fd00::1]:9466/")),
+            ("pi-1", "10.0.0.1:80", Some("http://10.0.0.1:80/")),
+            ("127.0.0.2", "127.0.0.2:9465", Some("http://127.0.0.2:9465/")),
+            ("pi-1", "127.0.0.1:9465", None),
+        ] {
+            assert_eq!(host.parse::<Address>().unwrap().url_of(socket.parse().unwrap()).as_deref(), url);
+        }
     }
 
     #[test]

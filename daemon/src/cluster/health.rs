@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::Address;
-use crate::jobs::{Copies, is_slow_disk};
+use crate::jobs::{Copies, JobName, JobStatus, Lag, is_slow_disk};
 
 /// What a host does in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -75,6 +75,8 @@ pub struct HostStatus {
     pub store_bytes: Option<u64>,
     /// The median duration of the host's last five flushes, in microseconds.
     pub flush_us: Option<u64>,
+    /// The URL of the host's status page, if the other hosts' users can reach it.
+    pub page: Option<String>,
 }
 
 /// The overall health of a cluster.
@@ -83,8 +85,8 @@ pub struct HostStatus {
 pub enum Health {
     /// The cluster accepts writes, every host works, and every retained checkpoint has enough copies.
     Healthy,
-    /// The cluster accepts writes, but a host does not work, has a very slow disk or does not reach another, or a
-    /// retained checkpoint has too few copies.
+    /// The cluster accepts writes, but a host does not work, has a very slow disk or does not reach another, a
+    /// retained checkpoint has too few copies, or the replication of a save is overdue.
     Degraded,
     /// The cluster accepts no writes from the queried host.
     Unavailable,
@@ -107,6 +109,45 @@ pub struct Status {
     /// The machines that only train a Flower app.
     #[serde(default)]
     pub trainers: Vec<TrainerStatus>,
+    /// The jobs with saves that are not replicated yet. Empty if no leader answers.
+    #[serde(default)]
+    pub unreplicated: Vec<Unreplicated>,
+}
+
+/// The saves of a job that are only on its training program's host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Unreplicated {
+    /// The job.
+    pub job: JobName,
+    /// The host that has the saves.
+    #[schema(value_type = u64)]
+    pub node: NodeId,
+    /// The newest replicated round.
+    pub stored_round: Option<u64>,
+    /// The newest save, and the age of the oldest.
+    pub lag: Lag,
+}
+
+/// The time that any save may take to be replicated. It covers an election.
+const COPY_BASE_S: u64 = 10;
+/// A larger save may also take as long as it would at this rate, which is that of poor Wi-Fi.
+const COPY_BYTES_PER_S: u64 = 1_000_000;
+
+impl Unreplicated {
+    pub(crate) fn of(status: &JobStatus) -> Option<Self> {
+        Some(Self {
+            job: status.job.clone(),
+            node: status.host?,
+            stored_round: status.round,
+            lag: status.lag?,
+        })
+    }
+
+    /// Returns whether the saves have waited longer than a copy normally takes. Every save waits for a while, and
+    /// that must raise no alert.
+    fn is_overdue(&self) -> bool {
+        self.lag.age_s > COPY_BASE_S + self.lag.bytes / COPY_BYTES_PER_S
+    }
 }
 
 /// A machine that only trains a Flower app.
@@ -188,6 +229,16 @@ impl Status {
         own.or((self.health == Health::Unavailable).then_some(&self.verdict))
     }
 
+    /// Returns what to do if the cluster is unavailable because hosts do not answer.
+    pub(crate) fn remedy(&self) -> Option<&'static str> {
+        // A problem of this host comes with its own remedy.
+        let works_here = self.hosts.iter().any(|host| host.node == self.node && host.problem.is_none());
+        let lacks_hosts = self.health == Health::Unavailable && self.hosts.iter().any(|host| !host.reachable);
+        (works_here && lacks_hosts).then_some(
+            "Bring those hosts back. If most hosts are lost for good, run `checkpoint-store recover`",
+        )
+    }
+
     /// Whether the cluster is healthy, and every host votes and has caught up.
     #[must_use]
     pub fn is_settled(&self) -> bool {
@@ -206,6 +257,7 @@ impl Status {
         configurations: &[BTreeSet<NodeId>],
         replicas: Option<usize>,
         copies: Option<&[Copies]>,
+        unreplicated: Vec<Unreplicated>,
     ) -> Self {
         let working = |role| hosts.iter().filter(|host| host.role == role && host.problem.is_none()).count();
         let works = |node| hosts.iter().any(|host| host.node == node && host.problem.is_none());
@@ -267,6 +319,12 @@ impl Status {
                     });
                 }
 
+                for Unreplicated { job, node, .. } in unreplicated.iter().filter(|saves| saves.is_overdue()) {
+                    tolerates = 0;
+                    // The round is left out, because the log has a line for each new verdict.
+                    problems.push(format!("only node {node} has the newest saves of job {job}"));
+                }
+
                 let margin = match tolerates {
                     0 => "tolerates no failure".into(),
                     1 => "tolerates 1 more failure".into(),
@@ -280,7 +338,7 @@ impl Status {
             }
         };
 
-        Self { node, health, tolerates, verdict, hosts, trainers: Vec::new() }
+        Self { node, health, tolerates, verdict, hosts, trainers: Vec::new(), unreplicated }
     }
 }
 
@@ -322,6 +380,7 @@ mod tests {
             free_disk_bytes: None,
             store_bytes: None,
             flush_us: None,
+            page: None,
         };
         let hosts: Vec<_> = (1..).zip(hosts.chars()).map(host).collect();
         let voters = hosts.iter().filter(|host| host.role != Role::Joining).map(|host| host.node).collect();
@@ -331,7 +390,27 @@ mod tests {
             hosts: nodes.iter().copied().map(NodeId).collect(),
         };
         let copies: Vec<Copies> = (1..).zip(copies).map(copies_of).collect();
-        Status::new(NodeId(1), hosts, &[voters], replicas, Some(&copies))
+        Status::new(NodeId(1), hosts, &[voters], replicas, Some(&copies), Vec::new())
+    }
+
+    #[test]
+    fn a_save_degrades_the_cluster_only_once_it_is_overdue_for_its_size() {
+        let verdict = |bytes, age_s| {
+            let hosts = status(None, "LFF", &[], &[]).hosts;
+            let voters = hosts.iter().map(|host| host.node).collect();
+            let lag = Lag { saved_round: 8, age_s, bytes };
+            let saves =
+                Unreplicated { job: "plates".parse().unwrap(), node: NodeId(2), stored_round: None, lag };
+            Status::new(NodeId(1), hosts, &[voters], None, Some(&[]), vec![saves]).verdict
+        };
+
+        for (bytes, normal_s) in [(1, 10), (15_000_000, 25), (2_000_000_000, 2010)] {
+            assert_eq!(verdict(bytes, normal_s), "healthy: tolerates 1 more failure");
+            assert_eq!(
+                verdict(bytes, normal_s + 1),
+                "degraded: only node 2 has the newest saves of job plates; tolerates no failure"
+            );
+        }
     }
 
     #[test]

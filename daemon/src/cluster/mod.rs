@@ -41,6 +41,7 @@ mod trainer;
 pub(crate) mod wifi;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use async_trait::async_trait;
@@ -59,7 +60,7 @@ pub use self::directory::{Contact, Directory};
 pub(crate) use self::discovery::{Discovery, ask_for_roster};
 pub use self::file::ClusterFile;
 pub(crate) use self::file::RosterFiles;
-pub use self::health::{Health, HostStatus, Role, Status, TrainerStatus};
+pub use self::health::{Health, HostStatus, Role, Status, TrainerStatus, Unreplicated};
 pub use self::key::KeyFile;
 pub use self::options::StoreOptions;
 pub use self::recovery::{PeerState, Recovery, RecoveryRefused};
@@ -101,6 +102,8 @@ pub(crate) struct Local {
     pub(crate) seed: Roster,
     /// The local socket addresses that the daemon binds.
     pub(crate) bind: Addresses,
+    /// The socket address of the status page.
+    pub(crate) page: Option<SocketAddr>,
     pub(crate) jobs: Readiness,
     pub(crate) log: Log,
 }

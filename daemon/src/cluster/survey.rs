@@ -1,6 +1,7 @@
 //! Polls the status of all hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all};
@@ -16,7 +17,7 @@ use super::dialling::{Dialler, udp_targets};
 use super::network::Links;
 use super::{
     Cluster, Host, HostStatus, PeerState, REQUEST_TAG, Reminder, Request, Role, Roster, Status, StoreOptions,
-    TrainerStatus, Trainers,
+    TrainerStatus, Trainers, Unreplicated,
 };
 use crate::jobs::Catalog;
 use crate::rpc;
@@ -59,6 +60,7 @@ pub(super) struct Report {
     free_disk_bytes: Option<u64>,
     store_bytes: Option<u64>,
     flush_us: Option<u64>,
+    page: Option<SocketAddr>,
     /// The numbers of the trainers that are connected to the host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     trainers: Vec<u32>,
@@ -117,6 +119,7 @@ impl Cluster {
                 .ok()
                 .and_then(|jobs| jobs.node().flush_time())
                 .map(|time| time.as_micros() as u64),
+            page: self.local.page,
             trainers: self
                 .planes
                 .learning
@@ -268,7 +271,8 @@ impl Cluster {
         let hosts = self.roster().hosts;
         let jobs = self.jobs().ok();
         let copies = OptionFuture::from(jobs.as_ref().map(|jobs| Box::pin(jobs.copies())));
-        let (reports, copies) = tokio::join!(self.poll(&hosts), copies);
+        let statuses = Box::pin(async { jobs.as_ref()?.statuses().await.ok() });
+        let (reports, copies, statuses) = tokio::join!(self.poll(&hosts), copies, statuses);
 
         let leader = self.leader();
         let settings = self.options().settings();
@@ -303,6 +307,7 @@ impl Cluster {
             free_disk_bytes: report.as_ref().and_then(|report| report.free_disk_bytes),
             store_bytes: report.as_ref().and_then(|report| report.store_bytes),
             flush_us: report.as_ref().and_then(|report| report.flush_us),
+            page: report.as_ref().and_then(|report| host.current_address().url_of(report.page?)),
             missing_bytes: report.as_ref().map(|report| report.missing_bytes),
             no_room_for: report.iter().flat_map(|report| report.no_room_for.clone()).collect(),
             version: report.as_ref().map(|report| report.version.clone()),
@@ -324,6 +329,7 @@ impl Cluster {
             &configurations,
             replicas.map(|count| count as usize),
             copies.flatten().as_deref(),
+            statuses.iter().flatten().filter_map(Unreplicated::of).collect(),
         );
         Status { trainers, ..status }
     }

@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use replication::NodeId;
 use replication::net::transport::identity::PublicKey;
 use serde::{Deserialize, Serialize};
+use time::OffsetDateTime;
 use tokio::time::timeout;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -45,6 +46,7 @@ pub(super) fn read_only_routes() -> OpenApiRouter<Arc<Cluster>> {
         .routes(routes!(readiness))
         .routes(routes!(metrics))
         .routes(routes!(status_page))
+        .routes(routes!(page_script))
 }
 
 pub(super) fn changing_routes() -> OpenApiRouter<Arc<Cluster>> {
@@ -223,10 +225,13 @@ async fn remove_trainer(State(cluster): Shared, Path(number): Path<u32>) -> Resu
 }
 
 async fn overview(cluster: &Cluster) -> Overview {
-    let jobs = async { cluster.jobs()?.statuses().await };
-    let catalogs = async { cluster.jobs()?.list().await };
+    let jobs = async { cluster.jobs().ok()?.statuses().await.ok() };
+    let catalogs = async {
+        let jobs = cluster.jobs().ok()?;
+        Some(jobs.list().await.unwrap_or_else(|_| Catalog::all(&jobs.store().known())))
+    };
     let (status, jobs, catalogs) = tokio::join!(cluster.status(), jobs, catalogs);
-    Overview { status, jobs, catalogs }
+    Overview { status, jobs, catalogs: catalogs.unwrap_or_default() }
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -277,9 +282,15 @@ async fn status_page(
     }
 
     let attendance = attendance(&cluster, overview.jobs.as_deref().unwrap_or_default(), job.as_ref()).await;
-    let plotted = plotted(&cluster, overview.catalogs.as_deref().unwrap_or_default(), job).await;
-    let policy = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'";
-    ([(header::CONTENT_SECURITY_POLICY, policy)], Html(page::render(&overview, &attendance, &plotted)))
+    let plotted = plotted(&cluster, &overview.catalogs, job).await;
+    let page = page::render(&overview, &attendance, &plotted, OffsetDateTime::now_utc());
+    ([(header::CONTENT_SECURITY_POLICY, page::POLICY)], Html(page))
+}
+
+/// The script that keeps the page up to date.
+#[utoipa::path(get, path = "/page.js", responses((status = 200, content(("text/javascript")))))]
+async fn page_script() -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "text/javascript")], page::SCRIPT)
 }
 
 /// Metrics in the OpenMetrics text format.
@@ -289,7 +300,6 @@ async fn metrics(State(cluster): Shared) -> impl IntoResponse {
     let jobs = jobs.unwrap_or_default();
     let attendance = attendance(&cluster, &jobs, None).await;
     let put_seconds = cluster.jobs().ok().map(|jobs| jobs.put_seconds.clone());
-    let text =
-        super::metrics::render(&status, &jobs, &attendance, &catalogs.unwrap_or_default(), put_seconds);
+    let text = super::metrics::render(&status, &jobs, &attendance, &catalogs, put_seconds);
     ([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)
 }

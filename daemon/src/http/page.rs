@@ -1,12 +1,16 @@
-//! The HTML status page. It is self-contained, with no scripts and no external resources.
+//! The HTML status page. It loads nothing but its script, which keeps it up to date and says how old it is.
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
+use time::OffsetDateTime;
 
 use super::plot;
-use crate::Error;
 use crate::cluster::{Health, Status};
-use crate::jobs::{Catalog, JobName, JobStatus, Metrics};
+use crate::jobs::{Catalog, JobName, JobState, JobStatus, Metrics};
 use crate::view::{self, JobsAttendance, Table, list, size};
+
+pub(super) const SCRIPT: &str = include_str!("page.js");
+pub(super) const POLICY: &str = "default-src 'none'; script-src 'self'; connect-src 'self'; style-src 'unsafe-inline'; \
+                                 frame-ancestors 'none'";
 
 const STYLE: &str = "
 :root { color-scheme: light dark; font: 15px/1.5 system-ui, sans-serif }
@@ -19,22 +23,31 @@ th, td { padding: .3rem 1.2rem .3rem 0; text-align: left; border-bottom: 1px sol
 #attendance { max-height: 24rem; overflow-y: auto }
 .machine { white-space: nowrap }
 .number { text-align: right; font-variant-numeric: tabular-nums; white-space: nowrap }
-#verdict, .warning { padding: .6rem 1rem; border-left: .4rem solid; font-weight: 600 }
+p { overflow-wrap: anywhere }
+nav a { margin-right: .6rem; white-space: nowrap }
+#verdict, #silence, .warning { padding: .6rem 1rem; border-left: .4rem solid; font-weight: 600 }
 #verdict.healthy { border-color: #2a2; background: #2a22 }
 #verdict.degraded, .warning { border-color: #d90; background: #d902 }
-#verdict.unavailable { border-color: #d33; background: #d332 }
+#verdict.unavailable, #verdict.alarm, #silence { border-color: #d33; background: #d332 }
+#silence, .stale #verdict { display: none }
+.stale #silence { display: block }
+.stale #age { font-weight: 600 }
+.stale #details { opacity: .55; filter: grayscale(1) }
+.stale .elapsed { text-decoration: line-through }
 a { color: inherit }
 .failed, .unreachable, .rejected, .broken { color: #d33; font-weight: 600 }
 ";
 
 /// The columns that are aligned to the right.
-const NUMBER_COLUMNS: [&str; 7] = ["RTT", "Round", "Free", "Stored", "Restarts", "Size", "Metric"];
+const NUMBER_COLUMNS: [&str; 8] = ["RTT", "Round", "Free", "Stored", "Restarts", "Lag", "Size", "Metric"];
 
 /// What the page and the metrics show.
 pub(super) struct Overview {
     pub(super) status: Status,
-    pub(super) jobs: Result<Vec<JobStatus>, Error>,
-    pub(super) catalogs: Result<Vec<Catalog>, Error>,
+    /// `None` if no leader answers.
+    pub(super) jobs: Option<Vec<JobStatus>>,
+    /// If no leader answers, those that this host knows.
+    pub(super) catalogs: Vec<Catalog>,
 }
 
 impl Overview {
@@ -52,64 +65,127 @@ impl Overview {
 }
 
 pub(super) fn render(
-    Overview { status, jobs, catalogs }: &Overview,
+    overview: &Overview,
     attendance: &JobsAttendance,
     plotted: &[(JobName, Metrics)],
+    now: OffsetDateTime,
 ) -> String {
-    let class = match status.health {
-        Health::Healthy => "healthy",
-        Health::Degraded => "degraded",
-        Health::Unavailable => "unavailable",
-    };
+    let status = &overview.status;
+    let Banner { class, title, lines } = Banner::new(overview);
+    let (hour, minute, second) = now.to_hms();
 
     let page = html! {
         (DOCTYPE)
         html lang="en" {
             meta charset="utf-8";
             meta name="viewport" content="width=device-width, initial-scale=1";
-            meta http-equiv="refresh" content="10";
-            title { (class) " - checkpoint-store" }
+            noscript { meta http-equiv="refresh" content="10"; }
+            title { (title) " - checkpoint-store" }
             style { (PreEscaped(STYLE)) (PreEscaped(plot::STYLE)) }
-            h1 { "checkpoint-store: node " (status.node) }
-            p #verdict .(class) { (status.verdict) }
-            @for warning in jobs.iter().flatten().filter_map(view::absence_warning) { p.warning { (warning) } }
-            h2 { "Hosts" }
-            section #hosts { (table(&view::hosts(status))) }
-            h2 { "Jobs" }
-            section #jobs {
-                @match jobs {
-                    Ok(jobs) if jobs.is_empty() => p { "There is no job yet." },
-                    Ok(jobs) => (table(&view::jobs(jobs))),
-                    Err(error) => p { (error) },
-                }
-            }
-            @if let Some(machines) = jobs.as_deref().ok().and_then(view::machines) {
-                h2 { "Machines" }
-                section.machines { (table(&machines)) }
-            }
-            @if let Some(attendance) = view::attendance(attendance, usize::MAX) {
-                h2 { "Attendance" }
-                section #attendance { (table(&attendance)) }
-            }
-            @for (job, metrics) in plotted {
-                h2 { "Metrics of " (job) " by round" }
-                (plot::render(metrics))
-            }
-            @if !status.trainers.is_empty() {
-                h2 { "Trainers" }
-                section #trainers { (table(&view::trainers(status))) }
-            }
-            h2 { "Checkpoints" }
-            section #checkpoints {
-                @match catalogs {
-                    Ok(catalogs) if catalogs.is_empty() => p { "No job has a checkpoint yet." },
-                    Ok(catalogs) => (table(&checkpoints(status, catalogs))),
-                    Err(error) => p { (error) },
-                }
+            script src="page.js" defer {}
+            main {
+                h1 { "checkpoint-store: node " (status.node) }
+                p #silence role="alert" { "out of date: node " (status.node) " does not answer" }
+                p #verdict .(class) { @for line in lines { (line) br; } }
+                p { span #age {} " It shows " (now.date()) (format!(" {hour:02}:{minute:02}:{second:02} UTC.")) }
+                (links(status))
+                div #details { (details(overview, attendance, plotted)) }
             }
         }
     };
     page.into_string()
+}
+
+/// The state of the cluster and its jobs at a glance.
+struct Banner {
+    class: &'static str,
+    /// For the browser's tab.
+    title: &'static str,
+    lines: Vec<String>,
+}
+
+impl Banner {
+    fn new(Overview { status, jobs, .. }: &Overview) -> Self {
+        let failed = jobs.iter().flatten().filter(|job| job.state == JobState::Failed);
+        let failed = Vec::from_iter(failed.map(|job| &job.job));
+        let verdict = status.verdict.clone();
+        let below = |problem: String| vec![problem, format!("the cluster is {}", status.verdict)];
+
+        let (class, title, lines) = match (status.health, &failed[..]) {
+            (Health::Unavailable, _) => ("unavailable", "unavailable", vec![verdict]),
+            (_, [job]) => ("alarm", "job failed", below(format!("job {job} has failed"))),
+            (_, [_, ..]) => ("alarm", "jobs failed", below(format!("jobs {} have failed", list(&failed)))),
+            (Health::Degraded, []) => ("degraded", "degraded", vec![verdict]),
+            (Health::Healthy, []) if jobs.is_none() => ("degraded", "jobs unknown", below(NO_LEADER.into())),
+            (Health::Healthy, []) => ("healthy", "healthy", vec![verdict]),
+        };
+        Self { class, title, lines }
+    }
+}
+
+const NO_LEADER: &str = "The state of the jobs is unknown, because no leader answers.";
+
+/// Links to the pages of the other hosts, for when this one stops answering.
+fn links(status: &Status) -> Markup {
+    let others = status.hosts.iter().filter(|host| host.node != status.node && host.reachable);
+    html! {
+        nav {
+            @if others.clone().any(|host| host.page.is_some()) {
+                "This page on: "
+                @for host in others {
+                    @if let Some(url) = &host.page { a href=(url) { "node " (host.node) } " " }
+                }
+            } @else if others.count() > 0 {
+                "Start the other hosts with " code { "--monitor" } " to get links to their pages."
+            }
+        }
+    }
+}
+
+fn details(
+    Overview { status, jobs, catalogs }: &Overview,
+    attendance: &JobsAttendance,
+    plotted: &[(JobName, Metrics)],
+) -> Markup {
+    html! {
+        @for warning in jobs.iter().flatten().filter_map(view::absence_warning) { p.warning { (warning) } }
+        h2 { "Hosts" }
+        section #hosts { (table(&view::hosts(status))) }
+        @if let Some(remedy) = status.remedy() { p.warning { (remedy) } }
+        h2 { "Jobs" }
+        section #jobs {
+            @match jobs {
+                Some(jobs) if jobs.is_empty() => p { "There is no job yet." },
+                Some(jobs) => (table(&view::jobs(jobs))),
+                None => p { (NO_LEADER) },
+            }
+        }
+        @if let Some(machines) = jobs.as_deref().and_then(view::machines) {
+            h2 { "Machines" }
+            section.machines #machines { (table(&machines)) }
+        }
+        @if let Some(attendance) = view::attendance(attendance, usize::MAX) {
+            h2 { "Attendance" }
+            section #attendance { (table(&attendance)) }
+        }
+        @for (job, metrics) in plotted {
+            h2 { "Metrics of " (job) " by round" }
+            (plot::render(metrics))
+        }
+        @if !status.trainers.is_empty() {
+            h2 { "Trainers" }
+            section #trainers { (table(&view::trainers(status))) }
+        }
+        h2 { "Checkpoints" }
+        section #checkpoints {
+            @if !catalogs.is_empty() { (table(&checkpoints(status, catalogs))) }
+            @if jobs.is_none() {
+                p { "Other hosts may have checkpoints that this host does not know of." }
+            } @else if catalogs.is_empty() {
+                p { "No job has a checkpoint yet." }
+            }
+        }
+    }
 }
 
 fn table(Table { header, rows, notes }: &Table) -> Markup {
@@ -125,6 +201,7 @@ fn table(Table { header, rows, notes }: &Table) -> Markup {
                             "Job" if header.contains(&"Standbys") => td { a href={ "?job=" (text) } { (text) } },
                             "State" => td.(text) { (text) },
                             "Machine" => td.machine { (text) },
+                            "Stored" | "Lag" => td.number.elapsed { (text) },
                             "Digest" => td { code { (text) } },
                             _ => td class=[number(title)] { (text) },
                         }

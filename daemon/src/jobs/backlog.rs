@@ -67,6 +67,9 @@ pub struct Lag {
     pub saved_round: u64,
     /// The time since the first save after the newest replicated round.
     pub age_s: u64,
+    /// The size of the save that is replicated next.
+    #[serde(default)]
+    pub bytes: u64,
 }
 
 #[derive(Debug)]
@@ -140,7 +143,9 @@ impl Backlog {
     }
 
     pub(super) fn lag(&self, now: Instant) -> Option<Lag> {
-        Some(Lag { saved_round: self.saved_round()?, age_s: (now - self.saves.front()?.since).as_secs() })
+        let oldest = self.saves.front()?;
+        let bytes = Content::of(&oldest.upload.blob).bytes;
+        Some(Lag { saved_round: self.saved_round()?, age_s: (now - oldest.since).as_secs(), bytes })
     }
 
     /// Records a `catalog` that the leader has returned.
@@ -345,9 +350,12 @@ mod tests {
         let mut backlog = after(Retention::default(), [PutOptions::default(); 5], start);
         let catalog = backlog.saves[0].upload.added_to(backlog.catalog.as_ref().unwrap()).unwrap();
         backlog.on_stored(&catalog);
-        assert_eq!(backlog.lag(start + Duration::from_secs(10)), Some(Lag { saved_round: 5, age_s: 8 }));
+        assert_eq!(
+            backlog.lag(start + Duration::from_secs(10)),
+            Some(Lag { saved_round: 5, age_s: 8, bytes: 1 })
+        );
 
         let restarted = Backlog::recovered(backlog.uploads().cloned().collect(), start, 60);
-        assert_eq!(restarted.lag(start), Some(Lag { saved_round: 5, age_s: 58 }));
+        assert_eq!(restarted.lag(start), Some(Lag { saved_round: 5, age_s: 58, bytes: 1 }));
     }
 }

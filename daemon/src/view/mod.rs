@@ -3,6 +3,7 @@
 
 mod attendance;
 mod log;
+mod text;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +13,9 @@ use replication::NodeId;
 
 pub(crate) use self::attendance::{JobsAttendance, absence_warning, attendance, attended_jobs};
 pub(crate) use self::log::StatusLog;
-use crate::cluster::{HostStatus, Status, TrainerStatus, Trainers};
+pub(crate) use self::text::printable;
+use self::text::printable_cell;
+use crate::cluster::{HostStatus, Status, TrainerStatus, Trainers, Unreplicated};
 use crate::jobs::{JobStatus, Lag, Machine, OutputLocation};
 
 /// Formats a size in decimal units, such as kB or MB.
@@ -25,14 +28,18 @@ pub(crate) fn name_of(node: NodeId) -> String {
     Trainers::number(node).map_or_else(|| format!("node {node}"), |number| format!("trainer {number}"))
 }
 
+fn duration(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
 /// Formats how long ago something happened.
 fn age(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s ago"),
-        120..7200 => format!("{} min ago", seconds / 60),
-        7200..172_800 => format!("{} h ago", seconds / 3600),
-        _ => format!("{} days ago", seconds / 86_400),
-    }
+    format!("{} ago", duration(seconds))
 }
 
 /// Formats `items` for a cell of a table, which shows a dash if there are none.
@@ -62,7 +69,10 @@ impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut table = comfy_table::Table::new();
         table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-        table.set_header(self.header.iter().map(|title| title.to_uppercase())).add_rows(&self.rows);
+        table.set_header(self.header.iter().map(|title| title.to_uppercase()));
+        table.add_rows(
+            self.rows.iter().map(|row| Vec::from_iter(row.iter().map(|cell| printable_cell(cell)))),
+        );
         table.column_iter_mut().for_each(|column| _ = column.set_padding((0, 2)));
         f.write_str(&table.trim_fmt())?;
         if !self.notes.is_empty() {
@@ -133,10 +143,14 @@ fn output_note(status: &JobStatus) -> Option<String> {
     Some(format!("files of {}: on node {node}, in {}", status.job, folders.join(" or ")))
 }
 
-/// Says what the loss of the trainer's host would cost now.
-fn lag_note(status: &JobStatus) -> Option<String> {
-    let Lag { saved_round, age_s } = status.lag?;
-    Some(format!("lag of {}: {age_s} s; round {saved_round} is saved, but not replicated yet", status.job))
+/// Says what the loss of a training program's host would cost now.
+pub(crate) fn unreplicated_note(Unreplicated { job, node, stored_round, lag }: &Unreplicated) -> String {
+    let Lag { saved_round, age_s, .. } = *lag;
+    let stored = stored_round.map_or("none".into(), |round| format!("round {round}"));
+    format!(
+        "lag of {job}: {}; round {saved_round} is only on node {node}, and the replicas have {stored}",
+        duration(age_s)
+    )
 }
 
 /// The state of each job.
@@ -150,11 +164,13 @@ pub(crate) fn jobs(jobs: &[JobStatus]) -> Table {
             list(status.round),
             list(status.checkpoint_age_s.map(age)),
             status.restarts.to_string(),
+            list(status.lag.map(|lag| duration(lag.age_s))),
         ]
     };
     let note =
         |status: &JobStatus| Some(format!("last error of {}: {}", status.job, status.last_error.as_ref()?));
-    let header = ["Job", "State", "Node", "Standbys", "Round", "Stored", "Restarts"];
+    let lag_note = |status: &JobStatus| Unreplicated::of(status).as_ref().map(unreplicated_note);
+    let header = ["Job", "State", "Node", "Standbys", "Round", "Stored", "Restarts", "Lag"];
     let notes = [lag_note, output_note, note].iter().flat_map(|note| jobs.iter().filter_map(note)).collect();
     Table { notes, ..Table::new(header, jobs.iter().map(row)) }
 }

@@ -56,7 +56,8 @@ fn the_lag_is_shown_and_finishing_waits_for_the_last_the_best_and_the_pinned_sav
         train(&trainer, token).await;
         sleep(10 * STEP).await;
         let status = cluster.ready(cluster.leader().await).await.statuses().await.unwrap().remove(0);
-        assert_eq!((status.round, status.lag), (Some(1), Some(Lag { saved_round: 7, age_s: 1 })));
+        assert_eq!(status.round, Some(1));
+        assert!(matches!(status.lag, Some(Lag { saved_round: 7, age_s: 1, .. })), "{status:?}");
 
         trainer.jobs.release(&job(), token, Release::Finished).await.unwrap();
         assert_eq!(stored_rounds(cluster, host).await, [7, 5, 3, 2, 1]);
