@@ -2,10 +2,11 @@
 //! limited, so that clients cannot use up the file descriptors that the store needs. A connection of a user who has
 //! no [`Access`] reaches no route, and does not count towards that limit.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt;
 use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -22,7 +23,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use tower::ServiceExt as _;
 
@@ -78,6 +79,9 @@ pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {
 
     /// Returns the user id of the server at the other end, if it is a process of this machine.
     fn server_uid(&self) -> Option<u32>;
+
+    /// Returns the IP address of the other end.
+    fn peer_ip(&self) -> Option<IpAddr>;
 }
 
 impl Socket for TcpStream {
@@ -88,6 +92,10 @@ impl Socket for TcpStream {
     fn server_uid(&self) -> Option<u32> {
         peer::server_uid(self.peer_addr().ok()?, self.local_addr().ok()?)
     }
+
+    fn peer_ip(&self) -> Option<IpAddr> {
+        Some(self.peer_addr().ok()?.ip())
+    }
 }
 
 impl Socket for UnixStream {
@@ -97,6 +105,10 @@ impl Socket for UnixStream {
 
     fn server_uid(&self) -> Option<u32> {
         self.client_uid()
+    }
+
+    fn peer_ip(&self) -> Option<IpAddr> {
+        None
     }
 }
 
@@ -200,6 +212,15 @@ enum Bound {
     Unix(UnixListener),
 }
 
+impl Bound {
+    async fn accept(&self) -> std::io::Result<Box<dyn Socket>> {
+        Ok(match self {
+            Self::Tcp(listener) => Box::new(without_delay(listener.accept().await?.0)),
+            Self::Unix(listener) => Box::new(listener.accept().await?.0),
+        })
+    }
+}
+
 impl Listener {
     /// Admits everybody who can reach `listener`.
     #[must_use]
@@ -214,16 +235,20 @@ impl Listener {
     }
 
     /// Waits for a connection that has access. Adds a task to `refusals` for the others.
-    async fn accept(&self, refusals: &mut JoinSet<()>) -> std::io::Result<(Box<dyn Socket>, Option<User>)> {
+    async fn accept(&self, refusals: &mut JoinSet<()>) -> (Box<dyn Socket>, Option<User>) {
         loop {
-            let stream: Box<dyn Socket> = match &*self.socket {
-                Bound::Tcp(listener) => Box::new(without_delay(listener.accept().await?.0)),
-                Bound::Unix(listener) => Box::new(listener.accept().await?.0),
+            let stream = match self.socket.accept().await {
+                Ok(stream) => stream,
+                Err(error) => {
+                    tracing::warn!(%error, "a connection was not accepted");
+                    sleep(PAUSE).await;
+                    continue;
+                }
             };
-            let Access::Users(users) = &self.access else { return Ok((stream, None)) };
+            let Access::Users(users) = &self.access else { return (stream, None) };
             let uid = stream.client_uid();
             if let Some(user) = users.iter().find(|user| Some(user.uid) == uid) {
-                return Ok((stream, Some(user.clone())));
+                return (stream, Some(user.clone()));
             }
 
             while refusals.try_join_next().is_some() {}
@@ -242,21 +267,48 @@ impl Listener {
         // The semaphore is never closed.
         while let Ok(place) = places.clone().acquire_owned().await {
             while served.try_join_next().is_some() {}
-            match self.accept(&mut refusals).await {
-                Ok((stream, user)) => {
-                    let service = service.clone();
-                    served.spawn(async move {
-                        serve_one(stream, user, service, within).await;
-                        drop(place);
-                    });
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "a connection was not accepted");
-                    sleep(PAUSE).await;
-                }
-            }
+            let (stream, user) = self.accept(&mut refusals).await;
+            let service = service.clone();
+            served.spawn(async move {
+                serve_one(stream, user, service, within).await;
+                drop(place);
+            });
         }
     }
+
+    /// Serves `service` until it is dropped, and lets no client wait for a place. A connection beyond `max_connections`
+    /// closes the oldest one of the address that has the most.
+    pub async fn serve_displacing(self, service: Router, max_connections: usize) {
+        let mut served = JoinSet::new();
+        let mut refusals = JoinSet::new();
+        let mut open: Vec<(Option<IpAddr>, AbortHandle)> = Vec::new();
+        loop {
+            let (stream, user) = self.accept(&mut refusals).await;
+            while served.try_join_next().is_some() {}
+            open.retain(|(_, task)| !task.is_finished());
+
+            if open.len() >= max_connections
+                && let Some(oldest) = oldest_of_busiest(open.iter().map(|(ip, _)| *ip))
+            {
+                let (_, task) = open.remove(oldest);
+                task.abort();
+            }
+            open.push((
+                stream.peer_ip(),
+                served.spawn(serve_one(stream, user, service.clone(), Duration::MAX)),
+            ));
+        }
+    }
+}
+
+/// Returns the first position of the address that occurs most often in `clients`.
+fn oldest_of_busiest(mut clients: impl Iterator<Item = Option<IpAddr>> + Clone) -> Option<usize> {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for ip in clients.clone() {
+        *counts.entry(ip).or_default() += 1;
+    }
+    let most = counts.values().max();
+    clients.position(|ip| counts.get(&ip) == most)
 }
 
 /// Answers the request of user `uid` with status 403, without parsing it.
@@ -331,6 +383,13 @@ mod tests {
         let mut response = String::new();
         timeout(Duration::from_secs(60), stream.read_to_string(&mut response)).await.unwrap().unwrap();
         response
+    }
+
+    #[test]
+    fn a_crowd_displaces_only_its_own_connections() {
+        let ip = |last: u8| Some(IpAddr::from([10, 0, 0, last]));
+        assert_eq!(oldest_of_busiest([1, 2, 3, 2].map(ip).into_iter()), Some(1));
+        assert_eq!(oldest_of_busiest([3, 2, 1].map(ip).into_iter()), Some(0));
     }
 
     #[tokio::test]

@@ -211,3 +211,27 @@ spec:
   minAvailable: 1
   selector:
     matchLabels: {app: checkpoint-store, role: trainer}
+---
+# The monitor port has no authentication, so only your monitoring may reach it. The kubelet's probes and `kubectl port-forward` always can.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: checkpoint-store
+spec:
+  podSelector:
+    matchLabels: {app: checkpoint-store}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {app: checkpoint-store}
+      ports:
+        - {protocol: UDP, port: 5000}
+        - {protocol: UDP, port: 8080}
+        # Only with the option fast_failover.
+        - {protocol: TCP, port: 5000}
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring} # EDIT: the namespace of your Prometheus
+      ports:
+        - {protocol: TCP, port: 9466}

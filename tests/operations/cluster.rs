@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io::Read as _;
-use std::net::{TcpListener, UdpSocket};
+use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
@@ -520,6 +520,27 @@ fn free_ports() -> u16 {
 }
 
 #[test]
+fn a_host_with_a_loopback_address_listens_on_no_other() {
+    // The second host is never started. It is of the other IP version, which a wildcard socket would reach.
+    for (own, other) in [("localhost", ""), ("a.localhost", ""), ("127.0.0.1", "[::1]")] {
+        let mut hosts = Hosts::new();
+        let port = free_ports();
+        let other = if other.is_empty() { String::new() } else { format!("{other}:{}", free_ports()) };
+        hosts.ok(1, &format!("checkpoint-store cluster {own}:{port} {other} --trainers 1"));
+        hosts.ok(1, r"sed -i '/^\[store\]/d' cluster.toml && printf '[store]\nfast_failover = true\n' >> cluster.toml");
+        hosts.start(1, "--node 1");
+        hosts.logs(1, "fast failover");
+
+        // A socket on all interfaces would take the port at every address.
+        for port in [port, port + 1] {
+            wait_for("a listener", || TcpStream::connect(("127.0.0.1", port)).ok());
+            let elsewhere = format!("{}1:{port}", hosts.network);
+            assert!(UdpSocket::bind(&elsewhere).is_ok() && TcpListener::bind(&elsewhere).is_ok(), "{own}");
+        }
+    }
+}
+
+#[test]
 #[ignore = "needs IPv6"]
 fn a_single_node_grows_by_a_named_host_and_an_ipv6_one() {
     UdpSocket::bind("[::1]:0").expect("this test needs an IPv6 loopback address");
@@ -530,7 +551,7 @@ fn a_single_node_grows_by_a_named_host_and_an_ipv6_one() {
     for (host, name) in [(2, "localhost"), (3, "[::1]")] {
         hosts.ok(1, &format!("checkpoint-store member add {name}:{}", free_ports()));
         hosts.provision(1, host, host);
-        hosts.start(host, &format!("--node {host}"));
+        hosts.start(host, &format!("--node {host} --bind ::"));
         hosts.ok(host, "checkpoint-store status --wait 60");
     }
     hosts.daemons.remove(&1);

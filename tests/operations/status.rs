@@ -1,7 +1,8 @@
 //! Tests that `status` and the status page tell the person on call what is wrong.
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
 
 use crate::hosts::{Hosts, wait_for};
 
@@ -42,6 +43,33 @@ fn the_page_links_to_the_other_hosts_and_names_a_failed_job_and_a_lost_majority(
         assert!(page.contains(shown), "{shown}: {page}");
     }
     hosts.exits(1, "checkpoint-store status", 3, remedy);
+}
+
+#[test]
+fn the_probes_are_answered_while_other_clients_hold_the_monitor() {
+    let mut hosts = Hosts::new();
+    let monitor = format!("{}1:9466", hosts.network);
+    hosts.start(1, &format!("--advertise {}1 --monitor {monitor}", hosts.network));
+    hosts.logs(1, "ready for jobs");
+    let probe = |path| {
+        let request = ureq::get(format!("http://{monitor}/{path}")).config().proxy(None);
+        // That of the manifest for Kubernetes.
+        request.timeout_global(Some(Duration::from_secs(5))).build().call()
+    };
+    wait_for("readiness", || probe("readyz").ok());
+
+    let crowd = Vec::from_iter((0..600).map(|_| TcpStream::connect(&monitor).unwrap()));
+    std::thread::scope(|scope| {
+        let probes = scope.spawn(|| ["livez", "readyz"].map(|path| probe(path).map(drop)));
+        while !probes.is_finished() {
+            for mut client in &crowd {
+                // A displaced connection is closed.
+                let _ = client.write_all(b"GET /metrics HTTP/1.1\r\n\r\n");
+            }
+            std::thread::sleep(Duration::from_millis(500));
+        }
+        probes.join().unwrap().into_iter().for_each(Result::unwrap);
+    });
 }
 
 #[test]

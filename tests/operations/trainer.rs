@@ -1,5 +1,5 @@
-//! Tests that a trainer's credential is refused for requests that only cluster members may make. Real Flower
-//! apps are tested in the Python package.
+//! Tests that a trainer's credential is refused for requests that only cluster members may make, and whom a
+//! trainer dials. Real Flower apps are tested in the Python package.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,12 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use checkpoint_store::cluster::TrainerFile;
+use checkpoint_store::cluster::{Directory, TrainerFile};
 use checkpoint_store::flower::protocol;
 use replication::net::transport::identity::Plane;
+use replication::net::transport::quic::{QuicConfig, QuicTransport};
 use replication::net::transport::{Class, Frame, Handler, Refusal, Transport};
 use replication::{BlobRef, Courier, Digest, NodeId};
 use serde_json::json;
+use tokio::net::UdpSocket;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::hosts::Hosts;
@@ -29,13 +32,22 @@ tool.flwr.app.components = { serverapp = "app:server", clientapp = "app:client" 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const HOST: NodeId = NodeId(1);
 
-/// Starts two of three hosts. Host 1 runs an app.
-fn hosts_with_app() -> Hosts {
-    let mut hosts = Hosts::three("--trainers 1");
+/// Starts the trainer in the folder of host 1.
+const TRAIN: &str = "checkpoint-store serve --trainer trainer-1.toml --flower . --python ./python";
+
+/// Creates three hosts and a trainer. The folder of host 1 has an app.
+fn machines_with_app() -> Hosts {
+    let hosts = Hosts::three("--trainers 1");
     let dir = hosts.dir(1);
     fs::write(dir.join("python"), PYTHON).unwrap();
     fs::set_permissions(dir.join("python"), fs::Permissions::from_mode(0o755)).unwrap();
     fs::write(dir.join("pyproject.toml"), PROJECT).unwrap();
+    hosts
+}
+
+/// Starts two of three hosts. Host 1 runs an app.
+fn hosts_with_app() -> Hosts {
+    let mut hosts = machines_with_app();
     hosts.ok(1, "printf update > update");
     hosts.start(1, "--node 1 --bootstrap --flower . --python ./python");
     hosts.start(2, "--node 2");
@@ -104,4 +116,72 @@ async fn a_trainer_can_neither_vote_nor_use_the_store_nor_read_what_was_not_sent
     let transport = hosts.dial(trainer, Plane::Replication, &[1]);
     timeout(TIMEOUT, transport.refusals().wait_for(|refusals| refusals.by_peers > 0)).await.unwrap().unwrap();
     assert!(transport.connected().borrow().is_empty());
+}
+
+#[test]
+fn a_trainer_refuses_a_doubtful_proxy_without_quoting_it() {
+    let hosts = machines_with_app();
+    for password in ["a@MARKER", "12#MARKER", "12/MARKER", "a MARKER"] {
+        let proxy = format!("HTTPS_PROXY='http://me:{password}@{}9:3128'", hosts.network);
+        let script = format!("env -u no_proxy -u NO_PROXY {proxy} timeout 20 {TRAIN}");
+        let output = hosts.exits(1, &script, 2, "HTTPS_PROXY is not the URL of an HTTP proxy");
+        assert!(!output.contains("MARKER") && !hosts.dir(1).join("trainer-1.state").exists(), "{output}");
+    }
+}
+
+/// Stands in for a host, and answers every request with a directory.
+struct StandIn {
+    directory: watch::Sender<Directory>,
+    answers: watch::Sender<usize>,
+}
+
+#[async_trait]
+impl Handler for StandIn {
+    async fn handle(&self, _: NodeId, _: Frame) -> Result<Frame, Refusal> {
+        let response = self.directory.borrow().response();
+        self.answers.send_modify(|count| *count += 1);
+        Ok(response)
+    }
+}
+
+impl StandIn {
+    fn start(
+        hosts: &Hosts,
+        host: u8,
+        file: &TrainerFile,
+        directory: Directory,
+    ) -> (Arc<Self>, Arc<QuicTransport>) {
+        let address = format!("{}{host}:{}", hosts.network, directory.ports.learning).parse().unwrap();
+        let identity = hosts.identity(host);
+        let transport =
+            QuicTransport::bind(QuicConfig::new(identity.clone(), Plane::Learning, address)).unwrap();
+
+        let stand_in =
+            Arc::new(Self { directory: watch::Sender::new(directory), answers: watch::Sender::new(0) });
+        transport.serve(stand_in.clone());
+        transport.reconfigure(identity, [(file.identity().node(), Vec::new())].into()).unwrap();
+        (stand_in, transport)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trainer_dials_a_new_address_only_on_the_word_of_a_confirmed_host() {
+    let hosts = machines_with_app();
+    let file = TrainerFile::read(&hosts.dir(1).join("trainer-1.toml")).unwrap();
+    let new_place = UdpSocket::bind(format!("{}9:7001", hosts.network)).await.unwrap();
+    let mut moved = Directory { position: (0, 99), ..file.directory.clone() };
+    moved.hosts[0].address = format!("{}9:7000", hosts.network).parse().unwrap();
+
+    // Host 3 is alone, so it may have been removed.
+    let (third, _third) = StandIn::start(&hosts, 3, &file, moved);
+    let _trainer = hosts.spawn(1, &format!("env NO_PROXY='*' {TRAIN}"), "serve.log");
+    let mut answers = third.answers.subscribe();
+    tokio::select! {
+        _ = new_place.readable() => panic!("the trainer has dialled the address"),
+        // These polls outlast an attempt to reach host 1.
+        polled = timeout(TIMEOUT, answers.wait_for(|count| *count >= 5)) => assert!(polled.is_ok()),
+    }
+
+    let _second = StandIn::start(&hosts, 2, &file, file.directory.clone());
+    timeout(TIMEOUT, new_place.readable()).await.unwrap().unwrap();
 }

@@ -38,6 +38,8 @@ use crate::http::{DEFAULT_PORT, Endpoint, Monitor};
 const DEFAULT_LOG: &str =
     "warn,openraft=off,quinn_udp=off,replication::net::transport::quic=error,checkpoint_store=info";
 const IO_THREADS: usize = 2;
+/// Together with those of the API, they leave the store room within the usual limit of 1024 open files.
+const MAX_MONITOR_CONNECTIONS: usize = 256;
 
 /// Options of `cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -205,7 +207,7 @@ impl ServeArgs {
         let monitor = Monitor::default();
         if let Some(address) = self.monitor {
             let listener = Endpoint::Tcp(address).bind(Access::Public).await?;
-            tokio::spawn(listener.serve(monitor.router()));
+            tokio::spawn(listener.serve_displacing(monitor.router(), MAX_MONITOR_CONNECTIONS));
         }
 
         let mut is_new = self.host.has_no_cluster();

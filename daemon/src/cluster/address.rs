@@ -1,7 +1,7 @@
 //! The network addresses of a host.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use replication::net::transport::identity::Plane;
@@ -62,8 +62,19 @@ impl Address {
         self.port.map_or(default, |port| Ports { replication: port, learning: port + 1 })
     }
 
+    /// Like [`ip`](Self::ip), but also knows the names that mean this machine everywhere (RFC 6761, section 6.3).
+    /// Other names are not resolved, because Debian maps a machine's own name to a loopback address.
+    pub(super) fn fixed_ip(&self) -> Option<IpAddr> {
+        match self.host.as_str() {
+            "ip6-localhost" | "ip6-loopback" => Some(Ipv6Addr::LOCALHOST.into()),
+            "localhost" | "localhost.localdomain" => Some(Ipv4Addr::LOCALHOST.into()),
+            name if name.ends_with(".localhost") => Some(Ipv4Addr::LOCALHOST.into()),
+            _ => self.ip(),
+        }
+    }
+
     pub(crate) fn is_loopback(&self) -> bool {
-        self.host == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
+        self.fixed_ip().is_some_and(|ip| ip.is_loopback())
     }
 
     /// Returns the URL of an HTTP server that listens at `socket` on this host, unless that is out of others' reach.

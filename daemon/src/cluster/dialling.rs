@@ -1,11 +1,10 @@
 //! Turns addresses into the targets that hosts and trainers dial, and explains why none of them was reached.
 
-use axum::http::Uri;
-use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use replication::net::transport::identity::Plane;
-use replication::net::transport::quic::{ConnectFailure, Proxy, Target, Via};
+use replication::net::transport::quic::{ConnectFailure, Target, Via};
 
-use super::{AddressList, Ports};
+use super::{AddressList, Ports, ProxySettings};
+use crate::BadInput;
 
 pub(crate) fn udp_targets(
     addresses: &AddressList,
@@ -19,40 +18,16 @@ pub(crate) fn udp_targets(
     })
 }
 
-/// Returns the targets of a trainer whose UDP gets no answer.
+/// Returns the targets of a trainer whose UDP gets no answer, or an error for each that needs an invalid proxy.
 pub(crate) fn tcp_targets(
     addresses: &AddressList,
     default: Ports,
-    proxies: &Matcher,
-) -> impl Iterator<Item = Target> {
-    let target = |(host, port): (&str, u16)| Target {
-        host: host.into(),
-        port,
-        via: Via::Tcp(proxy_for(host, proxies)),
+    proxies: &ProxySettings,
+) -> impl Iterator<Item = Result<Target, BadInput>> {
+    let target = |(host, port): (&str, u16)| {
+        Ok(Target { host: host.into(), port, via: Via::Tcp(proxies.proxy_for(host)?) })
     };
     addresses.tcp(default).into_iter().map(target)
-}
-
-/// Returns the HTTP proxy that a browser would use for `https://host`.
-fn proxy_for(host: &str, proxies: &Matcher) -> Option<Proxy> {
-    let url = if host.contains(':') { format!("https://[{host}]") } else { format!("https://{host}") };
-    let proxy = proxies.intercept(&url.parse::<Uri>().ok()?).filter(is_supported)?;
-    let uri = proxy.uri();
-    Some(Proxy {
-        host: uri.host()?.trim_matches(['[', ']']).into(),
-        port: uri.port_u16().unwrap_or(80),
-        authorization: proxy.basic_auth().and_then(|value| Some(value.to_str().ok()?.into())),
-    })
-}
-
-fn is_supported(proxy: &Intercept) -> bool {
-    proxy.uri().scheme_str() == Some("http")
-}
-
-pub(crate) fn proxy_warning(proxies: &Matcher) -> Option<&'static str> {
-    let proxy = proxies.intercept(&Uri::from_static("https://host.invalid"))?;
-    (!is_supported(&proxy))
-        .then_some("warning: this kind of proxy is not used; set https_proxy to http://HOST:PORT")
 }
 
 /// Returns `targets` in their order, without repetitions.
@@ -87,9 +62,10 @@ impl Dialler {
 
         match (cause, self) {
             (Cause::NoSuchName | Cause::Protocol, _) => "check its address",
-            (Cause::OtherIpVersion, _) => {
-                "give it an address of this machine's IP version, or leave out --bind"
+            (Cause::OtherIpVersion, Self::Host) => {
+                "give it an address of this host's IP version, or start this host with --bind ::"
             }
+            (Cause::OtherIpVersion, Self::Trainer) => "give it an address of this machine's IP version",
             (Cause::NoAnswer | Cause::PortClosed, _) => "check that it is running and that the port is open",
             (Cause::NoProxy(_), _) => "set https_proxy to an HTTP proxy, as http://HOST:PORT",
             (Cause::ProxyStatus(401 | 407), _) => "set https_proxy to http://USER:PASSWORD@HOST:PORT",
@@ -118,16 +94,20 @@ mod tests {
 
     #[test]
     fn a_message_names_each_target_and_its_proxy_but_no_password() {
-        let proxies = Matcher::builder().https("http://me:secret@proxy:3128").no("10.0.0.0/8").build();
+        let proxies = ProxySettings::read(|name| match name {
+            "https_proxy" => Some("http://me:secret@proxy:3128".into()),
+            "no_proxy" => Some("10.0.0.0/8".into()),
+            _ => None,
+        });
         let addresses = "10.0.0.1,fd00::1".parse().unwrap();
         let causes = [ConnectFailure::PortClosed, ConnectFailure::ProxyStatus(407)];
-        let failures = Vec::from_iter(tcp_targets(&addresses, Ports::default(), &proxies).zip(causes));
+        let failures =
+            Vec::from_iter(tcp_targets(&addresses, Ports::default(), &proxies).flatten().zip(causes));
 
         assert_eq!(
             Dialler::Trainer.explain(&failures).unwrap(),
             "TCP 10.0.0.1:8080: refused, TCP [fd00::1]:8080 through proxy:3128: refused by the proxy with status 407; \
              set https_proxy to http://USER:PASSWORD@HOST:PORT"
         );
-        assert_eq!(proxy_for("a", &proxies).unwrap().authorization.unwrap(), "Basic bWU6c2VjcmV0");
     }
 }

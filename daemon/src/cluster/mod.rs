@@ -11,6 +11,7 @@
 //!   discovery asks the running hosts for that decision, or for their roster
 //!   network   configures the transports, and follows hosts that move
 //!   dialling  the targets of hosts and trainers, and why they were not reached
+//!   proxy     the HTTP proxy of a trainer's site
 //!   trainer   the credential file of a machine that only trains
 //!   directory what trainers know about the hosts        announce  tells them of changes
 //!   wifi      detects that the hosts share a radio channel
@@ -33,6 +34,7 @@ mod health;
 pub(crate) mod key;
 pub(crate) mod network;
 mod options;
+mod proxy;
 mod recovery;
 mod reminder;
 mod roster;
@@ -63,6 +65,7 @@ pub(crate) use self::file::RosterFiles;
 pub use self::health::{Health, HostStatus, Role, Status, TrainerStatus, Unreplicated};
 pub use self::key::KeyFile;
 pub use self::options::StoreOptions;
+pub(crate) use self::proxy::ProxySettings;
 pub use self::recovery::{PeerState, Recovery, RecoveryRefused};
 pub(crate) use self::recovery::{RecoveryPlan, Salvage};
 pub use self::reminder::Reminder;

@@ -61,11 +61,13 @@ pub(crate) fn bind_addresses(roster: &Roster, host: &Host, bind: Option<&Address
     let ports = own.ports(roster.ports);
     let others = roster.hosts.iter().map(Host::current_address).filter(|other| *other != own);
 
-    let shares_ports =
-        others.clone().any(|other| other.ip().is_some_and(is_local) && other.ports(roster.ports) == ports);
+    let shares_ports = others
+        .clone()
+        .any(|other| other.fixed_ip().is_some_and(is_local) && other.ports(roster.ports) == ports);
     let reaches_all =
         |ip: &IpAddr| others.filter_map(|other| other.ip()).all(|other| other.is_ipv4() == ip.is_ipv4());
-    let only = own.ip().filter(|ip| is_local(*ip) && (ip.is_loopback() || shares_ports)).filter(reaches_all);
+    let loopback = own.fixed_ip().filter(IpAddr::is_loopback);
+    let only = loopback.or(own.ip().filter(|ip| shares_ports && is_local(*ip)).filter(reaches_all));
     with_ports(
         bind.and_then(Address::ip).or(only).unwrap_or_else(any_interface),
         bind.map_or(ports, |bind| bind.ports(ports)),

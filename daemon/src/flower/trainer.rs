@@ -11,7 +11,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
-use hyper_util::client::proxy::matcher::Matcher;
 use replication::net::transport::identity::Plane;
 use replication::net::transport::quic::{Peers, QuicConfig, QuicTransport};
 use replication::net::transport::{Frame, Handler, Refusal, Transport as _};
@@ -24,9 +23,9 @@ use super::protocol::Request;
 use super::trust::{Trust, UNCONFIRMED};
 use super::worker::Worker;
 use super::{App, Apps, Dispatcher, name_of};
-use crate::cluster::dialling::{Dialler, distinct, proxy_warning, tcp_targets, udp_targets};
+use crate::cluster::dialling::{Dialler, distinct, tcp_targets, udp_targets};
 use crate::cluster::network::any_interface;
-use crate::cluster::{Contact, Directory, Log, TrainerFile};
+use crate::cluster::{Contact, Directory, Log, ProxySettings, TrainerFile};
 use crate::{BadInput, rpc};
 
 /// How often the trainer looks for problems to log.
@@ -41,6 +40,7 @@ pub(crate) struct Trainer {
     file: TrainerFile,
     /// The hosts to start with: those of `file`, or newer ones from an earlier run or the operator.
     directory: Directory,
+    proxies: ProxySettings,
 }
 
 /// Answers the requests that the cluster's hosts send to this trainer. A trainer has no other peers.
@@ -90,18 +90,23 @@ impl Trainer {
             None => known.directory,
         };
 
+        let proxies = ProxySettings::read(std::env::var_os);
+        for host in &directory.hosts {
+            tcp_targets(&host.address, directory.ports, &proxies).try_for_each(|target| target.map(drop))?;
+        }
+
         let apps = match apps {
             Apps::Own(app) => {
                 Process::start(&app, Role::Client).await.map(|process| Apps::Own((app, process)))?
             }
             Apps::Submitted(environment) => Apps::Submitted(environment.checked().await?),
         };
-        Ok(Self { apps, state_dir, file, directory })
+        Ok(Self { apps, state_dir, file, directory, proxies })
     }
 
     /// Trains until `stop` completes.
     pub(crate) async fn run(self, stop: impl Future<Output = ()>, log: Log) -> anyhow::Result<()> {
-        let Self { apps, state_dir, file, directory } = self;
+        let Self { apps, state_dir, file, directory, proxies } = self;
         let identity = file.identity();
         let node = identity.node();
         let bind = SocketAddr::new(any_interface(), 0);
@@ -134,7 +139,7 @@ impl Trainer {
         };
 
         let trust = Arc::new(Trust::new(transport.clone(), directory));
-        let dialling = dial(&transport, file, &state_dir, &trust, &log);
+        let dialling = dial(&transport, file, &state_dir, &proxies, &trust, &log);
         transport.serve(Arc::new(Endpoint {
             courier: courier.clone(),
             worker,
@@ -161,14 +166,10 @@ async fn dial(
     transport: &QuicTransport,
     file: TrainerFile,
     state_dir: &Path,
+    proxies: &ProxySettings,
     trust: &Trust,
     log: &Log,
 ) -> anyhow::Result<Infallible> {
-    let proxies = Matcher::from_env();
-    if let Some(warning) = proxy_warning(&proxies) {
-        log(warning.into());
-    }
-
     let mut directory = trust.directory();
     let mut rumour = trust.rumour();
     let mut remembered = None;
@@ -177,7 +178,7 @@ async fn dial(
         let known = TrainerFile { directory: directory.borrow_and_update().clone(), ..file.clone() };
         let heard = rumour.borrow_and_update().clone();
         let sources = Vec::from_iter([&file.directory, &known.directory].into_iter().chain(&heard));
-        transport.reconfigure(known.identity(), peers_of(&known.directory, &sources, &proxies))?;
+        transport.reconfigure(known.identity(), peers_of(&known.directory, &sources, proxies))?;
 
         if remembered.replace(known.directory.clone()).as_ref() != Some(&known.directory) {
             let dir = state_dir.to_owned();
@@ -194,7 +195,7 @@ async fn dial(
 }
 
 /// Returns the hosts of `directory`, each with the addresses that any of the `sources` has for its key.
-fn peers_of(directory: &Directory, sources: &[&Directory], proxies: &Matcher) -> Peers {
+fn peers_of(directory: &Directory, sources: &[&Directory], proxies: &ProxySettings) -> Peers {
     let targets = |host: &Contact| {
         let mut targets = Vec::new();
         for Directory { hosts, ports, .. } in sources {
@@ -202,7 +203,8 @@ fn peers_of(directory: &Directory, sources: &[&Directory], proxies: &Matcher) ->
                 continue;
             };
             targets.extend(udp_targets(&listed.address, *ports, Plane::Learning));
-            targets.extend(tcp_targets(&listed.address, *ports, proxies));
+            // A new address that needs an invalid proxy is not dialled past it.
+            targets.extend(tcp_targets(&listed.address, *ports, proxies).flatten());
         }
         distinct(targets)
     };

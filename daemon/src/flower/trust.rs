@@ -21,7 +21,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why a trainer obeys no host, and the remedy.
 pub(super) const UNCONFIRMED: &str = "fewer than a majority of the hosts that the trainer knows confirm each other. If \
-     the others are gone for good, restart it with --cluster and a copy of a running host's store/node-N.roster, \
+     the others have moved or are gone for good, restart it with --cluster and a copy of a running host's store/node-N.roster, \
      or with a new file from `checkpoint-store trainer renew`";
 
 /// A majority has confirmed that a host is a member.
@@ -36,7 +36,7 @@ struct Confirmation {
 pub(super) struct Trust {
     transport: Arc<dyn Transport>,
     directory: watch::Sender<Directory>,
-    /// The newest directory of any one host. Only its addresses are used, to find hosts that have moved.
+    /// The newest directory of a confirmed host. Only its addresses are used, to find hosts that have moved.
     rumour: watch::Sender<Option<Directory>>,
     /// A confirmation lasts until the host disconnects, or another host reports its removal.
     confirmed: watch::Sender<BTreeMap<NodeId, Confirmation>>,
@@ -140,18 +140,20 @@ impl Trust {
             self.directory.send_replace(known.clone());
         }
 
-        let newer = answers.values().filter(|answer| answer.position > known.position);
-        let newest = newer.max_by_key(|answer| answer.position);
-        if self.rumour.borrow().as_ref() != newest {
-            self.rumour.send_replace(newest.cloned());
-        }
-
         let members = known.confirmed(&answers);
         candidates.retain(|host, _| members.contains(host));
         self.confirmed.send_modify(|all| {
             all.retain(|host, _| known.lists(*host) && !known.is_disputed(*host, &answers));
             all.extend(candidates);
         });
+
+        // A removed host could otherwise aim the trainer at any address of its site's network.
+        answers.retain(|host, _| self.confirmed.borrow().contains_key(host));
+        let newer = answers.values().filter(|answer| answer.position > known.position);
+        let newest = newer.max_by_key(|answer| answer.position);
+        if self.rumour.borrow().as_ref() != newest {
+            self.rumour.send_replace(newest.cloned());
+        }
         members.len() == hosts.len()
     }
 

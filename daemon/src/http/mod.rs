@@ -35,6 +35,7 @@ use axum::routing::get;
 use axum::{Extension, Router};
 pub use common::server::Endpoint;
 use futures_util::{StreamExt as _, stream};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower::ServiceExt as _;
 use utoipa::openapi::{ComponentsBuilder, Info, OpenApi, Paths};
@@ -54,6 +55,8 @@ pub(crate) const JSON: &str = "application/json";
 pub(crate) const TAR: &str = "application/x-tar";
 /// How long the daemon waits for more data of a request body before it fails the request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How many requests `--monitor` works on at once, apart from probes. Most of them poll every host.
+const MAX_PUBLIC_REQUESTS: usize = 8;
 /// Headers that make a browser withhold a response from other origins. Refusing requests is not enough: without
 /// TLS, browsers send Fetch Metadata only to loopback addresses.
 const NO_EMBEDDING: [(&str, &str); 3] = [
@@ -148,9 +151,16 @@ impl Monitor {
 fn monitoring(cluster: Arc<Cluster>) -> Router {
     let routes = Router::from(cluster::read_only_routes().with_state(cluster.clone()));
     routes
+        .layer(from_fn_with_state(Arc::new(Semaphore::new(MAX_PUBLIC_REQUESTS)), take_turn))
         .layer(Extension(cluster::Public))
         .layer(from_fn(guard_origin))
         .layer(from_fn_with_state(cluster, guard_monitoring))
+}
+
+/// Keeps a crowd of clients from taking the processor and the links from the probes and the jobs.
+async fn take_turn(State(turns): State<Arc<Semaphore>>, request: Request, next: Next) -> Response {
+    let _turn = if request.uri().path() == "/readyz" { None } else { turns.acquire().await.ok() };
+    next.run(request).await
 }
 
 /// Refuses a name that a website may have pointed at this host. Health checks often send none, but browsers do.
