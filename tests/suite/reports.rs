@@ -66,6 +66,42 @@ fn a_report_matches_the_golden_files_and_is_reproducible() {
     assert!(report(dir.path(), "first", &GOLDEN) == first, "rebuilt from the same files, it differs");
 }
 
+/// Writes a file of the user, and returns a check that it is unchanged.
+fn users_file(file: PathBuf, text: String) -> impl Fn() {
+    fs::create_dir_all(file.parent().unwrap()).unwrap();
+    fs::write(&file, &text).unwrap();
+    move || assert_eq!(fs::read_to_string(&file).ok().as_ref(), Some(&text), "{}", file.display())
+}
+
+#[test]
+fn a_report_replaces_an_earlier_one_and_keeps_all_other_files() {
+    for out in ["thesis", "."] {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join(out);
+        let earlier = report(dir.path(), out, &GOLDEN);
+        let copied = String::from_utf8(earlier["figures/recovery-stages.svg"].clone()).unwrap();
+        let names = ["chapter.tex", ".git/HEAD", "figures/shelf.png", "figures/copy.svg"];
+        let checks = names.map(|name| users_file(folder.join(name), copied.clone()));
+
+        let mut later = report(dir.path(), out, &["traffic"]);
+        checks.iter().for_each(|is_unchanged| is_unchanged());
+        later.retain(|name, _| !names.contains(&name.as_str()));
+        assert!(later == report(dir.path(), "fresh", &["traffic"]), "{:?}", later.keys());
+    }
+}
+
+#[test]
+fn a_report_writes_nothing_if_a_file_of_the_user_is_in_its_way() {
+    for name in ["report.md", "index.html", "summary.csv", "figures/recovery-stages.svg"] {
+        let dir = tempfile::tempdir().unwrap();
+        let is_unchanged = users_file(dir.path().join(name), "mine".into());
+        let expected = format!("--out .: its {name} was not written by `harness report`");
+        refused(dir.path(), &["report", &golden("recovery"), "--out", "."], &expected);
+        is_unchanged();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+}
+
 /// Checks the page `name` among the `files` of a report, and returns the ids of its figures.
 fn checked_figures(files: &BTreeMap<String, Vec<u8>>, name: &str) -> BTreeSet<String> {
     let page = String::from_utf8(files[name].clone()).unwrap();
@@ -207,11 +243,6 @@ fn folders_that_cannot_be_reported_are_refused_by_name() {
         let words: Vec<&str> = ["report", "--out", "report"].into_iter().chain(folders).collect();
         refused(dir, &words, expected);
     }
-    refused(
-        dir,
-        &["report", &traffic, "--out", "newer"],
-        "--out newer: contains files that are not a report",
-    );
     refused(
         dir,
         &["report", &traffic, "--out", "r", "--splice", "none.md"],

@@ -38,7 +38,7 @@ mod validation;
 mod verdict;
 
 pub use block::{Block, Table};
-pub use publish::{check, publish};
+pub use publish::publish;
 use reference::Reference;
 use section::Section;
 pub use splice::Document;

@@ -1,83 +1,73 @@
-//! Writes a report's folder atomically: either all files appear or none do. An existing folder is replaced
-//! only if it is empty or holds an earlier report.
+//! Writes a report's files into a folder. It replaces or removes only files that an earlier report wrote.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::Context as _;
 use schema::exit::Usage;
+use schema::files;
 
 use super::File;
 
-/// Writes `files` to the folder `out`, which must be missing, empty or an earlier report.
-///
-/// # Errors
-/// Returns [`Usage`] if the folder contains something else. Also fails on I/O errors.
-pub fn publish(out: &Path, files: &[File]) -> anyhow::Result<()> {
-    check(out)?;
-    let parent = out.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let failed = || format!("cannot write the report {}", out.display());
-    fs::create_dir_all(parent).with_context(failed)?;
-    let fresh = tempfile::Builder::new().prefix(".report-").tempdir_in(parent).with_context(failed)?;
-    for (name, bytes) in files {
-        let file = fresh.path().join(name);
-        fs::create_dir_all(file.parent().unwrap_or(fresh.path())).with_context(failed)?;
-        fs::write(&file, bytes).with_context(failed)?;
-    }
-    let readable: fs::Permissions = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    fs::set_permissions(fresh.path(), readable).with_context(failed)?;
-    if out.exists() {
-        fs::remove_dir_all(out).with_context(failed)?;
-    }
-    fs::rename(fresh.keep(), out).with_context(failed)
-}
+const FIGURES: &str = "figures";
+/// The pages that link to every file in [`FIGURES`].
+const MARKDOWN: [&str; 2] = ["report.md", "details.md"];
 
-/// Checks that `out` may be written or replaced.
+/// Writes `report` to the folder `out`, each file atomically. Removes the figures of an earlier report there.
 ///
 /// # Errors
-/// Returns [`Usage`] if it contains something other than a report.
-pub fn check(out: &Path) -> anyhow::Result<()> {
-    let refuse = |problem: &str| {
-        Err(Usage::option("--out", out.display(), problem, "name a new folder, or that of an earlier report")
-            .into())
-    };
-    match fs::read_dir(out) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        Err(_) => refuse("not a readable folder"),
-        Ok(mut entries) => {
-            // A report in git has no index.html.
-            let is_report = out.join("report.md").exists()
-                && ["index.html", "figures"].iter().any(|name| out.join(name).exists());
-            if is_report || entries.next().is_none() {
-                Ok(())
-            } else {
-                refuse("contains files that are not a report")
-            }
+/// Returns [`Usage`], and changes nothing, if a file would replace one that no report wrote. Also fails on I/O errors.
+pub fn publish(out: &Path, report: &[File]) -> anyhow::Result<()> {
+    if let Some((name, _)) = report.iter().find(|(name, _)| !may_replace(&out.join(name))) {
+        let problem = format!("its {name} was not written by `harness report`");
+        return Err(
+            Usage::option("--out", out.display(), problem, "move that file, or name another folder").into()
+        );
+    }
+
+    let failed = || format!("cannot write the report {}", out.display());
+    // Figures go first, because only the earlier pages list them.
+    for name in earlier_figures(out) {
+        if report.iter().all(|(new, _)| *new != name) {
+            fs::remove_file(out.join(name)).with_context(failed)?;
         }
     }
+    for (name, bytes) in report {
+        let (folder, name) = name.rsplit_once('/').unwrap_or(("", name));
+        let folder = out.join(folder);
+        fs::create_dir_all(&folder).with_context(failed)?;
+        files::write_whole(&folder, name, bytes).with_context(failed)?;
+    }
+    Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_earlier_report_is_replaced_and_nothing_else() {
-        let dir = tempfile::tempdir().unwrap();
-        let out = dir.path().join("a/report");
-        let file = |name: &str, text: &str| (name.to_owned(), text.as_bytes().to_vec());
-        publish(&out, &[file("index.html", "1"), file("report.md", "1"), file("figures/old.svg", "1")])
-            .unwrap();
-        fs::remove_file(out.join("index.html")).unwrap();
-        publish(&out, &[file("index.html", "2"), file("report.md", "2")]).unwrap();
-        assert_eq!(fs::read_to_string(out.join("index.html")).unwrap(), "2");
-        assert!(!out.join("figures").exists());
-
-        let other = dir.path().join("other");
-        fs::create_dir(&other).unwrap();
-        fs::write(other.join("thesis.tex"), "").unwrap();
-        let error = publish(&other, &[file("index.html", "2")]).unwrap_err();
-        assert!(error.is::<Usage>() && other.join("thesis.tex").exists(), "{error}");
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "no temporary folder is left");
+/// Returns whether `file` is missing, or has the text that a report puts into every file of its type.
+fn may_replace(file: &Path) -> bool {
+    let mark = match file.extension().and_then(|extension| extension.to_str()) {
+        Some("md") => "\n\nGenerated by `harness report` from recorded results.",
+        Some("html") => ">Generated by <code>harness report</code> from recorded results.",
+        Some("svg") => r#"<svg xmlns="http://www.w3.org/2000/svg" class="figure" role="img""#,
+        Some("csv") => "series,at,quantity,unit,value,low,high,samples\n",
+        _ => return false,
+    };
+    match fs::symlink_metadata(file) {
+        // A table without rows has no header either.
+        Ok(found) if found.is_file() => {
+            fs::read_to_string(file).is_ok_and(|text| text.is_empty() || text.contains(mark))
+        }
+        Ok(_) => false,
+        Err(error) => error.kind() == ErrorKind::NotFound,
     }
+}
+
+/// Returns the figures of the earlier report in `out`. A copy that the user has made is not among them, because no
+/// page links to it.
+fn earlier_figures(out: &Path) -> Vec<String> {
+    let pages = MARKDOWN.iter().map(|name| out.join(name)).filter(|page| may_replace(page));
+    let pages: String = pages.filter_map(|page| fs::read_to_string(page).ok()).collect();
+
+    let entries = fs::read_dir(out.join(FIGURES)).into_iter().flatten().flatten();
+    let names = entries.map(|entry| format!("{FIGURES}/{}", entry.file_name().display()));
+    names.filter(|name| pages.contains(&format!("]({name})")) && may_replace(&out.join(name))).collect()
 }

@@ -251,8 +251,8 @@ pub struct ReportArgs {
     /// experiments.
     #[arg(value_name = "DIR", required = true)]
     pub dirs: Vec<PathBuf>,
-    /// Output folder; an existing report in it is replaced [default: DIR/report, or results/report with
-    /// several DIRs].
+    /// Output folder; an earlier report in it is replaced, and other files stay [default: DIR/report, or
+    /// results/report with several DIRs].
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
     /// Also insert the main results into this file, between the lines `<!-- harness report -->` and

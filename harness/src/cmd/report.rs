@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use report::{Document, Report, check, load, publish};
+use report::{Document, Report, load, publish};
 use runner::record::OwnerGuard;
 use schema::exit::{Exit, Usage, printable};
 use schema::files;
@@ -18,7 +18,6 @@ const SHARED_OUT: &str = "results/report";
 
 pub(super) fn run(args: &ReportArgs) -> anyhow::Result<Exit> {
     let out = args.out.clone().unwrap_or_else(|| default_out(&args.dirs));
-    check(&out)?;
     let document = args.splice.as_deref().map(read_document).transpose()?;
 
     let study = load::read(&args.dirs)?;
@@ -67,7 +66,9 @@ fn read_document(file: &Path) -> anyhow::Result<Document> {
 /// Replaces `file` atomically and keeps its permissions.
 fn splice(file: &Path, text: &str) -> anyhow::Result<()> {
     let failed = || format!("cannot write {}", file.display());
-    let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    // A link stays a link.
+    let file = &fs::canonicalize(file).with_context(failed)?;
+    let parent = file.parent().with_context(failed)?;
     let fresh = tempfile::NamedTempFile::new_in(parent).with_context(failed)?;
     fs::write(fresh.path(), text).with_context(failed)?;
     let permissions = fs::metadata(file).with_context(failed)?.permissions();
