@@ -505,3 +505,34 @@ fn flower_defaults_to_the_python_of_the_environment_of_the_program() {
 fn an_unknown_system_is_not_installed() {
     assert!(refused(&["install", "etcd", "zookeeper"]).contains("possible values: etcd"));
 }
+
+#[test]
+fn an_installation_does_not_replace_the_users_folder() {
+    let dir = tempfile::tempdir().unwrap();
+    let source = dir.path().join("pysyncobj/setup.py");
+    fs::create_dir(dir.path().join("pysyncobj")).unwrap();
+    fs::write(&source, "mine").unwrap();
+
+    let mut command = Command::new(env!("CARGO_BIN_EXE_harness"));
+    command.args(["install", "pysyncobj"]).env("HARNESS_ENTRANTS", dir.path()).env("PIP_NO_INDEX", "1");
+    let output = command.output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(2) && error.contains("not made by this installer"), "{error}");
+    assert!(source.exists());
+}
+
+#[test]
+fn a_cluster_file_does_not_replace_the_users_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("cluster.toml");
+    fs::write(&file, "mine").unwrap();
+
+    let words = format!("run --workload kv --cluster cluster.toml --network {}", crate::network());
+    let printed = harness(dir.path(), &Vec::from_iter(words.split(' ')));
+    assert!(
+        printed.code == 2 && printed.err.contains("it exists, and is no cluster file"),
+        "{}",
+        printed.err
+    );
+    assert_eq!(fs::read_to_string(file).unwrap(), "mine");
+}

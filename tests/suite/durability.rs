@@ -73,6 +73,21 @@ fn a_wiped_follower_is_refilled_under_the_same_id() {
 }
 
 #[test]
+fn a_wipe_keeps_the_users_folder_beside_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let notes = dir.path().join("mine/node-2/notes");
+    std::fs::create_dir_all(&notes).unwrap();
+    let options = format!(
+        "--nodes 3 --rounds 4 --engine none --fit-time 200ms --durability disk --store mine --network {} \
+         --fault wipe@node:2,round:2,after:200ms",
+        crate::network()
+    );
+    let run = start_in(dir, &Vec::from_iter(options.split(' '))).wait();
+    assert_eq!((run.code(), &run.summary()["faults_injected"]), (0, &1.into()), "{}", run.text());
+    assert!(notes.exists());
+}
+
+#[test]
 fn a_restart_without_a_disk_is_refused_if_the_node_cannot_rejoin() {
     for (options, expected) in [
         (

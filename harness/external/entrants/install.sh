@@ -38,6 +38,9 @@ keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 # Fails unless the entrant $1 can be installed on this machine.
 check_requirements() {
     describe "$1"
+    # The folder is going to be replaced, so it must be an installation.
+    [ -z "$(ls -A "$root/$1" 2>/dev/null)" ] || [ -f "$root/$1/pins" ] || [ -f "$root/$1/installed" ] ||
+        fail "$root/$1 was not made by this installer; move it, or set HARNESS_ENTRANTS to another folder"
     case $from in
     debian) [ -f $keyring ] || fail "$1 needs apt and Debian's keys: apt-get install debian-archive-keyring" ;;
     conda)
@@ -82,14 +85,16 @@ from_pypi() {
 
 # A link follows rebuilds and upgrades of the daemon.
 install_daemon() {
+    mkdir -p "$folder"
+    touch "$folder/pins"
     python3 -m venv --without-pip "$folder"
     ln -sf "$daemon" "$folder/bin/checkpoint-store"
     "$folder/bin/checkpoint-store" --version >"$folder/installed"
 }
 
+for name; do check_requirements "$name"; done
 python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null ||
     fail "the clients need Python 3.11 or newer with venv: apt-get install python3-venv"
-for name; do check_requirements "$name"; done
 
 for name; do
     describe "$name"
@@ -99,6 +104,9 @@ for name; do
         install_daemon
     elif [ ! -f "$folder/installed" ] || [ "$(cat "$folder/pins")" != "$pins" ] || [ ! -x "$folder/bin/python3" ]; then
         rm -rf "$folder"
+        # Marks the folder as ours, in case the installation is interrupted.
+        mkdir -p "$folder"
+        touch "$folder/pins"
         python3 -m venv "$folder"
         "from_$from"
         "$folder/bin/pip" install --quiet --disable-pip-version-check --only-binary :all: "${clients[@]}"

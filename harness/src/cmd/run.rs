@@ -8,6 +8,7 @@ use runner::record::{Outcome, OwnerGuard};
 use runner::run::Setup;
 use runner::store::resume::Earlier;
 use runner::workload;
+use runtime::kv::cluster::AddressFile;
 use runtime::simulation;
 use schema::exit::{Exit, print_error, print_warnings};
 use schema::plan::{PlacementKind, Trial};
@@ -63,6 +64,7 @@ pub(super) fn start(
     args: &ClusterArgs,
 ) -> anyhow::Result<Exit> {
     preflight::check(&trial)?;
+    cluster.as_deref().map(AddressFile::check).transpose()?;
     let rounds = trial.plan.job().map_or(0, |job| job.rounds);
     let progress = Progress::new(rounds, args.quiet);
     announce(&trial, &progress);

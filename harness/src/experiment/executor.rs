@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::progress::Progress;
 use super::schedule::{Schedule, Scheduled};
+use super::tables::SCRATCH_PREFIX;
 use crate::signals::stop_signals;
 
 /// Runs the trials of one experiment, and shows their progress.
@@ -114,7 +115,8 @@ impl Launcher {
     /// Returns the row of `trial`, or `None` if a signal interrupted it.
     async fn run(&self, trial: &Scheduled) -> anyhow::Result<Option<TrialRow>> {
         let parent = self.keep_in.clone().unwrap_or_else(std::env::temp_dir);
-        let scratch = tempfile::tempdir_in(parent).context("cannot create a folder for a trial")?;
+        let scratch = tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempdir_in(parent);
+        let scratch = scratch.context("cannot create a folder for a trial")?;
         let output = self.output(trial, scratch.path()).await.context("cannot run a trial")?;
 
         let row = match serde_json::from_slice::<Value>(&output.stdout) {

@@ -29,6 +29,8 @@ const GATHERED: [&str; 7] = [
     "capture_totals.csv",
     "events.csv",
 ];
+/// How the folder of a running trial begins. It lies among those of the finished ones.
+pub(super) const SCRATCH_PREFIX: &str = ".tmp";
 /// The first column of every table.
 const KEY: &str = "trial";
 /// Subfolder that holds the results folder of each trial.
@@ -81,8 +83,11 @@ impl Tables {
         fs::create_dir_all(&raw).with_context(failed)?;
         for entry in fs::read_dir(&raw).with_context(failed)? {
             let entry = entry.with_context(failed)?;
-            let trial = entry.file_name().to_str().and_then(|name| name.parse().ok());
-            if !trial.is_some_and(|trial| self.outcomes.contains_key(&trial)) {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let is_unfinished = name
+                .parse()
+                .is_ok_and(|trial: u64| trial.to_string() == name && !self.outcomes.contains_key(&trial));
+            if is_unfinished || name.starts_with(SCRATCH_PREFIX) {
                 fs::remove_dir_all(entry.path()).with_context(failed)?;
             }
         }
@@ -264,6 +269,20 @@ mod tests {
             finish(&mut tables, 2, Completed);
             assert_eq!(read(dir.path(), "rounds.csv"), whole);
         }
+    }
+
+    #[test]
+    fn reopening_removes_only_the_folders_of_unfinished_trials() {
+        let dir = tempfile::tempdir().unwrap();
+        finish(&mut Tables::create(dir.path()).unwrap(), 1, Completed);
+        let raw = dir.path().join(RAW);
+        let names = ["2", ".tmpAb12Cd", "plots", "1 copy", "02"];
+        for name in names {
+            fs::create_dir(raw.join(name)).unwrap();
+        }
+
+        reopened(dir.path());
+        assert_eq!(names.map(|name| raw.join(name).exists()), [false, false, true, true, true]);
     }
 
     #[test]

@@ -64,12 +64,16 @@ pub trait Placement: fmt::Debug {
     /// # Errors
     /// If the store exists and cannot be deleted.
     fn wipe(&mut self, node: NodeId, disk: &DiskStore) -> anyhow::Result<()> {
-        let database = disk.file(node);
-        let chunks = replication::Storage::chunk_file(&database);
         let remove =
             |path: &Path| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-        [database, chunks, disk.folder(node)].iter().try_for_each(|path| match remove(path) {
-            // Our stores have only the files, and external systems only the folder.
+        let database = disk.file(node);
+        // Only external systems have no cluster name. Beside our stores, a folder of that name is the user's.
+        let paths = if disk.cluster.is_empty() {
+            vec![disk.folder(node)]
+        } else {
+            vec![replication::Storage::chunk_file(&database), database]
+        };
+        paths.iter().try_for_each(|path| match remove(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.with_context(|| format!("cannot delete {}", path.display())),
         })

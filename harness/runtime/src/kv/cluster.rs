@@ -131,6 +131,22 @@ impl ClusterAddress {
 pub struct AddressFile(PathBuf);
 
 impl AddressFile {
+    /// Checks that `file` is missing, or was left by an earlier run. A run replaces it, and removes it at its end.
+    ///
+    /// # Errors
+    /// If it is any other file.
+    pub fn check(file: &Path) -> Result<(), Usage> {
+        if file.symlink_metadata().is_err() || ClusterAddress::read(file).is_ok() {
+            return Ok(());
+        }
+        Err(Usage::option(
+            "--cluster",
+            file.display(),
+            "it exists, and is no cluster file",
+            "name a new file",
+        ))
+    }
+
     /// Writes `cluster` to `file`, readable only by its owner.
     ///
     /// # Errors
