@@ -1,6 +1,7 @@
 //! Tests restarts of single nodes and of whole runs from their on-disk stores.
 
 use std::path::Path;
+use std::process::Command;
 
 use rustix::process::Signal;
 use schema::results::MODEL;
@@ -209,6 +210,26 @@ fn a_run_that_was_stopped_or_whose_controller_was_killed_is_resumed() {
         assert_eq!(complete.code(), 2, "{}", complete.text());
         assert!(complete.text().contains("the run is complete"), "{}", complete.text());
     }
+}
+
+/// tests/golden/README.md says how the sample was made.
+#[test]
+fn a_run_that_a_release_left_unfinished_is_resumed() {
+    /// The model after round 8, as that release computed it without an interruption.
+    const FINAL_DIGEST: &str = "d74e50235b39824ca5f771c4d2e4885df61077741b4f7a55019a9b896b5642a6";
+
+    let dir = tempfile::tempdir().unwrap();
+    let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/resumable-0.1.0.tar.gz");
+    let mut tar = Command::new("tar");
+    tar.args(["--extract", "--gzip", "--no-same-owner", "--file", sample]).current_dir(dir.path());
+    assert!(tar.status().unwrap().success());
+
+    let resumed = start_in(dir, &["--resume", "interrupted"]).wait();
+    assert_eq!(resumed.code(), 0, "{}", resumed.text());
+    assert_eq!(resumed.events("restored")[0]["from"]["round"], 3);
+    let summary = resumed.summary();
+    assert_eq!(summary["rounds_finished"], 5, "{summary}");
+    assert_eq!(summary["checkpoint"]["digest"], FINAL_DIGEST, "{summary}");
 }
 
 #[test]
