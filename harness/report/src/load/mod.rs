@@ -94,6 +94,12 @@ fn experiment(folder: &Folder) -> Result<Experiment, Usage> {
     let definition = definition(&folder.dir)?;
     let mut trials: Vec<Trial> = folder.rows::<TrialRow>(TRIALS)?.into_iter().map(Trial::from).collect();
     trials.sort_by_key(|trial| trial.row.trial);
+    for Trial { row, .. } in &mut trials {
+        let renamed = definition.stores.iter().find(|store| store.recorded_as.as_ref() == Some(&row.store));
+        if let Some(store) = renamed {
+            row.store.clone_from(&store.name);
+        }
+    }
 
     if definition.details {
         folder.add_details(&mut trials)?;

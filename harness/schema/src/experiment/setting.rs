@@ -32,6 +32,9 @@ pub fn show_value(value: &Value) -> String {
 #[serde(default, deny_unknown_fields)]
 pub struct Store {
     pub name: String,
+    /// Its name in the tables, if it was renamed after it was measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recorded_as: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub about: String,
     /// Whether the other stores' added time is relative to this one. It runs in every setting.
