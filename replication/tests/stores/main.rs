@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 mod autopilot;
+mod bootstrap;
 mod chitchat;
 mod delivery;
 mod detectors;

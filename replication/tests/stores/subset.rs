@@ -228,7 +228,7 @@ async fn a_put_moves_its_bytes_to_the_voters_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_leader_sends_notices_and_only_the_lowest_node_bootstraps() {
+async fn only_the_leader_sends_notices_and_a_group_is_not_bootstrapped_twice() {
     const BOOTSTRAP: u8 = 8;
     const NOTICE: u8 = 9;
     let cluster = start(5, Payload::Inline, 8).await;

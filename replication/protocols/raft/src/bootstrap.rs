@@ -1,16 +1,22 @@
-//! Bootstraps the Raft group, coordinated by the node with the lowest id.
+//! Bootstraps the Raft group, so that it survives the loss of any node at any moment.
 //!
-//! If all nodes vote, this coordinator initializes the group itself. If it is absent, the node with the next
-//! lowest id takes over. If only the most suitable nodes vote, the coordinator asks every node for its
-//! resources (CPU, memory, bandwidth, power) and chooses the voters. It then asks the best voter to
-//! initialize the group, because only a member can do that.
+//! The node with the lowest id coordinates. If no group comes of that, the other nodes take turns. If all nodes
+//! vote, a coordinator initializes the group itself. If only the most suitable nodes vote, it asks every node
+//! for its resources (CPU, memory, bandwidth, power), chooses the voters, and has [a majority accept
+//! them](super::first_voters). It then asks the best voter to initialize the group, because only a member can.
+//!
+//! The group's first log entry lists the voters, and a node needs it to start an election. openraft cannot
+//! initialize a node that has voted. So a node [stores that entry](Proposer::adopt_first_entry) before its first
+//! vote. Otherwise, if the first leader died before it had sent its log, no survivor could succeed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use openraft::EmptyNode;
+use openraft::entry::RaftEntry as _;
+use openraft::raft::VoteRequest;
+use openraft::{EmptyNode, EntryPayload, Membership};
 use replication::checkpoint::NodeId;
 use replication::net::timers::Timers;
 use replication::net::transport::{Class, Frame, Refusal, Transport, TransportError};
@@ -20,9 +26,12 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::config::Electorate;
+use super::lease::NO_NODE;
 use super::machine::RaftCore;
+use super::network::Append;
 use super::proposer::Proposer;
 use super::tag;
+use super::types::{Entry, LogId, TypeConfig, Vote};
 
 /// How long the coordinator waits for the remaining nodes once a majority is connected.
 const WAIT_FOR_ALL: Duration = Duration::from_secs(3);
@@ -59,13 +68,11 @@ pub(crate) async fn reports(
     asked.filter_map(std::future::ready).collect().await
 }
 
-/// Bootstraps the group if this node is responsible for it.
+/// Bootstraps the group whenever it is this node's turn, until the group exists.
 pub(crate) async fn run(proposer: Arc<Proposer>) {
     let nodes = &proposer.config.common.nodes;
     // A node with a log on disk already belongs to a group.
-    let new = matches!(proposer.raft.is_initialized().await, Ok(false));
-    let is_lowest = nodes.first() == Some(&proposer.context.local());
-    if !new || !(is_lowest || proposer.config.electorate == Electorate::AllNodes) {
+    if !matches!(proposer.raft.is_initialized().await, Ok(false)) {
         return;
     }
 
@@ -75,41 +82,53 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
         return;
     }
 
-    match proposer.config.electorate {
-        Electorate::AllNodes => {
-            if is_lowest || stands_in(&proposer).await {
-                initialize(&proposer.raft, nodes).await;
-            }
-        }
-        Electorate::MostSuitable { voters } => {
+    if nodes.first() == Some(&proposer.context.local()) {
+        if proposer.config.electorate != Electorate::AllNodes {
             let all = connected.wait_for(|peers| count(peers) == nodes.len());
             // Wait briefly for all nodes. A node that connects later is not considered for the initial
             // voters.
             let _ = tokio::time::timeout(WAIT_FOR_ALL, all).await.map(drop);
-            if let Some(chosen) = choose(&proposer, voters as usize).await {
-                initialize_remotely(&proposer, &chosen).await;
-            }
         }
+        coordinate(&proposer).await;
+    }
+    while await_turn(&proposer).await {
+        coordinate(&proposer).await;
     }
 }
 
-/// Waits until this node may bootstrap the group in place of the node with the lowest id. Returns false if a
-/// group already exists. A majority must first report that it knows of no group. This node also waits one
-/// extra period for each reachable node with a lower id, so that those nodes can try first. It does not wait
-/// for them forever, because they may be unable to reach a majority.
-async fn stands_in(proposer: &Proposer) -> bool {
+/// Makes one attempt to bootstrap the group.
+async fn coordinate(proposer: &Proposer) {
+    let Electorate::MostSuitable { voters } = proposer.config.electorate else {
+        return initialize(&proposer.raft, &proposer.config.common.nodes).await;
+    };
+    if let Some(chosen) = choose(proposer, voters as usize).await
+        && let Some(agreed) = proposer.agree_on_first_voters(chosen).await
+    {
+        initialize_remotely(proposer, &agreed).await;
+    }
+}
+
+/// Waits until this node may coordinate. Returns false if that is no longer needed. A majority must first report
+/// that it knows of no group. This node also waits one extra period for each reachable node with a lower id, so
+/// that those nodes can try first. It does not wait for them forever, because they may be unable to reach a
+/// majority.
+async fn await_turn(proposer: &Proposer) -> bool {
     let local = proposer.context.local();
     let nodes = &proposer.config.common.nodes;
     let mut turns = 0;
     loop {
         tokio::time::sleep(proposer.context.timers.reply_timeout(WAIT_FOR_ALL)).await;
-        if proposer.applied().is_some() {
+        if proposer.report().await.in_group {
             return false;
         }
         let reports =
             reports(&proposer.context.transport, nodes.iter().copied().filter(|node| *node != local)).await;
-        if reports.values().any(|report| report.in_group) {
+        if reports.values().any(|report| report.applied.is_some()) {
             return false;
+        }
+        // A group that has committed nothing may still die with the few nodes that know of it.
+        if reports.values().any(|report| report.in_group) {
+            continue;
         }
         if reports.len() >= nodes.len() / 2 && reports.range(..local).count() <= turns {
             return true;
@@ -138,11 +157,12 @@ async fn choose(proposer: &Proposer, voters: usize) -> Option<Vec<NodeId>> {
         if reports.values().any(|report| report.in_group) {
             return None;
         }
-        // Choose only once a majority has reported: if a group already existed, one of those nodes would know
-        // of it.
-        if reports.len() >= voters && reports.len() > proposer.config.common.nodes.len() / 2 {
+        let nodes = &proposer.config.common.nodes;
+        if reports.len() > nodes.len() / 2 {
             let scores = reports.iter().map(|(node, report)| (*node, report.resources.score()));
             let mut chosen = ranked(scores);
+            // If too few nodes have reported, silent ones fill the remaining places. They are a minority.
+            chosen.extend(nodes.iter().filter(|node| !reports.contains_key(node)));
             chosen.truncate(voters);
             return Some(chosen);
         }
@@ -201,22 +221,32 @@ impl Proposer {
         from: NodeId,
         voters: &BTreeSet<NodeId>,
     ) -> Result<(), Refusal> {
-        let Electorate::MostSuitable { voters: expected } = self.config.electorate else {
-            return Err(Refusal("all nodes vote in this cluster".into()));
-        };
-        if self.config.common.nodes.first() != Some(&from) {
-            return Err(Refusal(format!("node {from} may not bootstrap the group")));
-        }
-        let valid = voters.len() == expected as usize
-            && voters.is_subset(&self.config.common.nodes)
-            && voters.contains(&self.context.local());
-        if !valid {
-            return Err(Refusal("the voters do not match the configuration".into()));
-        }
-        if self.report().await.in_group {
-            return Err(Refusal("the group already exists".into()));
+        self.check_coordinator(from, Some(voters)).await?;
+        if !voters.contains(&self.context.local()) {
+            return Err(Refusal("this node is not among the voters".into()));
         }
         initialize(&self.raft, voters).await;
+        Ok(())
+    }
+
+    /// Stores the group's first entry, with the `membership` that came with a vote `request`, unless this node has
+    /// a log or has voted. Unlike [`initialize`], this starts no election.
+    pub(crate) async fn adopt_first_entry(
+        &self,
+        membership: Membership<u64, EmptyNode>,
+        request: &mut VoteRequest<TypeConfig>,
+    ) -> Result<(), Refusal> {
+        if self.raft.is_initialized().await.unwrap_or(true) {
+            return Ok(());
+        }
+        // The entry belongs to term 0, which has no leader. openraft takes it only from one, so make one up.
+        let vote = Vote::new_committed(0, NO_NODE);
+        let entry = Entry::new(LogId::new_term_index(0, 0), EntryPayload::Membership(membership));
+        let append = Append { vote, prev_log_id: None, entries: vec![entry], leader_commit: None };
+        // openraft rejects the entry only if this node has voted or was initialized since the check above.
+        let _ = self.raft.append_entries(append).await.map_err(|error| Refusal(error.to_string()))?;
+        // The lease of that made-up leader must not make this node refuse the candidate.
+        request.leadership_transfer_from = Some(vote);
         Ok(())
     }
 }

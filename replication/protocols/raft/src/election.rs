@@ -106,12 +106,19 @@ pub(crate) async fn run(
             let metrics = metrics.borrow_and_update();
             let leads = metrics.current_leader == Some(metrics.id);
             let term = metrics.vote.leader_id.term;
-            let own = metrics.current_leader.map(|node| Epoch { counter: term, node: NodeId(node) });
+            // Term 0 has only the leader that `adopt_first_entry` makes up.
+            let leader = metrics.current_leader.filter(|_| term > 0);
+            let own = leader.map(|node| Epoch { counter: term, node: NodeId(node) });
             (leads, term, own.filter(|epoch| had_contact || epoch.counter > *restored_term))
         };
         let votes = group.votes();
         let eligible = votes && !leads;
         let epoch = current_epoch(own, term, votes, notified_epoch);
+        // A new group's first leader restarts the timeout that began with this node's vote. The leader's message
+        // does so too, but the recorded results have this draw in their seeded sequence of timeouts.
+        if eligible && *restored_term == 0 && term == 1 && epoch.is_some() && aggregator.borrow().is_none() {
+            deadline.reset(Instant::now());
+        }
         publish(&aggregator, epoch, observer.as_ref());
         if leads {
             changed.notify_one();

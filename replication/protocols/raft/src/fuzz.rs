@@ -11,7 +11,10 @@ use replication::net::wire::{again, stable};
 
 use super::bootstrap::Report;
 use super::group::Notice;
-use super::network::{decode_append, decode_snapshot, encode_append, encode_snapshot};
+use super::network::{
+    decode_append, decode_snapshot, decode_vote, encode_append, encode_snapshot, encode_vote,
+};
+use super::pledge::{Pledge, Proposal};
 use super::tag;
 use super::types::{AppendResponse, TypeConfig};
 
@@ -22,7 +25,11 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
             decode_snapshot(frame)
                 .map(|(vote, snapshot)| encode_snapshot(&vote, &snapshot.meta, &snapshot.snapshot))
         }),
-        tag::VOTE | tag::PRE_VOTE => stable(frame, again::<VoteRequest<TypeConfig>>),
+        tag::VOTE => {
+            stable(frame, |frame| decode_vote(frame).map(|(rpc, first)| encode_vote(&rpc, first.as_ref())))
+        }
+        tag::PRE_VOTE => stable(frame, again::<VoteRequest<TypeConfig>>),
+        tag::FIRST_VOTERS => stable(frame, again::<Proposal>),
         tag::TRANSFER => stable(frame, again::<TransferLeaderRequest<TypeConfig>>),
         tag::BOOTSTRAP => stable(frame, again::<BTreeSet<NodeId>>),
         tag::NOTICE => stable(frame, again::<Notice>),
@@ -36,6 +43,7 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
         tag::SNAPSHOT => stable(frame, again::<SnapshotResponse<TypeConfig>>),
         tag::VOTE | tag::PRE_VOTE => stable(frame, again::<VoteResponse<TypeConfig>>),
         tag::TRANSFER => stable(frame, again::<TransferLeaderResponse<TypeConfig>>),
+        tag::FIRST_VOTERS => stable(frame, again::<Pledge>),
         tag::REPORT => stable(frame, again::<Report>),
         unknown => Err(Refusal(format!("no decoder for the response to message {unknown}"))),
     }

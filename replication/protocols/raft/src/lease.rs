@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use super::machine::RaftCore;
 use super::types::TypeConfig;
 
-/// Target of the fake leadership transfer that ends a lease. No voter has this id.
-const NO_NODE: u64 = u64::MAX;
+/// An id that no node has. It is the target of the fake leadership transfer that ends a lease.
+pub(super) const NO_NODE: u64 = u64::MAX;
 
 pub(crate) struct Lease {
     raft: RaftCore,

@@ -9,6 +9,8 @@
 //!   network        openraft's messages over a transport
 //!   log, machine   openraft's storage: the log; acknowledged checkpoints and snapshots
 //!   bootstrap      the initial group                  membership   replacement of failed voters
+//!   first_voters   agreement on the initial voters, if not all nodes vote
+//!   pledge         one node's part of that agreement
 //!   joining        nodes that join and leave later, or are demoted and promoted
 //!   group          who leads and votes, as far as this node knows
 //!   notice         informs nodes outside the group about leader and voters
@@ -26,6 +28,7 @@ pub mod bench;
 mod bootstrap;
 mod config;
 mod election;
+mod first_voters;
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
@@ -37,6 +40,7 @@ mod machine;
 mod membership;
 mod network;
 mod notice;
+mod pledge;
 mod proposer;
 mod recover;
 mod refill;
@@ -87,6 +91,7 @@ use self::lease::Lease;
 pub use self::log::LogSize;
 use self::log::RaftLog;
 use self::machine::{Machine, RaftCore};
+use self::pledge::Acceptor;
 use self::proposer::Proposer;
 pub use self::settings::{Raft, RaftSubset};
 
@@ -148,6 +153,7 @@ impl RaftProtocol {
             restore::restore(local, &config, storage.clone(), transfers.blobs(), observer.clone(), missing)
                 .await?;
         let restored_term = log.term();
+        let acceptor = Acceptor::open(storage.clone())?;
 
         let (announce, aggregator) = watch::channel(None);
         let peers = network::Peers {
@@ -174,6 +180,7 @@ impl RaftProtocol {
             aggregator,
             config: config.clone(),
             group: GroupView::new(raft.clone()),
+            acceptor,
             changing: Mutex::default(),
             retiring: std::sync::Mutex::default(),
             voters_stay: tokio::sync::RwLock::default(),

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogStorage};
-use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
+use openraft::{EmptyNode, EntryPayload, LogState, Membership, OptionalSend, RaftLogReader};
 use replication::blobs::storage::{Batch, Storage, StorageError};
 use replication::blobs::{Blobs, PinnedBlob};
 use replication::checkpoint::Blob;
@@ -64,7 +64,7 @@ fn head_bytes(entry: &Entry) -> usize {
 
 /// Database table of the log entries. The key is the log index, as 8 big-endian bytes.
 pub(super) const ENTRIES: &str = "raft_log";
-/// Database table that holds this node's vote and the position of the last purged log entry.
+/// Database table that holds this node's vote, its pledge and the position of the last purged log entry.
 pub(super) const STATE: &str = "raft_state";
 pub(super) const VOTE: &[u8] = b"vote";
 pub(super) const PURGED: &[u8] = b"purged";
@@ -153,6 +153,14 @@ impl RaftLog {
     pub(crate) fn last(&self) -> Option<LogId> {
         let content = self.content();
         content.entries.values().next_back().map(RaftEntry::log_id).or(content.purged)
+    }
+
+    /// The membership in the entry that initialized the group, as long as the log has no other entry.
+    pub(crate) fn only_membership(&self) -> Option<Membership<u64, EmptyNode>> {
+        match self.content().entries.last_key_value()? {
+            (0, Entry { payload: EntryPayload::Membership(membership), .. }) => Some(membership.clone()),
+            _ => None,
+        }
     }
 
     /// Number of entries, and the checkpoint bytes in them.

@@ -21,7 +21,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
-use openraft::{EntryPayload, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
+use openraft::{EmptyNode, EntryPayload, Membership, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use replication::acknowledged::Acknowledged;
 use replication::blobs::transfer::frame_timeout;
 use replication::checkpoint::{
@@ -70,7 +70,7 @@ pub(crate) struct Peers {
 impl RaftNetworkFactory<TypeConfig> for Peers {
     type Network = Peer;
 
-    async fn new_client(&mut self, target: u64, _node: &openraft::EmptyNode) -> Peer {
+    async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Peer {
         Peer { peers: self.clone(), target: NodeId(target) }
     }
 }
@@ -154,15 +154,9 @@ impl Peer {
         }
     }
 
-    async fn request_vote(
-        &self,
-        tag: u8,
-        rpc: &VoteRequest<TypeConfig>,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    async fn request_vote(&self, request: Frame) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let check = |response: VoteResponse<TypeConfig>| validate::vote(&response.vote).map(|()| response);
-        self.call(Class::Election, Frame::new(tag, wire::encode(rpc)), check)
-            .await
-            .map_err(|error| rpc_error(&error))
+        self.call(Class::Election, request, check).await.map_err(|error| rpc_error(&error))
     }
 }
 
@@ -195,7 +189,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(tag::VOTE, &rpc).await
+        self.request_vote(encode_vote(&rpc, self.peers.log.only_membership().as_ref())).await
     }
 
     async fn pre_vote(
@@ -203,7 +197,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(tag::PRE_VOTE, &rpc).await
+        self.request_vote(Frame::new(tag::PRE_VOTE, wire::encode(&rpc))).await
     }
 
     async fn transfer_leader(
@@ -234,6 +228,23 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             }),
         }
     }
+}
+
+/// The membership in a group's first entry. It is the body of a vote request from a candidate with no other entry.
+type FirstMembership = Membership<u64, EmptyNode>;
+
+pub(super) fn encode_vote(rpc: &VoteRequest<TypeConfig>, first: Option<&FirstMembership>) -> Frame {
+    let body = first.iter().map(wire::encode).collect();
+    Frame { body, ..Frame::new(tag::VOTE, wire::encode(rpc)) }
+}
+
+pub(super) fn decode_vote(
+    frame: Frame,
+) -> Result<(VoteRequest<TypeConfig>, Option<FirstMembership>), Refusal> {
+    let rpc = wire::decode(&frame.head)?;
+    let body = frame.into_body();
+    let first = (!body.is_empty()).then(|| wire::decode(&body)).transpose()?;
+    Ok((rpc, first))
 }
 
 pub(super) fn encode_append(rpc: &Append) -> Frame {
@@ -424,11 +435,12 @@ impl Inbox {
         .await
     }
 
-    async fn vote(&self, from: NodeId, request: &Frame, pre: bool) -> Result<Frame, Refusal> {
+    async fn vote(&self, from: NodeId, request: Frame, pre: bool) -> Result<Frame, Refusal> {
         let received = Instant::now();
-        let rpc: VoteRequest<TypeConfig> = wire::decode(&request.head)?;
+        let (mut rpc, first) = decode_vote(request)?;
         self.authentic(&rpc.vote, from)?;
         validate::candidacy(&rpc.vote, rpc.last_log_id.as_ref())
+            .and_then(|()| first.iter().try_for_each(validate::membership))
             .map_err(|refusal| self.proposer.context.refuse(from, refusal.0))?;
 
         let lease = self.proposer.config.lease().mul_f64(self.proposer.election_scale());
@@ -438,13 +450,16 @@ impl Inbox {
         }
         self.lease.expire_after(lease).await.map_err(|error| Refusal(error.to_string()))?;
 
-        let raft = self.proposer.raft.clone();
+        let proposer = self.proposer.clone();
         let lease = self.lease.clone();
         uncancelled(async move {
             if pre {
-                return respond(raft.pre_vote(rpc).await);
+                return respond(proposer.raft.pre_vote(rpc).await);
             }
-            let answer = raft.vote(rpc).await;
+            if let Some(membership) = first {
+                proposer.adopt_first_entry(membership, &mut rpc).await?;
+            }
+            let answer = proposer.raft.vote(rpc).await;
             if matches!(&answer, Ok(answer) if answer.vote_granted) {
                 lease.renew(received).await;
             }
@@ -495,6 +510,11 @@ impl Inbox {
         Err(self.proposer.context.refuse(from, reason))
     }
 
+    async fn first_voters(&self, from: NodeId, request: &Frame) -> Result<Frame, Refusal> {
+        let pledge = self.proposer.on_proposal(from, wire::decode(&request.head)?).await?;
+        Ok(wire::response(&pledge))
+    }
+
     async fn bootstrap(&self, from: NodeId, request: &Frame) -> Result<Frame, Refusal> {
         let voters: BTreeSet<NodeId> = wire::decode(&request.head)?;
         self.proposer.initialize_for(from, &voters).await.map(|()| Frame::default())
@@ -541,12 +561,13 @@ impl Inbox {
         // The rare messages are boxed, so that each heartbeat does not allocate and copy room for them.
         match request.tag {
             tag::APPEND => self.append(from, request).await,
-            tag::VOTE => Box::pin(self.vote(from, &request, false)).await,
-            tag::PRE_VOTE => Box::pin(self.vote(from, &request, true)).await,
+            tag::VOTE => Box::pin(self.vote(from, request, false)).await,
+            tag::PRE_VOTE => Box::pin(self.vote(from, request, true)).await,
             tag::SNAPSHOT => Box::pin(self.snapshot(from, request)).await,
             tag::TRANSFER => Box::pin(self.transfer(from, &request)).await,
             tag::REPORT => Ok(Frame::new(tag::REPORT, wire::encode(&Box::pin(self.proposer.report()).await))),
             tag::BOOTSTRAP => Box::pin(self.bootstrap(from, &request)).await,
+            tag::FIRST_VOTERS => Box::pin(self.first_voters(from, &request)).await,
             tag::NOTICE => self.notice(from, &request),
             wire::READ => Box::pin(self.proposer.on_read(&request)).await,
             unknown => Err(Refusal(format!("unknown message {unknown}"))),

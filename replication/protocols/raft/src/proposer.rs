@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use super::config::RaftConfig;
 use super::group::GroupView;
 use super::machine::{Machine, RaftCore, fits_inline};
+use super::pledge::Acceptor;
 use super::types::{Answer, Command, LogId};
 
 /// Why a voter is to be replaced by a spare.
@@ -39,6 +40,7 @@ pub(crate) struct Proposer {
     pub(super) aggregator: watch::Receiver<Option<Epoch>>,
     pub(super) config: RaftConfig,
     pub(super) group: GroupView,
+    pub(super) acceptor: Acceptor,
     /// Serializes changes of the membership on this leader.
     pub(super) changing: tokio::sync::Mutex<()>,
     /// Voters that are waiting for a spare to replace them.

@@ -15,6 +15,7 @@ use super::config::{Electorate, RaftConfig};
 use super::group::configurations;
 use super::log::{ENTRIES, PURGED, STATE, VOTE};
 use super::machine::{APPLIED, CHECKPOINTS};
+use super::pledge::{PLEDGE, Pledge};
 use super::types::{Entry, LogId, StoredMembership, Vote};
 
 /// A donor's Raft state: its applied position and membership, and the log entries that it has not applied
@@ -75,6 +76,12 @@ impl Refill for RaftConfig {
         let logs: Vec<Log> = donors.values().map(Log::read).collect::<Result<_, _>>()?;
         let term = logs.iter().map(|log| log.term).max().unwrap_or(0);
         let mut seed = Seed { epoch_counter: term, ..Seed::default() };
+        let pledges = donors.values().filter_map(|donor| donor.get::<Pledge>(STATE, PLEDGE).transpose());
+        let pledges: Vec<Pledge> = pledges.collect::<Result<_, _>>()?;
+        if let Some(pledge) = pledges.into_iter().reduce(Pledge::merged) {
+            seed.rows.put(STATE, PLEDGE, wire::encode(&pledge));
+        }
+
         let best = logs.into_iter().max_by_key(|log| (log.last(), log.applied));
         let Some(best) = best.filter(|log| log.last().is_some()) else {
             // No donor has a log, so the voters are unknown. Assume that any configured node could be a voter

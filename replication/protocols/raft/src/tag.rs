@@ -9,5 +9,7 @@ pub(crate) const TRANSFER: u8 = 5;
 pub(crate) const REPORT: u8 = 7;
 /// Asks one of the nodes that were chosen as voters to initialise the Raft group with those voters.
 pub(crate) const BOOTSTRAP: u8 = 8;
+/// Asks a node to accept the voters of a new group, or to say which ones it has accepted.
+pub(crate) const FIRST_VOTERS: u8 = 20;
 /// Announces the current leader and voters to the nodes outside the Raft group.
 pub(crate) const NOTICE: u8 = 9;

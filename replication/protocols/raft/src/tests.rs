@@ -17,9 +17,10 @@ use tokio::time::timeout;
 use crate::bootstrap::Report;
 use crate::joining::Removed;
 use crate::machine::Image;
-use crate::network::{Append, decode_append, encode_append, encode_snapshot};
+use crate::network::{Append, decode_append, encode_append, encode_snapshot, encode_vote};
+use crate::pledge::{PLEDGE, Pledge, Proposal};
 use crate::types::{AppendResponse, Command, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, Vote};
-use crate::{Raft, RaftProtocol, log, tag};
+use crate::{Raft, RaftProtocol, RaftSubset, log, tag};
 
 /// The term of node 2, which leads in most tests.
 const TERM: u64 = 5;
@@ -98,6 +99,85 @@ async fn a_vote_survives_a_power_cut() {
 
     let node = Solo::start_on(node.disk.image(), Raft, 3).await;
     assert!(!votes_for(&node, 3).await);
+}
+
+const SUBSET: RaftSubset = RaftSubset { voters: 3 };
+
+fn nodes(ids: [u64; 3]) -> Vec<NodeId> {
+    ids.map(NodeId).into()
+}
+
+fn accepted(counter: u64, coordinator: u64, voters: [u64; 3]) -> Pledge {
+    let ballot = (counter, NodeId(coordinator));
+    Pledge { promised: Some(ballot), accepted: Some((ballot, nodes(voters))) }
+}
+
+async fn propose(node: &Solo, coordinator: u64, counter: u64, voters: Option<[u64; 3]>) -> Pledge {
+    let request = frame(tag::FIRST_VOTERS, &Proposal { counter, voters: voters.map(nodes) });
+    wire::decode(&node.ask(coordinator, request).await.unwrap().head).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_knows_the_voters_from_its_first_vote_on() {
+    let node = Solo::start(SUBSET, 5).await;
+    let first = Membership::new_with_defaults(vec![[1, 2, 4].into()], []);
+    let last_log_id = Some(LogId::new_term_index(0, 0));
+    let request = VoteRequest { vote: Vote::new(1, 2), last_log_id, leadership_transfer_from: None };
+    let response = node.ask(2, encode_vote(&request, Some(&first))).await.unwrap();
+    assert!(wire::decode::<VoteResponse<TypeConfig>>(&response.head).unwrap().vote_granted);
+    assert_eq!(*node.store.aggregator().borrow(), None);
+
+    let node = Solo::start_on(node.disk.image(), SUBSET, 5).await;
+    assert_eq!(Vec::from_iter(protocol(&node).proposer.group.voters()), nodes([1, 2, 4]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pledge_survives_a_power_cut_and_refuses_earlier_ballots() {
+    let node = Solo::start(SUBSET, 5).await;
+    assert_waits_for_disk(&node.disk, propose(&node, 3, 1, Some([3, 4, 5]))).await;
+
+    let node = Solo::start_on(node.disk.image(), SUBSET, 5).await;
+    assert_eq!(propose(&node, 2, 1, Some([1, 2, 3])).await, accepted(1, 3, [3, 4, 5]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_coordinator_needs_a_majority_and_continues_with_an_earlier_choice() {
+    let node = Solo::start(SUBSET, 5).await;
+    let agree = || protocol(&node).proposer.agree_on_first_voters(nodes([1, 2, 3]));
+    let answer = |peer, counter| {
+        let pledge = Pledge { promised: Some((counter, LOCAL)), ..accepted(1, 4, [5, 4, 3]) };
+        node.set_answer(peer, tag::FIRST_VOTERS, wire::response(&pledge));
+    };
+    propose(&node, 4, 1, None).await;
+
+    answer(2, 2);
+    assert_eq!(agree().await, None, "two of five nodes are too few");
+
+    answer(2, 3);
+    answer(3, 9);
+    assert_eq!(agree().await, None, "node 3 has promised a later ballot");
+
+    answer(2, 4);
+    answer(3, 4);
+    assert_eq!(agree().await, Some(nodes([5, 4, 3])));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refilled_node_keeps_the_latest_pledge_of_its_donors() {
+    let donor = |pledge: Pledge| {
+        let state = BTreeMap::from([(PLEDGE.into(), wire::encode(&pledge))]);
+        Donor { tables: [(log::STATE.into(), state)].into(), leads: None }
+    };
+    let latest = accepted(2, 3, [3, 4, 5]);
+    let donors = [(NodeId(2), donor(latest.clone())), (NodeId(3), donor(accepted(1, 4, [4, 5, 1])))].into();
+    let seed = SUBSET.refill(Config::example(5)).unwrap().seed(LOCAL, &donors, &BTreeSet::new()).unwrap();
+    let disk = SimulatedDisk::default();
+    let storage = disk.open().unwrap();
+    storage.write(seed.rows);
+    storage.close().await;
+
+    let node = Solo::start_on(disk, SUBSET, 5).await;
+    assert_eq!(propose(&node, 2, 1, None).await, latest);
 }
 
 #[tokio::test(start_paused = true)]

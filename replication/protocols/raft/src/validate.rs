@@ -35,7 +35,7 @@ pub(super) fn same_log(a: Option<&LogId>, b: Option<&LogId>) -> Result<(), Refus
     require(consistent, "two log positions contradict each other")
 }
 
-fn membership(membership: &Membership<u64, EmptyNode>) -> Result<(), Refusal> {
+pub(super) fn membership(membership: &Membership<u64, EmptyNode>) -> Result<(), Refusal> {
     let configurations = membership.get_joint_config();
     let has_voters = !configurations.is_empty() && configurations.iter().all(|voters| !voters.is_empty());
     require(has_voters, "the membership has no voters")

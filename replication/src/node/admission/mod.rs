@@ -160,10 +160,17 @@ impl Applicant {
         let local = gate.transport.local();
         let mut connected = gate.transport.connected();
         let mut changed_at = begun;
+        let mut answering = Vec::new();
+        let mut answering_since = begun;
         loop {
             let settled = begun.elapsed() >= self.timers.reply_timeout(PEER_TIMEOUT);
             let reachable = connected.borrow_and_update().clone();
+            let asked_at = Instant::now();
             let reports = self.ask(reachable).await;
+            if !reports.keys().eq(&answering) {
+                answering = reports.keys().copied().collect();
+                answering_since = Instant::now();
+            }
             let mut peers: BTreeSet<NodeId> = gate.transport.peers().into_iter().collect();
             peers.extend(initial.iter().filter(|node| **node != local));
 
@@ -178,6 +185,7 @@ impl Applicant {
                 reports,
                 byzantine_nodes,
                 settled,
+                steady: asked_at >= answering_since + RETRY_INTERVAL,
             };
 
             if self.perform(survey.decide(bootstrap, joins, self.nonce), &survey).await? {

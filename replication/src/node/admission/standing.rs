@@ -123,6 +123,8 @@ pub(super) struct Survey<'a> {
     pub(super) byzantine_nodes: usize,
     /// Whether this node has waited long enough for every running peer to connect.
     pub(super) settled: bool,
+    /// Whether the same peers have answered for a while.
+    pub(super) steady: bool,
 }
 
 impl Survey<'_> {
@@ -189,7 +191,10 @@ impl Survey<'_> {
         if !self.reports.values().all(|report| matches!(report.standing, Standing::Empty(_))) {
             return Step::Wait(self.no_quorum(ClusterId::default()));
         }
-        if joins || !(unreachable.is_empty() || (bootstrap == Bootstrap::Majority && has_majority)) {
+        // A peer that has just come or gone may have been heard by only some nodes. They would derive different
+        // cluster ids, so wait for one of them to show its id.
+        let is_forced = bootstrap == Bootstrap::Majority && has_majority && self.steady;
+        if joins || !(unreachable.is_empty() || is_forced) {
             return Step::Wait(AdmissionState::Empty { unreachable });
         }
 
@@ -294,6 +299,7 @@ mod tests {
             reports: BTreeMap::new(),
             byzantine_nodes: 0,
             settled: true,
+            steady: true,
         };
         let joint = [[1, 2, 3], [1, 4, 5]].map(|voters| voters.map(NodeId).into());
         let is_majority = |nodes: [u64; 3]| survey.is_majority(&joint, |node| nodes.contains(&node.0));
