@@ -104,11 +104,14 @@ fn a_completed_run_ends_although_a_later_aggregator_keeps_starting_over() {
 }
 
 #[test]
-fn an_early_kill_of_the_aggregator_waits_until_it_has_taken_up_the_job() {
-    for backend in ["raft", "raft-subset --link cellular"] {
-        let files =
-            simulated(&format!("--parameter-bytes 1000 --fault kill@aggregator,time:0 --backend {backend}"));
-        assert_eq!(summary(&files)["faults_injected"], 1, "{backend}");
+fn a_job_survives_the_loss_of_its_first_leader() {
+    let backends = ["raft", "raft-subset", "raft-subset --link cellular", "gossip", "chitchat", "ledger"];
+    for backend in backends {
+        for victim in ["aggregator", "node:1"] {
+            let options =
+                format!("--rounds 2 --parameter-bytes 1000 --fault kill@{victim},time:0 --backend {backend}");
+            assert_eq!(summary(&simulated(&options))["faults_injected"], 1, "{options}");
+        }
     }
 }
 

@@ -45,7 +45,7 @@ pub struct RunArgs {
     ///   corrupt:P       flip a bit in P % of the frames that WHO sends
     ///   byzantine:P     falsify P % of WHO's replication messages
     ///   delay:T         delay everything that WHO sends, as in delay:40ms
-    /// WHO (a fault at an aggregator or worker waits for the job to begin)
+    /// WHO
     ///   aggregator, worker, random, node:ID, all
     ///   majority        smallest majority, including the aggregator
     ///   minority        largest minority, including the aggregator

@@ -152,8 +152,6 @@ pub(crate) struct Timeline {
     /// The time from which timed faults count: when the clients' load began or, without clients, when all
     /// nodes were ready.
     begun_ns: Option<u64>,
-    /// Whether the job still waits for its first aggregator. A store may report one before the cluster has formed.
-    awaits_aggregator: bool,
     /// Once set, no further faults or changes start.
     job_is_over: bool,
     /// The newest epoch whose aggregator died. Events of this epoch that arrive late are ignored, even if the
@@ -172,8 +170,7 @@ impl Timeline {
         let places = Places::of(plan);
         let faults: Vec<Fault> = faults.iter().map(|fault| places.resolve_fault(*fault)).collect();
         let changes: Vec<Change> = changes.iter().map(|change| places.resolve_change(*change)).collect();
-        let timeline = Self::new(&faults, &changes, &plan.initial_members(), &plan.newcomers(), plan.seed());
-        Self { awaits_aggregator: plan.job().is_some(), ..timeline }
+        Self::new(&faults, &changes, &plan.initial_members(), &plan.newcomers(), plan.seed())
     }
 
     /// Creates a timeline that applies `faults` and `changes` to `nodes` in order. `newcomers` join in order.
@@ -205,7 +202,6 @@ impl Timeline {
             away: BTreeSet::new(),
             aggregator: None,
             begun_ns: None,
-            awaits_aggregator: false,
             job_is_over: false,
             over: None,
             round_ns: None,
@@ -234,9 +230,6 @@ impl Timeline {
     fn note(&mut self, now_ns: u64, node: NodeId, event: &Event) {
         if self.is_healthy(node) {
             self.puts.observe(now_ns, event);
-        }
-        if matches!(event, Event::Restored { .. } | Event::RoundStarted { .. }) {
-            self.awaits_aggregator = false;
         }
         match *event {
             Event::RoundStarted { epoch, round, workers } => {
@@ -559,12 +552,11 @@ impl Timeline {
 
     /// Returns whether the target nodes of `planned` can be identified now. A target such as the aggregator
     /// or a worker is normally taken from the round in progress, so between rounds the fault or change waits.
-    /// One that is triggered by time or by an acknowledgement does not wait if the stores report a healthy aggregator,
-    /// once the job has begun.
+    /// One that is triggered by time or by an acknowledgement does not wait if the stores report a healthy aggregator.
     fn has_target(&self, planned: Planned) -> bool {
         let anyone = matches!(planned.who(), None | Some(Who::Node(_) | Who::Random | Who::All));
         let timed = matches!(planned.when(), When::Time(_) | When::Every(_) | When::Ack(_));
-        anyone || self.in_progress.is_some() || timed && !self.awaits_aggregator && self.leader().is_some()
+        anyone || self.in_progress.is_some() || timed && self.leader().is_some()
     }
 
     /// Returns the aggregator that the stores report, if it is healthy.

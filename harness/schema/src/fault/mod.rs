@@ -10,7 +10,7 @@
 //!   acknowledged.
 //! - `ack:N`: as soon as the put of round N is acknowledged.
 //! - `time:T`: the duration T after the clients started or, in federated learning, after all nodes were
-//!   ready. A fault at the aggregator or a worker also waits until the job has begun.
+//!   ready.
 //! - `every:T`: repeatedly, at random times, while no other fault is active.
 //! - `poisson:T`: repeatedly, at independent random times that are T apart on average, so that faults overlap.
 //!
