@@ -39,7 +39,7 @@ fn the_page_links_to_the_other_hosts_and_names_a_failed_job_and_a_lost_majority(
     hosts.daemons.retain(|host, _| *host == 1);
     let page = page_with(&hosts, 1, "unavailable: a write needs 2");
     let remedy = "If most hosts are lost for good, run `checkpoint-store recover`";
-    for shown in [remedy, "because no leader answers", "<td>plates</td>"] {
+    for shown in [remedy, "because no leader answers", "<td>plates</td>", ":9473/"] {
         assert!(page.contains(shown), "{shown}: {page}");
     }
     hosts.exits(1, "checkpoint-store status", 3, remedy);

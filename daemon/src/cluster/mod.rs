@@ -126,6 +126,8 @@ pub(crate) struct Cluster {
     applied: Mutex<Roster>,
     /// Where the peers see this host, and the hosts that it is not connected to.
     sightings: watch::Sender<BTreeMap<NodeId, Vec<Addresses>>>,
+    /// Where each host has last said that it serves its status page. Users may reach a host that this one cannot.
+    pages: Mutex<BTreeMap<NodeId, Option<SocketAddr>>>,
     /// The one host that may recover the cluster, as far as this host is concerned.
     recoverer: Arc<OnceLock<NodeId>>,
     /// The recovery that an operator has accepted.
@@ -146,6 +148,7 @@ impl Cluster {
             saving: tokio::sync::Mutex::default(),
             operating: tokio::sync::Mutex::default(),
             sightings: watch::Sender::default(),
+            pages: Mutex::default(),
             recoverer: Arc::default(),
             recovery: watch::Sender::default(),
             application: OnceLock::default(),

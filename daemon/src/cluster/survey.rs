@@ -20,7 +20,7 @@ use super::{
     TrainerStatus, Trainers, Unreplicated,
 };
 use crate::jobs::Catalog;
-use crate::rpc;
+use crate::{lock, rpc};
 
 /// Pause between status polls of a healthy cluster. A lost connection or a leader change triggers a poll
 /// earlier.
@@ -31,6 +31,9 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(5);
 /// Within this time after its start, a host has connected to the peers that are running.
 pub(super) const CONNECT_TIME: Duration = Duration::from_secs(3);
+
+/// With this many attempts, the leader has as long to list the jobs as it has to count the copies.
+const LEADER_ATTEMPTS: usize = 3;
 
 const OTHER_CLUSTER: &str = "its store belongs to a different cluster; stop the host whose checkpoints you do not want, move its store away and start it again";
 
@@ -264,6 +267,23 @@ impl Cluster {
         if is_connected { report.problem.clone() } else { Some(self.silence(host, Plane::Replication)) }
     }
 
+    fn page_of(&self, host: &Host, report: Option<&Report>) -> Option<String> {
+        let mut pages = lock(&self.pages);
+        pages.extend(report.map(|report| (host.node, report.page)));
+        host.current_address().url_of((*pages.get(&host.node)?)?)
+    }
+
+    /// Asks the leader for the saves that are not replicated yet.
+    async fn unreplicated(&self) -> Option<Vec<Unreplicated>> {
+        let jobs = self.jobs().ok()?;
+        for _ in 0..LEADER_ATTEMPTS {
+            if let Ok(statuses) = jobs.statuses().await {
+                return Some(statuses.iter().filter_map(Unreplicated::of).collect());
+            }
+        }
+        None
+    }
+
     /// Polls every host and returns the cluster's status. Takes up to a few seconds if a host has just
     /// failed.
     pub(crate) async fn status(&self) -> Status {
@@ -271,8 +291,10 @@ impl Cluster {
         let hosts = self.roster().hosts;
         let jobs = self.jobs().ok();
         let copies = OptionFuture::from(jobs.as_ref().map(|jobs| Box::pin(jobs.copies())));
-        let statuses = Box::pin(async { jobs.as_ref()?.statuses().await.ok() });
-        let (reports, copies, statuses) = tokio::join!(self.poll(&hosts), copies, statuses);
+        let (reports, copies, unreplicated) =
+            tokio::join!(self.poll(&hosts), copies, Box::pin(self.unreplicated()));
+        // The saves are part of the count.
+        let copies = copies.flatten().filter(|_| unreplicated.is_some());
 
         let leader = self.leader();
         let settings = self.options().settings();
@@ -307,7 +329,7 @@ impl Cluster {
             free_disk_bytes: report.as_ref().and_then(|report| report.free_disk_bytes),
             store_bytes: report.as_ref().and_then(|report| report.store_bytes),
             flush_us: report.as_ref().and_then(|report| report.flush_us),
-            page: report.as_ref().and_then(|report| host.current_address().url_of(report.page?)),
+            page: self.page_of(&host, report.as_ref()),
             missing_bytes: report.as_ref().map(|report| report.missing_bytes),
             no_room_for: report.iter().flat_map(|report| report.no_room_for.clone()).collect(),
             version: report.as_ref().map(|report| report.version.clone()),
@@ -328,8 +350,8 @@ impl Cluster {
             hosts,
             &configurations,
             replicas.map(|count| count as usize),
-            copies.flatten().as_deref(),
-            statuses.iter().flatten().filter_map(Unreplicated::of).collect(),
+            copies.as_deref(),
+            unreplicated.unwrap_or_default(),
         );
         Status { trainers, ..status }
     }

@@ -127,7 +127,7 @@ const NO_LEADER: &str = "The state of the jobs is unknown, because no leader ans
 
 /// Links to the pages of the other hosts, for when this one stops answering.
 fn links(status: &Status) -> Markup {
-    let others = status.hosts.iter().filter(|host| host.node != status.node && host.reachable);
+    let others = status.hosts.iter().filter(|host| host.node != status.node);
     html! {
         nav {
             @if others.clone().any(|host| host.page.is_some()) {
@@ -135,7 +135,7 @@ fn links(status: &Status) -> Markup {
                 @for host in others {
                     @if let Some(url) = &host.page { a href=(url) { "node " (host.node) } " " }
                 }
-            } @else if others.count() > 0 {
+            } @else if others.clone().any(|host| host.reachable) {
                 "Start the other hosts with " code { "--monitor" } " to get links to their pages."
             }
         }
