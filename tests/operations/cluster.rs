@@ -521,6 +521,8 @@ fn free_ports() -> u16 {
 
 #[test]
 fn a_host_with_a_loopback_address_listens_on_no_other() {
+    Hosts::new().exits(1, "checkpoint-store cluster localhost pi-2.invalid", 2, "cannot reach localhost");
+
     // The second host is never started. It is of the other IP version, which a wildcard socket would reach.
     for (own, other) in [("localhost", ""), ("a.localhost", ""), ("127.0.0.1", "[::1]")] {
         let mut hosts = Hosts::new();

@@ -63,6 +63,7 @@ pub(super) struct ClusterArgs {
 impl ClusterArgs {
     /// Writes the cluster file and the machines' keys, and prints the next steps for the user.
     pub(super) fn run(&self) -> anyhow::Result<()> {
+        self.check_reachable()?;
         let host_keys = generate_keys(self.hosts.len())?;
         let trainer_keys = generate_keys(self.trainers as usize)?;
         let mut roster =
@@ -108,6 +109,17 @@ impl ClusterArgs {
             );
         }
         Ok(())
+    }
+
+    /// A host with a loopback address listens on no other, so all hosts must then be on its machine.
+    fn check_reachable(&self) -> Result<(), BadInput> {
+        let is_loopback = |host: &&AddressList| host.first().is_loopback();
+        match self.hosts.iter().find(is_loopback) {
+            Some(local) if !self.hosts.iter().all(|host| is_loopback(&host)) => Err(BadInput(format!(
+                "the other hosts cannot reach {local}; use an address of their network"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     fn trainer_path(&self, number: u32) -> PathBuf {
