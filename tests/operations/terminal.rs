@@ -26,10 +26,10 @@ fn a_file_name_is_escaped_in_lines_errors_warnings_and_the_log() {
     assert_plain(&hosts.read(1, "serve.log"));
 
     hosts.ok(1, "checkpoint-store put --job j in/*/model");
+    hosts.ok(1, "checkpoint-store backup \"$(echo in/*)/copy\" && rm in/*/copy/backup.json");
     for (script, code) in [
         ("checkpoint-store put --job j in", 2),
         ("checkpoint-store put --job j \"$(echo in/*)/missing\"", 2),
-        ("checkpoint-store backup \"$(echo in/*)/copy\" && rm in/*/copy/backup.json", 0),
         ("checkpoint-store restore in/*/copy --skip-damaged", 0),
     ] {
         assert_plain(&hosts.exits(1, script, code, ESCAPED));

@@ -1,6 +1,5 @@
 //! The subcommands that manage a job's checkpoints: `ls`, `get`, `rollback`, `pin`, `unpin` and `retain`.
 
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
@@ -61,8 +60,7 @@ impl JobArgs {
 /// Warns of a failed put under `run`, and makes it the job's last error. The trainer continues, because its next
 /// put may succeed, and killing it would lose more.
 pub(super) async fn report_failed_put(client: &Client, job: &JobName, token: u64, error: &anyhow::Error) {
-    let _ =
-        writeln!(std::io::stderr(), "checkpoint-store: warning: the checkpoint was not stored: {error:#}");
+    eprintln!("checkpoint-store: warning: the checkpoint was not stored: {error:#}");
     let path = format!("/v1/jobs/{job}/progress?lease={token}");
     let body = json!({ "error": format!("{error:#}") });
     // If this fails too, the lease has ended.
@@ -73,7 +71,7 @@ pub(super) async fn report_failed_put(client: &Client, job: &JobName, token: u64
 /// stored checkpoint.
 pub(super) fn report_save(saved: &Saved) -> String {
     if let Some(failure) = &saved.failure {
-        let _ = writeln!(std::io::stderr(), "checkpoint-store: warning: {failure}");
+        eprintln!("checkpoint-store: warning: {failure}");
     }
     let replicated = saved.stored_round.map_or("none yet".into(), |round| format!("round {round}"));
     format!(
