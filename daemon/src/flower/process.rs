@@ -6,7 +6,7 @@
 //! The socket is passed as the process's standard input, so no other program can connect to it.
 //! The Python process exits when the socket is closed.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -198,6 +198,13 @@ fn config_frame(environment: &Environment, overrides: &RunConfig, lender: &Lende
     format!("[{configs},[]]\n")
 }
 
+/// Whether an environment variable names a proxy with credentials. They are the site's, and the app may be
+/// somebody else's code. The value is not parsed, because a password may have any character.
+fn has_proxy_password(name: &OsStr, value: &OsStr) -> bool {
+    name.as_encoded_bytes().to_ascii_lowercase().ends_with(b"_proxy")
+        && value.as_encoded_bytes().contains(&b'@')
+}
+
 fn spawn(environment: &Environment, role: Role, app: &[OsString]) -> io::Result<(Group, UnixStream, Output)> {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;
@@ -224,6 +231,9 @@ fn spawn(environment: &Environment, role: Role, app: &[OsString]) -> io::Result<
         command.arg("--work-dir").arg(dir);
     }
     command.env("FLWR_TELEMETRY_ENABLED", "0");
+    for (name, _) in std::env::vars_os().filter(|(name, value)| has_proxy_password(name, value)) {
+        command.env_remove(name);
+    }
 
     let child = command.stdin(OwnedFd::from(theirs)).process_group(0).spawn()?;
     let id = child.id().and_then(|id| Pid::from_raw(id as i32));
