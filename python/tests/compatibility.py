@@ -1,6 +1,6 @@
 """Runs Flower apps on three hosts with trainers, kills the server's host, and prints a row for each.
 
-    python python/tests/compatibility.py [KIND...]     the apps of kinds_app; needs xgboost
+    python python/tests/compatibility.py [KIND...]     the apps of kinds_app; needs xgboost and scikit-learn
     python python/tests/compatibility.py --app DIR --trainers 3 --run-config "num-server-rounds=4"
 
 Each machine works in its own copy of the app's folder. What the host that finishes has returned and written is compared

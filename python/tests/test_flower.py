@@ -11,7 +11,6 @@ import io
 import itertools
 import logging
 import random
-import threading
 import unittest
 from collections.abc import Callable, Iterable
 from contextlib import redirect_stdout, suppress
@@ -30,7 +29,7 @@ from flwr.supercore.privacy_accounting.rdp_accountant import RdpAccountant
 from safetensors.numpy import load
 
 from checkpoint_store import LeaseLost, NoDaemon, Refused
-from checkpoint_store.flower import OtherJob, Replicated, RoundFailed, compat, main, replicated, state
+from checkpoint_store.flower import OtherJob, Replicated, RoundFailed, compat, fidelity, main, replicated, state
 from checkpoint_store.flower.checkpoints import KEPT
 from checkpoint_store.flower.client import Client
 from checkpoint_store.flower.loopback import Loopback
@@ -259,8 +258,8 @@ class RuntimeTest(FlowerTest):
                     self.assertEqual(Mortal(answer, kill_at=kill_at).finish(app), expected)
 
     def test_every_kind_of_app_ends_the_same_wherever_it_is_killed(self) -> None:
-        # xgboost is not installed; compatibility.py runs it.
-        for kind in server.KINDS.keys() - {"xgboost"}:
+        # These libraries are not installed; compatibility.py runs them.
+        for kind in server.KINDS.keys() - {"xgboost", "scikit-learn"}:
             expected = uninterrupted(kind=kind)
             for kill_at in itertools.count(1, 3 if kind == "secagg-plus" else 1):
                 hosts = Mortal(client.app, 3, config(kind=kind), [kill_at])
@@ -335,7 +334,7 @@ class RuntimeTest(FlowerTest):
                 super().__init__()
                 self.folder = Path(host)
                 self.shared = shared
-                self.lock = threading.Lock()
+                self.steps = itertools.count()
                 self.seen: dict[str, Any] = collections.defaultdict(lambda: collections.deque(maxlen=2))
                 self.order: dict[int, Any] = collections.OrderedDict()
 
@@ -358,12 +357,13 @@ class RuntimeTest(FlowerTest):
             (Path("b"), [1, 2, 3], [2, 3], []),
         )
         self.assertEqual(keeper.order, collections.OrderedDict((at, Best(at, Path("best"))) for at in (1, 2, 3)))
-        self.assertRegex(logs.output[0], "Keeper.lock, if any, will not survive a failover: it contains a lock")
+        self.assertRegex(logs.output[0], "Keeper.steps, if any, will not survive a failover: it contains a count")
 
-    def assert_resumes_anywhere(self, app: Callable[[Grid, Context], Any]) -> None:
+    def assert_resumes_anywhere(self, app: Callable[[Grid, Context], Any], *accepted: str) -> None:
         expected = (hosts := Mortal(answer)).finish(app)
         for kill_at in range(1, hosts.requests):
-            self.assertEqual(Mortal(answer, kill_at=[kill_at]).finish(app), expected, f"killed at {kill_at}")
+            (killed := Mortal(answer, kill_at=[kill_at])).accepted = list(accepted)
+            self.assertEqual(killed.finish(app), expected, f"killed at {kill_at}")
 
     def test_replaced_objects_shared_arrays_and_deleted_keys_are_restored(self) -> None:
         class Intricate(FedAvg):
@@ -421,7 +421,8 @@ class RuntimeTest(FlowerTest):
                     models[at] = (models[at] + average["0"].numpy()) / 2
             return np.array(models).tolist()
 
-        self.assert_resumes_anywhere(app)
+        # After the first round, no replay can check how this loop computes its models.
+        self.assert_resumes_anywhere(app, fidelity.MODEL_FROM_REPLIES)
 
     def test_the_legacy_api_samples_the_same_clients_in_any_connection_order(self) -> None:
         def sample(order: Iterable[int]) -> list[str]:
@@ -512,10 +513,10 @@ class RuntimeTest(FlowerTest):
                 hosts.finish(lambda grid, _, app=app: app(grid))
         self.assertEqual(hosts.requests, requests)
 
-    def test_a_round_without_results_is_not_stored(self) -> None:
+    def test_clients_that_all_keep_failing_fail_the_job_at_its_last_good_round(self) -> None:
         for kind in ("message-api", "legacy-api", "secagg-plus"):
             hosts = Mortal(client.app, 3, config(kind=kind, fault="raise"))
-            with self.subTest(kind), self.assertRaisesRegex(RoundFailed, "round 2 .* node 1: ValueError: no data"):
+            with self.subTest(kind), self.assertRaisesRegex(RoundFailed, "rounds 2 to 4: node 1: ValueError: no data"):
                 hosts.finish(server.KINDS[kind])
             self.assertEqual(list(hosts.checkpoints), [1])
 

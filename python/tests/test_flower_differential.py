@@ -35,7 +35,7 @@ def outcomes_on_flower() -> list[Any]:
 
 def outcome_here(case: Case) -> Any:
     outcomes = []
-    # The app catches its own exception, and so leaves a round unfinished.
+    # The job fails if no round has a result, but only after the app has returned.
     with suppress(RoundFailed):
         Loopback(case.client, SITES, {}).run(lambda *given: outcomes.append(case.outcome(*given)))
     return outcomes[0]
@@ -53,9 +53,6 @@ class DifferentialTest(unittest.TestCase):
                 actual = outcome_here(case)
                 if isinstance(expected, str):
                     self.assertEqual(actual, expected)
-                elif not any(expected) and case.kind == "secagg":
-                    # Flower has skipped every round, and returns the initial model. Such a job fails here.
-                    self.assertEqual(actual, "RoundFailed")
                 else:
                     # SecAgg+ rounds at random.
                     np.testing.assert_allclose(actual, expected, atol=1e-3 if case.kind == "secagg" else 1e-9)

@@ -9,7 +9,6 @@ import os
 import random
 import re
 import tempfile
-import threading
 import tracemalloc
 import unittest
 from collections.abc import Callable, Iterable, Iterator
@@ -26,8 +25,7 @@ from flwr.common import log, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from checkpoint_store import Refused
-from checkpoint_store.flower import Replicated, effects, fidelity, main, replicated
+from checkpoint_store.flower import Replicated, Unfaithful, effects, fidelity, main, replicated
 from checkpoint_store.flower.checkpoints import KEPT
 from checkpoint_store.flower.loopback import Loopback
 from compatibility import try_kind
@@ -73,10 +71,10 @@ def small() -> ArrayRecord:
 
 
 def watch_models(grid: Grid, _: Any = None, make: Callable[[], Any] = FedAvg) -> list[tuple[int, float]]:
-    """An app that returns what its evaluation has seen."""
-    seen: list[tuple[int, float]] = []
-    make().start(grid, small(), 6, evaluate_fn=lambda at, arrays: seen.append((at, float(arrays["0"].numpy()[0]))))
-    return seen
+    """An app that returns what its evaluation has seen in this process. A list would be restored."""
+    see = Mock(return_value=None)
+    make().start(grid, small(), 6, evaluate_fn=lambda at, arrays: see(at, float(arrays["0"].numpy()[0])))
+    return [call.args for call in see.call_args_list]
 
 
 class ReplayTest(FlowerTest):
@@ -136,9 +134,10 @@ class FaithfulTest(ReplayTest):
         seen: list[Any] = []
         (hosts := Mortal(add_one, 2)).finish(app)
         hosts.clients.clear()
+        seen.clear()
         with suppress(Killed):
             hosts.run(app)
-        self.assertEqual(seen[5:], [(2, 0), (2, 1), (2, 2), (2, 3)])
+        self.assertEqual(seen, [(2, 0), (2, 1), (2, 2), (2, 3)])
 
     def test_an_unseeded_initial_model_is_replaced_by_the_original(self) -> None:
         def app(grid: Grid, _: Context) -> Any:
@@ -459,26 +458,22 @@ class WarningTest(ReplayTest):
                 grid.send_and_receive([Message(RecordDict({"arrays": arrays}), 1001, "query")])
 
         hosts = iter([1, 2])
-        self.fail_over(app)
+        (accepting := Mortal(add_one, 2)).accepted = [fidelity.OTHER_MODEL]
+        self.fail_over(app, hosts=accepting)
         self.assertIn("rounds 2 to 4 is not faithful: the app's loop computes another model", self.warnings)
         self.assertIn("rounds 1 to 3 is not faithful: the app sends messages of its own", self.warnings)
 
-    def test_state_that_cannot_be_stored_and_a_seeded_generator_that_is_reseeded(self) -> None:
-        class Opaque(FedAvg):
+    def test_a_seeded_generator_that_is_reseeded(self) -> None:
+        class Noisy(FedAvg):
             def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
-                self.booster = threading.Lock()
                 np.random.normal()
                 return super().aggregate_train(server_round, replies)
 
         def app(grid: Grid, _: Context) -> None:
             np.random.seed(0)
-            Opaque().start(grid, small(), 5)
+            Noisy().start(grid, small(), 5)
 
         self.fail_over(app)
-        self.assertIn(
-            "rounds 1 to 4 is not faithful: aggregate_train() changes Opaque.booster, which cannot be stored",
-            self.warnings,
-        )
         self.assertIn("rounds 1 to 4 is not faithful: the app has drawn from a seeded random generator", self.warnings)
 
     def test_rounds_are_described_briefly(self) -> None:
@@ -489,7 +484,7 @@ class WarningTest(ReplayTest):
 class BudgetTest(ReplayTest):
     def test_beyond_the_budget_the_oldest_rounds_are_dropped_and_named(self) -> None:
         seen = self.fail_over(watch_models, replay_budget_bytes=ROUND_BYTES * 3 // 2)
-        self.assertEqual(seen, [(0, 0), (3, 3), (4, 4), (5, 5), (6, 6)])
+        self.assertEqual(seen, [(3, 3), (4, 4), (5, 5), (6, 6)])
         self.assertRegex(self.first_log.getvalue(), "because --replay-budget is too small. A replay of round 1 would")
         self.assertRegex(
             self.warnings, "^rounds 1 to 2 is not faithful: their models were not kept.* raise --replay-budget"
@@ -520,7 +515,10 @@ class BudgetTest(ReplayTest):
             return [arrays["0"].numpy()[0] for arrays in models]
 
         self.assertEqual(self.fail_over(two_fits, 15, replay_budget_bytes=ROUND_BYTES), [2, 4])
-        self.assertEqual(self.fail_over(alternating, 10, replay_budget_bytes=0), Mortal(add_one, 2).finish(alternating))
+        (accepting := Mortal(add_one, 2)).accepted = [fidelity.NEEDS_ROUNDS.format(option="--replay-budget")]
+        self.assertEqual(
+            self.fail_over(alternating, 10, accepting, replay_budget_bytes=0), Mortal(add_one, 2).finish(alternating)
+        )
 
     def test_earlier_states_of_flowers_optimizers_are_kept_only_if_the_app_mentions_them(self) -> None:
         for is_mentioned, size in [(False, 1), (True, 3)]:
@@ -567,7 +565,7 @@ class ReplicatedTest(ReplayTest, DaemonTest):
     def test_it_is_faithful_within_its_budget_and_says_so_beyond(self) -> None:
         self.addCleanup(replicated._jobs.clear)
         expected = watch_models(Plain())
-        for budget, seen in [(10 * ROUND_BYTES, expected), (0, expected[:1] + expected[4:])]:
+        for budget, seen in [(10 * ROUND_BYTES, expected), (0, expected[4:])]:
 
             def make(budget: int = budget) -> Replicated:
                 return Replicated(FedAvg(), f"{self.job}-{budget}", self.proxy.url, replay_budget_bytes=budget)
@@ -580,6 +578,18 @@ class ReplicatedTest(ReplayTest, DaemonTest):
                 bool(re.search("rounds 1 to 3 is not faithful: .* raise replay_budget_bytes", text.getvalue())),
                 not budget,
             )
+
+    def test_it_stops_for_a_harmful_cause_unless_that_is_accepted(self) -> None:
+        def app(grid: Grid, **options: Any) -> None:
+            models: list[ArrayRecord] = []
+            wrapped = Replicated(FedAvg(), self.job, self.proxy.url, replay_budget_bytes=0, **options)
+            wrapped.start(grid, small(), 6, evaluate_fn=lambda _, arrays: models.append(arrays))
+
+        self.addCleanup(replicated._jobs.clear)
+        self.assertRaises(Killed, app, Plain(kill_at=9))
+        self.assertRaisesRegex(Unfaithful, "not kept.* pass accept_unfaithful=True$", app, Plain())
+        app(Plain(), accept_unfaithful=True)
+        self.assertEqual(self.cluster.rounds(self.job)[0], 6)
 
 
 class FinishedTest(FlowerTest):
@@ -612,7 +622,7 @@ class FinishedTest(FlowerTest):
                 average, _ = averaging.aggregate_train(at, grid.send_and_receive(messages))
                 smoothed = (smoothed + average["0"].numpy()) / 2
 
-        self.assertRaisesRegex(Refused, "freed when the job finished", self.extend, app)
+        self.assertRaisesRegex(Unfaithful, "freed when the job finished", self.extend, app)
 
 
 class ProcessTest(unittest.TestCase):

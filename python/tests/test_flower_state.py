@@ -21,6 +21,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, 
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
+from checkpoint_store.flower import Unfaithful
 from checkpoint_store.flower.cleanup import JobFiles
 from checkpoint_store.flower.client import Client
 from checkpoint_store.flower.loopback import Loopback
@@ -88,12 +89,18 @@ class ClientStateTest(InFolder):
         Retaining(self.folder).train(12, fraction=1)
         self.assertEqual(len(os.listdir("1.states")), 5)
 
-    def test_a_backup_that_is_older_than_the_kept_states_is_reported_once_for_each_client(self) -> None:
+    def test_a_backup_that_is_older_than_the_kept_states_stops_the_job_until_that_is_accepted(self) -> None:
         hosts = Retaining()
         hosts.train(8, fraction=1)
         backup = dict(hosts.checkpoints)
         hosts.train(12, fraction=1)
-        hosts.checkpoints = backup
+        hosts.checkpoints = dict(backup)
+        for _ in range(2):
+            with self.assertRaisesRegex(Unfaithful, "after round 8, a ClientApp no longer has") as raised:
+                hosts.train(12, fraction=1)
+            self.assertEqual(hosts.checkpoints, backup)
+
+        hosts.accepted = raised.exception.causes
         with self.assertLogs(LOGGER, "WARNING") as logs:
             hosts.train(12, fraction=1)
         self.assertEqual(len(logs.output), 5)

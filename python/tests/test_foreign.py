@@ -48,11 +48,11 @@ class NamesTest(unittest.TestCase):
         self.assertIs(type(unpack_error(packed, lambda _: True)), statistics.StatisticsError)
 
     def test_the_import_path_of_a_module_is_never_restored(self) -> None:
-        warnings: list[str] = []
-        tracker = Tracker(warnings.append)
+        unrestored: dict[str, str] = {}
+        tracker = Tracker(self.fail, unrestored)
         tracker.add_mapping("variables", Variables())
         tracker.restore({"variables": {"kinds.__path__": ["marker"]}}, StateUnpacker())
-        self.assertIn("was not restored", warnings[0])
+        self.assertIn("variables.kinds.__path__", unrestored)
 
         module = sys.modules["kinds"]
         plain._set_attributes(module, {**(plain.attributes_of(module) or {}), "__path__": ["marker"]})

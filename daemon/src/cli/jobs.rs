@@ -44,7 +44,11 @@ impl JobsArgs {
             print_line("no jobs");
             return Ok(());
         }
-        print_line(view::jobs(&jobs));
+        let mut table = view::jobs(&jobs);
+        for JobStatus { job, warnings, .. } in &jobs {
+            table.notes.extend(warnings.iter().map(|warning| format!("warning of {job}: {warning}")));
+        }
+        print_line(table);
         if let Some(machines) = view::machines(&jobs) {
             print_line(format_args!("\n{machines}"));
         }
@@ -122,7 +126,8 @@ impl StopArgs {
 pub(super) struct ResumeArgs {
     #[command(flatten)]
     job: JobArgs,
-    /// Continue a Flower job although its run config or its app's files have changed.
+    /// Continue a Flower job although its run config or its app's files have changed, or although it has stopped
+    /// because its result may be wrong.
     #[arg(long)]
     accept_changes: bool,
 }

@@ -13,7 +13,7 @@ use replication::support::private;
 use serde::Deserialize;
 
 use crate::client::Client;
-use crate::jobs::{Attendance, JobName, MAX_SERIES, Metrics, Outcome, Source, Step};
+use crate::jobs::{Attendance, JobName, Metrics, Outcome, Source, Step};
 use crate::view::name_of;
 
 const CSV_FILE: &str = "metrics.csv";
@@ -55,12 +55,13 @@ pub(super) async fn add_csv(client: &Client, job: &JobName, round: u64, path: &P
         steps.entry((round, attendance.step)).or_insert(attendance);
     }
 
-    if history.has_more {
-        eprintln!("warning: the app has over {MAX_SERIES} metrics, so {CSV_FILE} may lack some");
-    }
-    let is_evaluated = |round| rows.keys().any(|(at, source, _)| *at == round && *source != Source::Train);
-    if is_evaluated(round.saturating_sub(1)) && !is_evaluated(round) {
+    let evaluated =
+        |round| rows.keys().filter(|(at, source, _)| *at == round && *source != Source::Train).count();
+    let is_partial = evaluated(round) < evaluated(round.saturating_sub(1));
+    if is_partial && evaluated(round) == 0 {
         eprintln!("warning: no evaluation of round {round} is stored, so {CSV_FILE} lacks it");
+    } else if is_partial || history.has_more {
+        eprintln!("warning: {CSV_FILE} may lack some metrics of the evaluation of round {round}");
     }
 
     if rows.is_empty() && steps.is_empty() {

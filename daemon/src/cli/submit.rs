@@ -3,7 +3,7 @@
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use axum::http::Method;
 use clap::Args;
 use tokio::time::{Instant, sleep};
@@ -230,11 +230,14 @@ async fn report_start(client: &Client, job: &JobName) -> anyhow::Result<()> {
     };
 
     match (status.state, status.host) {
-        (JobState::Failed, _) => bail!(
-            "job {job} has failed: {}\nCorrect the cause. Then run `checkpoint-store resume --job {job}`, or submit \
-             the corrected app",
-            status.last_error.unwrap_or_default()
-        ),
+        (JobState::Failed, _) => {
+            let error = status.last_error.unwrap_or_default();
+            ensure!(!error.contains("checkpoint-store resume"), "job {job} has failed: {error}");
+            bail!(
+                "job {job} has failed: {error}\nCorrect the cause. Then run `checkpoint-store resume --job {job}`, or \
+                 submit the corrected app"
+            )
+        }
         (JobState::Queued, _) => {
             print_line("it is queued behind other runs; see `checkpoint-store jobs`");
             return Ok(());

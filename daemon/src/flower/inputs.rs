@@ -1,4 +1,5 @@
-//! What a job was started with, so that a job never resumes with another configuration unnoticed.
+//! What a job was started with, so that a job never resumes with another configuration unnoticed, and what a
+//! person has accepted since.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -20,6 +21,7 @@ use super::machines::Presences;
 use super::name_of;
 use super::protocol::{Presence, Request};
 use crate::Error;
+use crate::jobs::{JobName, Jobs};
 
 /// How long a machine may take to list its files. Those of the other machines are not recorded meanwhile.
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -32,13 +34,29 @@ pub(crate) struct Inputs {
     first: Fingerprints,
     /// The files of each machine when it first took part. Each may have its own data under the same names.
     machines: BTreeMap<u64, Fingerprints>,
+    #[serde(default)]
+    consent: Consent,
+}
+
+/// What a person has accepted with `resume --accept-changes`. That covers only the causes of a wrong result for which
+/// the job had stopped, so nobody accepts one that they were not shown.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Consent {
+    /// Whether the next ServerApp may have another run config and other files.
+    allows_changes: bool,
+    awaited_causes: BTreeSet<String>,
+    accepted_causes: BTreeSet<String>,
 }
 
 impl Inputs {
     pub(super) fn new(node: NodeId, project: &Project) -> Self {
         let run_config = project.run_config.clone();
         let first = project.files.clone();
-        Self { run_config, machines: [(node.0, first.clone())].into(), first }
+        Self { run_config, machines: [(node.0, first.clone())].into(), first, consent: Consent::default() }
+    }
+
+    pub(super) fn accepted_causes(&self) -> BTreeSet<String> {
+        self.consent.accepted_causes.clone()
     }
 
     /// Records the `files` of `node`, unless it has taken part before. Returns whether it is new.
@@ -59,6 +77,9 @@ impl Inputs {
 
     /// Describes how `project` differs on `node`, or in a new submission if `node` is `None`.
     pub(crate) fn changes(&self, node: Option<NodeId>, project: &Project) -> Option<String> {
+        if self.consent.allows_changes {
+            return None;
+        }
         let own = node.map_or(Some(&self.first), |node| self.machines.get(&node.0));
         let files =
             changed(own.unwrap_or(&self.first), &project.files, |path| own.is_some() || is_source(path));
@@ -79,12 +100,32 @@ fn changed(old: &Fingerprints, new: &Fingerprints, selects: impl Fn(&str) -> boo
 
 /// Returns what the job was started with, if that is known.
 pub(super) async fn read(host: &Host) -> Result<Option<Inputs>, Error> {
-    Ok(host.jobs.inputs(host.app.job()).await?.and_then(|json| serde_json::from_slice(&json).ok()))
+    read_of(&host.jobs, host.app.job()).await
 }
 
-async fn write(host: &Host, token: u64, inputs: &Inputs) -> Result<(), Error> {
+async fn read_of(jobs: &Jobs, job: &JobName) -> Result<Option<Inputs>, Error> {
+    Ok(jobs.inputs(job).await?.and_then(|json| serde_json::from_slice(&json).ok()))
+}
+
+async fn write(jobs: &Jobs, job: &JobName, token: Option<u64>, inputs: &Inputs) -> Result<(), Error> {
     let Ok(json) = serde_json::to_vec(inputs) else { unreachable!("plain data encodes") };
-    host.jobs.record_inputs(host.app.job(), token, &json).await
+    jobs.record_inputs(job, token, &json).await
+}
+
+/// Lets a job that is not running resume with other inputs, and despite the causes for which it has stopped.
+pub(crate) async fn accept_changes(jobs: &Jobs, job: &JobName) -> Result<(), Error> {
+    let Some(mut inputs) = read_of(jobs, job).await? else { return Ok(()) };
+    let consent = &mut inputs.consent;
+    consent.allows_changes = true;
+    consent.accepted_causes.append(&mut consent.awaited_causes);
+    write(jobs, job, None, &inputs).await
+}
+
+/// Records the `causes` for which the job stops, so that [`accept_changes`] covers them.
+pub(super) async fn await_consent(host: &Host, token: u64, causes: &BTreeSet<String>) -> Result<(), Error> {
+    let Some(mut inputs) = read(host).await? else { return Ok(()) };
+    inputs.consent.awaited_causes.clone_from(causes);
+    write(&host.jobs, host.app.job(), Some(token), &inputs).await
 }
 
 /// Says why this host must not resume the job without the user's consent.
@@ -101,11 +142,14 @@ pub(super) fn refusal(host: &Host, inputs: &Inputs) -> Option<String> {
 
 /// Returns what the job was started with, and records it if the job is new. The inner error is a [`refusal`].
 pub(super) async fn admit(host: &Host, token: u64, resumes: bool) -> Result<Result<Inputs, String>, Error> {
-    if resumes && let Some(inputs) = read(host).await? {
-        return Ok(refusal(host, &inputs).map_or(Ok(inputs), Err));
+    let mut inputs = Inputs::new(host.jobs.node().id(), &host.app.project);
+    if resumes && let Some(earlier) = read(host).await? {
+        if !earlier.consent.allows_changes {
+            return Ok(refusal(host, &earlier).map_or(Ok(earlier), Err));
+        }
+        inputs.consent.accepted_causes = earlier.consent.accepted_causes;
     }
-    let inputs = Inputs::new(host.jobs.node().id(), &host.app.project);
-    write(host, token, &inputs).await.map(|()| Ok(inputs))
+    write(&host.jobs, host.app.job(), Some(token), &inputs).await.map(|()| Ok(inputs))
 }
 
 /// Asks each machine for its files when it joins. Records those of a new machine, and warns of changes.
@@ -141,7 +185,7 @@ pub(super) async fn compare_machines(
                     is_unsaved |= inputs.add(node, &files);
                 }
                 if is_unsaved && answers.is_empty() {
-                    is_unsaved = write(host, token, &inputs).await.is_err();
+                    is_unsaved = write(&host.jobs, host.app.job(), Some(token), &inputs).await.is_err();
                 }
             }
             else => std::future::pending().await,

@@ -1,7 +1,7 @@
 //! The messages of the Flower runtime: between the server's host and the workers, and between each daemon and
 //! its Python processes. Messages are JSON. Model arrays are transferred separately, as blobs.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 
 use replication::{BlobRef, Digest, Epoch, NodeId};
@@ -15,7 +15,7 @@ use crate::jobs::{Attendance, JobName, Run, Source};
 pub const REQUEST_TAG: u8 = 0x72;
 
 /// The version of the protocol between the daemon and Python. It must equal `PROTOCOL` in `channel.py`.
-pub(super) const VERSION: u32 = 5;
+pub(super) const VERSION: u32 = 6;
 
 /// Maximum total size of the arrays in one message. The limit exists because Python holds them all in memory.
 pub(super) const MAX_ARRAY_BYTES: u64 = 16 << 30;
@@ -148,6 +148,10 @@ pub(super) enum FromPython {
         #[serde(default)]
         is_final: bool,
     },
+    /// The ServerApp has stopped, because its result may be wrong. It goes on once a person has accepted `causes`.
+    Unfaithful { reason: String, causes: BTreeSet<String> },
+    /// How the job differs from one that was never interrupted, for the job's status.
+    Warning { text: String },
     /// The ServerApp had to abandon the current round for a reason other than an error in the app.
     Interrupted { reason: String },
     /// The ServerApp has returned.
@@ -191,12 +195,14 @@ pub(super) enum ToPython {
     /// files that follow are those of them that hold no tensors.
     ///
     /// `trainers` lists the nodes that run a ClientApp or are expected to. `ready` lists the subset that
-    /// accepts messages now. `attempt` changes when an operator resumes the job.
+    /// accepts messages now. `attempt` changes when an operator resumes the job. `accepted` has the causes of
+    /// [`FromPython::Unfaithful`] that no longer stop the job.
     Start {
         token: u64,
         stored: BTreeMap<String, u64>,
         settings: Settings,
         attempt: Option<u64>,
+        accepted: BTreeSet<String>,
         trainers: Vec<NodeId>,
         ready: Vec<NodeId>,
     },

@@ -313,6 +313,11 @@ fn conclude(
             return (None, false);
         }
         Ending::Hopeless(refusal) => return (Some(Release::Failed(refusal)), true),
+        Ending::Unfaithful { reason, .. } => {
+            let remedy =
+                format!("To go on anyway, run `checkpoint-store resume --job {job} --accept-changes`");
+            return (Some(Release::Abandoned(format!("{reason}. {remedy}"))), true);
+        }
         Ending::Interrupted(reason) => {
             (reason.clone(), format!("{reason}; resuming the ServerApp from the last checkpoint"))
         }

@@ -1,7 +1,7 @@
 //! A session is one run of the ServerApp under one lease. It stores the app's checkpoints, tracks which nodes
 //! are available and delivers the app's messages.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -59,6 +59,11 @@ pub(super) enum Ending {
     Stopped,
     /// A restart on this host cannot help: the app has changed since the job started, or no machine can train.
     Hopeless(String),
+    /// The result may be wrong, so no host goes on until a person has accepted `causes`.
+    Unfaithful {
+        reason: String,
+        causes: BTreeSet<String>,
+    },
     LeaseLost(String),
     /// The session was interrupted by a cause outside the app and this host.
     Interrupted(String),
@@ -221,7 +226,9 @@ async fn log_ending(session: &Session, ending: &Ending) {
     match ending {
         Ending::Finished | Ending::LeaseLost(_) => {}
         Ending::Stopped => session.close_log("the ServerApp was stopped").await,
-        Ending::Interrupted(reason) | Ending::Hopeless(reason) => session.close_log(reason).await,
+        Ending::Interrupted(reason) | Ending::Hopeless(reason) | Ending::Unfaithful { reason, .. } => {
+            session.close_log(reason).await
+        }
         Ending::Unfit(reason) => {
             session.close_log(&format!("this host cannot run the ServerApp: {reason}")).await
         }
@@ -512,6 +519,7 @@ impl Session {
         };
         self.output.journal.locate(self.host.app.output_folders());
 
+        let accepted = inputs.accepted_causes();
         let warn = |line| self.log(line);
         let compare =
             inputs::compare_machines(&self.host, self.token, inputs, self.presences.subscribe(), &warn);
@@ -525,6 +533,7 @@ impl Session {
                 token: self.token,
                 settings: self.host.app.options.settings,
                 attempt: self.attempt,
+                accepted,
                 trainers,
                 ready,
             },
@@ -532,12 +541,16 @@ impl Session {
         )
         .await;
 
-        tokio::select! {
-            ended = self.obey(reader, archive, failures) => ended,
+        let ending = tokio::select! {
+            ended = self.obey(reader, archive, failures) => ended?,
             never = self.watch_disks() => match never {},
             never = self.announce_nodes(presences, nodes) => match never {},
             never = Box::pin(compare) => match never {},
+        };
+        if let Ending::Unfaithful { causes, .. } = &ending {
+            self.retry(|| inputs::await_consent(&self.host, self.token, causes)).await?;
         }
+        Ok(ending)
     }
 
     /// Tells Python whenever the available nodes change. `nodes` are those that it knows already.
@@ -627,6 +640,10 @@ impl Session {
                     (self.host.observer)(Event::Metrics { round, source, values });
                 }
                 (FromPython::Attendance(attendance), _) => self.output.journal.attend(attendance),
+                (FromPython::Warning { text }, _) => self.output.journal.warn(&text),
+                (FromPython::Unfaithful { reason, causes }, _) => {
+                    return Ok(Ending::Unfaithful { reason, causes });
+                }
                 (FromPython::Finished, _) => {
                     self.close_log("the ServerApp has finished").await;
                     self.retry(|| jobs.release(job, self.token, Release::Finished)).await?;

@@ -55,6 +55,7 @@ impl Overview {
     pub(super) fn hide_private_text(&mut self) {
         for job in self.jobs.iter_mut().flatten() {
             job.output = None;
+            job.warnings.clear();
             let reasons =
                 job.machines.iter_mut().flat_map(|machine| [&mut machine.reason, &mut machine.warning]);
             for text in reasons.chain([&mut job.last_error]).flatten() {

@@ -152,6 +152,12 @@ fn plot(name: &str, sources: &BTreeMap<Source, Series>, x: &Axis, failovers: &[F
     }
 }
 
+/// Of a list, only the first ten items have a curve. The others have just their last value, for `metrics.csv`.
+fn is_plotted(name: &str) -> bool {
+    let index = name.strip_suffix(']').and_then(|name| name.rsplit_once('['));
+    index.and_then(|(_, index)| index.parse::<usize>().ok()).is_none_or(|index| index < 10)
+}
+
 /// Returns one plot for each metric. All have the same axis of rounds.
 pub(super) fn render(metrics: &Metrics) -> Markup {
     let series = || metrics.series.values().flat_map(BTreeMap::values);
@@ -171,7 +177,9 @@ pub(super) fn render(metrics: &Metrics) -> Markup {
             p { "Only the first " (MAX_SERIES) " curves are kept." }
         }
         div.plots {
-            @for (name, sources) in &metrics.series { (plot(name, sources, &x, &metrics.failovers)) }
+            @for (name, sources) in metrics.series.iter().filter(|(name, _)| is_plotted(name)) {
+                (plot(name, sources, &x, &metrics.failovers))
+            }
         }
     }
 }

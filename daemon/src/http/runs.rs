@@ -18,7 +18,7 @@ pub(super) fn routes() -> OpenApiRouter<Readiness> {
     OpenApiRouter::default()
         .routes(routes!(submit))
         .routes(routes!(standings))
-        .routes(routes!(inputs, forget_inputs))
+        .routes(routes!(inputs, accept_changes))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -87,9 +87,10 @@ async fn inputs(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Result<
     Ok(([(header::CONTENT_TYPE, JSON)], jobs.inputs(&job).await?.unwrap_or_else(|| "null".into())))
 }
 
-/// Let a Flower job that is not running resume with another run config or other files.
+/// Let a Flower job that is not running resume with another run config or other files, and despite the
+/// unfaithful replay for which it has stopped.
 #[utoipa::path(delete, path = "/v1/jobs/{job}/inputs", params(OfJob), responses((status = 204)))]
-async fn forget_inputs(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Result<StatusCode, Problem> {
-    jobs.forget_inputs(&job).await?;
+async fn accept_changes(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Result<StatusCode, Problem> {
+    crate::flower::accept_changes(&jobs, &job).await?;
     Ok(StatusCode::NO_CONTENT)
 }

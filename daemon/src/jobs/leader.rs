@@ -149,6 +149,7 @@ impl Leader {
             let history = newest.get(&name.history_slot()).copied().and_then(Index::of);
             JobStatus {
                 attendance: history.as_ref().and_then(|index| index.attendance),
+                warnings: history.as_ref().map(|index| index.warnings.clone()).unwrap_or_default(),
                 output: history.and_then(|index| index.output),
                 round,
                 checkpoint_age_s: put_unix_s.map(|time| unix_s.saturating_sub(time)),
@@ -281,13 +282,9 @@ impl Leader {
         from: NodeId,
         name: &JobName,
         token: Option<u64>,
-        inputs: Option<BlobRef>,
+        BlobRef { digest, bytes }: BlobRef,
     ) -> Result<(), Error> {
         let job = self.job(name);
-        let Some(BlobRef { digest, bytes }) = inputs else {
-            self.authorize(&job, from, token).await?;
-            return self.detach(&job.inputs).await;
-        };
         let content = Content { digest, bytes, is_folder: false };
         let blob = fetch(&self.node, Kind::Inputs.slot(name), content, &[from]).await?;
         let mut writer = job.inputs.writer().await;

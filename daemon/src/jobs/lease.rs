@@ -136,6 +136,9 @@ pub struct JobStatus {
     pub output: Option<OutputLocation>,
     /// Whether all machines have answered a Flower app. The job's metrics have each round.
     pub attendance: Option<AttendanceSummary>,
+    /// How a Flower job differs from one that was never interrupted. Its log has the rounds.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 impl JobStatus {
@@ -441,6 +444,7 @@ impl Lease {
             round: None,
             machines: Vec::new(),
             output: None,
+            warnings: Vec::new(),
             attendance: None,
             checkpoint_age_s: None,
             lag: None,

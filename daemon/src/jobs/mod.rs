@@ -220,7 +220,7 @@ enum Request {
     SetInputs {
         job: JobName,
         token: Option<u64>,
-        inputs: Option<BlobRef>,
+        inputs: BlobRef,
     },
     /// Asks any host whether it runs submitted apps.
     Standing,

@@ -76,17 +76,16 @@ impl Jobs {
         Ok(Some(blob.read(0..blob.size()).map_ok(Vec::from).try_concat().await?))
     }
 
-    /// Records what the job was started with, under the lease `token`.
-    pub(crate) async fn record_inputs(&self, job: &JobName, token: u64, inputs: &[u8]) -> Result<(), Error> {
+    /// Records what the job was started with, under the lease `token`, or while nobody holds the lease.
+    pub(crate) async fn record_inputs(
+        &self,
+        job: &JobName,
+        token: Option<u64>,
+        inputs: &[u8],
+    ) -> Result<(), Error> {
         let mut upload = self.store().blobs().upload_file();
         upload.write(inputs).await?;
         let blob = upload.finish().await?;
-        self.call(Request::SetInputs { job: job.clone(), token: Some(token), inputs: Some((&blob).into()) })
-            .await
-    }
-
-    /// Forgets what the job was started with, so that it may resume with something else.
-    pub(crate) async fn forget_inputs(&self, job: &JobName) -> Result<(), Error> {
-        self.call(Request::SetInputs { job: job.clone(), token: None, inputs: None }).await
+        self.call(Request::SetInputs { job: job.clone(), token, inputs: (&blob).into() }).await
     }
 }

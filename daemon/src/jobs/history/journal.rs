@@ -7,12 +7,15 @@ use tokio::sync::Notify;
 
 use super::attendance::Attendance;
 use super::segment::{Segment, Source};
+use crate::error::error_line;
 use crate::lock;
 
 /// Between two writes, a journal keeps its newest lines up to this total size.
 const MAX_PENDING_BYTES: usize = 256 * 1024;
 /// The rest of a longer line is dropped.
 const MAX_LINE_BYTES: usize = 8 * 1024;
+/// A job's status has this many warnings, the newest ones.
+const MAX_WARNINGS: usize = 12;
 
 /// What a lease holder adds to its job's history with one write.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -27,6 +30,14 @@ pub(in crate::jobs) struct Batch {
     /// The folders in which the process writes its files. Only one batch has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) folders: Option<Vec<String>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) warnings: Vec<String>,
+}
+
+pub(super) fn add_warning(warnings: &mut Vec<String>, warning: String) {
+    warnings.retain(|earlier| *earlier != warning);
+    warnings.push(warning);
+    warnings.drain(..warnings.len().saturating_sub(MAX_WARNINGS));
 }
 
 impl Batch {
@@ -120,6 +131,11 @@ impl Journal {
         self.change(|_, batch| batch.folders = Some(folders));
     }
 
+    /// Adds a warning to the job's status, where it stays after the job has ended.
+    pub fn warn(&self, text: &str) {
+        self.change(|_, batch| add_warning(&mut batch.warnings, error_line(text)));
+    }
+
     /// Adds metrics of `round`. `None` stands for NaN or infinity.
     pub fn measure(&self, round: u64, source: Source, values: &[(String, Option<f64>)]) {
         self.change(|_, batch| {
@@ -145,7 +161,7 @@ impl Journal {
     pub(super) fn take(&self, is_last: bool) -> Option<Batch> {
         let (_, batch) = &mut *lock(&self.pending);
         let next = Batch { sequence: batch.sequence + 1, ..Batch::default() };
-        (is_last || batch.content != next.content)
+        (is_last || batch.content != next.content || !batch.warnings.is_empty())
             .then(|| Batch { is_last, ..std::mem::replace(batch, next) })
     }
 }

@@ -98,6 +98,8 @@ pub(super) struct Index {
     pub(super) output: Option<OutputLocation>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) attendance: Option<AttendanceSummary>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) warnings: Vec<String>,
 }
 
 impl Versioned for Index {
@@ -125,7 +127,8 @@ impl Versioned for Index {
 impl Index {
     /// Numbers the lines of `batch`, and marks the start of a new lease. Returns `None` for a repeated batch.
     fn admit(&mut self, node: NodeId, token: u64, batch: Batch, unix_s: u64) -> Option<Segment> {
-        let Batch { sequence, line_count, content: Segment { lines, metrics }, is_last, folders } = batch;
+        let Batch { sequence, line_count, content: Segment { lines, metrics }, is_last, folders, warnings } =
+            batch;
         let mut segment = Segment { metrics, ..Segment::default() };
         let mut replaces = match self.author {
             Some(author) if author.token == token && author.sequence >= sequence => return None,
@@ -145,6 +148,7 @@ impl Index {
         if let Some(folders) = folders {
             self.output = Some(OutputLocation { node, folders });
         }
+        warnings.into_iter().for_each(|warning| journal::add_warning(&mut self.warnings, warning));
         self.summarize_attendance(&segment.metrics, unix_s);
         self.version += 1;
         self.next_line += line_count;

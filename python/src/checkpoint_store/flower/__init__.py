@@ -13,11 +13,14 @@ on Flower's own server (the SuperLink), wrap its strategy in `Replicated`.
     bundle     what `flwr build` packs of an app                       requirements  checks its dependencies
 
 The recorder uses `calls` (the app's fits and calls), `checkpoints` (their files, and the kept rounds), `effects` (what
-skipped calls do), `replay` (answers for stored rounds), `replies` (stand-ins for clients) and `fidelity` (warnings).
+skipped calls do), `replay` (answers for stored rounds), `replies` (stand-ins for clients), `rebuilt` (what needs every
+round), `fidelity` (warnings and stops) and `empty_rounds` (rounds without a result).
 The server uses `attendance` (who has answered) and `forms` (how replies differ).
 """
 
-from .recorder import OtherJob, RoundFailed, restore, save
+from .empty_rounds import RoundFailed
+from .fidelity import Unfaithful
+from .recorder import OtherJob, restore, save
 from .replicated import Replicated
 
-__all__ = ["OtherJob", "Replicated", "RoundFailed", "restore", "save"]
+__all__ = ["OtherJob", "Replicated", "RoundFailed", "Unfaithful", "restore", "save"]

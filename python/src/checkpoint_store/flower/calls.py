@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import threading
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -25,6 +26,7 @@ class Fit:
     name: str
     strategy: Callable[[], Any]
     is_legacy: bool
+    thread: threading.Thread = field(default_factory=threading.current_thread)
     tracker: Tracker | None = None
     round: int = 0
     # The number of `round` among the rounds of all fits.
@@ -37,8 +39,8 @@ class Fit:
     model: Any = None
     # The checksum of the model after the last aggregation.
     checksum: int | None = None
-    # Number of messages sent in a round that is not aggregated yet.
-    awaited: int = 0
+    # The clients that were asked in a round that is not aggregated yet.
+    awaited: set[int] = field(default_factory=set)
     has_initial_model: bool = False
     # The state of `random` before Flower samples a client for the initial model.
     random_state: Any = None
@@ -111,6 +113,12 @@ def sort_replies(fit: Fit, call: Call) -> list[Any]:
     ordered = sorted(replies, key=lambda reply: str(reply[0].cid) if fit.is_legacy else reply.metadata.src_node_id)
     call.set(ordered, 1, "replies", "results")
     return ordered
+
+
+def receiver_of(instruction: Any) -> int:
+    """Return the node id to which an item of the result of a `configure_*` method goes."""
+    holder = instruction[0] if isinstance(instruction, (tuple, list)) else getattr(instruction, "metadata", None)
+    return getattr(holder, "dst_node_id", getattr(holder, "node_id", 0))
 
 
 def checksum_of(model: Any) -> int:

@@ -24,7 +24,7 @@ from typing import TypeAlias
 from .packing import Files, Json
 from .streams import Borrowed, File, parts_of
 
-PROTOCOL = 5
+PROTOCOL = 6
 
 # Sends or receives one message with its files.
 Port: TypeAlias = Callable[[Json, Files], None]

@@ -114,11 +114,6 @@ class Checkpoints:
                 entries[line[0], line[1], line[2], line[3]] = unstored[-1]
         return entries
 
-    @property
-    def kept_rounds(self) -> int:
-        """How many checkpoints before the newest one can be read."""
-        return len(self._sizes.keys() - {self.round})
-
     def has(self, server_round: int) -> bool:
         """Return whether the checkpoint of `server_round` can be read."""
         return server_round in self._sizes
@@ -186,7 +181,6 @@ class Checkpoints:
         header = {
             "format": FORMAT,
             "round": server_round,
-            "kept_rounds": len(self._sizes),
             "needed_files": needed_files,
         }
 

@@ -2,7 +2,8 @@
 
 Many apps empty their output folder when they start. A resumed ServerApp does so again, in the working directory that it
 shares with its host's ClientApp. Separate directories would break relative paths to data, and not help with absolute
-ones. So the ClientApp's files are set aside just before they are deleted, and then put back.
+ones. So the ClientApp's files are set aside just before they are deleted, and then put back. So are the files of the
+strategy's calls that a replay skips.
 
 A file belongs to the ClientApp if it was last written while that processed a message. Unlike Python's audit events,
 this also covers compiled code, such as `torch.save()`, and child processes. A file that was copied or unpacked during
@@ -23,7 +24,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -44,7 +45,9 @@ class _Cause(NamedTuple):
     remedy: str
 
 
-_RESUMED = _Cause("The resumed ServerApp", "of this host's ClientApp", "Give the two apps separate folders")
+_RESUMED = _Cause(
+    "The resumed ServerApp", "that a replay does not write again", "Keep them in a folder that it does not clean up"
+)
 _IMPORTED = _Cause("Importing the app again", "of its job", "Clean up in the ServerApp's main function instead")
 _KILLED = _Cause("An interrupted start of the app", "of its job", _RESUMED.remedy)
 _NOT_PUT_BACK = (
@@ -101,7 +104,7 @@ class JobFiles:
         now_ns = time.time_ns()
         start_ns = min(self._times_ns, default=now_ns)
 
-        def is_of_job(status: os.stat_result) -> bool:
+        def is_of_job(_: Path, status: os.stat_result) -> bool:
             return start_ns <= status.st_ctime_ns and status.st_mtime_ns < now_ns
 
         guard = Guard(self._folder, is_of_job, _IMPORTED, bool(self._times_ns))
@@ -116,15 +119,20 @@ class JobFiles:
             if self._record(run_id) not in records:
                 guard.delete_again()
 
-    def guard_server(self, run_id: int, is_resumed: bool = False) -> Guard:
-        """Protect what the ClientApp has written in this run. A new run has another id, and so may delete anything."""
+    def guard_server(self, run_id: int, is_resumed: bool = False, unrepeated: Container[str] = ()) -> Guard:
+        """Protect what the ClientApp has written in this run, and the ServerApp's files `unrepeated`.
+
+        A new run has another id, and so may delete anything.
+        """
         self._settle_import(run_id)
         record = self._record(run_id)
         has_taken_part = record.exists()
         if not has_taken_part:
             self._append(run_id, is_busy=False)
 
-        def is_of_client(status: os.stat_result) -> bool:
+        def is_protected(file: Path, status: os.stat_result) -> bool:
+            if str(file) in unrepeated:
+                return True
             # The ClientApp may still be working on a message of the previous server.
             self._read(record)
             index = bisect.bisect_right(self._times_ns, status.st_mtime_ns)
@@ -132,7 +140,7 @@ class JobFiles:
                 return self._is_busy[index - 1]
             return bool(self._times_ns) and self._times_ns[0] <= status.st_ctime_ns
 
-        return Guard(self._folder, is_of_client, _RESUMED, has_taken_part or is_resumed)
+        return Guard(self._folder, is_protected, _RESUMED, has_taken_part or is_resumed)
 
     def _record(self, run_id: int) -> Path:
         return self._folder / f"{run_id:d}.log"
@@ -171,10 +179,10 @@ class JobFiles:
 
 
 class Guard:
-    """Sets files aside before this process deletes or overwrites them, if `protects` accepts their status."""
+    """Sets files aside before this process deletes or overwrites them, if `protects` accepts their path and status."""
 
     def __init__(
-        self, folder: Path, protects: Callable[[os.stat_result], bool], cause: _Cause, is_active: bool
+        self, folder: Path, protects: Callable[[Path, os.stat_result], bool], cause: _Cause, is_active: bool
     ) -> None:
         self._folder = folder
         self._protects = protects
@@ -250,7 +258,7 @@ class Guard:
             return
         try:
             status = file.lstat()
-            if not self._protects(status):
+            if not self._protects(file, status):
                 if status.st_ctime_ns < self._start_ns and not stat.S_ISDIR(status.st_mode):
                     self._unprotected.add(file)
                 return

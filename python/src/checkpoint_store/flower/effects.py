@@ -14,12 +14,12 @@ import sys
 import threading
 import time
 import types
-from collections.abc import Callable, Container, Iterator, MutableMapping
+from collections.abc import Callable, Container, Iterable, Iterator, MutableMapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from .state import STRATEGIES, fingerprint, is_app_code, is_stateless
+from .state import STRATEGIES, fingerprint, is_app_code, is_plain_object, is_stateless
 
 GRID_METHODS = ("send_and_receive", "push_messages", "pull_messages")
 UNKNOWN_FILE = "a file outside the working directory and the app's folder"
@@ -49,19 +49,31 @@ _last_written: dict[str, tuple[int, int]] = {}
 class Variables(MutableMapping[str, Any]):
     """The app's global variables, class attributes, and the closures of its strategies, by name.
 
-    Iteration yields only those that a skipped call has changed, so only these are stored. The others get their values
-    from the app's own code, which runs again.
+    Iteration yields only those that were passed to `store()`. The others get their values from the app's own code,
+    which runs again.
     """
 
     def __init__(self) -> None:
         self._changed: dict[str, None] = {}
         self._cells: dict[str, types.CellType] = {}
 
-    def add_closures(self, strategy: Any) -> None:
-        """Add the variables that the strategy's methods and callbacks share with enclosing functions."""
+    def add_closures(self, owner: Any) -> None:
+        """Add the variables that a callback, or a strategy's methods and callbacks, keep between their calls."""
+
+        def add(name: str, cell: types.CellType) -> None:
+            while name in cells:
+                name += "'"
+            cells[name] = cell
+
+        def add_mutable(name: str, values: Iterable[Any]) -> None:
+            for value in values:
+                if issubclass(type(value), (list, dict)) or is_plain_object(value):
+                    add(name, types.CellType(value))
+
         cells: dict[str, types.CellType] = {}
-        queue = [strategy]
+        queue = [owner]
         seen = set()
+        add_mutable("the evaluation", [owner] if is_plain_object(owner) else [])
         for item in queue:
             if id(item) in seen:
                 continue
@@ -71,16 +83,16 @@ class Variables(MutableMapping[str, Any]):
                 queue += [*vars(item).values(), *(value for base in kind.__mro__ for value in vars(base).values())]
             elif kind is functools.partial:
                 queue.append(item.func)
+                add_mutable("an argument of a callback", [*item.args, *item.keywords.values()])
             elif kind is types.MethodType:
                 queue.append(item.__func__)
+                add_mutable(f"self of {type(item.__self__).__name__}", [item.__self__])
             elif kind is types.FunctionType and is_app_code(item.__code__.co_filename):
+                add_mutable(f"a default of {item.__name__}", [*(item.__defaults__ or ()), vars(item)])
                 for variable, cell in zip(item.__code__.co_freevars, item.__closure__ or (), strict=True):
                     if id(cell) not in seen and variable != "__class__":
                         seen.add(id(cell))
-                        name = f"{variable} in {item.__name__}"
-                        while name in cells:
-                            name += "'"
-                        cells[name] = cell
+                        add(f"{variable} in {item.__name__}", cell)
                         with suppress(ValueError):
                             queue.append(cell.cell_contents)
         for name, cell in cells.items():
@@ -103,10 +115,14 @@ class Variables(MutableMapping[str, Any]):
         """Return the names of the app's modules and classes, and the `fingerprint()` of each variable."""
         return _scopes(len(sys.modules)), {name: fingerprint(value) for name, value in self._everything().items()}
 
-    def note_changes(self, before: Snapshot) -> None:
-        """Store from now on the variables that have changed since `before`, except those of newly imported modules."""
+    def changes(self, before: Snapshot) -> list[str]:
+        """Return the variables that have changed since `before`, except those of newly imported modules."""
         changed = (name for name, now in self.fingerprints()[1].items() if before[1].get(name) != now)
-        self._changed |= {name: None for name in changed if name in self._cells or name.rpartition(".")[0] in before[0]}
+        return [name for name in changed if name in self._cells or name.rpartition(".")[0] in before[0]]
+
+    def store(self, names: Iterable[str]) -> None:
+        """Store these variables from now on."""
+        self._changed |= dict.fromkeys(sorted(names))
 
     def __getitem__(self, name: str) -> Any:
         try:
@@ -189,6 +205,11 @@ def watching_files() -> Iterator[list[str]]:
             map(os.path.isfile, opened)
         ):
             written.append(UNKNOWN_FILE)
+
+
+def count_saved(written: Iterable[str]) -> int:
+    """Count the files that a call has written, except logs, which stay open."""
+    return len(files - _open_files().keys()) if (files := set(written)) else 0
 
 
 def on_repeated_appends(report: Callable[[str], None], has_begun: Callable[[], bool]) -> Callable[[], None]:

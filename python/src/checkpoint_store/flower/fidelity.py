@@ -1,23 +1,32 @@
-"""Tells the user where a replay differs from the original run: in which rounds, why, and what to do about it."""
+"""Tells the user where a replay differs from the original run: in which rounds, why, and what to do about it.
+
+A *harmful* difference can change the model or overwrite a user's file. It stops the job until a person accepts it.
+"""
 
 from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
+from ..errors import Refused
 from .packing import Json
 
 log = logging.getLogger("flwr.checkpoint_store")
 
-# Each cause is followed by its remedy.
+# Each cause is followed by its remedy. Checkpoints have the text of the foreseen ones.
 NOT_KEPT = (
     "their models were not kept, so the app gets a later model in their place, and they are not evaluated again. "
     "A job frees them when it finishes. To keep more rounds until then, raise {option} and leave the disks half empty"
 )
+NEEDS_ROUNDS = (
+    "their models were not kept or were freed when the job finished, but the app remembers something of them that is "
+    "not stored, such as its best model. Train under another job name, with all rounds and a sufficient {option}"
+)
+NEEDS_EVALUATIONS = "the replay is fast, but the app's evaluation changes variables that are not stored. Use {option}"
 FAST = (
     "the replay is fast, so the app's evaluation is not run again. "
-    "It returns its recorded results, but writes no files and changes no variables. "
+    "It returns its recorded results, but writes no files. "
     "Use {option} if the app depends on that"
 )
 READS_MESSAGES = (
@@ -28,6 +37,10 @@ READS_MESSAGES = (
 SENDS_MESSAGES = (
     "the app sends messages of its own, so the clients answer them again, from their present state. "
     "Send them in the strategy's configure_* or aggregate_* methods, and keep the result in an attribute"
+)
+TRAINS_AGAIN = (
+    "the app sends training messages of its own, so the clients would train twice. "
+    "Checkpoint its loop with restore() and save()"
 )
 WRITES_FILES = (
     "{method}() writes files, but is not run again, so what it wrote is only in the files of the earlier run, "
@@ -42,6 +55,12 @@ UNSTORABLE = (
     "and later rounds may give another model. "
     "Keep only numbers, text, arrays and collections in it, or give it state_dict() and load_state_dict()"
 )
+UNSTORABLE_RESULT = "{method}() returns metrics of an unknown type, so the app does not get them. Return only numbers"
+NOT_RESTORED = "{name} was not restored, so later rounds may give another model: {reason}"
+OTHER_CHOICE = (
+    "the app's evaluation gives other results than it did before, and so may have kept or saved another model. "
+    "Give all hosts the same test data, and seed the evaluation from the round number"
+)
 OTHER_EVALUATION = (
     "the app's evaluation gives other results than it did before. It returns the earlier ones, but its files and "
     "variables have the new ones. Give all hosts the same test data, and seed the evaluation from the round number"
@@ -49,6 +68,14 @@ OTHER_EVALUATION = (
 OTHER_MODEL = (
     "the app's loop computes another model from the aggregate than it did before, so the training may continue from a "
     "different model. Compute it in the strategy's aggregate_* method, or checkpoint the loop with restore() and save()"
+)
+MODEL_FROM_REPLIES = (
+    "the app's loop changes the aggregate, and handles the single replies of a round, which are not stored. "
+    "Compute the model in the strategy's aggregate_* method, or checkpoint the loop with restore() and save()"
+)
+OTHER_CLIENT_STATE = (
+    "a ClientApp no longer has its Context.state of that round, and would continue with that of another. "
+    "Resume from a round that the job has retained"
 )
 OTHER_CALLS = (
     "the app calls {method}(), which it did not do before, and gets no result. "
@@ -62,51 +89,102 @@ RESEEDED = (
 )
 
 _MAX_EXAMPLES = 3
+# The job's last error must have room for the command that accepts it.
+_MAX_REASON_CHARS = 420
+
+
+class Unfaithful(Refused):
+    """The job has stopped at its last stored round, because its result may be wrong for one of `causes`."""
+
+    def __init__(self, reason: str, causes: list[str]) -> None:
+        super().__init__(reason)
+        self.causes = causes
 
 
 class Fidelity:
-    """Collects and logs the causes of an unfaithful replay.
+    """Collects and logs the causes of an unfaithful replay, and stops the job for harmful ones.
 
     `foreseen` has those that were found while the rounds were recorded, each with its first and last round and some
-    examples. It is stored with every checkpoint.
+    examples. It is stored with every checkpoint. A cause that `is_accepted` does not stop the job.
     """
 
-    def __init__(self, foreseen: Json) -> None:
+    def __init__(self, foreseen: Json, is_accepted: Callable[[str], bool]) -> None:
         self.foreseen: dict[str, list[Json]] = foreseen
         self.has_warned = False
+        # Receives the warnings for the job's status.
+        self.on_warning: Callable[[str], None] = lambda _: None
+        # Why the job must not go on. It is raised again and again, because the app may catch it.
+        self.error: Refused | None = None
+        self._is_accepted = is_accepted
         self._found: dict[str, list[int]] = {}
+        # The description of each harmful cause that is not accepted.
+        self._unaccepted: dict[str, str] = {}
+
+    @property
+    def reads_messages(self) -> bool:
+        """Whether the app's own code has handled the messages or the replies of a stored round."""
+        return any(cause.endswith(READS_MESSAGES.format(place="")) for cause in self.foreseen)
 
     def foresee(self, cause: str, server_round: int, examples: Iterable[str] = ()) -> None:
         """Note a cause in a round that is being recorded."""
         first, _, known = self.foreseen.get(cause, (server_round, 0, []))
         known = list(dict.fromkeys([*known, *examples]))[: _MAX_EXAMPLES + 1]
         if cause not in self.foreseen:
-            log.warning("After a failover, a replay would not be faithful: %s", with_examples(cause, known))
+            outcome = "the job would stop" if _loses_state(cause) else "a replay would not be faithful"
+            log.warning("After a failover, %s: %s", outcome, with_examples(cause, known))
         self.foreseen[cause] = [first, server_round, known]
 
     def begin_replay(self) -> None:
         """Report the foreseen causes."""
         for cause, (first, last, examples) in self.foreseen.items():
-            self.report(with_examples(cause, examples), range(first, last + 1))
+            self.report(cause, range(first, last + 1), examples, is_harmful=_loses_state(cause))
 
-    def find(self, cause: str, server_round: int, examples: Iterable[str] = ()) -> None:
+    def find(self, cause: str, server_round: int, examples: Iterable[str] = (), is_harmful: bool = False) -> None:
         """Report a cause in a round that is being replayed. Further rounds are reported when the replay ends."""
         if cause not in self._found:
-            self.report(with_examples(cause, list(examples)), [server_round])
+            self.report(cause, [server_round], examples, is_harmful)
         self._found.setdefault(cause, []).append(server_round)
 
     def end_replay(self) -> None:
         """Report all rounds of the causes that were found in more than one."""
         for cause, rounds in self._found.items():
             if len(set(rounds)) > 1:
-                self.report(cause, rounds)
+                log.warning("The replay of %s is not faithful: %s", describe_rounds(rounds), cause)
         self._found.clear()
 
-    def report(self, cause: str, rounds: Iterable[int]) -> None:
-        """Warn that the replay of `rounds`, if there are any, is not faithful."""
+    def report(self, cause: str, rounds: Iterable[int], examples: Iterable[str] = (), is_harmful: bool = False) -> None:
+        """Warn that the replay of `rounds`, if there are any, is not faithful. See also `stop_if_harmed()`."""
         if described := describe_rounds(rounds):
             self.has_warned = True
-            log.warning("The replay of %s is not faithful: %s", described, cause)
+            text = with_examples(cause, list(examples))
+            log.warning("The replay of %s is not faithful: %s", described, text)
+            self.note(cause, f"in {described}, {text}", is_harmful)
+
+    def note(self, cause: str, description: str, is_harmful: bool) -> None:
+        """Put a cause that has been logged into the job's status, or keep it for `stop_if_harmed()`."""
+        if is_harmful and not self._is_accepted(cause):
+            self._unaccepted.setdefault(cause, description)
+        else:
+            self.on_warning(f"a replay was not faithful: {description}")
+
+    def stop_if_harmed(self) -> None:
+        """Raise `Unfaithful` if a harmful cause was reported and is not accepted, or else `raise_if_stopped()`."""
+        if self._unaccepted and self.error is None:
+            first, *others = self._unaccepted.values()
+            reason = f"its result may be wrong after a replay: {first}"[:_MAX_REASON_CHARS]
+            more = f". Its log has {len(others)} more such cause{'s' * (len(others) > 1)}" if others else ""
+            self.error = Unfaithful(reason + more, list(self._unaccepted))
+        self.raise_if_stopped()
+
+    def raise_if_stopped(self) -> None:
+        """Raise `error`, if there is one."""
+        if self.error is not None:
+            raise self.error
+
+
+def _loses_state(foreseen: str) -> bool:
+    # Older checkpoints use this text for a method's metrics too.
+    return foreseen.endswith(UNSTORABLE.partition("{name}")[2]) and "changes its result," not in foreseen
 
 
 def describe_rounds(rounds: Iterable[int]) -> str:

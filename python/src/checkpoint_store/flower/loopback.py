@@ -42,6 +42,8 @@ class Loopback:
         self._run_config = run_config
         self.settings = {"replay": "faithful", "replay_budget_bytes": 1 << 30}
         self.room_bytes = 1 << 40
+        # The harmful causes of an unfaithful replay that a person has accepted.
+        self.accepted: list[str] = []
         self._tokens = itertools.count(1)
         self._arrays: Files = {}
         self._lock = threading.Lock()
@@ -51,6 +53,7 @@ class Loopback:
         start: Json = {
             "token": next(self._tokens),
             "attempt": 0,
+            "accepted": self.accepted,
             "trainers": list(self.clients),
             "ready": list(self.clients),
         }

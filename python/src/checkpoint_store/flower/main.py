@@ -26,9 +26,11 @@ from . import compat, effects, recorder, requirements
 from .channel import PROTOCOL, Channel
 from .cleanup import JobFiles
 from .client import Client, format_traceback
+from .empty_rounds import RoundFailed
+from .fidelity import Unfaithful
 from .loopback import self_check
 from .packing import Files, Json
-from .recorder import RoundFailed, log
+from .recorder import log
 from .server import Server
 
 # The ClientApp runs at a lower priority, so that training does not delay the daemon's heartbeats on a host
@@ -203,6 +205,8 @@ def _is_installed(requirement: str) -> bool:
 def _failure(error: BaseException) -> Json:
     if isinstance(error, RoundFailed) and not error.is_app_fault:
         return {"type": "interrupted", "reason": str(error)}
+    if isinstance(error, Unfaithful):
+        return {"type": "unfaithful", "reason": str(error), "causes": error.causes}
     if isinstance(error, StoreError):
         return {"type": "failed", "reason": str(error), "details": ""}
     return {"type": "failed", "reason": f"{type(error).__name__}: {error}", "details": format_traceback(error)}
@@ -256,7 +260,7 @@ def _run_server(channel: Channel, app: ServerApp, job: str, run_config: dict[str
 
     try:
         threading.Thread(target=forward, name="checkpoint-store replies", daemon=True).start()
-        with closing(job_files.guard_server(server.run.run_id, server.is_resumed)) as guard:
+        with closing(job_files.guard_server(server.run.run_id, server.is_resumed, server.unrepeated_files)) as guard:
             server.run_app(app)
     except BaseException as error:
         if not isinstance(error, SystemExit) or error.code:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -16,13 +15,19 @@ _SOURCES = {
     "evaluate": "server_evaluation",
     "evaluate_initial": "server_evaluation",
 }
-# Each of the first items of a list, such as the accuracy of each class, is a metric of its own.
+# Each item of a list, such as the accuracy of a class, is a metric of its own. The page has room only for the first.
 _LIST_ITEMS = 10
 # One more than the daemon keeps, so that the page can say that some are missing.
 _MAX_VALUES = 301
 
 
-def report(server_round: int, method: str, result: Any) -> Json:
+def summary(server_round: int, method: str, result: Any) -> Json:
+    """Return the part of `report()` that the status page shows."""
+    shown = report(server_round, method, result, _LIST_ITEMS)
+    return shown and shown | {"values": shown["values"][:_MAX_VALUES]}
+
+
+def report(server_round: int, method: str, result: Any, max_items: int | None = None) -> Json:
     """Return a report of the numbers in the `result` of `method`, or None if there are none."""
     if method not in _SOURCES:
         return None
@@ -34,7 +39,7 @@ def report(server_round: int, method: str, result: Any) -> Json:
     metrics = {**_items(result), **({} if loss is None else {"loss": loss})}
     if method == "evaluate_initial":
         metrics = {f"{name} (next start)": value for name, value in metrics.items()}
-    values = list(itertools.islice(_numbers(metrics), _MAX_VALUES))
+    values = list(_numbers(metrics, max_items))
     return {"round": server_round, "source": _SOURCES[method], "values": values} if values else None
 
 
@@ -47,11 +52,11 @@ def _items(result: Any) -> dict[str, Any]:
     )
 
 
-def _numbers(metrics: dict[str, Any]) -> Iterator[tuple[str, float | None]]:
+def _numbers(metrics: dict[str, Any], max_items: int | None) -> Iterator[tuple[str, float | None]]:
     for name, value in metrics.items():
         is_list = isinstance(value, list | tuple) or getattr(value, "ndim", 0) == 1
         for label, item in (
-            [(f"{name}[{at}]", item) for at, item in enumerate(value[:_LIST_ITEMS])] if is_list else [(name, value)]
+            [(f"{name}[{at}]", item) for at, item in enumerate(value[:max_items])] if is_list else [(name, value)]
         ):
             # Legacy metrics can be anything. What is not a number is left out, and must not stop the app.
             with suppress(Exception):

@@ -21,7 +21,7 @@ import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any, TypeVar
 
@@ -29,13 +29,15 @@ from flwr.app import ArrayRecord, Context
 from flwr.common import Parameters
 from flwr.server.strategy import Strategy as LegacyStrategy
 
-from ..errors import Refused, StoreError
+from ..errors import Refused
 from . import effects, fidelity, metrics
-from .calls import Call, Fit, checksum_of, copy_of, sort_replies
+from .calls import Call, Fit, checksum_of, copy_of, receiver_of, sort_replies
 from .checkpoints import FORMAT, OPTIMIZER, RUN, STATE, Checkpoints, Key, Storage
+from .empty_rounds import EmptyRounds, Errors, main_error
 from .fidelity import Fidelity
 from .fidelity import log as log
 from .packing import MODEL, Files, Json
+from .rebuilt import Rebuilt
 from .replay import Options, Replay
 from .replies import SortedClients, describe_replies, replay_workflow, stand_ins
 from .state import OPTIMIZER_ATTRIBUTES, Generators, StatePacker, Tracker, is_app_code, pack_error
@@ -58,6 +60,10 @@ METHODS = frozenset(
 # The entries of `Context.state` in which Flower's legacy workflows keep the model and the round number. They
 # are not saved with the rest of that state, because the replay rebuilds them.
 _WORKFLOW_RECORDS = ("parameters", "config")
+_PARALLEL_THREADS = (
+    "the app runs strategies in parallel threads, whose rounds cannot be told apart in a checkpoint. "
+    "Run them one after the other, or as separate jobs"
+)
 
 # The recorder of the ServerApp that is running in this process under `checkpoint-store serve --flower`, or
 # None.
@@ -66,17 +72,6 @@ active: Recorder | None = None
 
 class OtherJob(Refused):
     """The job's checkpoints belong to a different model, strategy or sequence of rounds."""
-
-
-class RoundFailed(StoreError):
-    """Too few clients returned a result, so the round is not stored.
-
-    `is_app_fault` is false if the clients were only unreachable.
-    """
-
-    def __init__(self, reason: str, is_app_fault: bool) -> None:
-        super().__init__(reason)
-        self.is_app_fault = is_app_fault
 
 
 class Recorder:
@@ -92,9 +87,9 @@ class Recorder:
         self.ignore: set[str] = set()
         # The `LegacyContext` of a legacy workflow, if the caller has set it. Replayed results are written to it.
         self.workflow: Any = None
-        # For each client that failed in this round, by node id: the reason, and whether the app was at fault.
-        # The caller may add entries.
-        self.errors: dict[int, tuple[str, bool]] = {}
+        # Those of this round. The caller may add entries.
+        self.errors: Errors = {}
+        self.empty_rounds = EmptyRounds()
         # Receives the job's round, the method and the result of each call. Replayed calls count too, because the
         # previous server may have died before it stored their metrics.
         self.on_result: Callable[[int, str, Any], None] = lambda *_: None
@@ -104,7 +99,8 @@ class Recorder:
         self.checkpoints = Checkpoints(storage, options.budget_bytes)
         self._context: Context | None = None
         self._variables = effects.Variables()
-        self._shared = Tracker(self._warn)
+        self._unrestored: dict[str, str] = {}
+        self._shared = Tracker(self._warn, self._unrestored)
         self._shared.add_mapping("variable", self._variables)
         self._generators: Generators | None = None
         self._fits: list[Fit] = []
@@ -123,8 +119,11 @@ class Recorder:
         # What the next checkpoint stores besides the state: models, and the changes that calls have made.
         self._unstored: dict[str, Any] = {}
         run = self._read_run(storage)
-        self._fidelity = Fidelity(run["foreseen"] if run else {})
-        # Whether the app's loop has trained another model than the last aggregate. It may then depend on all of them.
+        self.fidelity = Fidelity(run["foreseen"] if run else {}, options.is_accepted)
+        self._rebuilt = Rebuilt()
+        # The files that calls in the stored rounds have written, and that a replay does not write again.
+        self.unrepeated_files: set[str] = set()
+        # Whether the app's loop has trained another model than the last aggregate.
         self._changes_aggregate = bool(run and run.get("changes_aggregate"))
         # None once the stored rounds have been replayed.
         self._replay: Replay | None = None
@@ -138,17 +137,14 @@ class Recorder:
                 run,
                 self.checkpoints,
                 options,
-                self._fidelity,
+                self.fidelity,
                 self._shared,
                 self._run,
                 lambda *given: self.on_result(*given),
             )
-            if self._changes_aggregate and self.checkpoints.kept_rounds < run["kept_rounds"]:
-                self.abandon()
-                raise Refused(
-                    f"job {job} cannot resume: its loop computes the model from earlier rounds, which are lost or were "
-                    "freed when the job finished. Its result is intact; to train further, use another job name"
-                )
+            self._rebuilt = self._replay.rebuilt
+            for entry in self._replay.entries.values():
+                self.unrepeated_files.update(entry.get("files") or ())
 
     @property
     def stored_round(self) -> int:
@@ -171,9 +167,11 @@ class Recorder:
 
     def close(self) -> None:
         """Call this when the app has returned. Raises `OtherJob` if it returned before the checkpoint's round."""
+        self.fidelity.stop_if_harmed()
         self._check_previous_round()
         if self._replay is not None:
             raise self._other_job(f"the app ends after round {self._round}")
+        self.empty_rounds.close()
 
     def abandon(self) -> None:
         """Undo what a replay has changed in this process. Call this when the app has exited, even if it failed."""
@@ -181,10 +179,14 @@ class Recorder:
         if self._replay is not None:
             self._replay.close()
 
-    def on_message(self) -> None:
-        """Call this from the `Grid` for each message that the app sends."""
+    def on_message(self, trains: bool) -> None:
+        """Call this from the `Grid` for each message that the app sends. Raises if it must not be sent."""
+        self.fidelity.raise_if_stopped()
         if self._replay is not None and self._round:
-            self._fidelity.find(fidelity.SENDS_MESSAGES, self._round)
+            cause = fidelity.TRAINS_AGAIN if trains else fidelity.SENDS_MESSAGES
+            self.fidelity.find(cause, self._round, is_harmful=trains)
+            if trains:
+                self.fidelity.stop_if_harmed()
         elif self._replay is None and self._round and not self._in_call:
             caller = sys._getframe(1)
             while caller.f_back and caller.f_globals.get("__package__") == __package__:
@@ -220,8 +222,9 @@ class Recorder:
             is_unrelated = name in ("start", "initialize_parameters", "evaluate") and isinstance(
                 strategy, LegacyStrategy
             ) == (name == "start")
-            if name == "start" and self._in_start not in (None, threading.current_thread()):
-                self._warn("This job cannot resume after a failover, because it runs strategies in parallel threads")
+            if name == "start" and self._in_start not in (None, threading.current_thread()) and not self._is_manual:
+                self.fidelity.error = Refused(_PARALLEL_THREADS)
+            self.fidelity.raise_if_stopped()
             if self._in_call or self._is_manual or is_unrelated:
                 return method(*args, **kwargs)
             call = Call(name, method, list(args), kwargs)
@@ -285,6 +288,7 @@ class Recorder:
             bound = inspect.signature(call.method).bind(*call.args, **call.kwargs)
             for arguments in (bound.arguments, bound.arguments.get("kwargs", {})):
                 if callable(arguments.get("evaluate_fn")):
+                    self._variables.add_closures(arguments["evaluate_fn"])
                     arguments["evaluate_fn"] = self._wrap_evaluation(arguments["evaluate_fn"])
             call = Call(call.name, call.method, list(bound.args), bound.kwargs)
         if self._in_start:
@@ -306,6 +310,7 @@ class Recorder:
         def intercepted(*args: Any, **kwargs: Any) -> Any:
             if self._in_call or self._is_manual or self._current is None:
                 return evaluate_fn(*args, **kwargs)
+            self.fidelity.raise_if_stopped()
             self._track(self._current)
             return self._evaluate(self._current, Call("evaluate_fn", evaluate_fn, list(args), kwargs))
 
@@ -353,20 +358,28 @@ class Recorder:
         fit.round = server_round
         fit.job_round = self._round
         fit.calls = Counter()
+        was_replayed = fit.is_replayed
         fit.is_replayed = self._replay is not None
+        if loop := _loop_of(fit, caller):
+            self._rebuilt.loops.add(loop)
         if self._replay is None:
             self.errors.clear()
             fit.model = copy_of(model)
             checksum = checksum_of(model)
-            self._changes_aggregate |= fit.checksum not in (None, checksum)
+            if fit.checksum not in (None, checksum):
+                # Had the loop done so in a stored round, the replay would have checked its result.
+                if was_replayed and not self._changes_aggregate and self.fidelity.reads_messages:
+                    self._stop(fidelity.MODEL_FROM_REPLIES, self._round - 1)
+                self._changes_aggregate = True
             messages = self._sample(fit, call, caller, "train", checksum=checksum)
-            fit.awaited = len(messages)
+            fit.awaited = set(map(receiver_of, messages))
             return messages
         last_round = self._replay.run["fits"][fit.index]["round"]
         if fit.round > last_round or self._round > self.stored_round:
             raise self._other_job(
                 f"its {fit.name} ended after round {last_round}, but the app's ends after a different round"
             )
+        self._replay.check_missing_rounds()
         self._replay.configure_train(fit, model)
         return self._no_messages(fit, self._replay, "aggregate_train", model)
 
@@ -395,9 +408,7 @@ class Recorder:
         if fit.is_legacy:
             if type(getattr(manager := call.get(2, "client_manager"), "clients", None)) is dict:
                 manager.clients = SortedClients(manager.clients)
-            # `Server.fit()` receives the results from `Server.fit_round()`, which calls the strategy.
-            codes = [frame.f_code for frame in (caller, caller.f_back) if frame]
-            place = next((effects.place_of(code) for code in codes if is_app_code(code.co_filename)), None)
+            place = _loop_of(fit, caller)
             fit.has_own_server |= place is not None
         elif is_app_code(caller.f_code.co_filename) and effects.uses_messages(
             caller.f_code.co_filename, caller.f_lineno
@@ -416,22 +427,30 @@ class Recorder:
                 raise self._other_job("the app aggregates a round that it has not configured")
             aggregate = replay.aggregate_train(fit)
             if replay.is_over:
+                fit.checksum = checksum_of(aggregate[0]) if aggregate[0] else None
                 self._resume(replay)
             return aggregate
         if fit.is_replayed:
-            self._fidelity.report(fidelity.OTHER_CALLS.format(method=call.name), [fit.job_round])
+            self._stop(fidelity.OTHER_CALLS.format(method=call.name), fit.job_round)
             return None, None
         replies = sort_replies(fit, call)
         if not fit.is_legacy:
             for reply in filter(lambda reply: reply.has_error(), replies):
                 self.errors.setdefault(reply.metadata.src_node_id, (reply.error.reason, True))
-        if fit.awaited and not any(fit.is_legacy or reply.has_content() for reply in replies):
-            raise self._round_failed()
-        fit.awaited = 0
+        is_empty = bool(fit.awaited) and not any(fit.is_legacy or reply.has_content() for reply in replies)
+        if is_empty:
+            self.empty_rounds.add(self._round, fit.awaited, self.errors)
+        elif fit.awaited:
+            self.empty_rounds.clear()
+        fit.awaited = set()
         key = fit.key("aggregate_train")
-        aggregate = self._record(fit, "aggregate_train", call, replies=replies)
+        aggregate = self._record(fit, "aggregate_train", call, replies=replies, is_empty=is_empty or None)
         if aggregate[0] is None and self.errors:
-            log.warning("The model stays the same, because %s", self._round_failed("too few results for its strategy"))
+            log.warning(
+                "The model stays the same, because round %s has too few results: %s",
+                self._round,
+                main_error(self.errors)[0],
+            )
         model = aggregate[0] or fit.model
         fit.model = None
         fit.checksum = checksum_of(model)
@@ -439,6 +458,9 @@ class Recorder:
         if self._round:
             fit.checkpoint = 0
             self._unstored[repr(key)] = copy_of(aggregate[0])
+        # The next checkpoint has this round. If none follows, `resume` trains it again.
+        if is_empty:
+            return aggregate
         # If another strategy is in the middle of a round, postpone the checkpoint. Postpone it only once per
         # fit, because the other strategy may never finish its round.
         if fit.index not in self._deferred and any(other.awaited and not other.has_ended for other in self._fits):
@@ -497,9 +519,13 @@ class Recorder:
         return next((fit for fit in reversed(self._fits) if fit.strategy() is strategy), None)
 
     def _fit_of(self, strategy: Any) -> Fit:
-        self._current = self._last_fit(strategy) or self._begin(strategy)
-        self._track(self._current)
-        return self._current
+        fit = self._last_fit(strategy) or self._begin(strategy)
+        if self._current is not None and self._current.thread is not fit.thread:
+            self.fidelity.error = Refused(_PARALLEL_THREADS)
+            self.fidelity.raise_if_stopped()
+        self._current = fit
+        self._track(fit)
+        return fit
 
     def _track(self, fit: Fit) -> Tracker:
         """Return the tracker of the strategy's attributes, creating it on first use.
@@ -515,7 +541,7 @@ class Recorder:
                     "context.state", self._context.state, _WORKFLOW_RECORDS if fit.is_legacy else ()
                 )
         if fit.tracker is None:
-            fit.tracker = Tracker(self._warn)
+            fit.tracker = Tracker(self._warn, self._unrestored)
             fit.tracker.add_object(fit.name, fit.strategy(), self.ignore)
             self._variables.add_closures(fit.strategy())
         return fit.tracker
@@ -540,19 +566,19 @@ class Recorder:
             and len(self._replay.run["fits"]) == 1
         ):
             raise self._other_job("the app does not aggregate a round without messages; use restore() and save()")
-        # Fail if the previous round sent messages but was never aggregated. Flower's secure aggregation
-        # (SecAgg+) silently skips the aggregation if too many clients fail.
+        # Flower's secure aggregation (SecAgg+) silently skips the aggregation if too many clients fail.
         if fit and fit.is_legacy and fit.awaited and self.errors:
-            raise self._round_failed()
+            self.empty_rounds.add(self._round, fit.awaited, self.errors)
+            fit.awaited = set()
 
-    def _round_failed(self, what: str = "no result from its clients") -> RoundFailed:
-        errors = sorted(self.errors.items(), key=lambda entry: (not entry[1][1], entry[0]))
-        reason, is_app_fault = errors[0][1] if errors else ("none has replied in time", True)
-        return RoundFailed(f"round {self._round} has {what}: {reason}", is_app_fault)
+    def _stop(self, cause: str, server_round: int) -> None:
+        """Stop the job for a harmful cause, unless it is accepted."""
+        self.fidelity.report(cause, [server_round], is_harmful=True)
+        self.fidelity.stop_if_harmed()
 
     def _other_job(self, reason: str) -> OtherJob:
         hint = ". The cause may be that the replay is not faithful, as the warnings above explain" * (
-            self._round > 0 and self._fidelity.has_warned
+            self._round > 0 and self.fidelity.has_warned
         )
         return OtherJob(
             f"job {self.job} cannot resume from round {self.stored_round}: {reason}{hint}. "
@@ -565,7 +591,7 @@ class Recorder:
             log.warning("%s", text)
 
     def _foresee(self, cause: str, examples: Iterable[str] = ()) -> None:
-        self._fidelity.foresee(cause, self._round, examples)
+        self.fidelity.foresee(cause, self._round, examples)
 
     # Recording.
 
@@ -584,11 +610,14 @@ class Recorder:
             # The exception reaches a checkpoint only if the app catches it and continues, as after an early stop.
             self.checkpoints.add(key, raised=pack_error(error), **details)
             raise
-        if files and name == "aggregate_evaluate" and described is not None:
+        if name == "evaluate":
+            details["saved"] = effects.count_saved(files) or None
+        elif files and name == "aggregate_evaluate" and described is not None:
             # These replies are small, so a replay can run the call again, and it writes its files on the new host.
             details["failures"] = len(call.get(2, "failures")) if fit.is_legacy else 0
         elif files:
             self._foresee(fidelity.WRITES_FILES.format(method=call.name), files)
+            details["files"] = sorted(set(files))
         if replies is not None and (fit.has_own_server or "failures" in details):
             details["replies"] = described
         stored = None if name.startswith("configure") else list(result[1:]) if name == "aggregate_train" else result
@@ -600,7 +629,7 @@ class Recorder:
         except TypeError:
             self.checkpoints.add(key, is_unstorable=True)
             if name != "evaluate":
-                self._foresee(fidelity.UNSTORABLE.format(method=call.name, name="its result"))
+                self._foresee(fidelity.UNSTORABLE_RESULT.format(method=call.name))
         return result
 
     @contextmanager
@@ -616,17 +645,20 @@ class Recorder:
         changes = []
         # Taking a fingerprint flushes open files, so do that just before their sizes are read, both times.
         before = [tracker.fingerprints() for tracker in trackers]
-        variables = self._variables.fingerprints() if is_skipped else None
-        with effects.watching_files() if is_skipped else nullcontext(list[str]()) as files:
+        variables = self._variables.fingerprints()
+        with effects.watching_files() as files:
             try:
                 yield files
             finally:
-                if variables is not None:
-                    self._variables.note_changes(variables)
+                if is_skipped:
+                    self._variables.store(self._variables.changes(variables))
+                else:
+                    self._rebuilt.note_evaluation(self._variables, variables)
                 for tracker, old in zip(trackers, before, strict=True):
                     # Only here can the app use arrays long before the next checkpoint has them.
                     packed, lost = tracker.pack_changes(old, packer, with_arrays=name == "aggregate_evaluate")
                     changes.append(packed)
+                    self._rebuilt.note_unstored(() if is_skipped else lost)
                     for place in lost if is_skipped else ():
                         self._foresee(fidelity.UNSTORABLE.format(method=method, name=place))
                 if any(changes) and name != "aggregate_train" and self._round:
@@ -676,9 +708,11 @@ class Recorder:
                 )
 
     def _store(self, server_round: int, run: dict[str, Json], files: Files) -> list[int]:
+        self.fidelity.stop_if_harmed()
         self.before_checkpoint()
         run |= {
-            "foreseen": self._fidelity.foreseen,
+            "foreseen": self.fidelity.foreseen,
+            "rebuilt": self._rebuilt.pack(),
             "changes_aggregate": self._changes_aggregate,
             "generators": self._generators.describe() if self._generators else [],
         }
@@ -708,17 +742,21 @@ class Recorder:
 
     def _report_append(self, path: str) -> None:
         rounds = [self._round] if self._replay is None else range(1, self.stored_round + 1)
-        self._fidelity.report(fidelity.APPENDS.format(path=path), rounds)
+        self.fidelity.report(fidelity.APPENDS.format(path=path), rounds)
 
     def _resume(self, replay: Replay) -> None:
-        """End the replay."""
+        """End the replay. It stops for what it has found only now, so that the app's files are up to date."""
+        for name, reason in self._unrestored.items():
+            cause = fidelity.NOT_RESTORED.format(name=name, reason=reason)
+            self.fidelity.report(cause, [self.stored_round], is_harmful=True)
         if self._generators is not None and self._generators.reseed(replay.run["generators"]):
-            self._fidelity.report(fidelity.RESEEDED, range(1, self.stored_round + 1))
+            self.fidelity.report(fidelity.RESEEDED, range(1, self.stored_round + 1))
         self._last_trained = {fit.index for fit in self._fits if fit.checkpoint == self.stored_round}
         for fit in self._fits:
             fit.pack_flags()
         self._replay = None
         replay.close()
+        self.fidelity.stop_if_harmed()
 
 
 def restore(value: _T) -> tuple[int, _T]:
@@ -747,6 +785,13 @@ def save(server_round: int, value: Any) -> None:
     """
     if active is not None:
         active.save(server_round, value)
+
+
+def _loop_of(fit: Fit, caller: FrameType) -> str | None:
+    """Name the app's own function that runs the rounds of `fit`, if it has one. `caller` calls the strategy."""
+    # `Server.fit()` receives the results from `Server.fit_round()`, which calls the strategy.
+    codes = [frame.f_code for frame in (caller, fit.is_legacy and caller.f_back) if frame]
+    return next((effects.place_of(code) for code in codes if is_app_code(code.co_filename)), None)
 
 
 @contextmanager

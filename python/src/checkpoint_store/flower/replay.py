@@ -14,12 +14,13 @@ from typing import Any
 import flwr
 from flwr.app import ArrayRecord
 
-from . import fidelity
+from . import effects, fidelity
 from .calls import Call, Fit, checksum_of, copy_of
 from .checkpoints import Checkpoints, Entry, Key
 from .effects import is_mentioned
 from .fidelity import Fidelity
 from .packing import Json
+from .rebuilt import Rebuilt
 from .replies import rebuild_replies
 from .state import StateUnpacker, Tracker, unpack_error
 
@@ -33,6 +34,8 @@ class Options:
 
     budget_bytes: int
     is_fast: bool
+    # Whether a person has accepted a harmful cause of an unfaithful replay.
+    is_accepted: Callable[[str], bool]
     budget_name: str = "--replay-budget"
     faithful_name: str = "--replay faithful"
 
@@ -66,19 +69,47 @@ class Replay:
         self._on_result = on_result
         # The model that stands in for rounds that were not kept, and the call that returned it.
         self._substitute: tuple[Key, Any] | None = None
+        rounds = (entry for key, entry in self.entries.items() if key[2] == "configure_train")
+        # The checkpoint of each round that was not kept.
+        self._missing = {at: entry.checkpoint for at, entry in enumerate(rounds, 1) if not self._is_kept(entry)}
+        self._last_missing = max(self._missing.values(), default=0)
+        self._has_evaluations = any(key[2] == "evaluate" for key in self.entries)
+        self._needs_missing = False
+        self.rebuilt = Rebuilt(run.get("rebuilt"))
+        if "rebuilt" not in run and self._has_evaluations:
+            self.rebuilt.note_unstored(["the evaluation, which an earlier version has not watched"])
 
     def begin(self) -> None:
-        """Call this when the app's first fit begins. Reports what is known not to be faithful."""
+        """Call this when the app's first fit begins. Reports what is known not to be faithful, and stops for harm."""
         self._fidelity.begin_replay()
-        rounds = (entry for key, entry in self.entries.items() if key[2] == "configure_train")
-        missing = (number for number, entry in enumerate(rounds, 1) if not self._is_kept(entry))
-        self._fidelity.report(fidelity.NOT_KEPT.format(option=self._options.budget_name), missing)
-        if self._options.is_fast and any(key[2] == "evaluate" for key in self.entries):
-            self._fidelity.report(
-                fidelity.FAST.format(option=self._options.faithful_name), range(self._checkpoints.round)
+        if self._options.is_fast and self._has_evaluations:
+            unstored = sorted(self.rebuilt.variables)
+            cause = (fidelity.NEEDS_EVALUATIONS if unstored else fidelity.FAST).format(
+                option=self._options.faithful_name
             )
+            self._fidelity.report(cause, range(self._checkpoints.round), unstored, is_harmful=bool(unstored))
+        self.check_missing_rounds()
+        if not self._needs_missing:
+            self._fidelity.report(fidelity.NOT_KEPT.format(option=self._options.budget_name), self._missing)
+        self._fidelity.stop_if_harmed()
         # Flower would report every replayed round as having no clients.
         logging.getLogger("flwr").addFilter(_is_not_progress)
+
+    def check_missing_rounds(self) -> None:
+        """Stop the job if the app depends on a round that was not kept."""
+        if self._needs_missing or not self._missing:
+            return
+        needs = sorted(self.rebuilt.loops | self.rebuilt.variables)
+        last = {key[0]: entry for key, entry in self.entries.items() if key[2] == "aggregate_train"}
+        if not all(map(self._is_kept, last.values())):
+            needs.append("the result of an earlier start()")
+        if self.run.get("changes_aggregate"):
+            needs.append("the model that its loop computes")
+        if needs:
+            self._needs_missing = True
+            cause = fidelity.NEEDS_ROUNDS.format(option=self._options.budget_name)
+            self._fidelity.report(cause, self._missing, needs, is_harmful=True)
+            self._fidelity.stop_if_harmed()
 
     def close(self) -> None:
         """Undo what the replay has changed in this process."""
@@ -90,7 +121,9 @@ class Replay:
         """Repeat the changes and the exception of the next call of the method `name`, and return its journal entry."""
         key = fit.take_key(name)
         if (entry := self.entries.get(key)) is None:
-            self._fidelity.find(fidelity.OTHER_CALLS.format(method=name), fit.job_round)
+            self._fidelity.find(
+                fidelity.OTHER_CALLS.format(method=name), fit.job_round, is_harmful=name.endswith("train")
+            )
             return Entry({})
         if self._is_kept(entry):
             about, unpacker = self._checkpoints.read(entry.checkpoint)
@@ -113,7 +146,7 @@ class Replay:
     def configure_train(self, fit: Fit, model: Any) -> None:
         """Skip the configuration of a round in which the app wants to train `model`."""
         if self.skip(fit, "configure_train").get("checksum") != checksum_of(model) and fit.is_exact:
-            self._fidelity.find(fidelity.OTHER_MODEL, fit.job_round)
+            self._fidelity.find(fidelity.OTHER_MODEL, fit.job_round, is_harmful=True)
 
     def aggregate_train(self, fit: Fit) -> tuple[Any, ...]:
         """Return the round's aggregate and metrics, and restore the state after its aggregation."""
@@ -123,6 +156,9 @@ class Replay:
         aggregate = self.model(fit, key), *(entry.get("result") or [None])
         fit.checkpoint = entry.checkpoint
         self.is_over = list(key) == self.run["last"]
+        if entry.get("is_empty"):
+            # Its checkpoint has the state of a later round.
+            return aggregate
         if fit.is_exact:
             about, unpacker = self._checkpoints.read(entry.checkpoint)
             for part in ("state", "optimizer"):
@@ -137,7 +173,7 @@ class Replay:
         """Return the call's recorded result. If it has written files, first run it again on its stored replies."""
         entry = self.entries.get(fit.key(call.name))
         if entry is not None and (failures := entry.get("failures")) is not None:
-            if fit.is_exact and not self._options.is_fast:
+            if self._runs_again(fit, entry):
                 lost = (
                     [[ConnectionError("this client failed in the original round")] * failures] if fit.is_legacy else []
                 )
@@ -162,16 +198,19 @@ class Replay:
 
         Its recorded outcome counts, so that the app takes the same course.
         """
-        if self._options.is_fast or not fit.is_exact:
+        if not self._runs_again(fit, self.entries.get(fit.key("evaluate"))):
             return self.skip(fit, "evaluate").get("result")
         entry = self.entries.get(fit.take_key("evaluate"))
-        result = self._execute(call)
+        with effects.watching_files() as files:
+            result = self._execute(call)
         if entry is None or entry.get("is_unstorable"):
             return result
         recorded = entry.get("result")
         raised = entry.get("raised")
         if differences := ["an exception"] if raised else list(_differences(recorded, result, "the result")):
-            self._fidelity.find(fidelity.OTHER_EVALUATION, fit.job_round, differences)
+            is_harmful = bool(self.rebuilt.variables) or effects.count_saved(files) != (entry.get("saved") or 0)
+            cause = fidelity.OTHER_CHOICE if is_harmful else fidelity.OTHER_EVALUATION
+            self._fidelity.find(cause, fit.job_round, differences, is_harmful)
         if raised:
             raise unpack_error(raised, is_mentioned)
         self._on_result(fit.job_round, fit.reported_as("evaluate"), recorded)
@@ -190,6 +229,11 @@ class Replay:
             later = min(kept, key=lambda other: (other[:2] < key[:2], other))
             self._substitute = later, self._read_model(later)
         return copy_of(self._substitute[1])
+
+    def _runs_again(self, fit: Fit, evaluation: Entry | None) -> bool:
+        """Before a round that was not kept, an evaluation could replace that round's files with worse ones."""
+        is_before_missing = evaluation is not None and 0 < evaluation.checkpoint <= self._last_missing
+        return fit.is_exact and not self._options.is_fast and not is_before_missing
 
     def _read_model(self, key: Key) -> Any:
         about, unpacker = self._checkpoints.read(self.entries[key].checkpoint)

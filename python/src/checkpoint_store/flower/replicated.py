@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Literal
 
+from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
 from ..errors import DiskFull, Refused
@@ -18,6 +19,7 @@ from ..lease import Lease
 from ..store import Store
 from . import recorder
 from .checkpoints import KEPT, Storage
+from .fidelity import Unfaithful
 from .packing import Files
 from .recorder import METHODS, OtherJob, Recorder, log
 from .replay import Options
@@ -37,6 +39,7 @@ class Replicated:
 
     `ignore` names attributes of the strategy that need not be stored. For `job`, `url` and `timeout_s`, see `Store`.
     `replay` ("faithful" or "fast") and `replay_budget_bytes` are as the options of `checkpoint-store serve --flower`.
+    `accept_unfaithful` lets the job go on although a replay may change its result.
     `checkpoint-store serve --flower` already checkpoints every strategy, so under that command only `ignore` has an
     effect.
     """
@@ -51,6 +54,7 @@ class Replicated:
         *,
         replay: Literal["faithful", "fast"] = "faithful",
         replay_budget_bytes: int = REPLAY_BUDGET_BYTES,
+        accept_unfaithful: bool = False,
     ) -> None:
         if replay not in ("faithful", "fast"):
             raise Refused(f"replay={replay!r}: use 'faithful' or 'fast'")
@@ -62,7 +66,13 @@ class Replicated:
         self.strategy = strategy
         self._store = Store(job, url, timeout_s)
         self._ignore = set(ignore)
-        self._options = Options(replay_budget_bytes, replay == "fast", "replay_budget_bytes", "replay='faithful'")
+        self._options = Options(
+            replay_budget_bytes,
+            replay == "fast",
+            lambda _: accept_unfaithful,
+            "replay_budget_bytes",
+            "replay='faithful'",
+        )
 
     def start(self, *args: Any, **kwargs: Any) -> Result:
         """Call the strategy's `start()`, with checkpoints.
@@ -70,7 +80,7 @@ class Replicated:
         The first call waits for the job's lease, which this process then keeps.
 
         Raises `LeaseLost` if another ServerApp has taken over, `OtherJob` if the job's checkpoints do not match this
-        app, and `RoundFailed` if no client returns a result.
+        app, `Unfaithful` if a replay may change the result, and `RoundFailed` if no client returns a result any more.
         """
         if recorder.active is not None:
             recorder.active.ignore |= self._ignore
@@ -80,18 +90,25 @@ class Replicated:
             _jobs[key] = _open(self._store, self._options)
         lease, job = _jobs[key]
         job.ignore |= self._ignore
+        for grid in (value for value in (*args, *kwargs.values()) if isinstance(value, Grid)):
+            job.empty_rounds.available = grid.get_node_ids
         attributes = vars(self.strategy)
         own = {name: attributes[name] for name in METHODS if name in attributes}
         names = [name for name in METHODS if hasattr(self.strategy, name)]
         attributes.update({name: job.wrap(self.strategy, name, getattr(self.strategy, name)) for name in names})
         try:
-            return self.strategy.start(*args, **kwargs)
-        except BaseException:
+            result = self.strategy.start(*args, **kwargs)
+            job.fidelity.raise_if_stopped()
+            job.empty_rounds.close()
+            return result
+        except BaseException as error:
             # Discard the in-memory state and release the lease, so that the next attempt, on this host or
             # another, resumes from the last checkpoint.
             job.abandon()
             del _jobs[key]
             lease.release()
+            if isinstance(error, Unfaithful):
+                raise Unfaithful(f"{error}. To go on anyway, pass accept_unfaithful=True", error.causes) from None
             raise
         finally:
             for name in names:

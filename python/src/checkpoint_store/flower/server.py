@@ -18,7 +18,7 @@ from flwr.app import Context, Error, Message, RecordDict
 from flwr.serverapp import Grid
 
 from ..errors import StoreError
-from . import compat, metrics, recorder
+from . import compat, fidelity, metrics, recorder
 from .attendance import Step, is_undisturbed
 from .channel import Port
 from .checkpoints import Storage
@@ -33,7 +33,7 @@ from .versions import Version, VersionIndex
 
 _GUARANTEES = """\
 After a failover, the ServerApp starts from its first line, and replays the stored rounds without the clients.
-A warning says where a replay differs from the original run. \
+If that could change the result, the job stops. A warning names other differences. \
 A loop without a strategy stores nothing, unless it calls save()."""
 _OWN_LOOP = (
     "This app sends training messages without a strategy, so nothing is stored, "
@@ -85,7 +85,11 @@ class Server(Grid):
         self._unreported: dict[tuple[int, str], Step] = {}
         self._undeliverable: Undeliverable | None = None
         self._collector = Collector()
-        options = Options(start["settings"]["replay_budget_bytes"], start["settings"]["replay"] == "fast")
+        options = Options(
+            start["settings"]["replay_budget_bytes"],
+            start["settings"]["replay"] == "fast",
+            set(start["accepted"]).__contains__,
+        )
         self._recorder = Recorder(job, Storage(start["stored"], files, self._load, self._write), options)
         self._recorder.before_checkpoint = self._conclude_steps
         # Metadata that is stored with every checkpoint. `partitions` has the node id that trains on each data
@@ -97,6 +101,11 @@ class Server(Grid):
         }
         self._versions = VersionIndex(self._notes["versions"])
         self._recorder.on_result = self._report
+        self._recorder.fidelity.on_warning = lambda text: self._send({"type": "warning", "text": escape(text)}, {})
+        self._recorder.empty_rounds.available = lambda: self._ready
+        self.unrepeated_files = self._recorder.unrepeated_files
+        # The latest round's evaluations of which the daemon has only a summary, by round and method.
+        self._evaluations: dict[tuple[int, str], Json] = {}
         self._run = compat.make_run(int(self._notes["run_id"]))
         self._ready: list[int] = []
         self._offline: set[int] = set()
@@ -128,7 +137,11 @@ class Server(Grid):
         finally:
             self._recorder.abandon()
             recorder.active = None
+            for report in self._evaluations.values():
+                self._send({"type": "metrics", **report}, {})
             self._conclude_steps()
+            # The app may have turned the error into another one.
+            self._recorder.fidelity.raise_if_stopped()
 
     @property
     def is_failure_final(self) -> bool:
@@ -138,7 +151,8 @@ class Server(Grid):
         has seen no replies, and needed if the loss of a machine may be the cause.
         """
         with self._changed:
-            return self._undeliverable is not None or is_undisturbed(self._steps.values())
+            is_stopped = self._undeliverable is not None or self._recorder.fidelity.error is not None
+            return is_stopped or is_undisturbed(self._steps.values())
 
     def differences(self) -> Iterator[str]:
         """Yield a line for each way in which the replies of the latest round differ."""
@@ -270,7 +284,7 @@ class Server(Grid):
         if trains and not self._recorder.is_recording and not self._has_warned:
             self._has_warned = True
             log.warning(_OWN_LOOP)
-        self._recorder.on_message()
+        self._recorder.on_message(trains)
         with self._changed:
             key = next(self._ids)
             # Drop long-expired messages, because some apps never pull their replies. `_pending` is ordered
@@ -389,10 +403,13 @@ class Server(Grid):
                 self._recorder.stored_round,
                 substitute.round + 1,
             )
+            cause = fidelity.OTHER_CLIENT_STATE
+            self._recorder.fidelity.note(cause, f"after round {self._recorder.stored_round}, {cause}", is_harmful=True)
         elif "substitute" in reply:
-            log.warning(
-                "The ClientApp on %s has lost its Context.state, and continues with an empty one", name_of(node_id)
-            )
+            # So does a restarted SuperNode of Flower. One site's new disk must not stop all the others.
+            text = f"The ClientApp on {name_of(node_id)} has lost its Context.state, and continues with an empty one"
+            log.warning("%s", text)
+            self._recorder.fidelity.on_warning(text)
 
     def _set_nodes(self, message: Json) -> None:
         """Update the list of available nodes, and assign a data partition to each new node.
@@ -420,8 +437,14 @@ class Server(Grid):
     def _report(self, server_round: int, method: str, result: Any) -> None:
         if method.startswith("aggregate"):
             self._conclude_steps()
-        if report := metrics.report(server_round, method, result):
-            self._send({"type": "metrics", **report}, {})
+        if (shown := metrics.summary(server_round, method, result)) is None:
+            return
+        self._send({"type": "metrics", **shown}, {})
+
+        # `get` takes the evaluation of the last round from the daemon, and needs all of it.
+        self._evaluations = {key: report for key, report in self._evaluations.items() if key[0] == server_round}
+        if method != "aggregate_train" and (whole := metrics.report(server_round, method, result)) != shown:
+            self._evaluations[server_round, method] = whole
 
     def _write(self, server_round: int, pack: Callable[[], Files], keep: dict[str, str], forget: list[str]) -> int:
         self._send({"type": "save", "round": server_round, "keep": keep, "forget": forget}, pack())

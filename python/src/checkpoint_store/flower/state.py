@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import datetime
 import enum
 import functools
 import gc
 import inspect
 import io
 import itertools
+import json
 import logging
 import os
 import pathlib
@@ -44,6 +46,30 @@ _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.
 _OBJECTS = (types.SimpleNamespace, EvaluateIns, EvaluateRes, FitIns, FitRes, Result, Status)
 _FACTORIES = (bool, int, float, str, bytes, list, collections.deque, *_COLLECTIONS.values(), *_MAPPINGS.values())
 _ERROR_PACKAGES = ("builtins", "flwr", "checkpoint_store")
+# Objects from these modules connect the app to something outside it: files, threads, logs, data and tracking services.
+# They hold nothing that was learnt, and each process makes its own.
+_HANDLE_MODULES = tuple(
+    f"{module}."
+    for module in (
+        *(
+            "_csv",
+            "_io",
+            "_thread",
+            "concurrent.futures.thread",
+            "csv",
+            "http",
+            "logging",
+            "socket",
+            "sqlite3",
+            "tempfile",
+        ),
+        *("threading", "httpx", "loguru", "requests", "structlog", "tqdm", "urllib3", "torch.utils.data.dataloader"),
+        *("aim", "clearml", "comet_ml", "dvclive", "mlflow", "neptune", "swanlab", "trackio", "wandb"),
+        *("tensorboard", "tensorboardX", "torch.utils.tensorboard"),
+    )
+)
+_HANDLE = {"handle": None}
+_MAX_SMALL_BYTES = 64 * 1024
 _DELETED = {"deleted": None}
 # The attributes in which Flower's own strategies keep the state of their optimizer, which is as large as the model or
 # larger.
@@ -68,7 +94,7 @@ class StatePacker(Packer):
     """A `Packer` for the state of a strategy, which supports more types than a message needs.
 
     It also packs collections, paths, arrays, PyTorch tensors, objects with `state_dict()`, and instances of the app's
-    own classes.
+    own classes and of scikit-learn's estimators. Of a handle, such as a logger, it notes only that there is one.
     """
 
     def __init__(self) -> None:
@@ -101,6 +127,10 @@ class StatePacker(Packer):
             return {"namedtuple": [_name_of(kind), self.pack(list(value), name)]}
         if isinstance(value, pathlib.PurePath):
             return {"path": str(value)}
+        if kind is datetime.datetime:
+            return {"datetime": value.isoformat()}
+        if kind is datetime.timedelta:
+            return {"timedelta": [value.days, value.seconds, value.microseconds]}
         if kind is Parameters:
             return {
                 "Parameters": [
@@ -121,7 +151,9 @@ class StatePacker(Packer):
             }
         if _has_state_dict(value):
             return {"state_dict": self.pack(dict(value.state_dict()), name)}
-        if _is_plain_object(value) and _is_allowed_object(kind) and "<locals>" not in kind.__qualname__:
+        if _is_handle(kind):
+            return _HANDLE
+        if is_plain_object(value) and _is_allowed_object(kind) and "<locals>" not in kind.__qualname__:
             return {"object": [_name_of(kind), self._items(vars(value), name)]}
         return super().pack(value, name)
 
@@ -186,6 +218,14 @@ class StateUnpacker(Unpacker):
                 return tuple.__new__(_class_named(name, _is_named_tuple), self.unpack(items))
             case "path", path:
                 return pathlib.Path(path)
+            case "datetime", text:
+                return datetime.datetime.fromisoformat(text)
+            case "timedelta", parts:
+                return datetime.timedelta(*parts)
+            case "handle", None:
+                if not _is_handle(type(current)):
+                    raise LookupError("it holds a logger, a file or the like; create that before the training")
+                return current
             case "Parameters", [tensor_type, tensors]:
                 return Parameters([self.unpack_bytes(tensor) for tensor in tensors], tensor_type)
             case "torch", [reference, dtype, device, is_original]:
@@ -222,10 +262,13 @@ class Tracker:
     A value is saved only after it has changed from its initial value. After a failover, the new server therefore keeps
     its own paths and settings, but inherits learnt values such as an adaptive clipping norm. Arrays are always saved,
     because they may change in place.
+
+    `unrestored` gets the reason for each value whose latest restoration has failed, by name.
     """
 
-    def __init__(self, warn: Callable[[str], None]) -> None:
+    def __init__(self, warn: Callable[[str], None], unrestored: dict[str, str]) -> None:
         self._warn = warn
+        self._unrestored = unrestored
         self._namespaces: dict[str, MutableMapping[str, Any]] = {}
         # The parent and attribute name of each tracked nested object.
         self._places: dict[str, tuple[str, str]] = {}
@@ -244,7 +287,7 @@ class Tracker:
         for key, value in vars(owner).items():
             if (
                 key not in ignore
-                and (isinstance(value, STRATEGIES) or _is_plain_object(value))
+                and (isinstance(value, STRATEGIES) or is_plain_object(value))
                 and not self._is_namespace(value)
             ):
                 self._places[f"{name}.{key}"] = name, key
@@ -298,6 +341,8 @@ class Tracker:
         for (namespace, key), now in self.fingerprints().items():
             if before.get((namespace, key)) != now:
                 value = self._namespaces[namespace][key]
+                if _is_handle(type(value)):
+                    continue
                 trial = StatePacker()
                 try:
                     trial.pack(value, "")
@@ -348,8 +393,9 @@ class Tracker:
                     else:
                         mapping[key] = _in_place(mapping.get(key), unpacker.unpack(packed, mapping.get(key)))
                     self._identities[namespace, key] = id(mapping.get(key))
+                    self._unrestored.pop(f"{namespace}.{key}", None)
                 except LookupError as error:
-                    self._warn(f"{namespace}.{key} was not restored: {error}")
+                    self._unrestored[f"{namespace}.{key}"] = str(error)
                 self._settings.pop((namespace, key), None)
 
     def _add(self, name: str, ignore: Iterable[str]) -> None:
@@ -387,7 +433,7 @@ class Tracker:
         saved.
         """
         for key, value in list(self._namespaces[namespace].items()):
-            if not self._is_tracked(namespace, key, value):
+            if not self._is_tracked(namespace, key, value) or _is_handle(type(value)):
                 continue
             if isinstance(value, _GENERATORS):
                 self._warn(
@@ -500,15 +546,26 @@ def fingerprint(value: Any) -> list[Any]:
             with suppress(OSError, ValueError):
                 part.flush()
         elif not issubclass(kind, STRATEGIES) and (
-            issubclass(kind, (Array, Parameters)) or _has_state_dict(part) or _is_plain_object(part)
+            issubclass(kind, (Array, Parameters)) or _has_state_dict(part) or is_plain_object(part)
         ):
             children = getattr(part, "__dict__", {}).values()
         else:
             summary.append(id(part))
+            if not issubclass(kind, STRATEGIES) and not _is_handle(kind) and not is_stateless(part):
+                # The rest of a library's object may change by itself, but its arrays are what it has learnt.
+                arrays = (np.ndarray, torch.Tensor) if torch else np.ndarray
+                children = [each for each in _attributes(part) if issubclass(type(each), arrays)]
         if children is not None:
             summary.append(len(children))
             parts += itertools.islice(children, max(0, _FINGERPRINT_PARTS - len(parts)))
     return summary
+
+
+def _attributes(value: Any) -> list[Any]:
+    with suppress(AttributeError):
+        # This runs no code of a proxy object.
+        return list(object.__getattribute__(value, "__dict__").values())
+    return []
 
 
 def _in_place(current: Any, value: Any) -> Any:
@@ -529,8 +586,33 @@ def is_stateless(value: Any) -> bool:
         return is_stateless(value.func)
     if inspect.isroutine(value):
         owner = getattr(value, "__self__", None)
-        return owner is None or isinstance(owner, (type, types.ModuleType, *STRATEGIES))
+        return owner is None or isinstance(owner, (type, types.ModuleType, *STRATEGIES)) or _is_handle(type(owner))
     return isinstance(value, (type, types.ModuleType, logging.Logger, Grid, Context, ClientManager))
+
+
+def is_model(value: Any) -> bool:
+    """Return whether `value` is an object into which an evaluation loads the weights."""
+    return _has_state_dict(value) or _is_estimator(type(value))
+
+
+def is_small(value: Any) -> bool:
+    """Return whether `value` can be stored, and has little text and no arrays."""
+    packer = StatePacker()
+    with suppress(TypeError, RecursionError):
+        return len(json.dumps(packer.pack(value, ""))) <= _MAX_SMALL_BYTES and not packer.sources
+    return False
+
+
+def _is_handle(kind: type) -> bool:
+    if issubclass(kind, (io.BytesIO, io.StringIO)):
+        return False
+    return any(f"{base.__module__}.".startswith(_HANDLE_MODULES) and not _is_app_class(base) for base in kind.__mro__)
+
+
+def _is_estimator(kind: type) -> bool:
+    """Return whether `kind` is one of scikit-learn's own estimators, whose attributes are their entire state."""
+    names = [_name_of(base) for base in kind.__mro__]
+    return names[0].startswith("sklearn.") and "sklearn.base:BaseEstimator" in names
 
 
 def _has_state_dict(value: Any) -> bool:
@@ -539,7 +621,7 @@ def _has_state_dict(value: Any) -> bool:
     )
 
 
-def _is_plain_object(value: Any) -> bool:
+def is_plain_object(value: Any) -> bool:
     """Return whether the attributes of `value` are its entire state: true for dataclasses and the app's own classes."""
     if (
         not hasattr(value, "__dict__")
@@ -552,6 +634,8 @@ def _is_plain_object(value: Any) -> bool:
 
 
 def _is_plain_class(cls: type) -> bool:
+    if _is_estimator(cls):
+        return True
     classes = [kind for kind in cls.__mro__[:-1] if kind.__module__ not in ("abc", "typing")]
     if any(kind.__module__.startswith("flwr.") and not dataclasses.is_dataclass(kind) for kind in classes):
         return False
@@ -581,7 +665,7 @@ def _is_app_class(kind: type) -> bool:
 
 
 def _is_allowed_object(kind: type) -> bool:
-    return kind in _OBJECTS or (_is_app_class(kind) and _is_plain_class(kind))
+    return kind in _OBJECTS or _is_estimator(kind) or (_is_app_class(kind) and _is_plain_class(kind))
 
 
 def _is_allowed_factory(kind: type) -> bool:

@@ -95,6 +95,21 @@ def xgboost(grid: Grid, context: Context) -> Outcome:
     return outcome(strategy.FedXgbBagging(**minimum(context)).start(grid, ArrayRecord([np.zeros(0, np.uint8)]), ROUNDS))
 
 
+def scikit_learn(grid: Grid, context: Context) -> Outcome:
+    """Like Flower's StatAvg baseline, the strategy keeps a scaler."""
+    from sklearn.preprocessing import StandardScaler
+
+    class Scaling(strategy.FedAvg):
+        scaler: Any = None
+
+        def aggregate_train(self, server_round: int, replies: Any) -> Any:
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            self.scaler = (self.scaler or StandardScaler()).partial_fit(arrays["0"].numpy()[None])
+            return ArrayRecord([self.scaler.mean_.copy()]), metrics
+
+    return outcome(Scaling(**minimum(context)).start(grid, initial(context), ROUNDS))
+
+
 def legacy_api(grid: Grid, context: Context) -> Outcome:
     models = []
     parameters = ndarrays_to_parameters(initial(context).to_numpy_ndarrays())
@@ -146,6 +161,7 @@ KINDS: dict[str, Callable[[Grid, Context], Outcome]] = {
         several_starts,
         dp_wrapper,
         xgboost,
+        scikit_learn,
         legacy_api,
         legacy_workflow,
         secagg_plus,
