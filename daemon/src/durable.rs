@@ -5,9 +5,10 @@ use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
 use replication::support::private;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 /// Prefix of the temporary file that a crash may leave next to the file that was being written.
-const TEMPORARY_PREFIX: &str = ".checkpoint-write";
+pub(crate) const TEMPORARY_PREFIX: &str = ".checkpoint-write";
 
 /// What [`write()`] does if the path exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,9 +33,17 @@ pub(crate) fn write(path: &Path, content: &[u8], if_exists: IfExists) -> io::Res
     sync_folder(parent(path))
 }
 
-/// Renames a file or folder whose content is already synced.
+/// Renames a file or folder whose content is already synced. Replaces nothing but an empty folder.
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    fs::rename(from, to)?;
+    if from.is_dir() {
+        fs::rename(from, to)?;
+    } else {
+        match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+            // Some network file systems lack that flag.
+            Err(_) if to.symlink_metadata().is_err() => fs::rename(from, to)?,
+            renamed => renamed?,
+        }
+    }
     sync_folder(parent(to))
 }
 

@@ -5,6 +5,7 @@ use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
 
 use rustix::process::Signal;
+use serde_json::{Value, json};
 
 use crate::folders::{ORDINARY_FOLDER, listing};
 use crate::hosts::{Hosts, Process, wait_for};
@@ -379,6 +380,77 @@ fn a_lost_round_fails_the_backup_but_displaces_no_intact_one() {
 }
 
 #[test]
+fn a_cluster_without_checkpoints_writes_no_backup() {
+    let hosts = Hosts::single();
+    hosts.exits(1, BACKUP, 1, "no checkpoint is stored");
+    assert!(!hosts.dir(1).join("../backup").exists());
+}
+
+#[test]
+fn a_backup_names_the_saves_that_are_not_replicated_yet() {
+    let hosts = Hosts::single();
+    // A single host has no lag, so the test adds one to the daemon's answer.
+    let back_up_while_lagging = |job: &str| {
+        let mut jobs: Vec<Value> =
+            serde_json::from_str(&hosts.ok(1, "checkpoint-store jobs --json")).unwrap();
+        let lagging = jobs.iter_mut().find(|status| status["job"] == job).unwrap();
+        lagging["lag"] = json!({ "saved_round": 8, "age_s": 20 });
+        let body = json!(jobs).to_string();
+
+        let mut backup = Intercepted::start(&hosts, 1, BACKUP);
+        let mut client = backup.until("/v1/status/jobs")(0);
+        write!(client, "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
+        for _ in jobs.iter().filter(|_| jobs.len() > 1) {
+            backup.until("/identity")(u64::MAX);
+        }
+
+        let code = backup.process.wait().code();
+        let output = hosts.read(1, "intercepted.log");
+        assert!(output.contains(&format!("job {job}: round 8 is saved, but not replicated yet")), "{output}");
+        code
+    };
+
+    hosts.exits(1, "checkpoint-store run --job new --dir ckpt --max-failures 1 -- false", 1, "");
+    assert_eq!(back_up_while_lagging("new"), Some(1));
+
+    put(&hosts, 1, "1");
+    hosts.ok(1, BACKUP);
+    assert_eq!([back_up_while_lagging("a"), back_up_while_lagging("new")], [Some(0), Some(1)]);
+}
+
+#[test]
+fn a_backup_deletes_only_its_own_files() {
+    let hosts = Hosts::single();
+    put(&hosts, 1, "1");
+    hosts.ok(1, "mkdir -p volume/.checkpoint-aside/1 && date > volume/.checkpoint-aside/1/model");
+    hosts.exits(1, "checkpoint-store backup volume", 2, "volume is not empty");
+
+    let own = "jobs/a/.checkpoint-writeAb12Cd .checkpoint-Ab12Cd/checkpoint.001 $round.data.001";
+    let foreign =
+        ".checkpoint-notes .checkpoint-backup/model jobs/a/.checkpoint-notes $round.data.gpg $round.d/model";
+    let create = format!("for file in {own} {foreign}; do mkdir -p $(dirname $file); date > $file; done");
+    hosts.ok(1, &format!("{BACKUP} && cd ../backup && round=$(ls jobs/a/1-*.data | cut -d . -f 1) && {create} && echo $round > ../name"));
+    put(&hosts, 1, "2 3");
+
+    let check = format!("ls {foreign}; for file in {own} $round.data; do test ! -e $file; done");
+    hosts.ok(1, &format!("set -e; {BACKUP}; cd ../backup; round=$(cat ../name); {check}"));
+}
+
+#[test]
+fn get_does_not_replace_a_file_that_appears_during_the_download() {
+    let hosts = Hosts::single();
+    put(&hosts, 1, "1");
+    let mut get = Intercepted::start(&hosts, 1, "checkpoint-store get --job a model");
+    let request = get.until("/checkpoints/latest?");
+    hosts.ok(1, "echo mine > model");
+    request(u64::MAX);
+
+    // The command's further requests are refused.
+    drop(get.listener);
+    assert_eq!((get.process.wait().code(), hosts.read(1, "model")), (Some(1), "mine\n".into()));
+}
+
+#[test]
 fn a_host_without_a_leader_writes_no_backup() {
     let mut hosts = Hosts::running("");
     put(&hosts, 1, "1");
@@ -432,15 +504,41 @@ fn intact_rounds_are_restored_in_whatever_order_an_upload_has_copied_the_files()
     }
 }
 
-#[test]
-#[ignore = "needs rclone"]
-fn the_recipe_for_a_bucket_survives_an_interrupted_upload() {
+/// Returns the runbook's scripts that update a bucket and restore from it. The bucket is the folder `../bucket`.
+fn bucket_recipes() -> [String; 2] {
     let (_, section) = RUNBOOK.split_once("### Keep a backup in a bucket").unwrap();
     let mut blocks = section.split("```").filter_map(|block| block.strip_prefix("sh\n"));
     let remote = "set -e; export RCLONE_CONFIG_REMOTE_TYPE=alias RCLONE_CONFIG_REMOTE_REMOTE=$PWD/..";
-    let upload = format!("{remote}\n{}", blocks.next().unwrap());
-    let download = format!("{remote}\n{}", blocks.next().unwrap());
+    [(); 2].map(|()| format!("{remote}\n{}", blocks.next().unwrap()))
+}
 
+#[test]
+#[ignore = "needs rclone"]
+fn the_recipe_for_a_bucket_takes_nothing_from_it_on_a_new_cluster() {
+    let [upload, download] = bucket_recipes();
+    let mut hosts = Hosts::single();
+    put(&hosts, 1, "1 2");
+    hosts.ok(1, &upload);
+
+    hosts.start_alone(2);
+    for change in [
+        "mkdir backup",
+        "rm -r backup; checkpoint-store put --job other ../round-1",
+        "rm -r backup; checkpoint-store put --job a ../round-1; checkpoint-store backup backup",
+    ] {
+        hosts.ok(2, change);
+        hosts.run(2, &upload);
+        hosts.ok(2, "cmp ../round-2 ../bucket/backup/jobs/a/2-*.data");
+    }
+
+    hosts.start_alone(3);
+    hosts.exits(3, &download, 0, "job a: restored rounds 2, 1\njob other: restored round 1");
+}
+
+#[test]
+#[ignore = "needs rclone"]
+fn the_recipe_for_a_bucket_survives_an_interrupted_upload() {
+    let [upload, download] = bucket_recipes();
     let mut hosts = Hosts::single();
     put(&hosts, 1, "1 2");
     hosts.ok(1, &upload);
@@ -450,7 +548,7 @@ fn the_recipe_for_a_bucket_survives_an_interrupted_upload() {
         1,
         "for n in 3 4; do head -c 9000000 /dev/urandom > large; checkpoint-store put --job a large; done",
     );
-    let script = upload.replace("rclone", "exec rclone --bwlimit-file 20k");
+    let script = upload.replace("rclone sync", "exec rclone sync --bwlimit-file 20k");
     let uploading = hosts.spawn(1, &format!("sh -c '{script}'"), "run.log");
     let has_manifest = || hosts.succeeds(1, "grep -q 9000000 ../bucket/backup/backup.json");
     wait_for("the new manifest", || has_manifest().then_some(()));

@@ -348,7 +348,7 @@ async fn serve(
     if is_new {
         let key_file = KeyFile { private_key: daemon.key.clone() };
         key_file.write(key_path).map_err(|error| unwritable(key_path, error))?;
-        daemon.file.write(path, true).map_err(|error| unwritable(path, error))?;
+        daemon.file.write(path, false).map_err(|error| unwritable(path, error))?;
         print_line(format_args!(
             "wrote {}: a single-host cluster; add hosts with `checkpoint-store member add`",
             path.display()

@@ -30,8 +30,8 @@ use serde::{Deserialize, Serialize};
 use crate::BadInput;
 use crate::cli::paths::{check_own, create_own_dir};
 use crate::client::Download;
-use crate::durable::{self, IfExists};
-use crate::folder::{Exclude, OWN_FILES, Source, part_path, staging_in, write_parts};
+use crate::durable::{self, IfExists, TEMPORARY_PREFIX};
+use crate::folder::{OWN_FILES, Source, part_path, staging_in, write_parts};
 use crate::http::CheckpointInfo;
 use crate::jobs::{Identity, JobName, JobState, Retention};
 
@@ -39,6 +39,10 @@ const MANIFEST: &str = "backup.json";
 const JOBS: &str = "jobs";
 const JOB_EXTENSION: &str = "job";
 const LOCK: &str = ".checkpoint-lock";
+/// The name of a checkpoint in its temporary folder.
+const STAGED: &str = "checkpoint";
+/// The length of the random end of a temporary name.
+const DRAWN_CHARACTERS: usize = 6;
 const NOT_KEPT: &str = "the disk has not kept what was written, so use another one";
 const FORMAT: u32 = 2;
 /// The largest file of a backup. FAT32 allows 4 GiB, and some network file systems only 2 GiB.
@@ -162,6 +166,29 @@ fn is_checkpoint_name(name: &str) -> bool {
     })
 }
 
+fn is_checkpoint_extension(extension: &str) -> bool {
+    ["json", JOB_EXTENSION].contains(&extension)
+        || ["tar", "data"].iter().any(|first| is_part_of(extension, first))
+}
+
+/// Returns whether `name` is `first`, or a [later part](part_path) of that file.
+fn is_part_of(name: &str, first: &str) -> bool {
+    let number = name.rsplit('.').next().and_then(|number| number.parse().ok()).unwrap_or(0);
+    part_path(Path::new(first), number) == Path::new(name)
+}
+
+/// Returns whether a killed backup has left `path`. The prefix alone does not tell: `run` keeps a user's files under it.
+fn is_temporary(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let is_drawn_after =
+        |prefix| name.strip_prefix(prefix).is_some_and(|drawn| drawn.len() == DRAWN_CHARACTERS);
+    if !path.is_dir() {
+        return is_drawn_after(TEMPORARY_PREFIX);
+    }
+    let is_staged = |name: &PathBuf| is_part_of(&name.to_string_lossy(), STAGED) && path.join(name).is_file();
+    is_drawn_after(OWN_FILES) && names_in(path).iter().all(is_staged)
+}
+
 /// Returns the name of a job's folder. It is the job's name, unless a file system might refuse that name, or
 /// confuse it with another one because it ignores case or drops dots.
 fn folder_name(job: &JobName) -> String {
@@ -227,10 +254,16 @@ impl Directory {
         Ok(directory)
     }
 
+    /// Returns whether `root` has a backup with a job.
+    pub(super) fn has_jobs(root: &Path) -> Result<bool, BadInput> {
+        Ok(read_manifest(root)?.is_some_and(|manifest| !manifest.jobs.is_empty()))
+    }
+
     /// Opens a backup for writing, or starts one in a new or empty folder.
     pub(super) fn create(root: &Path) -> anyhow::Result<Self> {
         let shown = root.display();
-        let is_foreign = |name: &PathBuf| !Exclude::default().matches(name);
+        let is_foreign =
+            |name: &PathBuf| name != LOCK && name != "lost+found" && !is_temporary(&root.join(name));
         if names_in(root).iter().any(is_foreign) && read_manifest(root)?.is_none() {
             bail!(BadInput(format!("{shown} is not empty and has no {MANIFEST}; name a new folder")));
         }
@@ -256,7 +289,7 @@ impl Directory {
 
         // Remove the temporary files of a backup that was killed.
         for name in names_in(root) {
-            if name.to_string_lossy().starts_with(OWN_FILES) && name != Path::new(LOCK) {
+            if is_temporary(&root.join(&name)) {
                 remove(&root.join(name))?;
             }
         }
@@ -307,7 +340,7 @@ impl Directory {
         let context = || format!("cannot write {}", first.display());
 
         let staging = staging_in(&self.root).with_context(context)?;
-        let staged = staging.path().join("checkpoint");
+        let staged = staging.path().join(STAGED);
         let bytes = download.bytes;
         let target = staged.clone();
         let written = download.read_with(bar, move |body| write_parts(&target, body, bytes, PART_BYTES));
@@ -360,9 +393,11 @@ impl Directory {
         let folder = self.folder_of(name);
         for found in names_in(&folder) {
             let text = found.to_string_lossy();
-            let (stem, _) = text.split_once('.').unwrap_or_default();
-            if text.starts_with(OWN_FILES) || (is_checkpoint_name(stem) && !kept.contains(stem)) {
-                remove(&folder.join(&found))?;
+            let (stem, extension) = text.split_once('.').unwrap_or_default();
+            let path = folder.join(&found);
+            let is_own = is_checkpoint_name(stem) && is_checkpoint_extension(extension) && path.is_file();
+            if is_temporary(&path) || (is_own && !kept.contains(stem)) {
+                remove(&path)?;
             }
         }
 

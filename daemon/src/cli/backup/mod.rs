@@ -17,8 +17,8 @@ use super::{Connection, print_line, progress_bar};
 use crate::BadInput;
 use crate::cli::paths::own_path;
 use crate::client::NoAnswer;
-use crate::jobs::JobName;
-use crate::view::size;
+use crate::jobs::{JobName, Lag};
+use crate::view::{list, size};
 
 /// How often a job is listed again because it dropped its newest checkpoint before the download began.
 const MAX_LISTINGS: usize = 10;
@@ -59,6 +59,16 @@ impl BackupArgs {
             Some(path) => Origin::store(path).await?,
             None => Origin::cluster(self.connection.client()).await?,
         };
+        // A program that mirrors the folder would replace a good backup with an empty one.
+        if !origin.has_checkpoints() && !Directory::has_jobs(&self.dir)? {
+            for (job, lag) in origin.lagging() {
+                report_lag(job, lag);
+            }
+            bail!(
+                "no checkpoint is stored, so no backup was written; on a new cluster, `restore` the last one first"
+            );
+        }
+
         let mut directory = Directory::create(&self.dir)?;
         let jobs: BTreeSet<JobName> = directory.manifest.jobs.keys().cloned().chain(origin.jobs()).collect();
 
@@ -66,19 +76,30 @@ impl BackupArgs {
             bail!(BadInput(format!("--forget {unknown}: neither the backup nor the cluster has that job")));
         }
 
-        let mut failed = Vec::new();
+        let mut failed = BTreeSet::new();
         for job in &jobs {
             match self.update(&origin, &mut directory, job).await {
                 Ok(true) => {}
-                Ok(false) => failed.push(job.to_string()),
+                Ok(false) => _ = failed.insert(job.to_string()),
                 Err(error) => return Err(error.context(format!("cannot back up job {job}"))),
+            }
+        }
+
+        for (job, lag) in origin.lagging() {
+            let newest = directory.manifest.jobs.get(job).and_then(|job| job.checkpoints.first());
+            if newest.is_none_or(|newest| newest.round < lag.saved_round) {
+                report_lag(job, lag);
+            }
+            // Every running job lags at times, so only one that is missing altogether fails the backup.
+            if newest.is_none() {
+                failed.insert(job.to_string());
             }
         }
 
         if let Origin::Store { damage: Some(damage), .. } = &origin {
             bail!("{damage}, so the backup may lack newer checkpoints; prefer the store of another host");
         }
-        ensure!(failed.is_empty(), "the backup of these jobs is incomplete: {}", failed.join(", "));
+        ensure!(failed.is_empty(), "the backup of these jobs is incomplete: {}", list(&failed));
         if directory.manifest.jobs.is_empty() {
             print_line("no checkpoints");
         }
@@ -175,6 +196,12 @@ async fn copy(
     let Some(download) = origin.open(job, checkpoint).await? else { return Ok(None) };
     directory.add(job, checkpoint, download, &progress_bar()).await?;
     Ok(Some(checkpoint.bytes))
+}
+
+fn report_lag(job: &JobName, Lag { saved_round, age_s, .. }: Lag) {
+    print_line(format_args!(
+        "job {job}: round {saved_round} is saved, but not replicated yet, so the backup lacks it (lag: {age_s} s)"
+    ));
 }
 
 /// Verifies a job that only the backup has, and reports its damaged rounds.

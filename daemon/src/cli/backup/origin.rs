@@ -10,12 +10,12 @@ use super::directory::{Checkpoint, Job};
 use crate::BadInput;
 use crate::client::{Client, Download, RETRY_TIMEOUT, code_of};
 use crate::http::{CheckpointInfo, Code};
-use crate::jobs::{Catalog, Identity, JobName, JobState, JobStatus, recorded_lease, surviving_catalogs};
+use crate::jobs::{Catalog, Identity, JobName, JobState, JobStatus, Lag, recorded_lease, surviving_catalogs};
 
 pub(super) enum Origin {
     Cluster {
         client: Client,
-        jobs: Vec<JobName>,
+        jobs: BTreeMap<JobName, JobStatus>,
     },
     Store {
         survivor: Box<Survivor>,
@@ -44,7 +44,7 @@ impl Origin {
                 .context("a backup needs a leader; to copy only what this host has, stop it and use --store"),
             None => error,
         })?;
-        Ok(Self::Cluster { client, jobs: statuses.into_keys().collect() })
+        Ok(Self::Cluster { client, jobs: statuses })
     }
 
     /// Reads the store in the folder `path`, or the one whose database is the file `path`, without changing it.
@@ -101,8 +101,25 @@ impl Origin {
 
     pub(super) fn jobs(&self) -> Vec<JobName> {
         match self {
-            Self::Cluster { jobs, .. } => jobs.clone(),
+            Self::Cluster { jobs, .. } => jobs.keys().cloned().collect(),
             Self::Store { catalogs, .. } => catalogs.keys().cloned().collect(),
+        }
+    }
+
+    pub(super) fn has_checkpoints(&self) -> bool {
+        match self {
+            Self::Cluster { jobs, .. } => jobs.values().any(|status| status.round.is_some()),
+            Self::Store { catalogs, .. } => !catalogs.is_empty(),
+        }
+    }
+
+    /// Returns the jobs whose newest saves were only on their training program's host when the backup began.
+    pub(super) fn lagging(&self) -> Vec<(&JobName, Lag)> {
+        match self {
+            Self::Cluster { jobs, .. } => {
+                jobs.iter().filter_map(|(job, status)| Some((job, status.lag?))).collect()
+            }
+            Self::Store { .. } => Vec::new(),
         }
     }
 
