@@ -218,6 +218,19 @@ impl Client {
         self.send_source(Method::PUT, &put_path(job, options), source, bar).await
     }
 
+    /// Like [`put`](Self::put), as the holder of the `lease` if there is one.
+    pub(crate) async fn put_as(
+        &self,
+        job: &JobName,
+        lease: Option<u64>,
+        source: Arc<Source>,
+        options: PutOptions,
+    ) -> anyhow::Result<CheckpointInfo> {
+        let lease = lease.map(|token| format!("&lease={token}")).unwrap_or_default();
+        self.send_source(Method::PUT, &(put_path(job, options) + &lease), source, &ProgressBar::hidden())
+            .await
+    }
+
     /// Saves `source` under the lease `token`, and returns once the daemon has it on disk.
     pub(crate) async fn save(
         &self,
@@ -322,11 +335,12 @@ impl Client {
     }
 }
 
-fn put_path(job: &JobName, PutOptions { round, metric, pin, unpin }: PutOptions) -> String {
+fn put_path(job: &JobName, PutOptions { round, metric, pin, unpin, amend }: PutOptions) -> String {
     let round = round.map_or("next".into(), |round| round.to_string());
     let metric = metric.map(|metric| format!("&metric={metric:e}")).unwrap_or_default();
     let unpin = unpin.map(|round| format!("&unpin={round}")).unwrap_or_default();
-    format!("/v1/jobs/{job}/checkpoints/{round}?pin={pin}{metric}{unpin}")
+    let amend = amend.map(|digest| format!("&amend={}", digest.to_hex())).unwrap_or_default();
+    format!("/v1/jobs/{job}/checkpoints/{round}?pin={pin}{metric}{unpin}{amend}")
 }
 
 /// An open HTTP request for a job's lease, on which the daemon streams the state of the lease.

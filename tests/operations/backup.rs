@@ -443,10 +443,10 @@ fn get_does_not_replace_a_file_that_appears_during_the_download() {
     let mut get = Intercepted::start(&hosts, 1, "checkpoint-store get --job a model");
     let request = get.until("/checkpoints/latest?");
     hosts.ok(1, "echo mine > model");
-    request(u64::MAX);
 
     // The command's further requests are refused.
     drop(get.listener);
+    request(u64::MAX);
     assert_eq!((get.process.wait().code(), hosts.read(1, "model")), (Some(1), "mine\n".into()));
 }
 

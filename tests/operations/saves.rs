@@ -1,4 +1,4 @@
-//! Tests saves that do not wait for the replicas, and those that `run --every` makes unasked.
+//! Tests saves that do not wait for the replicas, and those that `run` makes unasked.
 
 use rustix::process::Signal;
 
@@ -102,4 +102,119 @@ fn a_folder_that_keeps_changing_without_a_put_gets_a_warning_in_time() {
     let hosts = Hosts::single();
     let _run = start(&hosts, 1, "", "while :; do date > ckpt/model; sleep 0.2; done");
     logs(&hosts, 1, "ckpt keeps changing, but nothing is stored");
+}
+
+/// Runs `script` until job `j` is finished, and returns its rounds and the files of the newest with their content.
+fn result_of(hosts: &Hosts, options: &str, script: &str) -> String {
+    assert!(
+        start(hosts, 1, &format!("--max-failures 1 {options}"), &format!("set -e; {script}"))
+            .wait()
+            .success()
+    );
+    hosts.exits(1, "checkpoint-store jobs", 0, "finished");
+    let rounds = "checkpoint-store ls --job j | awk 'NR > 1 { print $2 }'";
+    let files = "rm -rf got; checkpoint-store get --job j got > /dev/null; cd got; grep -r . | LC_ALL=C sort";
+    hosts.ok(1, &format!("({rounds}; {files}) | xargs")).trim().into()
+}
+
+#[test]
+fn files_after_the_last_put_are_stored_and_take_nothing_from_its_round() {
+    let hosts = Hosts::single();
+    let put = "echo 1 > ckpt/step; checkpoint-store put ckpt";
+    let marker =
+        r#"echo 1 > ckpt/step; m=$CHECKPOINT_STORE_MARKER; touch $m; while [ -e $m ]; do sleep 0.02; done"#;
+    let last = "echo w > ckpt/final.pt";
+
+    for (script, result) in [
+        (put.to_owned(), "1 step:1"),
+        (last.to_owned(), "1 final.pt:w"),
+        ("echo 9 > ckpt/results.csv".to_owned(), "1 results.csv:9"),
+        (format!("{put}; {last}"), "1 final.pt:w step:1"),
+        (format!("{marker}; {last}"), "1 final.pt:w step:1"),
+        (format!("{put}; checkpoint-store finish; {last}"), "1 final.pt:w step:1"),
+        (format!("echo a > ckpt/x.log; {put}; echo b >> ckpt/x.log"), "1 step:1 x.log:a x.log:b"),
+        (format!("{put}; echo 2 > ckpt/step"), "2 1 step:2"),
+        (format!("{put} --round 7; echo 2 > ckpt/step; {last}"), "7 after-round-7/step:2 final.pt:w step:1"),
+        (format!("{put}; rm -r ckpt"), "1 step:1"),
+        (format!("{put}; rm ckpt/step; {last}"), "1 final.pt:w step:1"),
+        (format!("{put} --exclude '*.tmp'; date > ckpt/cache.tmp; {last}"), "1 final.pt:w step:1"),
+    ] {
+        assert_eq!(result_of(&hosts, "", &script), result, "{script}");
+        hosts.ok(1, "checkpoint-store rm --job j && rm -rf ckpt");
+    }
+}
+
+#[test]
+fn a_program_that_numbers_its_rounds_goes_on_after_its_late_files() {
+    let hosts = Hosts::single();
+    let script = "round=$((CHECKPOINT_STORE_ROUND + 1)); echo $round > ckpt/step
+        checkpoint-store put --round $round --metric 0.5 --pin --wait ckpt; echo $round > ckpt/final-$round";
+    assert_eq!(result_of(&hosts, "", script), "1 final-1:1 step:1");
+    hosts.ok(1, "checkpoint-store ls --job j | grep '0.5  *yes' && checkpoint-store resume --job j");
+    assert_eq!(result_of(&hosts, "", script), "2 1 final-1:1 final-2:2 step:2");
+}
+
+#[test]
+fn late_files_join_a_checkpoint_that_an_adapter_has_not_taken_from_the_folder() {
+    let hosts = Hosts::single();
+    let adapter =
+        "date > ckpt/earlier; mkdir own; until [ own/state -nt ckpt/earlier ]; do echo 5 > own/state; done
+        env -u CHECKPOINT_STORE_DIR -u CHECKPOINT_STORE_LAST_PUT checkpoint-store put --round 5 own
+        env -u CHECKPOINT_STORE_DIR checkpoint-store finish; echo w > ckpt/final.pt";
+    assert_eq!(result_of(&hosts, "", adapter), "5 final.pt:w state:5");
+}
+
+#[test]
+fn an_explicit_finish_waits_for_the_late_files() {
+    let hosts = Hosts::single();
+    let script = "echo 1 > ckpt/step; checkpoint-store put ckpt; echo w > ckpt/final.pt
+        checkpoint-store finish; env -u CHECKPOINT_STORE_LEASE checkpoint-store get --job j at-finish; kill -9 $$";
+    start(&hosts, 1, "--explicit-finish", script).wait();
+    assert_eq!(hosts.read(1, "at-finish/final.pt"), "w\n");
+}
+
+#[test]
+fn the_files_of_a_failed_put_do_not_join_the_round_before_it() {
+    let hosts = Hosts::single();
+    let script = "echo 1 > ckpt/1; checkpoint-store put ckpt
+        echo 2 > ckpt/2; ln -s /outside ckpt/link; checkpoint-store put ckpt; rm ckpt/link";
+    assert_eq!(result_of(&hosts, "", script), "2 1 1:1 2:2");
+    assert_eq!(hosts.ok(1, "checkpoint-store get --job j --round 1 first > /dev/null; ls first"), "1\n");
+}
+
+#[test]
+fn late_files_that_cannot_be_stored_keep_the_job_from_finishing() {
+    let hosts = Hosts::single();
+    let script = "echo 1 > ckpt/step; checkpoint-store put ckpt; ln -s /outside ckpt/final.pt";
+    assert_eq!(start(&hosts, 1, "", script).wait().code(), Some(1));
+    logs(&hosts, 1, "its result is only in ckpt");
+    hosts.exits(1, "checkpoint-store jobs", 0, "failed");
+}
+
+#[test]
+fn every_does_not_store_a_file_whose_write_a_stop_has_cut_off() {
+    let write = "exec 3> ckpt/model; echo writing; while :; do echo piece >&3; sleep 0.01; done";
+    for (options, script) in [
+        ("", write.to_owned()),
+        ("", format!("trap 'exit 0' TERM; {write}")),
+        // Only the wrapper obeys, and its program is killed after the grace period.
+        ("--grace 2", format!("(trap '' TERM; {write}); true")),
+    ] {
+        let hosts = Hosts::single();
+        hosts.ok(1, "mkdir old && echo whole > old/model && checkpoint-store put --job j old");
+        let mut run = start(&hosts, 1, &format!("--every 600 {options}"), &script);
+        logs(&hosts, 1, "writing");
+        run.signal(Signal::TERM);
+        assert_eq!(run.wait().code(), Some(143));
+        hosts.ok(1, "checkpoint-store get --job j last && grep whole last/model");
+    }
+}
+
+#[test]
+fn every_stores_a_folder_with_a_file_that_never_rests() {
+    let hosts = Hosts::single();
+    let script = "echo 1 > ckpt/step; while :; do echo $((n += 1)) > ckpt/progress.json; sleep 0.01; done";
+    let _run = start(&hosts, 1, "--every 0.1", script);
+    logs(&hosts, 1, "saved round 2");
+    hosts.ok(1, "checkpoint-store get --job j last && grep 1 last/step && test -s last/progress.json");
 }

@@ -59,12 +59,13 @@ fn remedy<'a>(message: &'a str, lead: &str) -> &'a str {
 #[test]
 fn files_that_the_store_lacks_are_moved_aside_and_a_failing_command_cannot_push_them_out() {
     let hosts = single();
-    let script =
-        "[ -e again ] || head -c 9999 /dev/zero > ckpt/epoch-90.pt; date > again; date > ckpt/log; exit 1";
+    hosts.ok(1, "mkdir old && touch old/log && date > old/epoch-1.pt && checkpoint-store put --job j old");
+    let script = "echo >> starts; start=$(wc -l < starts); date > ckpt/log; date > ckpt/epoch-1$start.pt
+        case $start in 1) head -c 9999 /dev/zero > ckpt/epoch-11.pt;; 2) date > ckpt/notes;; esac; exit 1";
     assert_eq!(start(&hosts, 1, "--max-failures 5 --keep-aside 1", script).wait().code(), Some(1));
     assert_eq!(
         hosts.ok(1, "ls ckpt.aside/*/*"),
-        "ckpt.aside/1/epoch-90.pt\nckpt.aside/1/log\nckpt.aside/4/log\n"
+        "ckpt.aside/1/epoch-11.pt\nckpt.aside/1/log\nckpt.aside/2/notes\nckpt.aside/4/epoch-14.pt\nckpt.aside/4/log\n"
     );
     logs(&hosts, 1, "host1/ckpt.aside/1\n");
     shows(
@@ -77,9 +78,8 @@ fn files_that_the_store_lacks_are_moved_aside_and_a_failing_command_cannot_push_
 fn a_restore_keeps_excluded_files_and_moves_only_what_differs() {
     let hosts = single();
     let save = "cd ckpt; mkdir a logs; echo 1 > a/same; echo 1 > a/changed; ln -s a latest; touch -d 2020-01-01 a; \
-                checkpoint-store put .; echo 2 > a/changed; date > logs/train.log; date > logs/other";
-    finishes(&hosts, "--exclude '*.log'", save);
-    hosts.ok(1, "checkpoint-store resume --job j");
+                checkpoint-store put .; echo 2 > a/changed; date > logs/train.log; date > logs/other; exit 1";
+    assert_eq!(start(&hosts, 1, "--exclude '*.log' --max-failures 1", save).wait().code(), Some(1));
     finishes(&hosts, "--exclude '*.log'", "true");
     let files =
         "ckpt.aside/1/a/changed ckpt.aside/1/logs/other ckpt/a/changed ckpt/a/same ckpt/logs/train.log ";
@@ -93,12 +93,9 @@ fn a_restore_keeps_excluded_files_and_moves_only_what_differs() {
 #[test]
 fn a_restore_that_fails_changes_nothing() {
     let hosts = single();
-    finishes(
-        &hosts,
-        "",
-        "for f in a b c d; do echo 1 > ckpt/$f; done; checkpoint-store put ckpt; echo 2 > ckpt/c",
-    );
-    hosts.ok(1, "checkpoint-store resume --job j && cp -a ckpt before && touch ckpt.aside");
+    finishes(&hosts, "", "for f in a b c d; do echo 1 > ckpt/$f; done; checkpoint-store put ckpt");
+    hosts
+        .ok(1, "echo 2 > ckpt/c && checkpoint-store resume --job j && cp -a ckpt before && touch ckpt.aside");
     hosts.exits(
         1,
         "checkpoint-store run --job j --dir ckpt --max-failures 1 -- true",
@@ -268,9 +265,10 @@ fn no_descendant_survives_even_in_its_own_session() {
     drop(run);
     hosts.ok(1, "date > ckpt/orphaned; touch ckpt/.checkpoint-ready");
     assert!(is_running(worker));
-    finishes(&hosts, "", "date > ckpt/model; touch ckpt/.checkpoint-ready-$((CHECKPOINT_STORE_LEASE - 1))");
+    finishes(&hosts, "", "touch ckpt/.checkpoint-ready-$((CHECKPOINT_STORE_LEASE - 1))");
     assert!(!is_running(worker));
-    logs(&hosts, 1, "warning: the command never stored a checkpoint");
+    logs(&hosts, 1, "warning: the command has written nothing to ckpt");
+    assert!(!hosts.read(1, "run.log").contains("was not stored"));
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! `put`: stores a file or a folder as a checkpoint.
 
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +10,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::checkpoints::{DIR_VARIABLE, JobArgs, is_under_every, report_failed_put, report_save};
-use super::run::restore_lineage;
+use super::run::{LastPut, restore_lineage};
 use super::{ignore_trainer_signals, print_line, progress_bar, stop_signal};
 use crate::BadInput;
 use crate::client::{NoAnswer, RETRY_TIMEOUT, code_of};
@@ -59,17 +58,15 @@ impl PutArgs {
                 Err(BadInput(format!("--metric {text:?}: use a number, such as 0.31")))
             }
             _ => {
-                let _ = writeln!(
-                    std::io::stderr(),
-                    "checkpoint-store: warning: ignoring --metric {text:?}: not a finite number"
-                );
+                eprintln!("checkpoint-store: warning: ignoring --metric {text:?}: not a finite number");
                 Ok(None)
             }
         }
     }
 
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let options = PutOptions { round: self.round, metric: self.metric()?, pin: self.pin, unpin: None };
+        let options =
+            PutOptions { round: self.round, metric: self.metric()?, pin: self.pin, ..PutOptions::default() };
         let exclude = self.exclude.clone().with_environment()?;
         if let Some(token) = self.job.lease() {
             return self.save(token, options, &exclude).await;
@@ -106,6 +103,10 @@ impl PutArgs {
         let saved = saving.await;
         bar.finish_and_clear();
 
+        if let Ok(saved) = &saved {
+            let is_numbered = self.round.is_some();
+            LastPut { digest: saved.digest.clone(), is_numbered, exclude: exclude.to_string() }.announce();
+        }
         match saved {
             Ok(saved) if self.wait => {
                 let stored = self.job.call(Method::POST, &format!("/flush?lease={token}"), &json!({})).await;

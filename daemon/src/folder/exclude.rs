@@ -54,9 +54,13 @@ impl Exclude {
     pub(crate) const VARIABLE: &str = "CHECKPOINT_STORE_EXCLUDE";
 
     /// Adds the patterns in [`Self::VARIABLE`].
-    pub(crate) fn with_environment(mut self) -> Result<Self, BadInput> {
-        let lines = std::env::var_os(Self::VARIABLE).unwrap_or_default();
-        for line in lines.to_string_lossy().lines().filter(|line| !line.is_empty()) {
+    pub(crate) fn with_environment(self) -> Result<Self, BadInput> {
+        self.with_lines(&std::env::var_os(Self::VARIABLE).unwrap_or_default().to_string_lossy())
+    }
+
+    /// Adds the patterns in a value of [`Self::VARIABLE`].
+    pub(crate) fn with_lines(mut self, lines: &str) -> Result<Self, BadInput> {
+        for line in lines.lines().filter(|line| !line.is_empty()) {
             let invalid = |reason| BadInput(format!("{} has the line {line:?}: {reason}", Self::VARIABLE));
             self.patterns.push(line.parse().map_err(invalid)?);
         }

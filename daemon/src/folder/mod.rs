@@ -5,8 +5,10 @@
 //!   tar       the archive format           unpack   writes a file or folder
 //!   checksums compares folders by content  parts    writes a stream as files that fit any disk
 //!   spool     collects files to upload     listing  tells whether a folder has changed
+//!   capture   copies files that never rest
 //! ```
 
+mod capture;
 mod checksums;
 mod exclude;
 mod listing;
@@ -23,7 +25,7 @@ use replication::support::private;
 
 pub(crate) use self::checksums::Checksums;
 pub(crate) use self::exclude::{Exclude, OWN_FILES};
-pub(crate) use self::listing::{Listing, walk};
+pub(crate) use self::listing::{Change, ChangeKind, Listing, is_log, walk};
 pub(crate) use self::parts::{Part, part_path, write_parts};
 pub(crate) use self::source::{Changed, Source, modified_ns};
 pub(crate) use self::spool::Spool;

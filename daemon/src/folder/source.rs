@@ -1,5 +1,6 @@
 //! Reads a file or a folder for an upload, and detects files that change meanwhile. All functions block.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, Metadata};
 use std::io::{self, BufReader, Read, Seek as _, Write};
 use std::os::fd::AsRawFd as _;
@@ -10,6 +11,7 @@ use anyhow::{Context as _, ensure};
 use indicatif::ProgressBar;
 use replication::{FileEntry, FileKind, Paths};
 
+use super::capture::{Captured, capture};
 use super::listing::{Listing, is_log};
 use super::{Exclude, Hashing, NANOS_PER_SECOND, PIECE_BYTES, Part, part_path, tar};
 use crate::BadInput;
@@ -43,6 +45,7 @@ struct Live {
     root: PathBuf,
     exclude: Exclude,
     listing: Listing,
+    restless: BTreeSet<PathBuf>,
 }
 
 #[derive(Debug)]
@@ -61,6 +64,8 @@ enum Check {
     Log,
     /// They have this BLAKE3 hash.
     Checksum(String),
+    /// They were read earlier, and are these.
+    Captured(Vec<u8>),
 }
 
 pub(crate) fn modified_ns(metadata: &Metadata) -> u64 {
@@ -74,6 +79,16 @@ impl Source {
     /// # Errors
     /// [`BadInput`] for a path that cannot be read or stored, and [`Changed`] for one that disappears.
     pub(crate) fn scan(root: &Path, exclude: &Exclude) -> anyhow::Result<Self> {
+        Self::scan_where(root, &|path| !exclude.matches(path))
+    }
+
+    /// Like [`scan`](Self::scan), for only these `files` of the folder, and the folders above them.
+    pub(crate) fn scan_files<'a>(root: &Path, files: impl Iterator<Item = &'a Path>) -> anyhow::Result<Self> {
+        let paths: BTreeSet<&Path> = files.flat_map(Path::ancestors).collect();
+        Self::scan_where(root, &|path| paths.contains(path))
+    }
+
+    fn scan_where(root: &Path, includes: &dyn Fn(&Path) -> bool) -> anyhow::Result<Self> {
         let unreadable = |path: &Path, error: io::Error| -> anyhow::Error {
             match error.kind() {
                 _ if path == root => BadInput(format!("{} cannot be read: {error}", path.display())).into(),
@@ -102,7 +117,7 @@ impl Source {
             for found in folder.read_dir().map_err(|error| unreadable(&folder, error))? {
                 let path = found.map_err(|error| unreadable(&folder, error))?.path();
                 let relative = path.strip_prefix(root)?;
-                if exclude.matches(relative) {
+                if !includes(relative) {
                     continue;
                 }
 
@@ -119,10 +134,8 @@ impl Source {
                     FileKind::Symlink(text(&relative_target(root, relative, &target).unwrap_or(target))?)
                 } else if !metadata.is_file() {
                     continue;
-                } else if metadata.mode() & 0o100 != 0 {
-                    FileKind::Executable
                 } else {
-                    FileKind::File
+                    kind_of_file(&metadata)
                 };
 
                 let mut item = Item::new(path.clone(), text(relative)?, kind, &metadata);
@@ -140,14 +153,48 @@ impl Source {
 
     /// Like [`scan`](Self::scan), for a folder that a program may change at any time. An upload succeeds only with a
     /// state that the whole folder had at one instant, and whose files other than logs are as in `listing`.
-    pub(crate) fn scan_live(root: &Path, exclude: &Exclude, listing: Listing) -> anyhow::Result<Self> {
-        let source = Self::scan(root, exclude)?;
+    ///
+    /// The `restless` files are copied now, and may change afterwards. Logs may be a moment ahead of them.
+    pub(crate) fn scan_live(
+        root: &Path,
+        exclude: &Exclude,
+        listing: Listing,
+        restless: &BTreeSet<PathBuf>,
+    ) -> anyhow::Result<Self> {
+        let captured = capture(root, restless)?;
+        let mut source = Self::scan_where(root, &|path| !exclude.matches(path) && !restless.contains(path))?;
         // The lengths of two logs that have both grown during the scan may not belong together.
         let has_grown = |item: &&Item| item.path.metadata().is_ok_and(|now| now.len() != item.entry.bytes);
         if let Some(item) = source.files().filter(has_grown).nth(1) {
             return Err(Changed(item.path.clone()).into());
         }
-        Ok(Self { live: Some(Live { root: root.into(), exclude: exclude.clone(), listing }), ..source })
+
+        let mut paths = Paths::default();
+        for Captured { path, metadata, content } in captured {
+            let refuse =
+                |problem| BadInput(format!("{} {problem}; change it, or {EXCLUDE_IT}", path.display()));
+            let name = path.to_str().ok_or_else(|| refuse("is not UTF-8"))?;
+            let item = Item::new(root.join(&path), name.into(), kind_of_file(&metadata), &metadata);
+            paths.insert(&item.entry).map_err(|invalid| refuse(invalid.problem))?;
+            source.items.push(Item { check: Check::Captured(content), ..item });
+        }
+        source.items.sort_by(|a, b| a.path.cmp(&b.path));
+
+        let live = Live { root: root.into(), exclude: exclude.clone(), listing, restless: restless.clone() };
+        Ok(Self { live: Some(live), ..source })
+    }
+
+    /// Returns this folder with the entries of the folder `top`, which replace those with the same path. `place` gives
+    /// their new paths.
+    pub(crate) fn overlaid(self, top: Self, place: impl Fn(&Path) -> PathBuf) -> Self {
+        let placed = top.items.into_iter().map(|mut item| {
+            item.entry.path = place(Path::new(&item.entry.path)).to_string_lossy().into();
+            item
+        });
+        let items = self.items.into_iter().chain(placed);
+        let items: BTreeMap<PathBuf, Item> =
+            items.map(|item| (item.entry.path.clone().into(), item)).collect();
+        Self { items: items.into_values().collect(), ..self }
     }
 
     /// Describes a file, or the tar archive of a folder, that was written as `parts` from the path `first` on.
@@ -242,6 +289,9 @@ impl Source {
     /// would miss a write through a memory map, or one long write that began before the scan.
     fn require_still(&self, live: &Live, hashes: &[blake3::Hash]) -> Result<(), Changed> {
         for (item, sent) in self.files().zip(hashes) {
+            if matches!(item.check, Check::Captured(_)) {
+                continue;
+            }
             let hash =
                 |file: File| Ok(blake3::Hasher::new().update_reader(file.take(item.entry.bytes))?.finalize());
             if !File::open(&item.path).and_then(hash).is_ok_and(|now| now == *sent) {
@@ -250,8 +300,14 @@ impl Source {
         }
 
         let now = Listing::of(&live.root, &live.exclude).map_err(|_| Changed(live.root.clone()))?;
-        now.difference(&live.listing).map_or(Ok(()), |path| Err(Changed(live.root.join(path))))
+        let mut changes = now.changes_since(&live.listing).into_iter();
+        let change = changes.find(|change| !live.restless.contains(&change.path));
+        change.map_or(Ok(()), |change| Err(Changed(live.root.join(change.path))))
     }
+}
+
+fn kind_of_file(metadata: &Metadata) -> FileKind {
+    if metadata.mode() & 0o100 != 0 { FileKind::Executable } else { FileKind::File }
 }
 
 /// If the absolute `target` of the symbolic link `link` is inside `root`, returns it relative to the link, so
@@ -286,6 +342,10 @@ impl Item {
         is_live: bool,
         bar: &ProgressBar,
     ) -> io::Result<bool> {
+        if let Check::Captured(content) = &self.check {
+            return to.write_all(content).map(|()| true);
+        }
+
         let mut file = match File::open(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             opened => opened?,
@@ -309,6 +369,7 @@ impl Item {
                 blake3::Hasher::new().update_reader(file.take(length))?.finalize() == sent.finalize()
             }
             Check::Checksum(expected) => sent.finalize().to_string() == *expected,
+            Check::Captured(_) => true,
         })
     }
 }
@@ -328,7 +389,9 @@ mod tests {
             ["train.log", "model"].into_iter().try_for_each(append).unwrap();
 
             let exclude = Exclude::default();
-            let source = Source::scan_live(root, &exclude, Listing::of(root, &exclude).unwrap()).unwrap();
+            let source =
+                Source::scan_live(root, &exclude, Listing::of(root, &exclude).unwrap(), &BTreeSet::new())
+                    .unwrap();
             append(name).unwrap();
             assert_eq!(source.verify().is_ok(), is_stored, "{name}");
         }
@@ -340,7 +403,9 @@ mod tests {
         let root = folder.path();
         std::fs::write(root.join("model"), "new").unwrap();
         let exclude = Exclude::default();
-        let source = Source::scan_live(root, &exclude, Listing::of(root, &exclude).unwrap()).unwrap();
+        let source =
+            Source::scan_live(root, &exclude, Listing::of(root, &exclude).unwrap(), &BTreeSet::new())
+                .unwrap();
 
         let is_still =
             |sent| source.require_still(source.live.as_ref().unwrap(), &[blake3::hash(sent)]).is_ok();

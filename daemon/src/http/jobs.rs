@@ -761,6 +761,10 @@ struct Writer {
     pin: bool,
     /// Remove the pin of this earlier round in the same write.
     unpin: Option<u64>,
+    /// With the round `next`: replace the data of the newest checkpoint, which must have this digest, instead of adding
+    /// a round. It keeps its round, metric and pin.
+    #[param(value_type = Option<String>)]
+    amend: Option<replication::Digest>,
     /// With `lease`: answer 202 once the checkpoint is on this host's disk, and replicate it in the background. It is
     /// dropped if a newer one replaces it, or if this host loses the lease.
     #[serde(default)]
@@ -810,11 +814,21 @@ async fn upload(
         let round = selected.round("next")?;
         let fence = writer.fence()?;
         let metric = writer.metric.filter(|metric| metric.is_finite());
-        let options = PutOptions { round, metric, pin: writer.pin, unpin: writer.unpin };
+        let options = PutOptions { round, metric, pin: writer.pin, unpin: writer.unpin, amend: writer.amend };
+        if writer.amend.is_some()
+            && (writer.defer || options != PutOptions { amend: writer.amend, ..PutOptions::default() })
+        {
+            return Err(Problem::bad(
+                "with `amend`, use the round `next`, and leave out metric, pin, unpin and defer",
+            ));
+        }
 
         let response = async {
             let mut activity = jobs.begin(job, fence)?;
             if let Fence::Lease(token) = fence {
+                if options.amend.is_some() {
+                    jobs.require_saved(job, token)?;
+                }
                 jobs.begin_upload(job, token).await?;
             }
 

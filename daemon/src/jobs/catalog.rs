@@ -132,6 +132,9 @@ pub struct PutOptions {
     /// An earlier round that loses its pin in the same write, if the job still has it.
     #[serde(skip_serializing_if = "is_default")]
     pub unpin: Option<u64>,
+    /// The digest of the newest checkpoint. The data then takes its place, and keeps its round, metric and pin.
+    #[serde(skip_serializing_if = "is_default")]
+    pub amend: Option<Digest>,
 }
 
 /// A request that changes a job's catalog. All changes are idempotent.
@@ -331,8 +334,11 @@ impl Catalog {
     pub(super) fn apply(&self, change: Change, epoch: Epoch) -> Result<Self, Error> {
         let mut next = Self { version: self.version + 1, ..self.clone() };
         match change {
+            Change::Put { options: PutOptions { amend: Some(digest), .. }, content, .. } => {
+                next.amend(digest, content, epoch)?;
+            }
             Change::Put { options, content, unix_s, is_base, nonce } => {
-                let PutOptions { round, metric, pin, unpin } = options;
+                let PutOptions { round, metric, pin, unpin, .. } = options;
                 let newest = self.newest().map_or(0, |newest| newest.round);
                 let has_same_bytes = self.newest().is_some_and(|newest| newest.content == content);
                 let is_repeat = has_same_bytes && (metric.is_none() || metric == self.checkpoints[0].metric);
@@ -382,6 +388,17 @@ impl Catalog {
         self.bases.clear();
         self.discard_unretained();
         self
+    }
+
+    /// Gives the newest checkpoint the data `content`, unless its data is neither that nor has the `expected` digest.
+    fn amend(&mut self, expected: Digest, content: Content, epoch: Epoch) -> Result<(), Error> {
+        let Some(newest) = self.checkpoints.first_mut() else { return Err(self.lacks(None)) };
+        if newest.content.digest != expected && newest.content != content {
+            return Err(Error::OldRound { newest: newest.round });
+        }
+        newest.content = content;
+        newest.epoch = epoch;
+        Ok(())
     }
 
     fn set_lineage(&mut self, lineage: Lineage) -> Result<(), Error> {
@@ -507,6 +524,24 @@ mod tests {
         };
         assert_eq!((run(Mode::Min), run(Mode::Max)), (vec![5, 2, 1], vec![5, 3, 1]));
         assert_eq!(rounds([put(1, 0.0), put(2, 0.0), put(3, 0.0), put(3, 0.0)]), [3, 2]);
+    }
+
+    #[test]
+    fn an_amendment_changes_only_the_data_of_the_checkpoint_that_it_names() {
+        let content = Content { digest: Digest::of(b"amended"), bytes: 7, is_folder: true };
+        let amend = |round: u64| Change::Put {
+            options: PutOptions { amend: Some(Digest::of(&round.to_le_bytes())), ..PutOptions::default() },
+            content,
+            unix_s: 0,
+            is_base: false,
+            nonce: 0,
+        };
+        let before = [put(1, 0.1), put(2, 0.2), Change::Pin { round: 2, pinned: true }];
+        let mut expected = after(before).unwrap().checkpoints;
+        expected[0].content = content;
+
+        assert_eq!(after(before.into_iter().chain([amend(2), amend(2)])).unwrap().checkpoints, expected);
+        assert_eq!(after(before.into_iter().chain([amend(1)])), Err(Error::OldRound { newest: 2 }));
     }
 
     #[test]

@@ -37,6 +37,11 @@ impl Held {
         }
     }
 
+    /// Returns why the holder's last put has stored nothing.
+    fn unsaved_reason(&self) -> Option<String> {
+        self.error.clone().or(self.is_unsaved.then(|| "the put did not complete".into()))
+    }
+
     fn saved(&mut self) {
         self.is_unsaved = false;
         self.error = None;
@@ -59,6 +64,14 @@ impl Jobs {
             let _ = self.settle(job, token).await;
         }
         Ok(())
+    }
+
+    /// Fails if the holder's last put has. Its files must not then be [added](PutOptions::amend) to an earlier round.
+    pub(crate) fn require_saved(&self, job: &JobName, token: u64) -> Result<(), Error> {
+        let reason = self.claims.with(job, token, |held| held.unsaved_reason().or(held.backlog.failure()))?;
+        reason.map_or(Ok(()), |reason| {
+            Err(Error::Refused(format!("the last checkpoint was not stored ({reason})")))
+        })
     }
 
     pub(super) async fn commit_leased(
@@ -278,13 +291,7 @@ impl Jobs {
         };
 
         let refusal = |held: &mut Held| {
-            let interrupted = held.is_unsaved.then(|| "the put did not complete".into());
-            let error = held
-                .error
-                .clone()
-                .or(interrupted)
-                .or(dropped.clone())
-                .filter(|_| release == Release::Finished);
+            let error = held.unsaved_reason().or(dropped.clone()).filter(|_| release == Release::Finished);
             error.inspect(|_| held.release = None)
         };
         if let Ok(Some(error)) = self.claims.with(job, token, refusal) {

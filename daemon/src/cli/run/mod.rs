@@ -6,13 +6,18 @@
 //!   process   the command's processes       stopping   signals, the grace period, and what an exit means
 //!   relay     spares it a second signal     outage     why the cluster is unavailable
 //!   restore   fetches the checkpoint        saves      markers, and the finish
-//!   watch     saves the folder unasked
+//!   watch     what the command has written  late       files written after the last put
+//!   every     saves the folder unasked      pace       when to do that, from the command's `pauses`
 //! ```
 
 mod check;
+mod every;
 mod failures;
+mod late;
 mod outage;
 mod owner;
+mod pace;
+mod pauses;
 mod process;
 mod relay;
 mod restore;
@@ -23,7 +28,7 @@ mod workdir;
 
 use std::cell::Cell;
 use std::ffi::OsString;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
@@ -37,7 +42,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 pub(super) use self::check::is_executable;
 use self::failures::Failures;
+use self::late::LAST_PUT_VARIABLE;
+pub(super) use self::late::LastPut;
 pub(super) use self::owner::restore_lineage;
+use self::pace::Exit;
 pub(super) use self::process::{KEEPER_COMMAND, keep};
 use self::process::{Process, Report, Signals, kill_leftovers};
 use self::relay::Relay;
@@ -73,7 +81,8 @@ next checkpoint, the command either runs `checkpoint-store put DIR`, or creates
 the file $CHECKPOINT_STORE_MARKER and leaves DIR unchanged until it is gone.
 For a command that does neither, use --every.
 
-If the command exits with 0 and was not told to stop, the job is finished.
+If the command exits with 0 and was not told to stop, the job is finished,
+with the files that it has written since its last put.
 SIGTERM, SIGINT and SIGHUP stop the command, which may save until --grace has
 passed. SIGUSR1 and SIGUSR2 are passed on to it, and make a standby exit.";
 
@@ -93,7 +102,7 @@ pub(super) struct RunArgs {
     exclude: Exclude,
     /// Store DIR at this interval if it has changed, and when the command has completed.
     ///
-    /// `run` waits until the folder is at rest, and stores only a state that `kill -9` could have left. So a command
+    /// `run` waits for one of the command's longest pauses between writes, and stores only a state that `kill -9` could have left. So a command
     /// that survives a kill and a restart also survives the loss of its host.
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     every: Option<Duration>,
@@ -119,7 +128,9 @@ pub(super) struct RunArgs {
     /// Forget a failure after this long, if the job has stored a round since.
     #[arg(long, value_name = "SECONDS", default_value = "3600", value_parser = seconds)]
     failure_window: Duration,
-    /// Keep this many of the newest folders in DIR.aside, and the largest.
+    /// Keep this many of the newest folders in DIR.aside whole, and the largest.
+    ///
+    /// The others lose the files of which the checkpoint has another version.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     keep_aside: u32,
     /// The command and its arguments.
@@ -133,7 +144,7 @@ fn seconds(text: &str) -> Result<Duration, &'static str> {
 }
 
 fn log(line: impl std::fmt::Display) {
-    let _ = writeln!(io::stderr(), "checkpoint-store: {line}");
+    eprintln!("checkpoint-store: {line}");
 }
 
 /// Returns the exit code that a shell reports for a process that has died of `signal`.
@@ -465,12 +476,13 @@ impl Runner {
         released.map_or_else(|signal| Ok(Outcome::Signalled(signal)), |_| outcome)
     }
 
-    fn environment(&self, token: u64, round: Option<u64>) -> [(&'static str, OsString); 9] {
+    fn environment(&self, token: u64, round: Option<u64>) -> [(&'static str, OsString); 10] {
         [
             ("CHECKPOINT_STORE_URL", self.client.endpoint.to_string().into()),
             (JOB_VARIABLE, self.job().to_string().into()),
             (LEASE_VARIABLE, token.to_string().into()),
             (DIR_VARIABLE, self.dir.path.clone().into()),
+            (LAST_PUT_VARIABLE, self.dir.last_put_file.clone().into()),
             (Exclude::VARIABLE, self.dir.exclude.to_string().into()),
             ("CHECKPOINT_STORE_MARKER", self.dir.path.join(format!("{MARKER}-{token}")).into()),
             ("CHECKPOINT_STORE_ROUND", round.unwrap_or(0).to_string().into()),
@@ -492,19 +504,25 @@ impl Runner {
         let mut stopping = Stopping::new(self.args.grace, self.args.explicit_finish);
         let mut relay = Relay::new(self.args.grace);
         let has_exited = Cell::new(false);
-        let mut storing = pin!(self.store_on_request(token, &has_exited));
+        let mut storing = pin!(self.store_on_request(token, watch, &has_exited));
         let mut watching = Box::pin(watch.run());
+        let mut is_cut_off = false;
 
         loop {
             tokio::select! {
                 biased;
                 signal = signals.next() => {
                     let now = Instant::now();
-                    relay.request(stopping.on_signal(signal, now), now);
+                    let signal = stopping.on_signal(signal, now);
+                    // The command may have got a broadcast just now.
+                    watch.every.iter().filter(|_| signal.is_some()).for_each(|every| every.on_stop());
+                    relay.request(signal, now);
                 }
                 state = claim.next(), if stopping.has_lease() => {
                     let now = Instant::now();
-                    relay.request(stopping.on_lease(state, now), now);
+                    let signal = stopping.on_lease(state, now);
+                    watch.every.iter().filter(|_| signal.is_some()).for_each(|every| every.on_stop());
+                    relay.request(signal, now);
                 }
                 report = process.next() => {
                     let now = Instant::now();
@@ -516,11 +534,16 @@ impl Runner {
                 }
                 () = wait_until(relay.due_at()) => {
                     if let Some(signal) = relay.take_due() {
+                        if let Some(every) = watch.every.as_ref().filter(|_| !stopping.has_exited()) {
+                            every.look();
+                            every.on_stop();
+                        }
                         process.signal(signal).await;
                     }
                 }
                 () = wait_until(stopping.deadline) => {
                     log("killing the command's remaining processes (see --grace)");
+                    is_cut_off = stopping.exit() != Exit::Completed;
                     break;
                 }
                 () = &mut storing => unreachable!("it runs until the command has exited"),
@@ -539,8 +562,8 @@ impl Runner {
             {
                 stopping.on_lease(LeaseState::Finished, Instant::now());
             }
-            if stopping.has_lease() && stopping.has_exited_in_order() {
-                watch.conclude().await;
+            if let Some(every) = watch.every.as_ref().filter(|_| stopping.has_lease()) {
+                every.conclude(if is_cut_off { Exit::Crashed } else { stopping.exit() }).await;
             }
             stopping.outcome()
         };

@@ -26,7 +26,7 @@ impl Runner {
             if !folder {
                 bail!(BadInput(format!("job {} stores files, not folders; use another --job", self.job())));
             }
-            match self.download(*round, token, staging.path()).await {
+            match self.download(*round, Some(token), staging.path()).await {
                 Err(error) if code_of(&error) == Some(Code::CheckpointLost) => {
                     log(format_args!("warning: round {round} is lost, because no host has an intact copy"));
                 }
@@ -54,9 +54,12 @@ impl Runner {
         if let Some(aside) = aside {
             log(format_args!("moved the files that the checkpoint does not have to {}", aside.display()));
             match self.dir.prune_aside(self.args.keep_aside as usize) {
-                Ok(deleted) => deleted
-                    .iter()
-                    .for_each(|old| log(format_args!("deleted {} (see --keep-aside)", old.display()))),
+                Ok(deleted) => deleted.iter().for_each(|old| {
+                    log(format_args!(
+                        "deleted the older checkpoint files in {} (see --keep-aside)",
+                        old.display()
+                    ))
+                }),
                 Err(error) => log(format_args!("warning: cannot delete older files next to it: {error}")),
             }
         }
@@ -70,10 +73,10 @@ impl Runner {
     }
 
     /// Waits until `round` can be read, and says why. The cluster may have a quorum while all copies are unreachable.
-    async fn open(&self, round: u64, token: u64) -> anyhow::Result<Download> {
+    async fn open(&self, round: u64, lease: Option<u64>) -> anyhow::Result<Download> {
         let mut logged = String::new();
         loop {
-            let reason = match self.client.open(self.job(), Some(round), Some(token), true).await {
+            let reason = match self.client.open(self.job(), Some(round), lease, true).await {
                 Err(error) if matches!(code_of(&error), Some(Code::Unavailable | Code::NotReady)) => {
                     error.to_string()
                 }
@@ -87,8 +90,13 @@ impl Runner {
         }
     }
 
-    async fn download(&self, round: u64, token: u64, parent: &Path) -> anyhow::Result<Staged> {
-        let open = || self.open(round, token);
+    pub(super) async fn download(
+        &self,
+        round: u64,
+        lease: Option<u64>,
+        parent: &Path,
+    ) -> anyhow::Result<Staged> {
+        let open = || self.open(round, lease);
         match open().await?.stage_in(parent, &progress_bar()).await {
             // The daemon aborts a download when it finds a damaged chunk. The next request then either gets the
             // repaired round, or says that it is lost.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
+use super::pace::Exit;
 use super::process::stops;
 use crate::jobs::{LeaseState, NO_PROGRESS, RELEASED};
 
@@ -113,11 +114,19 @@ impl Stopping {
         self.signal.map_or(Signal::TERM, for_command)
     }
 
-    /// Returns whether the command has completed, or has ended in time after it was told to stop. Otherwise its last
-    /// save may be what has made it fail.
-    pub(super) fn has_exited_in_order(&self) -> bool {
+    /// Says how the command has ended, if all its processes have in time.
+    pub(super) fn exit(&self) -> Exit {
         let was_told = self.signal.is_some() || self.is_stopped;
-        self.status.is_some_and(|status| status.success() || was_told)
+        match (self.status.map(|status| status.success()), was_told) {
+            (Some(true), false) => Exit::Completed,
+            (Some(true), true) => Exit::Obeyed,
+            (Some(false), true) => Exit::Interrupted,
+            _ => Exit::Crashed,
+        }
+    }
+
+    pub(super) fn has_exited(&self) -> bool {
+        self.status.is_some()
     }
 
     pub(super) fn outcome(self) -> Outcome {

@@ -1,6 +1,6 @@
 //! The folder named by `run --dir`: who owns it, and how its content is replaced without losing a file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
 use std::io::{self, BufRead as _, BufReader, Write as _};
@@ -17,6 +17,8 @@ use crate::jobs::{JobName, Lineage};
 
 /// The name, or suffix, of the file that names the folder's job and cluster. It is also the folder's lock.
 const OWNER_FILE: &str = ".checkpoint-job";
+/// The name, or suffix, of the file with the command's [last put](super::late::LastPut).
+const LAST_PUT_FILE: &str = ".checkpoint-put";
 /// The folder inside the command's folder into which a checkpoint is downloaded.
 const STAGING: &str = ".checkpoint-restore";
 const OWNER_WRITE: u32 = 0o200;
@@ -45,6 +47,7 @@ pub(super) struct Workdir {
     pub(super) path: PathBuf,
     pub(super) exclude: Exclude,
     pub(super) owner_file: PathBuf,
+    pub(super) last_put_file: PathBuf,
     /// Has a numbered folder for each time that files were moved aside.
     aside: PathBuf,
 }
@@ -74,9 +77,10 @@ struct Swap<'a> {
     times: Vec<(PathBuf, SystemTime)>,
 }
 
-/// Returns the names of the owner file and of the folder for moved files, which lie next to the folder `name`.
-fn sibling_names(name: &str) -> [String; 2] {
-    [format!(".{name}{OWNER_FILE}"), format!("{name}.aside")]
+/// Returns the names of the owner file, the last put's file and the folder for moved files, which lie next to the folder
+/// `name`.
+fn sibling_names(name: &str) -> [String; 3] {
+    [format!(".{name}{OWNER_FILE}"), format!(".{name}{LAST_PUT_FILE}"), format!("{name}.aside")]
 }
 
 /// Returns whether `entry` is the name of the folder `dir`, or of a file that `run` keeps next to it.
@@ -92,12 +96,12 @@ impl Workdir {
         // Our own files go next to the folder, because some trainers replace the folder to save atomically, or
         // search it for checkpoints. But a volume must carry them itself: its parent may be read-only or
         // short-lived, and files cannot be renamed out of it.
-        let (owner_file, aside) = if is_mount_point(&path) {
-            (path.join(OWNER_FILE), path.join(".checkpoint-aside"))
+        let [owner_file, last_put_file, aside] = if is_mount_point(&path) {
+            [OWNER_FILE, LAST_PUT_FILE, ".checkpoint-aside"].map(|name| path.join(name))
         } else {
-            sibling_names(&name).map(|sibling| path.with_file_name(sibling)).into()
+            sibling_names(&name).map(|sibling| path.with_file_name(sibling))
         };
-        Some(Self { path, exclude, owner_file, aside })
+        Some(Self { path, exclude, owner_file, last_put_file, aside })
     }
 
     fn open_owner_file(&self) -> io::Result<File> {
@@ -186,8 +190,9 @@ impl Workdir {
         folders
     }
 
-    /// Deletes the folders of files that were moved aside, except for the `newest` ones and the largest. So a
-    /// command that keeps failing cannot push out a checkpoint with its logs. Returns the deleted folders.
+    /// Deletes the files that were moved aside, and of which the restored folder has another version. Spares the `newest`
+    /// folders and the largest, so that a command that keeps failing cannot push out a checkpoint with its logs. Returns
+    /// the folders in which it has deleted files.
     pub(super) fn prune_aside(&self, newest: usize) -> io::Result<Vec<PathBuf>> {
         let mut folders: Vec<PathBuf> = self.aside_folders().into_iter().map(|(_, path)| path).collect();
         let bytes = |folder: &&PathBuf| {
@@ -197,8 +202,41 @@ impl Workdir {
         let largest = folders.iter().rev().max_by_key(bytes).cloned();
         folders.truncate(folders.len().saturating_sub(newest));
         folders.retain(|folder| Some(folder) != largest.as_ref());
-        folders.iter().try_for_each(fs::remove_dir_all).map(|()| folders)
+
+        let restored = walk(&self.path, &|path| !self.exclude.matches(path))?;
+        let restored: BTreeSet<Vec<u8>> = restored.iter().map(|(path, _)| without_numbers(path)).collect();
+        let mut pruned = Vec::new();
+        for folder in folders.into_iter().filter(|folder| !folder.is_symlink() && folder.is_dir()) {
+            if delete_versions(&folder, &restored)? {
+                pruned.push(folder);
+            }
+        }
+        Ok(pruned)
     }
+}
+
+/// Returns what the versions of a file have in common, such as `step-500/model` and `step-1000/model`.
+fn without_numbers(path: &Path) -> Vec<u8> {
+    let bytes = path.as_os_str().as_encoded_bytes().iter();
+    let mut bytes: Vec<u8> = bytes.map(|byte| if byte.is_ascii_digit() { b'0' } else { *byte }).collect();
+    bytes.dedup_by(|next, previous| *next == b'0' && *previous == b'0');
+    bytes
+}
+
+/// Deletes the entries of `folder` that are versions of the `restored` ones. Returns whether a file was among them.
+fn delete_versions(folder: &Path, restored: &BTreeSet<Vec<u8>>) -> io::Result<bool> {
+    let mut has_deleted = false;
+    // Reversed, a folder comes after its content. Removing it fails unless it is empty.
+    for (path, metadata) in walk(folder, &|_| true)?.into_iter().rev() {
+        if metadata.is_dir() {
+            let _ = fs::remove_dir(folder.join(path));
+        } else if restored.contains(&without_numbers(&path)) {
+            fs::remove_file(folder.join(path))?;
+            has_deleted = true;
+        }
+    }
+    let _ = fs::remove_dir(folder);
+    Ok(has_deleted)
 }
 
 impl Swap<'_> {

@@ -1,0 +1,130 @@
+//! Carries out the saves of `--every`, when [`Pace`] says so.
+
+use std::cell::{Ref, RefCell};
+use std::convert::Infallible;
+
+use anyhow::anyhow;
+use tokio::time::{Instant, sleep};
+
+use super::Runner;
+use super::pace::{Exit, MAX_UNREST, Pace};
+use super::pauses::SHORT_REST;
+use super::watch::PAUSES_PER_LISTING;
+use crate::cli::checkpoints::report_failed_put;
+use crate::folder::{Changed, Listing, Source};
+
+/// The saves during one run of the command.
+pub(super) struct Every<'a> {
+    runner: &'a Runner,
+    token: u64,
+    pace: RefCell<Pace>,
+    /// The folder at the last look.
+    listing: RefCell<Listing>,
+}
+
+impl<'a> Every<'a> {
+    /// Returns `None` without `--every`.
+    pub(super) fn new(runner: &'a Runner, token: u64, restored: &Listing) -> Option<Self> {
+        let pace = Pace::new(runner.args.every?, Instant::now());
+        Some(Self { runner, token, pace: RefCell::new(pace), listing: RefCell::new(restored.clone()) })
+    }
+
+    fn pace(&self) -> Ref<'_, Pace> {
+        self.pace.borrow()
+    }
+
+    /// The looks go on during a save, so that no pause seems shorter than it was.
+    pub(super) async fn run(&self) -> Infallible {
+        let looking = async {
+            loop {
+                let begun = Instant::now();
+                self.look();
+                sleep(SHORT_REST.max(PAUSES_PER_LISTING * begun.elapsed())).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            never = looking => never,
+            never = self.keep_saving() => never,
+        }
+    }
+
+    pub(super) fn look(&self) {
+        let dir = &self.runner.dir;
+        let mut pace = self.pace.borrow_mut();
+        let Ok(listing) = Listing::of(&dir.path, &dir.exclude) else {
+            // The attempt to save the folder finds out why it cannot be read.
+            return pace.observe(&[], false, Instant::now());
+        };
+
+        let mut earlier = self.listing.borrow_mut();
+        pace.observe(&listing.changes_since(&earlier), listing == *earlier, Instant::now());
+        *earlier = listing;
+    }
+
+    pub(super) fn on_stop(&self) {
+        self.pace.borrow_mut().on_stop(Instant::now());
+    }
+
+    async fn keep_saving(&self) -> Infallible {
+        let mut reported_at: Option<Instant> = None;
+        loop {
+            sleep(SHORT_REST).await;
+            if self.pace().wants_save() {
+                self.attempt().await;
+            }
+
+            if self.pace().is_overdue() && reported_at.is_none_or(|at| at.elapsed() >= MAX_UNREST) {
+                reported_at = Some(Instant::now());
+                let path = self.runner.dir.path.join(self.pace().obstacle().unwrap_or("".as_ref()));
+                let unrest = anyhow!(
+                    "{} does not rest long enough to be read; write it less often, or if it is not needed to \
+                     resume, leave it out with --exclude",
+                    path.display()
+                );
+                self.report(&unrest).await;
+            }
+        }
+    }
+
+    async fn attempt(&self) {
+        let begun = Instant::now();
+        let Err(error) = self.save().await else {
+            return self.pace.borrow_mut().on_saved(begun, Instant::now());
+        };
+
+        if let Some(Changed(path)) = error.downcast_ref() {
+            let file_bytes =
+                path.symlink_metadata().ok().filter(std::fs::Metadata::is_file).map(|file| file.len());
+            let relative = path.strip_prefix(&self.runner.dir.path).unwrap_or(path);
+            self.pace.borrow_mut().on_interrupted(relative, file_bytes, begun.elapsed());
+        } else {
+            self.pace.borrow_mut().on_failed(Instant::now());
+            self.report(&error).await;
+        }
+    }
+
+    /// Saves the folder of a command that has ended, unless the end may have cut off a write.
+    pub(super) async fn conclude(&self, exit: Exit) {
+        self.look();
+        if self.pace().wants_last_save(exit)
+            && let Err(error) = self.save().await
+        {
+            self.report(&error).await;
+        }
+    }
+
+    async fn save(&self) -> anyhow::Result<()> {
+        let dir = &self.runner.dir;
+        let listing = self.listing.borrow().clone();
+        let source = Source::scan_live(&dir.path, &dir.exclude, listing, self.pace().restless())?;
+        if source.bytes() > 0 {
+            self.runner.save(self.token, source).await?;
+        }
+        Ok(())
+    }
+
+    async fn report(&self, error: &anyhow::Error) {
+        report_failed_put(&self.runner.client, self.runner.job(), self.token, error).await;
+    }
+}

@@ -1,0 +1,272 @@
+//! Decides when `--every` saves the folder, from the changes that were seen and the time. This module does no I/O.
+//!
+//! A save waits for one of the program's longest [pauses](super::pauses). A small file that never pauses, such as a
+//! progress report, is *restless*: it does not hide the pauses of the others, and a save copies it at one instant.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::pauses::{Aging, Pauses, REST, SHORT_REST};
+use crate::folder::{Change, ChangeKind};
+
+/// A file's activity ends with a pause of this length.
+const ACTIVITY_GAP: Duration = Duration::from_secs(2);
+/// A file is restless after an activity of this length that is more than one write.
+const RESTLESS_AFTER: Duration = Duration::from_secs(5);
+/// So many rewrites of a file, or writes of other files meanwhile, show that its activity is more than one write.
+const REPEATS: u32 = 3;
+/// Restless files are copied into memory.
+const MAX_RESTLESS_BYTES: u64 = 4 << 20;
+const MAX_RESTLESS_FILES: usize = 32;
+/// A save is overdue once it has waited this much longer than the program's pauses explain.
+pub(super) const MAX_UNREST: Duration = Duration::from_secs(30);
+/// No single checkpoint is written for this long.
+const MAX_WRITE: Duration = Duration::from_secs(600);
+
+/// The changes of one file since its last pause.
+#[derive(Debug)]
+struct Activity {
+    since: Instant,
+    changed_at: Instant,
+    last_kind: ChangeKind,
+    rewrites: u32,
+    /// The value of [`Pace::bursts`] at its start.
+    bursts_before: u32,
+}
+
+/// The folder at the moment at which the command was told to stop.
+#[derive(Debug, Clone, Copy)]
+struct Stop {
+    at: Instant,
+    /// For [`Pace::calm`] and [`Pace::all`].
+    was_writing: [bool; 2],
+    had_unfinished_file: bool,
+}
+
+/// How the command has ended, after it was told to stop or by itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Exit {
+    /// With 0, unasked.
+    Completed,
+    /// With 0, when it was told to stop.
+    Obeyed,
+    /// In another way, when it was told to stop. It may have saved, or died on the spot.
+    Interrupted,
+    /// It has failed, or was killed.
+    Crashed,
+}
+
+#[derive(Debug)]
+pub(super) struct Pace {
+    every: Duration,
+    /// The pauses of the files that are not restless, and those of all files. Logs count for neither.
+    calm: Pauses,
+    all: Pauses,
+    activities: BTreeMap<PathBuf, Activity>,
+    restless: BTreeSet<PathBuf>,
+    /// How often files have begun to change after none had for a while, and when one last began.
+    bursts: u32,
+    begun_at: Option<Instant>,
+    started_at: Instant,
+    observed_at: Instant,
+    /// Whether a file looked half-written at the last change.
+    was_left_unfinished: bool,
+    /// When the last save began or failed, or else when the command started.
+    saved_at: Instant,
+    /// When the first and the last change were seen that no save has.
+    unsaved: Option<(Instant, Instant)>,
+    /// How long a save reads at least. The folder rests meanwhile, so the save may begin that much earlier.
+    read_time: Duration,
+    last_interrupter: Option<PathBuf>,
+    stop: Option<Stop>,
+}
+
+impl Pace {
+    pub(super) fn new(every: Duration, now: Instant) -> Self {
+        Self {
+            every,
+            calm: Pauses::new(Aging::ByPauses, every, now),
+            all: Pauses::new(Aging::ByTime, every, now),
+            activities: BTreeMap::new(),
+            restless: BTreeSet::new(),
+            bursts: 0,
+            begun_at: None,
+            started_at: now,
+            observed_at: now,
+            was_left_unfinished: false,
+            saved_at: now,
+            unsaved: None,
+            read_time: Duration::ZERO,
+            last_interrupter: None,
+            stop: None,
+        }
+    }
+
+    pub(super) fn restless(&self) -> &BTreeSet<PathBuf> {
+        &self.restless
+    }
+
+    /// Returns a file that keeps a save waiting.
+    pub(super) fn obstacle(&self) -> Option<&Path> {
+        let calm = self.activities.iter().filter(|(path, _)| !self.restless.contains(*path));
+        let newest = calm.max_by_key(|(_, activity)| activity.changed_at).map(|(path, _)| path);
+        newest.or(self.last_interrupter.as_ref()).or(self.restless.first()).map(PathBuf::as_path)
+    }
+
+    /// Records a look at the folder. Its `changes` leave out logs, so `is_same` may be false without any.
+    pub(super) fn observe(&mut self, changes: &[Change], is_same: bool, now: Instant) {
+        for change in changes {
+            self.track(change, now);
+        }
+        self.activities.retain(|_, activity| now < activity.changed_at + ACTIVITY_GAP);
+
+        self.calm.observe(changes.iter().any(|change| !self.restless.contains(&change.path)), now);
+        self.all.observe(!changes.is_empty(), now);
+        self.observed_at = now;
+        if !changes.is_empty() {
+            self.was_left_unfinished = self.has_unfinished_file(REST);
+        }
+        if !is_same {
+            self.unsaved = Some((self.unsaved.map_or(now, |(first, _)| first), now));
+        }
+    }
+
+    fn track(&mut self, Change { path, kind, file_bytes }: &Change, now: Instant) {
+        if !self.activities.contains_key(path) {
+            self.bursts += u32::from(self.begun_at.replace(now).is_none_or(|begun| now >= begun + REST));
+        }
+        let new = Activity {
+            since: now,
+            changed_at: now,
+            last_kind: *kind,
+            rewrites: 0,
+            bursts_before: self.bursts,
+        };
+        let activity = self.activities.entry(path.clone()).or_insert(new);
+        activity.changed_at = now;
+        activity.last_kind = *kind;
+        activity.rewrites += u32::from(*kind != ChangeKind::Grown);
+
+        let is_repeated = activity.rewrites > REPEATS || self.bursts >= activity.bursts_before + REPEATS;
+        if !is_small(*file_bytes) {
+            self.restless.remove(path);
+        } else if is_repeated && now >= activity.since + RESTLESS_AFTER {
+            self.add_restless(path);
+        }
+    }
+
+    fn add_restless(&mut self, path: &Path) {
+        if self.restless.len() < MAX_RESTLESS_FILES {
+            self.restless.insert(path.into());
+        }
+    }
+
+    /// Returns whether a file looks half-written: its size has changed `within` this time, and it has not been
+    /// changing all along, as a log does.
+    fn has_unfinished_file(&self, within: Duration) -> bool {
+        self.activities.values().any(|activity| {
+            matches!(activity.last_kind, ChangeKind::Grown | ChangeKind::Shrunk)
+                && self.observed_at < activity.changed_at + within
+                && self.bursts < activity.bursts_before + REPEATS
+        })
+    }
+
+    /// Returns whether a save should begin now.
+    pub(super) fn wants_save(&self) -> bool {
+        if self.unsaved.is_none()
+            || self.observed_at < self.saved_at + self.every
+            || self.calm.rest < SHORT_REST
+        {
+            return false;
+        }
+
+        let calm_rest = self.calm.required_rest().saturating_sub(self.read_time);
+        let are_restless_ready = self.restless.is_empty()
+            || (self.all.rest >= self.all.required_rest() && !self.has_unfinished_file(SHORT_REST));
+
+        self.calm.rest >= calm_rest && are_restless_ready
+    }
+
+    /// Records that the folder was saved as it was seen at `begun`.
+    pub(super) fn on_saved(&mut self, begun: Instant, now: Instant) {
+        self.saved_at = begun;
+        self.unsaved = self.unsaved.filter(|(_, last)| *last > begun).map(|(_, last)| (begun, last));
+        self.read_time = self.read_time.min(now - begun);
+        self.last_interrupter = None;
+    }
+
+    /// Records that a change of `path` has spoilt a save. A small file that does so twice in a row is restless too.
+    pub(super) fn on_interrupted(&mut self, path: &Path, file_bytes: Option<u64>, took: Duration) {
+        self.read_time = self.read_time.max(took);
+        if self.last_interrupter.replace(path.into()).as_deref() == Some(path) && is_small(file_bytes) {
+            self.add_restless(path);
+        }
+    }
+
+    /// Records that a save has failed for another reason. The next one waits for the interval.
+    pub(super) fn on_failed(&mut self, now: Instant) {
+        self.saved_at = now;
+    }
+
+    /// Returns whether the folder has kept a save waiting for too long.
+    pub(super) fn is_overdue(&self) -> bool {
+        let Some((first, _)) = self.unsaved else { return false };
+        let due = first.max(self.saved_at + self.every);
+        self.observed_at >= due + MAX_UNREST + 4 * self.calm.required_rest()
+    }
+
+    /// Records that the command gets a signal, after the last look at the folder.
+    pub(super) fn on_stop(&mut self, now: Instant) {
+        let is_writing = |pauses: &Pauses| pauses.rest < pauses.required_rest().min(REST);
+        self.stop = Some(Stop {
+            at: now,
+            was_writing: [&self.calm, &self.all].map(is_writing),
+            had_unfinished_file: self.has_unfinished_file(3 * SHORT_REST),
+        });
+    }
+
+    /// Returns whether to save what the command has left at its `exit`.
+    pub(super) fn wants_last_save(&self, exit: Exit) -> bool {
+        let is_whole = match (exit, self.stop) {
+            (Exit::Completed, _) => true,
+            (Exit::Crashed, _) | (_, None) => false,
+            (_, Some(stop)) => self.is_whole_after(stop, exit),
+        };
+        self.unsaved.is_some() && (is_whole || self.is_starved())
+    }
+
+    fn is_whole_after(&self, stop: Stop, exit: Exit) -> bool {
+        let has_written_on = |pauses: &Pauses| pauses.changed_after > stop.at + REST;
+        if stop.had_unfinished_file && !has_written_on(&self.all) {
+            return false;
+        }
+
+        [&self.calm, &self.all].into_iter().zip(stop.was_writing).all(|(pauses, was_writing)| {
+            // Without a write, the stop was like a kill.
+            if pauses.changed_at <= stop.at {
+                return pauses.rest >= pauses.required_rest();
+            }
+
+            // The writes since are a last save, unless they are the end of one that the signal has cut off.
+            !was_writing || has_written_on(pauses) || exit == Exit::Obeyed
+        })
+    }
+
+    /// Returns whether the folder is busy by nature, and not with one long write. Then the command's end is the only
+    /// chance to save it, and a restart by hand would find the same files.
+    fn is_starved(&self) -> bool {
+        let Some((first, _)) = self.unsaved else { return false };
+        let has_mostly_waited = self.observed_at - first > (first - self.started_at).min(MAX_WRITE);
+        self.is_overdue() && has_mostly_waited && !self.was_left_unfinished
+    }
+}
+
+fn is_small(file_bytes: Option<u64>) -> bool {
+    file_bytes.is_some_and(|bytes| bytes <= MAX_RESTLESS_BYTES)
+}
+
+#[cfg(test)]
+mod tests;

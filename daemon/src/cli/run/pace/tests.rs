@@ -1,0 +1,263 @@
+//! Runs [`Pace`] on drawn schedules of writes. All times are numbers of looks, which are [`SHORT_REST`] apart.
+
+use std::ops::Range;
+
+use rand::{RngExt as _, SeedableRng as _};
+use rand_chacha::ChaCha8Rng;
+
+use super::*;
+
+const SEEDS: Range<u64> = 0..30;
+const LARGE: u64 = 1 << 30;
+
+/// What one look finds.
+#[derive(Clone, Default)]
+struct Look {
+    changes: Vec<Change>,
+    /// The checkpoint that the folder has, unless one is being written.
+    epoch: Option<u32>,
+}
+
+fn change(path: &str, kind: ChangeKind, bytes: u64) -> Change {
+    Change { path: path.into(), kind, file_bytes: Some(bytes) }
+}
+
+/// A program that trains, and then overwrites its files one after the other.
+#[derive(Debug, Clone, Copy)]
+struct Program {
+    training: u32,
+    files: u32,
+    write: u32,
+    gap: u32,
+}
+
+impl Program {
+    /// A pause inside a checkpoint is at most half as long as one between two.
+    fn draw(rng: &mut ChaCha8Rng) -> Self {
+        let training = rng.random_range(20..600);
+        let gap = rng.random_range(0..=training / 2).min(45);
+        Self { training, files: rng.random_range(1..=4), write: rng.random_range(1..30), gap }
+    }
+
+    fn cycle(self) -> u32 {
+        self.training + self.training / 5 + self.files * (self.write + self.gap)
+    }
+
+    fn looks(self, epochs: u32, rng: &mut ChaCha8Rng) -> Vec<Look> {
+        let mut looks = Vec::new();
+        let idle = |epoch, count| vec![Look { changes: Vec::new(), epoch }; count as usize];
+        looks.extend(idle(Some(0), self.training));
+
+        for epoch in 1..=epochs {
+            for file in 0..self.files {
+                looks.extend(idle(None, if file > 0 { self.gap } else { 0 }));
+                for piece in 0..self.write {
+                    let kind = if piece == 0 { ChangeKind::Shrunk } else { ChangeKind::Grown };
+                    looks.push(Look { changes: vec![change(&file.to_string(), kind, LARGE)], epoch: None });
+                }
+            }
+            looks.extend(idle(Some(epoch), self.training + rng.random_range(0..=self.training / 5)));
+        }
+        looks
+    }
+}
+
+/// Adds a change of a small file to every `period`th look.
+fn add_busy_file(looks: &mut [Look], kind: ChangeKind, period: usize) {
+    for look in looks.iter_mut().step_by(period) {
+        look.changes.push(change("progress", kind, 10));
+    }
+}
+
+struct Run {
+    pace: Pace,
+    now: Instant,
+    /// The look at which each save has ended, and its checkpoint.
+    saves: Vec<(u32, Option<u32>)>,
+}
+
+impl Run {
+    /// A save reads for `read` looks.
+    fn of(looks: &[Look], every: u32, read: u32) -> Self {
+        let now = Instant::now();
+        let mut run = Self { pace: Pace::new(every * SHORT_REST, now), now, saves: Vec::new() };
+        let mut reading: Option<(Instant, Option<u32>, BTreeSet<PathBuf>)> = None;
+
+        for (Look { changes, epoch }, at) in looks.iter().zip(0..) {
+            run.look(changes);
+            let Self { pace, now, saves } = &mut run;
+            if let Some((begun, epoch, restless)) = reading.take() {
+                if let Some(change) = changes.iter().find(|change| !restless.contains(&change.path)) {
+                    pace.on_interrupted(&change.path, change.file_bytes, *now - begun);
+                } else if *now >= begun + read * SHORT_REST {
+                    pace.on_saved(begun, *now);
+                    saves.push((at, epoch));
+                } else {
+                    reading = Some((begun, epoch, restless));
+                }
+            } else if pace.wants_save() {
+                reading = Some((*now, *epoch, pace.restless().clone()));
+            }
+        }
+        run
+    }
+
+    fn look(&mut self, changes: &[Change]) {
+        self.now += SHORT_REST;
+        self.pace.observe(changes, changes.is_empty(), self.now);
+    }
+
+    fn stop(mut self, afterwards: &[Look], exit: Exit) -> bool {
+        self.pace.on_stop(self.now);
+        for look in afterwards {
+            self.look(&look.changes);
+        }
+        self.pace.wants_last_save(exit)
+    }
+
+    /// Returns the longest time without a save of a new checkpoint, up to the look `end`.
+    fn longest_wait(&self, end: usize) -> u32 {
+        let mut saves = self.saves.clone();
+        saves.dedup_by_key(|(_, epoch)| *epoch);
+        let times: Vec<u32> =
+            [0].into_iter().chain(saves.iter().map(|(at, _)| *at)).chain([end as u32]).collect();
+        times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap()
+    }
+}
+
+fn draw(seed: u64, epochs: u32) -> (Program, Vec<Look>, ChaCha8Rng) {
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    let program = Program::draw(&mut rng);
+    (program, program.looks(epochs, &mut rng), rng)
+}
+
+#[test]
+fn no_save_falls_inside_a_checkpoint_and_none_is_long_overdue() {
+    for seed in SEEDS {
+        let (program, looks, mut rng) = draw(seed, 12);
+        let every = rng.random_range(1..1000);
+        let run = Run::of(&looks, every, 1);
+
+        assert!(run.saves.iter().all(|(_, epoch)| epoch.is_some()), "seed {seed}: {program:?}");
+        assert!(run.longest_wait(looks.len()) <= every + 3 * program.cycle(), "seed {seed}: {program:?}");
+    }
+}
+
+#[test]
+fn a_busy_file_neither_prevents_saves_nor_hides_the_pauses() {
+    for seed in SEEDS {
+        let (program, mut looks, mut rng) = draw(seed, 15);
+        let kind = if seed % 2 == 0 { ChangeKind::Written } else { ChangeKind::Grown };
+        add_busy_file(&mut looks, kind, rng.random_range(1..15));
+        let every = rng.random_range(1..300);
+        let run = Run::of(&looks, every, 1);
+
+        // A file that only grows may be a checkpoint until it has outlasted three.
+        let known = 5 * program.cycle() + 100;
+        let mut later = run.saves.iter().filter(|(at, _)| *at > known).peekable();
+        assert!(later.peek().is_some(), "seed {seed}: {program:?}");
+        assert!(later.all(|(_, epoch)| epoch.is_some()), "seed {seed}: {program:?}");
+        assert!(run.longest_wait(looks.len()) <= every + known + program.cycle(), "seed {seed}: {program:?}");
+    }
+}
+
+#[test]
+fn a_slow_read_still_fits_into_the_longest_pause() {
+    for seed in SEEDS {
+        let (program, looks, _) = draw(seed, 12);
+        let run = Run::of(&looks, 1, program.training * 4 / 5);
+
+        assert!(run.saves.len() >= 6, "seed {seed}: {program:?}");
+        assert!(run.saves.iter().all(|(_, epoch)| epoch.is_some()), "seed {seed}: {program:?}");
+    }
+}
+
+#[test]
+fn a_program_that_pauses_only_to_train_is_saved_a_second_after_its_write() {
+    let program = Program { training: 3000, files: 1, write: 1, gap: 0 };
+    let looks = program.looks(6, &mut ChaCha8Rng::seed_from_u64(0));
+    let last_write = looks.iter().rposition(|look| look.epoch.is_none()).unwrap() as u32;
+    assert_eq!(Run::of(&looks, 600, 1).saves.last(), Some(&(last_write + 11, Some(6))));
+}
+
+#[test]
+fn one_long_pause_delays_the_saves_only_for_a_while() {
+    let mut rng = ChaCha8Rng::seed_from_u64(0);
+    let quick = Program { training: 30, files: 1, write: 1, gap: 0 };
+    let mut looks = quick.looks(5, &mut rng);
+    looks.extend(vec![Look::default(); 36_000]);
+    let resumed = looks.len() as u32;
+    looks.extend(quick.looks(60, &mut rng));
+
+    let run = Run::of(&looks, 10, 1);
+    assert!(run.saves.iter().any(|(at, _)| (resumed + 100..resumed + 1500).contains(at)));
+}
+
+#[test]
+fn a_file_that_changes_seldom_but_during_every_read_becomes_restless() {
+    let mut looks = vec![Look::default(); 600];
+    add_busy_file(&mut looks, ChangeKind::Written, 30);
+    assert!(!Run::of(&looks, 10, 100).saves.is_empty());
+}
+
+#[test]
+fn a_stop_never_saves_a_checkpoint_that_it_has_cut_off() {
+    for seed in SEEDS {
+        let (program, looks, mut rng) = draw(seed, 5);
+        let inside: Vec<usize> = (0..looks.len() - 2).filter(|at| looks[at + 2].epoch.is_none()).collect();
+        let inside: Vec<usize> = inside.into_iter().filter(|at| looks[*at].epoch.is_none()).collect();
+
+        for _ in 0..inside.len().min(10) {
+            let at = inside[rng.random_range(0..inside.len())];
+            let stop = |afterwards, exit| Run::of(&looks[..=at], 100_000, 1).stop(afterwards, exit);
+            assert!(!stop(&[], Exit::Interrupted), "seed {seed}, look {at}");
+            assert!(!stop(&[], Exit::Obeyed), "seed {seed}, look {at}");
+
+            // The write goes on until the signal has arrived.
+            if !looks[at].changes.is_empty() {
+                assert!(
+                    !stop(&looks[at + 1..][..1], Exit::Interrupted),
+                    "seed {seed}, look {at}: {program:?}"
+                );
+                assert!(!stop(&looks[at + 1..][..1], Exit::Obeyed), "seed {seed}, look {at}: {program:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_stop_saves_a_folder_at_rest_and_what_the_command_writes_in_reply() {
+    let saving =
+        |looks| vec![Look { changes: vec![change("0", ChangeKind::Grown, LARGE)], epoch: None }; looks];
+    for seed in SEEDS {
+        let (_, looks, _) = draw(seed, 5);
+        let last_write = looks.iter().rposition(|look| look.epoch.is_none()).unwrap();
+        let stop =
+            |end: usize, afterwards: &[Look], exit| Run::of(&looks[..end], 100_000, 1).stop(afterwards, exit);
+
+        for exit in [Exit::Obeyed, Exit::Interrupted] {
+            assert!(stop(looks.len(), &[], exit), "seed {seed}");
+            assert!(stop(last_write + 15, &saving(1), exit), "seed {seed}");
+            assert!(stop(last_write + 1, &saving(15), exit), "seed {seed}");
+        }
+        assert!(!stop(looks.len(), &saving(15), Exit::Crashed), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_crash_saves_a_folder_that_is_busy_by_nature_but_not_one_long_write() {
+    let crashes = |idle: usize, busy: usize, change: &dyn Fn(usize) -> Change| {
+        let mut looks = vec![Look::default(); idle];
+        looks.extend((0..busy).map(|at| Look { changes: vec![change(at)], epoch: None }));
+        let run = Run::of(&looks, 20, 1);
+        assert_eq!(run.saves, []);
+        run.pace.wants_last_save(Exit::Crashed)
+    };
+    let new_files = |at: usize| change(&at.to_string(), ChangeKind::Written, 10);
+
+    assert!(crashes(50, 1000, &new_files));
+    assert!(crashes(50, 1000, &|_| change("database", ChangeKind::Written, LARGE)));
+    assert!(!crashes(50, 100, &new_files));
+    assert!(!crashes(36_000, 1000, &new_files));
+    assert!(!crashes(50, 1000, &|_| change("model", ChangeKind::Grown, 10)));
+}

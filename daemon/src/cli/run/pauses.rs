@@ -1,0 +1,120 @@
+//! Learns from a program's pauses between writes how long it must have paused before its checkpoint is whole. This
+//! module does no I/O.
+//!
+//! A program also pauses between the files of one checkpoint, but it pauses longer while it trains.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// A shorter pause is none.
+pub(super) const SHORT_REST: Duration = Duration::from_millis(100);
+/// A program that pauses only to train has finished its checkpoint after this long.
+pub(super) const REST: Duration = Duration::from_secs(1);
+/// No longer rest is required, unless the interval of saves is longer.
+const MAX_REST: Duration = Duration::from_secs(60);
+/// A program's start may take far longer than its later pauses. It counts as a pause within these limits.
+const MIN_START: Duration = Duration::from_millis(1334);
+const MAX_START: Duration = Duration::from_secs(10);
+const SHORT_MEMORY: Duration = Duration::from_secs(5);
+const LONG_MEMORY: Duration = Duration::from_secs(20);
+const MAX_PAUSES: usize = 256;
+
+/// What makes a pause so old that no other one of its length is expected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Aging {
+    /// Only later pauses do, so that a long write does not.
+    ByPauses,
+    /// Writing does too, so that files that are always busy come to require no rest.
+    ByTime,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Pause {
+    length: Duration,
+    /// The value of [`Pauses::age`] at which it stops being expected.
+    expires: Duration,
+}
+
+#[derive(Debug)]
+pub(super) struct Pauses {
+    aging: Aging,
+    every: Duration,
+    /// When the last change was seen, or else when the program started.
+    pub(super) changed_at: Instant,
+    /// The look before that one. The change happened between the two.
+    pub(super) changed_after: Instant,
+    /// For how long the files are known to have been unchanged since.
+    pub(super) rest: Duration,
+    age: Duration,
+    start: Option<Pause>,
+    /// Oldest first.
+    past: VecDeque<Pause>,
+}
+
+/// Returns the length from which a pause is of the same kind as the `longest`.
+fn nearly(longest: Duration) -> Duration {
+    longest * 3 / 4
+}
+
+impl Pauses {
+    pub(super) fn new(aging: Aging, every: Duration, now: Instant) -> Self {
+        let zero = Duration::ZERO;
+        Self {
+            aging,
+            every,
+            changed_at: now,
+            changed_after: now,
+            rest: zero,
+            age: zero,
+            start: None,
+            past: VecDeque::new(),
+        }
+    }
+
+    fn max_rest(&self) -> Duration {
+        self.every.max(MAX_REST)
+    }
+
+    pub(super) fn observe(&mut self, has_changed: bool, now: Instant) {
+        let elapsed = now - self.changed_at;
+        if !has_changed {
+            self.rest = elapsed;
+            return;
+        }
+
+        self.changed_after = self.changed_at + self.rest;
+        self.changed_at = now;
+        let length = std::mem::take(&mut self.rest);
+        let (aged, min_memory) = match self.aging {
+            Aging::ByPauses => (length, LONG_MEMORY),
+            Aging::ByTime => (elapsed, SHORT_MEMORY),
+        };
+        self.age += aged;
+
+        if self.start.is_none() {
+            let length = length.clamp(MIN_START, MAX_START.max(self.every));
+            self.start = Some(Pause { length, expires: self.age + length.max(SHORT_MEMORY) });
+        } else if length >= SHORT_REST {
+            let memory = min_memory.max(2 * length.min(self.max_rest()));
+            self.past.push_back(Pause { length, expires: self.age + memory });
+            self.past.drain(..self.past.len().saturating_sub(MAX_PAUSES));
+        }
+    }
+
+    /// Returns how long the files must have rested for the present pause to count as one of the longest.
+    pub(super) fn required_rest(&self) -> Duration {
+        let expected = self.start.iter().chain(&self.past).filter(|pause| pause.expires > self.age);
+        let long = nearly(expected.map(|pause| pause.length).max().unwrap_or_default());
+        let limit = long.min(self.max_rest());
+
+        // Between two long pauses lies a whole checkpoint, which has shown how long the short ones are.
+        let lengths = || self.past.iter().map(|pause| pause.length);
+        if lengths().filter(|length| *length >= long).nth(1).is_none() {
+            return limit;
+        }
+        let longest_short = lengths().filter(|length| *length < long).max().unwrap_or_default();
+        limit.min(REST.max(2 * longest_short))
+    }
+}
